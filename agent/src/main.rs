@@ -13,9 +13,14 @@ fn main() -> ExitCode {
     //
     // SAFETY: no other thread exists yet, and restoring the default action for SIGPIPE installs no handler.
     unsafe {
-        let _ = nix::sys::signal::signal(nix::sys::signal::SIGPIPE, nix::sys::signal::SigHandler::SigDfl);
+        let _ = nix::sys::signal::signal(
+            nix::sys::signal::SIGPIPE,
+            nix::sys::signal::SigHandler::SigDfl,
+        );
     }
-    let Err(failure) = commands::execute(cli.command) else { return ExitCode::SUCCESS };
+    let Err(failure) = commands::execute(cli.command) else {
+        return ExitCode::SUCCESS;
+    };
     failure.message().into_iter().for_each(print_error);
     ExitCode::from(failure.code())
 }

@@ -37,16 +37,25 @@ impl Dir {
 fn config() -> String {
     let host = |i| format!("  - {{ name: ns{i}, gossip: 192.0.2.1{i}:7946, interface: eth0 }}\n");
     let hosts: String = (1..=4).map(host).collect();
-    format!("cluster: t\nsecret_file: secret.key\nvips: [192.0.2.53, \"2001:db8::53\"]\nhosts:\n{hosts}")
+    format!(
+        "cluster: t\nsecret_file: secret.key\nvips: [192.0.2.53, \"2001:db8::53\"]\nhosts:\n{hosts}"
+    )
 }
 
 fn onemac(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_onemac")).args(args).output().unwrap()
+    Command::new(env!("CARGO_BIN_EXE_onemac"))
+        .args(args)
+        .output()
+        .unwrap()
 }
 
 fn run_ok(args: &[&str]) -> String {
     let out = onemac(args);
-    assert!(out.status.success(), "{args:?}: {}", String::from_utf8_lossy(&out.stderr));
+    assert!(
+        out.status.success(),
+        "{args:?}: {}",
+        String::from_utf8_lossy(&out.stderr)
+    );
     String::from_utf8(out.stdout).unwrap()
 }
 
@@ -65,13 +74,25 @@ fn json(args: &[&str]) -> Value {
 fn check_accepts_valid_config_and_reports_all_errors() {
     let dir = Dir::new();
     assert!(run_ok(&["check", &dir.file("cluster.yaml")]).contains("cluster t, 4 hosts"));
-    let wrong = dir.write("bad.yaml", &config().replace("cluster: t", "cluster: T!\nslises: 7"), 0o644);
+    let wrong = dir.write(
+        "bad.yaml",
+        &config().replace("cluster: t", "cluster: T!\nslises: 7"),
+        0o644,
+    );
     let message = run_err(2, &["check", &wrong]);
     // Each line starts with the location, in the format that editors parse.
     for place in ["1:10: ", "2:1: "] {
-        assert!(message.lines().any(|line| line.starts_with(&format!("{wrong}:{place}"))), "{message}");
+        assert!(
+            message
+                .lines()
+                .any(|line| line.starts_with(&format!("{wrong}:{place}"))),
+            "{message}"
+        );
     }
-    assert!(message.contains("`slices`"), "the nearest right name: {message}");
+    assert!(
+        message.contains("`slices`"),
+        "the nearest right name: {message}"
+    );
     assert!(run_err(2, &["check", &dir.file("none.yaml")]).contains("none.yaml"));
 }
 
@@ -81,15 +102,20 @@ fn example_with_every_key_is_valid() {
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("config/tests/contract.yaml");
     let out = onemac(&["check", example.to_str().unwrap()]);
     let notes = String::from_utf8_lossy(&out.stderr);
-    assert!(out.status.success() && notes.contains("services[3].backends.servers[1].port"), "{notes}");
+    assert!(
+        out.status.success() && notes.contains("services[3].backends.servers[1].port"),
+        "{notes}"
+    );
 }
 
 #[test]
 fn check_accepts_utf16_and_locates_invalid_bytes() {
     let dir = Dir::new();
     let file = dir.file("cluster.yaml");
-    let utf16 =
-        format!("\u{feff}{}", config()).encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
+    let utf16 = format!("\u{feff}{}", config())
+        .encode_utf16()
+        .flat_map(u16::to_le_bytes)
+        .collect::<Vec<u8>>();
     fs::write(&file, utf16).unwrap();
     run_ok(&["check", &file]);
     fs::write(&file, [b"# caf\xe9\n", config().as_bytes()].concat()).unwrap();
@@ -100,13 +126,27 @@ fn check_accepts_utf16_and_locates_invalid_bytes() {
 fn full_disk_fails_without_panicking() {
     let dir = Dir::new();
     let file = dir.file("cluster.yaml");
-    for args in
-        [&["plan", &file, "--host", "ns1"][..], &["check", &file], &["keygen"], &["completions", "bash"]]
-    {
-        let full = fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
-        let out = Command::new(env!("CARGO_BIN_EXE_onemac")).args(args).stdout(full).output().unwrap();
+    for args in [
+        &["plan", &file, "--host", "ns1"][..],
+        &["check", &file],
+        &["keygen"],
+        &["completions", "bash"],
+    ] {
+        let full = fs::OpenOptions::new()
+            .write(true)
+            .open("/dev/full")
+            .unwrap();
+        let out = Command::new(env!("CARGO_BIN_EXE_onemac"))
+            .args(args)
+            .stdout(full)
+            .output()
+            .unwrap();
         let message = String::from_utf8(out.stderr).unwrap();
-        assert_eq!((out.status.code(), message.lines().count()), (Some(1), 1), "{args:?}: {message}");
+        assert_eq!(
+            (out.status.code(), message.lines().count()),
+            (Some(1), 1),
+            "{args:?}: {message}"
+        );
     }
 }
 
@@ -114,13 +154,35 @@ fn full_disk_fails_without_panicking() {
 fn realserver_plan_works_on_any_machine() {
     let dir = Dir::new();
     let backends = "{ method: direct, servers: [{ address: local }, { address: 192.0.2.21 }] }";
-    let services = format!("services: [{{ name: mail, ports: [25], backends: {backends} }}]\nhosts:");
-    let file = dir.write("cluster.yaml", &config().replace("hosts:", &services), 0o644);
+    let services =
+        format!("services: [{{ name: mail, ports: [25], backends: {backends} }}]\nhosts:");
+    let file = dir.write(
+        "cluster.yaml",
+        &config().replace("hosts:", &services),
+        0o644,
+    );
     let out = onemac(&["realserver", "plan", &file, "--service", "mail"]);
-    let (plan, note) = (String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr));
-    assert!(out.status.success() && plan.contains("ip address add 192.0.2.53/32 dev lo"), "{plan}{note}");
+    let (plan, note) = (
+        String::from_utf8_lossy(&out.stdout),
+        String::from_utf8_lossy(&out.stderr),
+    );
+    assert!(
+        out.status.success() && plan.contains("ip address add 192.0.2.53/32 dev lo"),
+        "{plan}{note}"
+    );
     assert!(note.contains("192.0.2.21"), "{note}");
-    run_err(2, &["realserver", "plan", &file, "--service", "mail", "--server", "192.0.2.99"]);
+    run_err(
+        2,
+        &[
+            "realserver",
+            "plan",
+            &file,
+            "--service",
+            "mail",
+            "--server",
+            "192.0.2.99",
+        ],
+    );
 }
 
 #[test]
@@ -132,7 +194,11 @@ fn unsupported_setting_is_rejected_by_name() {
         0o644,
     );
     let plan = vec!["plan", &file, "--host", "ns1"];
-    for args in [vec!["check", &file], plan, vec!["run", "--config", &file, "--host", "ns1"]] {
+    for args in [
+        vec!["check", &file],
+        plan,
+        vec!["run", "--config", &file, "--host", "ns1"],
+    ] {
         assert!(run_err(2, &args).contains("`mode`: `default` also answers"));
     }
 }
@@ -145,8 +211,12 @@ fn plans_assign_every_slice_exactly_once() {
         let mut owned = Vec::new();
         for host in ["ns1", "ns2", "ns3", "ns4"] {
             let plan = json(&["plan", &file, "--host", host, "--alive", alive, "--json"]);
-            let mine: Vec<u64> =
-                plan["owned"].as_array().unwrap().iter().map(|s| s.as_u64().unwrap()).collect();
+            let mine: Vec<u64> = plan["owned"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|s| s.as_u64().unwrap())
+                .collect();
             assert_eq!(mine.is_empty(), !alive.contains(host), "{host} of {alive}");
             owned.extend(mine);
         }
@@ -161,11 +231,19 @@ fn owner_agrees_with_the_plan() {
     let file = dir.file("cluster.yaml");
     for client in ["198.51.100.7", "203.0.113.200", "2001:db8:1::99"] {
         for alive in ["ns1,ns2,ns3,ns4", "ns2,ns4"] {
-            let owner = json(&["owner", client, "--config", &file, "--alive", alive, "--json"]);
-            assert_eq!((&owner["client"], &owner["service"]), (&client.into(), &"default".into()));
+            let owner = json(&[
+                "owner", client, "--config", &file, "--alive", alive, "--json",
+            ]);
+            assert_eq!(
+                (&owner["client"], &owner["service"]),
+                (&client.into(), &"default".into())
+            );
             let host = owner["owner"].as_str().unwrap();
             let plan = json(&["plan", &file, "--host", host, "--alive", alive, "--json"]);
-            assert!(plan["owned"].as_array().unwrap().contains(&owner["slice"]), "{client} {alive}");
+            assert!(
+                plan["owned"].as_array().unwrap().contains(&owner["slice"]),
+                "{client} {alive}"
+            );
         }
     }
     let owner = |client| json(&["owner", client, "--config", &file, "--json"]);
@@ -174,12 +252,35 @@ fn owner_agrees_with_the_plan() {
         owner("198.51.100.7"),
         "as a log of a server for both families has it"
     );
-    assert_eq!(owner("fe80::1%eth0"), owner("fe80::1"), "as ip and ping have it");
+    assert_eq!(
+        owner("fe80::1%eth0"),
+        owner("fe80::1"),
+        "as ip and ping have it"
+    );
     assert!(run_err(2, &["owner", "192.0.2.1:53", "--config", &file]).contains("without a port"));
-    assert!(run_err(2, &["owner", "192.0.2.1", "--config", &file, "--service", "web"]).contains("default"));
+    assert!(
+        run_err(
+            2,
+            &["owner", "192.0.2.1", "--config", &file, "--service", "web"]
+        )
+        .contains("default")
+    );
     assert!(run_err(2, &["owner", "not-an-address", "--config", &file]).contains("not-an-address"));
-    assert!(run_err(2, &["owner", "192.0.2.1", "--config", &file, "--alive", "ns9"]).contains("ns1, ns2"));
-    run_ok(&["owner", "192.0.2.1", "--config", &file, "--alive", "ns1, ns2"]);
+    assert!(
+        run_err(
+            2,
+            &["owner", "192.0.2.1", "--config", &file, "--alive", "ns9"]
+        )
+        .contains("ns1, ns2")
+    );
+    run_ok(&[
+        "owner",
+        "192.0.2.1",
+        "--config",
+        &file,
+        "--alive",
+        "ns1, ns2",
+    ]);
 }
 
 #[test]
@@ -190,7 +291,11 @@ fn plan_warns_but_succeeds_without_secret() {
     assert!(out.status.success());
     assert!(String::from_utf8_lossy(&out.stderr).contains("onemac keygen"));
     assert!(
-        run_err(2, &["owner", "192.0.2.1", "--config", &dir.file("cluster.yaml")]).contains("secret.key")
+        run_err(
+            2,
+            &["owner", "192.0.2.1", "--config", &dir.file("cluster.yaml")]
+        )
+        .contains("secret.key")
     );
 }
 
@@ -198,12 +303,35 @@ fn plan_warns_but_succeeds_without_secret() {
 fn rejects_secret_readable_by_others() {
     let dir = Dir::new();
     dir.write("secret.key", SECRET, 0o640);
-    let message = run_err(2, &["run", "--config", &dir.file("cluster.yaml"), "--host", "ns1"]);
-    assert!(message.contains("chmod 600") && message.contains("0640"), "{message}");
+    let message = run_err(
+        2,
+        &[
+            "run",
+            "--config",
+            &dir.file("cluster.yaml"),
+            "--host",
+            "ns1",
+        ],
+    );
+    assert!(
+        message.contains("chmod 600") && message.contains("0640"),
+        "{message}"
+    );
     let checked = onemac(&["check", &dir.file("cluster.yaml")]);
-    assert!(checked.status.success() && String::from_utf8_lossy(&checked.stderr).contains("chmod 600"));
+    assert!(
+        checked.status.success() && String::from_utf8_lossy(&checked.stderr).contains("chmod 600")
+    );
     dir.write("secret.key", "too short", 0o600);
-    let message = run_err(2, &["run", "--config", &dir.file("cluster.yaml"), "--host", "ns1"]);
+    let message = run_err(
+        2,
+        &[
+            "run",
+            "--config",
+            &dir.file("cluster.yaml"),
+            "--host",
+            "ns1",
+        ],
+    );
     assert!(message.contains("64 hex digits"), "{message}");
 }
 
@@ -215,7 +343,10 @@ fn keygen_writes_private_file_and_never_overwrites() {
     assert_ne!(printed, run_ok(&["keygen"]));
     let file = dir.file("new.key");
     run_ok(&["keygen", &file]);
-    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(
+        fs::metadata(&file).unwrap().permissions().mode() & 0o777,
+        0o600
+    );
     let before = fs::read(&file).unwrap();
     assert!(run_err(1, &["keygen", &file]).contains("not overwritten"));
     assert_eq!(fs::read(&file).unwrap(), before);
@@ -225,11 +356,17 @@ fn keygen_writes_private_file_and_never_overwrites() {
     assert!(run_ok(&["keygen", "--add", &file]).contains("onemac reload"));
     let two = fs::read_to_string(&file).unwrap();
     assert!(two.ends_with(&one) && two.contains("\nseed "), "{two}");
-    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(
+        fs::metadata(&file).unwrap().permissions().mode() & 0o777,
+        0o600
+    );
     assert!(run_err(1, &["keygen", "--add", &file]).contains("already contains two secrets"));
     assert!(run_ok(&["keygen", "--drop", &file]).contains("onemac reload"));
     let after = fs::read_to_string(&file).unwrap();
-    assert!(!after.contains(one.trim()) && after.contains("\nseed "), "{after}");
+    assert!(
+        !after.contains(one.trim()) && after.contains("\nseed "),
+        "{after}"
+    );
     run_err(2, &["keygen", "--add", &file, "--drop", &file]);
     run_err(2, &["keygen", &file, "--add", &file]);
 }
@@ -238,9 +375,14 @@ fn keygen_writes_private_file_and_never_overwrites() {
 fn queries_exit_with_code_3_without_agent() {
     let dir = Dir::new();
     let run_dir = dir.0.path().display().to_string();
-    for question in
-        [&["status"][..], &["status", "--json"], &["slices"], &["owner", "192.0.2.1"], &["doctor"], &["top"]]
-    {
+    for question in [
+        &["status"][..],
+        &["status", "--json"],
+        &["slices"],
+        &["owner", "192.0.2.1"],
+        &["doctor"],
+        &["top"],
+    ] {
         let args = [question, &["--run-dir", &run_dir]].concat();
         assert!(run_err(3, &args).contains("no agent"), "{args:?}");
     }
@@ -254,21 +396,35 @@ fn reports_error_when_agent_closes_connection() {
     std::thread::spawn(move || socket.incoming().for_each(drop));
     for _ in 0..100 {
         let said = run_err(1, &["status", "--run-dir", &dir.file("")]);
-        assert!(said.contains("the connection to the agent was lost"), "{said}");
+        assert!(
+            said.contains("the connection to the agent was lost"),
+            "{said}"
+        );
     }
 }
 
 #[test]
 fn explain_lists_and_explains_every_code() {
     let list = run_ok(&["explain"]);
-    let codes: Vec<&str> =
-        list.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).collect();
-    assert!(codes.contains(&"gateway-unreachable") && codes.len() > 50, "{list}");
+    let codes: Vec<&str> = list
+        .lines()
+        .filter_map(|line| line.strip_prefix("  ")?.split(' ').next())
+        .collect();
+    assert!(
+        codes.contains(&"gateway-unreachable") && codes.len() > 50,
+        "{list}"
+    );
     for code in codes {
         let text = run_ok(&["explain", code]);
-        assert!(text.starts_with(&format!("{code}: ")) && text.contains("\nWhat to do: "), "{text}");
+        assert!(
+            text.starts_with(&format!("{code}: ")) && text.contains("\nWhat to do: "),
+            "{text}"
+        );
     }
-    assert_eq!(run_ok(&["explain", "[host-down]"]), run_ok(&["explain", "host-down"]));
+    assert_eq!(
+        run_ok(&["explain", "[host-down]"]),
+        run_ok(&["explain", "host-down"])
+    );
     assert!(run_err(2, &["explain", "gateway"]).contains("gateway-unreachable"));
     assert!(run_err(2, &["explain", "no-such-code"]).contains("`onemac explain`"));
     assert!(complete(&["explain", "host-d"]).contains("host-down"));
@@ -277,16 +433,29 @@ fn explain_lists_and_explains_every_code() {
 #[test]
 fn schema_describes_the_config_keys() {
     let schema = json(&["schema"]);
-    assert!(["cluster", "vips", "hosts"].iter().all(|key| schema["properties"][key].is_object()), "{schema}");
+    assert!(
+        ["cluster", "vips", "hosts"]
+            .iter()
+            .all(|key| schema["properties"][key].is_object()),
+        "{schema}"
+    );
 }
 
 #[test]
 fn invalid_usage_exits_with_code_2() {
-    for args in [&["sttus"][..], &["plan"], &["owner", "192.0.2.1", "--alive", "ns1"], &[]] {
+    for args in [
+        &["sttus"][..],
+        &["plan"],
+        &["owner", "192.0.2.1", "--alive", "ns1"],
+        &[],
+    ] {
         run_err(2, args);
     }
     let dir = Dir::new();
-    assert!(run_err(2, &["plan", &dir.file("cluster.yaml"), "--host", "ns9"]).contains("ns1, ns2, ns3, ns4"));
+    assert!(
+        run_err(2, &["plan", &dir.file("cluster.yaml"), "--host", "ns9"])
+            .contains("ns1, ns2, ns3, ns4")
+    );
 }
 
 #[test]
@@ -296,13 +465,16 @@ fn import_produces_valid_config_and_reports_omissions() {
     let whole = dir.write("whole.rules", table, 0o644);
     let config = dir.write("whole.yaml", &run_ok(&["import", "ipvsadm", &whole]), 0o644);
     assert!(run_err(2, &["check", &config]).contains("could not find this host's own IP address"));
-    let filled = fs::read_to_string(&config).unwrap().replace("ADDRESS-OF-director", "192.0.2.1");
+    let filled = fs::read_to_string(&config)
+        .unwrap()
+        .replace("ADDRESS-OF-director", "192.0.2.1");
     assert!(run_ok(&["check", &dir.write("filled.yaml", &filled, 0o644)]).contains("1 VIP,"));
     let part = dir.write("part.rules", &format!("{table}--set 900 120 300\n"), 0o644);
     let out = onemac(&["import", "ipvsadm", &part]);
     let text = String::from_utf8_lossy(&out.stdout);
-    let (notes, rest): (String, String) =
-        text.split_inclusive('\n').partition(|line| line.contains("differs: "));
+    let (notes, rest): (String, String) = text
+        .split_inclusive('\n')
+        .partition(|line| line.contains("differs: "));
     assert_eq!(
         (out.status.code(), notes.lines().count(), rest),
         (Some(1), 1, fs::read_to_string(&config).unwrap())
@@ -315,20 +487,40 @@ fn import_produces_valid_config_and_reports_omissions() {
 /// Returns the shell completions for these words, where the last word is the one being typed.
 fn complete(words: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_onemac"));
-    command.env("ONEMAC_COMPLETE", "bash").env("_CLAP_IFS", "\n").args(["--", "onemac"]).args(words);
-    let out = command.env("_CLAP_COMPLETE_INDEX", words.len().to_string()).output().unwrap();
-    assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
+    command
+        .env("ONEMAC_COMPLETE", "bash")
+        .env("_CLAP_IFS", "\n")
+        .args(["--", "onemac"])
+        .args(words);
+    let out = command
+        .env("_CLAP_COMPLETE_INDEX", words.len().to_string())
+        .output()
+        .unwrap();
+    assert!(
+        out.status.success(),
+        "{}",
+        String::from_utf8_lossy(&out.stderr)
+    );
     String::from_utf8(out.stdout).unwrap()
 }
 
 #[test]
 fn completions_offer_hosts_and_services() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/first.yaml").display().to_string();
+    let file = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../examples/first.yaml")
+        .display()
+        .to_string();
     let config = fs::read_to_string(&file).unwrap();
     let hosts = complete(&["plan", &file, "--host", ""]);
-    assert!(hosts.lines().count() >= 2 && hosts.lines().all(|name| config.contains(name)), "{hosts}");
+    assert!(
+        hosts.lines().count() >= 2 && hosts.lines().all(|name| config.contains(name)),
+        "{hosts}"
+    );
     let services = complete(&["owner", "192.0.2.1", "--config", &file, "--service", ""]);
-    assert!(!services.is_empty() && services.lines().all(|name| config.contains(name)), "{services}");
+    assert!(
+        !services.is_empty() && services.lines().all(|name| config.contains(name)),
+        "{services}"
+    );
     assert!(run_ok(&["completions", "bash"]).contains("ONEMAC_COMPLETE"));
 }
 
@@ -337,32 +529,57 @@ fn help_manual_and_completions_cover_every_command() {
     let help = run_ok(&["--help"]);
     let manual = run_ok(&["man"]);
     let offered = complete(&[""]);
-    let listed =
-        help.lines().skip_while(|line| *line != "Everyday commands:").take_while(|line| *line != "Options:");
+    let listed = help
+        .lines()
+        .skip_while(|line| *line != "Everyday commands:")
+        .take_while(|line| *line != "Options:");
     let of = |line: &str| {
-        line.strip_prefix("  ").filter(|rest| !rest.starts_with(' '))?.split(' ').next().map(String::from)
+        line.strip_prefix("  ")
+            .filter(|rest| !rest.starts_with(' '))?
+            .split(' ')
+            .next()
+            .map(String::from)
     };
-    let commands: Vec<String> = listed.filter_map(of).filter(|command| command != "help").collect();
+    let commands: Vec<String> = listed
+        .filter_map(of)
+        .filter(|command| command != "help")
+        .collect();
     assert!(commands.len() > 15, "{help}");
     let pages = Dir::new();
     run_ok(&["man", "--to", &pages.0.path().display().to_string()]);
     for command in &commands {
         for (name, text) in [("manual", &manual), ("completions", &offered)] {
-            assert!(text.contains(command.as_str()), "{name} does not know {command}");
+            assert!(
+                text.contains(command.as_str()),
+                "{name} does not know {command}"
+            );
         }
         run_ok(&[command, "--help"]);
         let page = run_ok(&["man", command]);
         assert!(page.contains(&format!("onemac {command}")), "{page}");
-        assert_eq!(page, fs::read_to_string(pages.0.path().join(format!("onemac-{command}.8"))).unwrap());
+        assert_eq!(
+            page,
+            fs::read_to_string(pages.0.path().join(format!("onemac-{command}.8"))).unwrap()
+        );
     }
-    assert_eq!(manual, fs::read_to_string(pages.0.path().join("onemac.8")).unwrap());
-    for (command, words) in [("backend", "add"), ("realserver", "plan"), ("import", "keepalived")] {
-        let page = fs::read_to_string(pages.0.path().join(format!("onemac-{command}-{words}.8"))).unwrap();
+    assert_eq!(
+        manual,
+        fs::read_to_string(pages.0.path().join("onemac.8")).unwrap()
+    );
+    for (command, words) in [
+        ("backend", "add"),
+        ("realserver", "plan"),
+        ("import", "keepalived"),
+    ] {
+        let page =
+            fs::read_to_string(pages.0.path().join(format!("onemac-{command}-{words}.8"))).unwrap();
         assert_eq!(page, run_ok(&["man", command, words]));
     }
     run_err(2, &["man", "drian"]);
     run_err(2, &["man", "backend", "ad"]);
-    assert!(help.contains("Exit codes: 0 success, 1 failure, 2 invalid usage or configuration, 3 no agent"));
+    assert!(help.contains(
+        "Exit codes: 0 success, 1 failure, 2 invalid usage or configuration, 3 no agent"
+    ));
 }
 
 #[test]
@@ -370,8 +587,13 @@ fn examples_can_be_planned_unless_unsupported() {
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples");
     let yaml = |dir: &Path| -> Vec<PathBuf> {
         // The directory may not exist if it has no examples left.
-        let entries = fs::read_dir(dir).into_iter().flatten().map(|e| e.unwrap().path());
-        entries.filter(|p| p.extension().is_some_and(|e| e == "yaml")).collect()
+        let entries = fs::read_dir(dir)
+            .into_iter()
+            .flatten()
+            .map(|e| e.unwrap().path());
+        entries
+            .filter(|p| p.extension().is_some_and(|e| e == "yaml"))
+            .collect()
     };
     let ready = [yaml(&examples), yaml(&examples.join("lvs"))].concat();
     assert!(ready.len() >= 10);
@@ -391,6 +613,17 @@ fn examples_can_be_planned_unless_unsupported() {
 
 fn first_host(file: &str) -> String {
     let text = fs::read_to_string(file).unwrap();
-    let after = text.split("\nhosts:").nth(1).unwrap().split("name:").nth(1).unwrap();
-    after.split([',', '\n', '}', '#']).next().unwrap().trim().to_string()
+    let after = text
+        .split("\nhosts:")
+        .nth(1)
+        .unwrap()
+        .split("name:")
+        .nth(1)
+        .unwrap();
+    after
+        .split([',', '\n', '}', '#'])
+        .next()
+        .unwrap()
+        .trim()
+        .to_string()
 }

@@ -10,7 +10,12 @@ mod unit;
 /// Cargo would silently leave out a file without a `mod` line.
 #[test]
 fn every_test_file_is_a_module() -> std::io::Result<()> {
-    for folder in ["tests", "config/tests", "core/tests", "../test-env/tests/lab"] {
+    for folder in [
+        "tests",
+        "config/tests",
+        "core/tests",
+        "../test-env/tests/lab",
+    ] {
         let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
         let main = std::fs::read_to_string(folder.join("main.rs"))?;
         for entry in std::fs::read_dir(&folder)? {

@@ -11,16 +11,27 @@ use clap::Parser;
 use clap::error::ErrorKind;
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().unwrap()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("..")
+        .canonicalize()
+        .unwrap()
 }
 
 /// Returns the path (relative to the repository root) and the text of every page.
 fn pages() -> Vec<(PathBuf, String)> {
     let mut pages = vec![PathBuf::from("README.md"), PathBuf::from("CHANGELOG.md")];
-    for folder in ["docs", "docs/getting-started", "docs/how-to", "docs/reference", "docs/internals"] {
+    for folder in [
+        "docs",
+        "docs/getting-started",
+        "docs/how-to",
+        "docs/reference",
+        "docs/internals",
+    ] {
         let entries = fs::read_dir(root().join(folder)).unwrap();
         let names = entries.map(|entry| Path::new(folder).join(entry.unwrap().file_name()));
-        pages.extend(names.filter(|path| path.extension().is_some_and(|extension| extension == "md")));
+        pages.extend(
+            names.filter(|path| path.extension().is_some_and(|extension| extension == "md")),
+        );
     }
     assert!(pages.len() > 30);
     let read = |page: PathBuf| (page.clone(), fs::read_to_string(root().join(page)).unwrap());
@@ -41,7 +52,9 @@ fn lines(text: &str, of_code: bool) -> impl Iterator<Item = &str> {
 fn linked_files(text: &str) -> Vec<&str> {
     let targets = lines(text, false).flat_map(|line| line.split("](").skip(1));
     let targets = targets.map(|rest| rest.split([')', '#']).next().unwrap());
-    targets.filter(|target| !target.is_empty() && !target.starts_with("http")).collect()
+    targets
+        .filter(|target| !target.is_empty() && !target.starts_with("http"))
+        .collect()
 }
 
 #[test]
@@ -55,25 +68,39 @@ fn package_includes_every_linked_file() {
             let (from, rest) = line.split_once("\", \"").unwrap();
             let from = PathBuf::from(from);
             let pattern = from.file_name().unwrap().to_str().unwrap().to_owned();
-            (from.parent().unwrap().to_owned(), pattern, rest.split('"').next().unwrap().to_owned())
+            (
+                from.parent().unwrap().to_owned(),
+                pattern,
+                rest.split('"').next().unwrap().to_owned(),
+            )
         })
         .collect();
     let is_packaged = |path: &Path| {
-        let (folder, name) = (path.parent().unwrap(), path.file_name().unwrap().to_str().unwrap());
+        let (folder, name) = (
+            path.parent().unwrap(),
+            path.file_name().unwrap().to_str().unwrap(),
+        );
         let place = Path::new("usr/share/doc/onemac").join(folder);
         assets.iter().any(|(from, pattern, to)| {
             let (begin, end) = pattern.split_once('*').unwrap_or((pattern, ""));
-            let fits =
-                name == pattern || pattern.contains('*') && name.starts_with(begin) && name.ends_with(end);
+            let fits = name == pattern
+                || pattern.contains('*') && name.starts_with(begin) && name.ends_with(end);
             from == folder && fits && Path::new(to) == place
         })
     };
     let mut found = 0;
     for (page, text) in pages().into_iter().filter(|(page, _)| is_packaged(page)) {
         for file in linked_files(&text) {
-            let to = root().join(page.parent().unwrap()).join(file).canonicalize();
+            let to = root()
+                .join(page.parent().unwrap())
+                .join(file)
+                .canonicalize();
             let is_included = to.is_ok_and(|to| is_packaged(to.strip_prefix(root()).unwrap()));
-            assert!(is_included, "{}: {file} is not in the package", page.display());
+            assert!(
+                is_included,
+                "{}: {file} is not in the package",
+                page.display()
+            );
             found += 1;
         }
     }
@@ -90,8 +117,13 @@ fn mentioned_files_exist() {
         for named in quoted.chain(typed) {
             let path = named.split([' ', ':', '"', ')']).next().unwrap_or_default();
             let folders = ["agent/", "rules/", "test-env/", "examples/", "docs/"];
-            if folders.iter().any(|folder| path.starts_with(folder)) && !path.contains(['*', '…']) {
-                assert!(root().join(path).exists(), "{} names {path}", page.display());
+            if folders.iter().any(|folder| path.starts_with(folder)) && !path.contains(['*', '…'])
+            {
+                assert!(
+                    root().join(path).exists(),
+                    "{} names {path}",
+                    page.display()
+                );
                 found += 1;
             }
         }
@@ -106,9 +138,19 @@ fn documented_commands_parse() {
         let quoted = lines(&text, false).flat_map(|line| line.split('`').skip(1).step_by(2));
         // Only code blocks count, because a sentence can start with "onemac" too.
         let indented = lines(&text, false).filter(|line| line.starts_with("    "));
-        let typed = lines(&text, true).chain(indented).map(str::trim).filter(|line| !line.contains('`'));
-        for command in typed.chain(quoted).filter(|line| line.starts_with("onemac ")) {
-            let command = command.split(['#', '|', '&', '>']).next().unwrap().replace("CLIENT", "192.0.2.1");
+        let typed = lines(&text, true)
+            .chain(indented)
+            .map(str::trim)
+            .filter(|line| !line.contains('`'));
+        for command in typed
+            .chain(quoted)
+            .filter(|line| line.starts_with("onemac "))
+        {
+            let command = command
+                .split(['#', '|', '&', '>'])
+                .next()
+                .unwrap()
+                .replace("CLIENT", "192.0.2.1");
             let Err(error) = onemac::cli::Cli::try_parse_from(command.split_whitespace()) else {
                 found += 1;
                 continue;
@@ -117,9 +159,11 @@ fn documented_commands_parse() {
             // its arguments.
             let short = matches!(
                 error.kind(),
-                ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand | ErrorKind::MissingRequiredArgument
+                ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
+                    | ErrorKind::MissingRequiredArgument
             );
-            if error.exit_code() != 0 && (!short || text.lines().any(|line| line.trim() == command)) {
+            if error.exit_code() != 0 && (!short || text.lines().any(|line| line.trim() == command))
+            {
                 wrong += &format!("{}: {command}: {error}", page.display());
             }
         }
@@ -141,10 +185,17 @@ fn status_keys_are_documented() {
         if let Some((_, rest)) = line.split_once("serde(rename = \"") {
             renamed = rest.split('"').next();
         }
-        let field = line.strip_prefix("    pub ").and_then(|line| line.split_once(": "));
-        let Some((field, _)) = field.filter(|(name, _)| !name.contains(' ')) else { continue };
+        let field = line
+            .strip_prefix("    pub ")
+            .and_then(|line| line.split_once(": "));
+        let Some((field, _)) = field.filter(|(name, _)| !name.contains(' ')) else {
+            continue;
+        };
         let key = renamed.take().unwrap_or(field);
-        assert!(page.contains(&format!("`{key}`")), "docs/reference/status.md does not explain {key}");
+        assert!(
+            page.contains(&format!("`{key}`")),
+            "docs/reference/status.md does not explain {key}"
+        );
         found += 1;
     }
     assert!(found > 80, "{found}");
@@ -166,11 +217,14 @@ fn files_and_variables_are_listed() {
             let text = fs::read_to_string(&path).unwrap();
             let shipped = text.split("#[cfg(test)]\nmod ").next().unwrap();
             for quoted in shipped.split('"').skip(1).step_by(2) {
-                let file = quoted.strip_suffix(".json").or(quoted.strip_suffix(".sock"));
-                let file =
-                    file.is_some_and(|name| name.chars().all(|c| c.is_ascii_lowercase()) && !name.is_empty());
-                let variable =
-                    quoted.starts_with("ONEMAC_") || ["NO_COLOR", "NOTIFY_SOCKET"].contains(&quoted);
+                let file = quoted
+                    .strip_suffix(".json")
+                    .or(quoted.strip_suffix(".sock"));
+                let file = file.is_some_and(|name| {
+                    name.chars().all(|c| c.is_ascii_lowercase()) && !name.is_empty()
+                });
+                let variable = quoted.starts_with("ONEMAC_")
+                    || ["NO_COLOR", "NOTIFY_SOCKET"].contains(&quoted);
                 if file || variable {
                     found.insert(quoted.to_owned());
                 }
@@ -179,7 +233,10 @@ fn files_and_variables_are_listed() {
     }
     assert!(found.len() > 10, "{found:?}");
     for name in found {
-        assert!(page.contains(&format!("`{name}`")), "docs/reference/files.md does not list {name}");
+        assert!(
+            page.contains(&format!("`{name}`")),
+            "docs/reference/files.md does not list {name}"
+        );
     }
 }
 
@@ -189,8 +246,14 @@ fn files_and_variables_are_listed() {
 #[ignore = "needs root"]
 fn readme_quick_start_works() {
     let mut script = Command::new("python3");
-    script.arg("-B").arg(root().join("docs/tools/quickstart.py")).arg(env!("CARGO_BIN_EXE_onemac"));
+    script
+        .arg("-B")
+        .arg(root().join("docs/tools/quickstart.py"))
+        .arg(env!("CARGO_BIN_EXE_onemac"));
     let output = script.output().unwrap();
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let (stdout, stderr) = (
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr),
+    );
     assert!(output.status.success(), "{stdout}{stderr}");
 }

@@ -18,36 +18,70 @@ fn read(file: &str) -> String {
 fn binary_package_and_changelog_have_the_same_version() {
     let version = env!("CARGO_PKG_VERSION");
     let changelog = read("CHANGELOG.md");
-    let headings: Vec<&str> = changelog.lines().filter_map(|line| line.strip_prefix("## ")).collect();
-    let newest_release = headings.iter().find(|heading| **heading != "[Unreleased]").unwrap();
+    let headings: Vec<&str> = changelog
+        .lines()
+        .filter_map(|line| line.strip_prefix("## "))
+        .collect();
+    let newest_release = headings
+        .iter()
+        .find(|heading| **heading != "[Unreleased]")
+        .unwrap();
     let announcement = format!("## [Unreleased]\n\nThese changes will be released as {version}.\n");
     assert!(
         newest_release.starts_with(&format!("[{version}] - ")) || changelog.contains(&announcement),
-        "the newest release in CHANGELOG.md is {newest_release}, and the Unreleased section does not announce {version}"
+        "the newest release in CHANGELOG.md is {newest_release}, and the Unreleased section does \
+         not announce {version}"
     );
-    assert_eq!(headings.len(), headings.iter().collect::<BTreeSet<_>>().len(), "{headings:?}");
+    assert_eq!(
+        headings.len(),
+        headings.iter().collect::<BTreeSet<_>>().len(),
+        "{headings:?}"
+    );
     let debian = read("agent/debian/changelog");
     let first = debian.lines().next().unwrap();
-    assert!(first.starts_with(&format!("onemac ({version}-")), "debian/changelog begins with {first}");
+    assert!(
+        first.starts_with(&format!("onemac ({version}-")),
+        "debian/changelog begins with {first}"
+    );
 }
 
 #[test]
 fn packages_have_the_release_dates_of_the_changelog() {
-    const MONTHS: [&str; 12] =
-        ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
-    let [changelog, debian, spec] =
-        ["CHANGELOG.md", "agent/debian/changelog", "packaging/onemac.spec"].map(read);
-    let releases: Vec<_> =
-        changelog.lines().filter_map(|line| line.strip_prefix("## [")?.split_once("] - ")).collect();
+    const MONTHS: [&str; 12] = [
+        "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
+    ];
+    let [changelog, debian, spec] = [
+        "CHANGELOG.md",
+        "agent/debian/changelog",
+        "packaging/onemac.spec",
+    ]
+    .map(read);
+    let releases: Vec<_> = changelog
+        .lines()
+        .filter_map(|line| line.strip_prefix("## [")?.split_once("] - "))
+        .collect();
     assert!(releases.len() >= 3);
     for (version, date) in releases {
-        let (year, month, day) = (&date[..4], MONTHS[date[5..7].parse::<usize>().unwrap() - 1], &date[8..]);
+        let (year, month, day) = (
+            &date[..4],
+            MONTHS[date[5..7].parse::<usize>().unwrap() - 1],
+            &date[8..],
+        );
         let (_, entry) = debian.split_once(&format!("onemac ({version}-")).unwrap();
         let signature = entry.lines().find(|line| line.starts_with(" -- ")).unwrap();
-        assert!(signature.contains(&format!("{day} {month} {year}")), "{version} is from {date}:{signature}");
+        assert!(
+            signature.contains(&format!("{day} {month} {year}")),
+            "{version} is from {date}:{signature}"
+        );
         // The first releases had no RPM.
-        for line in spec.lines().filter(|line| line.contains(&format!(" - {version}-"))) {
-            assert!(line.contains(&format!("{month} {day} {year}")), "{version} is from {date}: {line}");
+        for line in spec
+            .lines()
+            .filter(|line| line.contains(&format!(" - {version}-")))
+        {
+            assert!(
+                line.contains(&format!("{month} {day} {year}")),
+                "{version} is from {date}: {line}"
+            );
         }
     }
 }
@@ -58,9 +92,9 @@ fn package_includes_every_example() {
     let manifest = read("agent/Cargo.toml");
     let packaged = |directory: &Path, extension: &str| {
         let directory = directory.display();
-        manifest
-            .contains(&format!("[\"../{directory}/*.{extension}\", \"usr/share/doc/onemac/{directory}/\""))
-            || manifest.contains(&format!("[\"../{directory}/onemac.{extension}\""))
+        manifest.contains(&format!(
+            "[\"../{directory}/*.{extension}\", \"usr/share/doc/onemac/{directory}/\""
+        )) || manifest.contains(&format!("[\"../{directory}/onemac.{extension}\""))
     };
     let mut directories = vec![PathBuf::from("examples")];
     let mut found = 0;
@@ -72,7 +106,11 @@ fn package_includes_every_example() {
                 continue;
             }
             let extension = path.extension().unwrap().to_str().unwrap();
-            assert!(packaged(&directory, extension), "the package has no {}", path.display());
+            assert!(
+                packaged(&directory, extension),
+                "the package has no {}",
+                path.display()
+            );
             found += 1;
         }
     }

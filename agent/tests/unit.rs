@@ -13,19 +13,35 @@ fn analyze(shipped: &str, arguments: &[&str]) -> String {
     assert!(text.contains(installed) || shipped == "onemac-boot-timeout.service");
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join(shipped);
-    std::fs::write(&file, text.replace(installed, concat!('"', env!("CARGO_BIN_EXE_onemac"), '"'))).unwrap();
-    let output = Command::new("systemd-analyze").args(arguments).arg(&file).output().unwrap();
-    let said = [output.stdout, output.stderr].map(|s| String::from_utf8_lossy(&s).into_owned()).concat();
-    assert!(output.status.success(), "systemd-analyze {arguments:?}: {said}");
+    std::fs::write(
+        &file,
+        text.replace(installed, concat!('"', env!("CARGO_BIN_EXE_onemac"), '"')),
+    )
+    .unwrap();
+    let output = Command::new("systemd-analyze")
+        .args(arguments)
+        .arg(&file)
+        .output()
+        .unwrap();
+    let said = [output.stdout, output.stderr]
+        .map(|s| String::from_utf8_lossy(&s).into_owned())
+        .concat();
+    assert!(
+        output.status.success(),
+        "systemd-analyze {arguments:?}: {said}"
+    );
     said
 }
 
 #[test]
 #[ignore = "needs systemd-analyze"]
 fn units_pass_systemd_analyze_verify() {
-    for shipped in
-        ["onemac.service", "onemac@.service", "onemac-realserver@.service", "onemac-boot-timeout.service"]
-    {
+    for shipped in [
+        "onemac.service",
+        "onemac@.service",
+        "onemac-realserver@.service",
+        "onemac-boot-timeout.service",
+    ] {
         // systemd also reports problems in unrelated units on this machine, so only look for ours.
         let said = analyze(shipped, &["verify", "--man=no"]);
         assert!(!said.contains("onemac"), "{shipped}: {said}");
@@ -35,7 +51,9 @@ fn units_pass_systemd_analyze_verify() {
 #[test]
 fn template_unit_differs_only_in_instance_name() {
     let settings = |text: &'static str| {
-        let lines = text.lines().filter(|line| !line.starts_with('#') && !line.starts_with("Description="));
+        let lines = text
+            .lines()
+            .filter(|line| !line.starts_with('#') && !line.starts_with("Description="));
         lines.collect::<Vec<_>>().join("\n")
     };
     let template = settings(include_str!("../../examples/systemd/onemac@.service"))
@@ -43,7 +61,10 @@ fn template_unit_differs_only_in_instance_name() {
         .replace(" --instance %i", "")
         .replace("%i.yaml", "cluster.yaml")
         .replace("@%i", "");
-    assert_eq!(template, settings(include_str!("../../examples/systemd/onemac.service")));
+    assert_eq!(
+        template,
+        settings(include_str!("../../examples/systemd/onemac.service"))
+    );
 }
 
 /// The exposure score rates how much of the system a compromised agent could access. 10 is the worst, and we allow at
@@ -51,15 +72,26 @@ fn template_unit_differs_only_in_instance_name() {
 #[test]
 #[ignore = "needs systemd-analyze"]
 fn unit_has_low_exposure_score() {
-    analyze("onemac.service", &["security", "--no-pager", "--offline=true", "--threshold=30"]);
+    analyze(
+        "onemac.service",
+        &["security", "--no-pager", "--offline=true", "--threshold=30"],
+    );
 }
 
 /// `test-env/release-tests/booted` runs real exec checks under this unit.
 #[test]
 fn exec_checks_can_see_and_signal_other_processes() {
-    let settings =
-        include_str!("../../examples/systemd/onemac.service").lines().filter(|line| !line.starts_with('#'));
-    let value = |key: &str| settings.clone().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
-    assert_eq!(["ProtectProc", "ProcSubset", "PrivatePIDs", "PrivateUsers"].map(value), [None; 4]);
+    let settings = include_str!("../../examples/systemd/onemac.service")
+        .lines()
+        .filter(|line| !line.starts_with('#'));
+    let value = |key: &str| {
+        settings
+            .clone()
+            .find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
+    };
+    assert_eq!(
+        ["ProtectProc", "ProcSubset", "PrivatePIDs", "PrivateUsers"].map(value),
+        [None; 4]
+    );
     assert!(value("CapabilityBoundingSet").is_some_and(|set| set.contains("CAP_KILL")));
 }

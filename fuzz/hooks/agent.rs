@@ -70,7 +70,9 @@ pub fn checkpoint(data: &[u8]) {
         (0..60).for_each(|_| drop(host.wait(TICK)));
         vec![serde_json::to_vec(&host.agent.checkpoint()).expect("checkpoints can be serialised")]
     });
-    let Ok(checkpoint) = serde_json::from_slice(data) else { return };
+    let Ok(checkpoint) = serde_json::from_slice(data) else {
+        return;
+    };
     let start = StartParams {
         incarnation: 5000,
         lease_until: Some(Time::from_millis(4500)),
@@ -84,8 +86,9 @@ pub fn checkpoint(data: &[u8]) {
 
 /// Parses `data` as a recording, up to the first invalid entry.
 pub fn recording(data: &[u8]) {
-    let mut file =
-        fs::File::from(memfd_create("recording", MFdFlags::MFD_CLOEXEC).expect("memfd_create works"));
+    let mut file = fs::File::from(
+        memfd_create("recording", MFdFlags::MFD_CLOEXEC).expect("memfd_create works"),
+    );
     file.write_all(data).expect("the input fits in memory");
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
     let entries = crate::storage::recording::read(Path::new(&path)).expect("/proc is mounted");
@@ -95,8 +98,11 @@ pub fn recording(data: &[u8]) {
 /// Writes valid inputs to the directory in `ONEMAC_FUZZ_SEEDS`, if that is set. The seeds are generated so that they
 /// stay valid when a format changes.
 fn write_seeds(seeds: impl FnOnce() -> Vec<Vec<u8>>) {
-    let Some(dir) = std::env::var_os("ONEMAC_FUZZ_SEEDS") else { return };
+    let Some(dir) = std::env::var_os("ONEMAC_FUZZ_SEEDS") else {
+        return;
+    };
     for (number, seed) in seeds().iter().enumerate() {
-        fs::write(Path::new(&dir).join(format!("seed-{number}")), seed).expect("the corpus is writable");
+        fs::write(Path::new(&dir).join(format!("seed-{number}")), seed)
+            .expect("the corpus is writable");
     }
 }

@@ -10,5 +10,13 @@ pub fn entry(data: &[u8]) {
     let vip = IpAddr::from([192, 0, 2, 53]);
     let _ = connection(data, Duration::from_secs(1 << 30))
         .and_then(|connection| connection.oriented_to_vip(&[vip]));
-    let _ = tuple_to_delete(data, &[vip], &[FailedServer { address: vip, port: None, all: true }]);
+    let _ = tuple_to_delete(
+        data,
+        &[vip],
+        &[FailedServer {
+            address: vip,
+            port: None,
+            all: true,
+        }],
+    );
 }

@@ -12,7 +12,13 @@ pub fn reply(data: &[u8]) {
         // The query's ID is random, so a fuzzer would almost never match it.
         query.id = u16::from_be_bytes(*id);
         if let Some(reply) = query.parse_response(data) {
-            let _ = query.validate(&reply, Expected { rcode: &[Rcode::NoError], answer: Some("served") });
+            let _ = query.validate(
+                &reply,
+                Expected {
+                    rcode: &[Rcode::NoError],
+                    answer: Some("served"),
+                },
+            );
         }
     }
 }

@@ -8,7 +8,11 @@ pub fn reply(mut data: &[u8]) {
     while let Some((header, rest)) = split(data) {
         data = rest;
         let attributes = header.body.get(4..).unwrap_or_default();
-        let _ = (read_service(attributes), read_daemon(attributes), read_timeouts(attributes));
+        let _ = (
+            read_service(attributes),
+            read_daemon(attributes),
+            read_timeouts(attributes),
+        );
         let _ = [false, true].map(|ipv6| read_destination(attributes, ipv6));
     }
 }

@@ -77,7 +77,12 @@ struct MatchedProtocols {
 impl Rule {
     /// Returns the expressions that the kernel executes for this rule.
     pub(crate) fn bytecode(&self, family: Family) -> Vec<Bytecode> {
-        let mut known = MatchedProtocols { family, ethernet: false, ethertype: None, protocol: None };
+        let mut known = MatchedProtocols {
+            family,
+            ethernet: false,
+            ethertype: None,
+            protocol: None,
+        };
         let mut code = Vec::new();
         for statement in &self.statements {
             statement.lower(&mut known, &mut code);
@@ -101,7 +106,9 @@ impl Statement {
             Self::Vmap(left, map) => {
                 left.lower(known, code);
                 let mut code_of_map = lookup(map);
-                code_of_map.attributes.push((sys::NFTNL_EXPR_LOOKUP_DREG, U32(REG_VERDICT)));
+                code_of_map
+                    .attributes
+                    .push((sys::NFTNL_EXPR_LOOKUP_DREG, U32(REG_VERDICT)));
                 code.push(code_of_map);
             }
             Self::Add(set, key) => {
@@ -114,7 +121,12 @@ impl Statement {
             }
             Self::UpdateMap(map, key, number, time) => {
                 key.lower(known, code);
-                code.extend(dynset_with_data(libc::NFT_DYNSET_OP_UPDATE, map, *number, *time));
+                code.extend(dynset_with_data(
+                    libc::NFT_DYNSET_OP_UPDATE,
+                    map,
+                    *number,
+                    *time,
+                ));
             }
             Self::DeleteFromMap(map, key, number) => {
                 key.lower(known, code);
@@ -135,7 +147,9 @@ impl Statement {
                 known.require(needs, code);
                 key.lower(known, code);
                 let mut code_of_map = lookup(map);
-                code_of_map.attributes.push((sys::NFTNL_EXPR_LOOKUP_DREG, U32(REG)));
+                code_of_map
+                    .attributes
+                    .push((sys::NFTNL_EXPR_LOOKUP_DREG, U32(REG)));
                 code.push(code_of_map);
                 code.push(store(bytes));
             }
@@ -150,13 +164,21 @@ impl Statement {
             Self::SetUrgentPointer(value) => {
                 known.require(Dependency::Protocol(None, IPPROTO_TCP), code);
                 code.push(immediate(Bytes(value.to_be_bytes().to_vec())));
-                code.push(store_with_checksum(TCP_URGENT_POINTER, Some(TCP_CHECKSUM_OFFSET), 0));
+                code.push(store_with_checksum(
+                    TCP_URGENT_POINTER,
+                    Some(TCP_CHECKSUM_OFFSET),
+                    0,
+                ));
             }
             Self::SetDestination(address) => {
                 let (bytes, needs) = Field::IpDaddr.place();
                 known.require(needs, code);
                 code.push(immediate(Bytes(address.octets().to_vec())));
-                code.push(store_with_checksum(bytes, Some(IP_CHECKSUM_OFFSET), NFT_PAYLOAD_L4CSUM_PSEUDOHDR));
+                code.push(store_with_checksum(
+                    bytes,
+                    Some(IP_CHECKSUM_OFFSET),
+                    NFT_PAYLOAD_L4CSUM_PSEUDOHDR,
+                ));
             }
             Self::SetMark(mark) => {
                 code.push(immediate(Bytes(mark.to_ne_bytes().to_vec())));
@@ -173,20 +195,40 @@ impl Statement {
             Self::SetMarkFromMap(key, map) => {
                 key.lower(known, code);
                 let mut code_of_map = lookup(map);
-                code_of_map.attributes.push((sys::NFTNL_EXPR_LOOKUP_DREG, U32(REG)));
+                code_of_map
+                    .attributes
+                    .push((sys::NFTNL_EXPR_LOOKUP_DREG, U32(REG)));
                 code.push(code_of_map);
                 code.push(set_meta(libc::NFT_META_MARK));
             }
             Self::TcpSyn | Self::TcpNotSyn => {
                 known.require(Dependency::Protocol(None, IPPROTO_TCP), code);
-                code.push(load(RawField { base: Base::Transport, offset: 13, len: 1 }, REG));
+                code.push(load(
+                    RawField {
+                        base: Base::Transport,
+                        offset: 13,
+                        len: 1,
+                    },
+                    REG,
+                ));
                 code.push(mask(REG, &[TCP_FIN | TCP_SYN | TCP_RST | TCP_ACK]));
-                let op = if *self == Self::TcpSyn { Op::Eq } else { Op::Ne };
+                let op = if *self == Self::TcpSyn {
+                    Op::Eq
+                } else {
+                    Op::Ne
+                };
                 code.push(compare(op, vec![TCP_SYN]));
             }
             Self::TcpFinOrRst => {
                 known.require(Dependency::Protocol(None, IPPROTO_TCP), code);
-                code.push(load(RawField { base: Base::Transport, offset: 13, len: 1 }, REG));
+                code.push(load(
+                    RawField {
+                        base: Base::Transport,
+                        offset: 13,
+                        len: 1,
+                    },
+                    REG,
+                ));
                 code.push(mask(REG, &[TCP_FIN | TCP_RST]));
                 code.push(compare(Op::Ne, vec![0]));
             }
@@ -196,7 +238,11 @@ impl Statement {
                 code.push(compare(Op::Ne, vec![0; 4]));
             }
             Self::Assured | Self::Translated => {
-                let bit = if *self == Self::Assured { IPS_ASSURED } else { IPS_DST_NAT };
+                let bit = if *self == Self::Assured {
+                    IPS_ASSURED
+                } else {
+                    IPS_DST_NAT
+                };
                 code.push(conntrack(libc::NFT_CT_STATUS));
                 code.push(mask(REG, &bit.to_ne_bytes()));
                 code.push(compare(Op::Ne, vec![0; 4]));
@@ -220,7 +266,9 @@ impl Statement {
                 code.push(mask(REG, &label.mask()));
                 code.push(compare(Op::Ne, vec![0; label.mask().len()]));
             }
-            Self::Translate(address, port) => code.extend(translate(NFT_NAT_DNAT, Some(*address), *port)),
+            Self::Translate(address, port) => {
+                code.extend(translate(NFT_NAT_DNAT, Some(*address), *port))
+            }
             Self::KeepDestination(field) => {
                 Expr::Field(*field).lower(known, code);
                 code.push(translate_to_loaded(*field == Field::IpDaddr));
@@ -229,8 +277,14 @@ impl Statement {
             Self::TranslateSource(address, port) => {
                 code.extend(translate(NFT_NAT_SNAT, Some(*address), *port));
             }
-            Self::Masquerade => code.push(Bytecode { name: c"masq", attributes: Vec::new() }),
-            Self::NoTrack => code.push(Bytecode { name: c"notrack", attributes: Vec::new() }),
+            Self::Masquerade => code.push(Bytecode {
+                name: c"masq",
+                attributes: Vec::new(),
+            }),
+            Self::NoTrack => code.push(Bytecode {
+                name: c"notrack",
+                attributes: Vec::new(),
+            }),
             Self::ForwardToIngress => code.extend([meta(libc::NFT_META_IIF), forward()]),
             Self::ForwardTo(index) => code.extend([constant(*index), forward()]),
             Self::DuplicateToIngress => {
@@ -241,7 +295,10 @@ impl Statement {
                 });
             }
             Self::Limit(rate) => code.push(limit(*rate)),
-            Self::Counter => code.push(Bytecode { name: c"counter", attributes: Vec::new() }),
+            Self::Counter => code.push(Bytecode {
+                name: c"counter",
+                attributes: Vec::new(),
+            }),
             Self::Verdict(verdict) => code.push(verdict.lower()),
         }
     }
@@ -256,7 +313,10 @@ impl Verdict {
         if let Some(chain) = self.chain() {
             attributes.push((sys::NFTNL_EXPR_IMM_CHAIN, Text(chain.into())));
         }
-        Bytecode { name: c"immediate", attributes }
+        Bytecode {
+            name: c"immediate",
+            attributes,
+        }
     }
 
     /// Returns the kernel's code for this verdict.
@@ -283,9 +343,13 @@ impl Expr {
     /// Returns the register in which the value starts.
     fn register(self) -> u32 {
         match self {
-            Self::TimeAtEndOf(bytes) => {
-                next_register(REG, RawField { len: bytes.len - KeyType::Time.len(), ..bytes })
-            }
+            Self::TimeAtEndOf(bytes) => next_register(
+                REG,
+                RawField {
+                    len: bytes.len - KeyType::Time.len(),
+                    ..bytes
+                },
+            ),
             _ => REG,
         }
     }
@@ -318,7 +382,11 @@ impl Expr {
                 code.push(load(second, next_register(REG, first)));
             }
             Self::ProtocolPort | Self::ProtocolSourcePort => {
-                let port = if self == Self::ProtocolPort { DPORT } else { SPORT };
+                let port = if self == Self::ProtocolPort {
+                    DPORT
+                } else {
+                    SPORT
+                };
                 code.push(meta(libc::NFT_META_L4PROTO));
                 code.push(load(port, REG_SECOND));
             }
@@ -376,17 +444,29 @@ impl Expr {
             Self::Protocol => code.push(meta(libc::NFT_META_PROTOCOL)),
             Self::Ip4Fragment | Self::Ip4FragmentOffset => {
                 known.require(Dependency::Ethertype(ETH_P_IP), code);
-                code.push(load(RawField { base: Base::Network, offset: 6, len: 2 }, REG));
-                let bits: u16 = if self == Self::Ip4Fragment { 0x3fff } else { 0x1fff };
+                code.push(load(
+                    RawField {
+                        base: Base::Network,
+                        offset: 6,
+                        len: 2,
+                    },
+                    REG,
+                ));
+                let bits: u16 = if self == Self::Ip4Fragment {
+                    0x3fff
+                } else {
+                    0x1fff
+                };
                 code.push(mask(REG, &bits.to_be_bytes()));
             }
             Self::Ip6Fragment => {
                 known.require(Dependency::Ethertype(ETH_P_IPV6), code);
                 code.push(fragment_header_present());
             }
-            Self::TimeAtEndOf(bytes) => {
-                code.extend([meta_into(NFT_META_TIME_NS, self.register()), load(bytes, REG)])
-            }
+            Self::TimeAtEndOf(bytes) => code.extend([
+                meta_into(NFT_META_TIME_NS, self.register()),
+                load(bytes, REG),
+            ]),
             Self::TimeBits(bits) => {
                 code.push(meta(NFT_META_TIME_NS));
                 code.push(mask(REG, &bits.to_ne_bytes()));
@@ -415,9 +495,21 @@ const IPPROTO_FRAGMENT: u8 = 44;
 const IPPROTO_TCP: u8 = 6;
 const IPPROTO_UDP: u8 = 17;
 /// The port fields, which are at the same offsets in every protocol that has ports.
-const SPORT: RawField = RawField { base: Base::Transport, offset: 0, len: 2 };
-const DPORT: RawField = RawField { base: Base::Transport, offset: 2, len: 2 };
-const TCP_URGENT_POINTER: RawField = RawField { base: Base::Transport, offset: 18, len: 2 };
+const SPORT: RawField = RawField {
+    base: Base::Transport,
+    offset: 0,
+    len: 2,
+};
+const DPORT: RawField = RawField {
+    base: Base::Transport,
+    offset: 2,
+    len: 2,
+};
+const TCP_URGENT_POINTER: RawField = RawField {
+    base: Base::Transport,
+    offset: 18,
+    len: 2,
+};
 const TCP_CHECKSUM_OFFSET: u32 = 16;
 const IP_CHECKSUM_OFFSET: u32 = 10;
 /// Bits of the TCP flags byte, from linux/tcp.h.
@@ -475,7 +567,9 @@ impl MatchedProtocols {
     /// Records a protocol that a comparison has tested.
     fn note(&mut self, left: Expr, op: Op, right: &Value) {
         match (left, op, right) {
-            (Expr::Protocol, Op::Eq, Value::Named2(ethertype, _)) => self.ethertype = Some(*ethertype),
+            (Expr::Protocol, Op::Eq, Value::Named2(ethertype, _)) => {
+                self.ethertype = Some(*ethertype)
+            }
             (Expr::L4Proto, Op::Eq, Value::Named(protocol, _)) => self.protocol = Some(*protocol),
             _ => {}
         }
@@ -484,5 +578,9 @@ impl MatchedProtocols {
 
 /// Returns the kernel's protocol family number for an ethertype (see linux/netfilter.h).
 fn nfproto(ethertype: u16) -> u8 {
-    (if ethertype == ETH_P_IP { libc::NFPROTO_IPV4 } else { libc::NFPROTO_IPV6 }) as u8
+    (if ethertype == ETH_P_IP {
+        libc::NFPROTO_IPV4
+    } else {
+        libc::NFPROTO_IPV6
+    }) as u8
 }

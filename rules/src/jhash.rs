@@ -76,10 +76,16 @@ impl Affinity {
     /// An IPv4-mapped IPv6 address is hashed as its full 16 bytes, as it appears on the wire.
     pub fn slice_of(self, client: IpAddr, port: Option<u16>, slices: u32, seed: u32) -> u32 {
         let hash = match (self, client, port) {
-            (Self::ClientPort, IpAddr::V4(a), Some(port)) => jhash(&with_port::<8>(&a.octets(), port), seed),
-            (Self::ClientPort, IpAddr::V6(a), Some(port)) => jhash(&with_port::<20>(&a.octets(), port), seed),
+            (Self::ClientPort, IpAddr::V4(a), Some(port)) => {
+                jhash(&with_port::<8>(&a.octets(), port), seed)
+            }
+            (Self::ClientPort, IpAddr::V6(a), Some(port)) => {
+                jhash(&with_port::<20>(&a.octets(), port), seed)
+            }
             // Hash the /24 network by zeroing the last byte.
-            (Self::Network, IpAddr::V4(a), _) => jhash(&(a & Ipv4Addr::new(255, 255, 255, 0)).octets(), seed),
+            (Self::Network, IpAddr::V4(a), _) => {
+                jhash(&(a & Ipv4Addr::new(255, 255, 255, 0)).octets(), seed)
+            }
             (Self::Network, IpAddr::V6(a), _) => jhash(&a.octets()[..8], seed),
             (_, IpAddr::V4(a), _) => jhash(&a.octets(), seed),
             (_, IpAddr::V6(a), _) => jhash(&a.octets(), seed),

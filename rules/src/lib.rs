@@ -22,10 +22,13 @@ mod userdata;
 
 pub use desired::{
     ALIVE_PORT, Affinity, CHECKS_GROUP, DesiredState, FORWARD_SLOTS, Forward, ForwardedConnection,
-    Forwarding, Gateway, Indexes, LOCAL_PRIORITY, Lease, MAX_INTERNAL_INTERFACES, MAX_REMOTE_CONNECTIONS,
-    Persistence, Probes, RELAYED_RETENTION, RealServer, Route, ServerLocation, ServerTraffic, Service,
-    ServiceAddress, SliceState, TEST_CLIENT4, TEST_CLIENT6, Token, director_source_mac, gateway_mac,
-    joined_group, macvlan_mac, placeholder_network, ruleset,
+    Forwarding, Gateway, Indexes, LOCAL_PRIORITY, Lease, MAX_INTERNAL_INTERFACES,
+    MAX_REMOTE_CONNECTIONS, Persistence, Probes, RELAYED_RETENTION, RealServer, Route,
+    ServerLocation, ServerTraffic, Service, ServiceAddress, SliceState, TEST_CLIENT4, TEST_CLIENT6,
+    Token, director_source_mac, gateway_mac, joined_group, macvlan_mac, placeholder_network,
+    ruleset,
 };
 pub use model::{MacAddr, Protocol, TABLE};
-pub use running::{ForwardedConnections, PacketCounts, PersistentClient, ProbeArrivals, ReadBack, Renewal};
+pub use running::{
+    ForwardedConnections, PacketCounts, PersistentClient, ProbeArrivals, ReadBack, Renewal,
+};

@@ -71,7 +71,8 @@ pub fn for_interfaces(
             "tcp_timeout_close_wait",
             600,
             &[600],
-            "a half-closed connection may wait a long time for its reply, also while its slice moves",
+            "a half-closed connection may wait a long time for its reply, also while its slice \
+             moves",
         ));
     }
     if has_v4 {
@@ -93,8 +94,8 @@ pub fn for_interfaces(
                 "arp_announce",
                 2,
                 &[2],
-                "ARP requests must not have a VIP as their sender, or the router would learn the wrong MAC \
-                 address for it",
+                "ARP requests must not have a VIP as their sender, or the router would learn the \
+                 wrong MAC address for it",
             )
         });
     }
@@ -106,8 +107,8 @@ pub fn for_interfaces(
         1,
         // 2 is not acceptable, because a /32 has no neighbours in its subnet, so no ARP request would be answered.
         &[1],
-        "the macvlan interface must not answer ARP requests for the host's own addresses with the cluster \
-         MAC",
+        "the macvlan interface must not answer ARP requests for the host's own addresses with the \
+         cluster MAC",
     ));
     table.push(combined(
         V4,
@@ -115,8 +116,8 @@ pub fn for_interfaces(
         "arp_filter",
         0,
         &[0],
-        "routes use the service interface, so the filter would stop the macvlan interface from answering \
-         ARP requests",
+        "routes use the service interface, so the filter would stop the macvlan interface from \
+         answering ARP requests",
     ));
     table.push(combined(
         V4,
@@ -134,8 +135,8 @@ pub fn for_interfaces(
             "rp_filter",
             2,
             &[2],
-            "ARP requests arrive on the macvlan interface while routes use the service interface, so strict \
-             filtering would drop them",
+            "ARP requests arrive on the macvlan interface while routes use the service interface, \
+             so strict filtering would drop them",
         ));
     }
     if !has_v6 {
@@ -143,31 +144,49 @@ pub fn for_interfaces(
             shared_device,
             "disable_ipv6",
             1,
-            "without an IPv6 VIP, the interface needs no link-local address and no multicast listener \
-             reports",
+            "without an IPv6 VIP, the interface needs no link-local address and no multicast \
+             listener reports",
         );
         // The setting does not exist if IPv6 is disabled in the kernel (`ipv6.disable=1`).
-        table.push(Sysctl { optional: true, ..silent });
+        table.push(Sysctl {
+            optional: true,
+            ..silent
+        });
         return table;
     }
     let v6 = [
-        ("disable_ipv6", 0, "the IPv6 VIP cannot be added if new interfaces start with IPv6 disabled"),
+        (
+            "disable_ipv6",
+            0,
+            "the IPv6 VIP cannot be added if new interfaces start with IPv6 disabled",
+        ),
         (
             "addr_gen_mode",
             1,
-            "all hosts have the same MAC address, so they would all generate the same link-local address",
+            "all hosts have the same MAC address, so they would all generate the same link-local \
+             address",
         ),
-        ("accept_ra", 0, "the interface must not get addresses or routes from router advertisements"),
+        (
+            "accept_ra",
+            0,
+            "the interface must not get addresses or routes from router advertisements",
+        ),
         (
             "accept_dad",
             0,
-            "all hosts have the same addresses on purpose, so duplicate address detection must be off",
+            "all hosts have the same addresses on purpose, so duplicate address detection must be \
+             off",
         ),
-        ("dad_transmits", 0, "ends duplicate address detection at once if conf/all/accept_dad enforces it"),
+        (
+            "dad_transmits",
+            0,
+            "ends duplicate address detection at once if conf/all/accept_dad enforces it",
+        ),
         (
             "forwarding",
             0,
-            "neighbour advertisements for a VIP must not carry the Router flag unless `router` is on",
+            "neighbour advertisements for a VIP must not carry the Router flag unless `router` is \
+             on",
         ),
     ];
     for (name, value, reason) in v6 {
@@ -191,13 +210,18 @@ pub fn required_for(what: &DesiredState, takes_v6: bool) -> Vec<Sysctl> {
     );
     if what.router {
         let forwarding = path(V6, &what.macvlan, "forwarding");
-        let reason = "neighbour advertisements carry the Router flag only if the interface forwards";
-        for setting in table.iter_mut().filter(|setting| setting.path == forwarding) {
+        let reason =
+            "neighbour advertisements carry the Router flag only if the interface forwards";
+        for setting in table
+            .iter_mut()
+            .filter(|setting| setting.path == forwarding)
+        {
             *setting = single(&what.macvlan, "forwarding", 1, reason);
         }
     }
     if has(vips, true) {
-        let reason = "replies of other hosts to local clients come from a VIP, which is a local address";
+        let reason =
+            "replies of other hosts to local clients come from a VIP, which is a local address";
         table.extend(
             [what.macvlan.as_str(), "lo"]
                 .map(|interface| combined(V4, interface, "accept_local", 1, &[1], reason)),
@@ -205,15 +229,32 @@ pub fn required_for(what: &DesiredState, takes_v6: bool) -> Vec<Sysctl> {
     }
     if what.cluster_mac.is_multicast() {
         const NAME: &str = "drop_unicast_in_l2_multicast";
-        let reason = "while the nftables rules are flushed, the host must not accept packets sent to a multicast cluster MAC";
+        let reason = "while the nftables rules are flushed, the host must not accept packets sent \
+                      to a multicast cluster MAC";
         table.extend(has(vips, true).then(|| combined(V4, &what.interface, NAME, 1, &[1], reason)));
-        table.extend((has(vips, false) && takes_v6).then(|| single(&what.interface, NAME, 1, reason)));
+        table.extend(
+            (has(vips, false) && takes_v6).then(|| single(&what.interface, NAME, 1, reason)),
+        );
     }
-    if let Some(Gateway { interface, macvlan, addresses, .. }) = &what.gateway {
-        let more = for_interfaces(interface, macvlan, has(addresses, true), has(addresses, false), false);
+    if let Some(Gateway {
+        interface,
+        macvlan,
+        addresses,
+        ..
+    }) = &what.gateway
+    {
+        let more = for_interfaces(
+            interface,
+            macvlan,
+            has(addresses, true),
+            has(addresses, false),
+            false,
+        );
         // Skip duplicates, because one of the settings applies to all interfaces.
         table.extend(
-            more.into_iter().filter(|new| !table.iter().any(|old| old.path == new.path)).collect::<Vec<_>>(),
+            more.into_iter()
+                .filter(|new| !table.iter().any(|old| old.path == new.path))
+                .collect::<Vec<_>>(),
         );
     }
     table
@@ -224,27 +265,42 @@ pub fn macvlan_forwarding(device: &str, is_enabled: bool) -> Sysctl {
     let reason = if is_enabled {
         "other hosts' replies to containers and VPN clients arrive on the macvlan interface"
     } else {
-        "while the nftables rules are flushed, the host must not forward packets that were flooded to all hosts"
+        "while the nftables rules are flushed, the host must not forward packets that were flooded \
+         to all hosts"
     };
     // The kernel only checks the setting of the ingress interface.
-    Sysctl { path: path(V4, device, "forwarding"), ..single(device, "forwarding", is_enabled.into(), reason) }
+    Sysctl {
+        path: path(V4, device, "forwarding"),
+        ..single(device, "forwarding", is_enabled.into(), reason)
+    }
 }
 
 /// Returns the setting for each interface of a host whose only global IPv6 addresses are VIPs.
 pub fn no_vip_as_source(device: &str) -> Sysctl {
-    let reason =
-        "the host's own connections must not come from a VIP, because other hosts would get the replies";
-    Sysctl { optional: true, ..single(device, "use_oif_addrs_only", 1, reason) }
+    let reason = "the host's own connections must not come from a VIP, because other hosts would \
+                  get the replies";
+    Sysctl {
+        optional: true,
+        ..single(device, "use_oif_addrs_only", 1, reason)
+    }
 }
 
 /// Returns the setting for another NIC in the subnet of an IPv4 VIP.
 pub fn no_arp_for_vips(device: &str) -> Sysctl {
-    let reason = "while the nftables rules are flushed, a second NIC must not answer ARP requests for a VIP";
-    Sysctl { optional: true, ..combined(V4, device, "arp_ignore", 1, &[1, 2, 8], reason) }
+    let reason =
+        "while the nftables rules are flushed, a second NIC must not answer ARP requests for a VIP";
+    Sysctl {
+        optional: true,
+        ..combined(V4, device, "arp_ignore", 1, &[1, 2, 8], reason)
+    }
 }
 
 /// Returns the settings for hosts that DNAT to real servers. `devices` are the interfaces facing clients and servers.
-pub fn forwarding<'a>(devices: impl IntoIterator<Item = &'a str>, has_v4: bool, has_v6: bool) -> Vec<Sysctl> {
+pub fn forwarding<'a>(
+    devices: impl IntoIterator<Item = &'a str>,
+    has_v4: bool,
+    has_v6: bool,
+) -> Vec<Sysctl> {
     let mut table = Vec::new();
     for device in devices {
         if has_v4 {
@@ -270,8 +326,8 @@ pub fn forwarding<'a>(devices: impl IntoIterator<Item = &'a str>, has_v4: bool, 
                     device,
                     "force_forwarding",
                     1,
-                    "the host forwards IPv6 packets between clients and real servers without becoming a \
-                     router",
+                    "the host forwards IPv6 packets between clients and real servers without \
+                     becoming a router",
                 )
             });
         }
@@ -325,17 +381,28 @@ mod tests {
     use super::*;
 
     fn find(table: &[Sysctl], path: &str) -> Sysctl {
-        table.iter().find(|s| s.path == path).unwrap_or_else(|| panic!("no {path}")).clone()
+        table
+            .iter()
+            .find(|s| s.path == path)
+            .unwrap_or_else(|| panic!("no {path}"))
+            .clone()
     }
 
     #[test]
     fn values_are_acceptable_and_paths_are_unique() {
-        for (v4, v6, tracked) in [(true, true, true), (true, false, false), (false, true, true)] {
+        for (v4, v6, tracked) in [
+            (true, true, true),
+            (true, false, false),
+            (false, true, true),
+        ] {
             let table = for_interfaces("eth0.7", "onemac0", v4, v6, tracked);
             for (n, setting) in table.iter().enumerate() {
                 assert!(setting.is_met(setting.value, Some(0)), "{setting:?}");
                 assert!(!setting.reason.contains("  "), "{setting:?}");
-                assert!(table[n + 1..].iter().all(|s| s.path != setting.path), "{setting:?} twice");
+                assert!(
+                    table[n + 1..].iter().all(|s| s.path != setting.path),
+                    "{setting:?} twice"
+                );
             }
         }
     }
@@ -346,26 +413,40 @@ mod tests {
         let ignore = find(&table, "net/ipv4/conf/eth0/arp_ignore");
         assert!(ignore.is_met(2, None) && ignore.is_met(8, None) && ignore.is_met(0, Some(1)));
         assert!(!ignore.is_met(0, Some(0)));
-        assert!(!ignore.is_met(1, Some(3)), "3 for all devices answers for every device's addresses");
+        assert!(
+            !ignore.is_met(1, Some(3)),
+            "3 for all devices answers for every device's addresses"
+        );
         let filter = find(&table, "net/ipv4/conf/onemac0/rp_filter");
         let tracked = for_interfaces("eth0", "onemac0", true, true, true);
-        let half_closed = find(&tracked, "net/netfilter/nf_conntrack_tcp_timeout_close_wait");
+        let half_closed = find(
+            &tracked,
+            "net/netfilter/nf_conntrack_tcp_timeout_close_wait",
+        );
         assert!(half_closed.is_met(3600, None) && !half_closed.is_met(60, None));
-        assert!(filter.is_met(2, Some(1)) && !filter.is_met(0, Some(1)) && !filter.is_met(1, Some(0)));
+        assert!(
+            filter.is_met(2, Some(1)) && !filter.is_met(0, Some(1)) && !filter.is_met(1, Some(0))
+        );
     }
 
     #[test]
     fn disables_ipv6_without_ipv6_vip() {
         let table = for_interfaces("eth0", "onemac0", true, false, false);
-        let v6: Vec<&str> =
-            table.iter().map(|s| s.path.as_str()).filter(|p| p.starts_with("net/ipv6")).collect();
+        let v6: Vec<&str> = table
+            .iter()
+            .map(|s| s.path.as_str())
+            .filter(|p| p.starts_with("net/ipv6"))
+            .collect();
         assert_eq!(v6, ["net/ipv6/conf/onemac0/disable_ipv6"]);
     }
 
     #[test]
     fn leaves_service_interface_alone_without_ipv4_vip() {
         let table = for_interfaces("eth0", "onemac0", false, true, false);
-        assert!(table.iter().all(|s| !s.path.contains("/eth0/")), "{table:#?}");
+        assert!(
+            table.iter().all(|s| !s.path.contains("/eth0/")),
+            "{table:#?}"
+        );
         find(&table, "net/ipv4/conf/onemac0/arp_ignore");
     }
 }

@@ -155,7 +155,10 @@ impl Data {
 impl KeyType {
     /// Whether the type is declared with a `typeof` expression.
     pub(crate) fn is_typeof(self) -> bool {
-        matches!(self, Self::Time | Self::Slice { .. } | Self::Raw(_) | Self::RawPair(..))
+        matches!(
+            self,
+            Self::Time | Self::Slice { .. } | Self::Raw(_) | Self::RawPair(..)
+        )
     }
 
     /// Formats the set's type declaration in nft syntax.
@@ -189,7 +192,10 @@ impl Hook {
             other => other.to_string(),
         };
         let kind = self.place.kind().to_string_lossy();
-        format!("type {kind} hook {} priority {priority}; policy accept;", self.place.to_nft())
+        format!(
+            "type {kind} hook {} priority {priority}; policy accept;",
+            self.place.to_nft()
+        )
     }
 }
 
@@ -237,7 +243,10 @@ impl Statement {
                     Op::Eq
                         if matches!(
                             left,
-                            Expr::Ip4Fragment | Expr::Ip4FragmentOffset | Expr::Bits(..) | Expr::Bits4(..)
+                            Expr::Ip4Fragment
+                                | Expr::Ip4FragmentOffset
+                                | Expr::Bits(..)
+                                | Expr::Bits4(..)
                         ) =>
                     {
                         "== "
@@ -254,14 +263,22 @@ impl Statement {
             Self::Update(set, key) => format!("update @{set} {{ {} }}", key.to_nft()),
             Self::UpdateMap(map, key, number, time) => {
                 let time = time.map(|time| format!(" timeout {}", duration(time.as_millis())));
-                format!("update @{map} {{ {}{} : {number:#x} }}", key.to_nft(), time.unwrap_or_default())
+                format!(
+                    "update @{map} {{ {}{} : {number:#x} }}",
+                    key.to_nft(),
+                    time.unwrap_or_default()
+                )
             }
             Self::DeleteFromMap(map, key, number) => {
                 format!("delete @{map} {{ {} : {number:#x} }}", key.to_nft())
             }
             Self::SetMac(field, mac) => format!("{} set {mac}", field.to_nft()),
             Self::SetRaw(place, bytes) => {
-                format!("{} set {}", place.to_nft(), Value::Raw(bytes.clone()).to_nft())
+                format!(
+                    "{} set {}",
+                    place.to_nft(),
+                    Value::Raw(bytes.clone()).to_nft()
+                )
             }
             Self::SetMacFrom(field, key, map) => {
                 format!("{} set {} map @{map}", field.to_nft(), key.to_nft())
@@ -283,7 +300,11 @@ impl Statement {
             Self::HasLabel(label) => format!("ct label {}", *label as u32),
             Self::SetDestination(address) => format!("ip daddr set {address}"),
             Self::KeepDestination(field) => {
-                let family = if *field == Field::IpDaddr { "ip" } else { "ip6" };
+                let family = if *field == Field::IpDaddr {
+                    "ip"
+                } else {
+                    "ip6"
+                };
                 format!("dnat {family} to {}", field.to_nft())
             }
             Self::Translated => "ct status dnat".into(),
@@ -329,9 +350,13 @@ impl Expr {
             Self::Jhash { of, modulus, seed } => {
                 let of = match of {
                     HashInput::One(bytes) => bytes.to_nft(),
-                    HashInput::Masked(Part::Field(field)) => format!("{} & 255.255.255.0", field.to_nft()),
+                    HashInput::Masked(Part::Field(field)) => {
+                        format!("{} & 255.255.255.0", field.to_nft())
+                    }
                     HashInput::Masked(raw) => format!("{} & 0xffffff00", raw.to_nft()),
-                    HashInput::Both(first, second) => format!("{} . {}", first.to_nft(), second.to_nft()),
+                    HashInput::Both(first, second) => {
+                        format!("{} . {}", first.to_nft(), second.to_nft())
+                    }
                 };
                 format!("jhash {of} mod {modulus} seed {seed:#x}")
             }
@@ -413,7 +438,9 @@ impl Value {
             Self::Mac(mac) => mac.to_string(),
             Self::Ipv4(a) => a.to_string(),
             Self::Ipv6(a) => a.to_string(),
-            Self::Named(_, name) | Self::Named2(_, name) | Self::Named4(_, name) => (*name).to_owned(),
+            Self::Named(_, name) | Self::Named2(_, name) | Self::Named4(_, name) => {
+                (*name).to_owned()
+            }
             Self::Number2(number) => number.to_string(),
             Self::Number(number) => format!("{number:#x}"),
             Self::Raw(bytes) => hex(bytes),
@@ -461,7 +488,13 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 fn duration(ms: u128) -> String {
     let mut text = String::new();
     let mut rest = ms;
-    for (unit, name) in [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")] {
+    for (unit, name) in [
+        (86_400_000, "d"),
+        (3_600_000, "h"),
+        (60_000, "m"),
+        (1_000, "s"),
+        (1, "ms"),
+    ] {
         if rest >= unit {
             let _ = write!(text, "{}{name}", rest / unit);
             rest %= unit;

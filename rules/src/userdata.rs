@@ -33,15 +33,20 @@ impl Rule {
 
 impl KeyType {
     fn is_host_order(self) -> bool {
-        matches!(self, Self::Time | Self::InterfaceIndex | Self::Mark | Self::Priority | Self::Slice { .. })
+        matches!(
+            self,
+            Self::Time | Self::InterfaceIndex | Self::Mark | Self::Priority | Self::Slice { .. }
+        )
     }
 
     /// Returns the byte order that nft stores for the key.
     fn order(self) -> u32 {
         match self {
-            Self::RawPair(..) | Self::Protocol | Self::ProtocolPort | Self::Ipv4Port | Self::Ipv6Port => {
-                ORDER_NONE
-            }
+            Self::RawPair(..)
+            | Self::Protocol
+            | Self::ProtocolPort
+            | Self::Ipv4Port
+            | Self::Ipv6Port => ORDER_NONE,
             _ if self.is_host_order() => ORDER_HOST,
             _ => ORDER_NETWORK,
         }
@@ -52,7 +57,10 @@ impl KeyType {
         match self {
             // The parameters are the type (incremental), modulus and offset.
             Self::Slice { of } => Some(expression_userdata(EXPR_NUMGEN, &numbers(&[0, of, 0]))),
-            Self::Time => Some(expression_userdata(EXPR_META, &numbers(&[NFT_META_TIME_NS as u32]))),
+            Self::Time => Some(expression_userdata(
+                EXPR_META,
+                &numbers(&[NFT_META_TIME_NS as u32]),
+            )),
             Self::Raw(raw) => Some(payload_userdata(raw)),
             Self::RawPair(first, second) => {
                 let mut parts = Vec::new();
@@ -74,7 +82,10 @@ impl KeyType {
 /// length in bits.
 fn payload_userdata(raw: RawField) -> Vec<u8> {
     let base = raw.base.number() + 1;
-    expression_userdata(EXPR_PAYLOAD, &numbers(&[0, 0, base, raw.offset * 8, raw.len * 8]))
+    expression_userdata(
+        EXPR_PAYLOAD,
+        &numbers(&[0, 0, base, raw.offset * 8, raw.len * 8]),
+    )
 }
 
 /// Encodes an expression's kind and parts as user data.
@@ -100,18 +111,30 @@ impl Set {
     /// Whether user data from the kernel has this set's declaration, with any comment.
     pub(crate) fn is_declared_by(&self, found: &[u8]) -> bool {
         let is_declaration = |(kind, _): &(u32, &[u8])| *kind != sys::NFTNL_UDATA_SET_COMMENT;
-        entries(&self.userdata()).filter(is_declaration).eq(entries(found).filter(is_declaration))
+        entries(&self.userdata())
+            .filter(is_declaration)
+            .eq(entries(found).filter(is_declaration))
     }
 
     /// Encodes the key's byte order and expression, and the set's comment, as user data.
     pub(crate) fn userdata(&self) -> Vec<u8> {
         let mut data = Vec::new();
-        put_u32(&mut data, sys::NFTNL_UDATA_SET_KEYBYTEORDER, self.key.order());
+        put_u32(
+            &mut data,
+            sys::NFTNL_UDATA_SET_KEYBYTEORDER,
+            self.key.order(),
+        );
         match self.data {
             None => {}
-            Some(DataType::Verdict) => put_u32(&mut data, sys::NFTNL_UDATA_SET_DATABYTEORDER, ORDER_NONE),
-            Some(DataType::Mac) => put_u32(&mut data, sys::NFTNL_UDATA_SET_DATABYTEORDER, ORDER_NETWORK),
-            Some(DataType::Mark) => put_u32(&mut data, sys::NFTNL_UDATA_SET_DATABYTEORDER, ORDER_HOST),
+            Some(DataType::Verdict) => {
+                put_u32(&mut data, sys::NFTNL_UDATA_SET_DATABYTEORDER, ORDER_NONE)
+            }
+            Some(DataType::Mac) => {
+                put_u32(&mut data, sys::NFTNL_UDATA_SET_DATABYTEORDER, ORDER_NETWORK)
+            }
+            Some(DataType::Mark) => {
+                put_u32(&mut data, sys::NFTNL_UDATA_SET_DATABYTEORDER, ORDER_HOST)
+            }
         }
         if let Some(expression) = self.key.declared_by() {
             put(&mut data, sys::NFTNL_UDATA_SET_KEY_TYPEOF, &expression);
@@ -119,8 +142,12 @@ impl Set {
         if let Some(kind) = self.data {
             let expression = match kind {
                 DataType::Verdict => expression_userdata(EXPR_VERDICT, &[]),
-                DataType::Mac => expression_userdata(EXPR_PAYLOAD, &numbers(&[PROTO_ETHER, ETHER_DADDR])),
-                DataType::Mark => expression_userdata(EXPR_META, &numbers(&[libc::NFT_META_MARK as u32])),
+                DataType::Mac => {
+                    expression_userdata(EXPR_PAYLOAD, &numbers(&[PROTO_ETHER, ETHER_DADDR]))
+                }
+                DataType::Mark => {
+                    expression_userdata(EXPR_META, &numbers(&[libc::NFT_META_MARK as u32]))
+                }
             };
             // nft stores no expression for sets declared with `type` instead of `typeof`.
             if self.key.is_typeof() {

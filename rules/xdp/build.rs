@@ -19,7 +19,8 @@ fn main() {
         Some(_) => {}
         None => {
             println!(
-                "cargo::warning=clang was not found, so `xdp` in the config file will have no effect (apt-get install clang)"
+                "cargo::warning=clang was not found, so `xdp` in the config file will have no \
+                 effect (apt-get install clang)"
             );
             // Rerun if clang is installed later. Watch the directory, because watching a missing path would trigger a
             // full rebuild every time.
@@ -33,16 +34,24 @@ fn main() {
 /// Returns `CLANG`, or else the first of the usual clang binary names that can be run.
 fn clang() -> Option<String> {
     let versions = (14..=22).rev().map(|version| format!("clang-{version}"));
-    let names = env::var("CLANG").into_iter().chain(["clang".to_owned()]).chain(versions);
-    names
+    let names = env::var("CLANG")
         .into_iter()
-        .find(|name| Command::new(name).arg("--version").output().is_ok_and(|o| o.status.success()))
+        .chain(["clang".to_owned()])
+        .chain(versions);
+    names.into_iter().find(|name| {
+        Command::new(name)
+            .arg("--version")
+            .output()
+            .is_ok_and(|o| o.status.success())
+    })
 }
 
 fn compiles(clang: &str, out: &Path) -> bool {
     // v3 provides the 32-bit arithmetic that the hash uses. Linux has supported it since 5.1.
-    let flags =
-        ["-O2", "-mcpu=v3", "-g", "-target", "bpf", "-Wall", "-Wextra", "-Werror", "-c", SOURCE, "-o"];
+    let flags = [
+        "-O2", "-mcpu=v3", "-g", "-target", "bpf", "-Wall", "-Wextra", "-Werror", "-c", SOURCE,
+        "-o",
+    ];
     match Command::new(clang).args(flags).arg(out).output() {
         Ok(done) if done.status.success() => true,
         Ok(done) => {

@@ -14,11 +14,13 @@ use crate::process::Process;
 pub fn binary() -> Result<PathBuf> {
     let path = match std::env::var_os("ONEMAC_BIN") {
         Some(path) => PathBuf::from(path),
-        None => sibling_binary(&std::env::current_exe()?).context("this program is in no build directory")?,
+        None => sibling_binary(&std::env::current_exe()?)
+            .context("this program is in no build directory")?,
     };
     ensure!(
         path.is_file(),
-        "{} does not exist. Build it with `cargo build --workspace`, or set ONEMAC_BIN to another binary.",
+        "{} does not exist. Build it with `cargo build --workspace`, or set ONEMAC_BIN to another \
+         binary.",
         path.display()
     );
     Ok(path.canonicalize()?)
@@ -28,7 +30,11 @@ pub fn binary() -> Result<PathBuf> {
 /// `target/debug/onemac-lab` both map to `target/debug/onemac`.
 fn sibling_binary(program: &Path) -> Option<PathBuf> {
     let dir = program.parent()?;
-    let dir = if dir.ends_with("deps") || dir.ends_with("examples") { dir.parent()? } else { dir };
+    let dir = if dir.ends_with("deps") || dir.ends_with("examples") {
+        dir.parent()?
+    } else {
+        dir
+    };
     Some(dir.join("onemac"))
 }
 
@@ -46,8 +52,15 @@ mod tests {
 
     #[test]
     fn finds_the_build_directory() {
-        for program in ["/t/debug/deps/shares-0123", "/t/debug/examples/demo", "/t/debug/onemac-lab"] {
-            assert_eq!(sibling_binary(Path::new(program)), Some(PathBuf::from("/t/debug/onemac")));
+        for program in [
+            "/t/debug/deps/shares-0123",
+            "/t/debug/examples/demo",
+            "/t/debug/onemac-lab",
+        ] {
+            assert_eq!(
+                sibling_binary(Path::new(program)),
+                Some(PathBuf::from("/t/debug/onemac"))
+            );
         }
     }
 }

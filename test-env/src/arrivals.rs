@@ -28,9 +28,15 @@ impl ArrivalCounters {
             )
         };
         // onemac's chains have priority -300, and conntrack has priority -200.
-        let text = format!("table inet arrivals {{\n{}{}}}\n", chain("came", -310), chain("passed", -290));
+        let text = format!(
+            "table inet arrivals {{\n{}{}}}\n",
+            chain("came", -310),
+            chain("passed", -290)
+        );
         netns.run("nft", &[&text])?;
-        Ok(Self { netns: netns.clone() })
+        Ok(Self {
+            netns: netns.clone(),
+        })
     }
 
     /// Returns the number of packets that passed the interface's ingress rules.
@@ -50,8 +56,12 @@ impl ArrivalCounters {
     }
 
     fn count(&self, what: &str) -> Result<u64> {
-        let text = self.netns.run("nft", &["list", "table", "inet", "arrivals"])?;
-        let lines = text.lines().filter(|line| line.contains(&format!("comment \"{what}")));
+        let text = self
+            .netns
+            .run("nft", &["list", "table", "inet", "arrivals"])?;
+        let lines = text
+            .lines()
+            .filter(|line| line.contains(&format!("comment \"{what}")));
         lines
             .map(|line| {
                 let (_, rest) = line.split_once("packets ").context("no counter")?;

@@ -20,7 +20,10 @@ impl BackgroundSender {
     /// Starts sending.
     #[must_use]
     pub fn start(host: &Host) -> Self {
-        let chatter = Self { stop: Arc::default(), sent: Arc::default() };
+        let chatter = Self {
+            stop: Arc::default(),
+            sent: Arc::default(),
+        };
         let (stop, sent) = (Arc::clone(&chatter.stop), Arc::clone(&chatter.sent));
         let netns = host.netns().clone();
         thread::spawn(move || {

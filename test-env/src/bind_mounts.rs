@@ -25,14 +25,27 @@ done
 ///
 /// # Errors
 /// Returns an error if one of the directories cannot be created.
-pub fn command_with_mounts(netns: &Netns, dir: &Path, places: &[&str], script: &str) -> Result<Command> {
+pub fn command_with_mounts(
+    netns: &Netns,
+    dir: &Path,
+    places: &[&str],
+    script: &str,
+) -> Result<Command> {
     for place in places {
         fs::create_dir_all(dir.join(place.trim_start_matches('/')))?;
     }
     let mut command = netns.command("unshare");
     // Keep the shell as PID 1, because a process that changes its user would otherwise outlive its parent.
     let script = format!("{PREPARE}{script}\nexit $?");
-    command.args(["--mount", "--pid", "--fork", "--kill-child", "sh", "-c", &script]);
+    command.args([
+        "--mount",
+        "--pid",
+        "--fork",
+        "--kill-child",
+        "sh",
+        "-c",
+        &script,
+    ]);
     command.env("DIR", dir).env("PLACES", places.join(" "));
     Ok(command)
 }

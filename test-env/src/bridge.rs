@@ -67,7 +67,12 @@ impl Switch {
     /// # Errors
     /// Returns an error if the port does not exist.
     pub fn set_port(&self, port: &str, up: bool) -> Result<()> {
-        self.netns.ip(&format!("link set {port} {}", if up { "up" } else { "down" })).map(drop)
+        self.netns
+            .ip(&format!(
+                "link set {port} {}",
+                if up { "up" } else { "down" }
+            ))
+            .map(drop)
     }
 
     /// Blocks all frames between two groups of ports, as if a link between two switches had failed. All other ports can
@@ -90,7 +95,9 @@ impl Switch {
     /// # Errors
     /// Returns an error if no such rules exist.
     pub fn heal_partition(&self) -> Result<()> {
-        self.netns.run("nft", &["delete", "table", "bridge", "lab"]).map(drop)
+        self.netns
+            .run("nft", &["delete", "table", "bridge", "lab"])
+            .map(drop)
     }
 
     /// Starts recording every change to the forwarding table, in the order in which the kernel reports them.
@@ -108,8 +115,15 @@ impl Switch {
         };
         command.args(["-n", self.netns.name(), "monitor", "fdb"]);
         let process = Process::start(command, "bridge monitor", &log, false)?;
-        let mut watch = FdbWatch { process, log, netns: self.netns.clone(), marks: 0 };
-        watch.sync().context("the watch on the forwarding table does not report")?;
+        let mut watch = FdbWatch {
+            process,
+            log,
+            netns: self.netns.clone(),
+            marks: 0,
+        };
+        watch
+            .sync()
+            .context("the watch on the forwarding table does not report")?;
         Ok(watch)
     }
 }
@@ -132,7 +146,11 @@ impl FdbWatch {
     pub fn changes(&mut self) -> Result<Vec<String>> {
         self.sync()?;
         let text = std::fs::read_to_string(&self.log)?;
-        Ok(text.lines().filter(|line| !line.contains(MARK)).map(str::to_owned).collect())
+        Ok(text
+            .lines()
+            .filter(|line| !line.contains(MARK))
+            .map(str::to_owned)
+            .collect())
     }
 
     /// Returns the changes that mention `mac`.
@@ -140,7 +158,11 @@ impl FdbWatch {
     /// # Errors
     /// See [`Self::changes`].
     pub fn changes_for_mac(&mut self, mac: &str) -> Result<Vec<String>> {
-        Ok(self.changes()?.into_iter().filter(|line| line.contains(mac)).collect())
+        Ok(self
+            .changes()?
+            .into_iter()
+            .filter(|line| line.contains(mac))
+            .collect())
     }
 
     /// Adds a unique marker entry and waits until the monitor reports it, which guarantees that all earlier changes
@@ -148,14 +170,23 @@ impl FdbWatch {
     fn sync(&mut self) -> Result<()> {
         self.marks += 1;
         let mac = format!("{MARK}{:02x}:{:02x}", self.marks >> 8, self.marks & 0xff);
-        ensure!(self.process.is_running(), "bridge monitor ended: {}", self.process.log_tail(5));
+        ensure!(
+            self.process.is_running(),
+            "bridge monitor ended: {}",
+            self.process.log_tail(5)
+        );
         poll_until(Duration::from_secs(20), || {
             let netns = self.netns.name();
             crate::run(
                 "bridge",
-                &["-n", netns, "fdb", "replace", &mac, "dev", "router", "master", "static"],
+                &[
+                    "-n", netns, "fdb", "replace", &mac, "dev", "router", "master", "static",
+                ],
             )?;
-            crate::run("bridge", &["-n", netns, "fdb", "del", &mac, "dev", "router", "master"])?;
+            crate::run(
+                "bridge",
+                &["-n", netns, "fdb", "del", &mac, "dev", "router", "master"],
+            )?;
             Ok(std::fs::read_to_string(&self.log)?.contains(&mac))
         })?;
         Ok(())

@@ -47,9 +47,18 @@ impl Browser {
         let log = File::create(dir.join("browser.log"))?;
         // Chromium reads from descriptor 3 and writes to 4.
         let mut command = netns.command("sh");
-        command.args(["-c", "exec \"$0\" \"$@\" 3<&0 4>&1 </dev/null >&2", "chromium-headless-shell"]);
-        command.args(OPTIONS).arg(format!("--user-data-dir={}", dir.join("browser").display()));
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
+        command.args([
+            "-c",
+            "exec \"$0\" \"$@\" 3<&0 4>&1 </dev/null >&2",
+            "chromium-headless-shell",
+        ]);
+        command
+            .args(OPTIONS)
+            .arg(format!("--user-data-dir={}", dir.join("browser").display()));
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(log);
         let mut process = command.spawn().context("could not start Chromium")?;
         let to = process.stdin.take().context("no pipe")?;
         let from = BufReader::new(process.stdout.take().context("no pipe")?);
@@ -59,7 +68,13 @@ impl Browser {
             let mut messages = messages.filter_map(|message| serde_json::from_slice(&message).ok());
             messages.all(|message| heard.send(message).is_ok())
         });
-        let mut browser = Self { process, to, responses, session: None, last: 0 };
+        let mut browser = Self {
+            process,
+            to,
+            responses,
+            session: None,
+            last: 0,
+        };
         let page = json!({ "url": url, "width": 1000, "height": 1400 });
         let target = browser.request("Target.createTarget", &page)?;
         let attached = json!({ "targetId": target["targetId"], "flatten": true });
@@ -74,9 +89,14 @@ impl Browser {
     /// # Errors
     /// Returns an error if the expression throws or the browser has exited.
     pub fn evaluate(&mut self, expression: &str) -> Result<Value> {
-        let answer =
-            self.request("Runtime.evaluate", &json!({ "expression": expression, "returnByValue": true }))?;
-        ensure!(answer["exceptionDetails"].is_null(), "{expression}: {answer}");
+        let answer = self.request(
+            "Runtime.evaluate",
+            &json!({ "expression": expression, "returnByValue": true }),
+        )?;
+        ensure!(
+            answer["exceptionDetails"].is_null(),
+            "{expression}: {answer}"
+        );
         Ok(answer["result"]["value"].clone())
     }
 
@@ -85,7 +105,11 @@ impl Browser {
     /// # Errors
     /// See [`Self::evaluate`].
     pub fn text(&mut self) -> Result<String> {
-        Ok(self.evaluate("document.body.innerText")?.as_str().unwrap_or_default().to_owned())
+        Ok(self
+            .evaluate("document.body.innerText")?
+            .as_str()
+            .unwrap_or_default()
+            .to_owned())
     }
 
     /// Saves a screenshot of the page as a PNG file.
@@ -108,10 +132,14 @@ impl Browser {
         if let Some(session) = &self.session {
             message["sessionId"] = json!(session);
         }
-        self.to.write_all(&[message.to_string().as_bytes(), b"\0"].concat()).context("Chromium has ended")?;
+        self.to
+            .write_all(&[message.to_string().as_bytes(), b"\0"].concat())
+            .context("Chromium has ended")?;
         loop {
-            let answer =
-                self.responses.recv_timeout(TIMEOUT).with_context(|| format!("no answer to {method}"))?;
+            let answer = self
+                .responses
+                .recv_timeout(TIMEOUT)
+                .with_context(|| format!("no answer to {method}"))?;
             if answer["id"] == self.last {
                 ensure!(answer["error"].is_null(), "{method}: {}", answer["error"]);
                 return Ok(answer["result"].clone());

@@ -49,7 +49,8 @@ impl Capture {
     pub fn start(netns: &Netns, device: &str) -> Result<Self> {
         let started = (Instant::now(), SystemTime::now());
         let socket = netns.within(|| packet_socket(device, libc::ETH_P_ALL))?;
-        setsockopt(&socket, sockopt::RcvBufForce, &BUFFER).context("could not enlarge the tap's buffer")?;
+        setsockopt(&socket, sockopt::RcvBufForce, &BUFFER)
+            .context("could not enlarge the tap's buffer")?;
         setsockopt(&socket, sockopt::ReceiveTimestampns, &true)?;
         socket.set_read_timeout(Some(Duration::from_millis(20)))?;
         let frames = Arc::new(Mutex::new(Vec::new()));
@@ -58,12 +59,20 @@ impl Capture {
             let (frames, stop) = (Arc::clone(&frames), Arc::clone(&stop));
             thread::spawn(move || record(&socket.into(), started, &frames, &stop))
         };
-        Ok(Self { frames, stop, thread: Some(thread) })
+        Ok(Self {
+            frames,
+            stop,
+            thread: Some(thread),
+        })
     }
 
     /// Returns the number of frames captured so far that match `condition`.
     pub fn count(&self, mut condition: impl FnMut(&Frame) -> bool) -> usize {
-        self.frames.lock().iter().filter(|frame| condition(frame)).count()
+        self.frames
+            .lock()
+            .iter()
+            .filter(|frame| condition(frame))
+            .count()
     }
 
     /// Discards the frames recorded so far.
@@ -78,7 +87,9 @@ impl Capture {
     pub fn stop(mut self) -> Result<Vec<Frame>> {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            thread.join().map_err(|_| anyhow::anyhow!("the tap's reader panicked"))??;
+            thread
+                .join()
+                .map_err(|_| anyhow::anyhow!("the tap's reader panicked"))??;
         }
         let frames = std::mem::take(&mut *self.frames.lock());
         Ok(frames)
@@ -110,30 +121,55 @@ fn record(
         }
     }
     let lost = lost_frames(socket)?;
-    ensure!(lost == 0, "the tap lost {lost} frames: its counts prove nothing");
+    ensure!(
+        lost == 0,
+        "the tap lost {lost} frames: its counts prove nothing"
+    );
     Ok(())
 }
 
 /// Reads one frame. The kernel stamps it with the wall clock, which `started` relates to the monotonic clock.
-fn receive(socket: &OwnedFd, buffer: &mut [u8], started: (Instant, SystemTime)) -> nix::Result<Frame> {
+fn receive(
+    socket: &OwnedFd,
+    buffer: &mut [u8],
+    started: (Instant, SystemTime),
+) -> nix::Result<Frame> {
     let (mut data, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(TimeSpec));
-    let message =
-        sys::recvmsg::<LinkAddr>(socket.as_raw_fd(), &mut data, Some(&mut control), MsgFlags::empty())?;
+    let message = sys::recvmsg::<LinkAddr>(
+        socket.as_raw_fd(),
+        &mut data,
+        Some(&mut control),
+        MsgFlags::empty(),
+    )?;
     let elapsed = message.cmsgs()?.find_map(|control| match control {
-        ControlMessageOwned::ScmTimestampns(time) => {
-            Some((UNIX_EPOCH + Duration::from(time)).duration_since(started.1).unwrap_or_default())
-        }
+        ControlMessageOwned::ScmTimestampns(time) => Some(
+            (UNIX_EPOCH + Duration::from(time))
+                .duration_since(started.1)
+                .unwrap_or_default(),
+        ),
         _ => None,
     });
-    let outgoing = message.address.is_some_and(|from| from.pkttype() == libc::PACKET_OUTGOING);
-    let (length, at) = (message.bytes, elapsed.map_or_else(Instant::now, |elapsed| started.0 + elapsed));
-    Ok(Frame { at, outgoing, data: buffer[..length].to_vec() })
+    let outgoing = message
+        .address
+        .is_some_and(|from| from.pkttype() == libc::PACKET_OUTGOING);
+    let (length, at) = (
+        message.bytes,
+        elapsed.map_or_else(Instant::now, |elapsed| started.0 + elapsed),
+    );
+    Ok(Frame {
+        at,
+        outgoing,
+        data: buffer[..length].to_vec(),
+    })
 }
 
 /// Returns the number of frames that the kernel has dropped on this socket since it was opened. See `PACKET_STATISTICS`
 /// in packet(7).
 fn lost_frames(socket: &impl AsFd) -> Result<u32> {
-    let mut statistics = libc::tpacket_stats { tp_packets: 0, tp_drops: 0 };
+    let mut statistics = libc::tpacket_stats {
+        tp_packets: 0,
+        tp_drops: 0,
+    };
     let mut length = size_of::<libc::tpacket_stats>() as libc::socklen_t;
     // SAFETY: Both pointers refer to live local variables, and `length` is the size of the struct.
     let status = unsafe {

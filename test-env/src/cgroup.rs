@@ -25,7 +25,10 @@ impl Cgroup {
     /// Returns an error if CPU cgroups are unavailable or cannot be modified.
     pub fn with_cpu_quota(name: &str, percent: u32) -> Result<Self> {
         let group = Self::create("cpu", name)?;
-        let (period, allowed) = (CPU_PERIOD.as_micros(), (CPU_PERIOD * percent / 100).as_micros());
+        let (period, allowed) = (
+            CPU_PERIOD.as_micros(),
+            (CPU_PERIOD * percent / 100).as_micros(),
+        );
         if group.is_v1 {
             group.write("cpu.cfs_period_us", period)?;
             group.write("cpu.cfs_quota_us", allowed)?;
@@ -41,7 +44,14 @@ impl Cgroup {
     /// Returns an error if memory cgroups are unavailable or cannot be modified.
     pub fn with_memory_limit(name: &str, bytes: u64) -> Result<Self> {
         let group = Self::create("memory", name)?;
-        group.write(if group.is_v1 { "memory.limit_in_bytes" } else { "memory.max" }, bytes)?;
+        group.write(
+            if group.is_v1 {
+                "memory.limit_in_bytes"
+            } else {
+                "memory.max"
+            },
+            bytes,
+        )?;
         if group.is_v1 {
             // Also charge a process's existing memory to the cgroup, both anonymous pages and mapped files.
             let _ = group.write("memory.move_charge_at_immigrate", 3);
@@ -68,22 +78,30 @@ impl Cgroup {
         let is_v1 = v1_root.is_dir();
         if !is_v1 {
             // If the controller cannot be enabled, setting the limit fails.
-            let _ = fs::write(Path::new(ROOT).join("cgroup.subtree_control"), format!("+{controller}"));
+            let _ = fs::write(
+                Path::new(ROOT).join("cgroup.subtree_control"),
+                format!("+{controller}"),
+            );
         }
         let path = if is_v1 { v1_root } else { ROOT.into() }.join(name);
-        fs::create_dir(&path).with_context(|| format!("cannot create the cgroup {}", path.display()))?;
+        fs::create_dir(&path)
+            .with_context(|| format!("cannot create the cgroup {}", path.display()))?;
         Ok(Self { path, is_v1 })
     }
 
     fn write(&self, file: &str, value: impl ToString) -> Result<()> {
         let path = self.path.join(file);
-        fs::write(&path, value.to_string()).with_context(|| format!("cannot write {}", path.display()))
+        fs::write(&path, value.to_string())
+            .with_context(|| format!("cannot write {}", path.display()))
     }
 }
 
 impl Drop for Cgroup {
     fn drop(&mut self) {
-        for pid in fs::read_to_string(self.members_file()).unwrap_or_default().lines() {
+        for pid in fs::read_to_string(self.members_file())
+            .unwrap_or_default()
+            .lines()
+        {
             // This fails if the process has exited in the meantime.
             let _ = fs::write(self.path.with_file_name("cgroup.procs"), pid);
         }

@@ -86,8 +86,16 @@ impl fmt::Display for ClusterConfig {
         }
         writeln!(out, "hosts:")?;
         for host in &self.hosts {
-            writeln!(out, "  - name: {}\n    gossip: {}:7946", host.name, host.address)?;
-            writeln!(out, "    interface: {}\n    weight: {}", host.interface, host.weight)?;
+            writeln!(
+                out,
+                "  - name: {}\n    gossip: {}:7946",
+                host.name, host.address
+            )?;
+            writeln!(
+                out,
+                "    interface: {}\n    weight: {}",
+                host.interface, host.weight
+            )?;
         }
         out.write_str(&self.more)
     }

@@ -32,24 +32,44 @@ impl Lab {
         let watch = Prober::new(self.clients(), 50, 50).watch(QUERY_INTERVAL)?;
         let from = Instant::now();
         begin()?;
-        self.wait_until(&format!("{names:?} are blind, and others serve"), TIMEOUT, || {
-            let mut owned = 0;
-            for at in self.hosts() {
-                let status = at.status()?;
-                let blind = delivery_failures(&status);
-                ensure!(blind == names, "{} holds {blind:?} for blind", at.name());
-                let untold = which.iter().find(|(_, why)| !has_warning(&status, why));
-                ensure!(untold.is_none(), "{} does not say why: {}", at.name(), status["warnings"]);
-                let slices = owned_slices(&status)?;
-                ensure!(slices == 0 || !names.contains(&at.name()), "{} owns slices", at.name());
-                owned += slices;
-            }
-            ensure!(owned == u64::from(self.config().slices), "{owned} slices are owned");
-            Ok(true)
-        })?;
+        self.wait_until(
+            &format!("{names:?} are blind, and others serve"),
+            TIMEOUT,
+            || {
+                let mut owned = 0;
+                for at in self.hosts() {
+                    let status = at.status()?;
+                    let blind = delivery_failures(&status);
+                    ensure!(blind == names, "{} holds {blind:?} for blind", at.name());
+                    let untold = which.iter().find(|(_, why)| !has_warning(&status, why));
+                    ensure!(
+                        untold.is_none(),
+                        "{} does not say why: {}",
+                        at.name(),
+                        status["warnings"]
+                    );
+                    let slices = owned_slices(&status)?;
+                    ensure!(
+                        slices == 0 || !names.contains(&at.name()),
+                        "{} owns slices",
+                        at.name()
+                    );
+                    owned += slices;
+                }
+                ensure!(
+                    owned == u64::from(self.config().slices),
+                    "{owned} slices are owned"
+                );
+                Ok(true)
+            },
+        )?;
         let known = from.elapsed();
-        let others: Vec<String> =
-            self.hosts().iter().map(Host::name).filter(|name| !names.contains(name)).collect();
+        let others: Vec<String> = self
+            .hosts()
+            .iter()
+            .map(Host::name)
+            .filter(|name| !names.contains(name))
+            .collect();
         let others: Vec<&str> = others.iter().map(String::as_str).collect();
         self.wait_served("while others are blind", &others)?;
         let served = Instant::now();
@@ -59,7 +79,8 @@ impl Lab {
         log.ensure_no_duplicates(&format!("while {names:?} were blind"))?;
         let (silence, _) = log.longest_outage(from, served).context("nobody asked")?;
         eprintln!(
-            "{names:?}: blind for everybody after {known:.1?}, a client waited {silence:.1?} at most; back after {back:.1?}"
+            "{names:?}: blind for everybody after {known:.1?}, a client waited {silence:.1?} at \
+             most; back after {back:.1?}"
         );
         Ok(())
     }
@@ -71,16 +92,21 @@ impl Lab {
     /// Returns an error if a client gets a duplicate reply, or if the wait takes longer than a minute.
     pub fn wait_served(&self, when: &str, hosts: &[&str]) -> Result<Log> {
         let mut served = None;
-        self.wait_until(&format!("{hosts:?} to serve all clients {when}"), TIMEOUT, || {
-            let log = Prober::new(self.clients(), 100, 100).udp()?;
-            log.ensure_no_duplicates(when).map_err(|error| FatalError(format!("{error:#}")))?;
-            log.ensure_answered_once(when)?;
-            let shares = log.shares();
-            let serving: Vec<&str> = shares.keys().map(String::as_str).collect();
-            ensure!(serving == hosts, "served by {shares:?}");
-            served = Some(log);
-            Ok(true)
-        })?;
+        self.wait_until(
+            &format!("{hosts:?} to serve all clients {when}"),
+            TIMEOUT,
+            || {
+                let log = Prober::new(self.clients(), 100, 100).udp()?;
+                log.ensure_no_duplicates(when)
+                    .map_err(|error| FatalError(format!("{error:#}")))?;
+                log.ensure_answered_once(when)?;
+                let shares = log.shares();
+                let serving: Vec<&str> = shares.keys().map(String::as_str).collect();
+                ensure!(serving == hosts, "served by {shares:?}");
+                served = Some(log);
+                Ok(true)
+            },
+        )?;
         served.context("nobody was asked")
     }
 }
@@ -89,12 +115,17 @@ impl Lab {
 #[must_use]
 pub fn delivery_failures(status: &Value) -> Vec<&str> {
     let hosts = status["hosts"].as_array().into_iter().flatten();
-    hosts.filter(|host| host["blind"] == true).filter_map(|host| host["name"].as_str()).collect()
+    hosts
+        .filter(|host| host["blind"] == true)
+        .filter_map(|host| host["name"].as_str())
+        .collect()
 }
 
 /// Returns whether a status has a warning that contains `words`.
 #[must_use]
 pub fn has_warning(status: &Value, words: &str) -> bool {
     let warnings = status["warnings"].as_array().into_iter().flatten();
-    warnings.filter_map(|warning| warning["what"].as_str()).any(|what| what.contains(words))
+    warnings
+        .filter_map(|warning| warning["what"].as_str())
+        .any(|what| what.contains(words))
 }

@@ -23,14 +23,22 @@ pub(crate) fn save(host: &str, files: &[PathBuf]) -> io::Result<()> {
     let Some(dir) = test_dir() else { return Ok(()) };
     fs::create_dir_all(&dir)?;
     for file in files.iter().filter(|file| file.is_file()) {
-        fs::copy(file, dir.join(format!("{host}-{}", file.file_name().unwrap_or_default().display())))?;
+        fs::copy(
+            file,
+            dir.join(format!(
+                "{host}-{}",
+                file.file_name().unwrap_or_default().display()
+            )),
+        )?;
     }
     Ok(())
 }
 
 /// Nextest starts one process per test, with `--exact NAME`. A benchmark that a test starts has no such argument.
 fn test_dir() -> Option<PathBuf> {
-    let test = env::args().skip_while(|argument| argument != "--exact").nth(1)?;
+    let test = env::args()
+        .skip_while(|argument| argument != "--exact")
+        .nth(1)?;
     // GitHub rejects artifacts with colons in their paths.
     Some(PathBuf::from(env::var_os(EVIDENCE_DIR)?).join(test.replace("::", ".")))
 }

@@ -15,7 +15,11 @@ use crate::numbered::{Clients, Load, Outage};
 use crate::{Lab, Plan, Process, owned_slices};
 
 /// 500 addresses that each send a query every 20 ms, for a total of 25,000 queries per second.
-const LOAD: Load = Load { v4: 250, v6: 250, interval: Duration::from_millis(20) };
+const LOAD: Load = Load {
+    v4: 250,
+    v6: 250,
+    interval: Duration::from_millis(20),
+};
 /// Timeout for every client to be served again. After this, the cluster is considered not to have recovered.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Quiet period before and after the fault.
@@ -56,8 +60,12 @@ pub const FAULTS: &[Fault] = &[
         lab.wait_settled()?;
         lab.host(2).start_agent()
     }),
-    lan("an agent is stopped for less than its lease", 4, |lab| pause(lab, Duration::from_millis(500))),
-    lan("an agent is stopped for longer than its lease", 4, |lab| pause(lab, Duration::from_secs(2))),
+    lan("an agent is stopped for less than its lease", 4, |lab| {
+        pause(lab, Duration::from_millis(500))
+    }),
+    lan("an agent is stopped for longer than its lease", 4, |lab| {
+        pause(lab, Duration::from_secs(2))
+    }),
     lan("a cable is unplugged and plugged back in", 4, |lab| {
         lab.host(2).set_cable(false)?;
         wait_all_owned_by(lab, &[1, 3, 4])?;
@@ -69,8 +77,12 @@ pub const FAULTS: &[Fault] = &[
     lan("30 % of one host's incoming messages are lost", 4, |lab| {
         lose(lab, Direction::To, TrafficClass::AgentMessages, 30)
     }),
-    lan("one host cannot send gossip", 4, |lab| lose(lab, Direction::From, TrafficClass::Gossip, 100)),
-    lan("one host cannot receive gossip", 4, |lab| lose(lab, Direction::To, TrafficClass::Gossip, 100)),
+    lan("one host cannot send gossip", 4, |lab| {
+        lose(lab, Direction::From, TrafficClass::Gossip, 100)
+    }),
+    lan("one host cannot receive gossip", 4, |lab| {
+        lose(lab, Direction::To, TrafficClass::Gossip, 100)
+    }),
     lan("one host cannot send any messages", 4, |lab| {
         lose(lab, Direction::From, TrafficClass::AgentMessages, 100)
     }),
@@ -79,7 +91,12 @@ pub const FAULTS: &[Fault] = &[
     }),
     lan("30 % of all messages are lost", 4, |lab| {
         for host in lab.hosts() {
-            lab.switch().inject_loss(&host.port(), Direction::From, TrafficClass::AgentMessages, 30)?;
+            lab.switch().inject_loss(
+                &host.port(),
+                Direction::From,
+                TrafficClass::AgentMessages,
+                30,
+            )?;
         }
         sleep(EXPIRY * 2);
         lab.switch().clear_loss()
@@ -90,23 +107,36 @@ pub const FAULTS: &[Fault] = &[
         lab.host(2).set_gossip_cable(true)
     }),
     with_gossip_network("all hosts lose their gossip links", 4, |lab| {
-        lab.hosts().iter().try_for_each(|host| host.set_gossip_cable(false))?;
+        lab.hosts()
+            .iter()
+            .try_for_each(|host| host.set_gossip_cable(false))?;
         sleep(EXPIRY * 2);
-        lab.hosts().iter().try_for_each(|host| host.set_gossip_cable(true))
+        lab.hosts()
+            .iter()
+            .try_for_each(|host| host.set_gossip_cable(true))
     }),
-    with_gossip_network("one host loses its service link, but not gossip", 4, |lab| {
-        lab.host(2).set_cable(false)?;
-        wait_all_owned_by(lab, &[1, 3, 4])?;
-        lab.host(2).set_cable(true)
-    }),
-    with_gossip_network("one host's service link fails with the carrier up", 4, |lab| {
-        for way in [Direction::From, Direction::To] {
-            lab.switch().inject_loss(&lab.host(2).port(), way, TrafficClass::Frames, 100)?;
-        }
-        // The host has a carrier but receives nothing, so it reports itself as isolated.
-        wait_all_owned_by(lab, &[1, 3, 4])?;
-        lab.switch().clear_loss()
-    }),
+    with_gossip_network(
+        "one host loses its service link, but not gossip",
+        4,
+        |lab| {
+            lab.host(2).set_cable(false)?;
+            wait_all_owned_by(lab, &[1, 3, 4])?;
+            lab.host(2).set_cable(true)
+        },
+    ),
+    with_gossip_network(
+        "one host's service link fails with the carrier up",
+        4,
+        |lab| {
+            for way in [Direction::From, Direction::To] {
+                lab.switch()
+                    .inject_loss(&lab.host(2).port(), way, TrafficClass::Frames, 100)?;
+            }
+            // The host has a carrier but receives nothing, so it reports itself as isolated.
+            wait_all_owned_by(lab, &[1, 3, 4])?;
+            lab.switch().clear_loss()
+        },
+    ),
     lan("all CPUs are busy for ten seconds", 4, |lab| {
         let _busy = BusyLoops::start(lab, 6)?;
         sleep(Duration::from_secs(10));
@@ -149,11 +179,25 @@ pub const FAULTS: &[Fault] = &[
 ];
 
 const fn lan(name: &'static str, hosts: u8, inject: fn(&Lab) -> Result<()>) -> Fault {
-    Fault { name, hosts, separate_gossip: false, inject }
+    Fault {
+        name,
+        hosts,
+        separate_gossip: false,
+        inject,
+    }
 }
 
-const fn with_gossip_network(name: &'static str, hosts: u8, inject: fn(&Lab) -> Result<()>) -> Fault {
-    Fault { name, hosts, separate_gossip: true, inject }
+const fn with_gossip_network(
+    name: &'static str,
+    hosts: u8,
+    inject: fn(&Lab) -> Result<()>,
+) -> Fault {
+    Fault {
+        name,
+        hosts,
+        separate_gossip: true,
+        inject,
+    }
 }
 
 impl Fault {
@@ -172,7 +216,11 @@ impl Fault {
     /// See [`Self::run`].
     pub fn run_and_inspect(&self, look: impl FnOnce(&Lab)) -> Result<Outcome> {
         let plan = Plan::hosts(self.hosts).default_timing();
-        let lab = Lab::build(&if self.separate_gossip { plan.with_gossip_network() } else { plan })?;
+        let lab = Lab::build(&if self.separate_gossip {
+            plan.with_gossip_network()
+        } else {
+            plan
+        })?;
         lab.start_responders()?;
         lab.start_agents()?;
         lab.wait_settled()?;
@@ -193,23 +241,43 @@ impl Fault {
         let ended = Instant::now();
         let results = clients.stop()?;
         look(&lab);
-        results.ensure_no_duplicates(self.name).inspect_err(|_| eprintln!("{}", lab.report()))?;
+        results
+            .ensure_no_duplicates(self.name)
+            .inspect_err(|_| eprintln!("{}", lab.report()))?;
         let shares = results.shares();
-        ensure!(shares.len() == usize::from(self.hosts), "in the end these hosts serve: {shares:?}");
-        let silence = results.longest_outage(struck, ended).context("no clients")?;
+        ensure!(
+            shares.len() == usize::from(self.hosts),
+            "in the end these hosts serve: {shares:?}"
+        );
+        let silence = results
+            .longest_outage(struck, ended)
+            .context("no clients")?;
         let silent_from_unix = results.unix_time(silence.from);
         let (sent, lost, duplicates) = (results.sent(), results.lost(), results.duplicates().len());
-        Ok(Outcome { sent, lost, duplicates, silence, silent_from_unix })
+        Ok(Outcome {
+            sent,
+            lost,
+            duplicates,
+            silence,
+            silent_from_unix,
+        })
     }
 }
 
 impl fmt::Display for Outcome {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { sent, lost, duplicates, silence, .. } = self;
+        let Self {
+            sent,
+            lost,
+            duplicates,
+            silence,
+            ..
+        } = self;
         let length = silence.length.as_secs_f64();
         write!(
             out,
-            "longest outage {length:.3} s; {lost} of {sent} queries lost, {duplicates} duplicate replies"
+            "longest outage {length:.3} s; {lost} of {sent} queries lost, {duplicates} duplicate \
+             replies"
         )
     }
 }
@@ -221,7 +289,8 @@ fn pause(lab: &Lab, span: Duration) -> Result<()> {
 }
 
 fn lose(lab: &Lab, way: Direction, what: TrafficClass, percent: u8) -> Result<()> {
-    lab.switch().inject_loss(&lab.host(2).port(), way, what, percent)?;
+    lab.switch()
+        .inject_loss(&lab.host(2).port(), way, what, percent)?;
     sleep(EXPIRY * 2);
     lab.switch().clear_loss()
 }
@@ -230,18 +299,28 @@ fn lose(lab: &Lab, way: Direction, what: TrafficClass, percent: u8) -> Result<()
 fn stop_agents(lab: &Lab, hosts: &[usize]) -> Result<()> {
     for host in hosts {
         let status = lab.host(*host).stop_agent()?;
-        ensure!(status.success(), "{status}:\n{}", lab.host(*host).agent_log(20));
+        ensure!(
+            status.success(),
+            "{status}:\n{}",
+            lab.host(*host).agent_log(20)
+        );
     }
     lab.wait_settled().map(drop)
 }
 
 fn wait_all_owned_by(lab: &Lab, hosts: &[usize]) -> Result<()> {
     let all = u64::from(lab.config().slices);
-    lab.wait_until("the others have divided its share", RECOVERY_TIMEOUT, || {
-        let owned: Result<Vec<u64>> =
-            hosts.iter().map(|host| owned_slices(&lab.host(*host).status()?)).collect();
-        Ok(owned?.iter().sum::<u64>() == all)
-    })
+    lab.wait_until(
+        "the others have divided its share",
+        RECOVERY_TIMEOUT,
+        || {
+            let owned: Result<Vec<u64>> = hosts
+                .iter()
+                .map(|host| owned_slices(&lab.host(*host).status()?))
+                .collect();
+            Ok(owned?.iter().sum::<u64>() == all)
+        },
+    )
     .map(drop)
 }
 
@@ -262,6 +341,8 @@ impl BusyLoops {
             command.args(["-c", "while :; do :; done"]);
             Process::start(command, "a busy loop", &lab.dir().join("busy.log"), false)
         };
-        Ok(Self { _loops: (0..count).map(|_| start()).collect::<Result<_>>()? })
+        Ok(Self {
+            _loops: (0..count).map(|_| start()).collect::<Result<_>>()?,
+        })
     }
 }

@@ -42,7 +42,12 @@ pub struct FloodKind {
 ///
 /// # Errors
 /// Returns an error if the cluster does not converge or nothing was recorded.
-pub fn kinds(lab: &Lab, victim: &Host, surroundings: AgentOptions, peer: &Host) -> Result<Vec<FloodKind>> {
+pub fn kinds(
+    lab: &Lab,
+    victim: &Host,
+    surroundings: AgentOptions,
+    peer: &Host,
+) -> Result<Vec<FloodKind>> {
     let started_anew = |surroundings| {
         victim.stop_agent()?;
         let taps = Taps::start(lab)?;
@@ -64,14 +69,18 @@ pub fn kinds_from_recordings(
     earlier: &Recording,
     present: &Recording,
 ) -> Result<Vec<FloodKind>> {
-    let at_victim = |recording: &Recording| recording.get(&victim.name()).cloned().unwrap_or_default();
+    let at_victim =
+        |recording: &Recording| recording.get(&victim.name()).cloned().unwrap_or_default();
     let (earlier, present) = (at_victim(earlier), at_victim(present));
     let (us, them) = (mac(addr::NEIGHBOUR_MAC), mac(&victim.mac()));
     let to = (victim.v4().into(), PORT);
-    let datagram = |from: Ipv4Addr, payload: &[u8]| udp_datagram(us, them, (from.into(), PORT), to, payload);
+    let datagram =
+        |from: Ipv4Addr, payload: &[u8]| udp_datagram(us, them, (from.into(), PORT), to, payload);
     let recorded = |frames: &[Frame]| -> Vec<Vec<u8>> {
         let between = Some((peer.v4().into(), victim.v4().into()));
-        let said = frames.iter().filter(|frame| addresses(&frame.data) == between);
+        let said = frames
+            .iter()
+            .filter(|frame| addresses(&frame.data) == between);
         said.filter(|frame| frame.data.get(36..38) == Some(&PORT.to_be_bytes()))
             // Rebuild the frame, because its checksum is incomplete if it never went through a physical NIC.
             .filter_map(|frame| Some(datagram(peer.v4(), frame.data.get(HEADERS..)?)))
@@ -89,7 +98,9 @@ pub fn kinds_from_recordings(
         frame
     });
     let noise = |from: Ipv4Addr| {
-        (0..64u8).map(|i| datagram(from, &[&[i % 4][..], &[i.wrapping_mul(37); 150]].concat())).collect()
+        (0..64u8)
+            .map(|i| datagram(from, &[&[i % 4][..], &[i.wrapping_mul(37); 150]].concat()))
+            .collect()
     };
     let mut rng = Rng::new(1);
     // The sizes range up to the maximum payload of a frame.
@@ -99,17 +110,43 @@ pub fn kinds_from_recordings(
     });
     let sizes = sizes.collect();
     let kinds = vec![
-        FloodKind { name: "junk from an unknown address", frames: noise(addr::NEIGHBOUR4) },
-        FloodKind { name: "forged from a host's address", frames: noise(peer.v4()) },
-        FloodKind { name: "forged, of all sizes", frames: sizes },
-        FloodKind { name: "replayed", frames: recorded(&present) },
-        FloodKind { name: "recorded from an earlier run (triggers handshakes)", frames: recorded(&earlier) },
-        FloodKind { name: "forged frames on the service link", frames: forged_beacons.collect() },
-        FloodKind { name: "replayed frames on the service link", frames: beacons },
+        FloodKind {
+            name: "junk from an unknown address",
+            frames: noise(addr::NEIGHBOUR4),
+        },
+        FloodKind {
+            name: "forged from a host's address",
+            frames: noise(peer.v4()),
+        },
+        FloodKind {
+            name: "forged, of all sizes",
+            frames: sizes,
+        },
+        FloodKind {
+            name: "replayed",
+            frames: recorded(&present),
+        },
+        FloodKind {
+            name: "recorded from an earlier run (triggers handshakes)",
+            frames: recorded(&earlier),
+        },
+        FloodKind {
+            name: "forged frames on the service link",
+            frames: forged_beacons.collect(),
+        },
+        FloodKind {
+            name: "replayed frames on the service link",
+            frames: beacons,
+        },
     ];
     for kind in &kinds {
         // Two hosts exchange only a few datagrams if they receive each other's frames from the start.
-        ensure!(kind.frames.len() >= 2, "only {} frames: {}", kind.frames.len(), kind.name);
+        ensure!(
+            kind.frames.len() >= 2,
+            "only {} frames: {}",
+            kind.frames.len(),
+            kind.name
+        );
     }
     Ok(kinds)
 }
@@ -128,7 +165,12 @@ impl Taps {
     /// # Errors
     /// Returns an error if a capture cannot be started on one of the ports.
     pub fn start(lab: &Lab) -> Result<Self> {
-        let tap = |host: &Host| Ok((host.name(), Capture::start(lab.switch().netns(), &host.port())?));
+        let tap = |host: &Host| {
+            Ok((
+                host.name(),
+                Capture::start(lab.switch().netns(), &host.port())?,
+            ))
+        };
         Ok(Self(lab.hosts().iter().map(tap).collect::<Result<_>>()?))
     }
 
@@ -138,7 +180,10 @@ impl Taps {
     /// Returns an error if a capture dropped frames.
     pub fn finish(self) -> Result<Recording> {
         thread::sleep(RECORD);
-        self.0.into_iter().map(|(name, tap)| Ok((name, tap.stop()?))).collect()
+        self.0
+            .into_iter()
+            .map(|(name, tap)| Ok((name, tap.stop()?)))
+            .collect()
     }
 }
 
@@ -151,7 +196,9 @@ pub fn junk_frames(lab: &Lab, earlier: &Recording, present: &Recording) -> Resul
     let mut lists = Vec::new();
     for (victim, peer) in lab.hosts().iter().zip(lab.hosts().iter().cycle().skip(1)) {
         lists.extend(
-            kinds_from_recordings(victim, peer, earlier, present)?.into_iter().map(|kind| kind.frames),
+            kinds_from_recordings(victim, peer, earlier, present)?
+                .into_iter()
+                .map(|kind| kind.frames),
         );
     }
     Ok(interleave(&lists))
@@ -161,7 +208,11 @@ pub fn junk_frames(lab: &Lab, earlier: &Recording, present: &Recording) -> Resul
 #[must_use]
 pub fn interleave(lists: &[Vec<Vec<u8>>]) -> Vec<Vec<u8>> {
     let longest = lists.iter().map(Vec::len).max().unwrap_or_default();
-    let of_each = |i| lists.iter().filter_map(move |frames| frames.get(i % frames.len().max(1)).cloned());
+    let of_each = |i| {
+        lists
+            .iter()
+            .filter_map(move |frames| frames.get(i % frames.len().max(1)).cloned())
+    };
     (0..longest).flat_map(of_each).collect()
 }
 
@@ -202,7 +253,11 @@ impl Flood {
             }
             Ok(sent)
         });
-        Ok(Self { stop, thread: Some(thread), started: Instant::now() })
+        Ok(Self {
+            stop,
+            thread: Some(thread),
+            started: Instant::now(),
+        })
     }
 
     /// Stops the flood and returns its rate in frames per second.

@@ -46,23 +46,41 @@ impl TrafficKind {
     ///
     /// # Errors
     /// Returns an error if the port does not exist.
-    pub fn new(switch: &Netns, name: &str, port: &str, end: &str, frames: Vec<Vec<u8>>) -> Result<Self> {
+    pub fn new(
+        switch: &Netns,
+        name: &str,
+        port: &str,
+        end: &str,
+        frames: Vec<Vec<u8>>,
+    ) -> Result<Self> {
         let injector = Injector::open(switch, port)?;
-        Ok(Self { name: name.into(), injector, frames, end: end.into(), ns: Vec::new() })
+        Ok(Self {
+            name: name.into(),
+            injector,
+            frames,
+            end: end.into(),
+            ns: Vec::new(),
+        })
     }
 
     /// Returns the net forwarding cost in each round, by subtracting the baseline `bare`, whose frames are sent but not
     /// forwarded.
     #[must_use]
     pub fn forwarding_cost(&self, bare: &TrafficKind) -> Vec<f64> {
-        self.ns.iter().zip(&bare.ns).map(|(all, bare)| all - bare).collect()
+        self.ns
+            .iter()
+            .zip(&bare.ns)
+            .map(|(all, bare)| all - bare)
+            .collect()
     }
 
     /// Returns the cost per frame in nanoseconds. The other end of the link receives, forwards and drops each frame
     /// within the same system call.
     fn time(&self, count: usize) -> Result<f64> {
         let mut frames = self.frames.iter().cycle();
-        time_each(count, || self.injector.send(frames.next().context("no frames")?))
+        time_each(count, || {
+            self.injector.send(frames.next().context("no frames")?)
+        })
     }
 }
 
@@ -96,8 +114,8 @@ pub fn time_requests(
     count: usize,
 ) -> Result<Vec<RequestCosts>> {
     let connect = |(at, listener): (SocketAddr, &TcpListener)| -> Result<_> {
-        let client =
-            TcpStream::connect_timeout(&at, TIMEOUT).with_context(|| format!("no connection to {at}"))?;
+        let client = TcpStream::connect_timeout(&at, TIMEOUT)
+            .with_context(|| format!("no connection to {at}"))?;
         Ok((listener.accept()?.0, client))
     };
     let ask = |(server, client): &mut (TcpStream, TcpStream)| -> Result<()> {
@@ -116,7 +134,9 @@ pub fn time_requests(
             for way in (0..ways.len()).map(|turn| (turn + round) % ways.len()) {
                 let mut open = connect(ways[way])?;
                 all[way].open.push(time_each(5 * count, || ask(&mut open))?);
-                all[way].new.push(time_each(count, || ask(&mut connect(ways[way])?))?);
+                all[way]
+                    .new
+                    .push(time_each(count, || ask(&mut connect(ways[way])?))?);
             }
         }
         Ok(all)
@@ -129,22 +149,33 @@ pub fn time_requests(
 /// Returns an error if the kernel rejects the configuration.
 pub fn create_sinks(switch: &Netns, ends: &[Sink]) -> Result<()> {
     switch.ip("link add bare0 type veth peer name bare1\nlink set bare0 up\nlink set bare1 up")?;
-    let bare = Sink { name: "bare".into(), port: "bare1".into(), frames: "ether type ip".into() };
+    let bare = Sink {
+        name: "bare".into(),
+        port: "bare1".into(),
+        frames: "ether type ip".into(),
+    };
     let chain = |Sink { name, port, frames }: &Sink| {
         format!(
-            "counter {name} {{ }}\nchain {name} {{ type filter hook ingress device {port} priority 0; {frames} \
-             counter name {name} drop; }}\n"
+            "counter {name} {{ }}\nchain {name} {{ type filter hook ingress device {port} \
+             priority 0; {frames} counter name {name} drop; }}\n"
         )
     };
     let chains: String = ends.iter().chain([&bare]).map(chain).collect();
-    switch.run("nft", &[&format!("table netdev bench {{\n{chains}}}")]).map(drop)
+    switch
+        .run("nft", &[&format!("table netdev bench {{\n{chains}}}")])
+        .map(drop)
 }
 
 /// Measures each kind of traffic for `rounds` rounds, sending `frames` frames per round.
 ///
 /// # Errors
 /// Returns an error unless all frames arrive.
-pub fn measure_rounds(switch: &Netns, kinds: &mut [TrafficKind], rounds: usize, frames: usize) -> Result<()> {
+pub fn measure_rounds(
+    switch: &Netns,
+    kinds: &mut [TrafficKind],
+    rounds: usize,
+    frames: usize,
+) -> Result<()> {
     // Warm up first, because packets are queued or lost until neighbours are resolved.
     for kind in &*kinds {
         let arrived = poll_until(TIMEOUT, || {
@@ -164,7 +195,11 @@ pub fn measure_rounds(switch: &Netns, kinds: &mut [TrafficKind], rounds: usize, 
             let before = read_counter(switch, &kind.end)?;
             let ns = kind.time(frames)?;
             let arrived = read_counter(switch, &kind.end)? - before;
-            ensure!(arrived == frames, "{}: {arrived} of {frames} frames arrived", kind.name);
+            ensure!(
+                arrived == frames,
+                "{}: {arrived} of {frames} frames arrived",
+                kind.name
+            );
             // The first round is a warm-up.
             if round > 0 {
                 kind.ns.push(ns);
@@ -176,7 +211,10 @@ pub fn measure_rounds(switch: &Netns, kinds: &mut [TrafficKind], rounds: usize, 
 
 fn read_counter(switch: &Netns, name: &str) -> Result<usize> {
     let text = switch.run("nft", &["list", "counter", "netdev", "bench", name])?;
-    let packets = text.split_whitespace().skip_while(|word| *word != "packets").nth(1);
+    let packets = text
+        .split_whitespace()
+        .skip_while(|word| *word != "packets")
+        .nth(1);
     packets.context("no counter")?.parse().context("no number")
 }
 

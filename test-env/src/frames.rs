@@ -17,7 +17,11 @@ pub fn udp_datagram(
     to: (IpAddr, u16),
     payload: &[u8],
 ) -> Vec<u8> {
-    ethernet_ip(destination, source, &udp_packet(from.into(), to.into(), payload))
+    ethernet_ip(
+        destination,
+        source,
+        &udp_packet(from.into(), to.into(), payload),
+    )
 }
 
 /// Returns the source and destination MAC addresses of a frame.
@@ -42,7 +46,9 @@ pub struct Arp {
 /// Parses an ARP frame.
 #[must_use]
 pub fn arp(frame: &[u8]) -> Option<Arp> {
-    let Some(LaxNetSlice::Arp(arp)) = LaxSlicedPacket::from_ethernet(frame).ok()?.net else { return None };
+    let Some(LaxNetSlice::Arp(arp)) = LaxSlicedPacket::from_ethernet(frame).ok()?.net else {
+        return None;
+    };
     Some(Arp {
         reply: arp.operation() == ArpOperation::REPLY,
         sender: <[u8; 4]>::try_from(arp.sender_protocol_addr()).ok()?.into(),
@@ -59,14 +65,22 @@ fn ip(frame: &[u8], protocols: &[u8]) -> Option<(IpAddr, IpAddr, Option<Vec<u8>>
         LaxNetSlice::Ipv4(ip) => {
             let header = ip.header();
             let later = header.fragments_offset().value() > 0;
-            (header.source_addr().into(), header.destination_addr().into(), later)
+            (
+                header.source_addr().into(),
+                header.destination_addr().into(),
+                later,
+            )
         }
-        LaxNetSlice::Ipv6(ip) => {
-            (ip.header().source_addr().into(), ip.header().destination_addr().into(), false)
-        }
+        LaxNetSlice::Ipv6(ip) => (
+            ip.header().source_addr().into(),
+            ip.header().destination_addr().into(),
+            false,
+        ),
         LaxNetSlice::Arp(_) => return None,
     };
-    let payload = net.ip_payload_ref().filter(|inner| protocols.contains(&inner.ip_number.0) && !later);
+    let payload = net
+        .ip_payload_ref()
+        .filter(|inner| protocols.contains(&inner.ip_number.0) && !later);
     Some((from, to, payload.map(|inner| inner.payload.to_vec())))
 }
 
@@ -88,7 +102,9 @@ pub fn icmp(frame: &[u8]) -> Option<(u8, Vec<u8>)> {
 #[must_use]
 pub fn neighbour_advert(frame: &[u8]) -> Option<(Ipv6Addr, Ipv6Addr, Mac)> {
     const TARGET_LINK_ADDRESS: [u8; 2] = [2, 1];
-    let (IpAddr::V6(to), (136, message)) = (addresses(frame)?.1, icmp(frame)?) else { return None };
+    let (IpAddr::V6(to), (136, message)) = (addresses(frame)?.1, icmp(frame)?) else {
+        return None;
+    };
     let target = Ipv6Addr::from(*message.get(8..)?.first_chunk::<16>()?);
     let mut options = message[24..].chunks_exact(8);
     let link = options.find(|option| option.starts_with(&TARGET_LINK_ADDRESS))?;
@@ -100,7 +116,12 @@ pub fn neighbour_advert(frame: &[u8]) -> Option<(Ipv6Addr, Ipv6Addr, Mac)> {
 pub fn tcp(frame: &[u8]) -> Option<(u16, u16, u8, u32)> {
     let segment = ip(frame, &[TCP])?.2?;
     let tcp = TcpHeaderSlice::from_slice(&segment).ok()?;
-    Some((tcp.source_port(), tcp.destination_port(), segment[13], tcp.sequence_number()))
+    Some((
+        tcp.source_port(),
+        tcp.destination_port(),
+        segment[13],
+        tcp.sequence_number(),
+    ))
 }
 
 #[cfg(test)]
@@ -111,8 +132,13 @@ mod tests {
     fn udp_datagram_round_trips() {
         let from: IpAddr = "198.18.0.1".parse().unwrap();
         let to: IpAddr = "192.0.2.99".parse().unwrap();
-        let frame =
-            udp_datagram(mac("02:00:00:00:00:01"), mac("02:bf:c0:00:02:35"), (from, 1), (to, 2), b"x");
+        let frame = udp_datagram(
+            mac("02:00:00:00:00:01"),
+            mac("02:bf:c0:00:02:35"),
+            (from, 1),
+            (to, 2),
+            b"x",
+        );
         assert_eq!(addresses(&frame), Some((from, to)));
         assert_eq!(mac_addresses(&frame).unwrap().1, mac("02:bf:c0:00:02:35"));
         assert_eq!(arp(&frame), None);
@@ -124,12 +150,20 @@ mod tests {
 
         let (us, them) = (mac("02:00:00:00:00:01"), mac("02:00:00:00:00:02"));
         let (v4, vip4) = (Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 53));
-        let asked = Arp { reply: false, sender: v4, sender_mac: us, target: vip4 };
+        let asked = Arp {
+            reply: false,
+            sender: v4,
+            sender_mac: us,
+            target: vip4,
+        };
         assert_eq!(arp(&arp_request(us, v4, vip4)), Some(asked));
         let [v6, vip6] = ["2001:db8::1", "2001:db8::53"].map(|a| a.parse::<Ipv6Addr>().unwrap());
         let advert = &frames::neighbour(136, vip6, 2, them)[8..];
         let advert = ethernet_ip(us, them, &icmp_packet(vip6.into(), v6.into(), 136, advert));
         assert_eq!(neighbour_advert(&advert), Some((v6, vip6, them)));
-        assert_eq!(neighbour_advert(&neighbour_solicitation(us, v6, vip6)), None);
+        assert_eq!(
+            neighbour_advert(&neighbour_solicitation(us, v6, vip6)),
+            None
+        );
     }
 }

@@ -47,11 +47,18 @@ impl Drop for Host {
     /// Prints and saves the agent's log before it is deleted. Nextest shows the output only if the test fails.
     fn drop(&mut self) {
         if std::env::var_os("NEXTEST").is_some() && self.agent_log_path().exists() {
-            eprintln!("End of the agent's log on {}:\n{}", self.name(), self.agent_log(40));
+            eprintln!(
+                "End of the agent's log on {}:\n{}",
+                self.name(),
+                self.agent_log(40)
+            );
         }
         let files = [self.agent_log_path(), self.dir.join(evidence::RECORDING)];
         if let Err(error) = evidence::save(self.netns.name(), &files) {
-            eprintln!("Could not save the log and the recording of {}: {error}", self.name());
+            eprintln!(
+                "Could not save the log and the recording of {}: {error}",
+                self.name()
+            );
         }
     }
 }
@@ -107,7 +114,8 @@ impl Host {
         outlives: bool,
     ) -> Result<Self> {
         let name = format!("h{number}");
-        let netns = topology::build_host(switch, &format!("{prefix}{name}"), number, gossip_network)?;
+        let netns =
+            topology::build_host(switch, &format!("{prefix}{name}"), number, gossip_network)?;
         let dir = dir.join(&name);
         fs::create_dir_all(dir.join("run"))?;
         let host = Self {
@@ -207,9 +215,15 @@ impl Host {
         let (new, program) = (self.dir.join("onemac.new"), self.dir.join("onemac"));
         // Remove any leftover link first, because `rename` does nothing if both paths are links to the same file.
         let _ = fs::remove_file(&new);
-        fs::hard_link(file, &new).and_then(|()| fs::rename(&new, &program)).with_context(|| {
-            format!("could not put {} in the place of {}", file.display(), program.display())
-        })?;
+        fs::hard_link(file, &new)
+            .and_then(|()| fs::rename(&new, &program))
+            .with_context(|| {
+                format!(
+                    "could not put {} in the place of {}",
+                    file.display(),
+                    program.display()
+                )
+            })?;
         self.programs.lock().program = Some(program);
         Ok(())
     }
@@ -244,7 +258,11 @@ impl Host {
             bail!("{} has an agent already", self.name());
         }
         let name = surroundings.name.unwrap_or_else(|| self.name());
-        let mut command = self.netns.command(if surroundings.by_machine_name { "unshare" } else { "env" });
+        let mut command = self.netns.command(if surroundings.by_machine_name {
+            "unshare"
+        } else {
+            "env"
+        });
         match surroundings.by_machine_name {
             true => command
                 .args(["--uts", "sh", "-c", "hostname $0 && exec \"$@\"", &name])
@@ -253,24 +271,40 @@ impl Host {
             false => command.arg(program).args(["run", "--host", &name]),
         };
         command.arg("--config").arg(self.config_path());
-        command.arg("--run-dir").arg(self.run_dir()).env("RUST_BACKTRACE", "1");
-        if evidence::should_record(self.number) && !surroundings.arguments.contains(&"--record".into()) {
-            command.arg("--record").arg(self.dir.join(evidence::RECORDING));
+        command
+            .arg("--run-dir")
+            .arg(self.run_dir())
+            .env("RUST_BACKTRACE", "1");
+        if evidence::should_record(self.number)
+            && !surroundings.arguments.contains(&"--record".into())
+        {
+            command
+                .arg("--record")
+                .arg(self.dir.join(evidence::RECORDING));
         }
-        command.args(surroundings.arguments).envs(surroundings.environment);
+        command
+            .args(surroundings.arguments)
+            .envs(surroundings.environment);
         let (what, log, outlives) = ("onemac run", self.agent_log_path(), self.outlives);
         let process = match surroundings.errors {
             None => Process::start(command, what, &log, outlives)?,
             Some(errors) => Process::start_with_stderr(command, what, &log, errors, outlives)?,
         };
-        programs.agent = Some(Agent { process, paused: false });
+        programs.agent = Some(Agent {
+            process,
+            paused: false,
+        });
         Ok(())
     }
 
     /// Returns whether the agent is running and has not been suspended with SIGSTOP.
     #[must_use]
     pub fn agent_is_running(&self) -> bool {
-        self.programs.lock().agent.as_mut().is_some_and(|agent| !agent.paused && agent.process.is_running())
+        self.programs
+            .lock()
+            .agent
+            .as_mut()
+            .is_some_and(|agent| !agent.paused && agent.process.is_running())
     }
 
     /// Returns the agent's exit status if it was started and has exited on its own.
@@ -282,7 +316,11 @@ impl Host {
     /// Returns the agent's process ID, if one was started.
     #[must_use]
     pub fn agent_pid(&self) -> Option<Pid> {
-        self.programs.lock().agent.as_ref().map(|agent| agent.process.pid())
+        self.programs
+            .lock()
+            .agent
+            .as_ref()
+            .map(|agent| agent.process.pid())
     }
 
     /// Sends a signal to the agent.
@@ -291,7 +329,10 @@ impl Host {
     /// Returns an error if no agent is running.
     pub fn signal_agent(&self, signal: Signal) -> Result<()> {
         let mut programs = self.programs.lock();
-        let agent = programs.agent.as_mut().with_context(|| format!("{} has no agent", self.name()))?;
+        let agent = programs
+            .agent
+            .as_mut()
+            .with_context(|| format!("{} has no agent", self.name()))?;
         agent.process.signal(signal)?;
         match signal {
             Signal::SIGSTOP => agent.paused = true,
@@ -315,8 +356,12 @@ impl Host {
     /// # Errors
     /// Returns an error if there is no agent or it is still running after `limit`.
     pub fn wait_agent_exit(&self, limit: Duration) -> Result<ExitStatus> {
-        let mut agent =
-            self.programs.lock().agent.take().with_context(|| format!("{} has no agent", self.name()))?;
+        let mut agent = self
+            .programs
+            .lock()
+            .agent
+            .take()
+            .with_context(|| format!("{} has no agent", self.name()))?;
         agent.process.wait_exit(limit)
     }
 
@@ -338,7 +383,10 @@ impl Host {
     pub fn onemac(&self, arguments: &[&str]) -> Result<CommandOutput> {
         // Kill a command that hangs, so that the test can finish and report it.
         let mut command = self.netns.command("timeout");
-        command.args(["-k", "1", "20"]).arg(self.binary_path()?).args(arguments);
+        command
+            .args(["-k", "1", "20"])
+            .arg(self.binary_path()?)
+            .args(arguments);
         command.arg("--run-dir").arg(self.run_dir());
         run_to_completion(&mut command)
     }
@@ -350,7 +398,12 @@ impl Host {
     pub fn status(&self) -> Result<Value> {
         let answer = self.onemac(&["status", "--json"])?;
         if answer.code != 0 {
-            bail!("status on {} ended with {}: {}", self.name(), answer.code, answer.stderr.trim());
+            bail!(
+                "status on {} ended with {}: {}",
+                self.name(),
+                answer.code,
+                answer.stderr.trim()
+            );
         }
         serde_json::from_str(&answer.stdout)
             .with_context(|| format!("status on {} printed {}", self.name(), answer.stdout))
@@ -377,7 +430,9 @@ impl Host {
     /// # Errors
     /// Returns an error if the agent does not respond.
     pub fn incarnation(&self) -> Result<u64> {
-        self.status()?["incarnation"].as_u64().context("no incarnation in the status")
+        self.status()?["incarnation"]
+            .as_u64()
+            .context("no incarnation in the status")
     }
 
     /// Starts the DNS server and waits until it is listening.
@@ -393,7 +448,13 @@ impl Host {
     /// # Errors
     /// Returns an error if the server fails to start.
     pub fn start_nameserver_at(&self, addresses: &[IpAddr]) -> Result<()> {
-        let server = nameserver::start(&self.netns, &self.name(), addresses, &self.dir, self.outlives)?;
+        let server = nameserver::start(
+            &self.netns,
+            &self.name(),
+            addresses,
+            &self.dir,
+            self.outlives,
+        )?;
         self.programs.lock().nameserver = Some(server);
         Ok(())
     }
@@ -415,8 +476,10 @@ impl Host {
     /// Returns an error if the server is not running.
     pub fn signal_nameserver(&self, signal: Signal) -> Result<()> {
         let programs = self.programs.lock();
-        let nameserver =
-            programs.nameserver.as_ref().with_context(|| format!("{} has no nameserver", self.name()))?;
+        let nameserver = programs
+            .nameserver
+            .as_ref()
+            .with_context(|| format!("{} has no nameserver", self.name()))?;
         nameserver.signal(signal)
     }
 
@@ -459,7 +522,11 @@ impl Host {
     /// Returns the number of open connections on the [`crate::tcp`] server, or 0 if it is not running.
     #[must_use]
     pub fn echo_connections(&self) -> usize {
-        self.programs.lock().echo.as_ref().map_or(0, EchoServer::open)
+        self.programs
+            .lock()
+            .echo
+            .as_ref()
+            .map_or(0, EchoServer::open)
     }
 
     /// Closes all connections on the [`crate::tcp`] server. See [`EchoServer::close_all`].
@@ -485,7 +552,9 @@ impl Host {
     /// Returns an error if the host's switch port does not exist.
     pub fn power_off(&self) -> Result<()> {
         self.kill_agent();
-        self.ports().iter().try_for_each(|port| Switch::new(self.switch.clone()).set_port(port, false))
+        self.ports()
+            .iter()
+            .try_for_each(|port| Switch::new(self.switch.clone()).set_port(port, false))
     }
 
     /// Makes the switch drop every frame from this host, on both networks at the same instant. The host keeps its carrier.
@@ -494,8 +563,11 @@ impl Host {
     /// Returns an error if nft rejects the rule.
     pub fn silence(&self) -> Result<()> {
         let rule = format!("iifname {{ {} }} drop", self.ports().join(", "));
-        let chain = format!("chain prerouting {{ type filter hook prerouting priority 0; {rule}; }}");
-        self.switch.run("nft", &[&format!("table bridge silence {{ {chain}; }}")]).map(drop)
+        let chain =
+            format!("chain prerouting {{ type filter hook prerouting priority 0; {rule}; }}");
+        self.switch
+            .run("nft", &[&format!("table bridge silence {{ {chain}; }}")])
+            .map(drop)
     }
 
     /// Simulates a reboot after a power failure. The host comes up with fresh kernel state and an empty run directory,
@@ -516,15 +588,31 @@ impl Host {
         let (had_nameserver, had_responder, had_echo) = {
             let mut programs = self.programs.lock();
             programs.agent = None;
-            let Processes { nameserver, responder, echo, .. } = &mut *programs;
-            (nameserver.take().is_some(), responder.take().is_some(), echo.take().is_some())
+            let Processes {
+                nameserver,
+                responder,
+                echo,
+                ..
+            } = &mut *programs;
+            (
+                nameserver.take().is_some(),
+                responder.take().is_some(),
+                echo.take().is_some(),
+            )
         };
         // Deleting the port also deletes its veth peer. The namespace itself lingers as long as a socket in it is open.
-        self.ports().iter().try_for_each(|port| self.switch.ip(&format!("link del {port}")).map(drop))?;
+        self.ports()
+            .iter()
+            .try_for_each(|port| self.switch.ip(&format!("link del {port}")).map(drop))?;
         self.netns.delete()?;
         fs::remove_dir_all(self.run_dir())?;
         fs::create_dir_all(self.run_dir())?;
-        topology::build_host(&self.switch, self.netns.name(), self.number, self.gossip_network)?;
+        topology::build_host(
+            &self.switch,
+            self.netns.name(),
+            self.number,
+            self.gossip_network,
+        )?;
         if had_nameserver {
             self.start_nameserver()?;
         }
@@ -542,7 +630,9 @@ impl Host {
     /// # Errors
     /// Returns an error if the interface does not exist.
     pub fn remove_nic(&self) -> Result<()> {
-        self.switch.ip(&format!("link del {}", self.port())).map(drop)
+        self.switch
+            .ip(&format!("link del {}", self.port()))
+            .map(drop)
     }
 
     /// Adds the interface back, with the host's addresses and routes. It gets the given interface index, or a new one
@@ -579,7 +669,9 @@ impl Host {
     }
 
     fn ports(&self) -> Vec<String> {
-        let gossip = self.gossip_network.then(|| topology::gossip_port(self.number));
+        let gossip = self
+            .gossip_network
+            .then(|| topology::gossip_port(self.number));
         [self.port()].into_iter().chain(gossip).collect()
     }
 
@@ -594,7 +686,10 @@ impl Host {
     /// # Errors
     /// Returns an error if the table does not exist.
     pub fn has_chain(&self, chain: &str) -> Result<bool> {
-        Ok(self.netns().run("nft", &["-t", "list table inet onemac"])?.contains(&format!("chain {chain} {{")))
+        Ok(self
+            .netns()
+            .run("nft", &["-t", "list table inet onemac"])?
+            .contains(&format!("chain {chain} {{")))
     }
 
     /// Consumes the host and leaves its processes running.
@@ -605,8 +700,10 @@ impl Host {
 
 /// Runs a command to completion. A non-zero exit code is not treated as an error.
 pub(crate) fn run_to_completion(command: &mut Command) -> Result<CommandOutput> {
-    let output =
-        command.stdin(Stdio::null()).output().with_context(|| format!("could not start {command:?}"))?;
+    let output = command
+        .stdin(Stdio::null())
+        .output()
+        .with_context(|| format!("could not start {command:?}"))?;
     Ok(CommandOutput {
         code: shell_code(output.status),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),

@@ -77,14 +77,24 @@ impl Hypervisor {
         for socket in [&host_side, &switch_side] {
             socket.set_read_timeout(Some(EXIT_CHECK_INTERVAL))?;
         }
-        let sockets = [(host_side.try_clone()?, switch_side.try_clone()?), (switch_side, host_side)];
+        let sockets = [
+            (host_side.try_clone()?, switch_side.try_clone()?),
+            (switch_side, host_side),
+        ];
         let directions = sockets.map(|(input, output)| {
-            let direction = Arc::new(Direction { output, held: Mutex::default() });
+            let direction = Arc::new(Direction {
+                output,
+                held: Mutex::default(),
+            });
             let weak = Arc::downgrade(&direction);
             thread::spawn(move || forward(&input, &weak));
             direction
         });
-        Ok(Self { directions, to_host: Injector::open(switch, &nic)?, nic })
+        Ok(Self {
+            directions,
+            to_host: Injector::open(switch, &nic)?,
+            nic,
+        })
     }
 
     /// Returns the interface in the switch's namespace that gives the host its carrier.
@@ -99,13 +109,19 @@ impl Hypervisor {
     /// # Errors
     /// Returns an error if the host has no agent.
     pub fn pause(&self, host: &Host, queue: Queue) -> Result<bool> {
-        let pid = host.agent_pid().with_context(|| format!("{} has no agent", host.name()))?;
+        let pid = host
+            .agent_pid()
+            .with_context(|| format!("{} has no agent", host.name()))?;
         host.signal_agent(Signal::SIGSTOP)?;
         thread::sleep(STOP_TIME);
         self.hold(queue);
         // The first word is the number of the system call in which the event loop's thread has stopped.
         let state = fs::read_to_string(format!("/proc/{pid}/syscall"))?;
-        Ok(state.split(' ').next().and_then(|number| number.parse().ok()) == Some(EPOLL_WAIT))
+        Ok(state
+            .split(' ')
+            .next()
+            .and_then(|number| number.parse().ok())
+            == Some(EPOLL_WAIT))
     }
 
     /// Ends a pause. As in a real guest, the kernel handles the queued frames before the agent runs.
@@ -136,7 +152,10 @@ impl Hypervisor {
         for direction in &self.directions {
             // Keep the lock, so that no new frame overtakes the old ones.
             let mut held = direction.held.lock();
-            held.take().into_iter().flat_map(|(_, frames)| frames).for_each(|frame| direction.send(&frame));
+            held.take()
+                .into_iter()
+                .flat_map(|(_, frames)| frames)
+                .for_each(|frame| direction.send(&frame));
         }
     }
 
@@ -160,7 +179,9 @@ fn forward(mut input: &Socket, direction: &Weak<Direction>) {
     set_realtime_priority(PRIORITY_ABOVE_AGENTS);
     let mut buffer = vec![0; 1 << 17];
     while let Some(direction) = direction.upgrade() {
-        let Ok(length) = input.read(&mut buffer) else { continue };
+        let Ok(length) = input.read(&mut buffer) else {
+            continue;
+        };
         let frame = &buffer[..length];
         match &mut *direction.held.lock() {
             None => direction.send(frame),

@@ -16,12 +16,18 @@ const TRANSIENT_CHAINS: [&str; 2] = ["connections", "probes"];
 pub fn without_transient_chains(listing: &str) -> String {
     let mut is_within = false;
     let lasts = |line: &&str| {
-        is_within |= TRANSIENT_CHAINS.iter().any(|name| line.starts_with(&format!("\tchain {name} {{")));
+        is_within |= TRANSIENT_CHAINS
+            .iter()
+            .any(|name| line.starts_with(&format!("\tchain {name} {{")));
         let lasts = !is_within && !line.is_empty();
         is_within &= *line != "\t}";
         lasts
     };
-    listing.lines().filter(lasts).flat_map(|line| [line, "\n"]).collect()
+    listing
+        .lines()
+        .filter(lasts)
+        .flat_map(|line| [line, "\n"])
+        .collect()
 }
 
 /// A tracked resource and its allowed growth, which is a percentage of the initial count plus a fixed amount.
@@ -53,7 +59,11 @@ pub const RESOURCES: [Resource; 13] = [
 ];
 
 const fn resource(name: &'static str, percent: u64, more: u64) -> Resource {
-    Resource { name, percent, more }
+    Resource {
+        name,
+        percent,
+        more,
+    }
 }
 
 /// A snapshot of the resources in [`RESOURCES`] on one host.
@@ -63,8 +73,10 @@ pub type Inventory = [u64; RESOURCES.len()];
 #[must_use]
 pub fn find_leaks(before: &Inventory, now: &Inventory) -> Vec<String> {
     let all = RESOURCES.iter().zip(before).zip(now);
-    let more = all.filter(|((of, before), now)| **now > **before + **before * of.percent / 100 + of.more);
-    more.map(|((of, before), now)| format!("{} grew from {before} to {now}", of.name)).collect()
+    let more =
+        all.filter(|((of, before), now)| **now > **before + **before * of.percent / 100 + of.more);
+    more.map(|((of, before), now)| format!("{} grew from {before} to {now}", of.name))
+        .collect()
 }
 
 /// Counts the resources of a host.
@@ -76,11 +88,15 @@ pub fn inventory(host: &Host) -> Result<Inventory> {
     let memory = fs::read_to_string(format!("{process}/smaps_rollup"))?;
     let kib = |name: &str| -> Result<u64> {
         let line = memory.lines().find_map(|line| line.strip_prefix(name));
-        let number = line.and_then(|rest| rest.split_whitespace().next()).context("no such memory")?;
+        let number = line
+            .and_then(|rest| rest.split_whitespace().next())
+            .context("no such memory")?;
         Ok(number.parse()?)
     };
     let ip = |arguments: &str| -> Result<u64> {
-        let told = host.netns().run("ip", &arguments.split(' ').collect::<Vec<_>>())?;
+        let told = host
+            .netns()
+            .run("ip", &arguments.split(' ').collect::<Vec<_>>())?;
         Ok(told.lines().count() as u64)
     };
     let rules = host.netns().run("nft", &["-j", "list", "ruleset"])?;
@@ -129,15 +145,25 @@ fn files(dir: &Path) -> Result<u64> {
     let mut count = 0;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        count += if entry.file_type()?.is_dir() { files(&entry.path())? } else { 1 };
+        count += if entry.file_type()?.is_dir() {
+            files(&entry.path())?
+        } else {
+            1
+        };
     }
     Ok(count)
 }
 
 /// Returns the number of elements in a set or map in nft's JSON output: `{"set": {"elem": […]}}`.
 fn elements(object: &Value) -> u64 {
-    let lists = object.as_object().into_iter().flat_map(|object| object.values());
-    lists.filter_map(|of| of["elem"].as_array()).map(|elements| elements.len() as u64).sum()
+    let lists = object
+        .as_object()
+        .into_iter()
+        .flat_map(|object| object.values());
+    lists
+        .filter_map(|of| of["elem"].as_array())
+        .map(|elements| elements.len() as u64)
+        .sum()
 }
 
 #[cfg(test)]
@@ -148,12 +174,19 @@ mod tests {
     fn growth_limits_apply_per_resource() {
         let before = RESOURCES.map(|counted| if counted.name == "rss" { 40_000 } else { 3 });
         let with = |name: &str, number| {
-            let at = RESOURCES.iter().position(|counted| counted.name == name).unwrap();
+            let at = RESOURCES
+                .iter()
+                .position(|counted| counted.name == name)
+                .unwrap();
             let mut now = before;
             now[at] = number;
             find_leaks(&before, &now)
         };
-        assert!(with("rss", 58_192).is_empty() && with("links", 3).is_empty() && with("fds", 0).is_empty());
+        assert!(
+            with("rss", 58_192).is_empty()
+                && with("links", 3).is_empty()
+                && with("fds", 0).is_empty()
+        );
         assert_eq!(with("rss", 58_193), ["rss grew from 40000 to 58193"]);
         assert_eq!(with("links", 4), ["links grew from 3 to 4"]);
     }
@@ -169,6 +202,9 @@ mod tests {
     fn listing_omits_only_transient_chains() {
         let chain = |name| format!("\tchain {name} {{ # handle 4\n\t\taccept\n\t}}\n");
         let listing = ["arrival", "probes", "known"].map(chain).join("\n");
-        assert_eq!(without_transient_chains(&listing), chain("arrival") + &chain("known"));
+        assert_eq!(
+            without_transient_chains(&listing),
+            chain("arrival") + &chain("known")
+        );
     }
 }

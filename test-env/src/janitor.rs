@@ -43,7 +43,11 @@ impl Janitor {
 
     /// Cancels the cleanup, so that the lab keeps running after this process exits.
     pub(crate) fn disarm(&mut self) -> Result<()> {
-        let mut input = self.child.stdin.take().context("the janitor was dismissed before")?;
+        let mut input = self
+            .child
+            .stdin
+            .take()
+            .context("the janitor was dismissed before")?;
         input.write_all(b"keep\n")?;
         drop(input);
         self.child.wait()?;
@@ -66,7 +70,8 @@ impl Drop for Janitor {
 pub(crate) fn lock(prefix: &str) -> Result<File> {
     let path = directory(prefix).with_extension("lock");
     let file = File::create(&path).with_context(|| format!("could not make {}", path.display()))?;
-    file.try_lock().with_context(|| format!("another lab named {prefix} is running or being removed"))?;
+    file.try_lock()
+        .with_context(|| format!("another lab named {prefix} is running or being removed"))?;
     Ok(file)
 }
 
@@ -76,8 +81,12 @@ pub(crate) fn lock(prefix: &str) -> Result<File> {
 /// Returns an error if the shell cannot be started.
 pub fn remove(prefix: &str) -> Result<()> {
     let dir = directory(prefix);
-    command::run_command(Command::new("sh").args(["-c", REMOVE, "onemac-lab-remove", prefix]).arg(dir))
-        .map(drop)
+    command::run_command(
+        Command::new("sh")
+            .args(["-c", REMOVE, "onemac-lab-remove", prefix])
+            .arg(dir),
+    )
+    .map(drop)
 }
 
 /// Returns the directory of the lab with the given prefix.
@@ -103,7 +112,11 @@ fn dead_prefixes() -> Vec<String> {
     let mut prefixes: Vec<String> = namespaces
         .iter()
         .map(String::as_str)
-        .chain(directories.iter().filter_map(|name| name.strip_prefix("onemac-lab-")))
+        .chain(
+            directories
+                .iter()
+                .filter_map(|name| name.strip_prefix("onemac-lab-")),
+        )
         .filter_map(numbered_prefix)
         .filter(|(pid, _)| !Path::new(&format!("/proc/{pid}")).exists())
         .map(|(_, prefix)| prefix)
@@ -115,7 +128,12 @@ fn dead_prefixes() -> Vec<String> {
 
 fn names_in(dir: &Path) -> Vec<String> {
     fs::read_dir(dir)
-        .map(|entries| entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect())
+        .map(|entries| {
+            entries
+                .flatten()
+                .filter_map(|entry| entry.file_name().into_string().ok())
+                .collect()
+        })
         .unwrap_or_default()
 }
 
@@ -133,7 +151,10 @@ mod tests {
 
     #[test]
     fn parses_only_numbered_lab_names() {
-        assert_eq!(numbered_prefix("om12-3-h1"), Some((12, "om12-3-".to_owned())));
+        assert_eq!(
+            numbered_prefix("om12-3-h1"),
+            Some((12, "om12-3-".to_owned()))
+        );
         assert_eq!(numbered_prefix("om12-3"), Some((12, "om12-3-".to_owned())));
         for other in ["om-demo-h1", "omega", "om12", "om12-x-h1", "web12-3-h1"] {
             assert_eq!(numbered_prefix(other), None, "{other}");

@@ -52,15 +52,19 @@ pub struct Keepalived {
 /// Starts keepalived on a host with these flags and this configuration.
 pub(crate) fn launch(host: &Host, flags: &str, config: &str) -> Result<Process> {
     let dir = host.dir().join("keepalived");
-    let script =
-        format!("keepalived {flags} --dont-fork --log-console --log-detail -f /etc/keepalived/lab.conf");
+    let script = format!(
+        "keepalived {flags} --dont-fork --log-console --log-detail -f /etc/keepalived/lab.conf"
+    );
     let command = command_with_mounts(host.netns(), &dir, &["/etc/keepalived"], &script)?;
     fs::write(dir.join("etc/keepalived/lab.conf"), config)?;
     Process::start(command, "keepalived", &dir.join("log"), false)
 }
 
 pub(crate) fn holds_vip(host: &Host) -> Result<bool> {
-    Ok(host.netns().run("ip", &["-br", "address"])?.contains(&addr::VIP4.to_string()))
+    Ok(host
+        .netns()
+        .run("ip", &["-br", "address"])?
+        .contains(&addr::VIP4.to_string()))
 }
 
 impl Keepalived {
@@ -75,12 +79,15 @@ impl Keepalived {
         ports: [(&str, u16); 2],
     ) -> Result<Vec<Process>> {
         let started = hosts.iter().zip([150, 100]).map(|(host, priority)| {
-            host.netns()
-                .sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv4.conf.all.send_redirects", "0")])?;
+            host.netns().sysctl(&[
+                ("net.ipv4.ip_forward", "1"),
+                ("net.ipv4.conf.all.send_redirects", "0"),
+            ])?;
             let mut text = self.text(priority);
             let which = match self.forwarder {
                 Forwarder::Nftables => {
-                    host.netns().run("nft", &[&self.rules(host, servers, ports)])?;
+                    host.netns()
+                        .run("nft", &[&self.rules(host, servers, ports)])?;
                     "--vrrp"
                 }
                 Forwarder::Ipvs => {
@@ -101,7 +108,11 @@ impl Keepalived {
                 && forwards(&hosts[0])?
                 && forwards(&hosts[1])?)
         });
-        ensure!(works.is_ok(), "keepalived does not work; its log ends:\n{}", started[0].log_tail(20));
+        ensure!(
+            works.is_ok(),
+            "keepalived does not work; its log ends:\n{}",
+            started[0].log_tail(20)
+        );
         Ok(started)
     }
 
@@ -134,8 +145,10 @@ impl Keepalived {
             ForwardingMethod::Tunnel => "TUN",
             ForwardingMethod::Gateway | ForwardingMethod::Masqueraded => "NAT",
         };
-        let servers: String =
-            servers.iter().map(|server| format!(" real_server {} {port} {{ }}\n", server.v4())).collect();
+        let servers: String = servers
+            .iter()
+            .map(|server| format!(" real_server {} {port} {{ }}\n", server.v4()))
+            .collect();
         format!(
             "virtual_server {} {port} {{\n lvs_sched wlc\n lvs_method {method}\n protocol {}\n{servers}}}\n",
             addr::VIP4,
@@ -146,36 +159,52 @@ impl Keepalived {
     /// Returns rules that select a server by hashing the client address, so that both hosts select the same one.
     fn rules(self, host: &Host, servers: &[RealServer], ports: [(&str, u16); 2]) -> String {
         let by_client = |to: &dyn Fn(&RealServer) -> String| {
-            let map: Vec<String> =
-                (0..).zip(servers).map(|(n, server): (u8, _)| format!("{n} : {}", to(server))).collect();
+            let map: Vec<String> = (0..)
+                .zip(servers)
+                .map(|(n, server): (u8, _)| format!("{n} : {}", to(server)))
+                .collect();
             // Without an explicit seed, each host would use a different one.
-            format!("jhash ip saddr mod {} seed 0x1 map {{ {} }}", servers.len(), map.join(", "))
+            format!(
+                "jhash ip saddr mod {} seed 0x1 map {{ {} }}",
+                servers.len(),
+                map.join(", ")
+            )
         };
         let (vip, own) = (addr::VIP4, host.mac());
-        let service = format!("ip daddr {vip} th dport {{ {}, {} }}", ports[0].1, ports[1].1);
+        let service = format!(
+            "ip daddr {vip} th dport {{ {}, {} }}",
+            ports[0].1, ports[1].1
+        );
         let translate = format!(
-            "table ip lab {{\n chain in {{ type nat hook prerouting priority dstnat; {service} dnat to {}; }}\n",
+            "table ip lab {{\n chain in {{ type nat hook prerouting priority dstnat; {service} \
+             dnat to {}; }}\n",
             by_client(&|server| server.v4().to_string())
         );
         match self.method {
             ForwardingMethod::Direct | ForwardingMethod::Tunnel => format!(
                 "table netdev lab {{ chain in {{ type filter hook ingress device eth0 priority 0; \
-                 ether daddr {own} {service} \
-                 ether daddr set {} ether saddr set {own} fwd to eth0; }}; }}",
+                 ether daddr {own} {service} ether daddr set {} ether saddr set {own} fwd to \
+                 eth0; }}; }}",
                 by_client(&RealServer::mac)
             ),
             // Without this rule, a packet that a server sends before its client does would create a separate conntrack
             // entry.
             ForwardingMethod::Gateway => {
                 translate
-                    + " chain on { type filter hook forward priority 0; iifname eth1 ct state new drop; }\n}"
+                    + " chain on { type filter hook forward priority 0; iifname eth1 ct state new \
+                       drop; }\n}"
             }
             ForwardingMethod::Masqueraded => {
                 let servers: Vec<IpAddr> = servers.iter().map(RealServer::v4).collect();
-                let to = servers.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", ");
+                let to = servers
+                    .iter()
+                    .map(IpAddr::to_string)
+                    .collect::<Vec<_>>()
+                    .join(", ");
                 translate
                     + &format!(
-                        " chain out {{ type nat hook postrouting priority srcnat; ip daddr {{ {to} }} masquerade; }}\n}}"
+                        " chain out {{ type nat hook postrouting priority srcnat; ip daddr {{ \
+                         {to} }} masquerade; }}\n}}"
                     )
             }
         }

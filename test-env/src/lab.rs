@@ -42,7 +42,12 @@ impl Plan {
     #[must_use]
     pub fn hosts(count: u8) -> Self {
         let config = ClusterConfig::equal_hosts(count);
-        Self { config, gossip_network: false, narrow_mtu: None, label: None }
+        Self {
+            config,
+            gossip_network: false,
+            narrow_mtu: None,
+            label: None,
+        }
     }
 
     /// Uses onemac's default heartbeat and lease, for benchmarks and for tests of those defaults.
@@ -103,9 +108,17 @@ fn add_static_neighbours(hosts: &[Host]) -> Result<()> {
     if hosts.len() * hosts.len() <= room - others {
         return Ok(());
     }
-    let line = |to: &Host| format!("neigh replace {} lladdr {} dev eth0 nud permanent\n", to.v4(), to.mac());
+    let line = |to: &Host| {
+        format!(
+            "neigh replace {} lladdr {} dev eth0 nud permanent\n",
+            to.v4(),
+            to.mac()
+        )
+    };
     let all: String = hosts.iter().map(line).collect();
-    hosts.iter().try_for_each(|host| host.netns().ip(&all).map(drop))
+    hosts
+        .iter()
+        .try_for_each(|host| host.netns().ip(&all).map(drop))
 }
 
 impl Lab {
@@ -117,7 +130,11 @@ impl Lab {
     pub fn build(plan: &Plan) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(1);
         let hosts = plan.config.hosts.len();
-        ensure!(hosts <= topology::HOSTS_MAX.into(), "a lab has addresses for {} hosts", topology::HOSTS_MAX);
+        ensure!(
+            hosts <= topology::HOSTS_MAX.into(),
+            "a lab has addresses for {} hosts",
+            topology::HOSTS_MAX
+        );
         ensure!(
             nix::unistd::geteuid().is_root(),
             "the lab must run as root, because it creates network namespaces"
@@ -126,10 +143,18 @@ impl Lab {
         janitor::sweep();
         let prefix = match &plan.label {
             Some(label) => format!("om-{label}-"),
-            None => format!("om{}-{}-", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed)),
+            None => format!(
+                "om{}-{}-",
+                std::process::id(),
+                COUNT.fetch_add(1, Ordering::Relaxed)
+            ),
         };
         let dir = janitor::directory(&prefix);
-        let lock = plan.label.as_ref().map(|_| janitor::lock(&prefix)).transpose()?;
+        let lock = plan
+            .label
+            .as_ref()
+            .map(|_| janitor::lock(&prefix))
+            .transpose()?;
         if lock.is_some() {
             // Remove any lab with this name that an earlier run kept.
             janitor::remove(&prefix)?;
@@ -144,7 +169,10 @@ impl Lab {
         let mut hosts = Vec::new();
         for (index, member) in plan.config.hosts.iter().enumerate() {
             let number = u8::try_from(index + 1)?;
-            ensure!(member.name == format!("h{number}"), "host {number} of a lab is named h{number}");
+            ensure!(
+                member.name == format!("h{number}"),
+                "host {number} of a lab is named h{number}"
+            );
             let outlives = plan.label.is_some();
             hosts.push(Host::build(
                 &prefix,
@@ -162,7 +190,15 @@ impl Lab {
         if plan.config.more.contains("link: relay") {
             switch.make_strict(&hosts)?;
         }
-        Ok(Self { hosts, bystanders, switch, config: plan.config.clone(), prefix, dir, janitor })
+        Ok(Self {
+            hosts,
+            bystanders,
+            switch,
+            config: plan.config.clone(),
+            prefix,
+            dir,
+            janitor,
+        })
     }
 
     /// Builds the lab, starts a DNS server and an agent on every host, and waits until the cluster has converged.
@@ -230,7 +266,10 @@ impl Lab {
     /// # Errors
     /// Returns an error if there is no such host.
     pub fn host_named(&self, name: &str) -> Result<&Host> {
-        self.hosts.iter().find(|host| host.name() == name).with_context(|| format!("no host {name}"))
+        self.hosts
+            .iter()
+            .find(|host| host.name() == name)
+            .with_context(|| format!("no host {name}"))
     }
 
     /// Returns the switch.
@@ -305,9 +344,11 @@ impl Lab {
     /// # Errors
     /// Returns an error if that does not happen within a minute.
     pub fn wait_settled(&self) -> Result<Duration> {
-        self.wait_until("the cluster agrees and every slice has one owner", SETTLE_TIMEOUT, || {
-            self.is_settled()
-        })
+        self.wait_until(
+            "the cluster agrees and every slice has one owner",
+            SETTLE_TIMEOUT,
+            || self.is_settled(),
+        )
     }
 
     /// Like [`Self::wait_settled`], but prints nothing on failure. Use it for a cluster that might not converge.
@@ -327,8 +368,12 @@ impl Lab {
 
     /// Checks whether the running agents have converged. If not, the error names the unmet condition.
     fn is_settled(&self) -> Result<bool> {
-        let living: BTreeSet<String> =
-            self.hosts.iter().filter(|host| host.agent_is_running()).map(Host::name).collect();
+        let living: BTreeSet<String> = self
+            .hosts
+            .iter()
+            .filter(|host| host.agent_is_running())
+            .map(Host::name)
+            .collect();
         for host in &self.hosts {
             if let Some(status) = host.agent_exit_status() {
                 let (name, log) = (host.name(), host.agent_log(10));
@@ -357,16 +402,30 @@ impl Lab {
                 .filter(|host| host["alive"] == true)
                 .filter_map(|host| host["name"].as_str().map(str::to_owned))
                 .collect();
-            ensure!(alive == living, "{name} considers {alive:?} alive, expected {living:?}");
-            let blind = status["hosts"].as_array().into_iter().flatten().find(|host| host["blind"] == true);
+            ensure!(
+                alive == living,
+                "{name} considers {alive:?} alive, expected {living:?}"
+            );
+            let blind = status["hosts"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .find(|host| host["blind"] == true);
             ensure!(
                 blind.is_none(),
                 "{name} reports that {} receives no VIP traffic",
-                blind.map(|host| host["name"].to_string()).unwrap_or_default()
+                blind
+                    .map(|host| host["name"].to_string())
+                    .unwrap_or_default()
             );
             let services = status["services"].as_array().into_iter().flatten();
-            let unsettled: u64 = services.filter_map(|service| service["unsettled"].as_u64()).sum();
-            ensure!(unsettled == 0, "{unsettled} slices are being handed over on {name}");
+            let unsettled: u64 = services
+                .filter_map(|service| service["unsettled"].as_u64())
+                .sum();
+            ensure!(
+                unsettled == 0,
+                "{unsettled} slices are being handed over on {name}"
+            );
             views.insert(status["view"]["id"].to_string());
             owned += owned_slices(&status)?;
         }
@@ -382,7 +441,10 @@ impl Lab {
     /// Returns an error if the lab has no label, because its processes would then die with the thread that started
     /// them.
     pub fn keep(mut self) -> Result<()> {
-        ensure!(self.prefix.starts_with("om-"), "only a lab with a label can be kept");
+        ensure!(
+            self.prefix.starts_with("om-"),
+            "only a lab with a label can be kept"
+        );
         self.janitor.disarm()?;
         for host in self.hosts {
             host.release();
@@ -397,5 +459,10 @@ impl Lab {
 /// Returns an error if the status does not contain that number.
 pub fn owned_slices(status: &Value) -> Result<u64> {
     let owned = &status["services"][0]["owned"];
-    owned.as_u64().with_context(|| format!("no number of owned slices in services: {}", status["services"]))
+    owned.as_u64().with_context(|| {
+        format!(
+            "no number of owned slices in services: {}",
+            status["services"]
+        )
+    })
 }

@@ -39,16 +39,25 @@ impl Switch {
     ///
     /// # Errors
     /// Returns an error if the port does not exist or the percentage is out of range.
-    pub fn inject_loss(&self, port: &str, way: Direction, what: TrafficClass, percent: u8) -> Result<()> {
-        ensure!((1..=100).contains(&percent), "{percent} per cent cannot be lost");
+    pub fn inject_loss(
+        &self,
+        port: &str,
+        way: Direction,
+        what: TrafficClass,
+        percent: u8,
+    ) -> Result<()> {
+        ensure!(
+            (1..=100).contains(&percent),
+            "{percent} per cent cannot be lost"
+        );
         let last = percent - 1;
         let (chain, hook) = match way {
             Direction::From => (format!("from_{port}"), "ingress"),
             Direction::To => (format!("to_{port}"), "egress"),
         };
         let mut commands = format!(
-            "add table netdev {TABLE}; \
-             add chain netdev {TABLE} {chain} {{ type filter hook {hook} device {port} priority 0; }}"
+            "add table netdev {TABLE}; add chain netdev {TABLE} {chain} {{ type filter hook \
+             {hook} device {port} priority 0; }}"
         );
         let matches: &[&str] = match what {
             TrafficClass::Gossip => &[GOSSIP],
@@ -67,6 +76,8 @@ impl Switch {
     /// # Errors
     /// Returns an error if none was configured.
     pub fn clear_loss(&self) -> Result<()> {
-        self.netns().run("nft", &["delete", "table", "netdev", TABLE]).map(drop)
+        self.netns()
+            .run("nft", &["delete", "table", "netdev", TABLE])
+            .map(drop)
     }
 }

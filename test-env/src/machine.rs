@@ -33,7 +33,9 @@ pub fn retry_on_disturbance<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
         if let Some(violation) = SafetyViolation::take_recorded() {
             return Err(anyhow::Error::new(violation).context(format!("{error:#}")));
         }
-        let Some(disturbance) = disturbance else { return Err(error) };
+        let Some(disturbance) = disturbance else {
+            return Err(error);
+        };
         log_retry(&disturbance, &format!("{error:#}"))?;
     }
     attempt()
@@ -42,9 +44,14 @@ pub fn retry_on_disturbance<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
 /// Reports a retry on standard error and in [`RETRY_LOG`].
 pub(crate) fn log_retry(disturbance: &str, failure: &str) -> Result<()> {
     eprintln!("Retrying because {disturbance}: {failure}");
-    let Some(path) = std::env::var_os(RETRY_LOG) else { return Ok(()) };
+    let Some(path) = std::env::var_os(RETRY_LOG) else {
+        return Ok(());
+    };
     // The test harness names each test's thread after the test.
-    let line = format!("{}: {disturbance}\n", std::thread::current().name().unwrap_or("unnamed thread"));
+    let line = format!(
+        "{}: {disturbance}\n",
+        std::thread::current().name().unwrap_or("unnamed thread")
+    );
     let file = File::options().create(true).append(true).open(&path);
     file.and_then(|mut file| file.write_all(line.as_bytes()))
         .with_context(|| format!("could not append to {}", path.display()))
@@ -60,7 +67,10 @@ pub(crate) struct Disturbance {
 impl Disturbance {
     pub fn watch() -> Result<Self> {
         // Many tests watch at once, and a finer resolution would itself load the machine.
-        Ok(Self { stills: StallMonitor::with_resolution(STALL / 20)?, dropped: backlog_drops()? })
+        Ok(Self {
+            stills: StallMonitor::with_resolution(STALL / 20)?,
+            dropped: backlog_drops()?,
+        })
     }
 
     /// Stops watching, and describes the disturbance if there was one.
@@ -68,7 +78,10 @@ impl Disturbance {
         let (stall, dropped) = (self.stills.longest()?, backlog_drops()? - self.dropped);
         let disturbed = dropped > 0 || stall > STALL;
         Ok(disturbed.then(|| {
-            format!("the machine stalled for {} ms and dropped {dropped} frames", stall.as_millis())
+            format!(
+                "the machine stalled for {} ms and dropped {dropped} frames",
+                stall.as_millis()
+            )
         }))
     }
 }
@@ -81,6 +94,12 @@ impl Disturbance {
 /// Returns an error if the kernel does not report this counter.
 pub fn backlog_drops() -> Result<u64> {
     let stat = fs::read_to_string("/proc/net/softnet_stat")?;
-    let second = |line: &str| line.split_whitespace().nth(1).and_then(|n| u64::from_str_radix(n, 16).ok());
-    stat.lines().map(|line| second(line).with_context(|| format!("softnet_stat says {line:?}"))).sum()
+    let second = |line: &str| {
+        line.split_whitespace()
+            .nth(1)
+            .and_then(|n| u64::from_str_radix(n, 16).ok())
+    };
+    stat.lines()
+        .map(|line| second(line).with_context(|| format!("softnet_stat says {line:?}")))
+        .sum()
 }

@@ -59,12 +59,19 @@ pub(crate) fn set_txt_record(host_dir: &Path, said: &str) -> Result<()> {
 
 /// Expires the zone of a running DNS server, so that it replies with SERVFAIL until it is restarted.
 pub(crate) fn expire(host_dir: &Path) -> Result<()> {
-    control(host_dir, &["--blocking", "--force", "zone-purge", ZONE, "+expire"])
+    control(
+        host_dir,
+        &["--blocking", "--force", "zone-purge", ZONE, "+expire"],
+    )
 }
 
 fn control(host_dir: &Path, command: &[&str]) -> Result<()> {
     let socket = host_dir.join("knot/knot.sock");
-    run("knotc", &[&["--socket", &socket.to_string_lossy()], command].concat()).map(drop)
+    run(
+        "knotc",
+        &[&["--socket", &socket.to_string_lossy()], command].concat(),
+    )
+    .map(drop)
 }
 
 fn zone_text(said: &str) -> String {

@@ -21,7 +21,10 @@ impl Netns {
     /// Returns an error if the name is already in use or the caller is not root.
     pub fn create(name: &str) -> Result<Self> {
         command::run("ip", &["netns", "add", name])?;
-        let netns = Self { name: name.to_owned(), kernel: onemac_testkit::Netns::named(name) };
+        let netns = Self {
+            name: name.to_owned(),
+            kernel: onemac_testkit::Netns::named(name),
+        };
         netns.ip("link set lo up")?;
         Ok(netns)
     }
@@ -47,7 +50,10 @@ impl Netns {
     /// # Errors
     /// Returns an error at the first line that fails. The message includes the whole batch and the line number.
     pub fn ip(&self, batch: &str) -> Result<String> {
-        command::run_with_input(Command::new("ip").args(["-n", &self.name, "-batch", "-"]), batch)
+        command::run_with_input(
+            Command::new("ip").args(["-n", &self.name, "-batch", "-"]),
+            batch,
+        )
     }
 
     /// Returns a command that runs in this namespace, with a matching `/sys`. `ip netns exec` execs the target, so the

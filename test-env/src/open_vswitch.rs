@@ -32,31 +32,68 @@ impl OpenVswitch {
     pub fn replace_bridge(lab: &Lab) -> Result<Self> {
         let dir = lab.dir().join("ovs");
         std::fs::create_dir(&dir)?;
-        let (database, socket) = (dir.join("conf.db"), format!("unix:{}", dir.join("db.sock").display()));
-        command::run_command(Command::new("ovsdb-tool").arg("create").arg(&database).arg(SCHEMA))?;
+        let (database, socket) = (
+            dir.join("conf.db"),
+            format!("unix:{}", dir.join("db.sock").display()),
+        );
+        command::run_command(
+            Command::new("ovsdb-tool")
+                .arg("create")
+                .arg(&database)
+                .arg(SCHEMA),
+        )?;
         let netns = lab.switch().netns();
         let mut server = netns.command("ovsdb-server");
         server.arg(&database).arg(format!("--remote=p{socket}"));
         let server = start(server, "ovsdb-server", &dir)?;
         // A hardware switch never waits for a CPU, so give this one real-time priority if that is permitted.
         let mut switch = netns.command("sh");
-        switch.args(["-c", "chrt --rr --pid 1 $$; exec \"$@\"", "ovs", VSWITCHD, &socket]);
+        switch.args([
+            "-c",
+            "chrt --rr --pid 1 $$; exec \"$@\"",
+            "ovs",
+            VSWITCHD,
+            &socket,
+        ]);
         let switch = start(switch, "ovs-vswitchd", &dir)?;
-        let ovs = Self { dir, processes: [server, switch] };
+        let ovs = Self {
+            dir,
+            processes: [server, switch],
+        };
         let says = |program: usize| {
-            format!("Open vSwitch does not run here:\n{}", ovs.processes[program].log_tail(20))
+            format!(
+                "Open vSwitch does not run here:\n{}",
+                ovs.processes[program].log_tail(20)
+            )
         };
         poll_until(TIMEOUT, || Ok(ovs.dir.join("db.sock").exists())).with_context(|| says(0))?;
-        let ports: Vec<String> =
-            lab.hosts().iter().map(|host| host.port()).chain(["router".into(), "lan".into()]).collect();
+        let ports: Vec<String> = lab
+            .hosts()
+            .iter()
+            .map(|host| host.port())
+            .chain(["router".into(), "lan".into()])
+            .collect();
         let make = "init -- add-br ovs0 -- set bridge ovs0 datapath_type=netdev";
-        let plug: String = ports.iter().map(|port| format!(" -- add-port ovs0 {port}")).collect();
-        netns.ip(&ports.iter().map(|port| format!("link set {port} nomaster\n")).collect::<String>())?;
-        ovs.configure(&format!("{make}{plug}")).with_context(|| says(1))?;
+        let plug: String = ports
+            .iter()
+            .map(|port| format!(" -- add-port ovs0 {port}"))
+            .collect();
+        netns.ip(&ports
+            .iter()
+            .map(|port| format!("link set {port} nomaster\n"))
+            .collect::<String>())?;
+        ovs.configure(&format!("{make}{plug}"))
+            .with_context(|| says(1))?;
         // Disable checksum offload, because veth interfaces leave checksums incomplete and this datapath does not fill
         // them in.
-        let machines = lab.hosts().iter().map(|host| host.netns()).chain([lab.router(), lab.neighbour()]);
-        machines.into_iter().try_for_each(disable_checksum_offload)?;
+        let machines = lab
+            .hosts()
+            .iter()
+            .map(|host| host.netns())
+            .chain([lab.router(), lab.neighbour()]);
+        machines
+            .into_iter()
+            .try_for_each(disable_checksum_offload)?;
         Ok(ovs)
     }
 
@@ -78,12 +115,16 @@ impl OpenVswitch {
     pub fn set_flooding(&self, port: &str, on: bool) -> Result<()> {
         let bridge = format!("unix:{}", self.dir.join("ovs0.mgmt").display());
         let action = if on { "flood" } else { "no-flood" };
-        command::run_command(Command::new("ovs-ofctl").args(["mod-port", &bridge, port, action])).map(drop)
+        command::run_command(Command::new("ovs-ofctl").args(["mod-port", &bridge, port, action]))
+            .map(drop)
     }
 }
 
 fn start(mut program: Command, name: &str, dir: &Path) -> Result<Process> {
-    program.arg(format!("--unixctl={}", dir.join(format!("{name}.ctl")).display()));
+    program.arg(format!(
+        "--unixctl={}",
+        dir.join(format!("{name}.ctl")).display()
+    ));
     for variable in ["OVS_RUNDIR", "OVS_LOGDIR", "OVS_DBDIR"] {
         program.env(variable, dir);
     }
@@ -91,5 +132,7 @@ fn start(mut program: Command, name: &str, dir: &Path) -> Result<Process> {
 }
 
 fn disable_checksum_offload(machine: &Netns) -> Result<()> {
-    machine.run("ethtool", &["-K", "eth0", "tx", "off"]).map(drop)
+    machine
+        .run("ethtool", &["-K", "eth0", "tx", "off"])
+        .map(drop)
 }

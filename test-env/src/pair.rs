@@ -13,7 +13,8 @@ use crate::numbered::{PRIORITY_ABOVE_AGENTS, set_realtime_priority};
 /// Returns an error if nft rejects the rule.
 pub fn drop_at_switch(lab: &Lab, frames: &str) -> Result<()> {
     let rules = format!(
-        "table bridge fault {{ chain forward {{ type filter hook forward priority 0; {frames} drop; }}; }}"
+        "table bridge fault {{ chain forward {{ type filter hook forward priority 0; {frames} \
+         drop; }}; }}"
     );
     lab.switch().netns().run("nft", &[&rules]).map(drop)
 }
@@ -23,7 +24,10 @@ pub fn drop_at_switch(lab: &Lab, frames: &str) -> Result<()> {
 /// # Errors
 /// Returns an error if the switch drops nothing.
 pub fn repair_switch(lab: &Lab) -> Result<()> {
-    lab.switch().netns().run("nft", &["delete table bridge fault"]).map(drop)
+    lab.switch()
+        .netns()
+        .run("nft", &["delete table bridge fault"])
+        .map(drop)
 }
 
 /// Runs `fault` on a thread with real-time priority, so that a busy machine does not prolong its sleeps.
@@ -33,6 +37,8 @@ pub fn with_exact_timing<T: Send>(fault: impl FnOnce() -> T + Send) -> T {
             set_realtime_priority(PRIORITY_ABOVE_AGENTS);
             fault()
         });
-        thread.join().unwrap_or_else(|error| panic::resume_unwind(error))
+        thread
+            .join()
+            .unwrap_or_else(|error| panic::resume_unwind(error))
     })
 }

@@ -25,7 +25,10 @@ impl PausedThread {
                 ptrace::seize(thread, ptrace::Options::PTRACE_O_TRACESYSGOOD)?;
                 ptrace::interrupt(thread)?;
                 let status = waitpid(thread, Some(WaitPidFlag::__WALL))?;
-                ensure!(matches!(status, WaitStatus::PtraceEvent(..)), "{name}: {status:?}");
+                ensure!(
+                    matches!(status, WaitStatus::PtraceEvent(..)),
+                    "{name}: {status:?}"
+                );
                 return Ok(Self(thread));
             }
         }
@@ -42,7 +45,8 @@ impl PausedThread {
             ptrace::syscall(self.0, None)?;
             waitpid(self.0, Some(WaitPidFlag::__WALL))?;
             let call = fs::read_to_string(format!("/proc/{}/syscall", self.0))?;
-            if let [number, _socket, _buffer, length, ..] = call.split(" 0x").collect::<Vec<_>>()[..]
+            if let [number, _socket, _buffer, length, ..] =
+                call.split(" 0x").collect::<Vec<_>>()[..]
                 && number.parse() == Ok(libc::SYS_sendto)
                 && usize::from_str_radix(length, 16)? >= bytes
             {

@@ -22,7 +22,12 @@ pub type PingReplies = BTreeMap<IpAddr, usize>;
 /// # Errors
 /// Returns an error if a socket cannot be opened on one of the addresses. A missing reply is reported as a count of 0,
 /// not as an error.
-pub fn ping_all(netns: &Netns, askers: &[IpAddr], target: IpAddr, patience: Duration) -> Result<PingReplies> {
+pub fn ping_all(
+    netns: &Netns,
+    askers: &[IpAddr],
+    target: IpAddr,
+    patience: Duration,
+) -> Result<PingReplies> {
     const LINGER: Duration = Duration::from_millis(400);
     netns.within(|| {
         let mut sockets = Vec::with_capacity(askers.len());
@@ -71,7 +76,11 @@ impl Pinger {
         let log = dir.join(format!("{what}.log").replace([' ', ':'], "-"));
         let mut command = netns.command("ping");
         command.args(["-n", "-i", "0.05", &target.to_string()]);
-        Ok(Self { process: Process::start(command, "ping", &log, false)?, log, what })
+        Ok(Self {
+            process: Process::start(command, "ping", &log, false)?,
+            log,
+            what,
+        })
     }
 
     /// Stops pinging, and checks that every request got exactly one reply. The very last request may be unanswered.
@@ -84,16 +93,34 @@ impl Pinger {
         let text = std::fs::read_to_string(&self.log)?;
         let sent: u64 = text
             .lines()
-            .find_map(|line| line.split_once(" packets transmitted")?.0.trim().parse().ok())
+            .find_map(|line| {
+                line.split_once(" packets transmitted")?
+                    .0
+                    .trim()
+                    .parse()
+                    .ok()
+            })
             .with_context(|| {
-                format!("{}: ping printed no summary:\n{}", self.what, self.process.log_tail(5))
+                format!(
+                    "{}: ping printed no summary:\n{}",
+                    self.what,
+                    self.process.log_tail(5)
+                )
             })?;
         let mut answered: BTreeMap<u64, usize> = (1..sent).map(|request| (request, 0)).collect();
         for line in text.lines().filter(|line| line.contains(" bytes from ")) {
-            let number = line.split("icmp_seq=").nth(1).and_then(|rest| rest.split(' ').next()?.parse().ok());
-            *answered.entry(number.with_context(|| format!("a strange line: {line}"))?).or_default() += 1;
+            let number = line
+                .split("icmp_seq=")
+                .nth(1)
+                .and_then(|rest| rest.split(' ').next()?.parse().ok());
+            *answered
+                .entry(number.with_context(|| format!("a strange line: {line}"))?)
+                .or_default() += 1;
         }
-        let wrong: Vec<_> = answered.into_iter().filter(|(_, replies)| *replies != 1).collect();
+        let wrong: Vec<_> = answered
+            .into_iter()
+            .filter(|(_, replies)| *replies != 1)
+            .collect();
         ensure!(
             wrong.is_empty(),
             "{}: of {sent} requests these were not answered once: {wrong:?}",
@@ -111,13 +138,31 @@ fn open(asker: IpAddr, target: IpAddr) -> Result<Socket> {
         IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4, 8),
         IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6, 128),
     };
-    let socket = Socket::new(domain, Type::DGRAM, Some(protocol)).context("could not open a ping socket")?;
+    let socket =
+        Socket::new(domain, Type::DGRAM, Some(protocol)).context("could not open a ping socket")?;
     if target.is_ipv6() {
         socket.set_freebind_v6(true)?;
     }
-    socket.bind(&SocketAddr::new(asker, 0).into()).with_context(|| format!("could not ping from {asker}"))?;
+    socket
+        .bind(&SocketAddr::new(asker, 0).into())
+        .with_context(|| format!("could not ping from {asker}"))?;
     socket.set_nonblocking(true)?;
-    let message = [echo_request, 0, 0, 0, 0, 0, 0, 1, b'o', b'n', b'e', b'm', b'a', b'c'];
+    let message = [
+        echo_request,
+        0,
+        0,
+        0,
+        0,
+        0,
+        0,
+        1,
+        b'o',
+        b'n',
+        b'e',
+        b'm',
+        b'a',
+        b'c',
+    ];
     socket
         .send_to(&message, &SocketAddr::new(target, 0).into())
         .with_context(|| format!("ping from {asker}"))?;

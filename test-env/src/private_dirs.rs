@@ -30,10 +30,15 @@ impl PrivateDirs {
     /// Returns an error if a directory cannot be created.
     pub fn new(host: &Host, places: &[&str]) -> Result<Self> {
         let places = places.iter().map(|&place| place.to_owned()).collect();
-        let files = Self { netns: host.netns().clone(), dir: host.dir().join("files"), places };
+        let files = Self {
+            netns: host.netns().clone(),
+            dir: host.dir().join("files"),
+            places,
+        };
         for place in &files.places {
             let dir = files.real_path(place);
-            fs::create_dir_all(&dir).with_context(|| format!("could not make {}", dir.display()))?;
+            fs::create_dir_all(&dir)
+                .with_context(|| format!("could not make {}", dir.display()))?;
         }
         Ok(files)
     }

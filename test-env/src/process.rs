@@ -45,7 +45,10 @@ impl Process {
         errors: Stdio,
         outlives: bool,
     ) -> Result<Self> {
-        command.stdin(Stdio::null()).stderr(errors).stdout(open_log(log)?);
+        command
+            .stdin(Stdio::null())
+            .stderr(errors)
+            .stdout(open_log(log)?);
         // Use a separate process group, so that Ctrl-C in the terminal only reaches the lab, which then terminates its
         // processes.
         command.process_group(0);
@@ -55,8 +58,14 @@ impl Process {
                 command.pre_exec(|| prctl::set_pdeathsig(Signal::SIGKILL).map_err(Into::into));
             }
         }
-        let child = command.spawn().with_context(|| format!("could not start {what}: {command:?}"))?;
-        Ok(Self { child, what: what.to_owned(), log: log.to_owned() })
+        let child = command
+            .spawn()
+            .with_context(|| format!("could not start {what}: {command:?}"))?;
+        Ok(Self {
+            child,
+            what: what.to_owned(),
+            log: log.to_owned(),
+        })
     }
 
     /// Returns the process ID.
@@ -71,7 +80,8 @@ impl Process {
     /// # Errors
     /// Returns an error if the process has exited and been reaped.
     pub fn signal(&self, signal: Signal) -> Result<()> {
-        kill(self.pid(), signal).with_context(|| format!("could not send {signal} to {}", self.what))
+        kill(self.pid(), signal)
+            .with_context(|| format!("could not send {signal} to {}", self.what))
     }
 
     /// Sends a signal to the process and all processes that it has started.
@@ -79,7 +89,8 @@ impl Process {
     /// # Errors
     /// Returns an error if all of them have exited.
     pub fn signal_all(&self, signal: Signal) -> Result<()> {
-        killpg(self.pid(), signal).with_context(|| format!("could not send {signal} to {}", self.what))
+        killpg(self.pid(), signal)
+            .with_context(|| format!("could not send {signal} to {}", self.what))
     }
 
     /// Returns whether the process is still running.
@@ -105,7 +116,12 @@ impl Process {
         match status {
             Some(status) => Ok(status),
             None => {
-                bail!("{} did not end ({:?}); its log ends:\n{}", self.what, waited.err(), self.log_tail(20))
+                bail!(
+                    "{} did not end ({:?}); its log ends:\n{}",
+                    self.what,
+                    waited.err(),
+                    self.log_tail(20)
+                )
             }
         }
     }
@@ -133,7 +149,9 @@ impl Drop for Process {
 /// Returns the exit code as a shell would report it, which is 128 plus the signal number for a process that was killed
 /// by a signal.
 pub(crate) fn shell_code(status: ExitStatus) -> i32 {
-    status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
+    status
+        .code()
+        .unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
 }
 
 /// Returns the last lines of a text file, or the error in parentheses if it cannot be read.

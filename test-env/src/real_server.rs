@@ -77,13 +77,30 @@ impl RealServer {
     fn plug(lab: &Lab, number: u8, behind: bool) -> Result<Self> {
         let name = format!("s{number}");
         let netns = Netns::create(&format!("{}{name}", lab.prefix()))?;
-        let mut server = Self { number, behind, netns, dir: lab.dir().join(name), web: None };
-        plug_machine(lab.switch().netns(), &server.netns, &server.name(), &server.mac())?;
+        let mut server = Self {
+            number,
+            behind,
+            netns,
+            dir: lab.dir().join(name),
+            web: None,
+        };
+        plug_machine(
+            lab.switch().netns(),
+            &server.netns,
+            &server.name(),
+            &server.mac(),
+        )?;
         if behind {
-            lab.switch().netns().ip(&format!("link set {} master br1", server.name()))?;
+            lab.switch()
+                .netns()
+                .ip(&format!("link set {} master br1", server.name()))?;
         }
         let (v4, v6) = (server.v4(), server.v6());
-        let (router4, router6) = if behind { (GATEWAY4, GATEWAY6) } else { (addr::ROUTER4, addr::ROUTER6) };
+        let (router4, router6) = if behind {
+            (GATEWAY4, GATEWAY6)
+        } else {
+            (addr::ROUTER4, addr::ROUTER6)
+        };
         server.netns.ip(&format!(
             "addr add {v4}/24 dev eth0\naddr add {v6}/64 dev eth0 nodad\nroute add default via {router4}\n\
              route add default via {router6}"
@@ -97,10 +114,16 @@ impl RealServer {
     /// # Errors
     /// Returns an error if the kernel rejects the configuration.
     pub fn assign_vips(&self) -> Result<()> {
-        self.netns
-            .sysctl(&[("net.ipv4.conf.all.arp_ignore", "1"), ("net.ipv4.conf.all.arp_announce", "2")])?;
+        self.netns.sysctl(&[
+            ("net.ipv4.conf.all.arp_ignore", "1"),
+            ("net.ipv4.conf.all.arp_announce", "2"),
+        ])?;
         let (v4, v6) = (addr::VIP4, addr::VIP6);
-        self.netns.ip(&format!("addr add {v4}/32 dev lo\naddr add {v6}/128 dev lo nodad")).map(drop)
+        self.netns
+            .ip(&format!(
+                "addr add {v4}/32 dev lo\naddr add {v6}/128 dev lo nodad"
+            ))
+            .map(drop)
     }
 
     /// Sets up the server as an operator would, by running `onemac realserver apply` with the given host's
@@ -110,11 +133,22 @@ impl RealServer {
     /// Returns an error if the command fails.
     pub fn prepare(&self, host: &Host, service: &str) -> Result<()> {
         let run_dir = self.dir.join("run");
-        let mut command = self.netns.command(&host.binary_path()?.display().to_string());
-        command.args(["realserver", "apply"]).arg(host.config_path());
-        command.args(["--service", service, "--run-dir"]).arg(run_dir);
+        let mut command = self
+            .netns
+            .command(&host.binary_path()?.display().to_string());
+        command
+            .args(["realserver", "apply"])
+            .arg(host.config_path());
+        command
+            .args(["--service", service, "--run-dir"])
+            .arg(run_dir);
         let ended = run_to_completion(&mut command)?;
-        ensure!(ended.code == 0, "onemac realserver on {}: {}", self.name(), ended.stderr);
+        ensure!(
+            ended.code == 0,
+            "onemac realserver on {}: {}",
+            self.name(),
+            ended.stderr
+        );
         Ok(())
     }
 
@@ -166,10 +200,15 @@ impl RealServer {
             &["/etc/nginx", "/var/lib/nginx", "/var/log/nginx"],
             script,
         )?;
-        fs::write(self.dir.join("etc/nginx/lab.conf"), NGINX.replace("NAME", &self.name()))?;
+        fs::write(
+            self.dir.join("etc/nginx/lab.conf"),
+            NGINX.replace("NAME", &self.name()),
+        )?;
         let mut process = Process::start(command, "nginx", &self.dir.join("log"), false)?;
         let listening = poll_until(TIMEOUT, || {
-            let sockets = self.netns.run("ss", &["-Hlnt", "( sport = 80 or sport = 8080 )"])?;
+            let sockets = self
+                .netns
+                .run("ss", &["-Hlnt", "( sport = 80 or sport = 8080 )"])?;
             Ok(!process.is_running() || sockets.lines().count() >= 4)
         });
         ensure!(
@@ -196,8 +235,15 @@ impl RealServer {
     /// # Errors
     /// Returns an error if the web server is not running.
     pub fn set_web_suspended(&self, hangs: bool) -> Result<()> {
-        let signal = if hangs { Signal::SIGSTOP } else { Signal::SIGCONT };
-        self.web.as_ref().context("no web server runs")?.signal_all(signal)
+        let signal = if hangs {
+            Signal::SIGSTOP
+        } else {
+            Signal::SIGCONT
+        };
+        self.web
+            .as_ref()
+            .context("no web server runs")?
+            .signal_all(signal)
     }
 
     /// Kills the web server, leaving the machine up.

@@ -14,11 +14,21 @@ impl Lab {
         for host in self.hosts() {
             host_report(&mut text, host);
         }
-        section(&mut text, "switch: bridge fdb", &tool(self.switch().netns(), "bridge", &["fdb", "show"]));
-        for (what, netns) in
-            [("router", self.router()), ("neighbour", self.neighbour()), ("clients", self.clients())]
-        {
-            section(&mut text, &format!("{what}: ip neigh"), &tool(netns, "ip", &["neigh"]));
+        section(
+            &mut text,
+            "switch: bridge fdb",
+            &tool(self.switch().netns(), "bridge", &["fdb", "show"]),
+        );
+        for (what, netns) in [
+            ("router", self.router()),
+            ("neighbour", self.neighbour()),
+            ("clients", self.clients()),
+        ] {
+            section(
+                &mut text,
+                &format!("{what}: ip neigh"),
+                &tool(netns, "ip", &["neigh"]),
+            );
         }
         text
     }
@@ -27,21 +37,41 @@ impl Lab {
 fn host_report(text: &mut String, host: &Host) {
     let name = host.name();
     let netns = host.netns();
-    let living = if host.agent_is_running() { "agent running" } else { "agent not running" };
+    let living = if host.agent_is_running() {
+        "agent running"
+    } else {
+        "agent not running"
+    };
     section(
         text,
         &format!("{name}: nft list ruleset ({living})"),
         &without_slices(&tool(netns, "nft", &["list", "ruleset"])),
     );
-    section(text, &format!("{name}: ip -d addr"), &tool(netns, "ip", &["-d", "addr"]));
-    section(text, &format!("{name}: routes"), &tool(netns, "ip", &["route", "show", "table", "all"]));
-    section(text, &format!("{name}: routes of IPv6"), &tool(netns, "ip", &["-6", "route"]));
+    section(
+        text,
+        &format!("{name}: ip -d addr"),
+        &tool(netns, "ip", &["-d", "addr"]),
+    );
+    section(
+        text,
+        &format!("{name}: routes"),
+        &tool(netns, "ip", &["route", "show", "table", "all"]),
+    );
+    section(
+        text,
+        &format!("{name}: routes of IPv6"),
+        &tool(netns, "ip", &["-6", "route"]),
+    );
     let status = host.onemac(&["status"]).map_or_else(
         |error| format!("{error:#}"),
         |ended| format!("{}{}(exit code {})", ended.stdout, ended.stderr, ended.code),
     );
     section(text, &format!("{name}: onemac status"), &status);
-    section(text, &format!("{name}: end of the agent's log"), &host.agent_log(60));
+    section(
+        text,
+        &format!("{name}: end of the agent's log"),
+        &host.agent_log(60),
+    );
 }
 
 /// Removes the slice map, which takes up 200 lines. The status already shows the number of slices.
@@ -59,5 +89,7 @@ fn section(text: &mut String, title: &str, body: &str) {
 }
 
 fn tool(netns: &Netns, program: &str, arguments: &[&str]) -> String {
-    netns.run(program, arguments).unwrap_or_else(|error| format!("({error:#})"))
+    netns
+        .run(program, arguments)
+        .unwrap_or_else(|error| format!("({error:#})"))
 }

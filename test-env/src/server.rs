@@ -115,13 +115,20 @@ pub fn query_udp(
     netns.within(|| {
         let socket = UdpSocket::bind((client, 0))?;
         socket.set_read_timeout(Some(patience))?;
-        socket.send_to(&vec![b'q'; length], server).with_context(|| format!("{length} bytes to {server}"))?;
+        socket
+            .send_to(&vec![b'q'; length], server)
+            .with_context(|| format!("{length} bytes to {server}"))?;
         let mut buffer = [0; 256];
-        let (size, _) = socket.recv_from(&mut buffer).with_context(|| format!("{client} got no answer"))?;
+        let (size, _) = socket
+            .recv_from(&mut buffer)
+            .with_context(|| format!("{client} got no answer"))?;
         let text = String::from_utf8_lossy(&buffer[..size]).into_owned();
         socket.set_read_timeout(Some(Duration::from_millis(50)))?;
         if let Ok((size, _)) = socket.recv_from(&mut buffer) {
-            bail!("{client} got a second answer: {text} and {}", String::from_utf8_lossy(&buffer[..size]));
+            bail!(
+                "{client} got a second answer: {text} and {}",
+                String::from_utf8_lossy(&buffer[..size])
+            );
         }
         let (who, seen) = text.split_once(' ').context("a strange answer")?;
         Ok((who.to_owned(), seen.parse()?))
@@ -142,10 +149,14 @@ pub fn fetch_tcp(
     netns.within(|| {
         let mut reader = BufReader::new(connect_from(client, server, patience)?);
         let mut who = String::new();
-        reader.read_line(&mut who).context("the server did not say its name")?;
+        reader
+            .read_line(&mut who)
+            .context("the server did not say its name")?;
         writeln!(reader.get_mut(), "{bytes}")?;
         let mut data = vec![0; bytes];
-        reader.read_exact(&mut data).with_context(|| format!("the transfer from {} broke", who.trim()))?;
+        reader
+            .read_exact(&mut data)
+            .with_context(|| format!("the transfer from {} broke", who.trim()))?;
         Ok(who.trim().to_owned())
     })
 }
@@ -156,7 +167,8 @@ pub fn fetch_tcp(
 /// Returns an error if the connection is not established within `patience`.
 pub fn connect_from(client: IpAddr, server: SocketAddr, patience: Duration) -> Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(server), Type::STREAM, None)?;
-    let any = client == IpAddr::V4(Ipv4Addr::UNSPECIFIED) || client == IpAddr::V6(Ipv6Addr::UNSPECIFIED);
+    let any =
+        client == IpAddr::V4(Ipv4Addr::UNSPECIFIED) || client == IpAddr::V6(Ipv6Addr::UNSPECIFIED);
     if !any {
         socket.bind(&SocketAddr::new(client, 0).into())?;
     }

@@ -38,7 +38,10 @@ impl SlowLink {
             "link set {port} nomaster\nlink add slow type veth peer name slow-port\nlink set slow up\n\
              link set slow-port master br0 up"
         ))?;
-        let (host, bridge) = (switch.within(|| open(port))?, switch.within(|| open("slow"))?);
+        let (host, bridge) = (
+            switch.within(|| open(port))?,
+            switch.within(|| open("slow"))?,
+        );
         let ways = [(bridge.try_clone()?, host.try_clone()?), (host, bridge)];
         Ok(SlowLink(ways.map(|(from, to)| {
             let delay = Arc::default();
@@ -64,9 +67,19 @@ pub(crate) fn open(device: &str) -> Result<Socket> {
         let on: libc::c_int = 1;
         // SAFETY: Both options take an `int`, and `on` lives until the call returns.
         let failed = unsafe {
-            libc::setsockopt(socket.as_raw_fd(), libc::SOL_PACKET, option, (&raw const on).cast(), 4)
+            libc::setsockopt(
+                socket.as_raw_fd(),
+                libc::SOL_PACKET,
+                option,
+                (&raw const on).cast(),
+                4,
+            )
         };
-        ensure!(failed == 0, "option {option} of a packet socket: {}", std::io::Error::last_os_error());
+        ensure!(
+            failed == 0,
+            "option {option} of a packet socket: {}",
+            std::io::Error::last_os_error()
+        );
     }
     socket.set_recv_buffer_size(8 << 20)?;
     socket.set_read_timeout(Some(Duration::from_millis(5)))?;
@@ -88,8 +101,9 @@ fn pass(mut from: &Socket, to: &Socket, delay: &Weak<Mutex<Delay>>) {
             // removed must not overtake.
             waiting.insert((due.max(next_burst), number), buffer[..length].to_vec());
         }
-        while let Some(frame) =
-            waiting.first_entry().filter(|frame| frame.key().0 <= began.elapsed().as_millis())
+        while let Some(frame) = waiting
+            .first_entry()
+            .filter(|frame| frame.key().0 <= began.elapsed().as_millis())
         {
             // If the port is down, the frame is dropped.
             let _ = to.send(&frame.remove());

@@ -43,7 +43,10 @@ impl Snapshot {
             if let ["table", family, name] = name[..]
                 && !name.contains("onemac")
             {
-                items.insert(table.to_owned(), netns.run("nft", &["list", "table", family, name])?);
+                items.insert(
+                    table.to_owned(),
+                    netns.run("nft", &["list", "table", family, name])?,
+                );
             }
         }
         for (what, arguments) in [
@@ -74,12 +77,18 @@ impl Snapshot {
     pub fn take_comparable(netns: &Netns) -> Result<Self> {
         // A link-local address gets its local route only when duplicate address detection has finished.
         let deadline = Instant::now() + DAD_PATIENCE;
-        while !netns.run("ip", &["-6", "addr", "show", "tentative"])?.trim().is_empty() {
+        while !netns
+            .run("ip", &["-6", "addr", "show", "tentative"])?
+            .trim()
+            .is_empty()
+        {
             ensure!(Instant::now() < deadline, "an IPv6 address stays tentative");
             sleep(Duration::from_millis(100));
         }
         let mut items = Self::take(netns)?.items;
-        items.retain(|key, _| !key.starts_with("table ") && !key.contains("/veth") && !key.ends_with("_key"));
+        items.retain(|key, _| {
+            !key.starts_with("table ") && !key.contains("/veth") && !key.ends_with("_key")
+        });
         let mut tables: Vec<String> = Vec::new();
         for table in netns.run("nft", &["list", "tables"])?.lines() {
             tables.push(netns.run("nft", &["--stateless", &format!("list {table}")])?);
@@ -88,7 +97,10 @@ impl Snapshot {
         items.insert("nftables".into(), tables.concat());
         items.insert("links".into(), netns.run("ip", &["-o", "link", "show"])?);
         items.insert("qdiscs".into(), netns.run("tc", &["qdisc", "show"])?);
-        items.insert("static neighbours".into(), netns.ip("neigh show nud permanent")?);
+        items.insert(
+            "static neighbours".into(),
+            netns.ip("neigh show nud permanent")?,
+        );
         for (key, text) in &mut items {
             let mut lines: Vec<String> = text.lines().map(without_random_words).collect();
             // The order of rules matters. Everything else is sorted, because its order depends on the random parts.
@@ -111,11 +123,17 @@ impl Snapshot {
             let (before, after) = (self.items.get(key), later.items.get(key));
             if before != after {
                 let show = |value: Option<&String>, other: Option<&String>| {
-                    let Some(value) = value else { return "nothing".to_owned() };
+                    let Some(value) = value else {
+                        return "nothing".to_owned();
+                    };
                     let is_shared =
                         |line: &&str| other.is_some_and(|text| text.lines().any(|it| it == *line));
                     let own: Vec<&str> = value.lines().filter(|line| !is_shared(line)).collect();
-                    if own.is_empty() { "(no additional lines)".to_owned() } else { own.join("\n") }
+                    if own.is_empty() {
+                        "(no additional lines)".to_owned()
+                    } else {
+                        own.join("\n")
+                    }
                 };
                 let (before, after) = (show(before, after), show(after, before));
                 text.push_str(&format!("{key}:\n  before: {before}\n  after:  {after}\n"));
@@ -130,7 +148,10 @@ impl Snapshot {
     /// Returns an error that lists the differences.
     pub fn ensure_same(&self, later: &Self, when: &str) -> Result<()> {
         let differences = self.differences(later);
-        ensure!(differences.is_empty(), "{when}, foreign configuration differs:\n{differences}");
+        ensure!(
+            differences.is_empty(),
+            "{when}, foreign configuration differs:\n{differences}"
+        );
         Ok(())
     }
 }
@@ -143,10 +164,14 @@ fn normalise_listing(text: &str) -> String {
         .filter(|line| !line.contains(INTERFACE))
         .map(|line| {
             // An address may still be tentative when the first snapshot is taken.
-            let mut words: Vec<&str> = line.split_whitespace().filter(|word| *word != "tentative").collect();
+            let mut words: Vec<&str> = line
+                .split_whitespace()
+                .filter(|word| *word != "tentative")
+                .collect();
             // These keywords are followed by lifetimes, which count down.
-            while let Some(at) =
-                words.iter().position(|word| matches!(*word, "expires" | "valid_lft" | "preferred_lft"))
+            while let Some(at) = words
+                .iter()
+                .position(|word| matches!(*word, "expires" | "valid_lft" | "preferred_lft"))
             {
                 words.drain(at..(at + 2).min(words.len()));
             }
@@ -160,9 +185,14 @@ fn normalise_listing(text: &str) -> String {
 /// Removes a leading interface index, the names of veth peers and namespaces, link-local and MAC addresses, and hashes.
 fn without_random_words(line: &str) -> String {
     let is_random = |word: &str| {
-        let has_hash = word.split(|c: char| !c.is_ascii_hexdigit()).any(|digits| digits.len() >= 16);
+        let has_hash = word
+            .split(|c: char| !c.is_ascii_hexdigit())
+            .any(|digits| digits.len() >= 16);
         let is_mac = word.len() == 17 && word.matches(':').count() == 5;
-        has_hash || is_mac || word.starts_with("veth") || word.starts_with("fe80::") && word != "fe80::/64"
+        has_hash
+            || is_mac
+            || word.starts_with("veth")
+            || word.starts_with("fe80::") && word != "fe80::/64"
     };
     let line = line.split(" link-netns").next().unwrap_or(line);
     let mut words: Vec<&str> = line.split_whitespace().collect();
@@ -170,11 +200,16 @@ fn without_random_words(line: &str) -> String {
         words.remove(0);
     }
     let words = words.into_iter().filter(|word| !is_random(word));
-    words.map(|word| word.split("@if").next().unwrap_or(word)).collect::<Vec<_>>().join(" ")
+    words
+        .map(|word| word.split("@if").next().unwrap_or(word))
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 fn read_tree(dir: &Path, items: &mut BTreeMap<String, String>) {
-    let Ok(entries) = fs::read_dir(dir) else { return };
+    let Ok(entries) = fs::read_dir(dir) else {
+        return;
+    };
     for entry in entries.flatten() {
         let path = entry.path();
         let name = path.display().to_string();
@@ -196,16 +231,30 @@ mod tests {
 
     #[test]
     fn omits_own_interface_and_lifetimes() {
-        let text = "2: eth0 inet6 fe80::1/64 scope link valid_lft 10sec preferred_lft 5sec\n9: onemac0 inet 192.0.2.53/32";
-        assert_eq!(normalise_listing(text), "2: eth0 inet6 fe80::1/64 scope link");
+        let text = "2: eth0 inet6 fe80::1/64 scope link valid_lft 10sec preferred_lft 5sec\n9: \
+                    onemac0 inet 192.0.2.53/32";
+        assert_eq!(
+            normalise_listing(text),
+            "2: eth0 inet6 fe80::1/64 scope link"
+        );
     }
 
     #[test]
     fn reports_changed_values() {
-        let one = Snapshot { items: BTreeMap::from([("a".to_owned(), "1".to_owned())]) };
-        let two = Snapshot { items: BTreeMap::from([("a".to_owned(), "2".to_owned())]) };
+        let one = Snapshot {
+            items: BTreeMap::from([("a".to_owned(), "1".to_owned())]),
+        };
+        let two = Snapshot {
+            items: BTreeMap::from([("a".to_owned(), "2".to_owned())]),
+        };
         assert!(one.ensure_same(&one.clone(), "then").is_ok());
-        let error = one.ensure_same(&two, "after a run").unwrap_err().to_string();
-        assert!(error.contains("before: 1") && error.contains("after:  2"), "{error}");
+        let error = one
+            .ensure_same(&two, "after a run")
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("before: 1") && error.contains("after:  2"),
+            "{error}"
+        );
     }
 }

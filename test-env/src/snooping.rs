@@ -21,7 +21,8 @@ impl Switch {
     /// # Errors
     /// Returns an error if the rules cannot be installed.
     pub fn snoop(&self, mac: &str, group: Ipv4Addr) -> Result<()> {
-        self.netns().ip("link set br0 type bridge mcast_snooping 0")?;
+        self.netns()
+            .ip("link set br0 type bridge mcast_snooping 0")?;
         let group = u32::from(group);
         // In RFC 2236, type 0x16 is a report and 0x17 is a leave. In RFC 3376, type 0x22 is a report, and record type 3
         // in its first record means leave.
@@ -49,13 +50,20 @@ impl Switch {
     /// # Errors
     /// Returns an error if snooping is not enabled.
     pub fn members(&self) -> Result<BTreeSet<String>> {
-        let listing = self.netns().run("nft", &["-j", "list", "set", "bridge", "snooping", "members"])?;
+        let listing = self.netns().run(
+            "nft",
+            &["-j", "list", "set", "bridge", "snooping", "members"],
+        )?;
         let listing: Value = serde_json::from_str(&listing)?;
         let all = listing["nftables"].as_array().context("no list")?;
-        let elements = all.iter().find_map(|object| object["set"]["elem"].as_array());
+        let elements = all
+            .iter()
+            .find_map(|object| object["set"]["elem"].as_array());
         let name = |element: &Value| {
             let value = element["elem"]["val"].as_str().or(element.as_str());
-            value.map(str::to_owned).with_context(|| format!("no name in {element}"))
+            value
+                .map(str::to_owned)
+                .with_context(|| format!("no name in {element}"))
         };
         elements.into_iter().flatten().map(name).collect()
     }
@@ -65,6 +73,8 @@ impl Switch {
     /// # Errors
     /// Returns an error if snooping is not enabled.
     pub fn forget_members(&self) -> Result<()> {
-        self.netns().run("nft", &["flush", "set", "bridge", "snooping", "members"]).map(drop)
+        self.netns()
+            .run("nft", &["flush", "set", "bridge", "snooping", "members"])
+            .map(drop)
     }
 }

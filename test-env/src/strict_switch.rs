@@ -47,8 +47,12 @@ impl Switch {
     /// # Errors
     /// Returns an error if the switch is not strict.
     pub fn saw_spoofed_mac(&self) -> Result<bool> {
-        let rules = self.netns().run("nft", &["list", "table", "bridge", "strict"])?;
-        Ok(rules.lines().any(|rule| rule.contains("counter") && !rule.contains("packets 0 ")))
+        let rules = self
+            .netns()
+            .run("nft", &["list", "table", "bridge", "strict"])?;
+        Ok(rules
+            .lines()
+            .any(|rule| rule.contains("counter") && !rule.contains("packets 0 ")))
     }
 
     fn load_table(&self, name: &str, rules: &str) -> Result<()> {

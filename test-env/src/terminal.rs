@@ -27,7 +27,10 @@ impl Terminal {
         let mut server = Command::new("tmux");
         server.args(["-f", "/dev/null", "-D", "-S"]).arg(&socket);
         let server = Process::start(server, "tmux", &dir.join("tmux.log"), false)?;
-        let terminal = Self { _server: server, socket };
+        let terminal = Self {
+            _server: server,
+            socket,
+        };
         poll_until(Duration::from_secs(30), || Ok(terminal.socket.exists()))?;
         let mut session = terminal.tmux(&["new-session", "-d", "-x", "80", "-y", "24"]);
         session.arg(program.get_program()).args(program.get_args());
@@ -40,7 +43,8 @@ impl Terminal {
     /// # Errors
     /// Returns an error if the command has exited.
     pub fn text(&self) -> Result<String> {
-        command::run_command(&mut self.tmux(&["capture-pane", "-p"])).context("the program has ended")
+        command::run_command(&mut self.tmux(&["capture-pane", "-p"]))
+            .context("the program has ended")
     }
 
     /// Sends key presses, using tmux's key names such as `q`, `Down` and `Enter`.

@@ -87,13 +87,17 @@ pub(crate) fn host_mac(number: u8) -> String {
 #[must_use]
 pub fn client_v4(count: u16) -> Vec<IpAddr> {
     let first = u32::from(Ipv4Addr::new(198, 18, 0, 1));
-    (0..u32::from(count.min(1022))).map(|n| IpAddr::V4(Ipv4Addr::from(first + n))).collect()
+    (0..u32::from(count.min(1022)))
+        .map(|n| IpAddr::V4(Ipv4Addr::from(first + n)))
+        .collect()
 }
 
 /// Returns the first `count` IPv6 client addresses.
 #[must_use]
 pub fn client_v6(count: u16) -> Vec<IpAddr> {
-    (1..=count).map(|n| IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0x100, 0, 0, 0, 0, n))).collect()
+    (1..=count)
+        .map(|n| IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0x100, 0, 0, 0, 0, n)))
+        .collect()
 }
 
 /// Number of additional addresses that the neighbour machine has in each address family.
@@ -102,13 +106,17 @@ const NEIGHBOURS: u8 = 50;
 /// Returns up to 50 IPv4 LAN addresses of the neighbour machine, starting at 192.0.2.201.
 #[must_use]
 pub fn neighbour_v4(count: u8) -> Vec<Ipv4Addr> {
-    (1..=count.min(NEIGHBOURS)).map(|n| Ipv4Addr::new(192, 0, 2, 200 + n)).collect()
+    (1..=count.min(NEIGHBOURS))
+        .map(|n| Ipv4Addr::new(192, 0, 2, 200 + n))
+        .collect()
 }
 
 /// Returns up to 50 IPv6 LAN addresses of the neighbour machine.
 #[must_use]
 pub fn neighbour_v6(count: u8) -> Vec<Ipv6Addr> {
-    (1..=count.min(NEIGHBOURS)).map(|n| Ipv6Addr::new(0x2001, 0xdb8, 0, 1, 0, 0, 1, u16::from(n))).collect()
+    (1..=count.min(NEIGHBOURS))
+        .map(|n| Ipv6Addr::new(0x2001, 0xdb8, 0, 1, 0, 0, 1, u16::from(n)))
+        .collect()
 }
 
 /// Sysctls for machines that are not cluster hosts. They make addresses usable immediately, avoid background traffic,
@@ -125,7 +133,10 @@ const SUPPORT_NODE_SYSCTLS: &[(&str, &str)] = &[
     ("net.ipv4.ping_group_range", "0 0"),
 ];
 
-const FORWARDING: &[(&str, &str)] = &[("net.ipv4.ip_forward", "1"), ("net.ipv6.conf.all.forwarding", "1")];
+const FORWARDING: &[(&str, &str)] = &[
+    ("net.ipv4.ip_forward", "1"),
+    ("net.ipv6.conf.all.forwarding", "1"),
+];
 
 /// Sysctls for a cluster host, matching Debian 12: loose reverse-path filtering and no forwarding. Duplicate address
 /// detection is disabled, because it would prevent the host from resolving its router for the first second after boot.
@@ -155,7 +166,9 @@ pub(crate) fn build(prefix: &str, narrow_mtu: Option<u16>) -> Result<SupportNode
     let switch = Netns::create(&format!("{prefix}switch"))?;
     // Disable IP on the bridge itself, so that the segment carries only the machines' frames.
     switch.sysctl(&[("net.ipv6.conf.default.disable_ipv6", "1")])?;
-    switch.ip("link add br0 type bridge\nlink set br0 up\nlink add br1 type bridge\nlink set br1 up")?;
+    switch.ip(
+        "link add br0 type bridge\nlink set br0 up\nlink add br1 type bridge\nlink set br1 up",
+    )?;
     disable_bridge_netfilter(&switch)?;
 
     let router = create_support_node(prefix, "router")?;
@@ -165,12 +178,16 @@ pub(crate) fn build(prefix: &str, narrow_mtu: Option<u16>) -> Result<SupportNode
 
     let neighbour = create_support_node(prefix, "lan")?;
     plug(&switch, "lan", &neighbour, addr::NEIGHBOUR_MAC, None)?;
-    neighbour.ip("addr add 192.0.2.200/24 dev eth0\naddr add 2001:db8:0:1::200/64 dev eth0 nodad\n\
-                  route add default via 192.0.2.1\nroute add default via 2001:db8:0:1::1")?;
-    let more =
-        neighbour_v4(NEIGHBOURS).into_iter().map(|address| format!("addr add {address}/24 dev eth0\n"));
-    let more6 =
-        neighbour_v6(NEIGHBOURS).into_iter().map(|address| format!("addr add {address}/64 dev eth0 nodad\n"));
+    neighbour.ip(
+        "addr add 192.0.2.200/24 dev eth0\naddr add 2001:db8:0:1::200/64 dev eth0 nodad\n\
+                  route add default via 192.0.2.1\nroute add default via 2001:db8:0:1::1",
+    )?;
+    let more = neighbour_v4(NEIGHBOURS)
+        .into_iter()
+        .map(|address| format!("addr add {address}/24 dev eth0\n"));
+    let more6 = neighbour_v6(NEIGHBOURS)
+        .into_iter()
+        .map(|address| format!("addr add {address}/64 dev eth0 nodad\n"));
     neighbour.ip(&more.chain(more6).collect::<String>())?;
 
     let clients = create_support_node(prefix, "client")?;
@@ -188,13 +205,18 @@ pub(crate) fn build(prefix: &str, narrow_mtu: Option<u16>) -> Result<SupportNode
             far.sysctl(FORWARDING)?;
             join(&router, &far, None, "203.0.113", "2001:db8:0:2")?;
             join(&far, &clients, Some(mtu), "198.51.100", "2001:db8:0:3")?;
-            router.ip(
-                "route add 198.51.100.0/24 via 203.0.113.2\nroute add 2001:db8:0:3::/64 via 2001:db8:0:2::2",
-            )?;
+            router.ip("route add 198.51.100.0/24 via 203.0.113.2\nroute add \
+                            2001:db8:0:3::/64 via 2001:db8:0:2::2")?;
             Some(far)
         }
     };
-    Ok(SupportNodes { switch, router, far_router, clients, neighbour })
+    Ok(SupportNodes {
+        switch,
+        router,
+        far_router,
+        clients,
+        neighbour,
+    })
 }
 
 /// Stops br_netfilter, if it is loaded, from passing bridged frames to the IP firewall hooks. A real switch has no such
@@ -218,7 +240,12 @@ fn create_support_node(prefix: &str, role: &str) -> Result<Netns> {
 }
 
 /// Creates host `number` and connects it to the switch. Called at startup and whenever the host is powered on again.
-pub(crate) fn build_host(switch: &Netns, name: &str, number: u8, gossip_network: bool) -> Result<Netns> {
+pub(crate) fn build_host(
+    switch: &Netns,
+    name: &str,
+    number: u8,
+    gossip_network: bool,
+) -> Result<Netns> {
     let netns = Netns::create(name)?;
     netns.sysctl(HOST)?;
     plug_host(switch, &netns, number, None)?;
@@ -229,7 +256,8 @@ pub(crate) fn build_host(switch: &Netns, name: &str, number: u8, gossip_network:
         ))?;
         let v4 = gossip_v4(number);
         netns.ip(&format!(
-            "link set eth1 up\naddr add {v4}/24 dev eth1\naddr add 2001:db8:77::{number}/64 dev eth1 nodad"
+            "link set eth1 up\naddr add {v4}/24 dev eth1\naddr add 2001:db8:77::{number}/64 dev \
+             eth1 nodad"
         ))?;
     }
     netns.sysctl(HOST_LATE_SYSCTLS)?;
@@ -237,10 +265,17 @@ pub(crate) fn build_host(switch: &Netns, name: &str, number: u8, gossip_network:
 }
 
 /// Connects the NIC of host `number` and configures the host's addresses and routes.
-pub(crate) fn plug_host(switch: &Netns, netns: &Netns, number: u8, index: Option<u32>) -> Result<()> {
+pub(crate) fn plug_host(
+    switch: &Netns,
+    netns: &Netns,
+    number: u8,
+    index: Option<u32>,
+) -> Result<()> {
     plug(switch, &port(number), netns, &host_mac(number), index)?;
     let (v4, v6) = (host_v4(number), host_v6(number));
-    netns.ip(&format!("addr add {v4}/24 dev eth0\naddr add {v6}/64 dev eth0 nodad"))?;
+    netns.ip(&format!(
+        "addr add {v4}/24 dev eth0\naddr add {v6}/64 dev eth0 nodad"
+    ))?;
     add_default_routes(netns, "eth0")?;
     enlarge_neighbour_queue(netns, "eth0")
 }
@@ -250,7 +285,8 @@ pub(crate) fn add_default_routes(netns: &Netns, device: &str) -> Result<()> {
     let (v4, v6) = (addr::ROUTER4, addr::ROUTER6);
     netns
         .ip(&format!(
-            "route replace default via {v4} dev {device}\nroute replace default via {v6} dev {device}"
+            "route replace default via {v4} dev {device}\nroute replace default via {v6} dev \
+             {device}"
         ))
         .map(drop)
 }
@@ -267,7 +303,12 @@ pub(crate) fn gossip_port(number: u8) -> String {
 
 fn plug(switch: &Netns, port: &str, machine: &Netns, mac: &str, index: Option<u32>) -> Result<()> {
     // The kernel accepts an index for one end of a veth pair only if the other end is also given an unused index.
-    let ends = index.map(|index| (format!("index {}", 10_000 + index), format!("index {index}")));
+    let ends = index.map(|index| {
+        (
+            format!("index {}", 10_000 + index),
+            format!("index {index}"),
+        )
+    });
     let (near, far) = ends.unwrap_or_default();
     switch.ip(&format!(
         "link add {port} {near} type veth peer name eth0 address {mac} {far} netns {machine}\n\
@@ -291,7 +332,10 @@ pub(crate) fn plug_machine(switch: &Netns, machine: &Netns, port: &str, mac: &st
 /// does not control.
 fn enlarge_neighbour_queue(netns: &Netns, device: &str) -> Result<()> {
     ["ipv4", "ipv6"].iter().try_for_each(|family| {
-        netns.sysctl(&[(&format!("net.{family}.neigh.{device}.unres_qlen_bytes"), "4194304")])
+        netns.sysctl(&[(
+            &format!("net.{family}.neigh.{device}.unres_qlen_bytes"),
+            "4194304",
+        )])
     })
 }
 
@@ -309,13 +353,18 @@ fn join(near: &Netns, far: &Netns, mtu: Option<u16>, v4: &str, v6: &str) -> Resu
     enlarge_neighbour_queue(far, "eth0")?;
     // A low-MTU link simulates a bottleneck further along the path. A real client would not know that MTU, so this one
     // advertises the normal Ethernet MSS.
-    let [size4, size6] = if mtu.is_empty() { ["", ""] } else { [" advmss 1460", " advmss 1440"] };
+    let [size4, size6] = if mtu.is_empty() {
+        ["", ""]
+    } else {
+        [" advmss 1460", " advmss 1440"]
+    };
     far.ip(&format!(
         "link set eth0 up{mtu}\naddr add {v4}.2/24 dev eth0\naddr add {v6}::2/64 dev eth0 nodad\n\
          route add default via {v4}.1{size4}\nroute add default via {v6}::1{size6}"
     ))?;
     // The kernel rejects a route over this link until the far end is up.
-    near.ip(&format!("route add 2001:db8:100::/64 via {v6}::2")).map(drop)
+    near.ip(&format!("route add 2001:db8:100::/64 via {v6}::2"))
+        .map(drop)
 }
 
 #[cfg(test)]

@@ -30,7 +30,10 @@ impl Vrrp {
     /// Returns the settings for plain VRRP with this advertisement interval.
     #[must_use]
     pub fn every(adverts_ms: u32) -> Self {
-        Self { adverts_ms, ..Self::default() }
+        Self {
+            adverts_ms,
+            ..Self::default()
+        }
     }
 
     /// Starts keepalived on all hosts, and returns once only the first host holds the VIP.
@@ -38,13 +41,18 @@ impl Vrrp {
     /// # Errors
     /// Returns an error if keepalived cannot be started or elects another host.
     pub fn start(self, hosts: &[Host]) -> Result<Vec<Process>> {
-        let started =
-            (0..hosts.len()).map(|index| self.start_on(hosts, index)).collect::<Result<Vec<_>>>()?;
+        let started = (0..hosts.len())
+            .map(|index| self.start_on(hosts, index))
+            .collect::<Result<Vec<_>>>()?;
         let elected = poll_until(TIMEOUT, || {
             let holders = hosts.iter().map(holds_vip).collect::<Result<Vec<_>>>()?;
             Ok(holders[0] && !holders[1..].contains(&true))
         });
-        ensure!(elected.is_ok(), "keepalived does not work; its log ends:\n{}", started[0].log_tail(20));
+        ensure!(
+            elected.is_ok(),
+            "keepalived does not work; its log ends:\n{}",
+            started[0].log_tail(20)
+        );
         Ok(started)
     }
 
@@ -66,7 +74,10 @@ impl Vrrp {
                 f64::from(self.adverts_ms) / 1e3
             )
         };
-        let (mut text, mut more) = (String::from("global_defs {\n vrrp_version 3\n}\n"), String::new());
+        let (mut text, mut more) = (
+            String::from("global_defs {\n vrrp_version 3\n}\n"),
+            String::new(),
+        );
         if let Some(ms) = self.bfd_ms.filter(|_| index < 2) {
             let peer = hosts[1 - index].v4();
             text += &format!(

@@ -32,12 +32,17 @@ impl std::error::Error for FatalError {}
 /// # Errors
 /// Returns either of those two errors immediately. After `limit`, returns a timeout error that includes the error from
 /// the last check.
-pub fn poll_until(limit: Duration, mut condition: impl FnMut() -> Result<bool>) -> Result<Duration> {
+pub fn poll_until(
+    limit: Duration,
+    mut condition: impl FnMut() -> Result<bool>,
+) -> Result<Duration> {
     let start = Instant::now();
     loop {
         match condition() {
             Ok(true) => return Ok(start.elapsed()),
-            Err(error) if error.is::<FatalError>() || error.is::<SafetyViolation>() => return Err(error),
+            Err(error) if error.is::<FatalError>() || error.is::<SafetyViolation>() => {
+                return Err(error);
+            }
             _ if start.elapsed() <= limit => {}
             Ok(false) => bail!("timed out after {limit:?}"),
             Err(error) => bail!("timed out after {limit:?}; the last check failed: {error:#}"),
@@ -63,7 +68,8 @@ mod tests {
 
     #[test]
     fn timeout_includes_last_error() {
-        let error = poll_until(Duration::ZERO, || Err(anyhow::anyhow!("no such thing"))).unwrap_err();
+        let error =
+            poll_until(Duration::ZERO, || Err(anyhow::anyhow!("no such thing"))).unwrap_err();
         assert!(error.to_string().contains("no such thing"), "{error}");
     }
 
@@ -80,7 +86,11 @@ mod tests {
 
     #[test]
     fn safety_violation_is_not_polled_again() {
-        let mut results = [Err(SafetyViolation::record("duplicate".to_owned()).into()), Ok(true)].into_iter();
+        let mut results = [
+            Err(SafetyViolation::record("duplicate".to_owned()).into()),
+            Ok(true),
+        ]
+        .into_iter();
         let error = poll_until(Duration::from_secs(600), || results.next().unwrap()).unwrap_err();
         assert!(error.is::<SafetyViolation>(), "{error}");
     }

@@ -30,16 +30,28 @@ pub struct ProblemCounts {
 // Log messages that identify each problem. The first entry is the current wording, and the second is from release
 // 0.2.0.
 const HOST_DOWN: [&str; 2] = [" is down: no heartbeat for ", " is gone: silent for "];
-const LEASE_EXPIRED: [&str; 2] = ["the lease expired because", "so the kernel stopped accepting"];
-const STALL: [&str; 2] = ["the agent was stalled for ", "this process did not run for "];
-const NO_TRAFFIC: [&str; 2] =
-    ["VIP traffic reaches other hosts but not this one", "clients do not reach this host, though"];
-const NO_REPLIES: [&str; 2] = ["have both stopped responding", "that were asked answer this host any more"];
+const LEASE_EXPIRED: [&str; 2] = [
+    "the lease expired because",
+    "so the kernel stopped accepting",
+];
+const STALL: [&str; 2] = [
+    "the agent was stalled for ",
+    "this process did not run for ",
+];
+const NO_TRAFFIC: [&str; 2] = [
+    "VIP traffic reaches other hosts but not this one",
+    "clients do not reach this host, though",
+];
+const NO_REPLIES: [&str; 2] = [
+    "have both stopped responding",
+    "that were asked answer this host any more",
+];
 
 impl ProblemCounts {
     /// Counts the problem that this log line reports, if any.
     pub fn record_line(&mut self, line: &str) {
-        let count = |wordings: [&str; 2]| usize::from(wordings.iter().any(|words| line.contains(words)));
+        let count =
+            |wordings: [&str; 2]| usize::from(wordings.iter().any(|words| line.contains(words)));
         self.hosts_down += count(HOST_DOWN);
         self.lease_expiries += count(LEASE_EXPIRED);
         self.stalls += count(STALL);
@@ -62,7 +74,11 @@ pub fn log_length(host: &Host) -> Result<usize> {
 pub fn logged_since(host: &Host, length: usize) -> Result<Vec<String>> {
     let text = fs::read(host.agent_log_path())?;
     let new = String::from_utf8_lossy(text.get(length..).unwrap_or_default()).into_owned();
-    Ok(new.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect())
+    Ok(new
+        .lines()
+        .filter(|line| !line.is_empty())
+        .map(str::to_owned)
+        .collect())
 }
 
 /// Detects stalls by measuring how late a short sleep wakes up on each CPU. The threads run at a higher priority than
@@ -95,7 +111,9 @@ impl StallMonitor {
             spawn(move || {
                 let mut only = CpuSet::new();
                 // If pinning fails, the thread may measure a different CPU.
-                let _ = only.set(processor).and_then(|()| sched_setaffinity(Pid::from_raw(0), &only));
+                let _ = only
+                    .set(processor)
+                    .and_then(|()| sched_setaffinity(Pid::from_raw(0), &only));
                 set_realtime_priority(PRIORITY_ABOVE_AGENTS);
                 let mut longest = Duration::ZERO;
                 while !stop.load(Ordering::Relaxed) {
@@ -106,7 +124,10 @@ impl StallMonitor {
                 longest
             })
         });
-        Ok(Self { threads: threads.collect(), stop })
+        Ok(Self {
+            threads: threads.collect(),
+            stop,
+        })
     }
 
     /// Stops measuring and returns the longest stall seen on any CPU.
@@ -117,7 +138,9 @@ impl StallMonitor {
         self.stop.store(true, Ordering::Relaxed);
         let mut longest = Duration::ZERO;
         for thread in self.threads {
-            let seen = thread.join().map_err(|_| anyhow!("a thread that looks at the clock panicked"))?;
+            let seen = thread
+                .join()
+                .map_err(|_| anyhow!("a thread that looks at the clock panicked"))?;
             longest = longest.max(seen);
         }
         Ok(longest)
@@ -169,11 +192,18 @@ impl CpuUsage {
             let task = task?.path();
             // The thread may have exited in the meantime.
             let read = |file| fs::read_to_string(task.join(file)).ok();
-            let is_wanted = name.is_none_or(|name| read("comm").is_some_and(|comm| comm.trim() == name));
-            let Some(text) = read("schedstat").filter(|_| is_wanted) else { continue };
+            let is_wanted =
+                name.is_none_or(|name| read("comm").is_some_and(|comm| comm.trim() == name));
+            let Some(text) = read("schedstat").filter(|_| is_wanted) else {
+                continue;
+            };
             let mut fields = text.split_whitespace().map(str::parse::<u64>);
-            let mut next =
-                || fields.next().context("schedstat is too short")?.context("schedstat has no number");
+            let mut next = || {
+                fields
+                    .next()
+                    .context("schedstat is too short")?
+                    .context("schedstat has no number")
+            };
             usage.ran += Duration::from_nanos(next()?);
             usage.waited += Duration::from_nanos(next()?);
             usage.wake_ups += next()?;
@@ -192,11 +222,18 @@ impl CpuUsage {
 
 /// Returns the time that each process spent running and waiting during `span`, as percentages of one CPU.
 #[must_use]
-pub fn cpu_percentages(before: &[CpuUsage], after: &[CpuUsage], span: Duration) -> (Vec<f64>, Vec<f64>) {
+pub fn cpu_percentages(
+    before: &[CpuUsage],
+    after: &[CpuUsage],
+    span: Duration,
+) -> (Vec<f64>, Vec<f64>) {
     let percent = |part: Duration| part.as_secs_f64() / span.as_secs_f64() * 100.0;
     let both = before.iter().zip(after);
     both.map(|(before, after)| {
-        (percent(after.ran.saturating_sub(before.ran)), percent(after.waited.saturating_sub(before.waited)))
+        (
+            percent(after.ran.saturating_sub(before.ran)),
+            percent(after.waited.saturating_sub(before.waited)),
+        )
     })
     .unzip()
 }
@@ -214,10 +251,16 @@ mod tests {
     /// Without this test, the benchmarks would silently count nothing after a log message is reworded.
     #[test]
     fn agent_still_logs_the_messages_that_are_counted() {
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../agent/src/observe/conditions/event.rs");
+        let source = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../agent/src/observe/conditions/event.rs"
+        );
         let text = fs::read_to_string(source).unwrap();
         for [current, _] in [HOST_DOWN, LEASE_EXPIRED, STALL, NO_TRAFFIC, NO_REPLIES] {
-            assert!(text.contains(current), "{source} no longer contains {current:?}");
+            assert!(
+                text.contains(current),
+                "{source} no longer contains {current:?}"
+            );
         }
     }
 }

@@ -49,7 +49,11 @@ impl WebServer {
         write(&dir, identity, "")?;
         let mut command = host.netns().command("nginx");
         // Send errors to the process log until nginx has read its configuration.
-        command.args(["-e", "stderr", "-p"]).arg(&dir).arg("-c").arg(dir.join("nginx.conf"));
+        command
+            .args(["-e", "stderr", "-p"])
+            .arg(&dir)
+            .arg("-c")
+            .arg(dir.join("nginx.conf"));
         let mut process = Process::start(command, "nginx", &dir.join("log"), false)?;
         let listening = poll_until(TIMEOUT, || {
             let ports = ["( sport = 80 or sport = 443 )"];
@@ -132,19 +136,37 @@ impl HttpClients {
     /// # Errors
     /// Returns an error if a client cannot connect or gets no response.
     pub fn connect(clients: &Netns, of_each: u16) -> Result<Self> {
-        Self::connect_from_addresses(clients, [client_v4(of_each), client_v6(of_each)].concat(), 80)
+        Self::connect_from_addresses(
+            clients,
+            [client_v4(of_each), client_v6(of_each)].concat(),
+            80,
+        )
     }
 
     /// Connects to `port` from each of the given addresses and sends one request on each connection.
     ///
     /// # Errors
     /// Returns an error if a client cannot connect or gets no response.
-    pub fn connect_from_addresses(clients: &Netns, addresses: Vec<IpAddr>, port: u16) -> Result<Self> {
+    pub fn connect_from_addresses(
+        clients: &Netns,
+        addresses: Vec<IpAddr>,
+        port: u16,
+    ) -> Result<Self> {
         let come = |client: IpAddr| -> Result<HttpClient> {
-            let vip: IpAddr = if client.is_ipv4() { addr::VIP4.into() } else { addr::VIP6.into() };
+            let vip: IpAddr = if client.is_ipv4() {
+                addr::VIP4.into()
+            } else {
+                addr::VIP6.into()
+            };
             let stream = connect_from(client, SocketAddr::new(vip, port), TIMEOUT)?;
-            let mut visitor = HttpClient { client, connection: BufReader::new(stream), host: String::new() };
-            visitor.host = visitor.request().with_context(|| format!("{client} got no answer"))?;
+            let mut visitor = HttpClient {
+                client,
+                connection: BufReader::new(stream),
+                host: String::new(),
+            };
+            visitor.host = visitor
+                .request()
+                .with_context(|| format!("{client} got no answer"))?;
             Ok(visitor)
         };
         let visitors = clients.within(|| addresses.into_iter().map(come).collect())?;
@@ -154,7 +176,10 @@ impl HttpClients {
     /// Returns the number of connections to the given host.
     #[must_use]
     pub fn connections_to(&self, host: &str) -> usize {
-        self.visitors.iter().filter(|visitor| visitor.host == host).count()
+        self.visitors
+            .iter()
+            .filter(|visitor| visitor.host == host)
+            .count()
     }
 
     /// Sends another request on every connection.
@@ -170,11 +195,19 @@ impl HttpClients {
     /// # Errors
     /// Same as [`Self::request`].
     pub fn request_except(&mut self, without: &str) -> Result<()> {
-        for visitor in self.visitors.iter_mut().filter(|visitor| visitor.host != without) {
+        for visitor in self
+            .visitors
+            .iter_mut()
+            .filter(|visitor| visitor.host != without)
+        {
             let (client, host) = (visitor.client, visitor.host.clone());
-            let who =
-                visitor.request().with_context(|| format!("the connection of {client} to {host} broke"))?;
-            ensure!(who == host, "{client} had a connection to {host} and was answered by {who}");
+            let who = visitor
+                .request()
+                .with_context(|| format!("the connection of {client} to {host} broke"))?;
+            ensure!(
+                who == host,
+                "{client} had a connection to {host} and was answered by {who}"
+            );
         }
         Ok(())
     }
@@ -183,7 +216,9 @@ impl HttpClients {
 impl HttpClient {
     /// Requests the page and returns the name of the host that responds.
     fn request(&mut self) -> Result<String> {
-        self.connection.get_mut().write_all(b"GET / HTTP/1.1\r\nHost: www.example.org\r\n\r\n")?;
+        self.connection
+            .get_mut()
+            .write_all(b"GET / HTTP/1.1\r\nHost: www.example.org\r\n\r\n")?;
         let (mut status, mut length) = (String::new(), None);
         self.connection.read_line(&mut status)?;
         ensure!(status.starts_with("HTTP/1.1 200 "), "answered {status:?}");

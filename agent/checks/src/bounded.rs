@@ -23,16 +23,27 @@ pub(crate) struct BoundedStream {
 }
 
 impl BoundedStream {
-    pub(crate) async fn connect(Endpoints { from, to }: Endpoints, clock: Deadline) -> Result<Self, String> {
+    pub(crate) async fn connect(
+        Endpoints { from, to }: Endpoints,
+        clock: Deadline,
+    ) -> Result<Self, String> {
         let fail = |error: io::Error| io_text(&error);
-        let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }.map_err(fail)?;
+        let socket = if to.is_ipv4() {
+            TcpSocket::new_v4()
+        } else {
+            TcpSocket::new_v6()
+        }
+        .map_err(fail)?;
         // Without a bind, the kernel picks the port based on both endpoints, so it can reuse a port that another
         // connection has left in TIME_WAIT.
         if !from.ip().is_unspecified() {
             socket.bind(from).map_err(fail)?;
             crate::own_address::keep_local(&socket);
         }
-        let stream = clock.step("no connection", socket.connect(to)).await?.map_err(fail)?;
+        let stream = clock
+            .step("no connection", socket.connect(to))
+            .await?
+            .map_err(fail)?;
         // A socket may connect to itself if the target port is in the ephemeral range and has no listener.
         if stream.local_addr().ok() == stream.peer_addr().ok() {
             return Err("connection refused".to_owned());
@@ -52,14 +63,23 @@ impl Endpoints {
     /// Returns endpoints for connecting to a VIP from the same VIP. The kernel would choose that source anyway, but the
     /// explicit bind fails while the address is not on this host, which prevents another host from responding.
     pub(crate) fn local(to: SocketAddr) -> Self {
-        Endpoints { from: SocketAddr::new(to.ip(), 0), to }
+        Endpoints {
+            from: SocketAddr::new(to.ip(), 0),
+            to,
+        }
     }
 
     /// Returns endpoints for connecting to another machine from a source address chosen by the kernel.
     pub(crate) fn remote(to: SocketAddr) -> Self {
-        let any: IpAddr =
-            if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        Endpoints { from: SocketAddr::new(any, 0), to }
+        let any: IpAddr = if to.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
+        Endpoints {
+            from: SocketAddr::new(any, 0),
+            to,
+        }
     }
 }
 
@@ -82,7 +102,11 @@ impl AsyncRead for BoundedStream {
 }
 
 impl AsyncWrite for BoundedStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 

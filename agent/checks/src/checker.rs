@@ -44,7 +44,13 @@ impl Target {
         };
         let at = |address: &IpAddr| SocketAddr::new(*address, self.port);
         let addresses = self.addresses.iter();
-        addresses.flat_map(|address| protocols.iter().map(move |protocol| (at(address), *protocol))).collect()
+        addresses
+            .flat_map(|address| {
+                protocols
+                    .iter()
+                    .map(move |protocol| (at(address), *protocol))
+            })
+            .collect()
     }
 }
 
@@ -53,7 +59,9 @@ impl Target {
 /// # Errors
 /// Returns the [`Failure`] of the first endpoint in [`Target::addresses`] that failed.
 pub async fn check_once(check: &CheckKind, target: &Target) -> Result<(), Failure> {
-    Checker::new(check.clone(), target.clone()).check_once().await
+    Checker::new(check.clone(), target.clone())
+        .check_once()
+        .await
 }
 
 /// A check that is run repeatedly, one attempt at a time.
@@ -70,7 +78,12 @@ impl Checker {
     /// Creates a check that has not been run yet.
     #[must_use]
     pub fn new(kind: CheckKind, target: Target) -> Self {
-        Checker { kind, target, lingering: None, percentage: None }
+        Checker {
+            kind,
+            target,
+            lingering: None,
+            percentage: None,
+        }
     }
 
     /// Returns the maximum number of sockets that an attempt uses, or 0 for a command.
@@ -95,12 +108,15 @@ impl Checker {
         let clock = Deadline::start(self.target.timeout);
         self.percentage = None;
         if let CheckKind::Exec { command, user } = &self.kind {
-            let Target { addresses, port, .. } = &self.target;
+            let Target {
+                addresses, port, ..
+            } = &self.target;
             let server = addresses.first();
             let given = server.map_or(CommandInput::Nothing, |address| {
                 CommandInput::Server(SocketAddr::new(*address, *port))
             });
-            let output = exec::run(command, user.as_deref(), given, clock, &mut self.lingering).await?;
+            let output =
+                exec::run(command, user.as_deref(), given, clock, &mut self.lingering).await?;
             self.percentage = percentage(&output);
             return Ok(());
         }
@@ -137,7 +153,11 @@ impl Checker {
         clock: Deadline,
     ) -> Result<Option<u8>, String> {
         let base = &self.target.base;
-        let ends = if self.target.remote { Endpoints::remote(to) } else { Endpoints::local(to) };
+        let ends = if self.target.remote {
+            Endpoints::remote(to)
+        } else {
+            Endpoints::local(to)
+        };
         match &self.kind {
             CheckKind::Tcp => BoundedStream::connect(ends, clock).await.map(|_| None),
             CheckKind::Tls { tls } => {
@@ -148,33 +168,58 @@ impl Checker {
                     .await
                     .map(|()| None)
             }
-            CheckKind::Http { tls, path, host, status, header, body, digest } => {
+            CheckKind::Http {
+                tls,
+                path,
+                host,
+                status,
+                header,
+                body,
+                digest,
+            } => {
                 let stream = BoundedStream::connect(ends, clock).await?;
                 let has_host = host.is_some();
                 let host = http::host(host.as_deref(), to, tls.is_some());
                 let (header, body, digest) = (header.as_ref(), body.as_deref(), digest.as_deref());
-                let wanted = http::Expected { status, header, body, digest, has_host };
+                let wanted = http::Expected {
+                    status,
+                    header,
+                    body,
+                    digest,
+                    has_host,
+                };
                 let Some(tls) = tls else {
                     return http::send_request(stream, path, &host, wanted, clock).await;
                 };
-                let stream = tls::handshake(stream, to.ip(), tls, base, Some(tls::HTTP_1_1), clock).await?;
+                let stream =
+                    tls::handshake(stream, to.ip(), tls, base, Some(tls::HTTP_1_1), clock).await?;
                 http::send_request(stream, path, &host, wanted, clock).await
             }
-            CheckKind::Dns { query, record, rcode, answer } => {
+            CheckKind::Dns {
+                query,
+                record,
+                rcode,
+                answer,
+            } => {
                 let dns_query = dns::DnsQuery::new(query, *record)?;
-                let wanted = dns::Expected { rcode, answer: answer.as_deref() };
+                let wanted = dns::Expected {
+                    rcode,
+                    answer: answer.as_deref(),
+                };
                 let exchanged = match protocol {
                     Protocol::Udp => dns::query_udp(ends, &dns_query, wanted, clock).await,
                     Protocol::Tcp => dns::query_tcp(ends, &dns_query, wanted, clock).await,
                 };
                 exchanged.map(|()| None)
             }
-            CheckKind::Udp { send, reply } => {
-                udp::probe(ends, send, reply.as_ref(), clock).await.map(|()| None)
-            }
+            CheckKind::Udp { send, reply } => udp::probe(ends, send, reply.as_ref(), clock)
+                .await
+                .map(|()| None),
             CheckKind::Smtp { host } => {
                 let stream = BoundedStream::connect(ends, clock).await?;
-                smtp::greet(stream, host.as_deref(), clock).await.map(|()| None)
+                smtp::greet(stream, host.as_deref(), clock)
+                    .await
+                    .map(|()| None)
             }
             CheckKind::Exec { .. } => Ok(None),
         }

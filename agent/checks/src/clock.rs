@@ -13,12 +13,21 @@ pub(crate) struct Deadline {
 
 impl Deadline {
     pub(crate) fn start(limit: Duration) -> Self {
-        Deadline { deadline: Instant::now() + limit, limit }
+        Deadline {
+            deadline: Instant::now() + limit,
+            limit,
+        }
     }
 
     /// Awaits a step. On timeout, returns an error message that starts with `what`, such as "no response".
-    pub(crate) async fn step<T>(&self, what: &str, step: impl Future<Output = T>) -> Result<T, String> {
-        timeout_at(self.deadline, step).await.map_err(|_| format!("{what} within {}", self.limit()))
+    pub(crate) async fn step<T>(
+        &self,
+        what: &str,
+        step: impl Future<Output = T>,
+    ) -> Result<T, String> {
+        timeout_at(self.deadline, step)
+            .await
+            .map_err(|_| format!("{what} within {}", self.limit()))
     }
 
     /// Returns the instant at which the given fraction of the time limit has elapsed, where 1 is the deadline.
@@ -28,6 +37,10 @@ impl Deadline {
 
     fn limit(&self) -> String {
         let ms = self.limit.as_millis();
-        if ms.is_multiple_of(1000) { format!("{} s", ms / 1000) } else { format!("{ms} ms") }
+        if ms.is_multiple_of(1000) {
+            format!("{} s", ms / 1000)
+        } else {
+            format!("{ms} ms")
+        }
     }
 }

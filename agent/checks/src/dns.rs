@@ -43,7 +43,9 @@ pub(crate) struct Expected<'a> {
 
 impl DnsQuery {
     pub(crate) fn new(name: &str, record: onemac_config::RecordType) -> Result<Self, String> {
-        let fail = |why: &dyn std::fmt::Display| format!("cannot build a query for {name} {record}: {why}");
+        let fail = |why: &dyn std::fmt::Display| {
+            format!("cannot build a query for {name} {record}: {why}")
+        };
         let mut name = Name::from_ascii(name).map_err(|error| fail(&error))?;
         name.set_fqdn(true);
         let record: RecordType = record.as_str().parse().map_err(|error| fail(&error))?;
@@ -57,7 +59,11 @@ impl DnsQuery {
         edns.set_max_payload(PAYLOAD);
         message.set_edns(edns);
         let bytes = message.to_vec().map_err(|error| fail(&error))?;
-        Ok(DnsQuery { query, id: message.metadata.id, bytes })
+        Ok(DnsQuery {
+            query,
+            id: message.metadata.id,
+            bytes,
+        })
     }
 
     /// Parses a message, and returns `None` unless it is a response to this query. An error response may omit the
@@ -79,21 +85,38 @@ impl DnsQuery {
         let rcode = rcode_name(message.metadata.response_code);
         let accepted: Vec<&str> = wanted.rcode.iter().map(|code| code.as_str()).collect();
         if !accepted.contains(&&*rcode) {
-            return Err(format!("returned {rcode} instead of {}", accepted.join(" or ")));
+            return Err(format!(
+                "returned {rcode} instead of {}",
+                accepted.join(" or ")
+            ));
         }
         if let Some(why) = explain_empty_response(message) {
             return Err(why);
         }
         // A truncated response tells the client to retry over TCP, so the server is working.
-        let (Some(data), false) = (wanted.answer, message.metadata.truncation) else { return Ok(()) };
-        let records = message.answers.iter().filter(|record| record.record_type() == self.query.query_type);
+        let (Some(data), false) = (wanted.answer, message.metadata.truncation) else {
+            return Ok(());
+        };
+        let records = message
+            .answers
+            .iter()
+            .filter(|record| record.record_type() == self.query.query_type);
         let found: Vec<String> = records.map(|record| record.data.to_string()).collect();
-        if found.iter().any(|found| is_same(self.query.query_type, found, data)) {
+        if found
+            .iter()
+            .any(|found| is_same(self.query.query_type, found, data))
+        {
             return Ok(());
         }
         match &found[..] {
-            [] => Err(format!("returned no {} record, expected {data}", self.query.query_type)),
-            found => Err(format!("returned {} instead of {data}", excerpt(found.join(", ").as_bytes()))),
+            [] => Err(format!(
+                "returned no {} record, expected {data}",
+                self.query.query_type
+            )),
+            found => Err(format!(
+                "returned {} instead of {data}",
+                excerpt(found.join(", ").as_bytes())
+            )),
         }
     }
 }
@@ -103,19 +126,29 @@ impl DnsQuery {
 /// record" response (NODATA).
 fn explain_empty_response(message: &Message) -> Option<String> {
     let flags = &message.metadata;
-    let authority = |kind| message.authorities.iter().find(|record| record.record_type() == kind);
+    let authority = |kind| {
+        message
+            .authorities
+            .iter()
+            .find(|record| record.record_type() == kind)
+    };
     let is_empty = flags.response_code == ResponseCode::NoError && message.answers.is_empty();
     if !is_empty || flags.authoritative || authority(RecordType::SOA).is_some() {
         return None;
     }
     let what = match authority(RecordType::NS) {
         Some(referral) => {
-            format!("referral to {} instead of an answer", excerpt(referral.name.to_ascii().as_bytes()))
+            format!(
+                "referral to {} instead of an answer",
+                excerpt(referral.name.to_ascii().as_bytes())
+            )
         }
         None if flags.recursion_available || flags.truncation => return None,
         None => "empty, non-authoritative response".to_owned(),
     };
-    Some(format!("{what}; the server has not loaded the zone and did not resolve the name"))
+    Some(format!(
+        "{what}; the server has not loaded the zone and did not resolve the name"
+    ))
 }
 
 /// Sends the query over UDP, and retransmits it after half of the timeout in case a datagram was lost.
@@ -160,7 +193,8 @@ pub(crate) async fn query_udp(
             }
             if answer.is_some() && Some(from.ip()) == own {
                 return Err(io::Error::other(format!(
-                    "responses come from {}, so clients ignore them; make the server bind to {} explicitly",
+                    "responses come from {}, so clients ignore them; make the server bind to {} \
+                     explicitly",
                     from.ip(),
                     ends.to.ip()
                 )));
@@ -194,8 +228,12 @@ pub(crate) async fn query_tcp(
     let mut stream = BoundedStream::connect(ends, clock).await?;
     let mut unrelated = 0;
     let exchange = async {
-        let length = u16::try_from(dns_query.bytes.len()).unwrap_or(u16::MAX).to_be_bytes();
-        stream.write_all(&[&length[..], &dns_query.bytes].concat()).await?;
+        let length = u16::try_from(dns_query.bytes.len())
+            .unwrap_or(u16::MAX)
+            .to_be_bytes();
+        stream
+            .write_all(&[&length[..], &dns_query.bytes].concat())
+            .await?;
         loop {
             let mut buffer = vec![0; stream.read_u16().await?.into()];
             stream.read_exact(&mut buffer).await?;
@@ -235,7 +273,10 @@ fn is_same(kind: RecordType, found: &str, wanted: &str) -> bool {
     if kind == RecordType::TXT {
         return found == wanted || found == wanted.trim_matches('"');
     }
-    found.split_whitespace().map(normalise).eq(wanted.split_whitespace().map(normalise))
+    found
+        .split_whitespace()
+        .map(normalise)
+        .eq(wanted.split_whitespace().map(normalise))
 }
 
 /// Returns one field of a record in a form for comparison. Records are printed with their `xn--` labels decoded.
@@ -278,15 +319,24 @@ mod tests {
             let dns_query = DnsQuery::new("example.org", *record).unwrap();
             assert_eq!(dns_query.query.query_type.to_string(), record.as_str());
         }
-        let names: Vec<_> = (0..=9).map(|code| rcode_name(ResponseCode::from(0, code))).collect();
+        let names: Vec<_> = (0..=9)
+            .map(|code| rcode_name(ResponseCode::from(0, code)))
+            .collect();
         for rcode in Rcode::ALL {
-            assert!(names.iter().any(|name| name == rcode.as_str()), "{rcode} is not in {names:?}");
+            assert!(
+                names.iter().any(|name| name == rcode.as_str()),
+                "{rcode} is not in {names:?}"
+            );
         }
     }
 
     #[test]
     fn record_comparison_normalises_names_and_quotes() {
-        assert!(is_same(RecordType::MX, "10 mail.example.org.", "10 Mail.Example.org"));
+        assert!(is_same(
+            RecordType::MX,
+            "10 mail.example.org.",
+            "10 Mail.Example.org"
+        ));
         assert!(is_same(RecordType::A, "192.0.2.1", "192.0.2.1"));
         assert!(!is_same(RecordType::A, "192.0.2.10", "192.0.2.1"));
         assert!(is_same(RecordType::TXT, "v=1 Yes", "\"v=1 Yes\""));
@@ -296,11 +346,26 @@ mod tests {
     #[tokio::test]
     async fn socket_that_gets_the_port_of_the_server_reports_it_as_closed() {
         // No other test uses this loopback address, so the port stays free.
-        let address = std::net::UdpSocket::bind("127.0.53.1:0").unwrap().local_addr().unwrap();
+        let address = std::net::UdpSocket::bind("127.0.53.1:0")
+            .unwrap()
+            .local_addr()
+            .unwrap();
         let query = DnsQuery::new("example.org", Configured::Txt).unwrap();
-        let expected = Expected { rcode: &[Rcode::NoError], answer: None };
+        let expected = Expected {
+            rcode: &[Rcode::NoError],
+            answer: None,
+        };
         let deadline = Deadline::start(std::time::Duration::from_secs(5));
-        let result = query_udp(Endpoints { from: address, to: address }, &query, expected, deadline).await;
+        let result = query_udp(
+            Endpoints {
+                from: address,
+                to: address,
+            },
+            &query,
+            expected,
+            deadline,
+        )
+        .await;
         assert_eq!(result, Err("connection refused".to_owned()));
     }
 }

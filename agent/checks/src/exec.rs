@@ -45,7 +45,10 @@ impl Hook {
     /// Creates a hook from the program's path and its arguments.
     #[must_use]
     pub fn new(command: Vec<String>) -> Self {
-        Hook { command, lingering: None }
+        Hook {
+            command,
+            lingering: None,
+        }
     }
 
     /// Runs the command to completion, or kills it after `limit`.
@@ -55,10 +58,16 @@ impl Hook {
     pub async fn run(&mut self, input: &[u8], limit: Duration) -> Result<(), String> {
         let user = geteuid().as_raw().to_string();
         let clock = Deadline::start(limit);
-        run(&self.command, Some(&user), CommandInput::Input(input), clock, &mut self.lingering)
-            .await
-            .map(drop)
-            .map_err(|failure| failure.to_string())
+        run(
+            &self.command,
+            Some(&user),
+            CommandInput::Input(input),
+            clock,
+            &mut self.lingering,
+        )
+        .await
+        .map(drop)
+        .map_err(|failure| failure.to_string())
     }
 }
 
@@ -68,8 +77,14 @@ impl Hook {
 /// # Errors
 /// Returns a short message that explains why the command could not be run or how it failed.
 pub async fn run_role_hook(hook: &RoleHook, service: &str, role: Role) -> Result<(), String> {
-    let user = hook.user.clone().unwrap_or_else(|| geteuid().as_raw().to_string());
-    let (given, clock) = (CommandInput::Role(service, role), Deadline::start(hook.timeout));
+    let user = hook
+        .user
+        .clone()
+        .unwrap_or_else(|| geteuid().as_raw().to_string());
+    let (given, clock) = (
+        CommandInput::Role(service, role),
+        Deadline::start(hook.timeout),
+    );
     run(&hook.command, Some(&user), given, clock, &mut None)
         .await
         .map(drop)
@@ -103,7 +118,9 @@ impl CommandInput<'_> {
         match self {
             Self::Nothing | Self::Server(_) => None,
             Self::Input(_) => Some(HookLog::new("`on_event` command".into())),
-            Self::Role(service, role) => Some(HookLog::new(format!("`{role}` hook of service {service}"))),
+            Self::Role(service, role) => {
+                Some(HookLog::new(format!("`{role}` hook of service {service}")))
+            }
         }
     }
 }
@@ -117,12 +134,22 @@ pub(crate) async fn run(
     clock: Deadline,
     lingering: &mut Option<Running>,
 ) -> Result<Vec<u8>, Failure> {
-    if lingering.as_mut().is_some_and(|earlier| earlier.status().is_none()) {
-        return Err("the previous run of the command was killed but has not exited yet".to_owned().into());
+    if lingering
+        .as_mut()
+        .is_some_and(|earlier| earlier.status().is_none())
+    {
+        return Err(
+            "the previous run of the command was killed but has not exited yet"
+                .to_owned()
+                .into(),
+        );
     }
     *lingering = None;
     let (mut running, mut output) = start(command, user, given)?;
-    let mut captured = CapturedOutput { log: given.log(), ..CapturedOutput::default() };
+    let mut captured = CapturedOutput {
+        log: given.log(),
+        ..CapturedOutput::default()
+    };
     let is_unrestricted = scripts_are_unrestricted();
     // The agent may restart while a hook is still running. Checks run too often to prepare for that every time.
     let spare = (is_unrestricted && captured.log.is_some()).then(|| SpareReader::start(&output));
@@ -157,17 +184,28 @@ pub(crate) async fn run(
     let output = excerpt(&captured.last);
     let has_user_key = !matches!(given, CommandInput::Input(_));
     let hint = Sandbox::detect(unprivileged(user).filter(|_| has_user_key)).hint(command, &output);
-    let why = if output.is_empty() { why } else { format!("{why}: {output}") };
+    let why = if output.is_empty() {
+        why
+    } else {
+        format!("{why}: {output}")
+    };
     let why = match hint {
         Some(hint) => format!("{why} ({hint})"),
         None => why,
     };
-    Err(Failure::of_command(why, status.and_then(|status| status.code())))
+    Err(Failure::of_command(
+        why,
+        status.and_then(|status| status.code()),
+    ))
 }
 
 /// Returns the name of the user that a check runs as, or `None` for root.
 fn unprivileged(user: Option<&str>) -> Option<&str> {
-    let default = if geteuid().is_root() { USER } else { "the agent's user" };
+    let default = if geteuid().is_root() {
+        USER
+    } else {
+        "the agent's user"
+    };
     Some(user.unwrap_or(default)).filter(|user| !matches!(*user, "root" | "0"))
 }
 
@@ -178,7 +216,12 @@ fn start(
 ) -> Result<(Running, Receiver), String> {
     let is_check = matches!(given, CommandInput::Nothing | CommandInput::Server(_));
     let is_unrestricted = scripts_are_unrestricted();
-    let prefix = Launch { user, is_check, is_unrestricted }.prefix()?;
+    let prefix = Launch {
+        user,
+        is_check,
+        is_unrestricted,
+    }
+    .prefix()?;
     let mut prepared = Command::new(&prefix[0]);
     // None of these options makes the standard library use fork.
     prepared
@@ -186,7 +229,10 @@ fn start(
         .args(command)
         .env_clear()
         .envs(command_environment(user, &command_path(None)));
-    prepared.current_dir("/").stdin(Stdio::null()).process_group(0);
+    prepared
+        .current_dir("/")
+        .stdin(Stdio::null())
+        .process_group(0);
     let fail = |error: io::Error| format!("cannot start the command: {}", io_text(&error));
     match given {
         CommandInput::Nothing => {}
@@ -196,31 +242,52 @@ fn start(
                 .env("SERVER_PORT", server.port().to_string());
         }
         CommandInput::Role(service, role) => {
-            prepared.env("ONEMAC_SERVICE", service).env("ONEMAC_ROLE", role.to_string());
+            prepared
+                .env("ONEMAC_SERVICE", service)
+                .env("ONEMAC_ROLE", role.to_string());
         }
         CommandInput::Input(input) => {
             // Writing to a pipe would block if the input is large and the command does not read it.
-            let file = memfd_create(c"input", MFdFlags::MFD_CLOEXEC).map_err(|errno| fail(errno.into()))?;
+            let file = memfd_create(c"input", MFdFlags::MFD_CLOEXEC)
+                .map_err(|errno| fail(errno.into()))?;
             let mut file = fs::File::from(file);
-            file.write_all(input).and_then(|()| file.rewind()).map_err(fail)?;
+            file.write_all(input)
+                .and_then(|()| file.rewind())
+                .map_err(fail)?;
             prepared.stdin(file);
         }
     }
     let (reader, writer) = io::pipe().map_err(fail)?;
-    prepared.stdout(writer.try_clone().map_err(fail)?).stderr(writer);
+    prepared
+        .stdout(writer.try_clone().map_err(fail)?)
+        .stderr(writer);
     let output = Receiver::from_owned_fd(reader.into()).map_err(fail)?;
     set_cloexec_on_all_files();
     let mut child = prepared.spawn().map_err(fail)?;
     // Closes our write ends of the pipe.
     drop(prepared);
     let group = Pid::from_child(&child);
-    let end = pidfd_open(group, PidfdFlags::empty()).map_err(io::Error::from).and_then(register_pidfd);
+    let end = pidfd_open(group, PidfdFlags::empty())
+        .map_err(io::Error::from)
+        .and_then(register_pidfd);
     match end {
         Ok(end) => {
             // The command may already have exited.
-            let score = if is_unrestricted { NEUTRAL_OOM_SCORE } else { OOM_SCORE };
+            let score = if is_unrestricted {
+                NEUTRAL_OOM_SCORE
+            } else {
+                OOM_SCORE
+            };
             let _ = fs::write(format!("/proc/{}/oom_score_adj", child.id()), score);
-            Ok((Running { child, group, end, reaped: false }, output))
+            Ok((
+                Running {
+                    child,
+                    group,
+                    end,
+                    reaped: false,
+                },
+                output,
+            ))
         }
         Err(error) => {
             let _ = kill_process_group(group, Signal::KILL);
@@ -351,10 +418,14 @@ mod tests {
             captured.add(b"some words and ");
         }
         captured.add(b"the end");
-        assert_eq!((captured.last.len(), captured.total), (MAX_EXCERPT_LEN, 15_007));
+        assert_eq!(
+            (captured.last.len(), captured.total),
+            (MAX_EXCERPT_LEN, 15_007)
+        );
         assert!(captured.last.ends_with(b"and the end"));
         assert!(
-            captured.first.len() == MAX_EXCERPT_LEN && captured.first.starts_with(b"some words and some")
+            captured.first.len() == MAX_EXCERPT_LEN
+                && captured.first.starts_with(b"some words and some")
         );
     }
 }

@@ -30,23 +30,39 @@ impl Failure {
     }
 
     pub(crate) fn of_command(why: String, exit_code: Option<i32>) -> Self {
-        Failure { exit_code, ..why.into() }
+        Failure {
+            exit_code,
+            ..why.into()
+        }
     }
 
     pub(crate) fn at(address: SocketAddr, protocol: Protocol, why: String) -> Self {
-        Failure { place: Some((address, protocol)), ..why.into() }
+        Failure {
+            place: Some((address, protocol)),
+            ..why.into()
+        }
     }
 
     pub(crate) fn with_others(self, others: impl Iterator<Item = Failure>) -> Self {
-        let others = others.filter_map(|other| other.place).filter(|other| Some(*other) != self.place);
-        Failure { others: others.collect(), ..self }
+        let others = others
+            .filter_map(|other| other.place)
+            .filter(|other| Some(*other) != self.place);
+        Failure {
+            others: others.collect(),
+            ..self
+        }
     }
 }
 
 /// Creates a failure that has no endpoint, such as a failed command or a configuration error.
 impl From<String> for Failure {
     fn from(why: String) -> Self {
-        Failure { place: None, why, others: Vec::new(), exit_code: None }
+        Failure {
+            place: None,
+            why,
+            others: Vec::new(),
+            exit_code: None,
+        }
     }
 }
 
@@ -57,8 +73,12 @@ impl fmt::Display for Failure {
         }
         f.write_str(&self.why)?;
         let first = self.place.map(|(address, _)| address.ip());
-        let addresses: BTreeSet<IpAddr> =
-            self.others.iter().map(|(address, _)| address.ip()).filter(|it| Some(*it) != first).collect();
+        let addresses: BTreeSet<IpAddr> = self
+            .others
+            .iter()
+            .map(|(address, _)| address.ip())
+            .filter(|it| Some(*it) != first)
+            .collect();
         match (&Vec::from_iter(addresses)[..], self.others.first()) {
             ([], None) => Ok(()),
             ([], Some((_, protocol))) => write!(f, "{OTHER_FAILURES}over {protocol})"),
@@ -87,11 +107,16 @@ pub(crate) fn io_text(error: &io::Error) -> String {
 /// Sanitises text from a server or command into one line of at most [`MAX_EXCERPT_LEN`] bytes without control characters.
 pub(crate) fn excerpt(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
-    let words: Vec<&str> =
-        text.split(|c: char| c.is_whitespace() || c.is_control()).filter(|w| !w.is_empty()).collect();
+    let words: Vec<&str> = text
+        .split(|c: char| c.is_whitespace() || c.is_control())
+        .filter(|w| !w.is_empty())
+        .collect();
     let mut line = words.join(" ");
     if line.len() > MAX_EXCERPT_LEN {
-        let end = (0..=MAX_EXCERPT_LEN).rev().find(|at| line.is_char_boundary(*at)).unwrap_or(0);
+        let end = (0..=MAX_EXCERPT_LEN)
+            .rev()
+            .find(|at| line.is_char_boundary(*at))
+            .unwrap_or(0);
         line.truncate(end);
         line.push('…');
     }
@@ -106,24 +131,46 @@ mod tests {
     fn formats_failure_on_one_line() {
         let place = "192.0.2.53:53".parse().unwrap();
         let failure = Failure::at(place, Protocol::Udp, "no response within 500 ms".to_owned());
-        assert_eq!(failure.to_string(), "192.0.2.53:53/udp: no response within 500 ms");
+        assert_eq!(
+            failure.to_string(),
+            "192.0.2.53:53/udp: no response within 500 ms"
+        );
         let with = |others: &[&str]| {
-            let at = |address: &&str| Failure::at(address.parse().unwrap(), Protocol::Tcp, String::new());
-            failure.clone().with_others(others.iter().map(at)).to_string()
+            let at = |address: &&str| {
+                Failure::at(address.parse().unwrap(), Protocol::Tcp, String::new())
+            };
+            failure
+                .clone()
+                .with_others(others.iter().map(at))
+                .to_string()
         };
         assert!(with(&["192.0.2.53:53"]).ends_with("500 ms (it also fails over tcp)"));
-        assert!(with(&["192.0.2.53:53", "192.0.2.54:53"]).ends_with("(it also fails at 192.0.2.54)"));
-        assert!(with(&["192.0.2.54:53", "192.0.2.55:53"]).ends_with("(it also fails at 2 other addresses)"));
-        let v6 =
-            Failure::at("[2001:db8::1]:25".parse().unwrap(), Protocol::Tcp, "connection refused".to_owned());
+        assert!(
+            with(&["192.0.2.53:53", "192.0.2.54:53"]).ends_with("(it also fails at 192.0.2.54)")
+        );
+        assert!(
+            with(&["192.0.2.54:53", "192.0.2.55:53"])
+                .ends_with("(it also fails at 2 other addresses)")
+        );
+        let v6 = Failure::at(
+            "[2001:db8::1]:25".parse().unwrap(),
+            Protocol::Tcp,
+            "connection refused".to_owned(),
+        );
         assert_eq!(v6.to_string(), "[2001:db8::1]:25/tcp: connection refused");
-        assert_eq!(Failure::from("ended with 1".to_owned()).to_string(), "ended with 1");
+        assert_eq!(
+            Failure::from("ended with 1".to_owned()).to_string(),
+            "ended with 1"
+        );
     }
 
     #[test]
     fn sanitises_and_truncates_untrusted_text() {
         assert_eq!(excerpt(b" a\r\n\x1b[31mb\0\xff\t c "), "a [31mb \u{fffd} c");
         let long = excerpt("é".repeat(150).as_bytes());
-        assert_eq!((long.len(), long.chars().last()), (MAX_EXCERPT_LEN + '…'.len_utf8(), Some('…')));
+        assert_eq!(
+            (long.len(), long.chars().last()),
+            (MAX_EXCERPT_LEN + '…'.len_utf8(), Some('…'))
+        );
     }
 }

@@ -22,7 +22,11 @@ pub(crate) struct HookLog {
 impl HookLog {
     /// `hook` is the name with which each line starts.
     pub(crate) fn new(hook: String) -> Self {
-        HookLog { hook, line: Vec::new(), count: 0 }
+        HookLog {
+            hook,
+            line: Vec::new(),
+            count: 0,
+        }
     }
 
     pub(crate) fn add(&mut self, bytes: &[u8]) {
@@ -38,7 +42,9 @@ impl HookLog {
 
     /// Logs the output of the hook's background processes, and leaves what exceeds the limit to `spare`.
     pub(crate) fn follow(mut self, output: Receiver, spare: SpareReader) {
-        let Ok(mut pipe) = output.into_blocking_fd().map(File::from) else { return };
+        let Ok(mut pipe) = output.into_blocking_fd().map(File::from) else {
+            return;
+        };
         let copy = move || {
             let mut buffer = [0; 4096];
             while self.count <= MAX_LINES
@@ -49,7 +55,9 @@ impl HookLog {
             drop(spare);
         };
         // The agent's memory is locked, so the stack is kept small.
-        let thread = std::thread::Builder::new().name("hook-output".into()).stack_size(128 << 10);
+        let thread = std::thread::Builder::new()
+            .name("hook-output".into())
+            .stack_size(128 << 10);
         if let Err(error) = thread.spawn(copy) {
             tracing::warn!("cannot read the output of a hook's background processes: {error}");
         }
@@ -62,7 +70,10 @@ impl HookLog {
         }
         self.count += 1;
         if self.count > MAX_LINES {
-            tracing::info!("{}: the output after {MAX_LINES} lines is not logged", self.hook);
+            tracing::info!(
+                "{}: the output after {MAX_LINES} lines is not logged",
+                self.hook
+            );
         } else {
             tracing::info!("{}: {line}", self.hook);
         }

@@ -67,7 +67,10 @@ where
 {
     let request = Request::get(path)
         .header(HOST, host)
-        .header(USER_AGENT, concat!("onemac/", env!("CARGO_PKG_VERSION"), " health check"))
+        .header(
+            USER_AGENT,
+            concat!("onemac/", env!("CARGO_PKG_VERSION"), " health check"),
+        )
         .header(CONNECTION, "close")
         .body(Empty::<Bytes>::new())
         .map_err(|error| format!("cannot build the HTTP request: {error}"))?;
@@ -81,8 +84,10 @@ where
     // Dropping a `JoinSet` aborts its tasks, so the connection task does not outlive this function.
     let mut tasks = JoinSet::new();
     tasks.spawn(connection);
-    let answer =
-        clock.step("no response", sender.send_request(request)).await?.map_err(|error| text(&error))?;
+    let answer = clock
+        .step("no response", sender.send_request(request))
+        .await?
+        .map_err(|error| text(&error))?;
     validate_status(answer.status(), wanted)?;
     validate_headers(answer.headers(), wanted)?;
     let body_check = async {
@@ -91,7 +96,9 @@ where
             None => validate_body(answer, wanted.body).await,
         }
     };
-    clock.step("the response body did not finish", body_check).await?
+    clock
+        .step("the response body did not finish", body_check)
+        .await?
 }
 
 fn validate_status(status: StatusCode, wanted: Expected<'_>) -> Result<(), String> {
@@ -99,7 +106,9 @@ fn validate_status(status: StatusCode, wanted: Expected<'_>) -> Result<(), Strin
         [] if status.is_success() || status.is_redirection() => return Ok(()),
         ranges if ranges.iter().any(|range| range.contains(&status.as_u16())) => return Ok(()),
         [] => format!("returned {status}"),
-        [only] if only.start() == only.end() => format!("returned {status} instead of {}", only.start()),
+        [only] if only.start() == only.end() => {
+            format!("returned {status} instead of {}", only.start())
+        }
         _ => format!("returned {status}, which is not listed in `status`"),
     };
     if status.is_client_error() && !wanted.has_host {
@@ -110,13 +119,18 @@ fn validate_status(status: StatusCode, wanted: Expected<'_>) -> Result<(), Strin
 }
 
 fn validate_headers(headers: &HeaderMap, wanted: Expected<'_>) -> Result<(), String> {
-    let Some((name, value)) = wanted.header else { return Ok(()) };
+    let Some((name, value)) = wanted.header else {
+        return Ok(());
+    };
     let found = headers.get_all(name.as_str());
     if found.iter().any(|found| found == value) {
         return Ok(());
     }
     Err(match found.iter().next() {
-        Some(other) => format!("header {name} is “{}” instead of “{value}”", excerpt(other.as_bytes())),
+        Some(other) => format!(
+            "header {name} is “{}” instead of “{value}”",
+            excerpt(other.as_bytes())
+        ),
         None => format!("the response has no {name} header"),
     })
 }
@@ -130,16 +144,27 @@ struct BodyPrefix<'a> {
 
 impl<'a> BodyPrefix<'a> {
     fn new(wanted: Option<&'a str>) -> Self {
-        BodyPrefix { wanted: wanted.map(str::as_bytes), seen: Vec::new(), found: wanted.is_none() }
+        BodyPrefix {
+            wanted: wanted.map(str::as_bytes),
+            seen: Vec::new(),
+            found: wanted.is_none(),
+        }
     }
 
     fn add(&mut self, data: &[u8]) {
         let room = BODY_KIB * 1024 - self.seen.len();
         // A match may start in earlier data, but searching the whole buffer again would be slow if data arrives byte by
         // byte.
-        let from = self.seen.len().saturating_sub(self.wanted.map_or(0, <[u8]>::len));
+        let from = self
+            .seen
+            .len()
+            .saturating_sub(self.wanted.map_or(0, <[u8]>::len));
         self.seen.extend_from_slice(&data[..data.len().min(room)]);
-        let has = |wanted: &[u8]| self.seen[from..].windows(wanted.len()).any(|part| part == wanted);
+        let has = |wanted: &[u8]| {
+            self.seen[from..]
+                .windows(wanted.len())
+                .any(|part| part == wanted)
+        };
         self.found |= self.wanted.is_some_and(has);
     }
 
@@ -153,7 +178,9 @@ impl<'a> BodyPrefix<'a> {
     }
 
     fn validate(&self) -> Result<Option<u8>, String> {
-        let Some(wanted) = self.wanted.filter(|_| !self.found) else { return Ok(percentage(&self.seen)) };
+        let Some(wanted) = self.wanted.filter(|_| !self.found) else {
+            return Ok(percentage(&self.seen));
+        };
         let place = match self.is_full() {
             true => format!("the first {BODY_KIB} KiB of the body"),
             false => "the body".to_owned(),
@@ -163,13 +190,18 @@ impl<'a> BodyPrefix<'a> {
 }
 
 /// Reads the body until it ends, the text is found, or [`BODY_KIB`] KiB have been read.
-async fn validate_body(answer: Response<Incoming>, wanted: Option<&str>) -> Result<Option<u8>, String> {
+async fn validate_body(
+    answer: Response<Incoming>,
+    wanted: Option<&str>,
+) -> Result<Option<u8>, String> {
     let mut beginning = BodyPrefix::new(wanted);
     let mut body = answer.into_body();
     while !beginning.is_complete()
         && let Some(frame) = body.frame().await
     {
-        let Ok(data) = frame.map_err(|error| text(&error))?.into_data() else { continue };
+        let Ok(data) = frame.map_err(|error| text(&error))?.into_data() else {
+            continue;
+        };
         beginning.add(&data);
     }
     beginning.validate()
@@ -184,14 +216,22 @@ async fn validate_digest(
     let (mut beginning, mut md5) = (BodyPrefix::new(wanted), Md5::new());
     let mut body = answer.into_body();
     while let Some(frame) = body.frame().await {
-        let Ok(data) = frame.map_err(|error| text(&error))?.into_data() else { continue };
+        let Ok(data) = frame.map_err(|error| text(&error))?.into_data() else {
+            continue;
+        };
         beginning.add(&data);
         md5.add(&data);
     }
-    let found: String = md5.finish().iter().map(|byte| format!("{byte:02x}")).collect();
+    let found: String = md5
+        .finish()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
     match found == digest {
         true => beginning.validate(),
-        false => Err(format!("the digest of the body is {found} instead of {digest}")),
+        false => Err(format!(
+            "the digest of the body is {found} instead of {digest}"
+        )),
     }
 }
 
@@ -199,7 +239,10 @@ fn text(error: &hyper::Error) -> String {
     // If the connection fails before the request is written, hyper cancels the request and wraps the real error.
     if error.is_canceled() {
         let cause = error.source().and_then(|cause| cause.downcast_ref());
-        return cause.map_or_else(|| "connection closed before the request was sent".to_owned(), text);
+        return cause.map_or_else(
+            || "connection closed before the request was sent".to_owned(),
+            text,
+        );
     }
     if error.is_incomplete_message() {
         return "connection closed before the response was complete".to_owned();
@@ -224,20 +267,41 @@ mod tests {
     #[tokio::test]
     async fn accepts_response_that_arrives_before_the_request() {
         let (client, mut server) = duplex(1024);
-        server.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok\r\n").await.unwrap();
-        let wanted = Expected { status: &[], header: None, body: Some("ok"), digest: None, has_host: true };
+        server
+            .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok\r\n")
+            .await
+            .unwrap();
+        let wanted = Expected {
+            status: &[],
+            header: None,
+            body: Some("ok"),
+            digest: None,
+            has_host: true,
+        };
         let clock = Deadline::start(Duration::from_secs(60));
-        assert_eq!(send_request(client, "/", "www.example", wanted, clock).await, Ok(None));
+        assert_eq!(
+            send_request(client, "/", "www.example", wanted, clock).await,
+            Ok(None)
+        );
     }
 
     #[test]
     fn host_header_uses_url_syntax() {
         let host = |name, to: &str, tls| host(name, to.parse().unwrap(), tls);
-        assert_eq!(host(Some("www.example"), "192.0.2.1:8080", false), "www.example");
-        assert_eq!(host(Some("2001:db8::1"), "192.0.2.1:80", false), "[2001:db8::1]");
+        assert_eq!(
+            host(Some("www.example"), "192.0.2.1:8080", false),
+            "www.example"
+        );
+        assert_eq!(
+            host(Some("2001:db8::1"), "192.0.2.1:80", false),
+            "[2001:db8::1]"
+        );
         assert_eq!(host(None, "192.0.2.1:80", false), "192.0.2.1");
         assert_eq!(host(None, "192.0.2.1:80", true), "192.0.2.1:80");
         assert_eq!(host(None, "[2001:db8::1]:443", true), "[2001:db8::1]");
-        assert_eq!(host(None, "[2001:db8::1]:8080", false), "[2001:db8::1]:8080");
+        assert_eq!(
+            host(None, "[2001:db8::1]:8080", false),
+            "[2001:db8::1]:8080"
+        );
     }
 }

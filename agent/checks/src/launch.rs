@@ -26,7 +26,9 @@ const STANDARD_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/
 /// lacks. `None` stands for the `PATH` of this process.
 #[must_use]
 pub fn command_path(of_unit: Option<String>) -> String {
-    let inherited = of_unit.or_else(|| env::var("PATH").ok()).unwrap_or_default();
+    let inherited = of_unit
+        .or_else(|| env::var("PATH").ok())
+        .unwrap_or_default();
     let mut directories = Vec::new();
     for directory in inherited.split(':').chain(STANDARD_PATH.split(':')) {
         if directory.starts_with('/') && !directories.contains(&directory) {
@@ -39,9 +41,19 @@ pub fn command_path(of_unit: Option<String>) -> String {
 /// Returns the variables that every command gets. `user` is as in [`Launch`], and `path` comes from [`command_path`].
 #[must_use]
 pub fn command_environment(user: Option<&str>, path: &str) -> [(&'static str, String); 3] {
-    let default = if geteuid().is_root() { USER.into() } else { geteuid().as_raw().to_string() };
-    let home = look_up_user(user.unwrap_or(&default)).ok().and_then(|account| account.home);
-    [("PATH", path.into()), ("HOME", home.unwrap_or_else(|| "/".into())), ("LC_ALL", "C.UTF-8".into())]
+    let default = if geteuid().is_root() {
+        USER.into()
+    } else {
+        geteuid().as_raw().to_string()
+    };
+    let home = look_up_user(user.unwrap_or(&default))
+        .ok()
+        .and_then(|account| account.home);
+    [
+        ("PATH", path.into()),
+        ("HOME", home.unwrap_or_else(|| "/".into())),
+        ("LC_ALL", "C.UTF-8".into()),
+    ]
 }
 
 /// A user that commands run as.
@@ -70,7 +82,10 @@ impl Launch<'_> {
     /// Returns a message for the operator if setpriv or the user is missing.
     pub fn prefix(self) -> Result<Vec<String>, String> {
         let Some(setpriv) = SETPRIV.iter().find(|path| Path::new(path).exists()) else {
-            return Err(format!("cannot start the command: {} is missing; install util-linux", SETPRIV[0]));
+            return Err(format!(
+                "cannot start the command: {} is missing; install util-linux",
+                SETPRIV[0]
+            ));
         };
         // Kill the command when the agent exits.
         let mut words = vec![(*setpriv).to_owned(), "--pdeathsig=KILL".into()];
@@ -83,9 +98,14 @@ impl Launch<'_> {
             // The nftables rules keep this group's packets for a VIP on this host. The user's own group is retained for
             // file access.
             gid if self.is_check && geteuid().is_root() => {
-                words.extend([format!("--regid={LOCAL_CHECK_GID}"), format!("--groups={gid}")]);
+                words.extend([
+                    format!("--regid={LOCAL_CHECK_GID}"),
+                    format!("--groups={gid}"),
+                ]);
             }
-            gid if identity.is_some() => words.extend([format!("--regid={gid}"), "--clear-groups".into()]),
+            gid if identity.is_some() => {
+                words.extend([format!("--regid={gid}"), "--clear-groups".into()])
+            }
             _ => {}
         }
         Ok(words)
@@ -96,7 +116,14 @@ impl Launch<'_> {
 /// their netlink sockets. The call fails on kernels before 5.11, where a command may therefore inherit them.
 pub(crate) fn set_cloexec_on_all_files() {
     // SAFETY: the call takes no pointer, and with this flag it closes nothing.
-    let _ = unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
+    let _ = unsafe {
+        libc::syscall(
+            libc::SYS_close_range,
+            3,
+            u32::MAX,
+            libc::CLOSE_RANGE_CLOEXEC,
+        )
+    };
 }
 
 /// Returns the user and group IDs to switch to, or `None` to keep the agent's own.
@@ -110,7 +137,9 @@ fn identity(user: Option<&str>) -> Result<Option<(u32, u32)>, String> {
     match (uid == own.as_raw(), own.is_root()) {
         (true, _) => Ok(None),
         (false, true) => Ok(Some((uid, gid))),
-        (false, false) => Err(format!("the agent must run as root to run a command as {user}")),
+        (false, false) => Err(format!(
+            "the agent must run as root to run a command as {user}"
+        )),
     }
 }
 
@@ -122,10 +151,13 @@ fn identity(user: Option<&str>) -> Result<Option<(u32, u32)>, String> {
 ///
 /// Returns a message for the operator if the file cannot be read or does not list the name.
 pub fn look_up_user(user: &str) -> Result<Account, String> {
-    let users =
-        fs::read_to_string("/etc/passwd").map_err(|e| format!("cannot read /etc/passwd: {}", io_text(&e)))?;
+    let users = fs::read_to_string("/etc/passwd")
+        .map_err(|e| format!("cannot read /etc/passwd: {}", io_text(&e)))?;
     find_user(&users, user).ok_or_else(|| {
-        format!("user {user} does not exist in /etc/passwd; for an LDAP or NIS user, give the numeric ID")
+        format!(
+            "user {user} does not exist in /etc/passwd; for an LDAP or NIS user, give the numeric \
+             ID"
+        )
     })
 }
 
@@ -134,11 +166,23 @@ fn find_user(users: &str, user: &str) -> Option<Account> {
     let number = user.parse().ok();
     let known = users.lines().find_map(|line| {
         let mut fields = line.split(':');
-        let (name, uid, gid) = (fields.next()?, fields.nth(1)?.parse().ok()?, fields.next()?.parse().ok()?);
+        let (name, uid, gid) = (
+            fields.next()?,
+            fields.nth(1)?.parse().ok()?,
+            fields.next()?.parse().ok()?,
+        );
         let home = fields.nth(1).filter(|home| !home.is_empty());
-        (name == user || number == Some(uid)).then(|| Account { uid, gid, home: home.map(Into::into) })
+        (name == user || number == Some(uid)).then(|| Account {
+            uid,
+            gid,
+            home: home.map(Into::into),
+        })
     });
-    known.or(number.map(|uid| Account { uid, gid: NOGROUP, home: None }))
+    known.or(number.map(|uid| Account {
+        uid,
+        gid: NOGROUP,
+        home: None,
+    }))
 }
 
 #[cfg(test)]
@@ -155,12 +199,22 @@ mod tests {
 
     #[test]
     fn users_are_found_by_name_and_number() {
-        let users =
-            "root:x:0:0:root:/root:/bin/sh\nbroken\nnobody:x:65534:65533:nobody:/none:/usr/sbin/nologin\n";
-        let nobody = Some(Account { uid: 65534, gid: 65533, home: Some("/none".into()) });
+        let users = "root:x:0:0:root:/root:/bin/sh\nbroken\nnobody:x:65534:65533:nobody:/none:/usr/sbin/nologin\n";
+        let nobody = Some(Account {
+            uid: 65534,
+            gid: 65533,
+            home: Some("/none".into()),
+        });
         assert_eq!(find_user(users, "nobody"), nobody);
         assert_eq!(find_user(users, "65534"), nobody);
-        assert_eq!(find_user(users, "1234"), Some(Account { uid: 1234, gid: NOGROUP, home: None }));
+        assert_eq!(
+            find_user(users, "1234"),
+            Some(Account {
+                uid: 1234,
+                gid: NOGROUP,
+                home: None
+            })
+        );
         assert_eq!(find_user(users, "x"), None);
     }
 }

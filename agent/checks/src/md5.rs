@@ -2,7 +2,12 @@
 //! security.
 
 /// Rotation amounts for the four steps of each round.
-const ROTATIONS: [[u32; 4]; 4] = [[7, 12, 17, 22], [5, 9, 14, 20], [4, 11, 16, 23], [6, 10, 15, 21]];
+const ROTATIONS: [[u32; 4]; 4] = [
+    [7, 12, 17, 22],
+    [5, 9, 14, 20],
+    [4, 11, 16, 23],
+    [6, 10, 15, 21],
+];
 
 /// An incremental MD5 hasher.
 pub(crate) struct Md5 {
@@ -21,7 +26,12 @@ impl Md5 {
             *sine = (f64::from(step).sin().abs() * 4_294_967_296.0) as u32;
         }
         let state = [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476];
-        Md5 { state, rest: Vec::new(), length: 0, sines }
+        Md5 {
+            state,
+            rest: Vec::new(),
+            length: 0,
+            sines,
+        }
     }
 
     pub(crate) fn add(&mut self, data: &[u8]) {
@@ -47,7 +57,10 @@ impl Md5 {
                 2 => (b ^ c ^ d, 3 * step + 5),
                 _ => (c ^ (b | !d), 7 * step),
             };
-            let sum = a.wrapping_add(mixed).wrapping_add(self.sines[step]).wrapping_add(words[word % 16]);
+            let sum = a
+                .wrapping_add(mixed)
+                .wrapping_add(self.sines[step])
+                .wrapping_add(words[word % 16]);
             let turned = sum.rotate_left(ROTATIONS[round][step % 4]);
             (a, b, c, d) = (d, b.wrapping_add(turned), b, c);
         }
@@ -79,13 +92,22 @@ mod tests {
         for (text, digest) in [
             ("", "d41d8cd98f00b204e9800998ecf8427e"),
             ("abc", "900150983cd24fb0d6963f7d28e17f72"),
-            ("abcdefghijklmnopqrstuvwxyz", "c3fcd3d76192e4007dfb496cca67e13b"),
+            (
+                "abcdefghijklmnopqrstuvwxyz",
+                "c3fcd3d76192e4007dfb496cca67e13b",
+            ),
             (digits.as_str(), "57edf4a22be3c955ac49da2e2107b67a"),
         ] {
             for size in [1, 7, 64, 100] {
                 let mut md5 = Md5::new();
-                text.as_bytes().chunks(size).for_each(|piece| md5.add(piece));
-                let found: String = md5.finish().iter().map(|byte| format!("{byte:02x}")).collect();
+                text.as_bytes()
+                    .chunks(size)
+                    .for_each(|piece| md5.add(piece));
+                let found: String = md5
+                    .finish()
+                    .iter()
+                    .map(|byte| format!("{byte:02x}"))
+                    .collect();
                 assert_eq!(found, digest, "{text:?} by {size}");
             }
         }

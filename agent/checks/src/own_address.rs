@@ -19,7 +19,11 @@ pub const LOCAL_CHECK_GID: u32 = 61_053;
 /// Identifies a socket as that of a health check, so that it reaches the local server even on a standby.
 pub(crate) fn keep_local(socket: &impl AsFd) {
     // This fails without the required privilege, and the check is then treated like any other local client.
-    let _ = setsockopt(socket, sockopt::Priority, &LOCAL_SOCKET_PRIORITY.cast_signed());
+    let _ = setsockopt(
+        socket,
+        sockopt::Priority,
+        &LOCAL_SOCKET_PRIORITY.cast_signed(),
+    );
 }
 
 /// Returns the source address that this host uses to reach the clients of a VIP. Returns `None` if that is the VIP
@@ -37,8 +41,14 @@ pub(crate) fn own_address(shared: IpAddr) -> Option<IpAddr> {
 fn default_route_source(shared: IpAddr) -> io::Result<IpAddr> {
     let (any, documentation_address): (IpAddr, IpAddr) = match shared {
         // These addresses are reserved for benchmarking, so no machine has them (RFC 2544, RFC 5180).
-        IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(198, 18, 0, 1).into()),
-        IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 1).into()),
+        IpAddr::V4(_) => (
+            Ipv4Addr::UNSPECIFIED.into(),
+            Ipv4Addr::new(198, 18, 0, 1).into(),
+        ),
+        IpAddr::V6(_) => (
+            Ipv6Addr::UNSPECIFIED.into(),
+            Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 1).into(),
+        ),
     };
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect((documentation_address, 9))?;
@@ -47,8 +57,10 @@ fn default_route_source(shared: IpAddr) -> io::Result<IpAddr> {
 
 /// Returns the first address of the same IP version on an interface that onemac did not create.
 fn first(shared: IpAddr) -> Option<IpAddr> {
-    let addresses =
-        getifaddrs().ok()?.filter(|it| !is_agent_interface(&it.interface_name)).filter_map(|it| {
+    let addresses = getifaddrs()
+        .ok()?
+        .filter(|it| !is_agent_interface(&it.interface_name))
+        .filter_map(|it| {
             let address = it.address?;
             let v4 = address.as_sockaddr_in().map(|v4| v4.ip().into());
             v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
@@ -57,5 +69,7 @@ fn first(shared: IpAddr) -> Option<IpAddr> {
         IpAddr::V4(v4) => !v4.is_loopback(),
         IpAddr::V6(v6) => !v6.is_loopback() && !v6.is_unicast_link_local(),
     };
-    addresses.filter(is_usable).find(|address| address.is_ipv4() == shared.is_ipv4())
+    addresses
+        .filter(is_usable)
+        .find(|address| address.is_ipv4() == shared.is_ipv4())
 }

@@ -16,7 +16,12 @@ pub(crate) struct RequestFirst<S> {
 
 impl<S> RequestFirst<S> {
     pub(crate) fn new(stream: S) -> Self {
-        RequestFirst { stream, has_written: false, has_read: false, waiting_reader: None }
+        RequestFirst {
+            stream,
+            has_written: false,
+            has_read: false,
+            waiting_reader: None,
+        }
     }
 }
 
@@ -42,7 +47,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for RequestFirst<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for RequestFirst<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.has_written = true;
         if let Some(reader) = self.waiting_reader.take() {
             reader.wake();

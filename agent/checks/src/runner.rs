@@ -19,7 +19,9 @@ use onemac_core::time::Time;
 use tokio::runtime;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::mpsc::{Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel};
+use tokio::sync::mpsc::{
+    Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel,
+};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
@@ -55,7 +57,11 @@ impl Job {
     /// Creates a job for each check of a service. `base` is the directory that contains the config file.
     #[must_use]
     pub fn for_service(config: &ClusterConfig, service: &Service, base: &Path) -> Vec<Self> {
-        let addresses = if service.vips.is_empty() { &config.vips } else { &service.vips };
+        let addresses = if service.vips.is_empty() {
+            &config.vips
+        } else {
+            &service.vips
+        };
         let protocols = match &service.protocols[..] {
             // The `default` service covers all protocols.
             [] => vec![Protocol::Tcp, Protocol::Udp],
@@ -70,7 +76,12 @@ impl Job {
                 timeout: check.timeout,
                 base: base.to_owned(),
             };
-            Job { service: service.name.clone(), index, check: check.clone(), target }
+            Job {
+                service: service.name.clone(),
+                index,
+                check: check.clone(),
+                target,
+            }
         };
         service.check.iter().enumerate().map(job).collect()
     }
@@ -107,8 +118,14 @@ impl Runner {
     ///
     /// # Errors
     /// Returns an error if the thread or its runtime cannot be created.
-    pub fn start(jobs: Vec<Job>, seed: u64, clock: fn() -> Time) -> io::Result<(Runner, Receiver<Outcome>)> {
-        let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+    pub fn start(
+        jobs: Vec<Job>,
+        seed: u64,
+        clock: fn() -> Time,
+    ) -> io::Result<(Runner, Receiver<Outcome>)> {
+        let runtime = runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         let (orders, ordered) = unbounded_channel();
         let (results, receiver) = channel(QUEUE);
         let lost = Arc::default();
@@ -118,13 +135,18 @@ impl Runner {
             sockets: Arc::new(Semaphore::new(SOCKETS)),
             clock,
         };
-        thread::Builder::new().name("checks".into()).spawn(move || {
-            if let Err(error) = drop_realtime_priority() {
-                tracing::error!("health checks are not running because their thread cannot drop its real-time priority: {error}");
-                return;
-            }
-            runtime.block_on(all.serve(ordered, Rng::with_seed(seed)));
-        })?;
+        thread::Builder::new()
+            .name("checks".into())
+            .spawn(move || {
+                if let Err(error) = drop_realtime_priority() {
+                    tracing::error!(
+                        "health checks are not running because their thread cannot drop its \
+                         real-time priority: {error}"
+                    );
+                    return;
+                }
+                runtime.block_on(all.serve(ordered, Rng::with_seed(seed)));
+            })?;
         let runner = Runner { jobs: orders, lost };
         runner.replace(jobs);
         Ok((runner, receiver))
@@ -160,11 +182,13 @@ impl SharedResources {
         while let Some(jobs) = orders.recv().await {
             running.retain(|_, (job, _)| jobs.contains(job));
             for job in jobs {
-                running.entry((job.service.clone(), job.index)).or_insert_with(|| {
-                    let mut task = JoinSet::new();
-                    task.spawn(self.clone().run_job(job.clone(), random.fork()));
-                    (job, task)
-                });
+                running
+                    .entry((job.service.clone(), job.index))
+                    .or_insert_with(|| {
+                        let mut task = JoinSet::new();
+                        task.spawn(self.clone().run_job(job.clone(), random.fork()));
+                        (job, task)
+                    });
             }
         }
     }
@@ -186,10 +210,17 @@ impl SharedResources {
             wait = gap(interval, &mut random);
             // Waiting for sockets does not count towards the timeout, so other services' broken servers cannot use it
             // up.
-            let Ok(held) = self.sockets.acquire_many(u32::try_from(places).unwrap_or(u32::MAX)).await else {
+            let Ok(held) = self
+                .sockets
+                .acquire_many(u32::try_from(places).unwrap_or(u32::MAX))
+                .await
+            else {
                 return;
             };
-            let result = checker.check_once().await.map_err(|failure| failure.to_string());
+            let result = checker
+                .check_once()
+                .await
+                .map_err(|failure| failure.to_string());
             drop(held);
             let percentage = checker.percentage();
             let outcome = Outcome {
@@ -233,14 +264,17 @@ mod tests {
     #[test]
     fn jitter_is_bounded_and_unbiased() {
         let (mut random, mut sum) = (Rng::with_seed(1), Duration::ZERO);
-        let gaps: Vec<_> = (0..10_000).map(|_| gap(Duration::from_secs(1), &mut random)).collect();
+        let gaps: Vec<_> = (0..10_000)
+            .map(|_| gap(Duration::from_secs(1), &mut random))
+            .collect();
         for gap in &gaps {
             assert!((900..=1100).contains(&gap.as_millis()), "{gap:?}");
             sum += *gap;
         }
         assert!((9_950..=10_050).contains(&sum.as_secs()), "{sum:?}");
         assert!(
-            gaps.iter().any(|gap| gap.as_millis() < 920) && gaps.iter().any(|gap| gap.as_millis() > 1080)
+            gaps.iter().any(|gap| gap.as_millis() < 920)
+                && gaps.iter().any(|gap| gap.as_millis() > 1080)
         );
     }
 
@@ -248,7 +282,9 @@ mod tests {
     fn different_seeds_produce_different_schedules() {
         let times = |seed| -> Vec<Duration> {
             let mut random = Rng::with_seed(seed);
-            (0..10).map(|_| gap(Duration::from_secs(1), &mut random)).collect()
+            (0..10)
+                .map(|_| gap(Duration::from_secs(1), &mut random))
+                .collect()
         };
         assert_eq!(times(1), times(1));
         assert_ne!(times(1), times(2));
@@ -265,15 +301,29 @@ mod tests {
             - { name: none, ports: [99] }\n\
             - { name: default, check: { type: tcp, port: 22 } }\n";
         let config = onemac_config::parse("a.yaml", text).unwrap();
-        let job =
-            |index: usize| Job::for_service(&config, &config.services[index], Path::new("/etc/onemac")).pop();
+        let job = |index: usize| {
+            Job::for_service(&config, &config.services[index], Path::new("/etc/onemac")).pop()
+        };
         let (dns, web) = (job(0).unwrap(), job(1).unwrap());
-        assert_eq!((dns.service.as_str(), dns.target.port, dns.target.addresses.len()), ("dns", 5353, 2));
+        assert_eq!(
+            (
+                dns.service.as_str(),
+                dns.target.port,
+                dns.target.addresses.len()
+            ),
+            ("dns", 5353, 2)
+        );
         assert_eq!(dns.target.protocols, [Protocol::Udp]);
-        assert_eq!((web.target.port, web.target.base.as_path()), (8080, Path::new("/etc/onemac")));
+        assert_eq!(
+            (web.target.port, web.target.base.as_path()),
+            (8080, Path::new("/etc/onemac"))
+        );
         assert_eq!(job(2).unwrap().target.port, 1194);
         assert_eq!(job(3), None);
         let default = job(4).unwrap().target;
-        assert_eq!((default.port, default.protocols), (22, vec![Protocol::Tcp, Protocol::Udp]));
+        assert_eq!(
+            (default.port, default.protocols),
+            (22, vec![Protocol::Tcp, Protocol::Udp])
+        );
     }
 }

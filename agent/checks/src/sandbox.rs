@@ -44,7 +44,9 @@ impl<'a> Sandbox<'a> {
         let cannot_gain_privileges = nix::sys::prctl::get_no_new_privs().unwrap_or(false);
         Sandbox {
             user,
-            is_sandboxed: is_systemd_unit() && cannot_gain_privileges && !scripts_are_unrestricted(),
+            is_sandboxed: is_systemd_unit()
+                && cannot_gain_privileges
+                && !scripts_are_unrestricted(),
             hides_processes: hides_processes(&mounts),
         }
     }
@@ -53,10 +55,22 @@ impl<'a> Sandbox<'a> {
     pub(crate) fn hint(self, command: &[String], output: &str) -> Option<String> {
         let output = output.to_ascii_lowercase();
         let contains = |phrases: &[&str]| phrases.iter().any(|phrase| output.contains(phrase));
-        let is_denied = contains(&["not permitted", "permission denied", "access denied", "must be root"]);
-        let is_hidden =
-            |word: &str| HIDDEN.iter().any(|dir| word.trim_start_matches(['\'', '"']).starts_with(dir));
-        let sandbox = |what: &str| Some(format!("the sandbox of the systemd unit {what}; {DROP_IN_ADVICE}"));
+        let is_denied = contains(&[
+            "not permitted",
+            "permission denied",
+            "access denied",
+            "must be root",
+        ]);
+        let is_hidden = |word: &str| {
+            HIDDEN
+                .iter()
+                .any(|dir| word.trim_start_matches(['\'', '"']).starts_with(dir))
+        };
+        let sandbox = |what: &str| {
+            Some(format!(
+                "the sandbox of the systemd unit {what}; {DROP_IN_ADVICE}"
+            ))
+        };
         if self.is_sandboxed
             && (is_denied || contains(&["no such file", "not found"]))
             && output.split(' ').any(is_hidden)
@@ -71,24 +85,34 @@ impl<'a> Sandbox<'a> {
         }
         if self.hides_processes && (output.is_empty() || contains(&["no process"])) {
             return Some(
-                "the command cannot see other users' processes (hidepid on /proc, or ProtectProc=); set `user` to the user of the \
-                 process it looks for"
+                "the command cannot see other users' processes (hidepid on /proc, or \
+                 ProtectProc=); set `user` to the user of the process it looks for"
                     .into(),
             );
         }
         // With -q or 2>/dev/null, a refused signal leaves no output.
-        let words = || command.iter().flat_map(|argument| argument.split_whitespace());
-        let sends_signal = || words().any(|word| word == "-0") && words().any(|word| word.contains("kill"));
+        let words = || {
+            command
+                .iter()
+                .flat_map(|argument| argument.split_whitespace())
+        };
+        let sends_signal =
+            || words().any(|word| word == "-0") && words().any(|word| word.contains("kill"));
         match self.user {
             Some(user)
-                if is_denied || contains(&["no new privileges"]) || output.is_empty() && sends_signal() =>
+                if is_denied
+                    || contains(&["no new privileges"])
+                    || output.is_empty() && sends_signal() =>
             {
-                Some(format!("the command runs as {user}; set `user: root` if it needs privileges"))
+                Some(format!(
+                    "the command runs as {user}; set `user: root` if it needs privileges"
+                ))
             }
             None if is_denied && self.is_sandboxed => sandbox("limits what root may do"),
             // Commands such as `ss -p` and `mail` fail or hang without a message.
             _ if self.is_sandboxed && !is_unaffected(command) => Some(format!(
-                "it ran in the sandbox of the systemd unit; if it works in a shell, {DROP_IN_ADVICE}"
+                "it ran in the sandbox of the systemd unit; if it works in a shell, \
+                 {DROP_IN_ADVICE}"
             )),
             _ => None,
         }
@@ -99,7 +123,11 @@ impl<'a> Sandbox<'a> {
 #[must_use]
 pub fn is_unaffected(command: &[String]) -> bool {
     let program = command.iter().find(|word| *word != "/usr/bin/env");
-    program.is_some_and(|program| UNAFFECTED.iter().any(|known| Path::new(program).ends_with(known)))
+    program.is_some_and(|program| {
+        UNAFFECTED
+            .iter()
+            .any(|known| Path::new(program).ends_with(known))
+    })
 }
 
 /// Whether the topmost mount on `/proc` has the `hidepid` option, which the kernel only lists when it is on.
@@ -114,10 +142,19 @@ fn hides_processes(mounts: &str) -> bool {
 mod tests {
     use super::*;
 
-    const UNIT: Sandbox<'_> = Sandbox { user: Some("nobody"), is_sandboxed: true, hides_processes: false };
+    const UNIT: Sandbox<'_> = Sandbox {
+        user: Some("nobody"),
+        is_sandboxed: true,
+        hides_processes: false,
+    };
 
     fn hint(sandbox: Sandbox<'_>, command: &str, output: &str) -> String {
-        sandbox.hint(&command.split(' ').map(String::from).collect::<Vec<_>>(), output).unwrap_or_default()
+        sandbox
+            .hint(
+                &command.split(' ').map(String::from).collect::<Vec<_>>(),
+                output,
+            )
+            .unwrap_or_default()
     }
 
     #[test]
@@ -125,7 +162,9 @@ mod tests {
         let refused = "haproxy(7): Operation not permitted haproxy: no process found";
         assert!(hint(UNIT, "killall -0 haproxy", refused).contains("`user: root`"));
         assert!(hint(UNIT, "killall -q -0 haproxy", "").contains("`user: root`"));
-        assert!(hint(UNIT, "ping", "ping: socket: Operation not permitted").contains("`user: root`"));
+        assert!(
+            hint(UNIT, "ping", "ping: socket: Operation not permitted").contains("`user: root`")
+        );
         let root = Sandbox { user: None, ..UNIT };
         assert!(hint(root, "cat", "cat: /run/a/pid: Permission denied").contains("scripts.conf"));
     }
@@ -134,29 +173,65 @@ mod tests {
     fn suggests_fix_for_hidden_files_and_processes() {
         let missing = "setpriv: failed to execute /root/check.sh: No such file or directory";
         assert!(hint(UNIT, "/root/check.sh", missing).contains("hides /home"));
-        assert_eq!(hint(Sandbox { is_sandboxed: false, ..UNIT }, "/root/check.sh", missing), "");
+        assert_eq!(
+            hint(
+                Sandbox {
+                    is_sandboxed: false,
+                    ..UNIT
+                },
+                "/root/check.sh",
+                missing
+            ),
+            ""
+        );
         assert!(
             hint(UNIT, "touch", "touch: /var/a: Read-only file system")
                 .contains("read-only; install the drop-in")
         );
-        assert!(hint(Sandbox { hides_processes: true, ..UNIT }, "pgrep nginx", "").contains("hidepid"));
+        assert!(
+            hint(
+                Sandbox {
+                    hides_processes: true,
+                    ..UNIT
+                },
+                "pgrep nginx",
+                ""
+            )
+            .contains("hidepid")
+        );
     }
 
     #[test]
     fn service_that_is_down_gets_no_hint() {
         assert_eq!(hint(UNIT, "pgrep nginx", ""), "");
-        assert_eq!(hint(UNIT, "killall -0 haproxy", "haproxy: no process found"), "");
+        assert_eq!(
+            hint(UNIT, "killall -0 haproxy", "haproxy: no process found"),
+            ""
+        );
     }
 
     #[test]
     fn silent_failure_names_the_drop_in_only_in_the_sandbox() {
         assert!(hint(UNIT, "/etc/keepalived/check.sh", "").contains("scripts.conf"));
-        assert_eq!(hint(Sandbox { is_sandboxed: false, ..UNIT }, "/etc/keepalived/check.sh", ""), "");
+        assert_eq!(
+            hint(
+                Sandbox {
+                    is_sandboxed: false,
+                    ..UNIT
+                },
+                "/etc/keepalived/check.sh",
+                ""
+            ),
+            ""
+        );
     }
 
     #[test]
     fn uses_topmost_proc_mount() {
-        let (open, hidden) = ("proc /proc proc rw 0 0\n", "proc /proc proc rw,hidepid=invisible 0 0\n");
+        let (open, hidden) = (
+            "proc /proc proc rw 0 0\n",
+            "proc /proc proc rw,hidepid=invisible 0 0\n",
+        );
         assert!(hides_processes(&[open, hidden].concat()));
         assert!(!hides_processes(&[hidden, open].concat()));
     }

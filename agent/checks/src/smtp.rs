@@ -20,7 +20,11 @@ const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 type Stream = BufReader<BoundedStream>;
 
 /// Expects a 220 greeting, sends EHLO, expects a 250 reply, and sends QUIT.
-pub(crate) async fn greet(stream: BoundedStream, host: Option<&str>, clock: Deadline) -> Result<(), String> {
+pub(crate) async fn greet(
+    stream: BoundedStream,
+    host: Option<&str>,
+    clock: Deadline,
+) -> Result<(), String> {
     let mut stream = BufReader::new(stream);
     expect(&mut stream, "220", "no greeting", clock).await?;
     let own = rustix::system::uname();
@@ -37,12 +41,22 @@ pub(crate) async fn greet(stream: BoundedStream, host: Option<&str>, clock: Dead
 
 async fn send_line(stream: &mut Stream, line: &str, clock: Deadline) -> Result<(), String> {
     let line = format!("{line}\r\n");
-    let written = clock.step("could not send EHLO", stream.write_all(line.as_bytes())).await?;
+    let written = clock
+        .step("could not send EHLO", stream.write_all(line.as_bytes()))
+        .await?;
     written.map_err(|error| io_text(&error))
 }
 
-async fn expect(stream: &mut Stream, code: &str, missing: &str, clock: Deadline) -> Result<(), String> {
-    let last = clock.step(missing, reply(stream)).await?.map_err(|error| io_text(&error))?;
+async fn expect(
+    stream: &mut Stream,
+    code: &str,
+    missing: &str,
+    clock: Deadline,
+) -> Result<(), String> {
+    let last = clock
+        .step(missing, reply(stream))
+        .await?
+        .map_err(|error| io_text(&error))?;
     if last.starts_with(code.as_bytes()) {
         return Ok(());
     }
@@ -53,7 +67,10 @@ async fn expect(stream: &mut Stream, code: &str, missing: &str, clock: Deadline)
 async fn reply(stream: &mut Stream) -> io::Result<Vec<u8>> {
     for _ in 0..LINES_MAX {
         let mut line = Vec::new();
-        (&mut *stream).take(LINE_MAX).read_until(b'\n', &mut line).await?;
+        (&mut *stream)
+            .take(LINE_MAX)
+            .read_until(b'\n', &mut line)
+            .await?;
         match (line.last(), line.get(3)) {
             (None, _) => return Err(io::ErrorKind::UnexpectedEof.into()),
             (Some(b'\n'), Some(b'-')) => {}
@@ -61,5 +78,7 @@ async fn reply(stream: &mut Stream) -> io::Result<Vec<u8>> {
             _ => return Ok(line),
         }
     }
-    Err(io::Error::other(format!("the reply has more than {LINES_MAX} lines")))
+    Err(io::Error::other(format!(
+        "the reply has more than {LINES_MAX} lines"
+    )))
 }

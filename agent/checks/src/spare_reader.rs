@@ -39,8 +39,21 @@ fn spawn(output: &Receiver) -> io::Result<PipeWriter> {
     let pipe = File::open(format!("/proc/self/fd/{}", output.as_raw_fd()))?;
     let (released, hold) = io::pipe()?;
     let mut shell = Command::new("/bin/sh");
-    shell.args(["-c", SCRIPT]).env_clear().env("PATH", command_path(None)).current_dir("/").process_group(0);
+    shell
+        .args(["-c", SCRIPT])
+        .env_clear()
+        .env("PATH", command_path(None))
+        .current_dir("/")
+        .process_group(0);
     set_cloexec_on_all_files();
-    let status = shell.stdin(released).stdout(pipe).stderr(Stdio::null()).status()?;
-    if status.success() { Ok(hold) } else { Err(io::Error::other(format!("/bin/sh failed ({status})"))) }
+    let status = shell
+        .stdin(released)
+        .stdout(pipe)
+        .stderr(Stdio::null())
+        .status()?;
+    if status.success() {
+        Ok(hold)
+    } else {
+        Err(io::Error::other(format!("/bin/sh failed ({status})")))
+    }
 }

@@ -32,19 +32,36 @@ pub(crate) async fn keep_unblocking(group: Pid) -> Infallible {
 }
 
 async fn unblock(group: Pid) -> Result<(), Failure> {
-    for name in command_lines(group).iter().flat_map(|line| units_to_stop(line)) {
+    for name in command_lines(group)
+        .iter()
+        .flat_map(|line| units_to_stop(line))
+    {
         // The hook may use an alias, or leave out `.service`.
         let unit = systemctl(&["show", "--property=Id", "--value", "--", name]).await?;
         let unit = unit.trim();
-        let own = systemctl(&["list-jobs", "--no-legend", "onemac.service", "onemac@*.service"]).await?;
+        let own = systemctl(&[
+            "list-jobs",
+            "--no-legend",
+            "onemac.service",
+            "onemac@*.service",
+        ])
+        .await?;
         let job = systemctl(&["list-jobs", "--no-legend", "--", unit]).await?;
         if stop_job(&own, "running").is_some()
             && let Some(kind) = stop_job(&job, "waiting")
         {
             tracing::info!(
-                "a role hook is waiting for systemd to {kind} {unit}, so that is done before the agent exits"
+                "a role hook is waiting for systemd to {kind} {unit}, so that is done before the \
+                 agent exits"
             );
-            systemctl(&["--no-block", "--job-mode=ignore-dependencies", kind, "--", unit]).await?;
+            systemctl(&[
+                "--no-block",
+                "--job-mode=ignore-dependencies",
+                kind,
+                "--",
+                unit,
+            ])
+            .await?;
         }
     }
     Ok(())
@@ -56,34 +73,53 @@ fn command_lines(group: Pid) -> Vec<String> {
     let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
     let members = pids.filter(|pid| getpgid(Some(*pid)) == Ok(group));
     members
-        .filter_map(|pid| fs::read_to_string(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).ok())
+        .filter_map(|pid| {
+            fs::read_to_string(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).ok()
+        })
         .collect()
 }
 
 /// Returns the units that this command line asks systemd to stop or restart.
 fn units_to_stop(command_line: &str) -> Vec<&str> {
     let mut words = command_line.split_terminator('\0');
-    if !words.next().is_some_and(|program| Path::new(program).ends_with("systemctl")) {
+    if !words
+        .next()
+        .is_some_and(|program| Path::new(program).ends_with("systemctl"))
+    {
         return Vec::new();
     }
     let from_verb = words.skip_while(|word| !matches!(*word, "stop" | "restart" | "disable"));
-    from_verb.skip(1).filter(|word| !word.starts_with('-')).collect()
+    from_verb
+        .skip(1)
+        .filter(|word| !word.starts_with('-'))
+        .collect()
 }
 
 /// Returns the type of a job in the output of `systemctl list-jobs` that stops a unit and is in this state.
 fn stop_job<'a>(jobs: &'a str, state: &str) -> Option<&'a str> {
-    jobs.lines().find_map(|job| match job.split_whitespace().collect::<Vec<_>>()[..] {
-        [_, _, kind @ ("stop" | "restart"), found] if found == state => Some(kind),
-        _ => None,
-    })
+    jobs.lines()
+        .find_map(|job| match job.split_whitespace().collect::<Vec<_>>()[..] {
+            [_, _, kind @ ("stop" | "restart"), found] if found == state => Some(kind),
+            _ => None,
+        })
 }
 
 /// Runs systemctl and returns the start of its output.
 async fn systemctl(arguments: &[&str]) -> Result<String, Failure> {
-    let command: Vec<String> = ["systemctl"].iter().chain(arguments).map(|word| (*word).to_owned()).collect();
+    let command: Vec<String> = ["systemctl"]
+        .iter()
+        .chain(arguments)
+        .map(|word| (*word).to_owned())
+        .collect();
     let (clock, mut lingering) = (Deadline::start(SYSTEMCTL_TIMEOUT), None);
-    let output =
-        Box::pin(exec::run(&command, Some("root"), CommandInput::Nothing, clock, &mut lingering)).await?;
+    let output = Box::pin(exec::run(
+        &command,
+        Some("root"),
+        CommandInput::Nothing,
+        clock,
+        &mut lingering,
+    ))
+    .await?;
     Ok(String::from_utf8_lossy(&output).into_owned())
 }
 
@@ -103,8 +139,15 @@ mod tests {
 
     #[test]
     fn only_queued_stop_jobs_count() {
-        assert_eq!(stop_job("71 jobs.service stop waiting\n", "waiting"), Some("stop"));
-        for jobs in ["", "71 jobs.service start waiting\n", "71 jobs.service stop running\n"] {
+        assert_eq!(
+            stop_job("71 jobs.service stop waiting\n", "waiting"),
+            Some("stop")
+        );
+        for jobs in [
+            "",
+            "71 jobs.service start waiting\n",
+            "71 jobs.service stop running\n",
+        ] {
             assert_eq!(stop_job(jobs, "waiting"), None, "{jobs}");
         }
     }

@@ -32,7 +32,10 @@ pub(crate) async fn probe(
     match (clock.step("no response", exchange).await, reply) {
         (Ok(Ok(answer)), Some(wanted)) if !wanted.matches_prefix(&answer) => {
             let begin = &answer[..answer.len().min(wanted.len())];
-            Err(format!("replied {} instead of {wanted}", BytePattern::from(begin)))
+            Err(format!(
+                "replied {} instead of {wanted}",
+                BytePattern::from(begin)
+            ))
         }
         (Ok(Ok(_)), _) | (Err(_), None) => Ok(()),
         (Ok(Err(error)), _) => Err(io_text(&error)),

@@ -23,7 +23,9 @@ impl BytePattern {
             for pair in word.as_bytes().chunks(2) {
                 let mut byte = Byte { value: 0, mask: 0 };
                 for digit in pair {
-                    let known = char::from(*digit).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
+                    let known = char::from(*digit)
+                        .to_digit(16)
+                        .and_then(|digit| u8::try_from(digit).ok());
                     if known.is_none() && !digit.eq_ignore_ascii_case(&b'x') {
                         return None;
                     }
@@ -52,19 +54,33 @@ impl BytePattern {
     /// Returns the literal bytes, or `None` if the pattern contains wildcards.
     #[must_use]
     pub fn exact(&self) -> Option<Vec<u8>> {
-        self.0.iter().map(|byte| (byte.mask == 0xff).then_some(byte.value)).collect()
+        self.0
+            .iter()
+            .map(|byte| (byte.mask == 0xff).then_some(byte.value))
+            .collect()
     }
 
     /// Returns whether the pattern matches `data`, up to the length of the shorter one.
     #[must_use]
     pub fn matches_prefix(&self, data: &[u8]) -> bool {
-        self.0.iter().zip(data).all(|(byte, found)| (byte.value ^ found) & byte.mask == 0)
+        self.0
+            .iter()
+            .zip(data)
+            .all(|(byte, found)| (byte.value ^ found) & byte.mask == 0)
     }
 }
 
 impl From<&[u8]> for BytePattern {
     fn from(bytes: &[u8]) -> Self {
-        BytePattern(bytes.iter().map(|value| Byte { value: *value, mask: 0xff }).collect())
+        BytePattern(
+            bytes
+                .iter()
+                .map(|value| Byte {
+                    value: *value,
+                    mask: 0xff,
+                })
+                .collect(),
+        )
     }
 }
 
@@ -99,7 +115,10 @@ mod tests {
     #[test]
     fn supports_wildcard_nibbles() {
         let bytes = BytePattern::parse("1x X2 x").unwrap();
-        assert_eq!((bytes.to_string().as_str(), bytes.exact()), ("1xx20x", None));
+        assert_eq!(
+            (bytes.to_string().as_str(), bytes.exact()),
+            ("1xx20x", None)
+        );
         assert!(bytes.matches_prefix(&[0x1f, 0xf2, 0x05, 9]) && bytes.matches_prefix(&[0x10]));
         assert!(!bytes.matches_prefix(&[0x20]) && !bytes.matches_prefix(&[0x10, 0x02, 0x10]));
     }

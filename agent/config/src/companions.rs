@@ -38,12 +38,32 @@ use Protocol::{Tcp, Udp};
 
 const APPLICATIONS: [Application; 10] = [
     application("FTP", 21, &[Tcp], Need::Ports("data transfers", Tcp)),
-    application("FTP over TLS", 990, &[Tcp], Need::Ports("data transfers", Tcp)),
+    application(
+        "FTP over TLS",
+        990,
+        &[Tcp],
+        Need::Ports("data transfers", Tcp),
+    ),
     application("TFTP", 69, &[Udp], Need::Ports("data transfers", Udp)),
-    application("the portmapper", 111, &[Tcp, Udp], Need::Ports("its RPC services", Tcp)),
+    application(
+        "the portmapper",
+        111,
+        &[Tcp, Udp],
+        Need::Ports("its RPC services", Tcp),
+    ),
     application("RTSP", 554, &[Tcp], Need::Ports("audio and video", Udp)),
-    application("SIP", 5060, &[Tcp, Udp], Need::Ports("audio and video", Udp)),
-    application("SIP over TLS", 5061, &[Tcp], Need::Ports("audio and video", Udp)),
+    application(
+        "SIP",
+        5060,
+        &[Tcp, Udp],
+        Need::Ports("audio and video", Udp),
+    ),
+    application(
+        "SIP over TLS",
+        5061,
+        &[Tcp],
+        Need::Ports("audio and video", Udp),
+    ),
     application("PPTP", 1723, &[Tcp], Need::Tunnel(Portless::Gre)),
     application("IPsec", 500, &[Udp], Need::Tunnel(Portless::Esp)),
     application("IPsec", 4500, &[Udp], Need::Tunnel(Portless::Esp)),
@@ -55,7 +75,12 @@ const fn application(
     protocols: &'static [Protocol],
     needs: Need,
 ) -> Application {
-    Application { name, port, protocols, needs }
+    Application {
+        name,
+        port,
+        protocols,
+        needs,
+    }
 }
 
 impl fmt::Display for Companion {
@@ -72,37 +97,60 @@ impl ClusterConfig {
         if self.hosts.len() < 2 {
             return Vec::new();
         }
-        let has_some = |service: &&Service| !service.ports.is_empty() && !service.matches_all_traffic();
-        let apart =
-            self.services.iter().filter(has_some).filter(|service| !self.is_colocated_with_default(service));
-        apart.filter_map(|service| self.companion(service)).collect()
+        let has_some =
+            |service: &&Service| !service.ports.is_empty() && !service.matches_all_traffic();
+        let apart = self
+            .services
+            .iter()
+            .filter(has_some)
+            .filter(|service| !self.is_colocated_with_default(service));
+        apart
+            .filter_map(|service| self.companion(service))
+            .collect()
     }
 
     fn companion(&self, service: &Service) -> Option<Companion> {
         let serves = service.mode != Mode::Off && service.backends.is_none();
         let has = |program: &&Application| {
-            let protocol = program.protocols.iter().any(|protocol| service.protocols.contains(protocol));
-            protocol && service.ports.iter().any(|range| range.contains(program.port))
+            let protocol = program
+                .protocols
+                .iter()
+                .any(|protocol| service.protocols.contains(protocol));
+            protocol
+                && service
+                    .ports
+                    .iter()
+                    .any(|range| range.contains(program.port))
         };
         let missing = |program: &&Application| match program.needs {
             Need::Ports(_, protocol) => !self.has_free_ports(service, protocol),
-            Need::Tunnel(protocol) => {
-                !self.colocated_services(service).any(|other| other.portless.contains(&protocol))
-            }
+            Need::Tunnel(protocol) => !self
+                .colocated_services(service)
+                .any(|other| other.portless.contains(&protocol)),
         };
         let program = APPLICATIONS.iter().filter(has).find(missing);
         let why = match program {
-            Some(Application { name, needs: Need::Ports(what, _), .. }) => {
+            Some(Application {
+                name,
+                needs: Need::Ports(what, _),
+                ..
+            }) => {
                 format!("{name} uses other ports for {what}, which belong to the service `default`")
             }
-            Some(Application { name, needs: Need::Tunnel(protocol), .. }) => {
+            Some(Application {
+                name,
+                needs: Need::Tunnel(protocol),
+                ..
+            }) => {
                 let what = protocol.as_str().to_uppercase();
                 format!(
-                    "{name} also sends {what}, which has no ports and therefore belongs to the service `default`"
+                    "{name} also sends {what}, which has no ports and therefore belongs to the \
+                     service `default`"
                 )
             }
             None if service.mode == Mode::Single && service.protocols.contains(&Udp) => {
-                "large UDP datagrams arrive as IP fragments, which belong to the service `default`".to_owned()
+                "large UDP datagrams arrive as IP fragments, which belong to the service `default`"
+                    .to_owned()
             }
             None => return None,
         };
@@ -110,16 +158,30 @@ impl ClusterConfig {
         // This sends `default` traffic to the single host that serves this service.
         let advice = match (program, service.mode) {
             (_, Mode::Single) => {
-                let track = if service.track == Track::Sessions { ", track: sessions" } else { "" };
+                let track = if service.track == Track::Sessions {
+                    ", track: sessions"
+                } else {
+                    ""
+                };
                 format!("add `- {{ name: default, follows: {name}{track} }}` to `services`")
             }
-            (Some(Application { needs: Need::Tunnel(protocol), .. }), _) => {
+            (
+                Some(Application {
+                    needs: Need::Tunnel(protocol),
+                    ..
+                }),
+                _,
+            ) => {
                 format!("add `{protocol}` to the `protocols` of {name}")
             }
             _ => format!("add `follows: default` to {name}"),
         };
         let why = format!("{why}, so that traffic may go to a different host");
-        serves.then(|| Companion { service: name.clone(), why, advice })
+        serves.then(|| Companion {
+            service: name.clone(),
+            why,
+            advice,
+        })
     }
 
     /// Returns whether every client reaches the same host for this service as for `default`.
@@ -134,7 +196,9 @@ impl ClusterConfig {
 
     /// Returns the service and all services that share its host assignment.
     fn colocated_services(&self, service: &Service) -> impl Iterator<Item = &Service> {
-        self.services.iter().filter(|other| leader(other) == leader(service))
+        self.services
+            .iter()
+            .filter(|other| leader(other) == leader(service))
     }
 
     /// Returns whether the service, or one that shares its host assignment, covers ports of this protocol other than
@@ -144,8 +208,11 @@ impl ClusterConfig {
             .colocated_services(service)
             .filter(|other| other.protocols.contains(&protocol))
             .flat_map(|other| &other.ports);
-        let well_known =
-            |range: &PortRange| APPLICATIONS.iter().any(|program| PortRange::single(program.port) == *range);
+        let well_known = |range: &PortRange| {
+            APPLICATIONS
+                .iter()
+                .any(|program| PortRange::single(program.port) == *range)
+        };
         ports.any(|range| range.last >= 1024 && !well_known(range))
     }
 }

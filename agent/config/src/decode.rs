@@ -9,8 +9,12 @@ use crate::problem::{Pos, Problems, Sink};
 /// Returns the position of the first invalid byte if the file is in neither encoding.
 pub fn decode(file_name: &str, bytes: Vec<u8>) -> Result<String, Problems> {
     let utf16 = |pair: fn([u8; 2]) -> u16| {
-        let units = bytes.chunks(2).map(|two| pair([two[0], two.get(1).copied().unwrap_or_default()]));
-        char::decode_utf16(units).map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
+        let units = bytes
+            .chunks(2)
+            .map(|two| pair([two[0], two.get(1).copied().unwrap_or_default()]));
+        char::decode_utf16(units)
+            .map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER))
+            .collect()
     };
     match bytes[..] {
         [0xff, 0xfe, ..] => return Ok(utf16(u16::from_le_bytes)),
@@ -47,7 +51,12 @@ mod tests {
         assert_eq!(decode("f", little).as_deref(), Ok(text));
         let big = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
         assert_eq!(decode("f", big).as_deref(), Ok(text));
-        let message = decode("f", b"cluster: a\n# \xc3\xa9 caf\xe9 \n".to_vec()).unwrap_err().to_string();
-        assert!(message.starts_with("f:2:8: ") && message.contains("# \u{e9} caf"), "{message}");
+        let message = decode("f", b"cluster: a\n# \xc3\xa9 caf\xe9 \n".to_vec())
+            .unwrap_err()
+            .to_string();
+        assert!(
+            message.starts_with("f:2:8: ") && message.contains("# \u{e9} caf"),
+            "{message}"
+        );
     }
 }

@@ -47,7 +47,9 @@ const OTHER_UNITS: [(&str, &str); 17] = [
 
 /// Parses a duration. The number of digits is limited so that the arithmetic cannot overflow.
 pub(crate) fn parse(text: &str) -> Result<Duration, ParseDurationError> {
-    let split = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+    let split = text
+        .find(|c: char| !c.is_ascii_digit() && c != '.')
+        .unwrap_or(text.len());
     let (number, unit) = text.split_at(split);
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let dotted = number.contains('.');
@@ -58,7 +60,9 @@ pub(crate) fn parse(text: &str) -> Result<Duration, ParseDurationError> {
         return Err(ParseDurationError::NoUnit);
     }
     let Some((_, unit_ms)) = UNITS.iter().find(|(name, _)| *name == unit) else {
-        return Err(ParseDurationError::Unit { right: suggest_unit(number, unit) });
+        return Err(ParseDurationError::Unit {
+            right: suggest_unit(number, unit),
+        });
     };
     if whole.len() > 12 {
         return Ok(Duration::MAX);
@@ -66,19 +70,28 @@ pub(crate) fn parse(text: &str) -> Result<Duration, ParseDurationError> {
     if fraction.len() > 9 {
         return Err(ParseDurationError::TooFine);
     }
-    let digits: u128 = format!("{whole}{fraction}").parse().map_err(|_| ParseDurationError::NoNumber)?;
+    let digits: u128 = format!("{whole}{fraction}")
+        .parse()
+        .map_err(|_| ParseDurationError::NoNumber)?;
     let scale = 10_u128.pow(u32::try_from(fraction.len()).unwrap_or(0));
     let scaled = digits * u128::from(*unit_ms);
     if !scaled.is_multiple_of(scale) {
         return Err(ParseDurationError::TooFine);
     }
-    Ok(Duration::from_millis(u64::try_from(scaled / scale).unwrap_or(u64::MAX)))
+    Ok(Duration::from_millis(
+        u64::try_from(scaled / scale).unwrap_or(u64::MAX),
+    ))
 }
 
 /// Appends each unit to a bare number and returns the resulting durations that `fits` accepts.
 pub(crate) fn with_units(number: &str, fits: impl Fn(Duration) -> bool) -> Vec<String> {
     let complete = |(unit, _): &(&str, u64)| format!("{number}{unit}");
-    UNITS.iter().rev().map(complete).filter(|text| parse(text).is_ok_and(&fits)).collect()
+    UNITS
+        .iter()
+        .rev()
+        .map(complete)
+        .filter(|text| parse(text).is_ok_and(&fits))
+        .collect()
 }
 
 fn suggest_unit(number: &str, unit: &str) -> Option<String> {
@@ -87,8 +100,14 @@ fn suggest_unit(number: &str, unit: &str) -> Option<String> {
         let hours = number.parse::<u16>().ok()?.checked_mul(24)?;
         return Some(format!("{hours}h"));
     }
-    let known = UNITS.iter().map(|(name, _)| *name).find(|name| *name == bare);
-    let corrected = OTHER_UNITS.iter().find(|(other, _)| *other == bare).map(|(_, right)| *right);
+    let known = UNITS
+        .iter()
+        .map(|(name, _)| *name)
+        .find(|name| *name == bare);
+    let corrected = OTHER_UNITS
+        .iter()
+        .find(|(other, _)| *other == bare)
+        .map(|(_, right)| *right);
     known.or(corrected).map(|right| format!("{number}{right}"))
 }
 
@@ -102,7 +121,10 @@ pub(crate) fn print(duration: Duration) -> String {
     UNITS
         .iter()
         .find(|(_, unit_ms)| divides(*unit_ms))
-        .map_or_else(|| format!("{ms}ms"), |(name, unit_ms)| format!("{}{name}", ms / u128::from(*unit_ms)))
+        .map_or_else(
+            || format!("{ms}ms"),
+            |(name, unit_ms)| format!("{}{name}", ms / u128::from(*unit_ms)),
+        )
 }
 
 #[cfg(test)]
@@ -134,7 +156,9 @@ mod tests {
 
     #[test]
     fn reports_why_a_duration_is_invalid() {
-        let unit = |right: &str| ParseDurationError::Unit { right: Some(right.to_owned()) };
+        let unit = |right: &str| ParseDurationError::Unit {
+            right: Some(right.to_owned()),
+        };
         for (text, why) in [
             ("100", ParseDurationError::NoUnit),
             ("1.5", ParseDurationError::NoUnit),
@@ -158,7 +182,13 @@ mod tests {
 
     #[test]
     fn print_round_trips_through_parse() {
-        for (ms, text) in [(0, "0s"), (100, "100ms"), (1_000, "1s"), (600_000, "10m"), (90_000, "90s")] {
+        for (ms, text) in [
+            (0, "0s"),
+            (100, "100ms"),
+            (1_000, "1s"),
+            (600_000, "10m"),
+            (90_000, "90s"),
+        ] {
             assert_eq!(print(Duration::from_millis(ms)), text);
             assert_eq!(parse(text), Ok(Duration::from_millis(ms)));
         }

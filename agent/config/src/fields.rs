@@ -22,7 +22,11 @@ pub(crate) struct Fields<'n> {
 
 impl<'n> Fields<'n> {
     /// Opens a mapping and reports any problems with its keys. Returns `None` if the value is not a mapping.
-    pub(crate) fn open(slot: &Slot<'n>, section: &'static Section, sink: &mut Sink) -> Option<Self> {
+    pub(crate) fn open(
+        slot: &Slot<'n>,
+        section: &'static Section,
+        sink: &mut Sink,
+    ) -> Option<Self> {
         let entries = match &slot.node.value {
             Value::Mapping(entries) => entries,
             Value::Null => {
@@ -38,7 +42,11 @@ impl<'n> Fields<'n> {
                 return None;
             }
         };
-        let mut fields = Self { at: slot.node.at, section, slots: HashMap::new() };
+        let mut fields = Self {
+            at: slot.node.at,
+            section,
+            slots: HashMap::new(),
+        };
         let unknown = fields.take_known(entries, sink);
         let merges = unknown.iter().any(|(name, ..)| *name == MERGE_KEY);
         for (name, key_at, node) in unknown {
@@ -59,14 +67,20 @@ impl<'n> Fields<'n> {
 
     /// Returns the value of a key, if present.
     pub(crate) fn get(&self, name: &str) -> Option<&Slot<'n>> {
-        debug_assert!(self.section.names().any(|known| known == name), "{name} is not in the schema");
+        debug_assert!(
+            self.section.names().any(|known| known == name),
+            "{name} is not in the schema"
+        );
         self.slots.get(name)
     }
 
     /// Reports a required key that is missing.
     pub(crate) fn missing(&self, key: &Key, sink: &mut Sink) {
-        sink.report(self.at, format!("the key `{}` is missing {}", key.name, self.section.place))
-            .expected(key.expected());
+        sink.report(
+            self.at,
+            format!("the key `{}` is missing {}", key.name, self.section.place),
+        )
+        .expected(key.expected());
     }
 
     /// Returns the schema entry for a key.
@@ -74,7 +88,11 @@ impl<'n> Fields<'n> {
         self.section.keys.iter().find(|key| key.name == name)
     }
 
-    fn take_known(&mut self, entries: &'n [(Node, Node)], sink: &mut Sink) -> Vec<(&'n str, Pos, &'n Node)> {
+    fn take_known(
+        &mut self,
+        entries: &'n [(Node, Node)],
+        sink: &mut Sink,
+    ) -> Vec<(&'n str, Pos, &'n Node)> {
         let mut seen: HashMap<&str, Pos> = HashMap::new();
         let mut unknown = Vec::new();
         for (key, node) in entries {
@@ -84,9 +102,12 @@ impl<'n> Fields<'n> {
                 continue;
             };
             if let Some(first) = seen.insert(text, key.at) {
-                sink.report(key.at, format!("the key {} appears twice", quote_value(text)))
-                    .expected("each key only once")
-                    .hint(format!("the first one is on line {}", first.line));
+                sink.report(
+                    key.at,
+                    format!("the key {} appears twice", quote_value(text)),
+                )
+                .expected("each key only once")
+                .hint(format!("the first one is on line {}", first.line));
                 seen.insert(text, first);
                 continue;
             }
@@ -99,15 +120,18 @@ impl<'n> Fields<'n> {
     }
 
     fn put(&mut self, key: &'static Key, key_at: Pos, node: &'n Node) {
-        self.slots.insert(key.name, Slot::for_key(key, key_at, node));
+        self.slots
+            .insert(key.name, Slot::for_key(key, key_at, node));
     }
 
     /// Reports an unknown key. An obvious misspelling of a known key is then treated as that key, so that its value is
     /// validated in the same run and the intended key is not reported as missing.
     fn unknown(&mut self, name: &str, at: Pos, node: &'n Node, sink: &mut Sink) {
         let here = self.section;
-        let absent: Vec<&'static str> =
-            here.names().filter(|known| !self.slots.contains_key(known)).collect();
+        let absent: Vec<&'static str> = here
+            .names()
+            .filter(|known| !self.slots.contains_key(known))
+            .collect();
         let absent = absent.iter().copied();
         let slip = find_normalized(name, absent.clone())
             .or_else(|| find_synonym(name, here.synonyms, absent.clone()))
@@ -118,7 +142,10 @@ impl<'n> Fields<'n> {
             None if elsewhere.is_empty() => find_within_distance(name, usize::MAX, absent),
             None => None,
         };
-        let draft = sink.report(at, format!("unknown key {} {}", quote_value(name), here.place));
+        let draft = sink.report(
+            at,
+            format!("unknown key {} {}", quote_value(name), here.place),
+        );
         if let Some(right) = near {
             draft.did_you_mean(right);
             if let Some(key) = self.key(right) {
@@ -136,7 +163,11 @@ impl<'n> Fields<'n> {
     }
 
     fn list(&self) -> String {
-        self.section.names().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ")
+        self.section
+            .names()
+            .map(|name| format!("`{name}`"))
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 }
 
@@ -157,5 +188,7 @@ fn near_elsewhere(name: &str, here: &Section) -> Option<(&'static str, &'static 
 }
 
 fn others(here: &Section) -> impl Iterator<Item = &'static Section> {
-    schema::ALL.into_iter().filter(move |section| section.place != here.place)
+    schema::ALL
+        .into_iter()
+        .filter(move |section| section.place != here.place)
 }

@@ -25,14 +25,24 @@ impl fmt::Display for IneffectiveKey {
 }
 
 const TABLE: &[Row] = &[
-    (absent_hosts, "this host is not in the top-level `hosts`; add it there, or remove the name"),
+    (
+        absent_hosts,
+        "this host is not in the top-level `hosts`; add it there, or remove the name",
+    ),
     (
         |d| without_nat(d, "gateway", |backends| backends.gateway.is_some()),
         "a gateway only has an effect with `method: nat`; use that method, or remove the key",
     ),
-    (server_ports, "only `method: nat` can change the destination port; use that method, or remove the key"),
     (
-        |d| without_nat(d, "sorry.port", |backends| backends.sorry.is_some_and(|sorry| sorry.port.is_some())),
+        server_ports,
+        "only `method: nat` can change the destination port; use that method, or remove the key",
+    ),
+    (
+        |d| {
+            without_nat(d, "sorry.port", |backends| {
+                backends.sorry.is_some_and(|sorry| sorry.port.is_some())
+            })
+        },
         "only `method: nat` can change the destination port; use that method, or remove the key",
     ),
 ];
@@ -43,7 +53,11 @@ const TABLE: &[Row] = &[
 fn absent_hosts(config: &ClusterConfig) -> Vec<String> {
     let mut keys = Vec::new();
     for (i, service) in config.services.iter().enumerate() {
-        let absent = service.hosts.iter().enumerate().filter(|(_, host)| config.host(&host.name).is_none());
+        let absent = service
+            .hosts
+            .iter()
+            .enumerate()
+            .filter(|(_, host)| config.host(&host.name).is_none());
         keys.extend(absent.map(|(j, _)| format!("services[{i}].hosts[{j}]")));
     }
     keys
@@ -55,11 +69,18 @@ fn absent_hosts(config: &ClusterConfig) -> Vec<String> {
 fn server_ports(config: &ClusterConfig) -> Vec<String> {
     let mut keys = Vec::new();
     for (i, service) in config.services.iter().enumerate() {
-        let Some(backends) = service.backends.as_ref().filter(|backends| backends.method != Method::Nat)
+        let Some(backends) = service
+            .backends
+            .as_ref()
+            .filter(|backends| backends.method != Method::Nat)
         else {
             continue;
         };
-        let with_port = backends.servers.iter().enumerate().filter(|(_, server)| server.port.is_some());
+        let with_port = backends
+            .servers
+            .iter()
+            .enumerate()
+            .filter(|(_, server)| server.port.is_some());
         keys.extend(with_port.map(|(j, _)| format!("services[{i}].backends.servers[{j}].port")));
     }
     keys
@@ -70,7 +91,10 @@ fn without_nat(config: &ClusterConfig, key: &str, uses: fn(&Backends) -> bool) -
     let indexed = config.services.iter().enumerate();
     indexed
         .filter(|(_, service)| {
-            service.backends.as_ref().is_some_and(|backends| backends.method != Method::Nat && uses(backends))
+            service
+                .backends
+                .as_ref()
+                .is_some_and(|backends| backends.method != Method::Nat && uses(backends))
         })
         .map(|(i, _)| format!("services[{i}].backends.{key}"))
         .collect()
@@ -82,7 +106,10 @@ impl ClusterConfig {
     pub fn ineffective_keys(&self) -> Vec<IneffectiveKey> {
         apply_rules(self, TABLE)
             .into_iter()
-            .map(|(key, why)| IneffectiveKey { key, why: why.to_owned() })
+            .map(|(key, why)| IneffectiveKey {
+                key,
+                why: why.to_owned(),
+            })
             .collect()
     }
 }

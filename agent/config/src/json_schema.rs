@@ -31,7 +31,12 @@ fn object(section: &Section) -> Value {
         property["description"] = json!(format!("{}{rest}.", first.to_uppercase()));
         properties.insert(key.name.to_owned(), property);
     }
-    let required: Vec<&str> = section.keys.iter().filter(|key| key.required).map(|key| key.name).collect();
+    let required: Vec<&str> = section
+        .keys
+        .iter()
+        .filter(|key| key.required)
+        .map(|key| key.name)
+        .collect();
     json!({ "type": "object", "properties": properties, "required": required, "additionalProperties": false })
 }
 
@@ -46,7 +51,9 @@ fn value(of: &Type) -> Value {
         Type::PowerOfTwo(min, max) => {
             json!({ "enum": (*min..=*max).filter(|n| n.is_power_of_two()).collect::<Vec<_>>() })
         }
-        Type::Millis(..) => json!({ "type": "string", "pattern": "^[0-9]+(\\.[0-9]+)?(ms|s|m|h)$" }),
+        Type::Millis(..) => {
+            json!({ "type": "string", "pattern": "^[0-9]+(\\.[0-9]+)?(ms|s|m|h)$" })
+        }
         Type::Span => json!({ "type": "string", "pattern": "^[0-9]+(-[0-9]+)?$" }),
         Type::Keywords(words) => json!({ "enum": words() }),
         Type::List(entry, max) => {
@@ -62,8 +69,12 @@ fn value(of: &Type) -> Value {
 fn check() -> Value {
     let mut check = object(&schema::CHECK);
     let rules = CheckType::ALL.iter().map(|kind| {
-        let foreign = CHECK_TYPE_KEYS.iter().filter(|(_, types)| !types.contains(kind));
-        let forbidden: Map<_, _> = foreign.map(|(key, _)| ((*key).to_owned(), json!(false))).collect();
+        let foreign = CHECK_TYPE_KEYS
+            .iter()
+            .filter(|(_, types)| !types.contains(kind));
+        let forbidden: Map<_, _> = foreign
+            .map(|(key, _)| ((*key).to_owned(), json!(false)))
+            .collect();
         let required = match kind {
             CheckType::Dns => &["query"][..],
             CheckType::Exec => &["command"],

@@ -44,8 +44,8 @@ pub use decode::decode;
 pub use ineffective_keys::IneffectiveKey;
 pub use json_schema::json_schema;
 pub use keywords::{
-    Affinity, AllFailed, Engine, Flag, Keyword, Link, Method, Mode, Partition, Portless, Protocol, Rcode,
-    RecordType, Role, Scheduler, Track, TunnelType, Xdp,
+    Affinity, AllFailed, Engine, Flag, Keyword, Link, Method, Mode, Partition, Portless, Protocol,
+    Rcode, RecordType, Role, Scheduler, Track, TunnelType, Xdp,
 };
 pub use limits::*;
 pub use mac::{MacAddr, MacParseError};

@@ -46,5 +46,8 @@ pub const GATEWAY_INTERFACE: &str = "onemac1";
 /// suffix `-NAME` for an additional instance on the same host.
 #[must_use]
 pub fn is_agent_interface(name: &str) -> bool {
-    matches!(name.split('-').next(), Some(VIP_INTERFACE | GATEWAY_INTERFACE))
+    matches!(
+        name.split('-').next(),
+        Some(VIP_INTERFACE | GATEWAY_INTERFACE)
+    )
 }

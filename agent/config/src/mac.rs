@@ -84,7 +84,11 @@ impl FromStr for MacAddr {
             }
             *octet = u8::from_str_radix(pair, 16).map_err(|_| refuse())?;
         }
-        pairs.next().is_none().then_some(Self(octets)).ok_or_else(refuse)
+        pairs
+            .next()
+            .is_none()
+            .then_some(Self(octets))
+            .ok_or_else(refuse)
     }
 }
 
@@ -94,7 +98,10 @@ mod tests {
 
     #[test]
     fn auto_uses_the_first_ipv4_vip() {
-        let vips = ["2001:db8::a1b2:c3d4".parse().unwrap(), "192.0.2.53".parse().unwrap()];
+        let vips = [
+            "2001:db8::a1b2:c3d4".parse().unwrap(),
+            "192.0.2.53".parse().unwrap(),
+        ];
         let auto = |link| MacAddr::auto(link, &vips).unwrap().to_string();
         assert_eq!(auto(Link::Unicast), "02:bf:c0:00:02:35");
         assert_eq!(auto(Link::Multicast), "03:bf:c0:00:02:35");
@@ -103,7 +110,10 @@ mod tests {
 
     #[test]
     fn auto_of_a_v6_only_cluster_uses_the_last_four_octets() {
-        let vips = ["2001:db8::a1b2:c3d4".parse().unwrap(), "2001:db8::1".parse().unwrap()];
+        let vips = [
+            "2001:db8::a1b2:c3d4".parse().unwrap(),
+            "2001:db8::1".parse().unwrap(),
+        ];
         let auto = |link| MacAddr::auto(link, &vips).unwrap().to_string();
         assert_eq!(auto(Link::Unicast), "02:bf:a1:b2:c3:d4");
         assert_eq!(auto(Link::Igmp), "01:00:5e:7f:c3:d4");
@@ -112,10 +122,18 @@ mod tests {
 
     #[test]
     fn parse_requires_six_colon_separated_pairs() {
-        assert_eq!("02:BF:c0:00:02:35".parse::<MacAddr>().unwrap().to_string(), "02:bf:c0:00:02:35");
-        for wrong in
-            ["", "02", "02:bf:c0:00:02", "02:bf:c0:00:02:35:01", "2:bf:c0:00:02:35", "+2:bf:c0:00:02:35"]
-        {
+        assert_eq!(
+            "02:BF:c0:00:02:35".parse::<MacAddr>().unwrap().to_string(),
+            "02:bf:c0:00:02:35"
+        );
+        for wrong in [
+            "",
+            "02",
+            "02:bf:c0:00:02",
+            "02:bf:c0:00:02:35:01",
+            "2:bf:c0:00:02:35",
+            "+2:bf:c0:00:02:35",
+        ] {
             assert!(wrong.parse::<MacAddr>().is_err(), "{wrong}");
         }
     }

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 pub use self::backends::*;
 pub use self::check::*;
-use crate::keywords::{Affinity, AllFailed, Link, Mode, Partition, Portless, Protocol, Role, Track, Xdp};
+use crate::keywords::{
+    Affinity, AllFailed, Link, Mode, Partition, Portless, Protocol, Role, Track, Xdp,
+};
 use crate::mac::MacAddr;
 
 /// The configuration of a cluster, which is identical on all of its hosts.
@@ -59,7 +61,10 @@ impl ClusterConfig {
     /// The prefix length of a VIP: the configured one, or else 32 for IPv4 and 128 for IPv6.
     #[must_use]
     pub fn prefix_length(&self, vip: IpAddr) -> u8 {
-        self.vip_prefixes.get(&vip).copied().unwrap_or(crate::address::bits(vip))
+        self.vip_prefixes
+            .get(&vip)
+            .copied()
+            .unwrap_or(crate::address::bits(vip))
     }
     /// Whether this is the gossip address of a host.
     #[must_use]
@@ -75,13 +80,17 @@ impl ClusterConfig {
 
     /// Returns the `addresses` of all services, each with its service.
     pub fn service_addresses(&self) -> impl Iterator<Item = (&Service, &ServiceAddress)> {
-        self.services.iter().flat_map(|service| service.addresses.iter().map(move |it| (service, it)))
+        self.services
+            .iter()
+            .flat_map(|service| service.addresses.iter().map(move |it| (service, it)))
     }
 
     /// Returns the host with this name, compared case-insensitively.
     #[must_use]
     pub fn host(&self, name: &str) -> Option<&Host> {
-        self.hosts.iter().find(|host| host.name.eq_ignore_ascii_case(name))
+        self.hosts
+            .iter()
+            .find(|host| host.name.eq_ignore_ascii_case(name))
     }
 }
 
@@ -126,7 +135,8 @@ impl Timing {
     /// Returns how long a stopping agent waits for open connections.
     #[must_use]
     pub fn stop_timeout(&self) -> Duration {
-        self.stop_timeout.unwrap_or_else(|| self.default_stop_timeout())
+        self.stop_timeout
+            .unwrap_or_else(|| self.default_stop_timeout())
     }
 
     /// An operator who has chosen a `drain_timeout` expects it to apply to a stop as well.
@@ -186,7 +196,10 @@ impl PortRange {
     /// Creates a range that contains a single port.
     #[must_use]
     pub const fn single(port: u16) -> Self {
-        Self { first: port, last: port }
+        Self {
+            first: port,
+            last: port,
+        }
     }
 
     /// Whether the range contains the port.
@@ -254,8 +267,12 @@ impl Service {
     /// and UDP ports.
     #[must_use]
     pub fn matches_all_traffic(&self) -> bool {
-        self.ports.contains(&PortRange { first: 1, last: u16::MAX })
-            && [Protocol::Tcp, Protocol::Udp].iter().all(|protocol| self.protocols.contains(protocol))
+        self.ports.contains(&PortRange {
+            first: 1,
+            last: u16::MAX,
+        }) && [Protocol::Tcp, Protocol::Udp]
+            .iter()
+            .all(|protocol| self.protocols.contains(protocol))
             && self.backends.is_none()
             && self.affinity != Affinity::ClientPort
     }
@@ -263,7 +280,11 @@ impl Service {
     /// Returns the interfaces whose link the service needs: those in `track_interfaces` and those of its `addresses`.
     #[must_use]
     pub fn required_interfaces(&self) -> BTreeSet<String> {
-        self.track_interfaces.iter().chain(self.addresses.iter().map(|it| &it.interface)).cloned().collect()
+        self.track_interfaces
+            .iter()
+            .chain(self.addresses.iter().map(|it| &it.interface))
+            .cloned()
+            .collect()
     }
 
     /// Whether the service's `hosts` allow it on this host. An empty list allows all hosts.
@@ -285,7 +306,10 @@ impl Service {
         let has = |port: &u16| self.ports.iter().any(|range| range.contains(*port));
         let mut ports = self.ports.iter().flat_map(|range| range.first..=range.last);
         let first = self.ports.first()?.first;
-        of_check.filter(has).or_else(|| ports.find(|port| *port != FTP_DATA)).or(Some(first))
+        of_check
+            .filter(has)
+            .or_else(|| ports.find(|port| *port != FTP_DATA))
+            .or(Some(first))
     }
 }
 

@@ -34,14 +34,20 @@ const SYNONYMS: &[(&str, &str)] = &[
 ];
 
 /// Returns the entry of `names` that the user most likely meant by `wrong`.
-pub(crate) fn nearest<'a>(wrong: &str, names: impl Iterator<Item = &'a str> + Clone) -> Option<&'a str> {
+pub(crate) fn nearest<'a>(
+    wrong: &str,
+    names: impl Iterator<Item = &'a str> + Clone,
+) -> Option<&'a str> {
     find_normalized(wrong, names.clone())
         .or_else(|| find_synonym(wrong, SYNONYMS, names.clone()))
         .or_else(|| find_within_distance(wrong, usize::MAX, names))
 }
 
 /// Finds a name that differs only in case, `-` and `_`, such as `drain-timeout` or `drainTimeout`.
-pub(crate) fn find_normalized<'a>(wrong: &str, mut names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+pub(crate) fn find_normalized<'a>(
+    wrong: &str,
+    mut names: impl Iterator<Item = &'a str>,
+) -> Option<&'a str> {
     let wrong = letters(wrong)?;
     names.find(|name| letters(name).as_ref() == Some(&wrong))
 }
@@ -73,7 +79,11 @@ pub(crate) fn find_within_distance<'a>(
             let distance = strsim::damerau_levenshtein(&wrong, &right);
             let shorter = right.len().min(wrong.len());
             // `of` is `off` with a letter missing.
-            let max_distance = if shorter == 2 && right.len() == 3 { 1 } else { (shorter / 3).min(3) };
+            let max_distance = if shorter == 2 && right.len() == 3 {
+                1
+            } else {
+                (shorter / 3).min(3)
+            };
             (distance <= max_distance.min(most)).then_some((distance, name))
         })
         .min_by_key(|(distance, _)| *distance)
@@ -84,8 +94,11 @@ fn letters(name: &str) -> Option<String> {
     if name.len() > LONGEST {
         return None;
     }
-    let bare: String =
-        name.chars().filter(|c| !matches!(c, '-' | '_' | ' ')).map(|c| c.to_ascii_lowercase()).collect();
+    let bare: String = name
+        .chars()
+        .filter(|c| !matches!(c, '-' | '_' | ' '))
+        .map(|c| c.to_ascii_lowercase())
+        .collect();
     (!bare.is_empty()).then_some(bare)
 }
 
@@ -95,7 +108,16 @@ mod tests {
 
     #[test]
     fn suggests_only_close_matches() {
-        let names = ["cluster", "vips", "hosts", "drain_timeout", "client-port", "rr", "mh", "off"];
+        let names = [
+            "cluster",
+            "vips",
+            "hosts",
+            "drain_timeout",
+            "client-port",
+            "rr",
+            "mh",
+            "off",
+        ];
         for (wrong, right) in [
             ("clutser", Some("cluster")),
             ("vip", Some("vips")),

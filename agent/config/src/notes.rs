@@ -35,7 +35,10 @@ fn database(service: &Service) -> Option<&'static str> {
 }
 
 fn has_active_hook(service: &Service) -> bool {
-    service.role_hooks.iter().any(|hook| hook.when.contains(&Role::Active))
+    service
+        .role_hooks
+        .iter()
+        .any(|hook| hook.when.contains(&Role::Active))
 }
 
 impl fmt::Display for Note {
@@ -50,8 +53,10 @@ impl ClusterConfig {
     #[must_use]
     pub fn notes(&self) -> Vec<Note> {
         let companions = self.companions().into_iter();
-        let companions = companions
-            .map(|it| Note { what: format!("service {}: {}", it.service, it.why), advice: it.advice });
+        let companions = companions.map(|it| Note {
+            what: format!("service {}: {}", it.service, it.why),
+            advice: it.advice,
+        });
         companions
             .chain(self.two_host_majority())
             .chain(self.writers())
@@ -69,14 +74,22 @@ impl ClusterConfig {
 
     /// A tie goes to the host whose name sorts first, so with two hosts the other one never has a quorum by itself.
     fn two_host_majority(&self) -> Option<Note> {
-        let ([a, b], Partition::Majority) = (&self.hosts[..], self.partition) else { return None };
-        let (first, second) = if a.name < b.name { (&a.name, &b.name) } else { (&b.name, &a.name) };
+        let ([a, b], Partition::Majority) = (&self.hosts[..], self.partition) else {
+            return None;
+        };
+        let (first, second) = if a.name < b.name {
+            (&a.name, &b.name)
+        } else {
+            (&b.name, &a.name)
+        };
         Some(Note {
             what: format!(
-                "`partition: majority` with two hosts cannot survive the loss of {first}, the first host by name: {second} has no \
-                 quorum on its own and stops serving"
+                "`partition: majority` with two hosts cannot survive the loss of {first}, the \
+                 first host by name: {second} has no quorum on its own and stops serving"
             ),
-            advice: "add a third host with `weight: 0` as a witness and list the other two in the `hosts` of every service, or use `partition: serve`".into(),
+            advice: "add a third host with `weight: 0` as a witness and list the other two in the \
+                     `hosts` of every service, or use `partition: serve`"
+                .into(),
         })
     }
 
@@ -86,20 +99,32 @@ impl ClusterConfig {
         let services = self.services.len() as u32;
         (services * self.slices > MAX_TESTED_SLICES).then(|| Note {
             what: format!(
-                "{services} services with {} slices each: moving that many slices takes the kernel several seconds, which delays failover",
+                "{services} services with {} slices each: moving that many slices takes the \
+                 kernel several seconds, which delays failover",
                 self.slices
             ),
-            advice: format!("use `slices: {}`, or merge services so that each has more ports", 1 << (MAX_TESTED_SLICES / services).ilog2()),
+            advice: format!(
+                "use `slices: {}`, or merge services so that each has more ports",
+                1 << (MAX_TESTED_SLICES / services).ilog2()
+            ),
         })
     }
 
     /// Warns about too many real servers. Every host checks every server of every service and installs rules for it.
     fn many_servers(&self) -> Option<Note> {
-        let backends = self.services.iter().filter_map(|service| service.backends.as_ref());
+        let backends = self
+            .services
+            .iter()
+            .filter_map(|service| service.backends.as_ref());
         let servers: usize = backends.map(|backends| backends.servers.len()).sum();
         (servers > MAX_TESTED_SERVERS).then(|| Note {
-            what: format!("{servers} real servers across all services: onemac has only been tested with up to {MAX_TESTED_SERVERS}"),
-            advice: "merge services that have the same servers into one with several ports, or test a failover before you rely on this setup".into(),
+            what: format!(
+                "{servers} real servers across all services: onemac has only been tested with up \
+                 to {MAX_TESTED_SERVERS}"
+            ),
+            advice: "merge services that have the same servers into one with several ports, or \
+                     test a failover before you rely on this setup"
+                .into(),
         })
     }
 
@@ -107,11 +132,13 @@ impl ClusterConfig {
     fn writers(&self) -> impl Iterator<Item = Note> {
         let writer = |service: &Service| {
             let name = database(service)?;
-            let keeps =
-                service.mode == Mode::Single && !service.cut_connections && service.backends.is_none();
+            let keeps = service.mode == Mode::Single
+                && !service.cut_connections
+                && service.backends.is_none();
             (keeps && self.hosts.len() > 1).then(|| Note {
                 what: format!(
-                    "service {}: when it moves to another host, {name} clients that are still connected keep writing to the old one",
+                    "service {}: when it moves to another host, {name} clients that are still \
+                     connected keep writing to the old one",
                     service.name
                 ),
                 advice: format!("add `cut_connections: true` to {}", service.name),
@@ -124,63 +151,105 @@ impl ClusterConfig {
     fn writable_replicas(&self) -> impl Iterator<Item = Note> {
         let at_risk = |service: &&Service| {
             // A connection test cannot tell a primary from a replica.
-            let can_select =
-                service.check.iter().any(|check| check.kind != CheckKind::Tcp && !check.active_only);
+            let can_select = service
+                .check
+                .iter()
+                .any(|check| check.kind != CheckKind::Tcp && !check.active_only);
             can_select
                 && service.mode == Mode::Single
                 && service.all_failed == AllFailed::Serve
                 && service.backends.is_none()
         };
-        self.services.iter().filter(at_risk).filter(|_| self.hosts.len() > 1).filter_map(|service| {
-            Some(Note {
-                what: format!(
-                    "service {}: if its check fails on every host, {} clients may be sent to a read-only replica",
-                    service.name,
-                    database(service)?
-                ),
-                advice: "if the check passes only on the primary, add `role: true` to it; otherwise set `all_failed: silent`".into(),
+        self.services
+            .iter()
+            .filter(at_risk)
+            .filter(|_| self.hosts.len() > 1)
+            .filter_map(|service| {
+                Some(Note {
+                    what: format!(
+                        "service {}: if its check fails on every host, {} clients may be sent to \
+                         a read-only replica",
+                        service.name,
+                        database(service)?
+                    ),
+                    advice: "if the check passes only on the primary, add `role: true` to it; \
+                             otherwise set `all_failed: silent`"
+                        .into(),
+                })
             })
-        })
     }
 
     /// After a failover, the old primary may come back still believing that it is the primary.
     fn preempting_primaries(&self) -> impl Iterator<Item = Note> {
-        self.services.iter().filter(|service| service.preempt && service.has_role_check()).map(|service| Note {
-            what: format!(
-                "service {}: with `preempt`, clients return to a former primary as soon as it passes the role check again",
-                service.name
-            ),
-            advice: "remove `preempt`, so that clients stay with the promoted server".into(),
-        })
+        self.services
+            .iter()
+            .filter(|service| service.preempt && service.has_role_check())
+            .map(|service| Note {
+                what: format!(
+                    "service {}: with `preempt`, clients return to a former primary as soon as it \
+                     passes the role check again",
+                    service.name
+                ),
+                advice: "remove `preempt`, so that clients stay with the promoted server".into(),
+            })
     }
 
     /// A host can go from `active` straight to `fault` or `stopped`, which is easy to overlook.
     fn incomplete_role_hooks(&self) -> impl Iterator<Item = Note> {
         self.services.iter().filter_map(|service| {
-            let has = |role: &Role| service.role_hooks.iter().any(|hook| hook.when.contains(role));
-            let missing = [Role::Fault, Role::Stopped].into_iter().find(|role| !has(role))?;
+            let has = |role: &Role| {
+                service
+                    .role_hooks
+                    .iter()
+                    .any(|hook| hook.when.contains(role))
+            };
+            let missing = [Role::Fault, Role::Stopped]
+                .into_iter()
+                .find(|role| !has(role))?;
             has(&Role::Standby).then(|| Note {
-                what: format!("service {}: no role hook runs when the active host's role changes to `{missing}`", service.name),
-                advice: "use `when: [standby, fault, stopped]` for a hook that must run whenever the host stops serving".into(),
+                what: format!(
+                    "service {}: no role hook runs when the active host's role changes to \
+                     `{missing}`",
+                    service.name
+                ),
+                advice: "use `when: [standby, fault, stopped]` for a hook that must run whenever \
+                         the host stops serving"
+                    .into(),
             })
         })
     }
 
     /// `killall -0` is a common check in keepalived, but only root may signal the process of another user.
     fn unprivileged_signals(&self) -> impl Iterator<Item = Note> {
-        let checks =
-            self.services.iter().flat_map(|service| service.check.iter().map(move |check| (service, check)));
+        let checks = self
+            .services
+            .iter()
+            .flat_map(|service| service.check.iter().map(move |check| (service, check)));
         checks.filter_map(|(service, check)| {
-            let CheckKind::Exec { command, user: None } = &check.kind else { return None };
-            let words = || command.iter().flat_map(|argument| argument.split_whitespace());
+            let CheckKind::Exec {
+                command,
+                user: None,
+            } = &check.kind
+            else {
+                return None;
+            };
+            let words = || {
+                command
+                    .iter()
+                    .flat_map(|argument| argument.split_whitespace())
+            };
             let mut programs = words().filter_map(|word| word.rsplit('/').next());
-            let program = programs.find(|program| matches!(*program, "kill" | "killall" | "pkill"))?;
+            let program =
+                programs.find(|program| matches!(*program, "kill" | "killall" | "pkill"))?;
             words().any(|word| word == "-0").then(|| Note {
                 what: format!(
-                    "service {}: the check runs `{program} -0` as the user nobody, so it fails for a process of any other user",
+                    "service {}: the check runs `{program} -0` as the user nobody, so it fails \
+                     for a process of any other user",
                     service.name
                 ),
-                advice: "add `user: root` (or the user of the process) to the check, or use `pgrep` or `pidof`".into(),
+                advice: "add `user: root` (or the user of the process) to the check, or use \
+                         `pgrep` or `pidof`"
+                    .into(),
             })
         })
     }
@@ -195,9 +264,12 @@ impl ClusterConfig {
                 .any(|it| !it.check.is_empty() || !it.required_interfaces().is_empty())
         });
         (self.router && !is_checked && self.hosts.len() > 1).then(|| Note {
-            what: "router: if a host loses its uplink, there is no failover and its clients cannot reach other networks".into(),
-            advice: "give the service `default` a `check` that probes an upstream address, such as `{ type: exec, command: [/usr/bin/ping, -c1, \
-                     -W1, ADDRESS], user: root, timeout: 1s }`"
+            what: "router: if a host loses its uplink, there is no failover and its clients \
+                   cannot reach other networks"
+                .into(),
+            advice: "give the service `default` a `check` that probes an upstream address, such \
+                     as `{ type: exec, command: [/usr/bin/ping, -c1, -W1, ADDRESS], user: root, \
+                     timeout: 1s }`"
                 .into(),
         })
     }
@@ -207,11 +279,19 @@ impl ClusterConfig {
         let is_unchecked = |service: &&Service| {
             !service.ports.is_empty() && service.check.is_empty() && service.backends.is_none()
         };
-        let services =
-            self.services.iter().filter(|service| self.hosts.len() > 1 && has_active_hook(service));
+        let services = self
+            .services
+            .iter()
+            .filter(|service| self.hosts.len() > 1 && has_active_hook(service));
         services.filter(is_unchecked).map(|service| Note {
-            what: format!("no health check for {}: if its server crashes on the active host, there is no failover", service.name),
-            advice: "add a check that runs only on the active host, such as `check: { type: tcp, active_only: true }`".into(),
+            what: format!(
+                "no health check for {}: if its server crashes on the active host, there is no \
+                 failover",
+                service.name
+            ),
+            advice: "add a check that runs only on the active host, such as `check: { type: tcp, \
+                     active_only: true }`"
+                .into(),
         })
     }
 
@@ -220,22 +300,33 @@ impl ClusterConfig {
     fn unchecked(&self) -> Option<Note> {
         let has_check = |service: &Service| {
             !service.check.is_empty()
-                || service.backends.as_ref().is_some_and(|backends| backends.check.is_some())
+                || service
+                    .backends
+                    .as_ref()
+                    .is_some_and(|backends| backends.check.is_some())
         };
-        let served = self.services.iter().filter(|service| service.mode != Mode::Off);
+        let served = self
+            .services
+            .iter()
+            .filter(|service| service.mode != Mode::Off);
         // Do not warn about an unchecked `default`, because the other services may cover all the ports that matter.
-        let unchecked = served
-            .filter(|service| !service.ports.is_empty() && !has_check(service) && !has_active_hook(service));
+        let unchecked = served.filter(|service| {
+            !service.ports.is_empty() && !has_check(service) && !has_active_hook(service)
+        });
         let names: Vec<&str> = unchecked.map(|service| service.name.as_str()).collect();
         let (of, advice) = match names.is_empty() {
-            true if self.services.is_empty() && !self.router => {
-                ("any service".to_owned(), "list your services under `services`, each with a `check`")
-            }
+            true if self.services.is_empty() && !self.router => (
+                "any service".to_owned(),
+                "list your services under `services`, each with a `check`",
+            ),
             true => return None,
             false => (names.join(", "), "add a `check` to each of these services"),
         };
         (self.hosts.len() > 1).then(|| Note {
-            what: format!("no health check for {of}: if the server stops on one host, there is no failover and that host's clients get no response"),
+            what: format!(
+                "no health check for {of}: if the server stops on one host, there is no failover \
+                 and that host's clients get no response"
+            ),
             advice: advice.to_owned(),
         })
     }

@@ -9,8 +9,9 @@ use crate::address::bits;
 use crate::duration;
 use crate::keywords::{Affinity, AllFailed, Rcode, RecordType, Track, Xdp};
 use crate::model::{
-    Backends, Check, CheckKind, ClusterConfig, Gateway, Host, IpvsTimeouts, Netmask, Quorum, RoleHook,
-    Server, ServerAddress, Service, ServiceAddress, ServiceHost, SorryServer, TlsOptions, Tunnel,
+    Backends, Check, CheckKind, ClusterConfig, Gateway, Host, IpvsTimeouts, Netmask, Quorum,
+    RoleHook, Server, ServerAddress, Service, ServiceAddress, ServiceHost, SorryServer, TlsOptions,
+    Tunnel,
 };
 use crate::read::{ipv4_netmask, print_range};
 
@@ -23,7 +24,15 @@ impl ClusterConfig {
         let mut out = Out::default();
         out.line(0, "cluster", text(&self.cluster));
         out.line(0, "secret_file", text(&self.secret_file.to_string_lossy()));
-        out.line(0, "vips", list(self.vips.iter().map(|ip| vip(*ip, self.vip_prefixes.get(ip).copied()))));
+        out.line(
+            0,
+            "vips",
+            list(
+                self.vips
+                    .iter()
+                    .map(|ip| vip(*ip, self.vip_prefixes.get(ip).copied())),
+            ),
+        );
         out.line(0, "mac", format!("\"{}\"", self.mac));
         out.line(0, "link", self.link);
         out.line(0, "slices", self.slices);
@@ -35,7 +44,11 @@ impl ClusterConfig {
         out.open(0, "timing");
         out.line(2, "heartbeat", duration::print(self.timing.heartbeat));
         out.line(2, "lease", duration::print(self.timing.lease));
-        out.line(2, "drain_timeout", duration::print(self.timing.drain_timeout));
+        out.line(
+            2,
+            "drain_timeout",
+            duration::print(self.timing.drain_timeout),
+        );
         if self.timing.reset_after != crate::Timing::default().reset_after {
             out.line(2, "reset_after", duration::print(self.timing.reset_after));
         }
@@ -47,11 +60,19 @@ impl ClusterConfig {
             out.host(host);
         }
         if let Some(metrics) = &self.metrics {
-            out.line(0, "metrics", format_args!("{{ listen: \"{}\" }}", metrics.listen));
+            out.line(
+                0,
+                "metrics",
+                format_args!("{{ listen: \"{}\" }}", metrics.listen),
+            );
         }
         if let Some(sync) = &self.sync {
             let interface = text(&sync.interface);
-            out.line(0, "sync", format_args!("{{ interface: {interface}, id: {} }}", sync.id));
+            out.line(
+                0,
+                "sync",
+                format_args!("{{ interface: {interface}, id: {} }}", sync.id),
+            );
         }
         if let Some(timeouts) = &self.ipvs_timeouts {
             out.line(0, "ipvs_timeouts", ipvs_timeouts(timeouts));
@@ -123,11 +144,19 @@ impl Out {
     fn service(&mut self, service: &Service, affinity: Affinity) {
         self.entry(2, "name", &text(&service.name));
         if !service.ports.is_empty() {
-            self.line(4, "ports", list(service.ports.iter().map(|range| print_range(*range))));
+            self.line(
+                4,
+                "ports",
+                list(service.ports.iter().map(|range| print_range(*range))),
+            );
         }
         if !service.protocols.is_empty() {
             let portless = service.portless.iter().map(ToString::to_string);
-            let protocols = service.protocols.iter().map(ToString::to_string).chain(portless);
+            let protocols = service
+                .protocols
+                .iter()
+                .map(ToString::to_string)
+                .chain(portless);
             self.line(4, "protocols", list(protocols));
         }
         match &service.follows {
@@ -138,7 +167,11 @@ impl Out {
             self.line(4, "track", service.track);
         }
         if !service.vips.is_empty() {
-            self.line(4, "vips", list(service.vips.iter().map(|vip| address(*vip))));
+            self.line(
+                4,
+                "vips",
+                list(service.vips.iter().map(|vip| address(*vip))),
+            );
         }
         if service.all_failed != AllFailed::Serve {
             self.line(4, "all_failed", service.all_failed);
@@ -171,8 +204,16 @@ impl Out {
         if service.preempt {
             self.line(4, "preempt", service.preempt);
         }
-        self.some(4, "preempt_delay", service.preempt_delay.map(duration::print));
-        self.some(4, "cut_connections", service.cut_connections.then_some(true));
+        self.some(
+            4,
+            "preempt_delay",
+            service.preempt_delay.map(duration::print),
+        );
+        self.some(
+            4,
+            "cut_connections",
+            service.cut_connections.then_some(true),
+        );
         if service.affinity != affinity {
             self.line(4, "affinity", service.affinity);
         }
@@ -185,7 +226,11 @@ impl Out {
         self.line(6, "engine", backends.engine);
         self.line(6, "scheduler", backends.scheduler);
         if !backends.flags.is_empty() {
-            self.line(6, "flags", list(backends.flags.iter().map(ToString::to_string)));
+            self.line(
+                6,
+                "flags",
+                list(backends.flags.iter().map(ToString::to_string)),
+            );
         }
         self.some(6, "persistence", backends.persistence.map(duration::print));
         self.some(6, "netmask", backends.netmask.map(netmask));
@@ -196,7 +241,11 @@ impl Out {
         self.some(6, "quorum", quorum(backends.quorum));
         self.some(6, "sorry", backends.sorry.as_ref().map(sorry));
         self.some(6, "slow_start", backends.slow_start.map(duration::print));
-        self.some(6, "inhibit_on_failure", (!backends.inhibit_on_failure).then_some(false));
+        self.some(
+            6,
+            "inhibit_on_failure",
+            (!backends.inhibit_on_failure).then_some(false),
+        );
         self.open(6, "servers");
         for entry in &backends.servers {
             let _ = writeln!(self.0, "        - {}", server(entry));
@@ -219,7 +268,10 @@ fn quorum(quorum: Quorum) -> Option<String> {
     match quorum {
         Quorum::Servers(1) => None,
         Quorum::Servers(least) => Some(least.to_string()),
-        Quorum::Weight { weight, hysteresis: 0 } => Some(format!("{{ weight: {weight} }}")),
+        Quorum::Weight {
+            weight,
+            hysteresis: 0,
+        } => Some(format!("{{ weight: {weight} }}")),
         Quorum::Weight { weight, hysteresis } => {
             Some(format!("{{ weight: {weight}, hysteresis: {hysteresis} }}"))
         }
@@ -235,7 +287,11 @@ fn service_host(host: &ServiceHost) -> String {
 
 fn service_address(entry: &ServiceAddress) -> String {
     let prefix_length = Some(entry.prefix_length).filter(|length| *length < bits(entry.address));
-    format!("{{ address: {}, interface: {} }}", vip(entry.address, prefix_length), text(&entry.interface))
+    format!(
+        "{{ address: {}, interface: {} }}",
+        vip(entry.address, prefix_length),
+        text(&entry.interface)
+    )
 }
 
 fn role_hook(hook: &RoleHook) -> String {
@@ -273,30 +329,53 @@ fn kind(out: &mut Flow, kind: &CheckKind) {
             out.some("host", tls.name.as_deref().map(quoted));
             out.tls(tls);
         }
-        CheckKind::Http { tls, path, host, status, header, body, digest } => {
+        CheckKind::Http {
+            tls,
+            path,
+            host,
+            status,
+            header,
+            body,
+            digest,
+        } => {
             out.key("type", if tls.is_some() { "https" } else { "http" });
             out.key("path", quoted(path));
             out.some("host", host.as_deref().map(quoted));
             out.some("status", one_or_more(status, status_range));
-            out.some("header", header.as_ref().map(|(name, value)| quoted(&format!("{name}: {value}"))));
+            out.some(
+                "header",
+                header
+                    .as_ref()
+                    .map(|(name, value)| quoted(&format!("{name}: {value}"))),
+            );
             out.some("body", body.as_deref().map(quoted));
             out.some("digest", digest.as_deref().map(quoted));
             if let Some(tls) = tls {
                 out.tls(tls);
             }
         }
-        CheckKind::Dns { query, record, rcode, answer } => {
+        CheckKind::Dns {
+            query,
+            record,
+            rcode,
+            answer,
+        } => {
             out.key("type", "dns");
             out.key("query", quoted(query));
             out.some("record", (*record != RecordType::A).then_some(record));
-            out.some("rcode", one_or_more(rcode, Rcode::to_string).filter(|_| *rcode != [Rcode::NoError]));
+            out.some(
+                "rcode",
+                one_or_more(rcode, Rcode::to_string).filter(|_| *rcode != [Rcode::NoError]),
+            );
             out.some("answer", answer.as_deref().map(quoted));
         }
         CheckKind::Udp { send, reply } => {
             out.key("type", "udp");
             out.some(
                 "send",
-                Some(send).filter(|send| !send.is_empty()).map(|send| quoted(&send.to_string())),
+                Some(send)
+                    .filter(|send| !send.is_empty())
+                    .map(|send| quoted(&send.to_string())),
             );
             out.some(
                 "reply",
@@ -355,7 +434,10 @@ impl Flow {
         self.some("verify", (!tls.verify).then_some(false));
         if let Some(client) = &tls.client {
             self.key("client_cert", text(&client.cert.to_string_lossy()));
-            self.some("client_key", client.key.as_ref().map(|key| text(&key.to_string_lossy())));
+            self.some(
+                "client_key",
+                client.key.as_ref().map(|key| text(&key.to_string_lossy())),
+            );
         }
     }
 
@@ -398,8 +480,14 @@ fn server(server: &Server) -> String {
     out.key("address", server_address(server.address));
     out.some("port", server.port);
     out.key("weight", server.weight);
-    out.some("u_threshold", (server.u_threshold != 0).then_some(server.u_threshold));
-    out.some("l_threshold", (server.l_threshold != 0).then_some(server.l_threshold));
+    out.some(
+        "u_threshold",
+        (server.u_threshold != 0).then_some(server.u_threshold),
+    );
+    out.some(
+        "l_threshold",
+        (server.l_threshold != 0).then_some(server.l_threshold),
+    );
     out.some("check", server.check.as_ref().map(inline));
     out.end()
 }
@@ -428,7 +516,11 @@ fn vip(vip: IpAddr, prefix_length: Option<u8>) -> String {
 }
 
 fn address(address: IpAddr) -> String {
-    if address.is_ipv6() { format!("\"{address}\"") } else { address.to_string() }
+    if address.is_ipv6() {
+        format!("\"{address}\"")
+    } else {
+        address.to_string()
+    }
 }
 
 /// Formats a string, quoting it unless every YAML parser would read the unquoted form as the same string.

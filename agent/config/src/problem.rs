@@ -16,7 +16,11 @@ pub(crate) struct Pos {
 
 impl Pos {
     /// Refers to the whole file. It points to the start and shows no excerpt.
-    pub(crate) const FILE: Self = Self { line: 1, column: 1, width: 0 };
+    pub(crate) const FILE: Self = Self {
+        line: 1,
+        column: 1,
+        width: 0,
+    };
 }
 
 /// A single error in a config file.
@@ -53,7 +57,10 @@ impl Problems {
 
     /// Number of problems.
     #[must_use]
-    #[expect(clippy::len_without_is_empty, reason = "there is always at least one problem")]
+    #[expect(
+        clippy::len_without_is_empty,
+        reason = "there is always at least one problem"
+    )]
     pub fn len(&self) -> usize {
         self.0.len()
     }
@@ -144,7 +151,12 @@ impl Sink {
     pub(crate) fn report(&mut self, at: Pos, what: impl Into<String>) -> &mut Draft {
         let i = self.drafts.len();
         self.positions.insert(at);
-        self.drafts.push(Draft { at, what: what.into(), expected: None, hint: None });
+        self.drafts.push(Draft {
+            at,
+            what: what.into(),
+            expected: None,
+            hint: None,
+        });
         &mut self.drafts[i]
     }
 
@@ -168,9 +180,17 @@ impl Sink {
         drafts.dedup();
         if drafts.len() > MAX_PROBLEMS + 1 {
             let what = format!("{} more errors are not listed", drafts.len() - MAX_PROBLEMS);
-            let at = Pos { width: 0, ..drafts[MAX_PROBLEMS].at };
+            let at = Pos {
+                width: 0,
+                ..drafts[MAX_PROBLEMS].at
+            };
             drafts.truncate(MAX_PROBLEMS);
-            drafts.push(Draft { at, what, expected: None, hint: None });
+            drafts.push(Draft {
+                at,
+                what,
+                expected: None,
+                hint: None,
+            });
         }
         if drafts.is_empty() {
             // This only happens if a reader failed without reporting why. Report that rather than accept the config.
@@ -178,7 +198,9 @@ impl Sink {
                 at: Pos::FILE,
                 what: "the configuration could not be parsed for an unknown reason".to_owned(),
                 expected: None,
-                hint: Some("this is a bug in onemac; please report it and attach the file".to_owned()),
+                hint: Some(
+                    "this is a bug in onemac; please report it and attach the file".to_owned(),
+                ),
             });
         }
         let lines: Vec<&str> = text.lines().collect();
@@ -201,24 +223,44 @@ const EXCERPT_WIDTH: usize = 96;
 /// Renders the source line with a marker under the position, or an empty string if the line is blank. Long lines are
 /// truncated around the position, and control characters are replaced so that they never reach a terminal.
 fn excerpt(lines: &[&str], at: Pos) -> String {
-    let line = lines.get(at.line.saturating_sub(1)).filter(|line| at.width > 0 && !line.trim().is_empty());
-    let Some(line) = line else { return String::new() };
-    let line = if at.line == 1 { line.trim_start_matches('\u{feff}') } else { line };
+    let line = lines
+        .get(at.line.saturating_sub(1))
+        .filter(|line| at.width > 0 && !line.trim().is_empty());
+    let Some(line) = line else {
+        return String::new();
+    };
+    let line = if at.line == 1 {
+        line.trim_start_matches('\u{feff}')
+    } else {
+        line
+    };
     let place = at.column.saturating_sub(1);
     let length = line.chars().count();
-    let first = place.saturating_sub(EXCERPT_WIDTH / 2).min(length.saturating_sub(EXCERPT_WIDTH));
+    let first = place
+        .saturating_sub(EXCERPT_WIDTH / 2)
+        .min(length.saturating_sub(EXCERPT_WIDTH));
     let shown: String = line
         .chars()
         .skip(first)
         .take(EXCERPT_WIDTH)
-        .map(|c| if c.is_control() || is_format(c) { ' ' } else { c })
+        .map(|c| {
+            if c.is_control() || is_format(c) {
+                ' '
+            } else {
+                c
+            }
+        })
         .collect();
     let before = place - first;
     let room = shown.chars().count().saturating_sub(before).max(1);
     let mark = "^".repeat(at.width.clamp(1, room));
     let number = at.line.to_string();
     let margin = " ".repeat(number.len());
-    format!("\n  {number} | {}\n  {margin} | {}{mark}", shown.trim_end(), " ".repeat(before))
+    format!(
+        "\n  {number} | {}\n  {margin} | {}{mark}",
+        shown.trim_end(),
+        " ".repeat(before)
+    )
 }
 
 /// Whether the character affects how a terminal displays other characters.
@@ -251,19 +293,38 @@ mod tests {
     #[test]
     fn terminal_control_characters_are_escaped() {
         assert_eq!(quote_value("a\u{1b}[31mb"), "`a\\u{1b}[31mb`");
-        assert_eq!(quote_value(&"x".repeat(70)), format!("`{}…`", "x".repeat(64)));
+        assert_eq!(
+            quote_value(&"x".repeat(70)),
+            format!("`{}…`", "x".repeat(64))
+        );
         let line = format!("{}\u{1b}[31m{}", "a".repeat(100), "b".repeat(100));
-        let cut = excerpt(&[&line], Pos { line: 1, column: 101, width: 500 });
+        let cut = excerpt(
+            &[&line],
+            Pos {
+                line: 1,
+                column: 101,
+                width: 500,
+            },
+        );
         assert!(!cut.contains('\u{1b}'), "{cut}");
-        assert!(cut.lines().all(|l| l.chars().count() <= EXCERPT_WIDTH + 6), "{cut}");
+        assert!(
+            cut.lines().all(|l| l.chars().count() <= EXCERPT_WIDTH + 6),
+            "{cut}"
+        );
     }
 
     #[test]
     fn problems_are_sorted_and_deduplicated() {
         let mut sink = Sink::default();
-        let at = |line, column| Pos { line, column, width: 1 };
+        let at = |line, column| Pos {
+            line,
+            column,
+            width: 1,
+        };
         sink.report(at(2, 1), "third");
-        sink.report(at(1, 2), "second").expected("x").did_you_mean("y");
+        sink.report(at(1, 2), "second")
+            .expected("x")
+            .did_you_mean("y");
         sink.report(at(1, 1), "first");
         sink.report(at(2, 1), "third");
         let problems = sink.into_problems("f", "ab\ncd\n");

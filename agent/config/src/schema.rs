@@ -9,12 +9,12 @@ use self::Type::{
 pub(crate) use self::value::Type;
 use self::value::words;
 use crate::keywords::{
-    Affinity, AllFailed, Engine, Flag, Keyword, Link, Method, Mode, Partition, Portless, Protocol, Rcode,
-    RecordType, Role, Scheduler, Track, TunnelType, Xdp,
+    Affinity, AllFailed, Engine, Flag, Keyword, Link, Method, Mode, Partition, Portless, Protocol,
+    Rcode, RecordType, Role, Scheduler, Track, TunnelType, Xdp,
 };
 use crate::limits::{
-    MAX_HOSTS, MAX_PORTS, MAX_ROLE_HOOKS, MAX_SERVERS, MAX_SERVICE_ADDRESSES, MAX_SERVICES, MAX_SLICES,
-    MAX_TRACKED_INTERFACES, MAX_VIPS, MAX_WEIGHT, MIN_SLICES,
+    MAX_HOSTS, MAX_PORTS, MAX_ROLE_HOOKS, MAX_SERVERS, MAX_SERVICE_ADDRESSES, MAX_SERVICES,
+    MAX_SLICES, MAX_TRACKED_INTERFACES, MAX_VIPS, MAX_WEIGHT, MIN_SLICES,
 };
 use crate::read::CheckType;
 
@@ -66,11 +66,21 @@ fn protocols() -> Vec<&'static str> {
 }
 
 const fn required(name: &'static str, value: Type, description: &'static str) -> Key {
-    Key { name, required: true, value, description }
+    Key {
+        name,
+        required: true,
+        value,
+        description,
+    }
 }
 
 const fn optional(name: &'static str, value: Type, description: &'static str) -> Key {
-    Key { name, required: false, value, description }
+    Key {
+        name,
+        required: false,
+        value,
+        description,
+    }
 }
 
 impl Section {
@@ -102,14 +112,46 @@ pub(crate) const ALL: [&Section; 16] = [
 pub(crate) static TOP: Section = Section {
     place: "at the top level",
     keys: &[
-        required("cluster", Label, "a name of 1 to 32 characters from a-z, 0-9 and `-`"),
-        required("secret_file", Text, "the path of the cluster's secret file (created by `onemac keygen`)"),
-        required("vips", List(&Text, MAX_VIPS), "a list of 1 to {max} IP addresses"),
-        optional("mac", Text, "`auto` or a MAC address such as `02:bf:c0:00:02:35`"),
-        optional("link", Keywords(words::<Link>), "`unicast`, `multicast`, `igmp` or `relay`"),
-        optional("slices", PowerOfTwo(MIN_SLICES, MAX_SLICES), "a power of two from {min} to {max}"),
-        optional("affinity", Keywords(words::<Affinity>), "`client`, `network` or `client-port`"),
-        optional("partition", Keywords(words::<Partition>), "`serve` or `majority`"),
+        required(
+            "cluster",
+            Label,
+            "a name of 1 to 32 characters from a-z, 0-9 and `-`",
+        ),
+        required(
+            "secret_file",
+            Text,
+            "the path of the cluster's secret file (created by `onemac keygen`)",
+        ),
+        required(
+            "vips",
+            List(&Text, MAX_VIPS),
+            "a list of 1 to {max} IP addresses",
+        ),
+        optional(
+            "mac",
+            Text,
+            "`auto` or a MAC address such as `02:bf:c0:00:02:35`",
+        ),
+        optional(
+            "link",
+            Keywords(words::<Link>),
+            "`unicast`, `multicast`, `igmp` or `relay`",
+        ),
+        optional(
+            "slices",
+            PowerOfTwo(MIN_SLICES, MAX_SLICES),
+            "a power of two from {min} to {max}",
+        ),
+        optional(
+            "affinity",
+            Keywords(words::<Affinity>),
+            "`client`, `network` or `client-port`",
+        ),
+        optional(
+            "partition",
+            Keywords(words::<Partition>),
+            "`serve` or `majority`",
+        ),
         optional("router", Boolean, "`true` or `false`"),
         optional(
             "timing",
@@ -122,9 +164,21 @@ pub(crate) static TOP: Section = Section {
             "a list of 1 to {max} hosts, each with `name`, `gossip` and `interface`",
         ),
         optional("metrics", Mapping(&METRICS), "a mapping with `listen`"),
-        optional("sync", Mapping(&SYNC), "a mapping with `interface` and `id`"),
-        optional("ipvs_timeouts", Mapping(&IPVS_TIMEOUTS), "a mapping with `tcp`, `tcpfin` or `udp`"),
-        optional("xdp", Keywords(words::<Xdp>), "`off`, `auto`, `native` or `generic`"),
+        optional(
+            "sync",
+            Mapping(&SYNC),
+            "a mapping with `interface` and `id`",
+        ),
+        optional(
+            "ipvs_timeouts",
+            Mapping(&IPVS_TIMEOUTS),
+            "a mapping with `tcp`, `tcpfin` or `udp`",
+        ),
+        optional(
+            "xdp",
+            Keywords(words::<Xdp>),
+            "`off`, `auto`, `native` or `generic`",
+        ),
         optional(
             "on_event",
             COMMAND,
@@ -165,11 +219,31 @@ pub(crate) static TOP: Section = Section {
 pub(crate) static TIMING: Section = Section {
     place: "under `timing`",
     keys: &[
-        optional("heartbeat", Millis(MIN_HEARTBEAT_MS, 10 * SECOND), "a duration from {min} to {max}"),
-        optional("lease", Millis(0, MAX_LEASE_MS), "a duration from five heartbeats to {max}"),
-        optional("drain_timeout", Millis(0, 24 * HOUR), "a duration from {min} to {max}"),
-        optional("reset_after", Millis(0, 10 * MINUTE), "a duration from {min} to {max}"),
-        optional("stop_timeout", Millis(0, 24 * HOUR), "a duration from {min} to {max}"),
+        optional(
+            "heartbeat",
+            Millis(MIN_HEARTBEAT_MS, 10 * SECOND),
+            "a duration from {min} to {max}",
+        ),
+        optional(
+            "lease",
+            Millis(0, MAX_LEASE_MS),
+            "a duration from five heartbeats to {max}",
+        ),
+        optional(
+            "drain_timeout",
+            Millis(0, 24 * HOUR),
+            "a duration from {min} to {max}",
+        ),
+        optional(
+            "reset_after",
+            Millis(0, 10 * MINUTE),
+            "a duration from {min} to {max}",
+        ),
+        optional(
+            "stop_timeout",
+            Millis(0, 24 * HOUR),
+            "a duration from {min} to {max}",
+        ),
     ],
     synonyms: &[
         ("interval", "heartbeat"),
@@ -182,14 +256,26 @@ pub(crate) static TIMING: Section = Section {
 pub(crate) static HOST: Section = Section {
     place: "in an entry of `hosts`",
     keys: &[
-        required("name", Text, "a host name of 1 to 63 characters from a-z, A-Z, 0-9, `-` and `.`"),
+        required(
+            "name",
+            Text,
+            "a host name of 1 to 63 characters from a-z, A-Z, 0-9, `-` and `.`",
+        ),
         required(
             "gossip",
             Text,
             "an address and a port such as `192.0.2.11:7953` or `\"[2001:db8::11]:7953\"`",
         ),
-        required("interface", Text, "the name of the interface that receives client traffic, such as `eth0`"),
-        optional("weight", Integer(0, MAX_WEIGHT as u32), "an integer from {min} to {max}"),
+        required(
+            "interface",
+            Text,
+            "the name of the interface that receives client traffic, such as `eth0`",
+        ),
+        optional(
+            "weight",
+            Integer(0, MAX_WEIGHT as u32),
+            "an integer from {min} to {max}",
+        ),
         optional("accept_apply", Boolean, "`true` or `false`"),
     ],
     synonyms: &[
@@ -210,8 +296,16 @@ pub(crate) static HOST: Section = Section {
 
 pub(crate) static METRICS: Section = Section {
     place: "under `metrics`",
-    keys: &[required("listen", Text, "an address and a port such as `127.0.0.1:9946`")],
-    synonyms: &[("address", "listen"), ("bind", "listen"), ("port", "listen")],
+    keys: &[required(
+        "listen",
+        Text,
+        "an address and a port such as `127.0.0.1:9946`",
+    )],
+    synonyms: &[
+        ("address", "listen"),
+        ("bind", "listen"),
+        ("port", "listen"),
+    ],
 };
 
 pub(crate) static SYNC: Section = Section {
@@ -222,7 +316,11 @@ pub(crate) static SYNC: Section = Section {
             Text,
             "the name of an interface on a network that only the directors use, such as `eth1`",
         ),
-        required("id", Integer(1, 255), "an integer from {min} to {max} that is unique to this cluster"),
+        required(
+            "id",
+            Integer(1, 255),
+            "an integer from {min} to {max} that is unique to this cluster",
+        ),
     ],
     synonyms: &[
         ("mcast_interface", "interface"),
@@ -244,13 +342,21 @@ pub(crate) static IPVS_TIMEOUTS: Section = Section {
         optional("tcpfin", IPVS_TIMEOUT, TIMEOUT),
         optional("udp", IPVS_TIMEOUT, TIMEOUT),
     ],
-    synonyms: &[("tcp_fin", "tcpfin"), ("fin", "tcpfin"), ("finwait", "tcpfin")],
+    synonyms: &[
+        ("tcp_fin", "tcpfin"),
+        ("fin", "tcpfin"),
+        ("finwait", "tcpfin"),
+    ],
 };
 
 pub(crate) static SERVICE: Section = Section {
     place: "in an entry of `services`",
     keys: &[
-        required("name", Label, "a name of 1 to 32 characters from a-z, 0-9 and `-`"),
+        required(
+            "name",
+            Label,
+            "a name of 1 to 32 characters from a-z, 0-9 and `-`",
+        ),
         // Required except for the service `default`; read/services.rs checks that.
         optional(
             "ports",
@@ -259,14 +365,22 @@ pub(crate) static SERVICE: Section = Section {
         ),
         optional(
             "protocols",
-            List(&Keywords(protocols), Protocol::ALL.len() + Portless::ALL.len()),
+            List(
+                &Keywords(protocols),
+                Protocol::ALL.len() + Portless::ALL.len(),
+            ),
             "a list with `tcp` or `udp`, and optionally `ah`, `esp`, `gre` or `l2tp`",
         ),
-        optional("mode", Keywords(words::<Mode>), "`shared`, `single` or `off`"),
+        optional(
+            "mode",
+            Keywords(words::<Mode>),
+            "`shared`, `single` or `off`",
+        ),
         optional(
             "hosts",
             List(&AnyOf(&[Text, Mapping(&SERVICE_HOST)]), MAX_HOSTS),
-            "a list of the hosts that may serve this service, each a name or a mapping with `name` and `weight`",
+            "a list of the hosts that may serve this service, each a name or a mapping with \
+             `name` and `weight`",
         ),
         optional("preempt", Boolean, "`true` or `false`"),
         optional(
@@ -274,18 +388,42 @@ pub(crate) static SERVICE: Section = Section {
             Label,
             "the name of another service whose host each client should also use for this one",
         ),
-        optional("preempt_delay", Millis(SECOND, HOUR), "a duration from {min} to {max}"),
+        optional(
+            "preempt_delay",
+            Millis(SECOND, HOUR),
+            "a duration from {min} to {max}",
+        ),
         optional("cut_connections", Boolean, "`true` or `false`"),
-        optional("affinity", Keywords(words::<Affinity>), "`client`, `network` or `client-port`"),
-        optional("track", Keywords(words::<Track>), "`auto`, `always`, `sessions` or `never`"),
-        optional("vips", List(&Text, MAX_VIPS), "a list with a subset of the top-level VIPs"),
-        optional("all_failed", Keywords(words::<AllFailed>), "`serve` or `silent`"),
+        optional(
+            "affinity",
+            Keywords(words::<Affinity>),
+            "`client`, `network` or `client-port`",
+        ),
+        optional(
+            "track",
+            Keywords(words::<Track>),
+            "`auto`, `always`, `sessions` or `never`",
+        ),
+        optional(
+            "vips",
+            List(&Text, MAX_VIPS),
+            "a list with a subset of the top-level VIPs",
+        ),
+        optional(
+            "all_failed",
+            Keywords(words::<AllFailed>),
+            "`serve` or `silent`",
+        ),
         optional(
             "check",
             AnyOf(&[Check, List(&Check, 16)]),
             "a mapping with at least `type`, or a list of them",
         ),
-        optional("track_interfaces", List(&Text, MAX_TRACKED_INTERFACES), "a list of interface names"),
+        optional(
+            "track_interfaces",
+            List(&Text, MAX_TRACKED_INTERFACES),
+            "a list of interface names",
+        ),
         optional(
             "addresses",
             List(&Mapping(&SERVICE_ADDRESS), MAX_SERVICE_ADDRESSES),
@@ -296,7 +434,11 @@ pub(crate) static SERVICE: Section = Section {
             List(&Mapping(&ROLE_HOOK), MAX_ROLE_HOOKS),
             "a list of mappings with `when` and `command`",
         ),
-        optional("backends", Mapping(&BACKENDS), "a mapping with at least `method` and `servers`"),
+        optional(
+            "backends",
+            Mapping(&BACKENDS),
+            "a mapping with at least `method` and `servers`",
+        ),
     ],
     synonyms: &[
         ("protocol", "protocols"),
@@ -325,8 +467,16 @@ pub(crate) static SERVICE: Section = Section {
 pub(crate) static SERVICE_ADDRESS: Section = Section {
     place: "in an entry of `addresses`",
     keys: &[
-        required("address", Text, "an IP address with an optional prefix length, such as `203.0.113.80/24`"),
-        required("interface", Text, "the name of the interface that gets the address, such as `eth1`"),
+        required(
+            "address",
+            Text,
+            "an IP address with an optional prefix length, such as `203.0.113.80/24`",
+        ),
+        required(
+            "interface",
+            Text,
+            "the name of the interface that gets the address, such as `eth1`",
+        ),
     ],
     synonyms: &[
         ("ip", "address"),
@@ -351,7 +501,11 @@ pub(crate) static ROLE_HOOK: Section = Section {
             "a list with the absolute path of an executable, followed by its arguments",
         ),
         optional("user", Text, "a user name or numeric user ID"),
-        optional("timeout", Millis(100, 10 * MINUTE), "a duration from {min} to {max}"),
+        optional(
+            "timeout",
+            Millis(100, 10 * MINUTE),
+            "a duration from {min} to {max}",
+        ),
         optional("repeat", Boolean, "`true` or `false`"),
     ],
     synonyms: &[("on", "when"), ("script", "command")],
@@ -361,9 +515,17 @@ pub(crate) static SERVICE_HOST: Section = Section {
     place: "in an entry of a service's `hosts`",
     keys: &[
         required("name", Text, "the name of a host in the top-level `hosts`"),
-        optional("weight", Integer(0, MAX_WEIGHT as u32), "an integer from {min} to {max}"),
+        optional(
+            "weight",
+            Integer(0, MAX_WEIGHT as u32),
+            "an integer from {min} to {max}",
+        ),
     ],
-    synonyms: &[("host", "name"), ("hostname", "name"), ("priority", "weight")],
+    synonyms: &[
+        ("host", "name"),
+        ("hostname", "name"),
+        ("priority", "weight"),
+    ],
 };
 
 const RCODE: Type = Keywords(words::<Rcode>);
@@ -386,10 +548,18 @@ pub(crate) static CHECK: Section = Section {
             AnyOf(&[STATUS, Span, List(&AnyOf(&[STATUS, Span]), 16)]),
             "a status from {min} to {max}, a range such as `200-299`, or a list of them",
         ),
-        optional("header", Text, "a header name and value such as `\"Content-Type: text/plain\"`"),
+        optional(
+            "header",
+            Text,
+            "a header name and value such as `\"Content-Type: text/plain\"`",
+        ),
         optional("body", Text, "a single-line string of 1 to 1024 bytes"),
         optional("digest", Text, "an MD5 digest (32 hexadecimal digits)"),
-        optional("send", Text, "up to 1024 bytes in hexadecimal, such as `0aff`"),
+        optional(
+            "send",
+            Text,
+            "up to 1024 bytes in hexadecimal, such as `0aff`",
+        ),
         optional(
             "reply",
             Text,
@@ -401,26 +571,58 @@ pub(crate) static CHECK: Section = Section {
             Keywords(words::<RecordType>),
             "one of `A`, `AAAA`, `SOA`, `NS`, `MX`, `TXT`, `PTR`, `CNAME`, `SRV`",
         ),
-        optional("rcode", AnyOf(&[RCODE, List(&RCODE, Rcode::ALL.len())]), RCODE_NAMES),
-        optional("answer", Text, "the record data, as a single line of 1 to 1024 bytes"),
-        optional("ca", Text, "the path of a PEM file with the certificates to trust"),
+        optional(
+            "rcode",
+            AnyOf(&[RCODE, List(&RCODE, Rcode::ALL.len())]),
+            RCODE_NAMES,
+        ),
+        optional(
+            "answer",
+            Text,
+            "the record data, as a single line of 1 to 1024 bytes",
+        ),
+        optional(
+            "ca",
+            Text,
+            "the path of a PEM file with the certificates to trust",
+        ),
         optional("verify", Boolean, "`true` or `false`"),
-        optional("client_cert", Text, "the path of a PEM file with the client certificate"),
-        optional("client_key", Text, "the path of a PEM file with the private key of `client_cert`"),
+        optional(
+            "client_cert",
+            Text,
+            "the path of a PEM file with the client certificate",
+        ),
+        optional(
+            "client_key",
+            Text,
+            "the path of a PEM file with the private key of `client_cert`",
+        ),
         optional(
             "command",
             COMMAND,
             "a list with the absolute path of an executable, followed by its arguments",
         ),
         optional("user", Text, "a user name or numeric user ID"),
-        optional("interval", Millis(100, HOUR), "a duration from {min} to {max}"),
-        optional("timeout", Millis(10, HOUR), "a duration from {min} to {max}"),
+        optional(
+            "interval",
+            Millis(100, HOUR),
+            "a duration from {min} to {max}",
+        ),
+        optional(
+            "timeout",
+            Millis(10, HOUR),
+            "a duration from {min} to {max}",
+        ),
         optional("fall", Integer(1, 100), "an integer from {min} to {max}"),
         optional("rise", Integer(1, 100), "an integer from {min} to {max}"),
         optional("feedback", Boolean, "`true` or `false`"),
         optional("role", Boolean, "`true` or `false`"),
         optional("active_only", Boolean, "`true` or `false`"),
-        optional("start_period", Millis(0, HOUR), "a duration from {min} to {max}"),
+        optional(
+            "start_period",
+            Millis(0, HOUR),
+            "a duration from {min} to {max}",
+        ),
     ],
     synonyms: &[
         ("kind", "type"),
@@ -461,36 +663,74 @@ pub(crate) static CHECK: Section = Section {
 pub(crate) static BACKENDS: Section = Section {
     place: "under `backends`",
     keys: &[
-        required("method", Keywords(words::<Method>), "`nat`, `direct` or `tunnel`"),
-        optional("tunnel", Mapping(&TUNNEL), "a mapping with `type`, and with `port` if the type is `gue`"),
-        optional("engine", Keywords(words::<Engine>), "`auto`, `ipvs` or `nft`"),
+        required(
+            "method",
+            Keywords(words::<Method>),
+            "`nat`, `direct` or `tunnel`",
+        ),
+        optional(
+            "tunnel",
+            Mapping(&TUNNEL),
+            "a mapping with `type`, and with `port` if the type is `gue`",
+        ),
+        optional(
+            "engine",
+            Keywords(words::<Engine>),
+            "`auto`, `ipvs` or `nft`",
+        ),
         optional(
             "scheduler",
             Keywords(words::<Scheduler>),
-            "one of `rr`, `wrr`, `lc`, `wlc`, `lblc`, `lblcr`, `dh`, `sh`, `mh`, `sed`, `nq`, `fo`, `ovf`",
+            "one of `rr`, `wrr`, `lc`, `wlc`, `lblc`, `lblcr`, `dh`, `sh`, `mh`, `sed`, `nq`, \
+             `fo`, `ovf`",
         ),
         optional(
             "flags",
             List(&Keywords(words::<Flag>), Flag::ALL.len()),
-            "a list of `ops`, `sh-fallback`, `sh-port`, `mh-fallback`, `mh-port`, `flag-1`, `flag-2`, `flag-3`",
+            "a list of `ops`, `sh-fallback`, `sh-port`, `mh-fallback`, `mh-port`, `flag-1`, \
+             `flag-2`, `flag-3`",
         ),
-        optional("persistence", Millis(SECOND, 24 * HOUR), "a duration in whole seconds from {min} to {max}"),
+        optional(
+            "persistence",
+            Millis(SECOND, 24 * HOUR),
+            "a duration in whole seconds from {min} to {max}",
+        ),
         optional(
             "netmask",
             Text,
             "a mask such as `255.255.255.0`, or for IPv6 a prefix length from 1 to 128",
         ),
-        optional("fwmark", Integer(1, u32::MAX), "an integer from {min} to {max}"),
-        optional("gateway", Mapping(&GATEWAY), "a mapping with `address` and `interface`"),
+        optional(
+            "fwmark",
+            Integer(1, u32::MAX),
+            "an integer from {min} to {max}",
+        ),
+        optional(
+            "gateway",
+            Mapping(&GATEWAY),
+            "a mapping with `address` and `interface`",
+        ),
         optional("snat", Boolean, "`true` or `false`"),
-        optional("test_client", Text, "an unused IP address, for example from the clients' network"),
+        optional(
+            "test_client",
+            Text,
+            "an unused IP address, for example from the clients' network",
+        ),
         optional(
             "quorum",
             AnyOf(&[Integer(1, MAX_SERVERS as u32), Mapping(&QUORUM)]),
             "an integer from {min} to the number of servers, or a mapping with `weight`",
         ),
-        optional("sorry", Mapping(&SORRY), "a mapping with at least `address`"),
-        optional("slow_start", Millis(SECOND, HOUR), "a duration from {min} to {max}"),
+        optional(
+            "sorry",
+            Mapping(&SORRY),
+            "a mapping with at least `address`",
+        ),
+        optional(
+            "slow_start",
+            Millis(SECOND, HOUR),
+            "a duration from {min} to {max}",
+        ),
         optional("inhibit_on_failure", Boolean, "`true` or `false`"),
         required(
             "servers",
@@ -524,26 +764,56 @@ pub(crate) static BACKENDS: Section = Section {
 pub(crate) static TUNNEL: Section = Section {
     place: "under `tunnel`",
     keys: &[
-        required("type", Keywords(words::<TunnelType>), "`ipip`, `gue` or `gre`"),
+        required(
+            "type",
+            Keywords(words::<TunnelType>),
+            "`ipip`, `gue` or `gre`",
+        ),
         optional("port", PORT, "a port from {min} to {max}"),
     ],
-    synonyms: &[("tun-type", "type"), ("tun_type", "type"), ("tun-port", "port"), ("tun_port", "port")],
+    synonyms: &[
+        ("tun-type", "type"),
+        ("tun_type", "type"),
+        ("tun-port", "port"),
+        ("tun_port", "port"),
+    ],
 };
 
 pub(crate) static GATEWAY: Section = Section {
     place: "under `gateway`",
     keys: &[
-        required("address", Text, "an IP address that is neither a VIP nor assigned to a host"),
-        required("interface", Text, "the name of the interface on the real servers' network, such as `eth1`"),
+        required(
+            "address",
+            Text,
+            "an IP address that is neither a VIP nor assigned to a host",
+        ),
+        required(
+            "interface",
+            Text,
+            "the name of the interface on the real servers' network, such as `eth1`",
+        ),
     ],
-    synonyms: &[("ip", "address"), ("dev", "interface"), ("device", "interface"), ("iface", "interface")],
+    synonyms: &[
+        ("ip", "address"),
+        ("dev", "interface"),
+        ("device", "interface"),
+        ("iface", "interface"),
+    ],
 };
 
 pub(crate) static QUORUM: Section = Section {
     place: "under `quorum`",
     keys: &[
-        required("weight", Integer(1, MAX_TOTAL_WEIGHT), "an integer from {min} to {max}"),
-        optional("hysteresis", Integer(0, MAX_TOTAL_WEIGHT - 1), "an integer below `weight`"),
+        required(
+            "weight",
+            Integer(1, MAX_TOTAL_WEIGHT),
+            "an integer from {min} to {max}",
+        ),
+        optional(
+            "hysteresis",
+            Integer(0, MAX_TOTAL_WEIGHT - 1),
+            "an integer below `weight`",
+        ),
     ],
     synonyms: &[("weights", "weight"), ("sum", "weight")],
 };
@@ -551,20 +821,40 @@ pub(crate) static QUORUM: Section = Section {
 pub(crate) static SORRY: Section = Section {
     place: "under `sorry`",
     keys: &[
-        required("address", Text, "an IP address, or `local` for the director itself"),
+        required(
+            "address",
+            Text,
+            "an IP address, or `local` for the director itself",
+        ),
         optional("port", PORT, "a port from {min} to {max}"),
     ],
-    synonyms: &[("addr", "address"), ("ip", "address"), ("server", "address")],
+    synonyms: &[
+        ("addr", "address"),
+        ("ip", "address"),
+        ("server", "address"),
+    ],
 };
 
 pub(crate) static SERVER: Section = Section {
     place: "in an entry of `servers`",
     keys: &[
-        required("address", Text, "an IP address, or `local` for the director itself"),
+        required(
+            "address",
+            Text,
+            "an IP address, or `local` for the director itself",
+        ),
         optional("port", PORT, "a port from {min} to {max}"),
-        optional("weight", Integer(0, u16::MAX as u32), "an integer from {min} to {max}"),
+        optional(
+            "weight",
+            Integer(0, u16::MAX as u32),
+            "an integer from {min} to {max}",
+        ),
         optional("u_threshold", THRESHOLD, "an integer from {min} to {max}"),
-        optional("l_threshold", THRESHOLD, "an integer from {min} to `u_threshold`"),
+        optional(
+            "l_threshold",
+            THRESHOLD,
+            "an integer from {min} to `u_threshold`",
+        ),
         optional("check", Check, "a mapping with at least `type`"),
     ],
     synonyms: &[

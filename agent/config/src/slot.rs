@@ -37,13 +37,28 @@ pub(crate) struct Located<T> {
 impl<'n> Slot<'n> {
     /// Creates a slot for the value of `key`.
     pub(crate) fn for_key(key: &'static Key, key_at: Pos, node: &'n Node) -> Self {
-        let at = if matches!(node.value, Value::Null) { key_at } else { node.at };
-        Self { label: format!("`{}`", key.name), expected: key.expected(), declared: &key.value, at, node }
+        let at = if matches!(node.value, Value::Null) {
+            key_at
+        } else {
+            node.at
+        };
+        Self {
+            label: format!("`{}`", key.name),
+            expected: key.expected(),
+            declared: &key.value,
+            at,
+            node,
+        }
     }
 
     /// Reports an invalid value. The message is the label followed by `what`.
-    pub(crate) fn report_invalid<'s>(&self, sink: &'s mut Sink, what: impl Display) -> &'s mut Draft {
-        sink.report(self.at, format!("{} {what}", self.label)).expected(&self.expected)
+    pub(crate) fn report_invalid<'s>(
+        &self,
+        sink: &'s mut Sink,
+        what: impl Display,
+    ) -> &'s mut Draft {
+        sink.report(self.at, format!("{} {what}", self.label))
+            .expected(&self.expected)
     }
 
     /// Reports a value that is valid by itself but conflicts with another, so that listing the valid values would not help.
@@ -84,7 +99,11 @@ impl<'n> Slot<'n> {
 
     /// Reads a decimal integer within the declared range.
     pub(crate) fn number(&self, sink: &mut Sink) -> Option<u32> {
-        debug_assert!(self.declared.integers().is_some(), "{} is not declared as an integer", self.label);
+        debug_assert!(
+            self.declared.integers().is_some(),
+            "{} is not declared as an integer",
+            self.label
+        );
         self.number_within(self.declared.integers()?, sink)
     }
 
@@ -95,13 +114,17 @@ impl<'n> Slot<'n> {
             && text.bytes().all(|b| b.is_ascii_digit())
             && (text == "0" || !text.starts_with('0'));
         if quoted {
-            let draft = self.report_invalid(sink, format_args!("is the string {}", quote_value(text)));
+            let draft =
+                self.report_invalid(sink, format_args!("is the string {}", quote_value(text)));
             if decimal {
                 draft.hint("remove the quotes");
             }
             return None;
         }
-        let number = decimal.then(|| text.parse().ok()).flatten().filter(|n| range.contains(n));
+        let number = decimal
+            .then(|| text.parse().ok())
+            .flatten()
+            .filter(|n| range.contains(n));
         if number.is_none() {
             self.report_invalid_text(sink, text);
         }
@@ -167,7 +190,11 @@ impl<'n> Slot<'n> {
 
     /// Reads a duration within the declared range.
     pub(crate) fn duration(&self, sink: &mut Sink) -> Option<Duration> {
-        debug_assert!(self.declared.durations().is_some(), "{} is not declared as a duration", self.label);
+        debug_assert!(
+            self.declared.durations().is_some(),
+            "{} is not declared as a duration",
+            self.label
+        );
         let range = self.declared.durations()?;
         let text = self.text(sink)?;
         match duration::parse(text) {
@@ -177,8 +204,10 @@ impl<'n> Slot<'n> {
             }
             Err(ParseDurationError::NoUnit) => {
                 let fits = duration::with_units(text, |duration| range.contains(&duration));
-                let draft =
-                    self.report_invalid(sink, format_args!("is {} without a unit", quote_value(text)));
+                let draft = self.report_invalid(
+                    sink,
+                    format_args!("is {} without a unit", quote_value(text)),
+                );
                 if fits.is_empty() {
                     draft.hint("add `ms`, `s`, `m` or `h`");
                 } else {
@@ -188,13 +217,19 @@ impl<'n> Slot<'n> {
             Err(ParseDurationError::TooFine) => {
                 self.report_invalid(
                     sink,
-                    format_args!("is {}, not a whole number of milliseconds", quote_value(text)),
+                    format_args!(
+                        "is {}, not a whole number of milliseconds",
+                        quote_value(text)
+                    ),
                 );
             }
             Err(ParseDurationError::Unit { right }) => {
                 let draft = self.report_invalid(
                     sink,
-                    format_args!("is {}, whose unit is not `ms`, `s`, `m` or `h`", quote_value(text)),
+                    format_args!(
+                        "is {}, whose unit is not `ms`, `s`, `m` or `h`",
+                        quote_value(text)
+                    ),
                 );
                 if let Some(right) = right {
                     draft.did_you_mean(right);
@@ -212,9 +247,9 @@ impl<'n> Slot<'n> {
             if let Some(right) = bare_address(text) {
                 match address::unreachable_reason(right) {
                     None => draft.did_you_mean(right),
-                    Some(fault) => {
-                        draft.hint(format!("`{right}` cannot be used either, because it is {fault}"))
-                    }
+                    Some(fault) => draft.hint(format!(
+                        "`{right}` cannot be used either, because it is {fault}"
+                    )),
                 };
             } else if looks_like_a_name(text) {
                 draft.hint("host names are not resolved, so use the IP address");
@@ -226,8 +261,16 @@ impl<'n> Slot<'n> {
 
     /// Reads a non-empty list and returns its entries as slots labelled "an entry of …". No more than the declared
     /// number are returned, because callers may compare every pair of entries.
-    pub(crate) fn list(&self, entry_expected: &'static str, sink: &mut Sink) -> Option<Vec<Slot<'n>>> {
-        debug_assert!(self.declared.entries().is_some(), "{} is not declared as a list", self.label);
+    pub(crate) fn list(
+        &self,
+        entry_expected: &'static str,
+        sink: &mut Sink,
+    ) -> Option<Vec<Slot<'n>>> {
+        debug_assert!(
+            self.declared.entries().is_some(),
+            "{} is not declared as a list",
+            self.label
+        );
         let (declared, most) = self.declared.entries()?;
         let items = match &self.node.value {
             Value::List(items) => items,
@@ -237,7 +280,8 @@ impl<'n> Slot<'n> {
             }
             Value::Scalar { text, .. } => {
                 let draft = self.report_invalid_text(sink, text);
-                let one_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | ':' | '/');
+                let one_word =
+                    |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | ':' | '/');
                 if text.len() < 64 && text.chars().all(one_word) {
                     let quotes = if text.contains(':') { "\"" } else { "" };
                     draft.hint(format!("write it as a list: `[{quotes}{text}{quotes}]`"));
@@ -245,7 +289,8 @@ impl<'n> Slot<'n> {
                 return None;
             }
             Value::Mapping(_) => {
-                self.report_invalid(sink, "is a mapping").hint("start each list entry with `- `");
+                self.report_invalid(sink, "is a mapping")
+                    .hint("start each list entry with `- `");
                 return None;
             }
         };
@@ -254,7 +299,10 @@ impl<'n> Slot<'n> {
             return None;
         }
         if items.len() > most {
-            self.report_invalid(sink, format_args!("has {} entries, but the limit is {most}", items.len()));
+            self.report_invalid(
+                sink,
+                format_args!("has {} entries, but the limit is {most}", items.len()),
+            );
         }
         let slot = |node: &'n Node| Slot {
             label: format!("an entry of {}", self.label),
@@ -270,13 +318,25 @@ impl<'n> Slot<'n> {
 /// Whether the text looks like a host name.
 pub(crate) fn looks_like_a_name(text: &str) -> bool {
     text.contains(|c: char| c.is_ascii_alphabetic())
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.'))
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.'))
 }
 
 /// Detects an unquoted address such as `fe80::`, which YAML parses as a key without a value.
 fn address_with_final_colon(entries: &[(Node, Node)]) -> Option<String> {
     match entries {
-        [(Node { value: Value::Scalar { text, .. }, .. }, Node { value: Value::Null, .. })] => {
+        [
+            (
+                Node {
+                    value: Value::Scalar { text, .. },
+                    ..
+                },
+                Node {
+                    value: Value::Null, ..
+                },
+            ),
+        ] => {
             let address = format!("{text}:");
             address.parse::<IpAddr>().is_ok().then_some(address)
         }
@@ -294,7 +354,10 @@ fn bare_address(text: &str) -> Option<IpAddr> {
     let text = text.trim_matches(['[', ']', ' ']);
     let octets: Vec<&str> = text.split('.').collect();
     if octets.len() == 4 {
-        let bare = octets.iter().map(|octet| octet.parse::<u8>().ok()).collect::<Option<Vec<u8>>>()?;
+        let bare = octets
+            .iter()
+            .map(|octet| octet.parse::<u8>().ok())
+            .collect::<Option<Vec<u8>>>()?;
         return <[u8; 4]>::try_from(bare).ok().map(IpAddr::from);
     }
     text.parse().ok()

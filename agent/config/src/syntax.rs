@@ -8,7 +8,11 @@ use crate::problem::{Pos, Sink};
 /// Reports a syntax error. `unclosed` is the position of any bracket that was still open at that point.
 pub(crate) fn report(error: &ScanError, unclosed: Option<Pos>, text: &str, sink: &mut Sink) {
     let mark = error.marker();
-    let at = Pos { line: mark.line().max(1), column: mark.col() + 1, width: 1 };
+    let at = Pos {
+        line: mark.line().max(1),
+        column: mark.col() + 1,
+        width: 1,
+    };
     let (what, expected) = describe(error.kind());
     let draft = sink.report(at, what);
     if let Some(expected) = expected {
@@ -24,30 +28,43 @@ fn hint(kind: &ErrorKind, at: Pos, unclosed: Option<Pos>, text: &str) -> Option<
     let lines: Vec<&str> = text.lines().take(at.line).collect();
     let (line, before) = lines.split_last()?;
     if line.contains("]:") && !line.contains("\"[") && !line.contains("'[") {
-        return Some("an IPv6 address with a port needs quotes: `\"[2001:db8::11]:7953\"`".to_owned());
+        return Some(
+            "an IPv6 address with a port needs quotes: `\"[2001:db8::11]:7953\"`".to_owned(),
+        );
     }
     if let Some(open) = unclosed.filter(|open| open.line < at.line) {
         return Some(format!(
-            "the bracket on line {} is still open here; check for a missing closing bracket or quote",
+            "the bracket on line {} is still open here; check for a missing closing bracket or \
+             quote",
             open.line
         ));
     }
     if matches!(
         kind,
         ErrorKind::InvalidTrailingDoubleQuotedScalar | ErrorKind::InvalidTrailingSingleQuotedScalar
-    ) && line.chars().take(at.column - 1).filter(|c| matches!(c, '"' | '\'')).count() == 1
+    ) && line
+        .chars()
+        .take(at.column - 1)
+        .filter(|c| matches!(c, '"' | '\''))
+        .count()
+        == 1
     {
-        return Some("the string starts on an earlier line; check for a missing quote there".to_owned());
+        return Some(
+            "the string starts on an earlier line; check for a missing quote there".to_owned(),
+        );
     }
-    let is_pair =
-        |line: &str| line.contains(": ") || line.ends_with(':') || line.trim_start().starts_with("- ");
+    let is_pair = |line: &str| {
+        line.contains(": ") || line.ends_with(':') || line.trim_start().starts_with("- ")
+    };
     let previous = before
         .iter()
         .map(|line| line.trim_end())
         .rfind(|line| !line.is_empty() && !line.trim_start().starts_with('#'))?;
     if matches!(
         kind,
-        ErrorKind::MappingValueNotAllowed | ErrorKind::InvalidSimpleKey | ErrorKind::SimpleKeyExpected
+        ErrorKind::MappingValueNotAllowed
+            | ErrorKind::InvalidSimpleKey
+            | ErrorKind::SimpleKeyExpected
     ) && line.matches(": ").count() < 2
         && !is_pair(previous)
     {
@@ -63,28 +80,42 @@ fn describe(kind: &ErrorKind) -> (String, Option<&'static str>) {
         | E::TabInBlockIndentation
         | E::TabInIndentation
         | E::TabInPlainScalar
-        | E::TabAtBlockScalarStart => ("YAML does not allow a tab here", Some("spaces for indentation")),
-        E::BomInsideDocument => ("a byte order mark (U+FEFF) is only allowed at the start of the file", None),
+        | E::TabAtBlockScalarStart => (
+            "YAML does not allow a tab here",
+            Some("spaces for indentation"),
+        ),
+        E::BomInsideDocument => (
+            "a byte order mark (U+FEFF) is only allowed at the start of the file",
+            None,
+        ),
         E::CommentInterceptedScalar => (
             "a comment interrupts a value that continues on the next line",
             Some("one `key: value` per line, with any comment after the value"),
         ),
         E::UnclosedQuotedScalar => ("this quote is never closed", None),
-        E::InvalidQuotedScalarIndent | E::DocumentIndicatorInQuotedScalar => {
-            ("a quoted string is still open on this line", Some("a closing quote on an earlier line"))
-        }
-        E::MissingAnchorOrAliasName => {
-            ("an unquoted value cannot start with `*` or `&`", Some("quotes around the value"))
-        }
+        E::InvalidQuotedScalarIndent | E::DocumentIndicatorInQuotedScalar => (
+            "a quoted string is still open on this line",
+            Some("a closing quote on an earlier line"),
+        ),
+        E::MissingAnchorOrAliasName => (
+            "an unquoted value cannot start with `*` or `&`",
+            Some("quotes around the value"),
+        ),
         E::UnclosedFlowCollection { open } => {
-            return (format!("`{open}` is never closed"), Some("a closing bracket"));
+            return (
+                format!("`{open}` is never closed"),
+                Some("a closing bracket"),
+            );
         }
         E::UnexpectedEofFlowSequence => ("the file ends inside a list", Some("`,` or `]`")),
         E::UnexpectedEofFlowMapping | E::UnexpectedEofImplicitFlowMapping => {
             ("the file ends inside a mapping", Some("`,` or `}`"))
         }
         E::MismatchedFlowCollectionEnd { open, close } => {
-            return (format!("`{open}` is closed by `{close}`"), Some("a matching closing bracket"));
+            return (
+                format!("`{open}` is closed by `{close}`"),
+                Some("a matching closing bracket"),
+            );
         }
         E::MisplacedFlowCollectionEnd => ("this closing bracket has no opening bracket", None),
         E::ExpectedFlowSequenceSeparator => ("unexpected text in a list", Some("`,` or `]`")),
@@ -95,9 +126,15 @@ fn describe(kind: &ErrorKind) -> (String, Option<&'static str>) {
                 Some("only the few levels that the configuration format has"),
             );
         }
-        E::UnknownAnchor => ("this alias (`*name`) refers to an undefined anchor (`&name`)", None),
+        E::UnknownAnchor => (
+            "this alias (`*name`) refers to an undefined anchor (`&name`)",
+            None,
+        ),
         E::MappingValueNotAllowed | E::InvalidColonPlacement | E::InvalidMappingValueWhitespace => {
-            ("unexpected `:`", Some("one `key: value` per line, and quotes around values that contain `: `"))
+            (
+                "unexpected `:`",
+                Some("one `key: value` per line, and quotes around values that contain `: `"),
+            )
         }
         E::ExpectedBlockMappingKey
         | E::SimpleKeyExpected
@@ -110,12 +147,14 @@ fn describe(kind: &ErrorKind) -> (String, Option<&'static str>) {
             "unexpected indentation or syntax on this line",
             Some("`key: value` or `- entry`, indented like the other entries at its level"),
         ),
-        E::BlockSequenceEntryNotAllowed => {
-            ("a list entry cannot start here", Some("`- entry` on its own line, below the key"))
-        }
-        E::InvalidTrailingDoubleQuotedScalar | E::InvalidTrailingSingleQuotedScalar => {
-            ("unexpected text after the closing quote", Some("the whole value inside the quotes"))
-        }
+        E::BlockSequenceEntryNotAllowed => (
+            "a list entry cannot start here",
+            Some("`- entry` on its own line, below the key"),
+        ),
+        E::InvalidTrailingDoubleQuotedScalar | E::InvalidTrailingSingleQuotedScalar => (
+            "unexpected text after the closing quote",
+            Some("the whole value inside the quotes"),
+        ),
         E::UnexpectedCharacter { character } => {
             return (
                 format!(

@@ -86,7 +86,12 @@ struct Open {
 
 impl Open {
     const fn new(at: Pos, value: Value, anchor: usize, style: StructureStyle) -> Self {
-        Self { node: Node { at, value }, anchor, key: None, style }
+        Self {
+            node: Node { at, value },
+            anchor,
+            key: None,
+            style,
+        }
     }
 }
 
@@ -102,7 +107,10 @@ struct Builder {
 impl Builder {
     /// Position of the outermost `[` or `{` that is still open.
     fn unclosed(&self) -> Option<Pos> {
-        self.open.iter().find(|open| open.style == StructureStyle::Flow).map(|open| open.node.at)
+        self.open
+            .iter()
+            .find(|open| open.style == StructureStyle::Flow)
+            .map(|open| open.node.at)
     }
 
     /// Processes one parser event. Returns `None` if parsing must stop, for example because a limit is exceeded.
@@ -113,23 +121,34 @@ impl Builder {
         | Event::MappingStart(_, _, Some(tag)) = &event
         {
             let place = span.tag_span().map_or(at, position);
-            sink.report(place, format!("the YAML tag {} is not supported", quote_value(&tag.original())))
-                .expected("plain values")
-                .hint("remove the tag");
+            sink.report(
+                place,
+                format!(
+                    "the YAML tag {} is not supported",
+                    quote_value(&tag.original())
+                ),
+            )
+            .expected("plain values")
+            .hint("remove the tag");
         }
         match event {
             Event::Scalar(text, style, anchor, _) => {
-                let node = Node { at, value: scalar(text.into_owned(), style) };
+                let node = Node {
+                    at,
+                    value: scalar(text.into_owned(), style),
+                };
                 self.spend(Size::of(&node), at, sink)?;
                 self.place(node, anchor, sink)?;
             }
             Event::SequenceStart(style, anchor, _) => {
                 self.spend(Size::EMPTY, at, sink)?;
-                self.open.push(Open::new(at, Value::List(Vec::new()), anchor, style));
+                self.open
+                    .push(Open::new(at, Value::List(Vec::new()), anchor, style));
             }
             Event::MappingStart(style, anchor, _) => {
                 self.spend(Size::EMPTY, at, sink)?;
-                self.open.push(Open::new(at, Value::Mapping(Vec::new()), anchor, style));
+                self.open
+                    .push(Open::new(at, Value::Mapping(Vec::new()), anchor, style));
             }
             Event::SequenceEnd | Event::MappingEnd => {
                 if let Some(done) = self.open.pop() {
@@ -203,22 +222,38 @@ struct Size {
 }
 
 impl Size {
-    const EMPTY: Self = Self { nodes: 1, bytes: 0, depth: 0 };
+    const EMPTY: Self = Self {
+        nodes: 1,
+        bytes: 0,
+        depth: 0,
+    };
 
     fn of(node: &Node) -> Self {
         match &node.value {
             Value::Null => Self::EMPTY,
-            Value::Scalar { text, .. } => Self { bytes: text.len(), ..Self::EMPTY },
+            Value::Scalar { text, .. } => Self {
+                bytes: text.len(),
+                ..Self::EMPTY
+            },
             Value::List(items) => items.iter().fold(Self::EMPTY, Self::with_child),
-            Value::Mapping(entries) => {
-                entries.iter().flat_map(|(key, value)| [key, value]).fold(Self::EMPTY, Self::with_child)
-            }
+            Value::Mapping(entries) => entries
+                .iter()
+                .flat_map(|(key, value)| [key, value])
+                .fold(Self::EMPTY, Self::with_child),
         }
     }
 
     fn with_child(self, child: &Node) -> Self {
-        let Self { nodes, bytes, depth } = Self::of(child);
-        Self { nodes: self.nodes + nodes, bytes: self.bytes + bytes, depth: self.depth.max(depth + 1) }
+        let Self {
+            nodes,
+            bytes,
+            depth,
+        } = Self::of(child);
+        Self {
+            nodes: self.nodes + nodes,
+            bytes: self.bytes + bytes,
+            depth: self.depth.max(depth + 1),
+        }
     }
 }
 
@@ -232,6 +267,14 @@ fn scalar(text: String, style: ScalarStyle) -> Value {
 
 fn position(span: Span) -> Pos {
     let (start, end) = (span.start, span.end);
-    let width = if start.line() == end.line() { end.col().saturating_sub(start.col()) } else { 1 };
-    Pos { line: start.line(), column: start.col() + 1, width: width.max(1) }
+    let width = if start.line() == end.line() {
+        end.col().saturating_sub(start.col())
+    } else {
+        1
+    };
+    Pos {
+        line: start.line(),
+        column: start.col() + 1,
+        width: width.max(1),
+    }
 }

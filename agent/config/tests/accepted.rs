@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use crate::common::{TWO_HOSTS, accept};
 use onemac_config::{
-    Affinity, AllFailed, Backends, Check, CheckKind, ClusterConfig, Engine, Flag, Gateway, Host, Link,
-    Method, Metrics, Netmask, Partition, PortRange, Protocol, Quorum, Rcode, RecordType, Scheduler, Server,
-    ServerAddress, Service, ServiceHost, SorryServer, Timing, TlsOptions, Track, Tunnel, Xdp, parse,
+    Affinity, AllFailed, Backends, Check, CheckKind, ClusterConfig, Engine, Flag, Gateway, Host,
+    Link, Method, Metrics, Netmask, Partition, PortRange, Protocol, Quorum, Rcode, RecordType,
+    Scheduler, Server, ServerAddress, Service, ServiceHost, SorryServer, Timing, TlsOptions, Track,
+    Tunnel, Xdp, parse,
 };
 
 const SMALL: &str = "\
@@ -31,11 +32,23 @@ fn ms(ms: u64) -> Duration {
 }
 
 fn check(kind: CheckKind, port: Option<u16>) -> Check {
-    Check { port, interval: ms(1000), timeout: ms(500), fall: 3, rise: 2, ..Check::new(kind) }
+    Check {
+        port,
+        interval: ms(1000),
+        timeout: ms(500),
+        fall: 3,
+        rise: 2,
+        ..Check::new(kind)
+    }
 }
 
 fn dns_check(query: &str) -> CheckKind {
-    CheckKind::Dns { query: query.into(), record: RecordType::A, rcode: vec![Rcode::NoError], answer: None }
+    CheckKind::Dns {
+        query: query.into(),
+        record: RecordType::A,
+        rcode: vec![Rcode::NoError],
+        answer: None,
+    }
 }
 
 fn http_check(path: &str) -> CheckKind {
@@ -54,7 +67,9 @@ fn http_check(path: &str) -> CheckKind {
 #[test]
 fn derives_missing_heartbeat_or_lease() {
     let timing = |text: &str| {
-        let Timing { heartbeat, lease, .. } = accept(&format!("{SMALL}timing: {{ {text} }}\n")).timing;
+        let Timing {
+            heartbeat, lease, ..
+        } = accept(&format!("{SMALL}timing: {{ {text} }}\n")).timing;
         (heartbeat.as_millis(), lease.as_millis())
     };
     assert_eq!(timing("drain_timeout: 1m"), (100, 800));
@@ -68,8 +83,12 @@ fn derives_missing_heartbeat_or_lease() {
 
 #[test]
 fn single_mode_accepts_host_weights() {
-    let service = "services: [{ name: dns, ports: [53], mode: single, hosts: [{ name: ns1, weight: 3 }] }]\n";
-    assert_eq!(accept(&format!("{SMALL}{service}")).services[0].hosts[0].weight, Some(3));
+    let service =
+        "services: [{ name: dns, ports: [53], mode: single, hosts: [{ name: ns1, weight: 3 }] }]\n";
+    assert_eq!(
+        accept(&format!("{SMALL}{service}")).services[0].hosts[0].weight,
+        Some(3)
+    );
 }
 
 /// Parses the specification's example verbatim.
@@ -80,8 +99,14 @@ fn parses_spec_example() {
         ports: vec![PortRange::single(53)],
         protocols: vec![Protocol::Tcp, Protocol::Udp],
         hosts: vec![
-            ServiceHost { name: "ns1".into(), weight: None },
-            ServiceHost { name: "ns2".into(), weight: Some(3) },
+            ServiceHost {
+                name: "ns1".into(),
+                weight: None,
+            },
+            ServiceHost {
+                name: "ns2".into(),
+                weight: Some(3),
+            },
         ],
         vips: vec![ip("192.0.2.53")],
         check: vec![check(dns_check("example.org"), None)],
@@ -99,7 +124,13 @@ fn parses_spec_example() {
         name: "vpn".into(),
         ports: vec![PortRange::single(51820)],
         protocols: vec![Protocol::Udp],
-        check: vec![check(CheckKind::Exec { command, user: Some("nobody".into()) }, None)],
+        check: vec![check(
+            CheckKind::Exec {
+                command,
+                user: Some("nobody".into()),
+            },
+            None,
+        )],
         ..Service::default()
     };
     let mail = Service {
@@ -134,7 +165,9 @@ fn parses_spec_example() {
             weight: 1,
             accept_apply: true,
         }],
-        metrics: Some(Metrics { listen: "127.0.0.1:9946".parse().unwrap() }),
+        metrics: Some(Metrics {
+            listen: "127.0.0.1:9946".parse().unwrap(),
+        }),
         sync: None,
         ipvs_timeouts: None,
         xdp: Xdp::Off,
@@ -147,8 +180,14 @@ fn parses_spec_example() {
 }
 
 fn contract_backends() -> Backends {
-    let server =
-        |address| Server { address, port: None, weight: 1, u_threshold: 0, l_threshold: 0, check: None };
+    let server = |address| Server {
+        address,
+        port: None,
+        weight: 1,
+        u_threshold: 0,
+        l_threshold: 0,
+        check: None,
+    };
     let at = |address| server(ServerAddress::Ip(ip(address)));
     Backends {
         method: Method::Direct,
@@ -159,16 +198,30 @@ fn contract_backends() -> Backends {
         persistence: Some(Duration::from_secs(300)),
         netmask: Some(Netmask::V4(24)),
         fwmark: Some(7),
-        gateway: Some(Gateway { address: ip("10.0.0.254"), interface: "eth1".into() }),
+        gateway: Some(Gateway {
+            address: ip("10.0.0.254"),
+            interface: "eth1".into(),
+        }),
         snat: false,
         test_client: None,
         quorum: Quorum::Servers(1),
-        sorry: Some(SorryServer { address: ServerAddress::Ip(ip("192.0.2.99")), port: None }),
+        sorry: Some(SorryServer {
+            address: ServerAddress::Ip(ip("192.0.2.99")),
+            port: None,
+        }),
         slow_start: Some(Duration::from_secs(30)),
         inhibit_on_failure: true,
         servers: vec![
-            Server { weight: 2, u_threshold: 5000, l_threshold: 4000, ..at("192.0.2.21") },
-            Server { port: Some(2525), ..at("192.0.2.22") },
+            Server {
+                weight: 2,
+                u_threshold: 5000,
+                l_threshold: 4000,
+                ..at("192.0.2.21")
+            },
+            Server {
+                port: Some(2525),
+                ..at("192.0.2.22")
+            },
             server(ServerAddress::Local),
         ],
         check: Some(check(CheckKind::Smtp { host: None }, None)),
@@ -180,9 +233,11 @@ fn contract_backends() -> Backends {
 fn spec_example_reports_ineffective_keys() {
     let not_yet = accept(include_str!("contract.yaml")).ineffective_keys();
     let keys: Vec<&str> = not_yet.iter().map(|not_yet| not_yet.key.as_str()).collect();
-    for key in
-        ["services[0].hosts[1]", "services[3].backends.gateway", "services[3].backends.servers[1].port"]
-    {
+    for key in [
+        "services[0].hosts[1]",
+        "services[3].backends.gateway",
+        "services[3].backends.servers[1].port",
+    ] {
         assert!(keys.contains(&key), "{keys:?}");
     }
     assert_eq!(keys.len(), 3, "{keys:?}");
@@ -208,13 +263,18 @@ services: []
 }
 
 fn examples(folder: &str) -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples").join(folder);
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../../examples")
+        .join(folder);
     // The folder may not exist if there are no unsupported examples left.
     let mut files: Vec<PathBuf> = fs::read_dir(folder)
         .into_iter()
         .flatten()
         .map(|entry| entry.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|extension| extension == "yaml"))
+        .filter(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == "yaml")
+        })
         .collect();
     files.sort();
     files
@@ -253,7 +313,11 @@ fn future_examples_parse_and_are_marked_unsupported() {
         let text = fs::read_to_string(&file).unwrap();
         assert!(text.starts_with("# Not yet"), "{}", file.display());
         let config = accept(&text);
-        assert!(!config.ineffective_keys().is_empty(), "{} runs: move it up", file.display());
+        assert!(
+            !config.ineffective_keys().is_empty(),
+            "{} runs: move it up",
+            file.display()
+        );
         assert_eq!(accept(&config.to_yaml()), config, "{}", file.display());
     }
 }
@@ -286,18 +350,30 @@ services:
             "services[1].backends.sorry.port",
         ]
     );
-    assert!(not_yet.iter().all(|not_yet| not_yet.why.contains("; ")), "each says what to do instead");
+    assert!(
+        not_yet.iter().all(|not_yet| not_yet.why.contains("; ")),
+        "each says what to do instead"
+    );
 }
 
 #[test]
 fn auto_engine_uses_nftables_unless_ipvs_is_required() {
     let chosen = |backends: &str| {
         let service = format!(
-            "services: [{{ name: web, ports: [80], backends: {{ {backends}, servers: [{{ address: 192.0.2.21 }}] }} }}]\n"
+            "services: [{{ name: web, ports: [80], backends: {{ {backends}, servers: [{{ address: \
+             192.0.2.21 }}] }} }}]\n"
         );
-        accept(&format!("{SMALL}{service}")).services[0].backends.as_ref().unwrap().effective_engine()
+        accept(&format!("{SMALL}{service}")).services[0]
+            .backends
+            .as_ref()
+            .unwrap()
+            .effective_engine()
     };
-    for backends in ["method: direct", "method: nat, scheduler: wrr", "method: nat, persistence: 300s"] {
+    for backends in [
+        "method: direct",
+        "method: nat, scheduler: wrr",
+        "method: nat, persistence: 300s",
+    ] {
         assert_eq!(chosen(backends), Engine::Nft, "{backends}");
     }
     for backends in [
@@ -317,7 +393,13 @@ fn ignores_bom_crlf_and_comments() {
     assert_eq!(accept(&SMALL.replace('\n', "\r\n")), expected);
     assert_eq!(accept(&format!("---\n{SMALL}...\n")), expected);
     let comments = "# one line of many\n".repeat(500);
-    assert_eq!(accept(&format!("{comments}{}", SMALL.replace('\n', &format!("\n{comments}")))), expected);
+    assert_eq!(
+        accept(&format!(
+            "{comments}{}",
+            SMALL.replace('\n', &format!("\n{comments}"))
+        )),
+        expected
+    );
 }
 
 #[test]
@@ -342,13 +424,20 @@ fn accepts_quoted_and_unquoted_addresses() {
         "\n- \"192.0.2.53\"\n- 2001:0DB8:0:0::53",
     ] {
         let text = SMALL.replace("[192.0.2.53]", vips);
-        assert_eq!(accept(&text).vips, [ip("192.0.2.53"), ip("2001:db8::53")], "{vips}");
+        assert_eq!(
+            accept(&text).vips,
+            [ip("192.0.2.53"), ip("2001:db8::53")],
+            "{vips}"
+        );
     }
 }
 
 #[test]
 fn names_are_not_coerced_to_booleans_or_numbers() {
-    let text = SMALL.replace("ns-ams", "no").replace("ns1", "007").replace("eth0", "off");
+    let text = SMALL
+        .replace("ns-ams", "no")
+        .replace("ns1", "007")
+        .replace("eth0", "off");
     let config = accept(&text);
     assert_eq!(config.cluster, "no");
     assert_eq!(config.hosts[0].name, "007");
@@ -384,8 +473,16 @@ services:
   - { name: default, check: { type: tcp, port: 22, interval: 200ms } }
 ";
     let config = accept(text);
-    assert_eq!(config.mac.to_string(), "02:bf:00:00:00:53", "from the IPv6 VIP");
-    assert_eq!(config.services[2].check[0].timeout, ms(200), "never above the interval");
+    assert_eq!(
+        config.mac.to_string(),
+        "02:bf:00:00:00:53",
+        "from the IPv6 VIP"
+    );
+    assert_eq!(
+        config.services[2].check[0].timeout,
+        ms(200),
+        "never above the interval"
+    );
     assert_eq!(config.host("A").unwrap().name, "a");
     assert_eq!(config.host("c"), None);
 }
@@ -395,14 +492,20 @@ fn limits_are_inclusive() {
     let timing = |heartbeat: &str, lease: &str, drain: &str| {
         SMALL.replace(
             "hosts:",
-            &format!("timing: {{ heartbeat: {heartbeat}, lease: {lease}, drain_timeout: {drain} }}\nhosts:"),
+            &format!(
+                "timing: {{ heartbeat: {heartbeat}, lease: {lease}, drain_timeout: {drain} \
+                 }}\nhosts:"
+            ),
         )
     };
     accept(&timing("10ms", "50ms", "0s"));
     accept(&timing("10s", "60s", "24h"));
     assert!(parse("f", &timing("10ms", "49ms", "0s")).is_err());
     for slices in [16, 4096] {
-        assert_eq!(accept(&SMALL.replace("hosts:", &format!("slices: {slices}\nhosts:"))).slices, slices);
+        assert_eq!(
+            accept(&SMALL.replace("hosts:", &format!("slices: {slices}\nhosts:"))).slices,
+            slices
+        );
     }
     let many: String = (1..=64)
         .map(|i| {
@@ -427,7 +530,11 @@ fn track_is_printed_only_when_not_default() {
     let without = printed("");
     assert!(!without.1.contains("track"), "{}", without.1);
     assert_eq!(printed("    track: auto\n"), without);
-    for (word, track) in [("always", Track::Always), ("sessions", Track::Sessions), ("never", Track::Never)] {
+    for (word, track) in [
+        ("always", Track::Always),
+        ("sessions", Track::Sessions),
+        ("never", Track::Never),
+    ] {
         let (read, text) = printed(&format!("    track: {word}\n"));
         assert_eq!(read, track);
         assert!(text.contains(&format!("    track: {word}\n")), "{text}");
@@ -460,12 +567,30 @@ fn service_hosts_keep_preference_order() {
          - { name: c, ports: [3], hosts: [ns1, ns2, ns3], preempt: false }\n\
          - { name: d, ports: [4], hosts: [ns1, ns2, { name: ns3, weight: 0 }] }\n",
     );
-    let host = |name: &str, weight| ServiceHost { name: name.into(), weight };
-    assert_eq!(read[0].hosts, [host("ns3", None), host("Ns2", None)], "spelt as in `hosts`");
+    let host = |name: &str, weight| ServiceHost {
+        name: name.into(),
+        weight,
+    };
+    assert_eq!(
+        read[0].hosts,
+        [host("ns3", None), host("Ns2", None)],
+        "spelt as in `hosts`"
+    );
     assert!(read[0].preempt && !read[1].preempt && !read[2].preempt);
-    assert_eq!(read[1].hosts, [host("Ns2", None), host("ns1", Some(0)), host("ns3", None)]);
-    assert_eq!(read[2].hosts, [], "all in the definition's order is the same as none");
-    assert_eq!(read[3].hosts.len(), 3, "a weight of its own stays, since weights change at run time");
+    assert_eq!(
+        read[1].hosts,
+        [host("Ns2", None), host("ns1", Some(0)), host("ns3", None)]
+    );
+    assert_eq!(
+        read[2].hosts,
+        [],
+        "all in the definition's order is the same as none"
+    );
+    assert_eq!(
+        read[3].hosts.len(),
+        3,
+        "a weight of its own stays, since weights change at run time"
+    );
 }
 
 #[test]
@@ -475,7 +600,10 @@ fn service_affinity_defaults_to_cluster_affinity() {
          - { name: b, ports: [2], affinity: client-port, all_failed: silent }\n\
          - { name: c, ports: [3], affinity: network, all_failed: serve }\n",
     );
-    let found: Vec<_> = read.iter().map(|service| (service.affinity, service.all_failed)).collect();
+    let found: Vec<_> = read
+        .iter()
+        .map(|service| (service.affinity, service.all_failed))
+        .collect();
     assert_eq!(
         found,
         [
@@ -494,10 +622,15 @@ fn ports_are_unique_per_vip() {
          - { name: c, ports: [54], vips: [192.0.2.54, 192.0.2.53] }\n",
     );
     assert_eq!(read[0].vips, [ip("192.0.2.54")]);
-    assert_eq!(read[2].vips, Vec::<IpAddr>::new(), "all of them is the same as none");
+    assert_eq!(
+        read[2].vips,
+        Vec::<IpAddr>::new(),
+        "all of them is the same as none"
+    );
     for clash in ["[192.0.2.54]", "[192.0.2.53, 192.0.2.54]"] {
         let second = format!(
-            "- {{ name: a, ports: [50-60], vips: [192.0.2.54] }}\n- {{ name: b, ports: [53], vips: {clash} }}\n"
+            "- {{ name: a, ports: [50-60], vips: [192.0.2.54] }}\n- {{ name: b, ports: [53], \
+             vips: {clash} }}\n"
         );
         assert!(parse("f", &with_services(&second)).is_err(), "{clash}");
     }
@@ -509,11 +642,19 @@ fn parses_every_check_type() {
         let read = services(&format!("- name: s\n  ports: [1]\n  check: {text}\n"));
         read.into_iter().next().unwrap().check.remove(0).kind
     };
-    let tls = |name: Option<&str>| TlsOptions { name: name.map(Into::into), ..TlsOptions::default() };
+    let tls = |name: Option<&str>| TlsOptions {
+        name: name.map(Into::into),
+        ..TlsOptions::default()
+    };
     assert_eq!(read("{ type: tls }"), CheckKind::Tls { tls: tls(None) });
     assert_eq!(
         read("{ type: tls, host: ns.example.org, ca: ca.pem }"),
-        CheckKind::Tls { tls: TlsOptions { ca: Some("ca.pem".into()), ..tls(Some("ns.example.org")) } }
+        CheckKind::Tls {
+            tls: TlsOptions {
+                ca: Some("ca.pem".into()),
+                ..tls(Some("ns.example.org"))
+            }
+        }
     );
     for (host, name) in [
         ("www.example.org:8443", "www.example.org"),
@@ -521,12 +662,16 @@ fn parses_every_check_type() {
         ("192.0.2.1", "192.0.2.1"),
     ] {
         let text = format!(
-            "{{ type: https, host: {host}, verify: false, header: \"X-Id:  a: b \", body: \"ok\\\"\" }}"
+            "{{ type: https, host: {host}, verify: false, header: \"X-Id:  a: b \", body: \
+             \"ok\\\"\" }}"
         );
         assert_eq!(
             read(&text),
             CheckKind::Http {
-                tls: Some(TlsOptions { verify: false, ..tls(Some(name)) }),
+                tls: Some(TlsOptions {
+                    verify: false,
+                    ..tls(Some(name))
+                }),
                 path: "/".into(),
                 host: Some(host.trim_matches('"').into()),
                 status: Vec::new(),
@@ -541,7 +686,8 @@ fn parses_every_check_type() {
         ("200-299", vec![200..=299]),
         ("[204, 300-399]", vec![204..=204, 300..=399]),
     ] {
-        let CheckKind::Http { status, .. } = read(&format!("{{ type: http, status: {text} }}")) else {
+        let CheckKind::Http { status, .. } = read(&format!("{{ type: http, status: {text} }}"))
+        else {
             panic!()
         };
         assert_eq!(status, statuses);
@@ -567,7 +713,9 @@ fn parses_every_check_type() {
     assert_eq!(read("{ type: smtp }"), CheckKind::Smtp { host: None });
     assert_eq!(
         read("{ type: smtp, host: mx.example.org }"),
-        CheckKind::Smtp { host: Some("mx.example.org".into()) }
+        CheckKind::Smtp {
+            host: Some("mx.example.org".into())
+        }
     );
     assert_eq!(
         read("{ type: exec, command: [/bin/sh, -c, \"a\\n\\tb\", 80, \"\"], user: nobody }"),
@@ -576,7 +724,8 @@ fn parses_every_check_type() {
             user: Some("nobody".into()),
         }
     );
-    let default = services("- { name: default, check: { type: exec, command: [/bin/true], user: 65534 } }\n");
+    let default =
+        services("- { name: default, check: { type: exec, command: [/bin/true], user: 65534 } }\n");
     assert_eq!(default[0].check[0].port, None, "a command needs no port");
 }
 
@@ -594,7 +743,16 @@ fn parses_ipv4_and_ipv6_persistence_masks() {
     assert_eq!(masked("255.255.255.255"), Some(Netmask::V4(32)));
     assert_eq!(masked("128.0.0.0"), Some(Netmask::V4(1)));
     assert_eq!(masked("64"), Some(Netmask::V6(64)));
-    for wrong in ["0.0.0.0", "255.0.255.0", "0.0.0.255", "0", "129", "+64", "064", "/24"] {
+    for wrong in [
+        "0.0.0.0",
+        "255.0.255.0",
+        "0.0.0.255",
+        "0",
+        "129",
+        "+64",
+        "064",
+        "/24",
+    ] {
         assert_eq!(masked(wrong), None, "{wrong}");
     }
 }
@@ -607,10 +765,15 @@ fn follower_inherits_settings_without_printing_them() {
         TWO_HOSTS
     );
     let config = accept(&text);
-    let [rest, vpn, web, ftp] = &config.services[..] else { panic!("{config:?}") };
+    let [rest, vpn, web, ftp] = &config.services[..] else {
+        panic!("{config:?}")
+    };
     assert_eq!((rest.mode, &rest.hosts), (vpn.mode, &vpn.hosts));
     assert_eq!((ftp.mode, ftp.affinity), (web.mode, web.affinity));
     let printed = config.to_yaml();
-    assert!(printed.contains("  - name: default\n    follows: vpn\n  - name: vpn"), "{printed}");
+    assert!(
+        printed.contains("  - name: default\n    follows: vpn\n  - name: vpn"),
+        "{printed}"
+    );
     assert_eq!(accept(&printed), config);
 }

@@ -55,7 +55,11 @@ fn invalid_configs_produce_expected_errors() {
 #[test]
 fn golden_files_are_complete() {
     let broken = stems("yaml");
-    assert_eq!(broken, stems("txt"), "a .yaml without .txt, or the other way round");
+    assert_eq!(
+        broken,
+        stems("txt"),
+        "a .yaml without .txt, or the other way round"
+    );
     assert!(broken.len() >= 70, "{} broken definitions", broken.len());
 }
 
@@ -67,8 +71,14 @@ fn problem_positions_are_sorted_and_within_the_file() {
         let places: Vec<(usize, usize)> = problems.iter().map(|p| (p.line, p.column)).collect();
         assert!(places.is_sorted(), "{stem}: {places:?}");
         for (line, column) in places {
-            let width = text.lines().nth(line - 1).map_or(0, |line| line.chars().count());
-            assert!(column <= width + 1, "{stem}: {line}:{column} is outside of the file");
+            let width = text
+                .lines()
+                .nth(line - 1)
+                .map_or(0, |line| line.chars().count());
+            assert!(
+                column <= width + 1,
+                "{stem}: {line}:{column} is outside of the file"
+            );
         }
     }
 }

@@ -19,8 +19,11 @@ fn blocks(page: &str, opening: &str) -> Vec<String> {
     let mut lines = page.lines();
     while let Some(line) = lines.next() {
         if line.starts_with("```") {
-            let block: String =
-                lines.by_ref().take_while(|line| *line != "```").map(|line| format!("{line}\n")).collect();
+            let block: String = lines
+                .by_ref()
+                .take_while(|line| *line != "```")
+                .map(|line| format!("{line}\n"))
+                .collect();
             if line == format!("```{opening}") {
                 blocks.push(block);
             }
@@ -35,10 +38,16 @@ fn with(lines: &str) -> String {
         ("cluster", "cluster: a\n"),
         ("secret_file", "secret_file: s\n"),
         ("vips", "vips: [192.0.2.53, \"2001:db8::53\"]\n"),
-        ("hosts", "hosts: [{ name: ns1, gossip: \"192.0.2.91:7946\", interface: eth0 }]\n"),
+        (
+            "hosts",
+            "hosts: [{ name: ns1, gossip: \"192.0.2.91:7946\", interface: eth0 }]\n",
+        ),
     ];
-    let missing =
-        needed.iter().filter(|(key, _)| !lines.lines().any(|line| line.starts_with(&format!("{key}:"))));
+    let missing = needed.iter().filter(|(key, _)| {
+        !lines
+            .lines()
+            .any(|line| line.starts_with(&format!("{key}:")))
+    });
     missing.map(|(_, line)| *line).collect::<String>() + lines
 }
 
@@ -64,16 +73,32 @@ fn documented_examples_are_valid() {
         let text: String = text
             .lines()
             .map(|line| {
-                line.strip_prefix("   ").filter(|_| page.contains("mode")).unwrap_or(line).to_owned() + "\n"
+                line.strip_prefix("   ")
+                    .filter(|_| page.contains("mode"))
+                    .unwrap_or(line)
+                    .to_owned()
+                    + "\n"
             })
             .collect();
         for block in blocks(&text, "yaml") {
-            let text = match block.lines().next().unwrap().trim_start().split(':').next().unwrap() {
-                "backends" => with(&format!("services:\n  - name: web\n    ports: [80]\n{block}")),
+            let text = match block
+                .lines()
+                .next()
+                .unwrap()
+                .trim_start()
+                .split(':')
+                .next()
+                .unwrap()
+            {
+                "backends" => with(&format!(
+                    "services:\n  - name: web\n    ports: [80]\n{block}"
+                )),
                 "check" if page.contains("director") => with(&format!(
                     "services:\n  - name: web\n    ports: [80]\n    backends:\n      method: direct\n{block}"
                 )),
-                "check" => with(&format!("services:\n  - name: web\n    ports: [80]\n{block}")),
+                "check" => with(&format!(
+                    "services:\n  - name: web\n    ports: [80]\n{block}"
+                )),
                 _ => with(&block),
             };
             let config = parse(page, &text).unwrap_or_else(|problems| panic!("{problems}"));
@@ -98,7 +123,10 @@ fn documented_defaults_match_the_code() {
         if !keys {
             continue;
         }
-        let Some((key, rest)) = line.strip_prefix("| `").and_then(|row| row.split_once("` | `")) else {
+        let Some((key, rest)) = line
+            .strip_prefix("| `")
+            .and_then(|row| row.split_once("` | `"))
+        else {
             continue;
         };
         let default = rest.split('`').next().unwrap();
@@ -110,12 +138,17 @@ fn documented_defaults_match_the_code() {
             "## Top level" => with(&format!("{line}\n")),
             "## `timing`" => with(&format!(
                 "timing: {{ {} }}\n",
-                own("drain_timeout: 10m", if key == "drain_timeout" { "" } else { line })
+                own(
+                    "drain_timeout: 10m",
+                    if key == "drain_timeout" { "" } else { line }
+                )
             )),
             "## `hosts`" => with(&format!(
                 "hosts: [{{ name: a, gossip: \"192.0.2.91:7946\", interface: eth0, {line} }}]\n"
             )),
-            "## `services`" => with(&format!("services: [{{ name: web, ports: [80], {line} }}]\n")),
+            "## `services`" => with(&format!(
+                "services: [{{ name: web, ports: [80], {line} }}]\n"
+            )),
             "### `check`" if key == "start_period" => with(&format!(
                 "services: [{{ name: web, ports: [80], mode: single, check: {{ {} }} }}]\n",
                 own("type: tcp, active_only: true", line)
@@ -128,7 +161,8 @@ fn documented_defaults_match_the_code() {
                     _ => "type: tcp",
                 };
                 with(&format!(
-                    "services: [{{ name: web, ports: [80], backends: {{ method: nat, servers: [{{ address: 192.0.2.21 }}], check: {{ {} }} }} }}]\n",
+                    "services: [{{ name: web, ports: [80], backends: {{ method: nat, servers: [{{ \
+                     address: 192.0.2.21 }}], check: {{ {} }} }} }}]\n",
                     own(kind, line)
                 ))
             }
@@ -136,17 +170,26 @@ fn documented_defaults_match_the_code() {
                 let method = if key == "tunnel" { "tunnel" } else { "nat" };
                 with(&format!(
                     "services: [{{ name: web, ports: [80], backends: {{ {} }} }}]\n",
-                    own(&format!("method: {method}, servers: [{{ address: 192.0.2.21 }}]"), line)
+                    own(
+                        &format!("method: {method}, servers: [{{ address: 192.0.2.21 }}]"),
+                        line
+                    )
                 ))
             }
             "An entry of `servers`:" => with(&format!(
-                "services: [{{ name: web, ports: [80], backends: {{ method: nat, servers: [{{ {} }}] }} }}]\n",
+                "services: [{{ name: web, ports: [80], backends: {{ method: nat, servers: [{{ {} \
+                 }}] }} }}]\n",
                 own("address: 192.0.2.21", line)
             )),
             _ => panic!("{section} has a default for {key}"),
         };
-        let read = |line: &str| parse(key, &text(line)).unwrap_or_else(|problems| panic!("{problems}"));
-        assert_eq!(read(&format!("{key}: {default}")), read(""), "{key} {section}");
+        let read =
+            |line: &str| parse(key, &text(line)).unwrap_or_else(|problems| panic!("{problems}"));
+        assert_eq!(
+            read(&format!("{key}: {default}")),
+            read(""),
+            "{key} {section}"
+        );
         found += 1;
     }
     assert!(found > 30, "{found}");
@@ -157,5 +200,8 @@ fn documented_errors_match_the_output() {
     let page = page();
     let (broken, told) = (blocks(&page, "yaml broken"), blocks(&page, "text"));
     assert_eq!((broken.len(), told.len()), (1, 1));
-    assert_eq!(format!("{}\n", parse("cluster.yaml", &broken[0]).unwrap_err()), told[0]);
+    assert_eq!(
+        format!("{}\n", parse("cluster.yaml", &broken[0]).unwrap_err()),
+        told[0]
+    );
 }

@@ -55,20 +55,32 @@ fn rejects_duplicated_lines() {
 
 /// Parses the text and asserts that every problem points into the file and is safe to print on a terminal.
 fn assert_problems_are_well_formed(text: &str) {
-    let Err(problems) = parse("f", text) else { return };
+    let Err(problems) = parse("f", text) else {
+        return;
+    };
     assert!(problems.len() > 0);
     let mut last = (0, 0);
     for problem in &problems {
         assert!((problem.line, problem.column) >= last, "{problems}");
         last = (problem.line, problem.column);
         assert!(problem.line >= 1 && problem.column >= 1, "{problem}");
-        assert!(problem.line <= text.matches(['\n', '\r']).count() + 1, "{problem}\n{text:?}");
+        assert!(
+            problem.line <= text.matches(['\n', '\r']).count() + 1,
+            "{problem}\n{text:?}"
+        );
     }
     for problem in &problems {
-        assert!(problem.message().chars().count() < 600, "{}", problem.message());
+        assert!(
+            problem.message().chars().count() < 600,
+            "{}",
+            problem.message()
+        );
     }
     let told = problems.to_string();
-    assert!(!told.chars().any(|c| c.is_control() && c != '\n'), "{told:?}");
+    assert!(
+        !told.chars().any(|c| c.is_control() && c != '\n'),
+        "{told:?}"
+    );
 }
 
 /// Tests inputs that are designed to be expensive. The limits apply to the text size, the number of nodes after alias
@@ -79,17 +91,32 @@ fn yaml_bombs_hit_resource_limits() {
     let mut bombs: BTreeMap<&str, String> = BTreeMap::new();
     let levels = |last: char| -> String {
         ('b'..=last)
-            .map(|c| format!("{c}: &{c} [{}]\n", vec![format!("*{}", char::from(c as u8 - 1)); 10].join(",")))
+            .map(|c| {
+                format!(
+                    "{c}: &{c} [{}]\n",
+                    vec![format!("*{}", char::from(c as u8 - 1)); 10].join(",")
+                )
+            })
             .collect()
     };
-    bombs.insert("aliases", format!("a: &a [x,x,x,x,x,x,x,x,x,x]\n{}", levels('z')));
+    bombs.insert(
+        "aliases",
+        format!("a: &a [x,x,x,x,x,x,x,x,x,x]\n{}", levels('z')),
+    );
     bombs.insert("flow nesting", "[".repeat(500_000));
     bombs.insert("mapping nesting", "{a: ".repeat(200_000));
     bombs.insert("block nesting", "- ".repeat(500_000));
-    bombs.insert("stairs", (0..1000).map(|i| format!("{}a:\n", " ".repeat(i))).collect());
+    bombs.insert(
+        "stairs",
+        (0..1000)
+            .map(|i| format!("{}a:\n", " ".repeat(i)))
+            .collect(),
+    );
     bombs.insert(
         "nested anchors",
-        (0..30).map(|i| format!("{}- &a{i}\n", " ".repeat(i))).collect::<String>()
+        (0..30)
+            .map(|i| format!("{}- &a{i}\n", " ".repeat(i)))
+            .collect::<String>()
             + &" ".repeat(40)
             + "["
             + &"x,".repeat(50_000)
@@ -98,18 +125,29 @@ fn yaml_bombs_hit_resource_limits() {
     bombs.insert(
         "alias chain",
         "a:\n- &a0 x\n".to_owned()
-            + &(1..20_000).map(|i| format!("- &a{i} [*a{}]\n", i - 1)).collect::<String>(),
+            + &(1..20_000)
+                .map(|i| format!("- &a{i} [*a{}]\n", i - 1))
+                .collect::<String>(),
     );
     bombs.insert("too large", "#".repeat(MAX_TEXT_BYTES + 1));
-    bombs.insert("too many values", format!("vips: [{}]", "x,".repeat(200_000)));
+    bombs.insert(
+        "too many values",
+        format!("vips: [{}]", "x,".repeat(200_000)),
+    );
     for (name, text) in bombs {
         let problems = parse("bomb", &text).unwrap_err();
         let told = problems.to_string();
         assert!(
-            ["at most", "reasonable size", "nested 32 deep"].iter().any(|budget| told.contains(budget)),
+            ["at most", "reasonable size", "nested 32 deep"]
+                .iter()
+                .any(|budget| told.contains(budget)),
             "{name}: {told:.300}"
         );
-        assert_eq!(problems.len(), 1, "{name}: nothing is read past a spent budget");
+        assert_eq!(
+            problems.len(),
+            1,
+            "{name}: nothing is read past a spent budget"
+        );
     }
 }
 
@@ -117,7 +155,14 @@ fn yaml_bombs_hit_resource_limits() {
 #[test]
 fn report_of_large_invalid_input_is_bounded() {
     let keys: String = (0..30_000).map(|i| format!("key{i}: x\n")).collect();
-    assert_eq!(parse("f", &keys).unwrap_err().len(), 100 + 1, "the first errors, and a line about the rest");
+    assert_eq!(
+        parse("f", &keys).unwrap_err().len(),
+        100 + 1,
+        "the first errors, and a line about the rest"
+    );
     let long = format!("cluster: {}\n", "x".repeat(1_000_000));
-    assert!(parse("f", &long).unwrap_err().to_string().len() < 2_000, "values and lines are cut");
+    assert!(
+        parse("f", &long).unwrap_err().to_string().len() < 2_000,
+        "values and lines are cut"
+    );
 }

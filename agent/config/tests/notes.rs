@@ -7,16 +7,27 @@ use crate::common::{TWO_HOSTS, accept};
 fn warns_about_missing_companion_ports() {
     let told = |services: &str| {
         let config = accept(&format!("{TWO_HOSTS}services: [{services}]\n"));
-        let told = config.companions().into_iter().map(|it| format!("{}: {}", it.service, it.advice));
+        let told = config
+            .companions()
+            .into_iter()
+            .map(|it| format!("{}: {}", it.service, it.advice));
         told.collect::<Vec<_>>()
     };
-    assert_eq!(told("{ name: ftp, ports: [20, 21] }"), ["ftp: add `follows: default` to ftp"]);
+    assert_eq!(
+        told("{ name: ftp, ports: [20, 21] }"),
+        ["ftp: add `follows: default` to ftp"]
+    );
     assert_eq!(
         told("{ name: web, ports: [80, 443] }, { name: dns, ports: [53], protocols: [udp, tcp] }"),
         [""; 0]
     );
-    let ipsec = |protocols: &str| format!("{{ name: ipsec, ports: [500, 4500], protocols: [{protocols}] }}");
-    assert_eq!(told(&ipsec("udp")), ["ipsec: add `esp` to the `protocols` of ipsec"]);
+    let ipsec = |protocols: &str| {
+        format!("{{ name: ipsec, ports: [500, 4500], protocols: [{protocols}] }}")
+    };
+    assert_eq!(
+        told(&ipsec("udp")),
+        ["ipsec: add `esp` to the `protocols` of ipsec"]
+    );
     assert_eq!(told(&ipsec("udp, esp")), [""; 0]);
     for right in [
         "{ name: ftp, ports: [20, 21], follows: default }",
@@ -24,25 +35,35 @@ fn warns_about_missing_companion_ports() {
         "{ name: ftp, ports: [20, 21] }, { name: data, ports: [40000-40100], follows: ftp }",
         "{ name: ftp, ports: [20, 21], mode: 'off' }",
         "{ name: all, ports: [1-65535], protocols: [tcp, udp], mode: single }",
-        "{ name: vpn, ports: [500, 4500], protocols: [udp], mode: single }, { name: default, follows: vpn }",
-        "{ name: vpn, ports: [500, 4500], protocols: [udp], mode: single }, { name: default, mode: single }",
+        "{ name: vpn, ports: [500, 4500], protocols: [udp], mode: single }, { name: default, \
+         follows: vpn }",
+        "{ name: vpn, ports: [500, 4500], protocols: [udp], mode: single }, { name: default, \
+         mode: single }",
     ] {
         assert_eq!(told(right), [""; 0], "{right}");
     }
     let vpn = "{ name: vpn, ports: [1194], protocols: [udp], mode: single }";
-    assert_eq!(told(vpn), ["vpn: add `- { name: default, follows: vpn }` to `services`"]);
+    assert_eq!(
+        told(vpn),
+        ["vpn: add `- { name: default, follows: vpn }` to `services`"]
+    );
 }
 
 #[test]
 fn unchecked_services_share_one_warning() {
     let told = |services: &str| {
         let config = accept(&format!("{TWO_HOSTS}services: [{services}]\n"));
-        config.notes().into_iter().map(|note| note.what).collect::<Vec<_>>()
+        config
+            .notes()
+            .into_iter()
+            .map(|note| note.what)
+            .collect::<Vec<_>>()
     };
     let web = "{ name: web, ports: [80], check: { type: tcp } }";
     assert_eq!(told(web), [""; 0]);
     let some = format!(
-        "{web}, {{ name: a, ports: [81] }}, {{ name: b, ports: [82] }}, {{ name: c, ports: [83], mode: 'off' }}"
+        "{web}, {{ name: a, ports: [81] }}, {{ name: b, ports: [82] }}, {{ name: c, ports: [83], \
+         mode: 'off' }}"
     );
     assert!(
         matches!(&told(&some)[..], [one] if one.starts_with("no health check for a, b:")),
@@ -50,7 +71,11 @@ fn unchecked_services_share_one_warning() {
         told(&some)
     );
     assert_eq!(accept(TWO_HOSTS).notes().len(), 1);
-    let alone: String = TWO_HOSTS.lines().take(5).map(|line| format!("{line}\n")).collect();
+    let alone: String = TWO_HOSTS
+        .lines()
+        .take(5)
+        .map(|line| format!("{line}\n"))
+        .collect();
     assert_eq!(accept(&alone).notes(), []);
 }
 
@@ -58,7 +83,10 @@ fn unchecked_services_share_one_warning() {
 fn warns_about_router_without_uplink_check() {
     let told = |more: &str| {
         let notes = accept(&format!("{TWO_HOSTS}router: true\n{more}")).notes();
-        notes.into_iter().map(|note| note.advice).collect::<Vec<_>>()
+        notes
+            .into_iter()
+            .map(|note| note.advice)
+            .collect::<Vec<_>>()
     };
     for unchecked in ["", "services: [{ name: default, track: sessions }]\n"] {
         assert!(
@@ -66,8 +94,8 @@ fn warns_about_router_without_uplink_check() {
             "{unchecked}"
         );
     }
-    let checked =
-        "services: [{ name: default, check: { type: exec, command: [/usr/bin/ping, 198.51.100.1] } }]\n";
+    let checked = "services: [{ name: default, check: { type: exec, command: [/usr/bin/ping, \
+                   198.51.100.1] } }]\n";
     assert_eq!(told(checked), [""; 0]);
 }
 
@@ -76,8 +104,14 @@ fn warns_about_too_many_slices() {
     let advice = |services: u16, slices: u32| {
         let service = |n| format!("  - {{ name: s{n}, ports: [{}] }}\n", 10_000 + n);
         let services: String = (0..services).map(service).collect();
-        let notes = accept(&format!("{TWO_HOSTS}slices: {slices}\nservices:\n{services}")).notes();
-        notes.into_iter().find(|note| note.what.contains("slices each")).map(|note| note.advice)
+        let notes = accept(&format!(
+            "{TWO_HOSTS}slices: {slices}\nservices:\n{services}"
+        ))
+        .notes();
+        notes
+            .into_iter()
+            .find(|note| note.what.contains("slices each"))
+            .map(|note| note.advice)
     };
     assert_eq!((advice(64, 1024), advice(16, 4096)), (None, None));
     assert!(advice(17, 4096).is_some_and(|advice| advice.contains("`slices: 2048`")));
@@ -87,23 +121,40 @@ fn warns_about_too_many_slices() {
 #[test]
 fn warns_about_too_many_real_servers() {
     let is_told = |each: u8| {
-        let servers: Vec<String> = (1..=each).map(|n| format!("{{ address: 10.0.0.{n} }}")).collect();
+        let servers: Vec<String> = (1..=each)
+            .map(|n| format!("{{ address: 10.0.0.{n} }}"))
+            .collect();
         let backends = format!("{{ method: direct, servers: [{}] }}", servers.join(", "));
-        let service = |n| format!("  - {{ name: s{n}, ports: [{}], backends: {backends} }}\n", 10_000 + n);
+        let service = |n| {
+            format!(
+                "  - {{ name: s{n}, ports: [{}], backends: {backends} }}\n",
+                10_000 + n
+            )
+        };
         let services: String = (0..64).map(service).collect();
         let notes = accept(&format!("{TWO_HOSTS}services:\n{services}")).notes();
-        notes.iter().any(|note| note.what.starts_with(&format!("{} real servers", 64 * u32::from(each))))
+        notes.iter().any(|note| {
+            note.what
+                .starts_with(&format!("{} real servers", 64 * u32::from(each)))
+        })
     };
     assert_eq!((is_told(10), is_told(11)), (false, true));
 }
 
 #[test]
 fn majority_with_two_hosts_suggests_a_witness() {
-    let note = |text: String| accept(&text).notes().into_iter().find(|note| note.advice.contains("witness"));
+    let note = |text: String| {
+        accept(&text)
+            .notes()
+            .into_iter()
+            .find(|note| note.advice.contains("witness"))
+    };
     let pair = format!("partition: majority\n{TWO_HOSTS}");
     assert!(note(pair.clone()).is_some_and(|note| note.what.contains("the loss of ns1")));
     // The tie is broken by name, not by the order in the file.
-    assert!(note(pair.replace("ns1", "ns3")).is_some_and(|note| note.what.contains("the loss of ns2")));
+    assert!(
+        note(pair.replace("ns1", "ns3")).is_some_and(|note| note.what.contains("the loss of ns2"))
+    );
     let witness = "- { name: ns3, gossip: \"192.0.2.13:7946\", interface: eth0, weight: 0 }\n";
     assert_eq!(note(pair + witness), None);
     assert_eq!(note(TWO_HOSTS.to_owned()), None);
@@ -112,15 +163,20 @@ fn majority_with_two_hosts_suggests_a_witness() {
 #[test]
 fn warns_about_signal_check_without_user() {
     let is_noted = |keys: &str| {
-        let service = format!("services: [{{ name: web, ports: [80], check: {{ type: exec, {keys} }} }}]\n");
+        let service =
+            format!("services: [{{ name: web, ports: [80], check: {{ type: exec, {keys} }} }}]\n");
         accept(&format!("{TWO_HOSTS}{service}"))
             .notes()
             .iter()
             .any(|note| note.advice.contains("`user: root`"))
     };
     assert!(is_noted("command: [/usr/bin/killall, -0, haproxy]"));
-    assert!(is_noted("command: [/bin/sh, -c, 'kill -0 $(cat /run/haproxy.pid)']"));
-    assert!(!is_noted("command: [/usr/bin/killall, -0, haproxy], user: root"));
+    assert!(is_noted(
+        "command: [/bin/sh, -c, 'kill -0 $(cat /run/haproxy.pid)']"
+    ));
+    assert!(!is_noted(
+        "command: [/usr/bin/killall, -0, haproxy], user: root"
+    ));
     assert!(!is_noted("command: [/usr/bin/curl, -0, localhost]"));
     assert!(!is_noted("command: [/usr/bin/pgrep, haproxy]"));
 }

@@ -23,7 +23,14 @@ fn host_prefix_prints_as_no_prefix() {
     let bare = accept(&with_vips("[192.0.2.53, '2001:db8::53']"));
     let prefixed = accept(&with_vips("[192.0.2.53/32, '2001:db8::53/128']"));
     assert_eq!(prefixed, bare);
-    assert_eq!(prefixed.vips.iter().map(|vip| prefixed.prefix_length(*vip)).collect::<Vec<_>>(), [32, 128]);
+    assert_eq!(
+        prefixed
+            .vips
+            .iter()
+            .map(|vip| prefixed.prefix_length(*vip))
+            .collect::<Vec<_>>(),
+        [32, 128]
+    );
 }
 
 #[test]
@@ -31,25 +38,49 @@ fn prefix_length_is_kept_beside_the_address() {
     let bare = accept(&with_vips("[10.9.0.1, 10.9.1.255, '2001:db8::53']"));
     let config = accept(&with_vips("[10.9.0.1/24, 10.9.1.255/31, 2001:db8::53/64]"));
     assert_eq!((&config.vips, config.mac), (&bare.vips, bare.mac));
-    assert_eq!(config.vips.iter().map(|vip| config.prefix_length(*vip)).collect::<Vec<_>>(), [24, 31, 64]);
-    assert!(config.to_yaml().contains("\nvips: [10.9.0.1/24, 10.9.1.255/31, \"2001:db8::53/64\"]\n"));
+    assert_eq!(
+        config
+            .vips
+            .iter()
+            .map(|vip| config.prefix_length(*vip))
+            .collect::<Vec<_>>(),
+        [24, 31, 64]
+    );
+    assert!(
+        config
+            .to_yaml()
+            .contains("\nvips: [10.9.0.1/24, 10.9.1.255/31, \"2001:db8::53/64\"]\n")
+    );
 }
 
 #[test]
 fn client_certificate_is_printed() {
     let keys = "client_cert: client.pem, client_key: /etc/ssl/client.key";
-    let service = format!("services: [{{ name: web, ports: [443], check: {{ type: https, {keys} }} }}]\n");
+    let service =
+        format!("services: [{{ name: web, ports: [443], check: {{ type: https, {keys} }} }}]\n");
     let printed = accept(&format!("{TWO_HOSTS}{service}")).to_yaml();
     assert!(printed.contains(keys), "{printed}");
 }
 
 #[test]
 fn accept_apply_is_printed_only_when_false() {
-    let with =
-        |value: &str| accept(&TWO_HOSTS.replace("name: ns2,", &format!("name: ns2, accept_apply: {value},")));
+    let with = |value: &str| {
+        accept(&TWO_HOSTS.replace("name: ns2,", &format!("name: ns2, accept_apply: {value},")))
+    };
     assert_eq!(with("true").to_yaml(), accept(TWO_HOSTS).to_yaml());
-    assert_eq!(with("false").hosts.iter().map(|host| host.accept_apply).collect::<Vec<_>>(), [true, false]);
-    assert!(with("false").to_yaml().ends_with("    weight: 1\n    accept_apply: false\n"));
+    assert_eq!(
+        with("false")
+            .hosts
+            .iter()
+            .map(|host| host.accept_apply)
+            .collect::<Vec<_>>(),
+        [true, false]
+    );
+    assert!(
+        with("false")
+            .to_yaml()
+            .ends_with("    weight: 1\n    accept_apply: false\n")
+    );
 }
 
 #[test]

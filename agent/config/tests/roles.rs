@@ -15,12 +15,19 @@ fn database(keys: &str) -> ClusterConfig {
 }
 
 fn notes(keys: &str) -> String {
-    database(keys).notes().iter().map(ToString::to_string).collect()
+    database(keys)
+        .notes()
+        .iter()
+        .map(ToString::to_string)
+        .collect()
 }
 
 #[test]
 fn role_check_implies_silence_when_it_fails_everywhere() {
-    assert_eq!(database("check: { type: tcp, role: true }").services[0].all_failed, AllFailed::Silent);
+    assert_eq!(
+        database("check: { type: tcp, role: true }").services[0].all_failed,
+        AllFailed::Silent
+    );
 }
 
 #[test]
@@ -35,8 +42,14 @@ fn new_keys_survive_printing() {
 #[test]
 fn warns_if_clients_could_be_sent_to_a_replica() {
     assert!(notes("check: { type: exec, command: [/bin/x] }").contains("read-only replica"));
-    assert_eq!(notes("check: { type: exec, command: [/bin/x] }, all_failed: silent"), "");
-    assert_eq!(notes("check: { type: exec, command: [/bin/x], role: true }"), "");
+    assert_eq!(
+        notes("check: { type: exec, command: [/bin/x] }, all_failed: silent"),
+        ""
+    );
+    assert_eq!(
+        notes("check: { type: exec, command: [/bin/x], role: true }"),
+        ""
+    );
 }
 
 #[test]
@@ -48,7 +61,9 @@ fn warns_if_a_former_primary_could_take_its_clients_back() {
 #[test]
 fn warns_if_a_standby_hook_misses_a_role() {
     let hook = |when| {
-        notes(&format!("check: {{ type: tcp }}, role_hooks: [{{ when: [{when}], command: [/bin/x] }}]"))
+        notes(&format!(
+            "check: {{ type: tcp }}, role_hooks: [{{ when: [{when}], command: [/bin/x] }}]"
+        ))
     };
     assert!(hook("standby").contains("changes to `fault`"));
     assert_eq!([hook("standby, fault, stopped"), hook("active")], ["", ""]);
@@ -56,12 +71,22 @@ fn warns_if_a_standby_hook_misses_a_role() {
 
 #[test]
 fn list_of_one_check_is_printed_like_a_single_check() {
-    assert_eq!(database("check: [{ type: tcp }]").to_yaml(), database("check: { type: tcp }").to_yaml());
+    assert_eq!(
+        database("check: [{ type: tcp }]").to_yaml(),
+        database("check: { type: tcp }").to_yaml()
+    );
 }
 
 #[test]
 fn server_that_a_hook_starts_needs_a_check_for_the_active_host() {
     let hook = "role_hooks: [{ when: [active], command: [/bin/x] }]";
-    assert!(notes(hook).contains("active_only: true") && !notes(hook).contains("add a `check` to each"));
-    assert_eq!(notes(&format!("{hook}, check: {{ type: exec, command: [/bin/x], active_only: true }}")), "");
+    assert!(
+        notes(hook).contains("active_only: true") && !notes(hook).contains("add a `check` to each")
+    );
+    assert_eq!(
+        notes(&format!(
+            "{hook}, check: {{ type: exec, command: [/bin/x], active_only: true }}"
+        )),
+        ""
+    );
 }

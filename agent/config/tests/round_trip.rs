@@ -11,8 +11,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use onemac_config::{
-    Affinity, ClusterConfig, ConnectionSync, Host, IpvsTimeouts, Keyword, Link, MacAddr, Metrics, Partition,
-    Timing, Xdp, parse,
+    Affinity, ClusterConfig, ConnectionSync, Host, IpvsTimeouts, Keyword, Link, MacAddr, Metrics,
+    Partition, Timing, Xdp, parse,
 };
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::option;
@@ -33,15 +33,25 @@ fn millis(range: std::ops::RangeInclusive<u64>) -> impl Strategy<Value = Duratio
 fn address() -> impl Strategy<Value = IpAddr> {
     // Avoid all special-purpose address ranges.
     let v4 = (0x0b00_0000_u32..0x7f00_0000).prop_map(|bits| IpAddr::V4(Ipv4Addr::from_bits(bits)));
-    let v6 = any::<u64>()
-        .prop_map(|low| IpAddr::V6(Ipv6Addr::from_bits((0x2001_0db8_u128 << 96) | u128::from(low))));
+    let v6 = any::<u64>().prop_map(|low| {
+        IpAddr::V6(Ipv6Addr::from_bits(
+            (0x2001_0db8_u128 << 96) | u128::from(low),
+        ))
+    });
     prop_oneof![v4, v6]
 }
 
 /// Generates hosts with unique names and addresses in a single family, and at least one non-zero weight.
 fn hosts() -> BoxedStrategy<Vec<Host>> {
     let host = ("[!-~&&[^/:@%\"\\\\*]]{1,15}", 1..=u16::MAX, 0..=100_u8);
-    (btree_map("[a-z0-9]([a-z0-9-]{0,20}[a-z0-9])?(\\.[a-z0-9]{1,20})?", host, 1..9), any::<bool>())
+    (
+        btree_map(
+            "[a-z0-9]([a-z0-9-]{0,20}[a-z0-9])?(\\.[a-z0-9]{1,20})?",
+            host,
+            1..9,
+        ),
+        any::<bool>(),
+    )
         .prop_map(|(hosts, v4)| {
             let mut hosts: Vec<Host> = hosts
                 .into_iter()
@@ -53,9 +63,13 @@ fn hosts() -> BoxedStrategy<Vec<Host>> {
                     } else {
                         IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, i + 1))
                     };
-                    let reserved =
-                        ["lo", ".", "..", "all", "default", "onemac0"].contains(&interface.as_str());
-                    let interface = if reserved { "eth0".to_owned() } else { interface };
+                    let reserved = ["lo", ".", "..", "all", "default", "onemac0"]
+                        .contains(&interface.as_str());
+                    let interface = if reserved {
+                        "eth0".to_owned()
+                    } else {
+                        interface
+                    };
                     Host {
                         name,
                         gossip: SocketAddr::new(ip, port),
@@ -85,25 +99,50 @@ fn mac(link: Link) -> impl Strategy<Value = MacAddr> {
 fn timing() -> BoxedStrategy<Timing> {
     (10..=10_000_u64)
         .prop_flat_map(|heartbeat| {
-            (Just(Duration::from_millis(heartbeat)), millis(heartbeat * 5..=60_000), millis(0..=86_400_000))
+            (
+                Just(Duration::from_millis(heartbeat)),
+                millis(heartbeat * 5..=60_000),
+                millis(0..=86_400_000),
+            )
         })
         .prop_flat_map(|times| {
-            (Just(times), millis(0..=600_000), proptest::option::of(millis(0..=86_400_000)))
+            (
+                Just(times),
+                millis(0..=600_000),
+                proptest::option::of(millis(0..=86_400_000)),
+            )
         })
-        .prop_map(|((heartbeat, lease, drain_timeout), reset_after, stop_timeout)| {
-            let timing = Timing { heartbeat, lease, drain_timeout, reset_after, stop_timeout: None };
-            Timing { stop_timeout: stop_timeout.filter(|value| *value != timing.stop_timeout()), ..timing }
-        })
+        .prop_map(
+            |((heartbeat, lease, drain_timeout), reset_after, stop_timeout)| {
+                let timing = Timing {
+                    heartbeat,
+                    lease,
+                    drain_timeout,
+                    reset_after,
+                    stop_timeout: None,
+                };
+                Timing {
+                    stop_timeout: stop_timeout.filter(|value| *value != timing.stop_timeout()),
+                    ..timing
+                }
+            },
+        )
         .boxed()
 }
 
 /// Top-level keys that are independent of all others.
-type Extras = (Option<Metrics>, Xdp, Vec<String>, Option<ConnectionSync>, Option<IpvsTimeouts>);
+type Extras = (
+    Option<Metrics>,
+    Xdp,
+    Vec<String>,
+    Option<ConnectionSync>,
+    Option<IpvsTimeouts>,
+);
 
 fn extras() -> BoxedStrategy<Extras> {
-    let metrics = option::of(
-        (address(), 1..=u16::MAX).prop_map(|(ip, port)| Metrics { listen: SocketAddr::new(ip, port) }),
-    );
+    let metrics = option::of((address(), 1..=u16::MAX).prop_map(|(ip, port)| Metrics {
+        listen: SocketAddr::new(ip, port),
+    }));
     let sync = option::of(
         ("[a-z][a-z0-9.]{0,10}[0-9]", 1..=u8::MAX)
             .prop_map(|(interface, id)| ConnectionSync { interface, id }),
@@ -111,8 +150,17 @@ fn extras() -> BoxedStrategy<Extras> {
     let timeout = || option::of((1..=1_728_000_u64).prop_map(Duration::from_secs));
     let timeouts = (timeout(), timeout(), timeout())
         .prop_map(|(tcp, tcpfin, udp)| IpvsTimeouts { tcp, tcpfin, udp })
-        .prop_map(|timeouts| Some(timeouts).filter(|timeouts| *timeouts != IpvsTimeouts::default()));
-    (metrics, keyword::<Xdp>(), prop_oneof![Just(Vec::new()), command()], sync, timeouts).boxed()
+        .prop_map(|timeouts| {
+            Some(timeouts).filter(|timeouts| *timeouts != IpvsTimeouts::default())
+        });
+    (
+        metrics,
+        keyword::<Xdp>(),
+        prop_oneof![Just(Vec::new()), command()],
+        sync,
+        timeouts,
+    )
+        .boxed()
 }
 
 /// Returns a valid prefix length for this VIP for about half of the values of `choice`, and `None` for the rest.
@@ -121,8 +169,8 @@ fn prefix(vip: IpAddr, choice: u32) -> Option<(IpAddr, u8)> {
 }
 
 fn config() -> impl Strategy<Value = ClusterConfig> {
-    let vips =
-        btree_set(address(), 1..6).prop_map(|vips: BTreeSet<IpAddr>| vips.into_iter().collect::<Vec<_>>());
+    let vips = btree_set(address(), 1..6)
+        .prop_map(|vips: BTreeSet<IpAddr>| vips.into_iter().collect::<Vec<_>>());
     (vips, keyword::<Link>())
         .prop_flat_map(|(vips, link)| (Just(vips.clone()), Just(link), mac(link), services(vips)))
         .prop_flat_map(|(vips, link, mac, services)| {
@@ -132,36 +180,48 @@ fn config() -> impl Strategy<Value = ClusterConfig> {
                 (keyword::<Affinity>(), keyword::<Partition>()),
                 timing(),
                 hosts(),
-                vec(vec((any::<prop::sample::Index>(), option::of(0..=100_u8)), 0..4), 5),
+                vec(
+                    vec((any::<prop::sample::Index>(), option::of(0..=100_u8)), 0..4),
+                    5,
+                ),
                 extras(),
             )
-                .prop_map(move |(names, slices, words, timing, hosts, choices, extras)| {
-                    let mut services = services.clone();
-                    choose_hosts(&mut services, &hosts, &choices);
-                    ClusterConfig {
-                        cluster: names.0,
-                        secret_file: names.1.into(),
-                        vips: vips.clone(),
-                        vip_prefixes: vips.iter().step_by(2).filter_map(|vip| prefix(*vip, slices)).collect(),
-                        mac,
-                        link,
-                        slices,
-                        affinity: words.0,
-                        partition: words.1,
-                        router: extras.4.is_some(),
-                        timing,
-                        metrics: extras.0,
-                        sync: extras.3,
-                        ipvs_timeouts: extras.4,
-                        xdp: extras.1,
-                        on_event: extras.2,
-                        hosts,
-                        services,
-                    }
-                })
+                .prop_map(
+                    move |(names, slices, words, timing, hosts, choices, extras)| {
+                        let mut services = services.clone();
+                        choose_hosts(&mut services, &hosts, &choices);
+                        ClusterConfig {
+                            cluster: names.0,
+                            secret_file: names.1.into(),
+                            vips: vips.clone(),
+                            vip_prefixes: vips
+                                .iter()
+                                .step_by(2)
+                                .filter_map(|vip| prefix(*vip, slices))
+                                .collect(),
+                            mac,
+                            link,
+                            slices,
+                            affinity: words.0,
+                            partition: words.1,
+                            router: extras.4.is_some(),
+                            timing,
+                            metrics: extras.0,
+                            sync: extras.3,
+                            ipvs_timeouts: extras.4,
+                            xdp: extras.1,
+                            on_event: extras.2,
+                            hosts,
+                            services,
+                        }
+                    },
+                )
         })
         .prop_filter("a VIP that is a host's address", |config| {
-            !config.hosts.iter().any(|host| config.vips.contains(&host.gossip.ip()))
+            !config
+                .hosts
+                .iter()
+                .any(|host| config.vips.contains(&host.gossip.ip()))
         })
 }
 

@@ -28,7 +28,11 @@ pub struct ConnectionLists<C> {
 /// Creates an empty store with no size limit.
 impl<C> Default for ConnectionLists<C> {
     fn default() -> Self {
-        ConnectionLists { requests: BTreeMap::new(), known: BTreeMap::new(), capacity: usize::MAX }
+        ConnectionLists {
+            requests: BTreeMap::new(),
+            known: BTreeMap::new(),
+            capacity: usize::MAX,
+        }
     }
 }
 
@@ -59,7 +63,11 @@ pub enum StoreOutcome {
 impl<C: Clone> ConnectionLists<C> {
     /// Creates an empty store that holds at most `room` connections.
     pub fn new(capacity: usize) -> Self {
-        ConnectionLists { requests: BTreeMap::new(), known: BTreeMap::new(), capacity }
+        ConnectionLists {
+            requests: BTreeMap::new(),
+            known: BTreeMap::new(),
+            capacity,
+        }
     }
 
     /// Returns whether any peer is waiting for a list from this host.
@@ -71,7 +79,14 @@ impl<C: Clone> ConnectionLists<C> {
     ///
     /// Returns whether a list can be produced, in which case the reply is built from the next conntrack scan. A peer
     /// that gets no reply repeats its request.
-    pub fn request(&mut self, node: &Node, now: Time, from: String, round: Stamp, slices: Claims) -> bool {
+    pub fn request(
+        &mut self,
+        node: &Node,
+        now: Time,
+        from: String,
+        round: Stamp,
+        slices: Claims,
+    ) -> bool {
         let listable = !node.listable_slices(&slices, now).is_empty();
         if listable {
             self.requests.insert(from, (round, slices));
@@ -94,12 +109,17 @@ impl<C: Clone> ConnectionLists<C> {
         if node.is_stale_round(list.round) {
             return StoreOutcome::Late;
         }
-        self.known.retain(|(host, service, slice), _| node.needs_list(host, service, *slice));
+        self.known
+            .retain(|(host, service, slice), _| node.needs_list(host, service, *slice));
         if !self.keep(&from, &list) {
             return StoreOutcome::Full;
         }
         let slices = [(list.service, list.slices)].into();
-        StoreOutcome::Stored(Input::ConnectionsListed { host: from, round: list.round, slices })
+        StoreOutcome::Stored(Input::ConnectionsListed {
+            host: from,
+            round: list.round,
+            slices,
+        })
     }
 
     /// Returns the connections handled by other hosts, to be installed in the kernel.
@@ -108,8 +128,10 @@ impl<C: Clone> ConnectionLists<C> {
             let listed = slices.get(service).and_then(|held| held.listed.get(host));
             listed.is_some_and(|slices| slices.contains(slice))
         };
-        let lists =
-            self.known.iter().filter(move |((host, service, slice), _)| wanted(host, service, *slice));
+        let lists = self
+            .known
+            .iter()
+            .filter(move |((host, service, slice), _)| wanted(host, service, *slice));
         lists.flat_map(|(_, connections)| connections)
     }
 
@@ -117,14 +139,20 @@ impl<C: Clone> ConnectionLists<C> {
     /// are left unchanged.
     fn keep(&mut self, host: &str, list: &List<C>) -> bool {
         let key = |slice: u32| (host.into(), list.service.clone(), slice);
-        let replaced: usize =
-            list.slices.iter().filter_map(|slice| self.known.get(&key(slice)).map(Vec::len)).sum();
+        let replaced: usize = list
+            .slices
+            .iter()
+            .filter_map(|slice| self.known.get(&key(slice)).map(Vec::len))
+            .sum();
         let others = self.known.values().map(Vec::len).sum::<usize>() - replaced;
         if others + list.connections.values().map(Vec::len).sum::<usize>() > self.capacity {
             return false;
         }
         for slice in list.slices.iter() {
-            self.known.insert(key(slice), list.connections.get(&slice).cloned().unwrap_or_default());
+            self.known.insert(
+                key(slice),
+                list.connections.get(&slice).cloned().unwrap_or_default(),
+            );
         }
         true
     }
@@ -137,15 +165,30 @@ mod tests {
 
     /// Builds a list with the given number of connections in each slice.
     fn list(of: &[(u32, usize)]) -> List<usize> {
-        let connections = of.iter().map(|&(slice, many)| (slice, (0..many).collect())).collect();
+        let connections = of
+            .iter()
+            .map(|&(slice, many)| (slice, (0..many).collect()))
+            .collect();
         let slices = of.iter().map(|&(slice, _)| slice).collect();
-        List { round: Stamp::default(), service: "dns".into(), slices, connections }
+        List {
+            round: Stamp::default(),
+            service: "dns".into(),
+            slices,
+            connections,
+        }
     }
 
     /// Returns the number of connections that a successor knows about from the lists sent by `host`.
     fn known(lists: &ConnectionLists<usize>, host: &str, slices: &[u32]) -> usize {
         let listed = [(host.into(), slices.iter().copied().collect())].into();
-        let successor = [("dns".into(), ServiceSlices { listed, ..ServiceSlices::default() })].into();
+        let successor = [(
+            "dns".into(),
+            ServiceSlices {
+                listed,
+                ..ServiceSlices::default()
+            },
+        )]
+        .into();
         lists.remote_connections(&successor).count()
     }
 
@@ -168,7 +211,10 @@ mod tests {
         assert!(lists.keep("b", &list(&[(1, 7)])) && lists.keep("b", &list(&[(2, 3)])));
         // The second request covers one additional slice.
         assert!(!lists.keep("b", &list(&[(2, 3), (3, 1)])));
-        assert_eq!((known(&lists, "b", &[2]), known(&lists, "b", &[1, 2, 3])), (3, 10));
+        assert_eq!(
+            (known(&lists, "b", &[2]), known(&lists, "b", &[1, 2, 3])),
+            (3, 10)
+        );
         assert!(lists.keep("b", &list(&[(1, 6), (3, 1)])));
     }
 }

@@ -59,7 +59,9 @@ pub struct Delivery {
 impl Delivery {
     /// Returns whether probes from `host` arrive for the given IP version.
     pub fn receives_from(&self, host: &str, version: IpVersion) -> bool {
-        self.missing.get(host).is_none_or(|unseen| !unseen.get(version))
+        self.missing
+            .get(host)
+            .is_none_or(|unseen| !unseen.get(version))
     }
 
     /// Returns whether the host cannot serve its clients, assuming that `sender` has a working link.

@@ -18,9 +18,15 @@ impl View {
 
 impl Cluster {
     /// Returns the other services that run on the same hosts as `service`: its leader and the leader's followers.
-    pub fn linked_services<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a Service> {
+    pub fn linked_services<'a>(
+        &'a self,
+        service: &'a Service,
+    ) -> impl Iterator<Item = &'a Service> {
         let leader = &service.leader(self).name;
-        let others = self.services.iter().filter(|other| other.name != service.name);
+        let others = self
+            .services
+            .iter()
+            .filter(|other| other.name != service.name);
         others.filter(move |other| other.leader(self).name == *leader)
     }
 }
@@ -39,10 +45,17 @@ impl Service {
             };
             Some((host.clone(), Candidate { weight, eligible }))
         };
-        let mut hosts: BTreeMap<String, Candidate> = cluster.hosts.keys().filter_map(candidate).collect();
-        if hosts.values().all(|host| !host.eligible || host.weight == 0) {
+        let mut hosts: BTreeMap<String, Candidate> =
+            cluster.hosts.keys().filter_map(candidate).collect();
+        if hosts
+            .values()
+            .all(|host| !host.eligible || host.weight == 0)
+        {
             // If only zero-weight hosts are left to serve, they get equal shares.
-            hosts.values_mut().filter(|host| host.eligible).for_each(|host| host.weight = 1);
+            hosts
+                .values_mut()
+                .filter(|host| host.eligible)
+                .for_each(|host| host.weight = 1);
         }
         ownership::table(&cluster.name, &leader.name, &hosts, cluster.slices)
     }
@@ -56,12 +69,18 @@ impl Service {
     ) -> BTreeMap<String, Ineligible> {
         let leader = self.leader(cluster);
         let unable = |host: &String| {
-            Some((host.clone(), self.unconditional_exclusion(leader, cluster, members, host)?))
+            Some((
+                host.clone(),
+                self.unconditional_exclusion(leader, cluster, members, host)?,
+            ))
         };
-        let mut ineligible: BTreeMap<String, Ineligible> = cluster.hosts.keys().filter_map(unable).collect();
+        let mut ineligible: BTreeMap<String, Ineligible> =
+            cluster.hosts.keys().filter_map(unable).collect();
         // The remaining hosts, most preferred first.
-        let able = |host: &String| cluster.hosts.contains_key(host) && !ineligible.contains_key(host);
-        let mut left: Vec<(&String, &Member)> = members.iter().filter(|(host, _)| able(host)).collect();
+        let able =
+            |host: &String| cluster.hosts.contains_key(host) && !ineligible.contains_key(host);
+        let mut left: Vec<(&String, &Member)> =
+            members.iter().filter(|(host, _)| able(host)).collect();
         left.sort_by_key(|(host, _)| leader.hosts.iter().position(|(name, _)| name == *host));
         let mut exclude = |why, spares_last, is_out: &dyn Fn(&String, &Member) -> bool| {
             // Skip a criterion that would exclude every remaining host.
@@ -72,25 +91,47 @@ impl Service {
             ineligible.extend(out.map(|(host, _)| (host.clone(), why)));
         };
         exclude(Ineligible::NotServing, true, &|_, member| !member.eligible);
-        exclude(Ineligible::NoDelivery, true, &|_, member| member.serves_no_clients());
-        exclude(Ineligible::Unhealthy, self.serve_when_all_unhealthy, &|_, member| {
-            member.unhealthy.contains(&self.name)
+        exclude(Ineligible::NoDelivery, true, &|_, member| {
+            member.serves_no_clients()
         });
+        exclude(
+            Ineligible::Unhealthy,
+            self.serve_when_all_unhealthy,
+            &|_, member| member.unhealthy.contains(&self.name),
+        );
         // Serving the clients of one IP version is better than failing the health check.
-        exclude(Ineligible::NoDelivery, true, &|_, member| member.no_delivery);
-        exclude(Ineligible::Drained, true, &|_, member| member.drained.contains(&self.name));
-        exclude(Ineligible::NoWeight, true, &|host, _| leader.weight(cluster, members, host) == Some(0));
+        exclude(Ineligible::NoDelivery, true, &|_, member| {
+            member.no_delivery
+        });
+        exclude(Ineligible::Drained, true, &|_, member| {
+            member.drained.contains(&self.name)
+        });
+        exclude(Ineligible::NoWeight, true, &|host, _| {
+            leader.weight(cluster, members, host) == Some(0)
+        });
         // Linked services move off a host together, unless that would leave no host to serve them.
         exclude(Ineligible::LinkedService, true, &|_, member| {
-            let out = |s: &Service| member.unhealthy.contains(&s.name) || member.drained.contains(&s.name);
+            let out = |s: &Service| {
+                member.unhealthy.contains(&s.name) || member.drained.contains(&s.name)
+            };
             cluster.linked_services(self).any(out)
         });
-        exclude(Ineligible::HeldDown, true, &|_, member| member.is_held_down());
+        exclude(Ineligible::HeldDown, true, &|_, member| {
+            member.is_held_down()
+        });
         if let Mode::Single { preempt } = leader.mode {
-            let holds = |(_, member): &&(&String, &Member)| !preempt && member.holds.contains(&leader.name);
-            let one = left.iter().find(holds).or(left.first()).map(|(host, _)| (*host).clone());
+            let holds =
+                |(_, member): &&(&String, &Member)| !preempt && member.holds.contains(&leader.name);
+            let one = left
+                .iter()
+                .find(holds)
+                .or(left.first())
+                .map(|(host, _)| (*host).clone());
             left.retain(|(host, _)| Some(*host) != one.as_ref());
-            ineligible.extend(left.into_iter().map(|(host, _)| (host.clone(), Ineligible::Standby)));
+            ineligible.extend(
+                left.into_iter()
+                    .map(|(host, _)| (host.clone(), Ineligible::Standby)),
+            );
         }
         ineligible
     }
@@ -135,8 +176,15 @@ impl Service {
     ///
     /// A host weight of 0 overrides all per-service weights, so an operator can move all traffic off a host by setting
     /// its weight to 0.
-    fn weight(&self, cluster: &Cluster, members: &BTreeMap<String, Member>, host: &str) -> Option<u8> {
-        let own = members.get(host).map_or(*cluster.hosts.get(host)?, |member| member.weight);
+    fn weight(
+        &self,
+        cluster: &Cluster,
+        members: &BTreeMap<String, Member>,
+        host: &str,
+    ) -> Option<u8> {
+        let own = members
+            .get(host)
+            .map_or(*cluster.hosts.get(host)?, |member| member.weight);
         if self.hosts.is_empty() {
             return Some(own);
         }

@@ -59,8 +59,14 @@ mod tests {
 
     fn all() -> Vec<Grade> {
         let results = [None, Some(false), Some(true)];
-        let grade = |v4, v6| Grade { probes: PerVersion { v4, v6 }, ..Grade::default() };
-        results.iter().flat_map(|v4| results.map(|v6| grade(*v4, v6))).collect()
+        let grade = |v4, v6| Grade {
+            probes: PerVersion { v4, v6 },
+            ..Grade::default()
+        };
+        results
+            .iter()
+            .flat_map(|v4| results.map(|v6| grade(*v4, v6)))
+            .collect()
     }
 
     /// Otherwise every host of a group could yield to another one.
@@ -68,14 +74,26 @@ mod tests {
     fn every_group_has_a_host_that_is_worse_than_no_other() {
         let all = all();
         for members in 1..1_u32 << all.len() {
-            let group = || all.iter().enumerate().filter(|(i, _)| members & 1 << i != 0).map(|(_, it)| it);
-            assert!(group().any(|a| !group().any(|b| a.is_worse_than(b))), "{members:b}");
+            let group = || {
+                all.iter()
+                    .enumerate()
+                    .filter(|(i, _)| members & 1 << i != 0)
+                    .map(|(_, it)| it)
+            };
+            assert!(
+                group().any(|a| !group().any(|b| a.is_worse_than(b))),
+                "{members:b}"
+            );
         }
     }
 
     #[test]
     fn unknown_grade_is_neither_better_nor_worse() {
         let unknown = Grade::default();
-        assert!(!all().iter().any(|other| unknown.is_worse_than(other) || other.is_worse_than(&unknown)));
+        assert!(
+            !all()
+                .iter()
+                .any(|other| unknown.is_worse_than(other) || other.is_worse_than(&unknown))
+        );
     }
 }

@@ -92,14 +92,23 @@ impl Health {
     /// Creates the state for a service that has not been checked yet.
     #[must_use]
     pub fn new(rules: Rules, now: Time) -> Self {
-        Health { rules, since: now, last: now, ..Health::default() }
+        Health {
+            rules,
+            since: now,
+            last: now,
+            ..Health::default()
+        }
     }
 
     /// Creates the state for a service whose health is known from the previous agent.
     #[must_use]
     pub fn with_state(rules: Rules, is_healthy: bool, now: Time) -> Self {
         Health {
-            state: if is_healthy { State::Healthy } else { State::Unhealthy },
+            state: if is_healthy {
+                State::Healthy
+            } else {
+                State::Unhealthy
+            },
             ..Health::new(rules, now)
         }
     }
@@ -108,7 +117,12 @@ impl Health {
     /// because the check may have changed.
     #[must_use]
     pub fn resume_with(self, rules: Rules, now: Time) -> Self {
-        Health { rules, last: now, run: 0, ..self }
+        Health {
+            rules,
+            last: now,
+            run: 0,
+            ..self
+        }
     }
 
     /// Returns the current state.
@@ -153,7 +167,10 @@ impl Health {
 
     /// Makes the service healthy without a check result. Earlier failures still count towards the next hold-down time.
     pub fn assume_healthy(&mut self, now: Time) {
-        *self = Health { strikes: self.strikes, ..Health::with_state(self.rules, true, now) };
+        *self = Health {
+            strikes: self.strikes,
+            ..Health::with_state(self.rules, true, now)
+        };
     }
 
     /// Starts the hold-down afresh, and applies one even if the service has not been flapping.
@@ -174,9 +191,9 @@ impl Health {
         match self.state {
             State::Healthy => Some(self.last + self.result_timeout()),
             // The deadline only applies if the checks will not have timed out by then.
-            State::Unknown | State::Unhealthy if self.has_enough(true) => {
-                self.held_until.filter(|end| *end < self.last + self.result_timeout())
-            }
+            State::Unknown | State::Unhealthy if self.has_enough(true) => self
+                .held_until
+                .filter(|end| *end < self.last + self.result_timeout()),
             State::Unknown | State::Unhealthy => None,
         }
     }
@@ -184,7 +201,11 @@ impl Health {
     /// Records a check result. Results must be passed in chronological order.
     pub fn record_check(&mut self, now: Time, ok: bool) -> Option<Change> {
         let silent = self.check_timeout(now);
-        self.run = if self.last_ok == ok { self.run.saturating_add(1) } else { 1 };
+        self.run = if self.last_ok == ok {
+            self.run.saturating_add(1)
+        } else {
+            1
+        };
         (self.last, self.last_ok) = (now, ok);
         if self.state != State::Unhealthy && self.has_enough(false) {
             return Some(self.fall(now));
@@ -245,9 +266,16 @@ impl Health {
     /// Returns the hold-down time for the current number of strikes. It is zero without strikes, twice the service's
     /// recovery time for the first strike, and doubles with each further strike.
     fn hold_down_time(&self) -> Duration {
-        let Some(doublings) = self.strikes.checked_sub(1) else { return Duration::ZERO };
-        let first = self.rules.interval.saturating_mul(2 * u32::from(self.rules.rise.max(1)));
-        first.saturating_mul(1_u32.checked_shl(doublings.into()).unwrap_or(u32::MAX)).min(MAX_HOLD_DOWN)
+        let Some(doublings) = self.strikes.checked_sub(1) else {
+            return Duration::ZERO;
+        };
+        let first = self
+            .rules
+            .interval
+            .saturating_mul(2 * u32::from(self.rules.rise.max(1)));
+        first
+            .saturating_mul(1_u32.checked_shl(doublings.into()).unwrap_or(u32::MAX))
+            .min(MAX_HOLD_DOWN)
     }
 
     /// Returns the window after a recovery in which a failure counts as a strike.
@@ -255,8 +283,13 @@ impl Health {
     /// It includes the `fall` check intervals that are needed to detect a failure. A service that was held down for a
     /// long time must also stay healthy for longer.
     fn flap_window(&self) -> Duration {
-        let seen = self.rules.slowest_interval().saturating_mul(self.rules.fall.max(1).into());
-        FLAP_WINDOW.max(self.hold_down_time() * 2).saturating_add(seen)
+        let seen = self
+            .rules
+            .slowest_interval()
+            .saturating_mul(self.rules.fall.max(1).into());
+        FLAP_WINDOW
+            .max(self.hold_down_time() * 2)
+            .saturating_add(seen)
     }
 
     /// Returns how long the checks may produce no results before they are considered broken.

@@ -32,7 +32,9 @@ const NO_OWNER: u16 = u16::MAX;
 impl Table {
     /// Returns the owner of `slice`, or `None` if no host is eligible or the slice does not exist.
     pub fn owner(&self, slice: u32) -> Option<&str> {
-        self.hosts.get(usize::from(*self.owners.get(slice as usize)?)).map(String::as_str)
+        self.hosts
+            .get(usize::from(*self.owners.get(slice as usize)?))
+            .map(String::as_str)
     }
 
     /// Returns the slices owned by `host`, in ascending order.
@@ -59,16 +61,37 @@ pub struct Candidate {
 ///
 /// `hosts` contains every configured host, and `slices` is the number of slices. The cost is one BLAKE3 stream of `8 *
 /// slices` bytes per host, plus sorting the (slice, host) pairs that are considered for assignment.
-pub fn table(cluster: &str, service: &str, hosts: &BTreeMap<String, Candidate>, slices: u32) -> Table {
-    let scores: Vec<Vec<u64>> = hosts.keys().map(|host| scores(cluster, service, host, slices)).collect();
+pub fn table(
+    cluster: &str,
+    service: &str,
+    hosts: &BTreeMap<String, Candidate>,
+    slices: u32,
+) -> Table {
+    let scores: Vec<Vec<u64>> = hosts
+        .keys()
+        .map(|host| scores(cluster, service, host, slices))
+        .collect();
     let weights: Vec<u64> = hosts.values().map(|c| u64::from(c.weight)).collect();
-    let eligible: Vec<u64> =
-        hosts.values().map(|c| if c.eligible { u64::from(c.weight) } else { 0 }).collect();
+    let eligible: Vec<u64> = hosts
+        .values()
+        .map(|c| if c.eligible { u64::from(c.weight) } else { 0 })
+        .collect();
 
     let mut home = vec![NO_OWNER; slices as usize];
-    assign_unowned(&mut home, &scores, quotas(&weights, &vec![0; weights.len()], slices));
-    let owners = if weights == eligible { home } else { refill(&home, &scores, &eligible, slices) };
-    Table { hosts: hosts.keys().cloned().collect(), owners }
+    assign_unowned(
+        &mut home,
+        &scores,
+        quotas(&weights, &vec![0; weights.len()], slices),
+    );
+    let owners = if weights == eligible {
+        home
+    } else {
+        refill(&home, &scores, &eligible, slices)
+    };
+    Table {
+        hosts: hosts.keys().cloned().collect(),
+        owners,
+    }
 }
 
 /// Lets eligible hosts keep their home slices, up to their quota, and distributes the rest.
@@ -112,9 +135,14 @@ fn assign_unowned(owners: &mut [u16], scores: &[Vec<u64>], mut quotas: Vec<u64>)
         let lowest = highest.saturating_sub((highest / open.len() as u64).saturating_mul(4));
         for host in open {
             let pair = |&slice: &usize| (scores[host][slice], host as u16, slice as u32);
-            pairs.extend(free.iter().map(pair).filter(|(score, ..)| (lowest..=highest).contains(score)));
+            pairs.extend(
+                free.iter()
+                    .map(pair)
+                    .filter(|(score, ..)| (lowest..=highest).contains(score)),
+            );
         }
-        pairs.sort_unstable_by_key(|&(score, host, slice)| (core::cmp::Reverse(score), host, slice));
+        pairs
+            .sort_unstable_by_key(|&(score, host, slice)| (core::cmp::Reverse(score), host, slice));
         for (_, host, slice) in pairs.drain(..) {
             let quota = &mut quotas[usize::from(host)];
             if owners[slice as usize] == NO_OWNER && *quota > 0 {
@@ -122,7 +150,9 @@ fn assign_unowned(owners: &mut [u16], scores: &[Vec<u64>], mut quotas: Vec<u64>)
                 *quota -= 1;
             }
         }
-        let Some(next) = lowest.checked_sub(1) else { return };
+        let Some(next) = lowest.checked_sub(1) else {
+            return;
+        };
         highest = next;
     }
 }

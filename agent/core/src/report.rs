@@ -79,7 +79,12 @@ pub(crate) fn service_slices<'a>(claims: &'a Claims, service: &str) -> &'a Slice
 
 /// Merges `more` into `claims`, service by service.
 pub(crate) fn merge_claims(claims: &mut Claims, more: &Claims) {
-    more.iter().for_each(|(service, slices)| claims.entry(service.clone()).or_default().union_with(slices));
+    more.iter().for_each(|(service, slices)| {
+        claims
+            .entry(service.clone())
+            .or_default()
+            .union_with(slices)
+    });
 }
 
 /// Maximum length in bytes of a health check failure reason in a report.
@@ -147,7 +152,8 @@ pub struct Report {
 impl Report {
     /// Returns the host's serving role.
     pub fn serving_role(&self) -> ServingRole {
-        let holds = || !self.relayed.is_empty() || self.claims.values().any(|slices| !slices.is_empty());
+        let holds =
+            || !self.relayed.is_empty() || self.claims.values().any(|slices| !slices.is_empty());
         match self.state {
             HostState::Serving | HostState::Draining => ServingRole::Serving,
             HostState::Leaving if holds() => ServingRole::Serving,
@@ -158,12 +164,21 @@ impl Report {
 
     /// Returns the sets of slices in which the host may have connections.
     pub fn connection_slices(&self) -> impl Iterator<Item = &Claims> {
-        [&self.claims, &self.moving].into_iter().chain(self.relayed.values())
+        [&self.claims, &self.moving]
+            .into_iter()
+            .chain(self.relayed.values())
     }
 
     /// Creates a minimal report that contains only a host, its config and its phase.
     pub fn minimal(host: String, stamp: Stamp, config: ConfigId, state: HostState) -> Self {
-        Report { host, stamp, config, state, weight: 1, ..Report::default() }
+        Report {
+            host,
+            stamp,
+            config,
+            state,
+            weight: 1,
+            ..Report::default()
+        }
     }
 }
 
@@ -225,7 +240,11 @@ impl ReceivedReport {
     /// Converts a report into the form in which `receiver` stores it.
     pub fn for_receiver(receiver: &str, report: Arc<Report>) -> Self {
         let acknowledged = report.heard.get(receiver).copied();
-        ReceivedReport { stamp: report.stamp, acknowledged, report }
+        ReceivedReport {
+            stamp: report.stamp,
+            acknowledged,
+            report,
+        }
     }
 }
 

@@ -40,12 +40,17 @@ pub struct Service {
 impl Service {
     /// Creates a service that is shared by all hosts.
     pub fn shared(name: impl Into<String>) -> Self {
-        Service { name: name.into(), serve_when_all_unhealthy: true, ..Service::default() }
+        Service {
+            name: name.into(),
+            serve_when_all_unhealthy: true,
+            ..Service::default()
+        }
     }
 
     /// Returns whether the service is enabled and the config allows the configured host `host` to serve it.
     pub(crate) fn is_assigned_to(&self, host: &str) -> bool {
-        self.mode != Mode::Off && (self.hosts.is_empty() || self.hosts.iter().any(|(name, _)| name == host))
+        self.mode != Mode::Off
+            && (self.hosts.is_empty() || self.hosts.iter().any(|(name, _)| name == host))
     }
 }
 

@@ -83,7 +83,11 @@ impl ServiceSlices {
                 () => SliceState::Own,
             };
         }
-        if let Some((to, _)) = self.relaying.iter().find(|(_, slices)| slices.contains(slice)) {
+        if let Some((to, _)) = self
+            .relaying
+            .iter()
+            .find(|(_, slices)| slices.contains(slice))
+        {
             return SliceState::Relaying(to);
         }
         match () {
@@ -95,13 +99,18 @@ impl ServiceSlices {
 
     /// Returns all slices that are being relayed to any host.
     pub fn all_relaying(&self) -> SliceSet {
-        self.relaying.values().fold(SliceSet::new(), |all, slices| all.union(slices))
+        self.relaying
+            .values()
+            .fold(SliceSet::new(), |all, slices| all.union(slices))
     }
 
     /// Returns the slices that may have local connections even though the kernel does not accept new flows in them
     /// directly.
     pub fn connection_only_slices(&self) -> SliceSet {
-        self.moving.union(&self.all_relaying()).union(&self.incoming).difference(&self.accepted)
+        self.moving
+            .union(&self.all_relaying())
+            .union(&self.incoming)
+            .difference(&self.accepted)
     }
 
     /// Returns the union of two states, which is an upper bound while it is unknown which of them the kernel has.
@@ -136,19 +145,29 @@ pub fn inherit(
     let before = states.clone();
     for (service, from) in sources {
         let former = before.get(service);
-        let others: Vec<&ServiceSlices> = from.iter().filter_map(|other| before.get(other)).collect();
+        let others: Vec<&ServiceSlices> =
+            from.iter().filter_map(|other| before.get(other)).collect();
         let next = match (former, &others[..]) {
             // The connection lists were built for the other service.
-            (None, [one]) => {
-                ServiceSlices { successor: SliceSet::new(), listed: BTreeMap::new(), ..(*one).clone() }
-            }
+            (None, [one]) => ServiceSlices {
+                successor: SliceSet::new(),
+                listed: BTreeMap::new(),
+                ..(*one).clone()
+            },
             _ => {
                 let all = others.into_iter().chain(former);
                 let lived = |slices: SliceSet, held: &ServiceSlices| {
-                    slices.union(&held.accepted).union(&held.connection_only_slices())
+                    slices
+                        .union(&held.accepted)
+                        .union(&held.connection_only_slices())
                 };
-                let moving = all.filter(|_| followed.contains(service)).fold(SliceSet::new(), lived);
-                ServiceSlices { moving, ..ServiceSlices::default() }
+                let moving = all
+                    .filter(|_| followed.contains(service))
+                    .fold(SliceSet::new(), lived);
+                ServiceSlices {
+                    moving,
+                    ..ServiceSlices::default()
+                }
             }
         };
         states.insert(service.clone(), next);
@@ -163,8 +182,14 @@ fn union_by_host(one: &Claims, other: &Claims) -> Claims {
 }
 
 /// Extracts one slice set from the state of each service.
-pub fn select_per_service(states: &SliceStates, set: impl Fn(&ServiceSlices) -> SliceSet) -> Claims {
-    states.iter().map(|(service, held)| (service.clone(), set(held))).collect()
+pub fn select_per_service(
+    states: &SliceStates,
+    set: impl Fn(&ServiceSlices) -> SliceSet,
+) -> Claims {
+    states
+        .iter()
+        .map(|(service, held)| (service.clone(), set(held)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -189,7 +214,19 @@ mod tests {
         };
         let states: [SliceState<'_>; 8] = core::array::from_fn(|slice| held.state(slice as u32));
         use SliceState::*;
-        assert_eq!(states, [Foreign, Own, Shared, Taking, Relaying("b"), Incoming, Moving, Successor]);
+        assert_eq!(
+            states,
+            [
+                Foreign,
+                Own,
+                Shared,
+                Taking,
+                Relaying("b"),
+                Incoming,
+                Moving,
+                Successor
+            ]
+        );
         assert_eq!(held.connection_only_slices(), set(&[4, 5, 6]));
     }
 
@@ -205,22 +242,45 @@ mod tests {
         let sources = |to: &str, from: &[&str]| {
             BTreeMap::from([(to.into(), from.iter().map(|&name| name.into()).collect())])
         };
-        let before: SliceStates =
-            [("default".into(), held(&[1, 2], &[3])), ("dns".into(), held(&[5], &[6]))].into();
+        let before: SliceStates = [
+            ("default".into(), held(&[1, 2], &[3])),
+            ("dns".into(), held(&[5], &[6])),
+        ]
+        .into();
         let followed: BTreeSet<String> = ["default", "dns", "web"].map(String::from).into();
 
         let mut states = before.clone();
         inherit(&mut states, &sources("web", &["default"]), &followed);
-        let copy = ServiceSlices { successor: set(&[]), ..held(&[1, 2], &[3]) };
-        assert_eq!((&states["web"], &states["default"]), (&copy, &before["default"]));
+        let copy = ServiceSlices {
+            successor: set(&[]),
+            ..held(&[1, 2], &[3])
+        };
+        assert_eq!(
+            (&states["web"], &states["default"]),
+            (&copy, &before["default"])
+        );
 
         let mut states = before.clone();
         inherit(&mut states, &sources("default", &["dns"]), &followed);
-        let connections = ServiceSlices { moving: set(&[1, 2, 3, 5, 6]), ..ServiceSlices::default() };
-        assert_eq!((&states["default"], &states["dns"]), (&connections, &before["dns"]));
+        let connections = ServiceSlices {
+            moving: set(&[1, 2, 3, 5, 6]),
+            ..ServiceSlices::default()
+        };
+        assert_eq!(
+            (&states["default"], &states["dns"]),
+            (&connections, &before["dns"])
+        );
 
         let mut states = before.clone();
-        inherit(&mut states, &sources("web", &["default", "dns"]), &BTreeSet::new());
-        assert_eq!(states["web"], ServiceSlices::default(), "nobody follows its connections");
+        inherit(
+            &mut states,
+            &sources("web", &["default", "dns"]),
+            &BTreeSet::new(),
+        );
+        assert_eq!(
+            states["web"],
+            ServiceSlices::default(),
+            "nobody follows its connections"
+        );
     }
 }

@@ -24,7 +24,9 @@ impl SliceSet {
 
     /// Returns whether `slice` is in the set.
     pub fn contains(&self, slice: u32) -> bool {
-        self.bits.get(slice as usize / 8).is_some_and(|byte| byte & (1 << (slice % 8)) != 0)
+        self.bits
+            .get(slice as usize / 8)
+            .is_some_and(|byte| byte & (1 << (slice % 8)) != 0)
     }
 
     /// Adds `slice` and returns whether it was newly inserted.
@@ -41,7 +43,10 @@ impl SliceSet {
     /// Adds all slices of `other`.
     pub fn union_with(&mut self, other: &SliceSet) {
         self.bits.resize(self.bits.len().max(other.bits.len()), 0);
-        self.bits.iter_mut().zip(&other.bits).for_each(|(a, b)| *a |= b);
+        self.bits
+            .iter_mut()
+            .zip(&other.bits)
+            .for_each(|(a, b)| *a |= b);
     }
 
     /// Returns the number of slices in the set.
@@ -57,21 +62,33 @@ impl SliceSet {
     /// Iterates over the slices in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
         self.bits.iter().enumerate().flat_map(|(i, &byte)| {
-            (0..8u32).filter(move |bit| byte & (1 << bit) != 0).map(move |bit| i as u32 * 8 + bit)
+            (0..8u32)
+                .filter(move |bit| byte & (1 << bit) != 0)
+                .map(move |bit| i as u32 * 8 + bit)
         })
     }
 
     /// Returns the slices that are in this set but not in `other`.
     pub fn difference(&self, other: &SliceSet) -> SliceSet {
         let mut set = self.clone();
-        set.bits.iter_mut().zip(&other.bits).for_each(|(a, b)| *a &= !b);
+        set.bits
+            .iter_mut()
+            .zip(&other.bits)
+            .for_each(|(a, b)| *a &= !b);
         set.trim();
         set
     }
 
     /// Returns the slices that are in both sets.
     pub fn intersection(&self, other: &SliceSet) -> SliceSet {
-        let mut set = SliceSet { bits: self.bits.iter().zip(&other.bits).map(|(a, b)| a & b).collect() };
+        let mut set = SliceSet {
+            bits: self
+                .bits
+                .iter()
+                .zip(&other.bits)
+                .map(|(a, b)| a & b)
+                .collect(),
+        };
         set.trim();
         set
     }
@@ -135,8 +152,10 @@ impl TryFrom<Vec<u8>> for SliceSet {
                 while let Some(&first) = body.next() {
                     let mut gap = u32::from(first & 0x7f);
                     if first & 0x80 != 0 {
-                        let &second =
-                            body.next().filter(|&&b| b & 0x80 == 0).ok_or("a gap without an end")?;
+                        let &second = body
+                            .next()
+                            .filter(|&&b| b & 0x80 == 0)
+                            .ok_or("a gap without an end")?;
                         gap |= u32::from(second) << 7;
                     }
                     let slice = next + gap;
@@ -175,7 +194,14 @@ mod tests {
         assert_eq!(len(SliceSet::new()), 1);
         assert_eq!(len((0..4096).collect()), 513);
         assert!(len((0..128).map(|i| i * 32).collect()) <= 130);
-        for wrong in [&[][..], &[7], &[1, 0x80], &[1, 0xff, 0xff], &[1, 0xff, 0x7f], &[0; 514]] {
+        for wrong in [
+            &[][..],
+            &[7],
+            &[1, 0x80],
+            &[1, 0xff, 0xff],
+            &[1, 0xff, 0x7f],
+            &[0; 514],
+        ] {
             assert!(SliceSet::try_from(wrong.to_vec()).is_err(), "{wrong:?}");
         }
     }

@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 ///
 /// The daemon uses `CLOCK_BOOTTIME`, which keeps running during suspend, so that a host notices that it was suspended.
 /// Instants from different hosts are not comparable and are never sent over the network.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct Time(pub u64);
 
 impl Time {
@@ -27,14 +29,20 @@ impl Time {
 impl Add<Duration> for Time {
     type Output = Time;
     fn add(self, d: Duration) -> Time {
-        Time(self.0.saturating_add(u64::try_from(d.as_nanos()).unwrap_or(u64::MAX)))
+        Time(
+            self.0
+                .saturating_add(u64::try_from(d.as_nanos()).unwrap_or(u64::MAX)),
+        )
     }
 }
 
 impl Sub<Duration> for Time {
     type Output = Time;
     fn sub(self, d: Duration) -> Time {
-        Time(self.0.saturating_sub(u64::try_from(d.as_nanos()).unwrap_or(u64::MAX)))
+        Time(
+            self.0
+                .saturating_sub(u64::try_from(d.as_nanos()).unwrap_or(u64::MAX)),
+        )
     }
 }
 
@@ -88,9 +96,15 @@ mod tests {
     #[test]
     fn margin_and_expiry_for_default_and_fast_timing() {
         let ms = Duration::from_millis;
-        let t = Timing { heartbeat: ms(100), lease: ms(800) };
+        let t = Timing {
+            heartbeat: ms(100),
+            lease: ms(800),
+        };
         assert_eq!((t.margin(), t.expiry()), (ms(70), ms(870)));
-        let fast = Timing { heartbeat: ms(50), lease: ms(250) };
+        let fast = Timing {
+            heartbeat: ms(50),
+            lease: ms(250),
+        };
         assert_eq!(fast.expiry(), Duration::from_micros(285_625));
     }
 

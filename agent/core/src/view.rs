@@ -40,7 +40,9 @@ impl Cluster {
 }
 
 /// Identifies a cluster config by a 16-byte BLAKE3 digest.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct ConfigId(pub [u8; 16]);
 
 /// Identifies a view by a 16-byte BLAKE3 digest of all inputs to the ownership calculation.
@@ -104,8 +106,16 @@ impl Member {
 
     /// Ranks the host by its grade.
     pub fn set_grade(&mut self, grade: &Grade) {
-        let markers = [(grade.is_held_down, HELD_DOWN), (grade.serves_some_clients, SERVES_SOME_CLIENTS)];
-        self.drained.extend(markers.into_iter().filter(|(applies, _)| *applies).map(|(_, it)| it.into()));
+        let markers = [
+            (grade.is_held_down, HELD_DOWN),
+            (grade.serves_some_clients, SERVES_SOME_CLIENTS),
+        ];
+        self.drained.extend(
+            markers
+                .into_iter()
+                .filter(|(applies, _)| *applies)
+                .map(|(_, it)| it.into()),
+        );
     }
 
     /// Returns whether the host is held down after repeated faults.
@@ -139,7 +149,11 @@ impl View {
             hasher.update(&[name.len() as u8]);
             hasher.update(name.as_bytes());
             hasher.update(&member.incarnation.to_le_bytes());
-            hasher.update(&[member.weight, u8::from(member.eligible), u8::from(member.no_delivery)]);
+            hasher.update(&[
+                member.weight,
+                u8::from(member.eligible),
+                u8::from(member.no_delivery),
+            ]);
             for services in [&member.drained, &member.unhealthy, &member.holds] {
                 hasher.update(&[services.len() as u8]);
                 for service in services {
@@ -150,6 +164,9 @@ impl View {
         }
         let mut id = [0; 16];
         id.copy_from_slice(&hasher.finalize().as_bytes()[..16]);
-        View { id: ViewId(id), members }
+        View {
+            id: ViewId(id),
+            members,
+        }
     }
 }

@@ -22,7 +22,10 @@ fn host_b(now: Time) -> Node {
         hosts: BTreeMap::from([("a".into(), 1), ("b".into(), 1)]),
         services: vec![Service::shared("dns")],
     };
-    let timing = Timing { heartbeat: Duration::from_millis(HEARTBEAT), lease: Duration::from_millis(800) };
+    let timing = Timing {
+        heartbeat: Duration::from_millis(HEARTBEAT),
+        lease: Duration::from_millis(800),
+    };
     Node::new("b", cluster, timing, 1, now)
 }
 
@@ -32,25 +35,53 @@ fn host_b(now: Time) -> Node {
 fn report_before_first_frame_does_not_count_as_ack() {
     let now = Time::from_millis(10_000);
     let mut b = host_b(now);
-    let change = std::iter::from_fn(|| b.poll_action())
-        .find_map(|action| if let Action::Apply(change) = action { Some(change.id) } else { None });
-    b.handle(now, Input::Committed { change: change.expect("the kernel is emptied first"), ok: true });
+    let change = std::iter::from_fn(|| b.poll_action()).find_map(|action| {
+        if let Action::Apply(change) = action {
+            Some(change.id)
+        } else {
+            None
+        }
+    });
+    b.handle(
+        now,
+        Input::Committed {
+            change: change.expect("the kernel is emptied first"),
+            ok: true,
+        },
+    );
 
     b.handle(now, Input::Sent { at: now });
 
     let says = |b: &Node, seq| {
-        let plain = Report::minimal("a".into(), Stamp { incarnation: 1, seq }, CONFIG, HostState::Serving);
-        let report = Report { heard: [("b".into(), b.report().stamp)].into(), ..plain };
+        let plain = Report::minimal(
+            "a".into(),
+            Stamp {
+                incarnation: 1,
+                seq,
+            },
+            CONFIG,
+            HostState::Serving,
+        );
+        let report = Report {
+            heard: [("b".into(), b.report().stamp)].into(),
+            ..plain
+        };
         Input::ReportsReceived(vec![ReceivedReport::for_receiver("b", Arc::new(report))])
     };
     let first = says(&b, 1);
     b.handle(now, first);
     // The clock is coarse and has not advanced.
     b.handle(now, Input::Frame);
-    assert_eq!((b.state(), b.report().heard["a"].seq), (HostState::Joining, 0));
+    assert_eq!(
+        (b.state(), b.report().heard["a"].seq),
+        (HostState::Joining, 0)
+    );
     let second = says(&b, 2);
     b.handle(now, second);
-    assert_eq!((b.state(), b.report().heard["a"].seq), (HostState::Serving, 2));
+    assert_eq!(
+        (b.state(), b.report().heard["a"].seq),
+        (HostState::Serving, 2)
+    );
 }
 
 /// Passes an input to a host and applies its kernel changes immediately.
@@ -59,7 +90,13 @@ fn feed(b: &mut Node, ms: u64, input: Input) {
     b.handle(now, input);
     while let Some(action) = b.poll_action() {
         match action {
-            Action::Apply(change) => b.handle(now, Input::Committed { change: change.id, ok: true }),
+            Action::Apply(change) => b.handle(
+                now,
+                Input::Committed {
+                    change: change.id,
+                    ok: true,
+                },
+            ),
             Action::Renew { lease_until } => b.handle(now, Input::Renewed { until: lease_until }),
             Action::Publish { .. } => b.handle(now, Input::Sent { at: now }),
             _ => {}
@@ -89,9 +126,22 @@ fn yields_to_serving_peer_that_cannot_receive() {
     assert!(b.state() == HostState::Serving && accepts(&b));
 
     let says = |seq, state, candidate| {
-        let plain = Report::minimal("a".into(), Stamp { incarnation: 2, seq }, CONFIG, state);
+        let plain = Report::minimal(
+            "a".into(),
+            Stamp {
+                incarnation: 2,
+                seq,
+            },
+            CONFIG,
+            state,
+        );
         let view = Some(ViewId([2; 16]));
-        let report = Report { candidate, view, drained: ["dns".into()].into(), ..plain };
+        let report = Report {
+            candidate,
+            view,
+            drained: ["dns".into()].into(),
+            ..plain
+        };
         Input::ReportsReceived(vec![ReceivedReport::for_receiver("b", Arc::new(report))])
     };
     feed(&mut b, now, says(1, HostState::Joining, true));
@@ -110,7 +160,10 @@ fn stall_does_not_count_towards_listening_period() {
         feed(&mut b, now, Input::Frame);
         feed(&mut b, now, Input::Tick);
         feed(&mut b, now + 40, Input::Tick);
-        assert!(b.state() == HostState::Joining && !accepts(&b), "at {now} ms");
+        assert!(
+            b.state() == HostState::Joining && !accepts(&b),
+            "at {now} ms"
+        );
     }
 }
 
@@ -122,8 +175,19 @@ fn waits_for_peer_seen_once_without_ack() {
     let (start, heartbeat, lease) = (10_000, HEARTBEAT, 800);
     let mut b = host_b(Time::from_millis(start));
     feed(&mut b, start, Input::Frame);
-    let plain = Report::minimal("a".into(), Stamp { incarnation: 1, seq: 9 }, CONFIG, HostState::Serving);
-    let report = Report { view: Some(ViewId([2; 16])), ..plain };
+    let plain = Report::minimal(
+        "a".into(),
+        Stamp {
+            incarnation: 1,
+            seq: 9,
+        },
+        CONFIG,
+        HostState::Serving,
+    );
+    let report = Report {
+        view: Some(ViewId([2; 16])),
+        ..plain
+    };
     feed(
         &mut b,
         start + heartbeat,
@@ -134,6 +198,9 @@ fn waits_for_peer_seen_once_without_ack() {
     for now in (start + heartbeat..is_over).step_by(10) {
         feed(&mut b, now, Input::Frame);
         feed(&mut b, now, Input::Tick);
-        assert!(!accepts(&b), "both accept at {now} ms, and a until {is_over} ms");
+        assert!(
+            !accepts(&b),
+            "both accept at {now} ms, and a until {is_over} ms"
+        );
     }
 }

@@ -19,13 +19,17 @@ fn hosts(text: &str) -> BTreeMap<String, Candidate> {
 }
 
 fn owners(table: &Table) -> Vec<&str> {
-    (0..table.slice_count()).map(|s| table.owner(s).unwrap_or("-")).collect()
+    (0..table.slice_count())
+        .map(|s| table.owner(s).unwrap_or("-"))
+        .collect()
 }
 
 #[test]
 fn matches_reference_vectors() {
-    let lines: Vec<&str> =
-        include_str!("vectors/ownership.txt").lines().filter(|l| !l.starts_with('#')).collect();
+    let lines: Vec<&str> = include_str!("vectors/ownership.txt")
+        .lines()
+        .filter(|l| !l.starts_with('#'))
+        .collect();
     assert_eq!(lines.len(), 12);
     for line in lines {
         let f: Vec<&str> = line.split_whitespace().collect();

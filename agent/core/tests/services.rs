@@ -40,7 +40,10 @@ fn members(hosts: &[(&str, &str)]) -> BTreeMap<String, Member> {
         }
         member
     };
-    hosts.iter().map(|(name, said)| ((*name).into(), member(said))).collect()
+    hosts
+        .iter()
+        .map(|(name, said)| ((*name).into(), member(said)))
+        .collect()
 }
 
 /// Returns the slice count of each host that owns any slices.
@@ -52,7 +55,10 @@ fn shares(service: &Service, hosts: &[(&str, &str)]) -> Vec<(String, u32)> {
 }
 
 fn why(service: &Service, hosts: &[(&str, &str)], host: &str) -> Option<Ineligible> {
-    service.ineligible(&cluster(), &members(hosts)).get(host).copied()
+    service
+        .ineligible(&cluster(), &members(hosts))
+        .get(host)
+        .copied()
 }
 
 fn all(host: &str) -> Vec<(String, u32)> {
@@ -61,42 +67,71 @@ fn all(host: &str) -> Vec<(String, u32)> {
 
 fn single(preempt: bool) -> Service {
     let hosts = ["c", "a", "b"].map(|host| (host.into(), None)).into();
-    Service { hosts, mode: Mode::Single { preempt }, ..Service::shared("s") }
+    Service {
+        hosts,
+        mode: Mode::Single { preempt },
+        ..Service::shared("s")
+    }
 }
 
 #[test]
 fn unhealthy_host_owns_no_slices() {
     let s = Service::shared("s");
-    assert_eq!(shares(&s, &[("a", "ill"), ("b", ""), ("c", "")]), [("b".into(), 8), ("c".into(), 8)]);
-    assert_eq!(why(&s, &[("a", "ill"), ("b", ""), ("c", "")], "a"), Some(Ineligible::Unhealthy));
+    assert_eq!(
+        shares(&s, &[("a", "ill"), ("b", ""), ("c", "")]),
+        [("b".into(), 8), ("c".into(), 8)]
+    );
+    assert_eq!(
+        why(&s, &[("a", "ill"), ("b", ""), ("c", "")], "a"),
+        Some(Ineligible::Unhealthy)
+    );
     assert_eq!(why(&s, &[("a", "ill"), ("b", ""), ("c", "")], "b"), None);
     let other = Service::shared("another");
-    assert_eq!(shares(&other, &[("a", "ill"), ("b", ""), ("c", "")]).len(), 3, "the rest is as it was");
+    assert_eq!(
+        shares(&other, &[("a", "ill"), ("b", ""), ("c", "")]).len(),
+        3,
+        "the rest is as it was"
+    );
 }
 
 #[test]
 fn all_or_no_hosts_serve_when_all_are_unhealthy() {
     let everywhere = [("a", "ill"), ("b", "ill"), ("c", "ill drained")];
     let serve = Service::shared("s");
-    assert_eq!(shares(&serve, &everywhere), [("a".into(), 8), ("b".into(), 8)]);
+    assert_eq!(
+        shares(&serve, &everywhere),
+        [("a".into(), 8), ("b".into(), 8)]
+    );
     assert_eq!(why(&serve, &everywhere, "a"), None);
     assert_eq!(why(&serve, &everywhere, "c"), Some(Ineligible::Drained));
-    let silent = Service { serve_when_all_unhealthy: false, ..serve };
+    let silent = Service {
+        serve_when_all_unhealthy: false,
+        ..serve
+    };
     assert_eq!(shares(&silent, &everywhere), []);
     assert_eq!(why(&silent, &everywhere, "a"), Some(Ineligible::Unhealthy));
 }
 
 #[test]
 fn service_host_list_sets_owners_and_weights() {
-    let s = Service { hosts: vec![("b".into(), Some(3)), ("a".into(), None)], ..Service::shared("s") };
+    let s = Service {
+        hosts: vec![("b".into(), Some(3)), ("a".into(), None)],
+        ..Service::shared("s")
+    };
     let healthy = [("a", ""), ("b", ""), ("c", "")];
     assert_eq!(shares(&s, &healthy), [("a".into(), 4), ("b".into(), 12)]);
     assert_eq!(why(&s, &healthy, "c"), Some(Ineligible::NotListed));
     assert_eq!(shares(&s, &[("a", ""), ("c", "")]), all("a"));
-    assert_eq!(why(&s, &[("a", ""), ("c", "")], "b"), Some(Ineligible::Absent));
+    assert_eq!(
+        why(&s, &[("a", ""), ("c", "")], "b"),
+        Some(Ineligible::Absent)
+    );
     // A host with weight 0 serves nothing, regardless of its weight in the list.
     assert_eq!(shares(&s, &[("a", ""), ("b", "weightless")]), all("a"));
-    assert_eq!(why(&s, &[("a", ""), ("b", "weightless")], "b"), Some(Ineligible::NoWeight));
+    assert_eq!(
+        why(&s, &[("a", ""), ("b", "weightless")], "b"),
+        Some(Ineligible::NoWeight)
+    );
 }
 
 #[test]
@@ -104,10 +139,22 @@ fn single_mode_picks_most_preferred_eligible_host() {
     for preempt in [false, true] {
         let s = single(preempt);
         assert_eq!(shares(&s, &[("a", ""), ("b", ""), ("c", "")]), all("c"));
-        assert_eq!(why(&s, &[("a", ""), ("b", ""), ("c", "")], "a"), Some(Ineligible::Standby));
-        assert_eq!(shares(&s, &[("a", ""), ("b", ""), ("c", "joining")]), all("a"));
-        assert_eq!(shares(&s, &[("a", "ill"), ("b", ""), ("c", "drained")]), all("b"));
-        assert_eq!(shares(&s, &[("a", "ill"), ("b", "ill"), ("c", "ill")]), all("c"));
+        assert_eq!(
+            why(&s, &[("a", ""), ("b", ""), ("c", "")], "a"),
+            Some(Ineligible::Standby)
+        );
+        assert_eq!(
+            shares(&s, &[("a", ""), ("b", ""), ("c", "joining")]),
+            all("a")
+        );
+        assert_eq!(
+            shares(&s, &[("a", "ill"), ("b", ""), ("c", "drained")]),
+            all("b")
+        );
+        assert_eq!(
+            shares(&s, &[("a", "ill"), ("b", "ill"), ("c", "ill")]),
+            all("c")
+        );
     }
 }
 
@@ -117,31 +164,76 @@ fn holder_keeps_service_unless_preempted() {
     assert_eq!(shares(&single(false), &hosts), all("a"));
     assert_eq!(shares(&single(true), &hosts), all("c"));
     // If a partition produced two holders, the more preferred one keeps the service.
-    assert_eq!(shares(&single(false), &[("a", "holds"), ("b", "holds"), ("c", "")]), all("a"));
+    assert_eq!(
+        shares(&single(false), &[("a", "holds"), ("b", "holds"), ("c", "")]),
+        all("a")
+    );
     // An unhealthy holder keeps the service only if no host is healthy.
-    assert_eq!(shares(&single(false), &[("a", "holds ill"), ("b", ""), ("c", "ill")]), all("b"));
-    assert_eq!(shares(&single(false), &[("a", "holds ill"), ("b", "ill"), ("c", "ill")]), all("a"));
+    assert_eq!(
+        shares(
+            &single(false),
+            &[("a", "holds ill"), ("b", ""), ("c", "ill")]
+        ),
+        all("b")
+    );
+    assert_eq!(
+        shares(
+            &single(false),
+            &[("a", "holds ill"), ("b", "ill"), ("c", "ill")]
+        ),
+        all("a")
+    );
 }
 
 #[test]
 fn disabled_service_has_no_owners() {
-    let s = Service { mode: Mode::Off, ..Service::shared("s") };
+    let s = Service {
+        mode: Mode::Off,
+        ..Service::shared("s")
+    };
     assert_eq!(shares(&s, &[("a", ""), ("b", "holds"), ("c", "")]), []);
     assert_eq!(why(&s, &[("a", "")], "a"), Some(Ineligible::Off));
 }
 
 #[test]
 fn delivery_failure_excludes_host_unless_all_are_affected() {
-    for s in [Service::shared("s"), Service { serve_when_all_unhealthy: false, ..Service::shared("s") }] {
-        assert_eq!(shares(&s, &[("a", "blind"), ("b", ""), ("c", "")]), [("b".into(), 8), ("c".into(), 8)]);
-        assert_eq!(why(&s, &[("a", "blind"), ("b", ""), ("c", "")], "a"), Some(Ineligible::NoDelivery));
-        assert_eq!(shares(&s, &[("a", "blind"), ("b", "blind"), ("c", "blind")]).len(), 3);
-        assert_eq!(shares(&s, &[("a", "blind"), ("b", "drained"), ("c", "joining")]), all("a"));
+    for s in [
+        Service::shared("s"),
+        Service {
+            serve_when_all_unhealthy: false,
+            ..Service::shared("s")
+        },
+    ] {
+        assert_eq!(
+            shares(&s, &[("a", "blind"), ("b", ""), ("c", "")]),
+            [("b".into(), 8), ("c".into(), 8)]
+        );
+        assert_eq!(
+            why(&s, &[("a", "blind"), ("b", ""), ("c", "")], "a"),
+            Some(Ineligible::NoDelivery)
+        );
+        assert_eq!(
+            shares(&s, &[("a", "blind"), ("b", "blind"), ("c", "blind")]).len(),
+            3
+        );
+        assert_eq!(
+            shares(&s, &[("a", "blind"), ("b", "drained"), ("c", "joining")]),
+            all("a")
+        );
     }
     // An unhealthy host that receives client traffic is preferred over a healthy one that does not.
     let s = Service::shared("s");
-    assert_eq!(shares(&s, &[("a", "blind"), ("b", "ill"), ("c", "blind")]), all("b"));
-    assert_eq!(shares(&single(false), &[("a", ""), ("b", ""), ("c", "blind holds")]), all("a"));
+    assert_eq!(
+        shares(&s, &[("a", "blind"), ("b", "ill"), ("c", "blind")]),
+        all("b")
+    );
+    assert_eq!(
+        shares(
+            &single(false),
+            &[("a", ""), ("b", ""), ("c", "blind holds")]
+        ),
+        all("a")
+    );
 }
 
 #[test]
@@ -152,7 +244,12 @@ fn drained_leaving_or_zero_weight_hosts_serve_as_last_resort() {
         ("drained last", "drained last", "", all("c")),
         ("drained last", "drained last", "joining", both("a", "b")),
         ("drained last", "weightless last", "joining", all("b")),
-        ("weightless last", "weightless last", "joining", both("a", "b")),
+        (
+            "weightless last",
+            "weightless last",
+            "joining",
+            both("a", "b"),
+        ),
         // A leaving host hands over to any host that remains. It is modelled as `joining`, because both are ineligible.
         ("joining last", "drained last", "joining", all("b")),
         ("joining last", "ill", "joining", all("b")),
@@ -164,57 +261,134 @@ fn drained_leaving_or_zero_weight_hosts_serve_as_last_resort() {
         ("drained", "drained", "joining", vec![]),
     ];
     for (a, b, c, owners) in cases {
-        assert_eq!(shares(&s, &[("a", a), ("b", b), ("c", c)]), owners, "{a}; {b}; {c}");
+        assert_eq!(
+            shares(&s, &[("a", a), ("b", b), ("c", c)]),
+            owners,
+            "{a}; {b}; {c}"
+        );
     }
-    let silent = Service { serve_when_all_unhealthy: false, ..s };
-    assert_eq!(shares(&silent, &[("a", "drained ill last"), ("b", "ill"), ("c", "")]), all("c"));
-    assert_eq!(shares(&silent, &[("a", "drained ill last"), ("b", "ill"), ("c", "ill")]), []);
-    let one = [("a", "drained last"), ("b", "drained last holds"), ("c", "joining")];
+    let silent = Service {
+        serve_when_all_unhealthy: false,
+        ..s
+    };
+    assert_eq!(
+        shares(
+            &silent,
+            &[("a", "drained ill last"), ("b", "ill"), ("c", "")]
+        ),
+        all("c")
+    );
+    assert_eq!(
+        shares(
+            &silent,
+            &[("a", "drained ill last"), ("b", "ill"), ("c", "ill")]
+        ),
+        []
+    );
+    let one = [
+        ("a", "drained last"),
+        ("b", "drained last holds"),
+        ("c", "joining"),
+    ];
     assert_eq!(shares(&single(false), &one), all("b"));
 }
 
 /// Computes ownership for two linked services, given the unhealthy and drained services on each host. Returns each
 /// host's slice count for both services, and the number of slices whose owners differ.
 fn together(mode: Mode, hosts: &[(&str, &[&str], &[&str])]) -> (Vec<u32>, Vec<u32>, usize) {
-    let leader = Service { mode, ..Service::shared("rest") };
-    let follower = Service { mode: Mode::Follows("rest".into()), ..Service::shared("ftp") };
-    let cluster = Cluster { services: vec![follower.clone(), leader.clone()], ..cluster() };
-    let set = |names: &[&str]| names.iter().map(|name| (*name).to_string()).collect();
-    let plain = members(&hosts.iter().map(|(name, ..)| (*name, "")).collect::<Vec<_>>());
-    let members = plain.into_iter().zip(hosts).map(|((name, member), (_, ill, drained))| {
-        (name, Member { unhealthy: set(ill), drained: set(drained), ..member })
-    });
-    let members = members.collect();
-    let (one, other) = (follower.table(&cluster, &members), leader.table(&cluster, &members));
-    let shares = |table: &onemac_core::ownership::Table| {
-        ["a", "b", "c"].map(|host| table.slices_of(host).count() as u32).to_vec()
+    let leader = Service {
+        mode,
+        ..Service::shared("rest")
     };
-    let apart = (0..SLICES).filter(|slice| one.owner(*slice) != other.owner(*slice)).count();
+    let follower = Service {
+        mode: Mode::Follows("rest".into()),
+        ..Service::shared("ftp")
+    };
+    let cluster = Cluster {
+        services: vec![follower.clone(), leader.clone()],
+        ..cluster()
+    };
+    let set = |names: &[&str]| names.iter().map(|name| (*name).to_string()).collect();
+    let plain = members(
+        &hosts
+            .iter()
+            .map(|(name, ..)| (*name, ""))
+            .collect::<Vec<_>>(),
+    );
+    let members = plain
+        .into_iter()
+        .zip(hosts)
+        .map(|((name, member), (_, ill, drained))| {
+            (
+                name,
+                Member {
+                    unhealthy: set(ill),
+                    drained: set(drained),
+                    ..member
+                },
+            )
+        });
+    let members = members.collect();
+    let (one, other) = (
+        follower.table(&cluster, &members),
+        leader.table(&cluster, &members),
+    );
+    let shares = |table: &onemac_core::ownership::Table| {
+        ["a", "b", "c"]
+            .map(|host| table.slices_of(host).count() as u32)
+            .to_vec()
+    };
+    let apart = (0..SLICES)
+        .filter(|slice| one.owner(*slice) != other.owner(*slice))
+        .count();
     (shares(&one), shares(&other), apart)
 }
 
 #[test]
 fn follower_service_has_same_owners_as_leader() {
-    let (one, other, apart) = together(Mode::Shared, &[("a", &[], &[]), ("b", &[], &[]), ("c", &[], &[])]);
+    let (one, other, apart) = together(
+        Mode::Shared,
+        &[("a", &[], &[]), ("b", &[], &[]), ("c", &[], &[])],
+    );
     assert_eq!((one, other, apart), (vec![6, 5, 5], vec![6, 5, 5], 0));
     // A host on which either service is unhealthy or drained releases both.
-    for (ill, drained) in [(&["ftp"][..], &[][..]), (&["rest"], &[]), (&[], &["ftp"]), (&[], &["rest"])] {
-        let hosts: [(&str, &[&str], &[&str]); 3] = [("a", ill, drained), ("b", &[], &[]), ("c", &[], &[])];
-        assert_eq!(together(Mode::Shared, &hosts), (vec![0, 8, 8], vec![0, 8, 8], 0), "{ill:?} {drained:?}");
+    for (ill, drained) in [
+        (&["ftp"][..], &[][..]),
+        (&["rest"], &[]),
+        (&[], &["ftp"]),
+        (&[], &["rest"]),
+    ] {
+        let hosts: [(&str, &[&str], &[&str]); 3] =
+            [("a", ill, drained), ("b", &[], &[]), ("c", &[], &[])];
+        assert_eq!(
+            together(Mode::Shared, &hosts),
+            (vec![0, 8, 8], vec![0, 8, 8], 0),
+            "{ill:?} {drained:?}"
+        );
     }
     let one = Mode::Single { preempt: false };
-    let hosts: [(&str, &[&str], &[&str]); 3] = [("a", &["ftp"], &[]), ("b", &[], &[]), ("c", &[], &[])];
+    let hosts: [(&str, &[&str], &[&str]); 3] =
+        [("a", &["ftp"], &[]), ("b", &[], &[]), ("c", &[], &[])];
     assert_eq!(together(one, &hosts), (vec![0, 16, 0], vec![0, 16, 0], 0));
 }
 
 #[test]
 fn linked_services_split_rather_than_use_unhealthy_host() {
     // There is no host on which both services are healthy.
-    let hosts: [(&str, &[&str], &[&str]); 3] =
-        [("a", &["ftp"], &[]), ("b", &["rest"], &[]), ("c", &["ftp"], &[])];
-    assert_eq!(together(Mode::Shared, &hosts), (vec![0, 16, 0], vec![8, 0, 8], 16));
+    let hosts: [(&str, &[&str], &[&str]); 3] = [
+        ("a", &["ftp"], &[]),
+        ("b", &["rest"], &[]),
+        ("c", &["ftp"], &[]),
+    ];
+    assert_eq!(
+        together(Mode::Shared, &hosts),
+        (vec![0, 16, 0], vec![8, 0, 8], 16)
+    );
     // A service that is unhealthy everywhere moves no slices.
-    let everywhere: [(&str, &[&str], &[&str]); 3] =
-        [("a", &["ftp"], &[]), ("b", &["ftp"], &[]), ("c", &["ftp"], &[])];
+    let everywhere: [(&str, &[&str], &[&str]); 3] = [
+        ("a", &["ftp"], &[]),
+        ("b", &["ftp"], &[]),
+        ("c", &["ftp"], &[]),
+    ];
     assert_eq!(together(Mode::Shared, &everywhere).2, 0);
 }

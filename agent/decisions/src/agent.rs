@@ -11,7 +11,9 @@ use std::time::Duration;
 use onemac_core::compat::Capability;
 use onemac_core::grade::ProbeState;
 use onemac_core::node::{Action, Event, Input, LARGE_CLUSTER, Node, Sources};
-use onemac_core::report::{Details, EncodedFault, HostState, PROTOCOL_VERSION, Report, ServingRole};
+use onemac_core::report::{
+    Details, EncodedFault, HostState, PROTOCOL_VERSION, Report, ServingRole,
+};
 use onemac_core::time::Time;
 use onemac_core::unhealthy::Unhealthy;
 
@@ -151,7 +153,10 @@ impl Agent {
         self.sync_health(now, unhealthy.as_ref(), unhealthy.as_ref());
         match unhealthy {
             Some(_) => self.lease_until = lease_until,
-            None => decided.into_inputs(&self.configs).into_iter().for_each(|input| self.handle(now, input)),
+            None => decided
+                .into_inputs(&self.configs)
+                .into_iter()
+                .for_each(|input| self.handle(now, input)),
         }
     }
 
@@ -181,13 +186,20 @@ impl Agent {
         self.requests.record_step(now);
         match &mut input {
             Input::Tick if self.healths.next_deadline().is_some_and(|due| due <= now) => {
-                self.healths.tick(now).into_iter().for_each(|input| self.handle(now, input));
+                self.healths
+                    .tick(now)
+                    .into_iter()
+                    .for_each(|input| self.handle(now, input));
             }
             // One of a service's checks may succeed while another one fails.
-            Input::Health { service, health_failure: unhealthy @ None } => {
-                *unhealthy = self.healths.unhealthy_reason(service)
-            }
-            Input::Health { service, health_failure: Some(why) } => {
+            Input::Health {
+                service,
+                health_failure: unhealthy @ None,
+            } => *unhealthy = self.healths.unhealthy_reason(service),
+            Input::Health {
+                service,
+                health_failure: Some(why),
+            } => {
                 if let Some(link) = self.healths.link_failure(service) {
                     *why = Unhealthy::Failed(link);
                 }
@@ -202,51 +214,89 @@ impl Agent {
     }
 
     /// Records the result of a health check that finished at `at`. `check` is the service and the check's index.
-    pub fn record_check(&mut self, now: Time, at: Time, check: (&str, usize), result: Result<(), String>) {
+    pub fn record_check(
+        &mut self,
+        now: Time,
+        at: Time,
+        check: (&str, usize),
+        result: Result<(), String>,
+    ) {
         if let Some(input) = self.healths.record_check_result(at, check, result) {
             self.handle(now, input);
         }
     }
 
     /// Records why this host cannot forward a service to its real servers, or `None` if it can.
-    pub fn set_forwarding_failure(&mut self, now: Time, service: String, unhealthy: Option<String>) {
-        if let Some(input) = self.healths.set_forwarding_error(service, unhealthy.map(Unhealthy::from)) {
+    pub fn set_forwarding_failure(
+        &mut self,
+        now: Time,
+        service: String,
+        unhealthy: Option<String>,
+    ) {
+        if let Some(input) = self
+            .healths
+            .set_forwarding_error(service, unhealthy.map(Unhealthy::from))
+        {
             self.handle(now, input);
         }
     }
 
     /// Records which of this host's interfaces are up. This is only needed if a service has `track_interfaces`.
     pub fn set_links(&mut self, now: Time, up: BTreeSet<String>) {
-        self.healths.set_links(now, up).into_iter().for_each(|input| self.handle(now, input));
+        self.healths
+            .set_links(now, up)
+            .into_iter()
+            .for_each(|input| self.handle(now, input));
     }
 
     /// Returns the services whose connections in moved slices must be given up, because this host has lost a link.
     pub fn abandoned_services(&self, now: Time) -> BTreeSet<String> {
         let moved = self.moving_slices().keys().cloned();
         moved
-            .filter(|name| self.healths.abandons_connections(now, &self.node, self.configs.active(), name))
+            .filter(|name| {
+                self.healths
+                    .abandons_connections(now, &self.node, self.configs.active(), name)
+            })
             .collect()
     }
 
     /// Processes a batch of messages from other hosts. A single report acknowledges them all.
-    pub fn receive<'a>(&mut self, now: Time, messages: impl IntoIterator<Item = (Via<'a>, &'a [u8])>) {
+    pub fn receive<'a>(
+        &mut self,
+        now: Time,
+        messages: impl IntoIterator<Item = (Via<'a>, &'a [u8])>,
+    ) {
         let mut reports = Vec::new();
         for (via, message) in messages {
-            let Some(received) = self.exchange.receive(now, via, message) else { continue };
+            let Some(received) = self.exchange.receive(now, via, message) else {
+                continue;
+            };
             self.unicasts.extend(received.unicasts);
-            if let Some(host) = received.incomplete_from.filter(|_| self.node.own_grade().has_failed()) {
+            if let Some(host) = received
+                .incomplete_from
+                .filter(|_| self.node.own_grade().has_failed())
+            {
                 self.handle(now, Input::IncompleteReport { host });
             }
-            let Some(message) = received.message else { continue };
+            let Some(message) = received.message else {
+                continue;
+            };
             let host = message.host();
             let is_member = self.configs.is_known_host(host);
             // The first digest is that of the cluster name.
             let is_ours = |it: &Details| {
-                is_member || it.config_keys.first() == self.configs.active_with_digests().keys.first()
+                is_member
+                    || it.config_keys.first() == self.configs.active_with_digests().keys.first()
             };
             if let Some(details) = received.details.filter(is_ours) {
                 let details = Box::new(self.emulate(details));
-                self.handle(now, Input::Details { host: host.into(), details });
+                self.handle(
+                    now,
+                    Input::Details {
+                        host: host.into(),
+                        details,
+                    },
+                );
             }
             // A host that no local config lists may have a newer config.
             if !is_member && !self.supports(host, Capability::UnlistedHosts) {
@@ -258,7 +308,8 @@ impl Agent {
             }
             match message {
                 Message::Report(report) => {
-                    self.split_brains.observe(&self.node, self.configs.active(), &report);
+                    self.split_brains
+                        .observe(&self.node, self.configs.active(), &report);
                     reports.push(report);
                 }
                 other => self.handle(now, other.into_input()),
@@ -301,17 +352,23 @@ impl Agent {
         if let Some(unicast) = self.unicasts.pop_front() {
             return Some(Output::Unicast(unicast));
         }
-        let Some(action) = self.node.poll_action() else { return self.outputs.pop_front() };
+        let Some(action) = self.node.poll_action() else {
+            return self.outputs.pop_front();
+        };
         match action {
             _ if action.is_outdated_by_stall() && self.has_stalled(now) => return self.next(now),
             Action::Publish { report, to } => {
                 let details = self.details();
                 let outgoing = self.exchange.send(now, (&report, &details), &to);
-                return Some(outgoing.map_or(Output::TooLarge, |outgoing| Output::Report(report, outgoing)));
+                return Some(outgoing.map_or(Output::TooLarge, |outgoing| {
+                    Output::Report(report, outgoing)
+                }));
             }
             Action::ConfigApplied(staged) => {
                 self.configs.activate_staged(&self.node);
-                self.requests.persistent_drain.follow(self.node.as_member().drained, &staged.sources);
+                self.requests
+                    .persistent_drain
+                    .follow(self.node.as_member().drained, &staged.sources);
                 self.publish_generation(now);
                 self.sync_peers();
                 // Services that are already being served count as healthy until their checks fail.
@@ -362,11 +419,26 @@ impl Agent {
             self.outputs.push_back(Output::SavedStateChanged);
         }
         let mut claims = None;
-        let is_active = |service: &str| holds(claims.get_or_insert_with(|| self.node.own_claims()), service);
-        self.healths.follow_roles(now, is_active).into_iter().for_each(|input| self.handle(now, input));
-        self.healths.end_damping(now, &self.node).into_iter().for_each(|input| self.handle(now, input));
-        let returns = self.healths.update_preempt_delays(now, &self.node, self.configs.active());
-        returns.into_iter().for_each(|input| self.handle(now, input));
+        let is_active = |service: &str| {
+            holds(
+                claims.get_or_insert_with(|| self.node.own_claims()),
+                service,
+            )
+        };
+        self.healths
+            .follow_roles(now, is_active)
+            .into_iter()
+            .for_each(|input| self.handle(now, input));
+        self.healths
+            .end_damping(now, &self.node)
+            .into_iter()
+            .for_each(|input| self.handle(now, input));
+        let returns = self
+            .healths
+            .update_preempt_delays(now, &self.node, self.configs.active());
+        returns
+            .into_iter()
+            .for_each(|input| self.handle(now, input));
         self.send_commands(now);
     }
 
@@ -376,7 +448,8 @@ impl Agent {
 
     fn sync_peers(&mut self) {
         let timing = core_config::timing(self.configs.active());
-        self.exchange.set_hosts(self.configs.peers().into_values(), timing);
+        self.exchange
+            .set_hosts(self.configs.peers().into_values(), timing);
     }
 
     /// Starts tracking the health of the services in the active config. Each set contains the services known to be
@@ -387,8 +460,13 @@ impl Agent {
         forwarded: Option<&BTreeSet<String>>,
         checked: Option<&BTreeSet<String>>,
     ) {
-        let mut inputs = self.healths.sync_forwarded_services(self.configs.active(), forwarded);
-        inputs.extend(self.healths.sync_checks(now, self.configs.active(), checked));
+        let mut inputs = self
+            .healths
+            .sync_forwarded_services(self.configs.active(), forwarded);
+        inputs.extend(
+            self.healths
+                .sync_checks(now, self.configs.active(), checked),
+        );
         inputs.into_iter().for_each(|input| self.handle(now, input));
     }
 
@@ -408,9 +486,15 @@ impl Agent {
 
     /// Returns whether no live peer needs this host's faults as text.
     fn peers_decode_faults(&self) -> bool {
-        let peers = self.configs.peers().into_values().filter(|host| self.is_peer_alive(host));
+        let peers = self
+            .configs
+            .peers()
+            .into_values()
+            .filter(|host| self.is_peer_alive(host));
         let unlisted = self.unlisted_hosts().map(|(host, _)| host.clone());
-        peers.chain(unlisted).all(|host| self.supports(&host, Capability::EncodedFaults))
+        peers
+            .chain(unlisted)
+            .all(|host| self.supports(&host, Capability::EncodedFaults))
     }
 
     /// Removes what the emulated release would not send or understand.

@@ -32,7 +32,10 @@ impl ArpBudget {
 
     /// Returns the earliest time at which a frame can be sent without exceeding `limit` frames per second.
     pub fn available_at(&self, limit: usize) -> Time {
-        self.0.iter().nth_back(limit - 1).map_or(Time::default(), |at| *at + WINDOW)
+        self.0
+            .iter()
+            .nth_back(limit - 1)
+            .map_or(Time::default(), |at| *at + WINDOW)
     }
 
     /// Counts a frame and returns `true`, unless it would exceed `limit` frames per second.
@@ -60,7 +63,9 @@ mod tests {
         let sent: Vec<u64> = (900..5000).step_by(70).filter(spend).collect();
         assert!(
             sent.len() >= 4 * BACKGROUND
-                && sent.windows(BACKGROUND + 1).all(|it| it[BACKGROUND] - it[0] > 1000),
+                && sent
+                    .windows(BACKGROUND + 1)
+                    .all(|it| it[BACKGROUND] - it[0] > 1000),
             "{sent:?}"
         );
     }

@@ -55,7 +55,9 @@ pub enum Kind {
 
 impl Kind {
     fn from_byte(byte: u8) -> Option<Self> {
-        [Kind::Hello, Kind::Chitchat, Kind::Report, Kind::PeerMessage].into_iter().find(|&k| k as u8 == byte)
+        [Kind::Hello, Kind::Chitchat, Kind::Report, Kind::PeerMessage]
+            .into_iter()
+            .find(|&k| k as u8 == byte)
     }
 }
 
@@ -117,24 +119,38 @@ pub struct PeerSecrets {
 impl Authenticator {
     /// Creates an authenticator for address `me` with one or two keys. `nonce` must be non-zero and unique to this run.
     pub fn new(keys: Vec<Key>, me: SocketAddr, nonce: u64) -> Self {
-        Authenticator { keys, me, nonce, sessions: BTreeMap::new() }
+        Authenticator {
+            keys,
+            me,
+            nonce,
+            sessions: BTreeMap::new(),
+        }
     }
 
     /// Replaces the keys, keeping the peers' nonces and counters.
     pub fn set_keys(&mut self, keys: Vec<Key>) {
         self.keys = keys;
-        self.sessions.values_mut().for_each(|session| session.since_greeting = GREETING_EVERY);
+        self.sessions
+            .values_mut()
+            .for_each(|session| session.since_greeting = GREETING_EVERY);
     }
 
     /// Returns the secrets that a peer uses and accepts.
     pub fn peer_secrets(&self, peer: SocketAddr) -> PeerSecrets {
         let known = self.sessions.get(&peer);
-        known.map(|p| PeerSecrets { last: p.last_secret, accepts: p.accepts.clone() }).unwrap_or_default()
+        known
+            .map(|p| PeerSecrets {
+                last: p.last_secret,
+                accepts: p.accepts.clone(),
+            })
+            .unwrap_or_default()
     }
 
     /// Returns whether it is time to send the peer another greeting that advertises the accepted secrets.
     fn greeting_due(&self, peer: SocketAddr) -> bool {
-        self.sessions.get(&peer).is_some_and(|p| p.since_greeting >= GREETING_EVERY)
+        self.sessions
+            .get(&peer)
+            .is_some_and(|p| p.since_greeting >= GREETING_EVERY)
     }
 
     /// Returns whether the peer's nonce is known. Until it is, the peer accepts only greetings from us.
@@ -156,12 +172,23 @@ impl Authenticator {
         self.write(to, kind, theirs, key, &accepted)
     }
 
-    fn write(&mut self, to: SocketAddr, kind: Kind, theirs: u64, key: usize, body: &[u8]) -> Vec<u8> {
+    fn write(
+        &mut self,
+        to: SocketAddr,
+        kind: Kind,
+        theirs: u64,
+        key: usize,
+        body: &[u8],
+    ) -> Vec<u8> {
         let session = self.sessions.entry(to).or_default();
         session.sent += 1;
         let mut datagram = Vec::with_capacity(HEADER + body.len());
         datagram.push(kind as u8);
-        for number in [self.nonce.wrapping_add(session.resets), theirs, session.sent] {
+        for number in [
+            self.nonce.wrapping_add(session.resets),
+            theirs,
+            session.sent,
+        ] {
             datagram.extend_from_slice(&number.to_le_bytes());
         }
         let key = self.keys.get(key).map_or(&[0; 32], |key| &key.gossip);
@@ -183,16 +210,24 @@ impl Authenticator {
     fn find_signing_key(&self, from: SocketAddr, datagram: &[u8]) -> Option<usize> {
         let (header, body) = datagram.split_at_checked(HEADER)?;
         let found: Mac = header[SIGNED..].try_into().ok()?;
-        let made_with =
-            |key: &Key| is_authentic(mac(&key.gossip, from, self.me, &header[..SIGNED], body), found);
+        let made_with = |key: &Key| {
+            is_authentic(
+                mac(&key.gossip, from, self.me, &header[..SIGNED], body),
+                found,
+            )
+        };
         self.keys.iter().position(made_with)
     }
 
     /// Verifies a datagram received from `from`.
     pub fn verify<'a>(&mut self, from: SocketAddr, datagram: &'a [u8]) -> Verified<'a> {
-        let Some(key) = self.find_signing_key(from, datagram) else { return Verified::Forged };
+        let Some(key) = self.find_signing_key(from, datagram) else {
+            return Verified::Forged;
+        };
         let (header, body) = datagram.split_at(HEADER);
-        let Some(kind) = Kind::from_byte(header[0]) else { return Verified::Forged };
+        let Some(kind) = Kind::from_byte(header[0]) else {
+            return Verified::Forged;
+        };
         let [theirs, ours, counter] = [1, 9, 17].map(|at| number(&header[at..]));
         let session = self.sessions.entry(from).or_default();
         if ours != self.nonce.wrapping_add(session.resets) {
@@ -211,8 +246,10 @@ impl Authenticator {
         if counter == session.newest {
             session.last_secret = Some(self.keys[key].id);
             if kind == Kind::Hello && !body.is_empty() {
-                session.accepts =
-                    body.chunks_exact(4).map(|id| SecretId([id[0], id[1], id[2], id[3]])).collect();
+                session.accepts = body
+                    .chunks_exact(4)
+                    .map(|id| SecretId([id[0], id[1], id[2], id[3]]))
+                    .collect();
             }
         }
         Verified::New(kind, body)
@@ -260,7 +297,10 @@ impl Session {
 }
 
 fn number(bytes: &[u8]) -> u64 {
-    bytes[..8].iter().rev().fold(0, |n, &b| (n << 8) | u64::from(b))
+    bytes[..8]
+        .iter()
+        .rev()
+        .fold(0, |n, &b| (n << 8) | u64::from(b))
 }
 
 fn mac(key: &[u8; 32], from: SocketAddr, to: SocketAddr, header: &[u8], body: &[u8]) -> Mac {
@@ -271,7 +311,9 @@ fn mac(key: &[u8; 32], from: SocketAddr, to: SocketAddr, header: &[u8], body: &[
             std::net::IpAddr::V4(v4) => v4.to_ipv6_mapped(),
             std::net::IpAddr::V6(v6) => v6,
         };
-        hasher.update(&ip.octets()).update(&address.port().to_le_bytes());
+        hasher
+            .update(&ip.octets())
+            .update(&address.port().to_le_bytes());
     }
     hasher.update(header).update(body);
     frames::mac(&hasher.finalize())

@@ -113,14 +113,15 @@ pub(crate) fn target(
     check_service(configs, command).map_err(Refusal::Usage)?;
     if host != me && !node.is_peer_alive(host) {
         return Err(Refusal::Failed(format!(
-            "cannot send the command to {host} because it is down or unreachable; other hosts are serving its clients"
+            "cannot send the command to {host} because it is down or unreachable; other hosts are \
+             serving its clients"
         )));
     }
     let is_persistent = matches!(command, AdminCommand::PersistentDrain { .. });
     if is_persistent && host != me && !node.supports(host, Capability::PersistentDrain) {
         return Err(Refusal::Failed(format!(
-            "{host} runs an older release, which cannot keep a drain across a reboot, so it was not drained; upgrade it \
-             first, or drain it without --persist"
+            "{host} runs an older release, which cannot keep a drain across a reboot, so it was \
+             not drained; upgrade it first, or drain it without --persist"
         )));
     }
     Ok(host.into())
@@ -128,9 +129,15 @@ pub(crate) fn target(
 
 fn check_service(configs: &Configs, command: &AdminCommand) -> Result<(), String> {
     match command {
-        AdminCommand::Drain { service: Some(name) }
-        | AdminCommand::PersistentDrain { service: Some(name) }
-        | AdminCommand::Resume { service: Some(name) } => core_config::check_service(configs.active(), name),
+        AdminCommand::Drain {
+            service: Some(name),
+        }
+        | AdminCommand::PersistentDrain {
+            service: Some(name),
+        }
+        | AdminCommand::Resume {
+            service: Some(name),
+        } => core_config::check_service(configs.active(), name),
         _ => Ok(()),
     }
 }
@@ -151,16 +158,22 @@ pub(crate) fn execute(
         AdminCommand::Drain { service } | AdminCommand::PersistentDrain { service } => {
             let name = service.as_deref();
             let unserved = ensure_other_host_serves(configs, node, now, name)?;
-            let along = describe_linked_services(configs, name) + &describe_broken_sessions(configs, name);
-            let reply =
-                format!("{me} is drained ({}) and accepts no new connections{unserved}{along}", of(&service));
+            let along =
+                describe_linked_services(configs, name) + &describe_broken_sessions(configs, name);
+            let reply = format!(
+                "{me} is drained ({}) and accepts no new connections{unserved}{along}",
+                of(&service)
+            );
             Effect::Core(Input::Drain { service }, reply)
         }
         AdminCommand::Resume { service } => {
             configs.ensure_member()?;
             let weightless = match node.as_member().weight {
                 0 => {
-                    format!("; it still gets no clients because its weight is 0 (run `onemac weight {me} 1`)")
+                    format!(
+                        "; it still gets no clients because its weight is 0 (run `onemac weight \
+                         {me} 1`)"
+                    )
                 }
                 _ => String::new(),
             };
@@ -178,7 +191,10 @@ pub(crate) fn execute(
                 }
                 _ => String::new(),
             };
-            Effect::Core(Input::Weight(weight), format!("{me} now has weight {weight}{cost}"))
+            Effect::Core(
+                Input::Weight(weight),
+                format!("{me} now has weight {weight}{cost}"),
+            )
         }
         AdminCommand::Apply { config, force } => {
             configs.admit_text(node, &config, force, is_own)?;
@@ -197,8 +213,12 @@ pub(crate) fn execute(
 fn describe_linked_services(configs: &Configs, service: Option<&str>) -> String {
     let cluster = configs.start_params().cluster;
     let service = service.and_then(|name| cluster.service(name));
-    let companions = service.into_iter().flat_map(|service| cluster.linked_services(service));
-    let names: Vec<&str> = companions.map(|companion| companion.name.as_str()).collect();
+    let companions = service
+        .into_iter()
+        .flat_map(|service| cluster.linked_services(service));
+    let names: Vec<&str> = companions
+        .map(|companion| companion.name.as_str())
+        .collect();
     if names.is_empty() {
         String::new()
     } else {
@@ -216,25 +236,42 @@ const MULTI_CONNECTION_PORTS: [u16; 3] = [21, 990, 5432];
 fn describe_broken_sessions(configs: &Configs, service: Option<&str>) -> String {
     let names = |protocol, ports: &[u16], is_safe: fn(&Service) -> bool| {
         let breaks = |s: &&Service| {
-            let has =
-                |port: &u16| !s.matches_all_traffic() && s.ports.iter().any(|range| range.contains(*port));
-            s.backends.is_none() && !is_safe(s) && s.protocols.contains(&protocol) && ports.iter().any(has)
+            let has = |port: &u16| {
+                !s.matches_all_traffic() && s.ports.iter().any(|range| range.contains(*port))
+            };
+            s.backends.is_none()
+                && !is_safe(s)
+                && s.protocols.contains(&protocol)
+                && ports.iter().any(has)
         };
-        let drained = configs.active().services.iter().filter(|s| service.is_none_or(|name| name == s.name));
-        let names: Vec<&str> = drained.filter(breaks).map(|service| service.name.as_str()).collect();
+        let drained = configs
+            .active()
+            .services
+            .iter()
+            .filter(|s| service.is_none_or(|name| name == s.name));
+        let names: Vec<&str> = drained
+            .filter(breaks)
+            .map(|service| service.name.as_str())
+            .collect();
         (!names.is_empty()).then(|| names.join(", "))
     };
     let me = &configs.me.name;
-    let by_udp = names(Protocol::Udp, &UDP_SESSION_PORTS, |s| s.track == Track::Sessions).map(|names| {
+    let by_udp = names(Protocol::Udp, &UDP_SESSION_PORTS, |s| {
+        s.track == Track::Sessions
+    })
+    .map(|names| {
         format!(
-            "; UDP sessions ({names}) are kept only with `track: sessions`, so restart the server on {me} to make its \
-             clients reconnect immediately"
+            "; UDP sessions ({names}) are kept only with `track: sessions`, so restart the server \
+             on {me} to make its clients reconnect immediately"
         )
     });
-    let by_tcp = names(Protocol::Tcp, &MULTI_CONNECTION_PORTS, |s| s.cut_connections).map(|names| {
+    let by_tcp = names(Protocol::Tcp, &MULTI_CONNECTION_PORTS, |s| {
+        s.cut_connections
+    })
+    .map(|names| {
         format!(
-            "; related connections of open sessions ({names}), such as passive FTP transfers or query cancellations, now \
-             go to another host, so those clients must reconnect"
+            "; related connections of open sessions ({names}), such as passive FTP transfers or \
+             query cancellations, now go to another host, so those clients must reconnect"
         )
     });
     by_udp.into_iter().chain(by_tcp).collect()
@@ -252,8 +289,10 @@ fn ensure_other_host_serves(
 ) -> Result<String, String> {
     let (status, me) = (node.status(now), &configs.me.name);
     let mut alone = Vec::new();
-    let wanted =
-        service.map_or_else(|| core_config::services(configs.active()), |name| vec![name.to_owned()]);
+    let wanted = service.map_or_else(
+        || core_config::services(configs.active()),
+        |name| vec![name.to_owned()],
+    );
     for name in wanted {
         let may = |h: &HostStatus| match h.ineligible.get(&name) {
             Some(Ineligible::NotListed | Ineligible::Off) => false,
@@ -262,33 +301,40 @@ fn ensure_other_host_serves(
             _ => true,
         };
         let able: Vec<&HostStatus> = status.hosts.iter().filter(|h| may(h)).collect();
-        let Some(here) = able.iter().find(|h| h.name == *me) else { continue };
+        let Some(here) = able.iter().find(|h| h.name == *me) else {
+            continue;
+        };
         if service.is_none() && status.hosts.len() > 1 && able.len() == 1 {
             alone.push(name);
             continue;
         }
         let is_healthy =
             |h: &HostStatus| !h.report.no_delivery && !h.report.health_failures.contains_key(&name);
-        let serves = |h: &HostStatus| h.report.state.is_serving() && !h.report.drained.contains(&name);
+        let serves =
+            |h: &HostStatus| h.report.state.is_serving() && !h.report.drained.contains(&name);
         let would = |h: &&&HostStatus| h.name != *me && h.alive && h.report.weight > 0 && serves(h);
         let others: Vec<&HostStatus> = able.iter().filter(would).copied().collect();
         if others.is_empty() {
             return Err(format!(
-                "{me} is the last one serving {name}, and no other host could take over; start or resume another host first"
+                "{me} is the last one serving {name}, and no other host could take over; start or \
+                 resume another host first"
             ));
         }
         // If no host is healthy, all hosts serve.
         if is_healthy(here) && !others.iter().any(|h| is_healthy(h)) {
             let others: Vec<&str> = others.iter().map(|h| h.name.as_str()).collect();
             return Err(format!(
-                "no other host can serve {name}: VIP traffic does not reach {others}, or the service is unhealthy there; \
-                 fix that first (see `onemac status`)",
+                "no other host can serve {name}: VIP traffic does not reach {others}, or the \
+                 service is unhealthy there; fix that first (see `onemac status`)",
                 others = others.join(", ")
             ));
         }
     }
     Ok(match alone.is_empty() {
         true => String::new(),
-        false => format!("; no other host is configured to serve {}", alone.join(", ")),
+        false => format!(
+            "; no other host is configured to serve {}",
+            alone.join(", ")
+        ),
     })
 }

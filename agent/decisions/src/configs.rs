@@ -117,13 +117,19 @@ impl Configs {
     /// They are not compared when a quorum is required. The larger group must then win, because a smaller one could not
     /// serve.
     pub fn generation(&self) -> Option<Generation> {
-        let history = self.saved.history.filter(|_| self.active().partition == Partition::Serve);
+        let history = self
+            .saved
+            .history
+            .filter(|_| self.active().partition == Partition::Serve);
         history.map(|history| history.generation)
     }
 
     /// Adopts the highest generation among the hosts with the same config. Returns whether ours changed.
     pub(crate) fn adopt_generation(&mut self, node: &Node) -> bool {
-        self.saved.history.as_mut().is_some_and(|history| history.adopt(node))
+        self.saved
+            .history
+            .as_mut()
+            .is_some_and(|history| history.adopt(node))
     }
 
     /// Returns the core's startup parameters, with the fields that come from the config filled in.
@@ -141,14 +147,22 @@ impl Configs {
 
     /// Returns the hosts that exchange datagrams with this one: those in the active config and those that are leaving.
     pub fn peers(&self) -> Peers {
-        let others = self.active().hosts.iter().filter(|host| host.name != self.me.name);
-        others.map(|host| (host.gossip, host.name.clone())).chain(self.saved.leaving.clone()).collect()
+        let others = self
+            .active()
+            .hosts
+            .iter()
+            .filter(|host| host.name != self.me.name);
+        others
+            .map(|host| (host.gossip, host.name.clone()))
+            .chain(self.saved.leaving.clone())
+            .collect()
     }
 
     /// Returns whether a host is in the active or staged config, or was removed but is still running.
     pub fn is_known_host(&self, host: &str) -> bool {
         let mut named = [&self.active].into_iter().chain(&self.staged);
-        named.any(|named| named.hosts.contains(host)) || self.saved.leaving.values().any(|name| name == host)
+        named.any(|named| named.hosts.contains(host))
+            || self.saved.leaving.values().any(|name| name == host)
     }
 
     /// Returns an error message if the active config no longer lists this host.
@@ -157,9 +171,9 @@ impl Configs {
         match self.active().host(me) {
             Some(_) => Ok(()),
             None => Err(format!(
-                "{me} was removed from the configuration, and its agent will exit once its connections have closed; to \
-                 keep {me}, add it back to the config file, run `onemac reload` on every host, then run `onemac resume` \
-                 here"
+                "{me} was removed from the configuration, and its agent will exit once its \
+                 connections have closed; to keep {me}, add it back to the config file, run \
+                 `onemac reload` on every host, then run `onemac resume` here"
             )),
         }
     }
@@ -169,8 +183,10 @@ impl Configs {
     pub fn admit(&self, node: &Node, new: &ClusterConfig, force: bool) -> Result<(), Refusal> {
         let (active, me) = (self.active(), self.me.name.as_str());
         let in_file = |why| format!("{}: {why}", self.file);
-        let by_ours =
-            |host: &str| node.live_report(host).is_some_and(|report| report.config == node.config());
+        let by_ours = |host: &str| {
+            node.live_report(host)
+                .is_some_and(|report| report.config == node.config())
+        };
         admission::ensure_reloadable(active, new, (me, &self.interface), by_ours)
             .map_err(in_file)
             .map_err(Refusal::Usage)?;
@@ -197,16 +213,20 @@ impl Configs {
         if !is_own {
             self.ensure_accepts_apply()?;
         }
-        let new = onemac_config::parse(&self.file, text).map_err(|problems| problems.to_string())?;
+        let new =
+            onemac_config::parse(&self.file, text).map_err(|problems| problems.to_string())?;
         if !is_own {
             self.admit_from_peer(&new)?;
         }
-        self.admit(node, &new, force).map_err(|why| why.to_string())?;
+        self.admit(node, &new, force)
+            .map_err(|why| why.to_string())?;
         let new = HashedConfig::new(new, &self.hash_key);
         if self.saved.applied.text != text {
             self.applied_before = self.saved.applied.clone();
         }
-        self.saved.applied.replace(node, &self.me.name, &self.active, (text, &new));
+        self.saved
+            .applied
+            .replace(node, &self.me.name, &self.active, (text, &new));
         Ok(())
     }
 
@@ -228,8 +248,8 @@ impl Configs {
             return Ok(());
         }
         Err(format!(
-            "{} has `accept_apply: false`, so it accepts no configuration from other hosts; copy the file to every host and \
-             run `onemac reload` on each",
+            "{} has `accept_apply: false`, so it accepts no configuration from other hosts; copy \
+             the file to every host and run `onemac reload` on each",
             self.me.name
         ))
     }
@@ -241,12 +261,16 @@ impl Configs {
 
     /// Rejects a config file with which a new agent could not resume the incarnation.
     pub(crate) fn ensure_active(&self, node: &Node, file: ClusterConfig) -> Result<(), Refusal> {
-        if self.naming.config_id(&HashedConfig::new(file, &self.hash_key)) == node.config() {
+        if self
+            .naming
+            .config_id(&HashedConfig::new(file, &self.hash_key))
+            == node.config()
+        {
             return Ok(());
         }
         Err(Refusal::Usage(format!(
-            "{} differs from the active configuration, and restarting with it would break connections; run `onemac \
-             reload` on every host first",
+            "{} differs from the active configuration, and restarting with it would break \
+             connections; run `onemac reload` on every host first",
             self.file
         )))
     }
@@ -267,8 +291,13 @@ impl Configs {
             &staged.sources,
         );
         if new.config.host(&self.me.name).is_none() {
-            costs
-                .insert_str(0, &format!("; {} is no longer listed and will leave the cluster", self.me.name));
+            costs.insert_str(
+                0,
+                &format!(
+                    "; {} is no longer listed and will leave the cluster",
+                    self.me.name
+                ),
+            );
         }
         self.staged = (staged.cluster.config != node.config()).then_some(new);
         LoadOutcome::Stage(Input::Stage(Box::new(staged)), costs)
@@ -302,7 +331,10 @@ impl Configs {
     pub(crate) fn activate_staged(&mut self, node: &Node) {
         self.saved.leaving = self.peers();
         if let Some(staged) = self.staged.take() {
-            self.saved.history.iter_mut().for_each(|history| history.advance(node, &staged));
+            self.saved
+                .history
+                .iter_mut()
+                .for_each(|history| history.advance(node, &staged));
             self.active = staged;
         }
         if let Some(me) = self.active().host(&self.me.name) {
@@ -315,15 +347,19 @@ impl Configs {
     /// address.
     fn prune_configured_hosts(&mut self) {
         let hosts = &self.active.config.hosts;
-        self.saved
-            .leaving
-            .retain(|address, name| hosts.iter().all(|h| h.gossip != *address && h.name != *name));
+        self.saved.leaving.retain(|address, name| {
+            hosts
+                .iter()
+                .all(|h| h.gossip != *address && h.name != *name)
+        });
     }
 
     /// Removes leaving hosts that are down, and returns whether there were any.
     pub(crate) fn prune_down_hosts(&mut self, node: &Node) -> bool {
         let before = self.saved.leaving.len();
-        self.saved.leaving.retain(|_, host| node.is_peer_alive(host));
+        self.saved
+            .leaving
+            .retain(|_, host| node.is_peer_alive(host));
         self.saved.leaving.len() < before
     }
 }

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use onemac_config::{
-    Affinity, AllFailed, Backends, ClusterConfig, Engine, Host, Method, Protocol, ServerAddress, Track,
+    Affinity, AllFailed, Backends, ClusterConfig, Engine, Host, Method, Protocol, ServerAddress,
+    Track,
 };
 use onemac_core::node::{ConnectionTracking, Partition, Sources};
 use onemac_core::ownership::Table;
@@ -21,16 +22,24 @@ pub fn find_host<'a>(config: &'a ClusterConfig, name: &str) -> Option<&'a Host> 
     let (first, domain) = name.split_once('.').unzip();
     let is_it = |host: &&Host| match domain {
         Some(_) => Some(host.name.as_str()) == first,
-        None => host.name.split_once('.').is_some_and(|(first, _)| first == name),
+        None => host
+            .name
+            .split_once('.')
+            .is_some_and(|(first, _)| first == name),
     };
     let mut alike = config.hosts.iter().filter(is_it);
-    config.host(name).or_else(|| alike.next().filter(|_| alike.next().is_none()))
+    config
+        .host(name)
+        .or_else(|| alike.next().filter(|_| alike.next().is_none()))
 }
 
 /// Returns an error message stating that the config has no such host, and listing the hosts that it has.
 pub fn unknown_host_message(config: &ClusterConfig, such: &str) -> String {
     let names: Vec<&str> = config.hosts.iter().map(|h| h.name.as_str()).collect();
-    format!("no host {such} in the configuration; its hosts are {}", names.join(", "))
+    format!(
+        "no host {such} in the configuration; its hosts are {}",
+        names.join(", ")
+    )
 }
 
 /// Returns an error that lists the configured services if `service` is not one of them.
@@ -38,13 +47,18 @@ pub fn check_service(config: &ClusterConfig, service: &str) -> Result<(), String
     let known = services(config);
     match known.iter().any(|name| name == service) {
         true => Ok(()),
-        false => Err(format!("unknown service `{service}`; the services are {}", known.join(", "))),
+        false => Err(format!(
+            "unknown service `{service}`; the services are {}",
+            known.join(", ")
+        )),
     }
 }
 
 /// Returns the client properties that determine its slice in a service.
 pub fn affinity(config: &ClusterConfig, service: &str) -> Affinity {
-    config.service(service).map_or(config.affinity, |s| s.affinity)
+    config
+        .service(service)
+        .map_or(config.affinity, |s| s.affinity)
 }
 
 /// Returns the names of a config's services. The `default` service handles all remaining traffic (other ports, ARP and
@@ -63,34 +77,59 @@ pub fn cluster(config: &ClusterConfig, id: ConfigId) -> Cluster {
         name: config.cluster.clone(),
         config: id,
         slices: config.slices,
-        hosts: config.hosts.iter().map(|h| (h.name.clone(), h.weight)).collect::<BTreeMap<_, _>>(),
-        services: services(config).iter().map(|name| core_service(config, name)).collect(),
+        hosts: config
+            .hosts
+            .iter()
+            .map(|h| (h.name.clone(), h.weight))
+            .collect::<BTreeMap<_, _>>(),
+        services: services(config)
+            .iter()
+            .map(|name| core_service(config, name))
+            .collect(),
     }
 }
 
 /// Converts a service to the core's representation.
 pub fn core_service(config: &ClusterConfig, name: &str) -> Service {
     let shared = Service::shared(name);
-    let Some(written) = config.service(name) else { return shared };
+    let Some(written) = config.service(name) else {
+        return shared;
+    };
     let serve_when_all_unhealthy = written.all_failed == AllFailed::Serve;
     if let Some(leader) = &written.follows {
-        return Service { mode: Mode::Follows(leader.clone()), serve_when_all_unhealthy, ..shared };
+        return Service {
+            mode: Mode::Follows(leader.clone()),
+            serve_when_all_unhealthy,
+            ..shared
+        };
     }
     let mode = match written.mode {
         onemac_config::Mode::Shared => Mode::Shared,
-        onemac_config::Mode::Single => Mode::Single { preempt: written.preempt },
+        onemac_config::Mode::Single => Mode::Single {
+            preempt: written.preempt,
+        },
         onemac_config::Mode::Off => Mode::Off,
     };
-    let listed: Vec<(String, Option<u8>)> =
-        written.hosts.iter().map(|host| (host.name.clone(), host.weight)).collect();
+    let listed: Vec<(String, Option<u8>)> = written
+        .hosts
+        .iter()
+        .map(|host| (host.name.clone(), host.weight))
+        .collect();
     // A service without its own host list prefers hosts in config order.
     let hosts = match mode {
-        Mode::Single { .. } if listed.is_empty() => {
-            config.hosts.iter().map(|host| (host.name.clone(), None)).collect()
-        }
+        Mode::Single { .. } if listed.is_empty() => config
+            .hosts
+            .iter()
+            .map(|host| (host.name.clone(), None))
+            .collect(),
         _ => listed,
     };
-    Service { hosts, mode, serve_when_all_unhealthy, ..shared }
+    Service {
+        hosts,
+        mode,
+        serve_when_all_unhealthy,
+        ..shared
+    }
 }
 
 /// Returns the ownership table of a service, assuming that it is healthy on all `alive` hosts. No slice has an owner if
@@ -107,7 +146,10 @@ pub fn table(config: &ClusterConfig, service: &str, alive: &[String]) -> Table {
         no_delivery: false,
     };
     let may_serve = partition(config).allows_serving(&cluster, |host| alive.contains(host));
-    let live_hosts = config.hosts.iter().filter(|h| may_serve && alive.contains(&h.name));
+    let live_hosts = config
+        .hosts
+        .iter()
+        .filter(|h| may_serve && alive.contains(&h.name));
     let members = live_hosts.map(|h| (h.name.clone(), member(h))).collect();
     core_service(config, service).table(&cluster, &members)
 }
@@ -122,7 +164,10 @@ pub fn partition(config: &ClusterConfig) -> Partition {
 
 /// Converts the config's timing parameters to the core's representation.
 pub fn timing(config: &ClusterConfig) -> Timing {
-    Timing { heartbeat: config.timing.heartbeat, lease: config.timing.lease }
+    Timing {
+        heartbeat: config.timing.heartbeat,
+        lease: config.timing.lease,
+    }
 }
 
 /// Returns the services whose connections are tracked.
@@ -140,14 +185,21 @@ pub fn connection_tracking(config: &ClusterConfig) -> ConnectionTracking {
         tcp && !passes && !s.cut_connections && (s.track != Track::Never || uses_nft_nat(s))
     };
     // The sessions of a forwarded service are held by its real servers.
-    let keeps_sessions = |s: &&onemac_config::Service| s.track == Track::Sessions && s.backends.is_none();
-    let sessions: BTreeSet<String> =
-        config.services.iter().filter(keeps_sessions).map(|s| s.name.clone()).collect();
+    let keeps_sessions =
+        |s: &&onemac_config::Service| s.track == Track::Sessions && s.backends.is_none();
+    let sessions: BTreeSet<String> = config
+        .services
+        .iter()
+        .filter(keeps_sessions)
+        .map(|s| s.name.clone())
+        .collect();
     let mut services: BTreeSet<String> = match config.services.as_slice() {
         [] => [DEFAULT_SERVICE.into()].into(),
         services => {
-            let written =
-                services.iter().filter(|s| tcp(s) || sessions.contains(&s.name)).map(|s| s.name.clone());
+            let written = services
+                .iter()
+                .filter(|s| tcp(s) || sessions.contains(&s.name))
+                .map(|s| s.name.clone());
             let mut followed: BTreeSet<String> = written.collect();
             if !followed.is_empty() && config.service(DEFAULT_SERVICE).is_none() {
                 followed.insert(DEFAULT_SERVICE.into());
@@ -161,33 +213,50 @@ pub fn connection_tracking(config: &ClusterConfig) -> ConnectionTracking {
     // Waiting for a paused host helps only the TCP connections that end on it, and would delay all other traffic.
     let ends_on_host = |name: &&String| {
         let is_forwarded = config.router && *name == DEFAULT_SERVICE
-            || config.service(name).is_some_and(|service| service.backends.is_some());
+            || config
+                .service(name)
+                .is_some_and(|service| service.backends.is_some());
         !is_forwarded && !sessions.contains(*name)
     };
-    let reset_after =
-        services.iter().filter(ends_on_host).map(|name| (name.clone(), config.timing.reset_after)).collect();
-    ConnectionTracking { services, sessions, drain_timeout: config.timing.drain_timeout, reset_after }
+    let reset_after = services
+        .iter()
+        .filter(ends_on_host)
+        .map(|name| (name.clone(), config.timing.reset_after))
+        .collect();
+    ConnectionTracking {
+        services,
+        sessions,
+        drain_timeout: config.timing.drain_timeout,
+        reset_after,
+    }
 }
 
 /// Returns whether nftables forwards some clients unchanged and leaves others to the director itself. If the directors
 /// are each other's real servers, their clients' connections stay in place anyway.
 fn is_also_served_locally(config: &ClusterConfig, service: &onemac_config::Service) -> bool {
     let is_host = |address: &ServerAddress| {
-        config.hosts.iter().any(|host| *address == ServerAddress::Ip(host.gossip.ip()))
+        config
+            .hosts
+            .iter()
+            .any(|host| *address == ServerAddress::Ip(host.gossip.ip()))
     };
     service.backends.as_ref().is_some_and(|backends| {
-        let by_nft = backends.method == Method::Direct && backends.effective_engine() == Engine::Nft;
+        let by_nft =
+            backends.method == Method::Direct && backends.effective_engine() == Engine::Nft;
         let mut servers = backends.servers.iter().map(|server| server.address);
         by_nft
-            && servers.clone().any(|address| address == ServerAddress::Local)
+            && servers
+                .clone()
+                .any(|address| address == ServerAddress::Local)
             && !servers.any(|a| is_host(&a))
     })
 }
 
 /// Returns whether nftables performs NAT for the service, which relies on conntrack.
 pub fn uses_nft_nat(service: &onemac_config::Service) -> bool {
-    let by_nft =
-        |backends: &Backends| backends.method == Method::Nat && backends.effective_engine() == Engine::Nft;
+    let by_nft = |backends: &Backends| {
+        backends.method == Method::Nat && backends.effective_engine() == Engine::Nft
+    };
     service.backends.as_ref().is_some_and(by_nft)
 }
 
@@ -196,19 +265,38 @@ pub fn sources(before: &ClusterConfig, after: &ClusterConfig) -> Sources {
     let mut sources = Sources::new();
     let mut takes = |to: &str, from: &str| {
         if to != from {
-            sources.entry(to.to_owned()).or_default().insert(from.to_owned());
+            sources
+                .entry(to.to_owned())
+                .or_default()
+                .insert(from.to_owned());
         }
     };
     // Sample one port from each range within which no service of either config starts or ends.
-    let ranges = || before.services.iter().chain(&after.services).flat_map(|service| &service.ports);
-    let ports: BTreeSet<u16> =
-        ranges().flat_map(|range| [Some(range.first), range.last.checked_add(1)]).flatten().collect();
+    let ranges = || {
+        before
+            .services
+            .iter()
+            .chain(&after.services)
+            .flat_map(|service| &service.ports)
+    };
+    let ports: BTreeSet<u16> = ranges()
+        .flat_map(|range| [Some(range.first), range.last.checked_add(1)])
+        .flatten()
+        .collect();
     // A newly added VIP has no traffic to take over.
-    let vips: Vec<IpAddr> = after.vips.iter().copied().filter(|vip| before.vips.contains(vip)).collect();
+    let vips: Vec<IpAddr> = after
+        .vips
+        .iter()
+        .copied()
+        .filter(|vip| before.vips.contains(vip))
+        .collect();
     for port in ports {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             for vip in &vips {
-                takes(service_at(after, *vip, protocol, port), service_at(before, *vip, protocol, port));
+                takes(
+                    service_at(after, *vip, protocol, port),
+                    service_at(before, *vip, protocol, port),
+                );
             }
         }
     }
@@ -220,9 +308,15 @@ pub fn sources(before: &ClusterConfig, after: &ClusterConfig) -> Sources {
 pub fn service_at(config: &ClusterConfig, vip: IpAddr, protocol: Protocol, port: u16) -> &str {
     let has = |s: &&onemac_config::Service| {
         let is_for = config.vips.contains(&vip) && (s.vips.is_empty() || s.vips.contains(&vip));
-        is_for && s.protocols.contains(&protocol) && s.ports.iter().any(|range| range.contains(port))
+        is_for
+            && s.protocols.contains(&protocol)
+            && s.ports.iter().any(|range| range.contains(port))
     };
-    config.services.iter().find(has).map_or(DEFAULT_SERVICE, |s| &s.name)
+    config
+        .services
+        .iter()
+        .find(has)
+        .map_or(DEFAULT_SERVICE, |s| &s.name)
 }
 
 #[cfg(test)]
@@ -241,12 +335,14 @@ mod tests {
         let all = parse("{ name: dns, ports: [53] }");
         let one = parse("{ name: dns, ports: [53], vips: [192.0.2.53] }");
         let two = parse(
-            "{ name: dns, ports: [53], vips: [192.0.2.53] }, { name: ns, ports: [50-60], vips: [192.0.2.54] }",
+            "{ name: dns, ports: [53], vips: [192.0.2.53] }, { name: ns, ports: [50-60], vips: \
+             [192.0.2.54] }",
         );
         let describe = |before, after| {
             let sources = sources(before, after);
-            let pairs =
-                sources.iter().flat_map(|(to, from)| from.iter().map(move |from| format!("{from} > {to}")));
+            let pairs = sources
+                .iter()
+                .flat_map(|(to, from)| from.iter().map(move |from| format!("{from} > {to}")));
             pairs.collect::<Vec<_>>()
         };
         assert_eq!(describe(&all, &one), ["dns > default"]);

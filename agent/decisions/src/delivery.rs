@@ -98,7 +98,11 @@ impl ProbeConfig {
 
 /// Returns the IP version of an address.
 pub fn version_of(address: &IpAddr) -> IpVersion {
-    if address.is_ipv4() { IpVersion::V4 } else { IpVersion::V6 }
+    if address.is_ipv4() {
+        IpVersion::V4
+    } else {
+        IpVersion::V6
+    }
 }
 
 /// Returns the IP versions used by the VIPs.
@@ -169,23 +173,40 @@ impl DeliveryMonitor {
         if !is_path_up && !agent.has_delivery_failure() {
             self.history = self.config.new_history(now);
         }
-        let hosts = agent.configs.active().hosts.iter().map(|host| host.name.as_str());
+        let hosts = agent
+            .configs
+            .active()
+            .hosts
+            .iter()
+            .map(|host| host.name.as_str());
         // A peer outside the view may have no link for days, and investigating its missing probes would slow down client traffic.
-        let has_link =
-            |host| agent.exchange.last_frame_from(host).is_some_and(|at| now.since(at) < self.config.lease);
-        let sends_probes =
-            |host| agent.is_peer_alive(host) || agent.probing_peer(now, host).is_some() && has_link(host);
+        let has_link = |host| {
+            agent
+                .exchange
+                .last_frame_from(host)
+                .is_some_and(|at| now.since(at) < self.config.lease)
+        };
+        let sends_probes = |host| {
+            agent.is_peer_alive(host) || agent.probing_peer(now, host).is_some() && has_link(host)
+        };
         let mut alive: Vec<&str> = hosts.filter(|host| sends_probes(*host)).collect();
         // The rules recognise relayed packets only from the hosts in the view, so a test with any other would seem to fail.
-        let members: Vec<&str> = alive.iter().copied().filter(|host| agent.is_peer_alive(host)).collect();
-        self.relay.begin_tick(now, agent, &members, self.history.interval);
+        let members: Vec<&str> = alive
+            .iter()
+            .copied()
+            .filter(|host| agent.is_peer_alive(host))
+            .collect();
+        self.relay
+            .begin_tick(now, agent, &members, self.history.interval);
         alive.retain(|host| !self.relay.routed_peers().any(|routed| routed == *host));
         self.history.set_live_hosts(now, &alive);
     }
 
     /// Records an authenticated probe.
     pub fn record(&mut self, now: Time, agent: &Agent, probe: &Probe) {
-        let incarnation = agent.probing_peer(now, &probe.host).map(|report| report.stamp.incarnation);
+        let incarnation = agent
+            .probing_peer(now, &probe.host)
+            .map(|report| report.stamp.incarnation);
         self.history.record(now, probe, incarnation);
         if incarnation == Some(probe.incarnation) {
             self.relay.record_probe(now, &agent.configs.me.name, probe);
@@ -210,7 +231,10 @@ impl DeliveryMonitor {
             relay: None,
         };
         let probes = versions(&self.config.vips).into_iter().map(probe).collect();
-        Some(Round { probes, is_large: self.rounds.is_multiple_of(LARGE_EVERY) })
+        Some(Round {
+            probes,
+            is_large: self.rounds.is_multiple_of(LARGE_EVERY),
+        })
     }
 
     /// Returns the evidence that [`Self::assess`] needs. Collecting it slows down client traffic, so it is only wanted
@@ -218,8 +242,16 @@ impl DeliveryMonitor {
     pub fn wanted_evidence(&self, now: Time, node: &Node) -> WantedEvidence {
         let (history, versions) = (&self.history, versions(&self.config.vips));
         let peers = history.live_hosts().count();
-        let is_missing = versions.iter().any(|version| history.all_missing(now, *version));
-        let silence = now.since(versions.iter().map(|version| history.newest(*version)).min().unwrap_or(now));
+        let is_missing = versions
+            .iter()
+            .any(|version| history.all_missing(now, *version));
+        let silence = now.since(
+            versions
+                .iter()
+                .map(|version| history.newest(*version))
+                .min()
+                .unwrap_or(now),
+        );
         let is_silent = peers > 0 && silence >= history.silence_timeout() - self.config.lease / 2;
         // Starting and stopping a trace each take a transaction, so wait until probes are definitely overdue.
         let is_overdue = is_silent && silence >= history.interval + TICK_INTERVAL * 2;
@@ -236,11 +268,21 @@ impl DeliveryMonitor {
         let versions = versions(&self.config.vips);
         self.client_frames.update(now, evidence.client_frames);
         let arrival = self.arrival(now, node, &versions, evidence)?;
-        let mut delivery = Delivery { missing: self.history.missing_hosts(now, &versions), arrival };
+        let mut delivery = Delivery {
+            missing: self.history.missing_hosts(now, &versions),
+            arrival,
+        };
         // A host that cannot reply to clients reports the same as one that drops their requests.
-        for version in versions.into_iter().filter(|version| *evidence.cannot_serve.get(*version)) {
+        for version in versions
+            .into_iter()
+            .filter(|version| *evidence.cannot_serve.get(*version))
+        {
             for host in self.history.live_hosts().chain(self.relay.routed_peers()) {
-                *delivery.missing.entry(host.into()).or_default().get_mut(version) = true;
+                *delivery
+                    .missing
+                    .entry(host.into())
+                    .or_default()
+                    .get_mut(version) = true;
             }
             delivery.arrival = Arrival::Dropped;
         }
@@ -258,9 +300,17 @@ impl DeliveryMonitor {
         versions: &[IpVersion],
         evidence: &Evidence,
     ) -> Option<Arrival> {
-        let by_frames = self.client_frames.arrival(now, self.affected_versions(now, node));
-        let missing = versions.iter().filter(|version| self.history.all_missing(now, **version));
-        let locate = |version: &IpVersion| evidence.counters?.locate_loss(&self.history, *version, by_frames);
+        let by_frames = self
+            .client_frames
+            .arrival(now, self.affected_versions(now, node));
+        let missing = versions
+            .iter()
+            .filter(|version| self.history.all_missing(now, **version));
+        let locate = |version: &IpVersion| {
+            evidence
+                .counters?
+                .locate_loss(&self.history, *version, by_frames)
+        };
         let losses: Vec<Arrival> = missing.map(locate).collect::<Option<_>>()?;
         let worst = losses.into_iter().min_by_key(|arrival| match arrival {
             Arrival::Dropped => 0,
@@ -273,15 +323,23 @@ impl DeliveryMonitor {
     /// Returns the IP versions whose client frames show which of two hosts is unreachable. If only the probes of one
     /// version are missing, in either direction, the clients of the other version say nothing about that.
     fn affected_versions(&self, now: Time, node: &Node) -> PerVersion<bool> {
-        let peer =
-            self.history.live_hosts().next().filter(|it| node.supports(it, Capability::DeliveryPerIpVersion));
+        let peer = self
+            .history
+            .live_hosts()
+            .next()
+            .filter(|it| node.supports(it, Capability::DeliveryPerIpVersion));
         let report = peer.and_then(|peer| node.probing_peer(now, peer));
         let [v4, v6] = IpVersion::BOTH.map(|version| {
-            let is_missed_by_peer = |it: &Report| it.delivery.missing.values().any(|of| *of.get(version));
+            let is_missed_by_peer =
+                |it: &Report| it.delivery.missing.values().any(|of| *of.get(version));
             versions(&self.config.vips).contains(&version)
-                && report
-                    .is_some_and(|report| self.history.all_missing(now, version) || is_missed_by_peer(report))
+                && report.is_some_and(|report| {
+                    self.history.all_missing(now, version) || is_missed_by_peer(report)
+                })
         });
-        PerVersion { v4: v4 || !v6, v6: v6 || !v4 }
+        PerVersion {
+            v4: v4 || !v6,
+            v6: v6 || !v4,
+        }
     }
 }

@@ -37,7 +37,11 @@ impl Frames {
     /// Creates the state for the named cluster, on an interface with the given MAC address.
     pub fn new(cluster: &str, keys: &[Key], mac: [u8; 6]) -> Self {
         let authenticator = FrameAuthenticator::new(cluster, keys, mac);
-        Frames { authenticator, newest: Newest::default(), senders: Senders::default() }
+        Frames {
+            authenticator,
+            newest: Newest::default(),
+            senders: Senders::default(),
+        }
     }
 
     /// Replaces the keys.
@@ -89,7 +93,9 @@ fn latest_messages<'a>(
             Some((host, stamp, Some(exchange::HEARTBEAT))) => Some((host, stamp)),
             _ => None,
         };
-        if beats.is_some_and(|(host, stamp)| latest.get(host).is_some_and(|latest| stamp <= *latest)) {
+        if beats
+            .is_some_and(|(host, stamp)| latest.get(host).is_some_and(|latest| stamp <= *latest))
+        {
             continue;
         }
         if let Some(message) = senders.accept_frame(now, frame, authenticator) {
@@ -141,8 +147,9 @@ impl Senders {
                 return Some(content);
             }
             Verified::Unmarked(content) => {
-                let is_other =
-                    |(at, from): &(Time, [u8; 6])| now.since(*at) < MARK_TIMEOUT && *from != source(frame);
+                let is_other = |(at, from): &(Time, [u8; 6])| {
+                    now.since(*at) < MARK_TIMEOUT && *from != source(frame)
+                };
                 let marks = |host| self.marked.get(host).is_some_and(is_other);
                 if !host(content).is_some_and(marks) {
                     return Some(content);
@@ -151,7 +158,8 @@ impl Senders {
             }
             Verified::OtherCluster(content) => note(&mut self.other_cluster, host(content)),
             Verified::Forged if self.other_secret.len() < MAX_SENDERS => {
-                self.other_secret.extend(serving(frame).map(|(host, part)| (host.to_owned(), part)));
+                self.other_secret
+                    .extend(serving(frame).map(|(host, part)| (host.to_owned(), part)));
             }
             Verified::Forged => {}
         }
@@ -161,7 +169,11 @@ impl Senders {
 
 /// Returns the source MAC address of a frame.
 fn source(frame: &[u8]) -> [u8; 6] {
-    frame.get(6..).and_then(|rest| rest.first_chunk()).copied().unwrap_or_default()
+    frame
+        .get(6..)
+        .and_then(|rest| rest.first_chunk())
+        .copied()
+        .unwrap_or_default()
 }
 
 /// Returns the sender of a frame and its role, if it claims to be serving or about to serve.
@@ -179,7 +191,9 @@ impl Newest {
     /// Returns whether a message is newer than the latest heartbeat or is a fragment that belongs to it. A fragment may
     /// arrive before its heartbeat.
     fn accept_if_new(&mut self, message: &[u8]) -> bool {
-        let Some((host, stamp, kind)) = exchange::origin(message) else { return false };
+        let Some((host, stamp, kind)) = exchange::origin(message) else {
+            return false;
+        };
         let is_piece = kind == Some(exchange::FRAGMENT);
         match self.0.get_mut(host) {
             Some(newest) if stamp.incarnation < newest.incarnation => {}
@@ -215,30 +229,73 @@ mod tests {
 
     #[test]
     fn detects_host_serving_with_other_secret() {
-        let stamp = Stamp { incarnation: 7, seq: 1 };
+        let stamp = Stamp {
+            incarnation: 7,
+            seq: 1,
+        };
         let encoded_role = |part| {
-            let message = Header { version: VERSION, part, stamp, host: "h1" }.write();
+            let message = Header {
+                version: VERSION,
+                part,
+                stamp,
+                host: "h1",
+            }
+            .write();
             serving(&FrameAuthenticator::new("prod", &[key(2)], MAC).sign(&message)[0])
                 .map(|(host, part)| (host.to_owned(), part))
         };
         assert_eq!(
-            [ServingRole::None, ServingRole::Candidate, ServingRole::Serving].map(encoded_role),
-            [None, Some(("h1".into(), ServingRole::Candidate)), Some(("h1".into(), ServingRole::Serving))]
+            [
+                ServingRole::None,
+                ServingRole::Candidate,
+                ServingRole::Serving
+            ]
+            .map(encoded_role),
+            [
+                None,
+                Some(("h1".into(), ServingRole::Candidate)),
+                Some(("h1".into(), ServingRole::Serving))
+            ]
         );
     }
 
     #[test]
     fn drops_duplicate_and_stale_messages() {
         let message = |seq: u64, kind: u8| {
-            let stamp = Stamp { incarnation: 7, seq };
-            let mut message = Header { version: VERSION, part: ServingRole::None, stamp, host: "h1" }.write();
+            let stamp = Stamp {
+                incarnation: 7,
+                seq,
+            };
+            let mut message = Header {
+                version: VERSION,
+                part: ServingRole::None,
+                stamp,
+                host: "h1",
+            }
+            .write();
             message.push(kind);
             message
         };
         let mut newest = Newest::default();
-        let heard = [(1, 0), (1, 0), (1, 2), (1, 2), (3, 1), (2, 1), (2, 2), (3, 2), (1, 0), (4, 0)];
+        let heard = [
+            (1, 0),
+            (1, 0),
+            (1, 2),
+            (1, 2),
+            (3, 1),
+            (2, 1),
+            (2, 2),
+            (3, 2),
+            (1, 0),
+            (4, 0),
+        ];
         let news = heard.map(|(seq, kind)| newest.accept_if_new(&message(seq, kind)));
-        assert_eq!(news, [true, false, true, true, true, false, false, true, false, true]);
+        assert_eq!(
+            news,
+            [
+                true, false, true, true, true, false, false, true, false, true
+            ]
+        );
         assert!(!newest.accept_if_new(b"message"));
         assert!(
             newest.accept_if_new(&message(5, 2)) && newest.accept_if_new(&message(5, 0)),
@@ -249,22 +306,46 @@ mod tests {
     #[test]
     fn batch_keeps_latest_authentic_heartbeat_per_host() {
         let message = |host: &str, seq: u64, kind: u8| {
-            let stamp = Stamp { incarnation: 7, seq };
-            let mut message = Header { version: VERSION, part: ServingRole::None, stamp, host }.write();
+            let stamp = Stamp {
+                incarnation: 7,
+                seq,
+            };
+            let mut message = Header {
+                version: VERSION,
+                part: ServingRole::None,
+                stamp,
+                host,
+            }
+            .write();
             message.push(kind);
             message
         };
-        let (ours, theirs) = (authenticator(), FrameAuthenticator::new("prod", &[key(2)], MAC));
-        let came = [("h1", 1, 0), ("h2", 5, 0), ("h1", 2, 1), ("h1", 3, 0), ("h1", 4, 0), ("h2", 6, 2)];
-        let mut frames: Vec<Vec<u8>> =
-            came.iter().map(|(host, seq, kind)| ours.sign(&message(host, *seq, *kind)).remove(0)).collect();
+        let (ours, theirs) = (
+            authenticator(),
+            FrameAuthenticator::new("prod", &[key(2)], MAC),
+        );
+        let came = [
+            ("h1", 1, 0),
+            ("h2", 5, 0),
+            ("h1", 2, 1),
+            ("h1", 3, 0),
+            ("h1", 4, 0),
+            ("h2", 6, 2),
+        ];
+        let mut frames: Vec<Vec<u8>> = came
+            .iter()
+            .map(|(host, seq, kind)| ours.sign(&message(host, *seq, *kind)).remove(0))
+            .collect();
         // Neither a forged heartbeat nor a replayed one, which anyone could send, counts as the latest.
         frames.push(theirs.sign(&message("h1", 9, 0)).remove(0));
         frames.push(frames[0].clone());
         let read = Frames::new("prod", &[key(1)], MAC).read(Time(0), &frames);
         // Bodies and their fragments are kept.
         let expected = [("h2", 5, 0), ("h1", 2, 1), ("h1", 4, 0), ("h2", 6, 2)];
-        assert_eq!(read, expected.map(|(host, seq, kind)| message(host, seq, kind)));
+        assert_eq!(
+            read,
+            expected.map(|(host, seq, kind)| message(host, seq, kind))
+        );
     }
 
     /// A test cluster uses the same secret and host names as this one. Its frames are dropped, even those from release
@@ -272,8 +353,17 @@ mod tests {
     #[test]
     fn drops_frames_from_other_cluster_with_same_host_name() {
         let message = |seq| {
-            let stamp = Stamp { incarnation: 7, seq };
-            Header { version: VERSION, part: ServingRole::Serving, stamp, host: "h1" }.write()
+            let stamp = Stamp {
+                incarnation: 7,
+                seq,
+            };
+            Header {
+                version: VERSION,
+                part: ServingRole::Serving,
+                stamp,
+                host: "h1",
+            }
+            .write()
         };
         let copy = FrameAuthenticator::new("test", &[key(1)], [2, 0, 0, 0, 0, 9]);
         let (ours, mut senders) = (authenticator(), Senders::default());
@@ -288,8 +378,14 @@ mod tests {
         assert!(!is_ours(0, &copy.sign(&message(2))[0]));
         assert!(is_ours(10, &ours.sign(&message(3))[0]));
         assert!(!is_ours(200, &without_mark(&copy, 4)));
-        assert!(is_ours(300, &without_mark(&ours, 5)), "the machine has returned to release 0.1");
-        assert!(is_ours(10_010, &without_mark(&copy, 6)), "another machine has taken its place");
+        assert!(
+            is_ours(300, &without_mark(&ours, 5)),
+            "the machine has returned to release 0.1"
+        );
+        assert!(
+            is_ours(10_010, &without_mark(&copy, 6)),
+            "another machine has taken its place"
+        );
         assert_eq!(senders.other_cluster, ["h1".to_owned()].into());
         assert!(senders.other_secret.is_empty());
     }
@@ -297,8 +393,17 @@ mod tests {
     /// Tests frames corrupted by a host that knows the secret. Frames from other senders fail authentication.
     #[test]
     fn corrupted_frames_do_not_panic() {
-        let stamp = Stamp { incarnation: 7, seq: 3 };
-        let mut message = Header { version: VERSION, part: ServingRole::Serving, stamp, host: "h1" }.write();
+        let stamp = Stamp {
+            incarnation: 7,
+            seq: 3,
+        };
+        let mut message = Header {
+            version: VERSION,
+            part: ServingRole::Serving,
+            stamp,
+            host: "h1",
+        }
+        .write();
         message.extend([1, 2, 3]);
         let ours = authenticator();
         fuzz::fuzz_bytes("frames", &Samples::new(ours.sign(&message)), |frame| {

@@ -29,8 +29,14 @@ use self::preempt_delay::PreemptDelays;
 /// the case for an `exec` check that is configured in addition to their check. It then determines the director's
 /// health.
 pub fn check_applies_to_host(service: &Service) -> bool {
-    let is_command = service.check.iter().any(|check| matches!(check.kind, CheckKind::Exec { .. }));
-    service.backends.as_ref().is_none_or(|backends| backends.check.is_some() && is_command)
+    let is_command = service
+        .check
+        .iter()
+        .any(|check| matches!(check.kind, CheckKind::Exec { .. }));
+    service
+        .backends
+        .as_ref()
+        .is_none_or(|backends| backends.check.is_some() && is_command)
 }
 
 /// Health of this host's services.
@@ -54,7 +60,12 @@ impl HealthTracker {
         unhealthy: Option<&BTreeSet<String>>,
     ) -> Vec<Input> {
         let (mut before, mut inputs) = (std::mem::take(&mut self.forwarded), Vec::new());
-        for name in config.services.iter().filter(|s| s.backends.is_some()).map(|s| &s.name) {
+        for name in config
+            .services
+            .iter()
+            .filter(|s| s.backends.is_some())
+            .map(|s| &s.name)
+        {
             let why = before.remove(name).unwrap_or_else(|| {
                 let is_untried = unhealthy.is_none_or(|unhealthy| unhealthy.contains(name));
                 inputs.extend(is_untried.then(|| unhealthy_input(name, Unhealthy::Pending)));
@@ -75,7 +86,10 @@ impl HealthTracker {
     ) -> Option<Input> {
         // The result may refer to a previous configuration.
         let before = std::mem::replace(self.forwarded.get_mut(&service)?, error.clone());
-        (before != error).then_some(Input::Health { service, health_failure: error })
+        (before != error).then_some(Input::Health {
+            service,
+            health_failure: error,
+        })
     }
 
     /// Updates the tracked health checks to match the configuration and returns the resulting inputs for the core.
@@ -88,11 +102,16 @@ impl HealthTracker {
         config: &ClusterConfig,
         unhealthy: Option<&BTreeSet<String>>,
     ) -> Vec<Input> {
-        let services = config.services.iter().filter(|service| check_applies_to_host(service));
-        let delays =
-            services.clone().filter_map(|service| Some((service.name.clone(), service.preempt_delay?)));
+        let services = config
+            .services
+            .iter()
+            .filter(|service| check_applies_to_host(service));
+        let delays = services
+            .clone()
+            .filter_map(|service| Some((service.name.clone(), service.preempt_delay?)));
         // A service that was still waiting when the previous agent exited was recorded as unhealthy.
-        let begins = |service: &String| unhealthy.is_none_or(|unhealthy| unhealthy.contains(service));
+        let begins =
+            |service: &String| unhealthy.is_none_or(|unhealthy| unhealthy.contains(service));
         let (begin, ended) = self.returning.sync_services(delays, begins, now);
         let mut before = std::mem::take(&mut self.checked);
         let mut inputs = Vec::new();
@@ -108,7 +127,11 @@ impl HealthTracker {
             };
             let checks = match known {
                 Some(known) => reconfigure(known, &service.check, unhealthy.map(|_| true), now),
-                None => service.check.iter().map(|check| CheckState::new(check, was_healthy, now)).collect(),
+                None => service
+                    .check
+                    .iter()
+                    .map(|check| CheckState::new(check, was_healthy, now))
+                    .collect(),
             };
             match (was_healthy, failure(&checks)) {
                 (None | Some(true), Some(reason)) => inputs.push(unhealthy_input(name, reason)),
@@ -119,10 +142,15 @@ impl HealthTracker {
         }
         inputs.extend(before.into_keys().map(healthy_input));
         // A service whose check has no result yet is already considered unhealthy.
-        let waiting = begin.iter().filter(|service| could_serve(&self.checked, service));
+        let waiting = begin
+            .iter()
+            .filter(|service| could_serve(&self.checked, service));
         inputs.extend(waiting.map(|service| unhealthy_input(service, Unhealthy::PreemptDelay)));
         inputs.extend(
-            ended.into_iter().filter(|service| could_serve(&self.checked, service)).map(healthy_input),
+            ended
+                .into_iter()
+                .filter(|service| could_serve(&self.checked, service))
+                .map(healthy_input),
         );
         inputs.extend(self.sync_links(config));
         inputs
@@ -142,17 +170,30 @@ impl HealthTracker {
             _ => result.map_err(|error| format!("check {}: {error}", index + 1)),
         };
         let update = checks.get_mut(index)?.record(at, result)?;
-        Some(input_for_update(service, checks, update, &mut self.returning, at))
+        Some(input_for_update(
+            service,
+            checks,
+            update,
+            &mut self.returning,
+            at,
+        ))
     }
 
     /// Whether a service's check with this index has to be run. One with `active_only` runs only on the active host.
     pub fn is_scheduled(&self, service: &str, index: usize) -> bool {
-        self.checked.get(service).and_then(|checks| checks.get(index)).is_some_and(CheckState::is_scheduled)
+        self.checked
+            .get(service)
+            .and_then(|checks| checks.get(index))
+            .is_some_and(CheckState::is_scheduled)
     }
 
     /// Returns the time at which [`Self::tick`] is due.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
-        let checks = self.checked.values().flatten().filter_map(CheckState::next_deadline);
+        let checks = self
+            .checked
+            .values()
+            .flatten()
+            .filter_map(CheckState::next_deadline);
         checks.chain(self.returning.next_deadline()).min()
     }
 
@@ -162,7 +203,11 @@ impl HealthTracker {
     }
 
     /// Starts and stops the checks with `active_only` as this host's roles change. Returns inputs for the core.
-    pub(crate) fn follow_roles(&mut self, now: Time, mut is_active: impl FnMut(&str) -> bool) -> Vec<Input> {
+    pub(crate) fn follow_roles(
+        &mut self,
+        now: Time,
+        mut is_active: impl FnMut(&str) -> bool,
+    ) -> Vec<Input> {
         self.update_checks(now, |service, state| {
             let is_active = state.check.active_only && is_active(service);
             state.set_active(now, is_active)
@@ -177,8 +222,16 @@ impl HealthTracker {
         let mut inputs = Vec::new();
         for (service, checks) in &mut self.checked {
             for index in 0..checks.len() {
-                let Some(update) = step(service, &mut checks[index]) else { continue };
-                inputs.push(input_for_update(service, checks, update, &mut self.returning, now));
+                let Some(update) = step(service, &mut checks[index]) else {
+                    continue;
+                };
+                inputs.push(input_for_update(
+                    service,
+                    checks,
+                    update,
+                    &mut self.returning,
+                    now,
+                ));
             }
         }
         inputs
@@ -198,8 +251,11 @@ impl HealthTracker {
             return Vec::new();
         }
         let is_needed = |service: &str| {
-            let listed = config.service(service).map_or(&[][..], |service| &service.hosts);
-            let may = |host: &&String| listed.is_empty() || listed.iter().any(|it| it.name == **host);
+            let listed = config
+                .service(service)
+                .map_or(&[][..], |service| &service.hosts);
+            let may =
+                |host: &&String| listed.is_empty() || listed.iter().any(|it| it.name == **host);
             let mut others = config
                 .hosts
                 .iter()
@@ -219,7 +275,9 @@ impl HealthTracker {
         } else {
             self.returning.take_finished(now, is_needed)
         };
-        let changed = changed.into_iter().filter(|service| could_serve(&self.checked, service));
+        let changed = changed
+            .into_iter()
+            .filter(|service| could_serve(&self.checked, service));
         changed
             .map(|service| {
                 if is_away {
@@ -235,7 +293,11 @@ impl HealthTracker {
     pub(crate) fn end_damping(&mut self, now: Time, node: &Node) -> Vec<Input> {
         self.update_checks(now, |service, check| {
             let is_needed = check.is_held_down(now) && !node.peer_can_serve(service);
-            if is_needed { check.end_hold_down(now) } else { None }
+            if is_needed {
+                check.end_hold_down(now)
+            } else {
+                None
+            }
         })
     }
 
@@ -246,7 +308,9 @@ impl HealthTracker {
         }
         match self.checked.get(service).and_then(|checks| failure(checks)) {
             Some(reason) => Some(reason),
-            None if self.returning.delayed_until(service).is_some() => Some(Unhealthy::PreemptDelay),
+            None if self.returning.delayed_until(service).is_some() => {
+                Some(Unhealthy::PreemptDelay)
+            }
             None => self.forwarded.get(service)?.clone(),
         }
     }
@@ -256,7 +320,11 @@ impl HealthTracker {
         if could_serve(&self.checked, service) {
             return self.returning.delayed_until(service);
         }
-        self.checked.get(service)?.iter().filter_map(|check| check.health.held_down_until()).max()
+        self.checked
+            .get(service)?
+            .iter()
+            .filter_map(|check| check.health.held_down_until())
+            .max()
     }
 }
 
@@ -269,14 +337,20 @@ fn reconfigure(
     now: Time,
 ) -> Vec<CheckState> {
     let is_unchanged = |old: &Check, new: &Check| old == new;
-    let is_edited =
-        |old: &Check, new: &Check| old.role && new.role || (&old.kind, old.port) == (&new.kind, new.port);
+    let is_edited = |old: &Check, new: &Check| {
+        old.role && new.role || (&old.kind, old.port) == (&new.kind, new.port)
+    };
     let passes: [fn(&Check, &Check) -> bool; 3] = [is_unchanged, is_edited, |_, _| true];
     let mut matched: Vec<Option<CheckState>> = checks.iter().map(|_| None).collect();
     for matches in passes {
-        for (new, state) in checks.iter().zip(&mut matched).filter(|(_, state)| state.is_none()) {
-            let fits =
-                |old: &CheckState| old.check.active_only == new.active_only && matches(&old.check, new);
+        for (new, state) in checks
+            .iter()
+            .zip(&mut matched)
+            .filter(|(_, state)| state.is_none())
+        {
+            let fits = |old: &CheckState| {
+                old.check.active_only == new.active_only && matches(&old.check, new)
+            };
             *state = known.iter().position(fits).map(|index| known.remove(index));
         }
     }
@@ -289,20 +363,31 @@ fn reconfigure(
 
 /// Returns why these checks keep their service unhealthy. A fault takes precedence over the reasons of a healthy cluster.
 fn failure(checks: &[CheckState]) -> Option<Unhealthy> {
-    checks.iter().filter_map(CheckState::failure).min_by_key(|reason| !reason.is_fault())
+    checks
+        .iter()
+        .filter_map(CheckState::failure)
+        .min_by_key(|reason| !reason.is_fault())
 }
 
 fn unhealthy_input(service: &str, why: impl Into<Unhealthy>) -> Input {
-    Input::Health { service: service.into(), health_failure: Some(why.into()) }
+    Input::Health {
+        service: service.into(),
+        health_failure: Some(why.into()),
+    }
 }
 
 fn healthy_input(service: String) -> Input {
-    Input::Health { service, health_failure: None }
+    Input::Health {
+        service,
+        health_failure: None,
+    }
 }
 
 /// Returns whether the service passes all of its health checks, if it has any.
 fn could_serve(checked: &BTreeMap<String, Vec<CheckState>>, service: &str) -> bool {
-    checked.get(service).is_none_or(|checks| failure(checks).is_none())
+    checked
+        .get(service)
+        .is_none_or(|checks| failure(checks).is_none())
 }
 
 fn input_for_update(
@@ -317,7 +402,9 @@ fn input_for_update(
     }
     match failure(checks) {
         Some(reason) => unhealthy_input(service, reason),
-        None if returning.record_healthy(service, now) => unhealthy_input(service, Unhealthy::PreemptDelay),
+        None if returning.record_healthy(service, now) => {
+            unhealthy_input(service, Unhealthy::PreemptDelay)
+        }
         None => healthy_input(service.into()),
     }
 }
@@ -330,13 +417,28 @@ mod tests {
     /// check result arrives per second.
     #[test]
     fn flapping_service_is_reported_once_per_state_change() {
-        let check = Check { fall: 2, ..Check::new(CheckKind::Tcp) };
-        let checked = [("dns".to_owned(), vec![CheckState::new(&check, None, Time::default())])].into();
-        let mut healths = HealthTracker { checked, ..HealthTracker::default() };
+        let check = Check {
+            fall: 2,
+            ..Check::new(CheckKind::Tcp)
+        };
+        let checked = [(
+            "dns".to_owned(),
+            vec![CheckState::new(&check, None, Time::default())],
+        )]
+        .into();
+        let mut healths = HealthTracker {
+            checked,
+            ..HealthTracker::default()
+        };
         let mut second = 0;
         let mut record = |results: &str| -> Vec<String> {
-            let results =
-                results.bytes().map(|result| if result == b'+' { Ok(()) } else { Err("refused".into()) });
+            let results = results.bytes().map(|result| {
+                if result == b'+' {
+                    Ok(())
+                } else {
+                    Err("refused".into())
+                }
+            });
             let inputs = results.filter_map(|result| {
                 second += 1;
                 let at = Time::from_millis(second * 1000);
@@ -365,12 +467,16 @@ mod tests {
     #[test]
     fn check_is_not_overdue_within_a_long_timeout() {
         use super::role_tests::{at, tracker};
-        let mut healths = tracker("{ name: db, ports: [1], check: { type: tcp, timeout: 60s, fall: 1 } }");
+        let mut healths =
+            tracker("{ name: db, ports: [1], check: { type: tcp, timeout: 60s, fall: 1 } }");
         healths.record_check_result(at(1), ("db", 0), Ok(()));
         assert_eq!(healths.tick(at(62)), []);
         assert_eq!(
             healths.tick(at(151)),
-            [unhealthy_input("db", "the health check has stopped reporting results")]
+            [unhealthy_input(
+                "db",
+                "the health check has stopped reporting results"
+            )]
         );
     }
 
@@ -381,12 +487,20 @@ mod tests {
             services: [{ name: web, ports: [80], check: { type: tcp, fall: 2 } }] }";
         let (config, now) = (onemac_config::parse("", text).unwrap(), Time::default());
         let fail = |healths: &mut HealthTracker, why: &str| -> Vec<Input> {
-            (0..4).filter_map(|_| healths.record_check_result(now, ("web", 0), Err(why.into()))).collect()
+            (0..4)
+                .filter_map(|_| healths.record_check_result(now, ("web", 0), Err(why.into())))
+                .collect()
         };
         let mut healths = HealthTracker::default();
         healths.sync_checks(now, &config, None);
-        assert_eq!(fail(&mut healths, "port 8000 refuses"), [unhealthy_input("web", "port 8000 refuses")]);
+        assert_eq!(
+            fail(&mut healths, "port 8000 refuses"),
+            [unhealthy_input("web", "port 8000 refuses")]
+        );
         healths.sync_checks(now, &config, Some(&["web".into()].into()));
-        assert_eq!(fail(&mut healths, "port 80 is silent"), [unhealthy_input("web", "port 80 is silent")]);
+        assert_eq!(
+            fail(&mut healths, "port 80 is silent"),
+            [unhealthy_input("web", "port 80 is silent")]
+        );
     }
 }

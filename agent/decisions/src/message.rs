@@ -60,9 +60,17 @@ impl Message {
         match self {
             Message::Report(heard) => Input::ReportsReceived(vec![heard]),
             Message::LaterIncarnation { stamp, .. } => Input::LaterIncarnation(stamp),
-            Message::OtherVersion { host, stamp, part, newer } => {
-                Input::OtherVersion { host, stamp, part, newer }
-            }
+            Message::OtherVersion {
+                host,
+                stamp,
+                part,
+                newer,
+            } => Input::OtherVersion {
+                host,
+                stamp,
+                part,
+                newer,
+            },
         }
     }
 }
@@ -110,15 +118,27 @@ impl<'a> Header<'a> {
     pub fn read(bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
         let (header, rest) = bytes.split_first_chunk::<HEADER>()?;
         let (host, rest) = rest.split_at_checked(header[HEADER - 1].into())?;
-        let number = |at: usize| header[at..].first_chunk().map(|bytes| u64::from_le_bytes(*bytes));
-        let stamp = Stamp { incarnation: number(2)?, seq: number(10)? };
+        let number = |at: usize| {
+            header[at..]
+                .first_chunk()
+                .map(|bytes| u64::from_le_bytes(*bytes))
+        };
+        let stamp = Stamp {
+            incarnation: number(2)?,
+            seq: number(10)?,
+        };
         let part = match header[1] {
             0 => ServingRole::None,
             1 => ServingRole::Candidate,
             // It is safest to assume that a host with an unknown role is serving.
             _ => ServingRole::Serving,
         };
-        let header = Header { version: header[0], part, stamp, host: std::str::from_utf8(host).ok()? };
+        let header = Header {
+            version: header[0],
+            part,
+            stamp,
+            host: std::str::from_utf8(host).ok()?,
+        };
         stamp.is_valid().then_some((header, rest))
     }
 }

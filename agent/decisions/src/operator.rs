@@ -31,8 +31,15 @@ impl OperatorOverrides {
     pub(crate) fn current(node: &Node, configs: &Configs) -> Self {
         let (me, defined) = (node.as_member(), configs.me.weight);
         let weight = (me.weight != defined).then_some((me.weight, defined));
-        let all = services(configs.active()).iter().all(|service| me.drained.contains(service));
-        OperatorOverrides { of: cluster_and_host(configs), drained: me.drained, all, weight }
+        let all = services(configs.active())
+            .iter()
+            .all(|service| me.drained.contains(service));
+        OperatorOverrides {
+            of: cluster_and_host(configs),
+            drained: me.drained,
+            all,
+            weight,
+        }
     }
 
     /// Converts the overrides into inputs for a freshly started core.
@@ -40,14 +47,26 @@ impl OperatorOverrides {
         if self.of != cluster_and_host(configs) {
             return Vec::new();
         }
-        let weight = self.weight.filter(|(_, defined)| *defined == configs.me.weight);
+        let weight = self
+            .weight
+            .filter(|(_, defined)| *defined == configs.me.weight);
         let weight = weight.map(|(weight, _)| Input::Weight(weight));
         if self.all {
-            return weight.into_iter().chain([Input::Drain { service: None }]).collect();
+            return weight
+                .into_iter()
+                .chain([Input::Drain { service: None }])
+                .collect();
         }
-        let there =
-            self.drained.into_iter().filter(|service| check_service(configs.active(), service).is_ok());
-        weight.into_iter().chain(there.map(|service| Input::Drain { service: Some(service) })).collect()
+        let there = self
+            .drained
+            .into_iter()
+            .filter(|service| check_service(configs.active(), service).is_ok());
+        weight
+            .into_iter()
+            .chain(there.map(|service| Input::Drain {
+                service: Some(service),
+            }))
+            .collect()
     }
 }
 
@@ -83,8 +102,9 @@ impl PersistentDrain {
     /// Removes one service, or all if `service` is `None`.
     pub(crate) fn remove(&mut self, configs: &Configs, service: Option<&str>) {
         let kept = services(configs.active()).into_iter();
-        self.services =
-            kept.filter(|name| self.covers(name) && service.is_some_and(|it| it != name)).collect();
+        self.services = kept
+            .filter(|name| self.covers(name) && service.is_some_and(|it| it != name))
+            .collect();
         self.all = false;
         if self.is_empty() {
             *self = Self::default();
@@ -94,8 +114,9 @@ impl PersistentDrain {
     /// Follows a config change, after which the core has the services in `drained` drained. A drain that a new service has inherited
     /// outlasts a reboot if the original did.
     pub(crate) fn follow(&mut self, drained: BTreeSet<String>, sources: &Sources) {
-        let stays =
-            |name: &String| self.services.contains(name) || inherits_drain(sources, name, &self.services);
+        let stays = |name: &String| {
+            self.services.contains(name) || inherits_drain(sources, name, &self.services)
+        };
         self.services = drained.into_iter().filter(stays).collect();
         if self.is_empty() {
             *self = Self::default();
@@ -114,8 +135,14 @@ impl PersistentDrain {
         if self.all {
             return vec![Input::Drain { service: None }];
         }
-        let drained = services(configs.active()).into_iter().filter(|service| self.covers(service));
-        drained.map(|service| Input::Drain { service: Some(service) }).collect()
+        let drained = services(configs.active())
+            .into_iter()
+            .filter(|service| self.covers(service));
+        drained
+            .map(|service| Input::Drain {
+                service: Some(service),
+            })
+            .collect()
     }
 }
 
@@ -133,7 +160,10 @@ mod tests {
 
     #[test]
     fn persistent_drain_follows_renamed_and_removed_services() {
-        let mut drain = PersistentDrain { services: names(&["web"]), ..PersistentDrain::default() };
+        let mut drain = PersistentDrain {
+            services: names(&["web"]),
+            ..PersistentDrain::default()
+        };
         // `mail` is drained only until the next reboot, and `default` gets one of the ports of `web`.
         let sources = ["www", "default"].map(|name| (name.to_owned(), names(&["web"])));
         drain.follow(names(&["mail", "www"]), &sources.into());

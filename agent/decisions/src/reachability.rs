@@ -64,7 +64,10 @@ impl Reachability {
     /// Creates a prober with no targets.
     pub fn new(timing: Timing) -> Self {
         Reachability {
-            probers: PerVersion { v4: Prober::new(timing), v6: Prober::new(timing) },
+            probers: PerVersion {
+                v4: Prober::new(timing),
+                v6: Prober::new(timing),
+            },
             peers: Peers::default(),
             contact: None,
         }
@@ -78,16 +81,24 @@ impl Reachability {
         let is_usable = |router: &&IpAddr| *can_probe.get(version_of(router));
         let has_router = routers.iter().any(|router| is_usable(&router));
         for version in IpVersion::BOTH {
-            let routers = routers.iter().filter(is_usable).filter(|router| version_of(router) == version);
-            self.probers
-                .get_mut(version)
-                .set_routers(routers.copied().collect(), *can_probe.get(version) && !has_router);
+            let routers = routers
+                .iter()
+                .filter(is_usable)
+                .filter(|router| version_of(router) == version);
+            self.probers.get_mut(version).set_routers(
+                routers.copied().collect(),
+                *can_probe.get(version) && !has_router,
+            );
         }
     }
 
     /// Handles a reply that was addressed to this host.
     pub fn handle_reply(&mut self, address: IpAddr, mac: [u8; 6]) {
-        if self.probers.get_mut(version_of(&address)).handle_reply(address, mac, self.peers) {
+        if self
+            .probers
+            .get_mut(version_of(&address))
+            .handle_reply(address, mac, self.peers)
+        {
             self.contact = Some(true);
         }
     }
@@ -95,7 +106,9 @@ impl Reachability {
     /// Handles a client's frame. This is only needed while [`Agent::wants_client_frames`](crate::agent::Agent::wants_client_frames).
     pub fn handle_client_frame(&mut self, frame: ClientFrame) {
         if let Some(client) = frame.neighbour {
-            self.probers.get_mut(version_of(&client)).offer_client(client, frame.mac);
+            self.probers
+                .get_mut(version_of(&client))
+                .offer_client(client, frame.mac);
         }
         let PerVersion { v4, v6 } = &mut self.probers;
         let is_from_target = v4.handle_frame_from(frame.mac) | v6.handle_frame_from(frame.mac);
@@ -124,7 +137,8 @@ impl Reachability {
 
     /// Returns whether client frames are needed to find a client to probe.
     pub(crate) fn wants_client_frames(&self) -> bool {
-        self.probers().any(Prober::probes_clients) && !self.probers().any(Prober::has_responsive_target)
+        self.probers().any(Prober::probes_clients)
+            && !self.probers().any(Prober::has_responsive_target)
     }
 
     /// Returns whether [`Self::poll`] has any work to do.
@@ -151,7 +165,10 @@ impl Reachability {
             Some(true) if has_fault && prober.is_doubtful() => None,
             result => result,
         };
-        PerVersion { v4: result(&self.probers.v4), v6: result(&self.probers.v6) }
+        PerVersion {
+            v4: result(&self.probers.v4),
+            v6: result(&self.probers.v6),
+        }
     }
 
     /// Returns whether the latest probe was answered in an IP version whose probes still count as failing.
@@ -161,7 +178,9 @@ impl Reachability {
 
     /// Records that the agent has been stalled, so that its earlier replies are outdated.
     pub(crate) fn handle_stall(&mut self) {
-        IpVersion::BOTH.into_iter().for_each(|version| self.probers.get_mut(version).handle_stall());
+        IpVersion::BOTH
+            .into_iter()
+            .for_each(|version| self.probers.get_mut(version).handle_stall());
     }
 
     /// Returns whether a frame from outside the cluster has arrived since the last call and, if so, whether a probed machine sent one.

@@ -54,7 +54,9 @@ impl Members {
     /// Collects the local host `me` and those of `peers` that are alive.
     pub fn new<'a>(node: &Node, me: &str, peers: impl Iterator<Item = &'a str>) -> Self {
         let peer = |name: &str| {
-            let report = node.live_report(name).filter(|report| report.state != HostState::Left)?;
+            let report = node
+                .live_report(name)
+                .filter(|report| report.state != HostState::Left)?;
             let member = Member {
                 mac: Some(node.peer_mac(name)?),
                 state: report.state,
@@ -65,9 +67,20 @@ impl Members {
             };
             Some((name.to_owned(), member))
         };
-        let (state, no_delivery, claims) = (node.state(), node.has_delivery_failure(), node.own_claims());
-        let local = Member { state, no_delivery, claims, ..Member::default() };
-        Members(peers.filter_map(peer).chain([(me.to_owned(), local)]).collect())
+        let (state, no_delivery, claims) =
+            (node.state(), node.has_delivery_failure(), node.own_claims());
+        let local = Member {
+            state,
+            no_delivery,
+            claims,
+            ..Member::default()
+        };
+        Members(
+            peers
+                .filter_map(peer)
+                .chain([(me.to_owned(), local)])
+                .collect(),
+        )
     }
 
     /// Returns the host that answers ARP and neighbour solicitations for each VIP, if any host is serving.
@@ -75,21 +88,29 @@ impl Members {
     /// The active host of a `mode: single` service is preferred, and then hosts that own slices. Ties are broken in the
     /// order of the host names, starting at a different host for each VIP.
     pub fn receivers(&self, config: &ClusterConfig) -> BTreeMap<IpAddr, String> {
-        let (mut vips, mut names) =
-            (config.vips.clone(), Vec::from_iter(config.hosts.iter().map(|h| &h.name)));
+        let (mut vips, mut names) = (
+            config.vips.clone(),
+            Vec::from_iter(config.hosts.iter().map(|h| &h.name)),
+        );
         vips.sort();
         names.sort();
         let receiver = |(index, vip): (usize, IpAddr)| {
             let is_on_vip = |vips: &[IpAddr]| vips.is_empty() || vips.contains(&vip);
-            let single = config.services.iter().filter(|s| s.mode == Mode::Single && is_on_vip(&s.vips));
+            let single = config
+                .services
+                .iter()
+                .filter(|s| s.mode == Mode::Single && is_on_vip(&s.vips));
             let rank = |(name, member): (&String, &Member)| {
-                let owns = |service: &String| member.claims.get(service).is_some_and(|it| !it.is_empty());
+                let owns =
+                    |service: &String| member.claims.get(service).is_some_and(|it| !it.is_empty());
                 let active_for = single.clone().filter(|service| owns(&service.name)).count();
                 let owns_any = member.claims.keys().any(owns);
                 let place = names.iter().position(|host| *host == name);
-                let turn = place
-                    .map(|place| names.len() - (place + names.len() - index % names.len()) % names.len());
-                let serves = member.state.is_serving() || member.state == HostState::Leaving && owns_any;
+                let turn = place.map(|place| {
+                    names.len() - (place + names.len() - index % names.len()) % names.len()
+                });
+                let serves =
+                    member.state.is_serving() || member.state == HostState::Leaving && owns_any;
                 serves.then_some((
                     !member.no_delivery,
                     active_for,
@@ -108,7 +129,11 @@ impl Members {
     pub fn routes(&self, service: &str, table: Option<&Table>) -> BTreeMap<u32, Route> {
         let mut routes: BTreeMap<u32, Route> = BTreeMap::new();
         let of = |claims: &Claims| claims.get(service).cloned().unwrap_or_else(SliceSet::new);
-        let peers = || self.0.iter().filter_map(|(name, member)| Some((name, member.mac?, member)));
+        let peers = || {
+            self.0
+                .iter()
+                .filter_map(|(name, member)| Some((name, member.mac?, member)))
+        };
         for (_, mac, member) in peers() {
             for slice in of(&member.claims).union(&of(&member.moving)).iter() {
                 routes.entry(slice).or_default().holders.push(mac);
@@ -116,13 +141,16 @@ impl Members {
             // The new owner already accepts what it is sent. If that is this host, it accepts only what comes back.
             for (to, slices) in &member.relayed {
                 let to = self.0.get(to).and_then(|to| to.mac).unwrap_or(mac);
-                of(slices).iter().for_each(|slice| routes.entry(slice).or_default().owner = Some(to));
+                of(slices)
+                    .iter()
+                    .for_each(|slice| routes.entry(slice).or_default().owner = Some(to));
             }
         }
         let mut claimed = SliceSet::new();
         for (name, mac, member) in peers() {
             for slice in of(&member.claims).iter() {
-                if claimed.insert(slice) || table.and_then(|table| table.owner(slice)) == Some(name) {
+                if claimed.insert(slice) || table.and_then(|table| table.owner(slice)) == Some(name)
+                {
                     routes.entry(slice).or_default().owner = Some(mac);
                 }
             }
@@ -150,7 +178,10 @@ pub struct Announcer {
 impl Announcer {
     /// Starts the schedule from the beginning.
     pub fn restart(&mut self, now: Time) {
-        *self = Announcer { changed: Some(now), sent: 0 };
+        *self = Announcer {
+            changed: Some(now),
+            sent: 0,
+        };
     }
 
     /// Returns whether further announcements will become due.

@@ -130,8 +130,16 @@ impl ResolutionMonitor {
         self.update_proxy(local, &serving, &results);
         let is_idle = !local.is_joining()
             && !self.is_proxy()
-            && self.vip_probes.values().all(|probe| probe.tracker.is_loss_free());
-        self.next_tick = now + if is_idle { IDLE_TICK_INTERVAL } else { TICK_INTERVAL };
+            && self
+                .vip_probes
+                .values()
+                .all(|probe| probe.tracker.is_loss_free());
+        self.next_tick = now
+            + if is_idle {
+                IDLE_TICK_INTERVAL
+            } else {
+                TICK_INTERVAL
+            };
         let mut inputs = Vec::from_iter(self.holder.poll(now, local.is_joining()));
         if results != self.reported {
             self.reported = results.clone();
@@ -141,7 +149,11 @@ impl ResolutionMonitor {
     }
 
     /// Replaces [`Self::tick`] while no frames can be sent or received.
-    pub fn tick_without_socket(&mut self, local: &LocalState<'_>, has_carrier: bool) -> Option<Input> {
+    pub fn tick_without_socket(
+        &mut self,
+        local: &LocalState<'_>,
+        has_carrier: bool,
+    ) -> Option<Input> {
         self.next_tick = local.now + TICK_INTERVAL;
         self.discard_pending(local.now);
         self.holder.suspend(local.now, has_carrier);
@@ -151,21 +163,40 @@ impl ResolutionMonitor {
     /// Records a reply for a VIP.
     pub fn record_reply(&mut self, local: &LocalState<'_>, reply: Reply) {
         let (config, agent) = (local.config(), local.agent);
-        let peers = || config.hosts.iter().map(|host| host.name.as_str()).filter(|it| *it != local.name());
+        let peers = || {
+            config
+                .hosts
+                .iter()
+                .map(|host| host.name.as_str())
+                .filter(|it| *it != local.name())
+        };
         let peer = peers().find(|peer| agent.peer_mac(peer) == Some(reply.sender));
         let are_all_known = || peers().all(|peer| agent.peer_mac(peer).is_some());
         // In relay mode, hosts advertise the address that they send from.
-        let expected = if local.is_relay_mode() { reply.sender } else { config.mac.octets() };
+        let expected = if local.is_relay_mode() {
+            reply.sender
+        } else {
+            config.mac.octets()
+        };
         let is_expected = reply.advertised == expected;
-        let machine = if is_expected { reply.sender } else { reply.advertised };
+        let machine = if is_expected {
+            reply.sender
+        } else {
+            reply.advertised
+        };
         // A machine that advertises a different MAC address takes some of the clients, and is reported. One that
         // advertises the cluster MAC would cause duplicate replies to all clients.
         if is_expected {
             self.holder.record_reply(local.now, reply.vip, machine);
         }
         if !is_expected || peer.is_none() && are_all_known() {
-            self.foreign_host =
-                Some((local.now, ForeignHost { address: reply.vip.to_string(), mac: machine }));
+            self.foreign_host = Some((
+                local.now,
+                ForeignHost {
+                    address: reply.vip.to_string(),
+                    mac: machine,
+                },
+            ));
             return;
         }
         let Some(peer) = peer else { return };
@@ -185,13 +216,17 @@ impl ResolutionMonitor {
 
     /// Returns whether this host must send a proxy reply to a request from this client.
     pub fn answers_for_owner(&self, local: &LocalState<'_>, client: IpAddr) -> bool {
-        local.owner(client).is_some_and(|owner| self.proxied.contains(owner))
+        local
+            .owner(client)
+            .is_some_and(|owner| self.proxied.contains(owner))
     }
 
     /// Discards outstanding requests and resets the proof timers after this host has stalled or lost its link.
     fn discard_pending(&mut self, now: Time) {
         self.proofs.reset(now);
-        self.vip_probes.values_mut().for_each(|probe| probe.tracker.discard_pending());
+        self.vip_probes
+            .values_mut()
+            .for_each(|probe| probe.tracker.discard_pending());
     }
 
     /// Returns the requests that are due, if this host is responsible for sending them.
@@ -213,8 +248,11 @@ impl ResolutionMonitor {
         // An isolated host can stay that way for hours, and a serving peer explains any reply.
         let is_urgent = local.is_joining() && serving.is_empty() && !local.agent.is_isolated();
         let mut vips: Vec<IpAddr> = config.vips.iter().take(ADDRESSES_MAX).copied().collect();
-        let last_request =
-            |vip: &IpAddr| self.vip_probes.get(vip).and_then(|probe| probe.tracker.last_request());
+        let last_request = |vip: &IpAddr| {
+            self.vip_probes
+                .get(vip)
+                .and_then(|probe| probe.tracker.last_request())
+        };
         // The holder's silence counts only once it has been asked for a VIP that it may hold.
         let held = self.holder.held_vip().filter(|_| is_urgent);
         let is_unasked = |vip: &IpAddr| vip.is_ipv4() && last_request(vip).is_none();
@@ -224,7 +262,10 @@ impl ResolutionMonitor {
         // The VIPs take turns, except that a joining host keeps asking for one that another machine holds.
         vips.sort_by_key(|vip| (Some(*vip) != held, last_request(vip)));
         let has_fault = self.foreign_host.is_some()
-            || self.vip_probes.values().any(|probe| !probe.tracker.is_loss_free());
+            || self
+                .vip_probes
+                .values()
+                .any(|probe| !probe.tracker.is_loss_free());
         let arp_interval = match (is_urgent, has_fault) {
             (true, _) => joining,
             (false, true) => ARP_RETRY_INTERVAL,
@@ -234,22 +275,34 @@ impl ResolutionMonitor {
         let is_checking = !local.is_joining() && local.agent.unresponsive_peers(now) > 0;
         for vip in vips {
             let version = version_of(&vip);
-            let Some((source, owner)) = local.request_source(version) else { continue };
+            let Some((source, owner)) = local.request_source(version) else {
+                continue;
+            };
             let probe = self.vip_probes.entry(vip).or_default();
             if probe.owner != owner {
-                *probe = VipProbe { owner, ..VipProbe::default() };
+                *probe = VipProbe {
+                    owner,
+                    ..VipProbe::default()
+                };
             }
-            let must_wait =
-                is_checking || now < (self.last_request + arp_interval).max(budget.available_at(BACKGROUND));
-            let interval =
-                if is_urgent { joining } else { REQUEST_INTERVALS[usize::from(Some(version) != first)] };
+            let must_wait = is_checking
+                || now < (self.last_request + arp_interval).max(budget.available_at(BACKGROUND));
+            let interval = if is_urgent {
+                joining
+            } else {
+                REQUEST_INTERVALS[usize::from(Some(version) != first)]
+            };
             if vip.is_ipv4() && must_wait || !probe.tracker.poll_request(now, interval) {
                 continue;
             }
             if vip.is_ipv4() && budget.spend(now, BACKGROUND) {
                 self.last_request = now;
             }
-            requests.push(Transmit { kind: FrameKind::Request, source, vip });
+            requests.push(Transmit {
+                kind: FrameKind::Request,
+                source,
+                vip,
+            });
             if probe.owner.is_none() {
                 // No particular host is expected to reply to this request.
                 probe.tracker.record_reply();
@@ -272,9 +325,16 @@ impl ResolutionMonitor {
             // Keep to the schedule, so that a late tick does not delay subsequent proofs.
             let interval = proofs::interval(config.hosts.len(), index > 0);
             *next = (*next + interval).max(now + interval * 3 / 4);
-            let source = local.addresses.get(version).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+            let source = local
+                .addresses
+                .get(version)
+                .unwrap_or(Ipv4Addr::UNSPECIFIED.into());
             let vip = config.vips.iter().find(|vip| version_of(vip) == version);
-            due.extend(vip.map(|vip| Transmit { kind: FrameKind::Proof, source, vip: *vip }));
+            due.extend(vip.map(|vip| Transmit {
+                kind: FrameKind::Proof,
+                source,
+                vip: *vip,
+            }));
         }
         due
     }
@@ -287,34 +347,51 @@ impl ResolutionMonitor {
     ) -> ProbeResults {
         let (now, agent, config) = (local.now, local.agent, local.config());
         let expects_proofs = !local.is_relay_mode() && !agent.has_only_witnesses();
-        let sends_proofs =
-            |host: &&str| expects_proofs && *host != local.name() && agent.supports(host, Capability::Proofs);
+        let sends_proofs = |host: &&str| {
+            expects_proofs && *host != local.name() && agent.supports(host, Capability::Proofs)
+        };
         let proving: Vec<&str> = serving.iter().copied().filter(sends_proofs).collect();
         self.proofs.expect(now, &proving);
         let mut cannot_send: BTreeMap<String, PerVersion<bool>> = BTreeMap::new();
         for (index, version) in versions(&config.vips).into_iter().enumerate() {
             let interval = proofs::interval(config.hosts.len(), index > 0);
             for host in &proving {
-                let ages =
-                    IpVersion::BOTH.into_iter().filter_map(|version| local.probes.age(now, host, version));
-                if self.proofs.are_missing(host, version, interval, ages.min().map(|age| now - age)) {
-                    *cannot_send.entry((*host).into()).or_default().get_mut(version) = true;
+                let ages = IpVersion::BOTH
+                    .into_iter()
+                    .filter_map(|version| local.probes.age(now, host, version));
+                if self
+                    .proofs
+                    .are_missing(host, version, interval, ages.min().map(|age| now - age))
+                {
+                    *cannot_send
+                        .entry((*host).into())
+                        .or_default()
+                        .get_mut(version) = true;
                 }
             }
         }
-        let silent = self.vip_probes.iter().filter(|(_, probe)| probe.tracker.is_unresponsive());
+        let silent = self
+            .vip_probes
+            .iter()
+            .filter(|(_, probe)| probe.tracker.is_unresponsive());
         for (vip, owner) in silent.filter_map(|(vip, probe)| Some((vip, probe.owner.clone()?))) {
-            *cannot_send.entry(owner).or_default().get_mut(version_of(vip)) = true;
+            *cannot_send
+                .entry(owner)
+                .or_default()
+                .get_mut(version_of(vip)) = true;
         }
         // Hosts with a different config file are reported separately, and their first report may arrive after their
         // reply.
-        self.foreign_host
-            .take_if(|(at, it)| now.since(*at) >= FOREIGN_HOST_TIMEOUT || agent.is_unlisted_host_mac(it.mac));
+        self.foreign_host.take_if(|(at, it)| {
+            now.since(*at) >= FOREIGN_HOST_TIMEOUT || agent.is_unlisted_host_mac(it.mac)
+        });
         let routers = agent.reachability.router_states();
         ProbeResults {
             foreign_host: self.foreign_host.as_ref().map(|(_, host)| host.clone()),
             cannot_send,
-            routers: routers.map(|(address, replies)| (address.to_string(), replies)).collect(),
+            routers: routers
+                .map(|(address, replies)| (address.to_string(), replies))
+                .collect(),
             faults,
         }
     }
@@ -323,8 +400,10 @@ impl ResolutionMonitor {
     fn update_proxy(&mut self, local: &LocalState<'_>, serving: &[&str], results: &ProbeResults) {
         let peers = serving.iter().filter(|host| **host != local.name());
         let reported = peers.flat_map(|host| &local.agent.probe_results_for(host).cannot_send);
-        let mut blocked: BTreeSet<&str> =
-            reported.chain(&results.cannot_send).map(|(host, _)| host.as_str()).collect();
+        let mut blocked: BTreeSet<&str> = reported
+            .chain(&results.cannot_send)
+            .map(|(host, _)| host.as_str())
+            .collect();
         if select_proxy(serving, &blocked) != Some(local.name()) {
             blocked.clear();
         }

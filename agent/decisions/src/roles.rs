@@ -40,7 +40,12 @@ impl SplitBrains {
     ///
     /// A peer that hears this host first releases its slices before any of its reports arrives. It has been active all the
     /// same if it was able to serve and kept sending heartbeats that were lost, which a paused or rebooted host has not.
-    pub(crate) fn observe(&mut self, node: &Node, config: &ClusterConfig, received: &ReceivedReport) {
+    pub(crate) fn observe(
+        &mut self,
+        node: &Node,
+        config: &ClusterConfig,
+        received: &ReceivedReport,
+    ) {
         let (report, stamp) = (&*received.report, received.stamp);
         let before = self.stamps.insert(report.host.clone(), stamp);
         if node.is_peer_alive(&report.host) {
@@ -50,13 +55,18 @@ impl SplitBrains {
             .filter(|it| it.incarnation == stamp.incarnation)
             .map_or(0, |it| stamp.seq.saturating_sub(it.seq));
         let kept_running = report.state.is_serving()
-            && u128::from(lost) * config.timing.heartbeat.as_millis() > config.timing.lease.as_millis() / 2;
+            && u128::from(lost) * config.timing.heartbeat.as_millis()
+                > config.timing.lease.as_millis() / 2;
         let own = node.own_claims();
-        for service in config.services.iter().filter(|service| holds(&own, &service.name)) {
+        for service in config
+            .services
+            .iter()
+            .filter(|service| holds(&own, &service.name))
+        {
             let name = &service.name;
             let is_listed = service.allows_host(&report.host);
-            let is_able =
-                service.all_failed == AllFailed::Serve || !report.health_failures.contains_key(name);
+            let is_able = service.all_failed == AllFailed::Serve
+                || !report.health_failures.contains_key(name);
             if holds(&report.claims, name) || kept_running && is_listed && is_able {
                 *self.counts.entry(name.clone()).or_default() += 1;
             }
@@ -83,7 +93,10 @@ pub struct Roles {
 impl Roles {
     /// Creates the state for an agent that resumes from one that had run the hooks for these roles.
     pub fn resuming(inherited: BTreeMap<String, Role>) -> Self {
-        Roles { inherited, ..Roles::default() }
+        Roles {
+            inherited,
+            ..Roles::default()
+        }
     }
 
     /// Returns this host's role in a service, or `None` if the service is not active/standby.
@@ -109,7 +122,11 @@ impl Roles {
                 Some(Unhealthy::Pending) => before == Some(Role::Fault),
                 reason => reason.is_some_and(Unhealthy::is_fault),
             };
-            if is_faulty || !is_link_up || agent.has_delivery_failure() { Role::Fault } else { Role::Standby }
+            if is_faulty || !is_link_up || agent.has_delivery_failure() {
+                Role::Fault
+            } else {
+                Role::Standby
+            }
         });
         transitions.extend(self.finish_split_brains(agent));
         transitions
@@ -123,8 +140,12 @@ impl Roles {
                 continue;
             }
             if let Some((Role::Active, hooks)) = self.current.get(service) {
-                let peers =
-                    agent.configs.active().hosts.iter().filter(|host| host.name != agent.configs.me.name);
+                let peers = agent
+                    .configs
+                    .active()
+                    .hosts
+                    .iter()
+                    .filter(|host| host.name != agent.configs.me.name);
                 let mut reports = peers.filter_map(|host| agent.live_report(&host.name));
                 // The host that is about to step down is still active for a moment.
                 let owner = agent.table(service).and_then(|table| table.owner(0));
@@ -133,7 +154,10 @@ impl Roles {
                     continue;
                 }
                 let again = transition(service, (None, Role::Active), false, hooks, &[]);
-                transitions.push(Transition { ends_split_brain: true, ..again });
+                transitions.push(Transition {
+                    ends_split_brain: true,
+                    ..again
+                });
             }
             self.split_brains.insert(service.clone(), *count);
         }
@@ -152,32 +176,44 @@ impl Roles {
         mut decide: impl FnMut(&Service, Option<Role>) -> Role,
     ) -> Vec<Transition> {
         let mut transitions = Vec::new();
-        self.current.retain(|name, (role, hooks)| match config.service(name) {
-            // A service that has become active-active is still served here, so no hook may stop its server.
-            Some(service) => service.mode == Mode::Single,
-            None => {
-                if *role != Role::Stopped {
-                    transitions.push(transition(
-                        name,
-                        (Some(*role), Role::Stopped),
-                        *role == Role::Active,
-                        hooks,
-                        &[],
-                    ));
+        self.current
+            .retain(|name, (role, hooks)| match config.service(name) {
+                // A service that has become active-active is still served here, so no hook may stop its server.
+                Some(service) => service.mode == Mode::Single,
+                None => {
+                    if *role != Role::Stopped {
+                        transitions.push(transition(
+                            name,
+                            (Some(*role), Role::Stopped),
+                            *role == Role::Active,
+                            hooks,
+                            &[],
+                        ));
+                    }
+                    false
                 }
-                false
-            }
-        });
-        for service in config.services.iter().filter(|service| service.mode == Mode::Single) {
+            });
+        for service in config
+            .services
+            .iter()
+            .filter(|service| service.mode == Mode::Single)
+        {
             let (name, hooks) = (&service.name, &service.role_hooks);
             let known = self.current.get(name);
-            let before = known.map(|(role, _)| *role).or_else(|| self.inherited.remove(name));
+            let before = known
+                .map(|(role, _)| *role)
+                .or_else(|| self.inherited.remove(name));
             let role = decide(service, before);
             if known.is_some_and(|(old, old_hooks)| (*old, old_hooks) == (role, hooks)) {
                 continue;
             }
-            let is_event = known.is_none_or(|(old, _)| (*old == Role::Active) != (role == Role::Active));
-            let done = if before == Some(role) { &known.map_or(hooks, |(_, old)| old)[..] } else { &[] };
+            let is_event =
+                known.is_none_or(|(old, _)| (*old == Role::Active) != (role == Role::Active));
+            let done = if before == Some(role) {
+                &known.map_or(hooks, |(_, old)| old)[..]
+            } else {
+                &[]
+            };
             transitions.push(transition(name, (before, role), is_event, hooks, done));
             self.current.insert(name.clone(), (role, hooks.clone()));
         }
@@ -194,15 +230,24 @@ fn transition(
     done: &[RoleHook],
 ) -> Transition {
     let has_run = |hook: &RoleHook| {
-        done.iter()
-            .any(|old| old.when.contains(&role) && (&old.command, &old.user) == (&hook.command, &hook.user))
+        done.iter().any(|old| {
+            old.when.contains(&role) && (&old.command, &old.user) == (&hook.command, &hook.user)
+        })
     };
-    let is_repeat =
-        |hook: &RoleHook| before.is_some_and(|before| before != role && hook.when.contains(&before));
-    let is_due =
-        |hook: &&RoleHook| hook.when.contains(&role) && !has_run(hook) && (hook.repeat || !is_repeat(hook));
+    let is_repeat = |hook: &RoleHook| {
+        before.is_some_and(|before| before != role && hook.when.contains(&before))
+    };
+    let is_due = |hook: &&RoleHook| {
+        hook.when.contains(&role) && !has_run(hook) && (hook.repeat || !is_repeat(hook))
+    };
     let hooks = hooks.iter().filter(is_due).cloned().collect();
-    Transition { service: service.into(), role, is_event, ends_split_brain: false, hooks }
+    Transition {
+        service: service.into(),
+        role,
+        is_event,
+        ends_split_brain: false,
+        hooks,
+    }
 }
 
 #[cfg(test)]
@@ -221,15 +266,22 @@ mod tests {
     }
 
     fn with_hooks(hooks: &str) -> ClusterConfig {
-        config(&format!("{{ name: db, ports: [1], mode: single, role_hooks: [{hooks}] }}"))
+        config(&format!(
+            "{{ name: db, ports: [1], mode: single, role_hooks: [{hooks}] }}"
+        ))
     }
 
     /// Returns the events and the commands that result from taking on a role.
     fn assign(roles: &mut Roles, config: &ClusterConfig, role: Role) -> String {
-        let words = roles.assign(config, |_, _| role).into_iter().flat_map(|it| {
-            let event = it.is_event.then(|| it.role.to_string());
-            event.into_iter().chain(it.hooks.into_iter().flat_map(|hook| hook.command))
-        });
+        let words = roles
+            .assign(config, |_, _| role)
+            .into_iter()
+            .flat_map(|it| {
+                let event = it.is_event.then(|| it.role.to_string());
+                event
+                    .into_iter()
+                    .chain(it.hooks.into_iter().flat_map(|hook| hook.command))
+            });
         words.collect::<Vec<_>>().join(" ")
     }
 
@@ -251,9 +303,17 @@ mod tests {
 
     #[test]
     fn hook_without_repeat_ignores_changes_among_its_roles() {
-        let (mut roles, config) =
-            (Roles::default(), with_hooks("{ when: [standby, fault], command: [/down], repeat: false }"));
-        let changes = [Role::Standby, Role::Fault, Role::Standby, Role::Active, Role::Fault];
+        let (mut roles, config) = (
+            Roles::default(),
+            with_hooks("{ when: [standby, fault], command: [/down], repeat: false }"),
+        );
+        let changes = [
+            Role::Standby,
+            Role::Fault,
+            Role::Standby,
+            Role::Active,
+            Role::Fault,
+        ];
         assert_eq!(
             changes.map(|role| assign(&mut roles, &config, role)),
             ["standby /down", "", "", "active", "fault /down"]

@@ -21,7 +21,12 @@ fn address(host: usize) -> SocketAddr {
 /// Returns the keys for a rotation stage. In odd stages, a host accepts both the new secret and the old one.
 fn keys(stage: usize) -> Vec<Key> {
     let secrets = (stage / 2..=stage.div_ceil(2)).rev();
-    secrets.map(|secret| Key { id: SecretId([secret as u8; 4]), gossip: [secret as u8; 32] }).collect()
+    secrets
+        .map(|secret| Key {
+            id: SecretId([secret as u8; 4]),
+            gossip: [secret as u8; 32],
+        })
+        .collect()
 }
 
 #[derive(Clone)]
@@ -99,16 +104,27 @@ impl World {
     }
 
     fn transmit(&mut self, from: usize, to: usize, bytes: Vec<u8>) {
-        let datagram = Datagram { from, to, bytes, stage: self.stage(from), is_altered: false };
+        let datagram = Datagram {
+            from,
+            to,
+            bytes,
+            stage: self.stage(from),
+            is_altered: false,
+        };
         self.recording.push(datagram.clone());
         if self.rng.below(100) >= self.loss_percent {
-            self.network.entry(self.tick + 1 + self.rng.below(3) as u64).or_default().push(datagram);
+            self.network
+                .entry(self.tick + 1 + self.rng.below(3) as u64)
+                .or_default()
+                .push(datagram);
         }
     }
 
     /// Delivers a recorded datagram again, sometimes to another host or with one bit flipped.
     fn replay(&mut self) {
-        let Some(mut datagram) = self.rng.pick(&self.recording).cloned() else { return };
+        let Some(mut datagram) = self.rng.pick(&self.recording).cloned() else {
+            return;
+        };
         datagram.is_altered = true;
         match self.rng.below(8) {
             0 => datagram.to = (datagram.to + 1 + self.rng.below(HOSTS - 1)) % HOSTS,
@@ -121,11 +137,22 @@ impl World {
         self.deliver(datagram);
     }
 
-    fn deliver(&mut self, Datagram { from, to, bytes, stage, is_altered }: Datagram) {
+    fn deliver(
+        &mut self,
+        Datagram {
+            from,
+            to,
+            bytes,
+            stage,
+            is_altered,
+        }: Datagram,
+    ) {
         let (seed, now) = (self.seed, Time::from_millis(self.tick * TICK_MS));
         let (verified, greeting) = self.hosts[to].receive(now, address(from), &bytes);
         let receiver_keys = keys(self.stage(to));
-        let shares_secret = keys(stage).iter().any(|key| receiver_keys.iter().any(|own| own.id == key.id));
+        let shares_secret = keys(stage)
+            .iter()
+            .any(|key| receiver_keys.iter().any(|own| own.id == key.id));
         if is_altered || !shares_secret {
             assert_eq!(
                 (&verified, &greeting),
@@ -134,7 +161,10 @@ impl World {
             );
         }
         if let Verified::New(kind, body) = verified {
-            assert!(self.accepted.insert(bytes.clone()), "seed {seed}: a datagram was accepted twice");
+            assert!(
+                self.accepted.insert(bytes.clone()),
+                "seed {seed}: a datagram was accepted twice"
+            );
             if let (Kind::Report, Ok(tick)) = (kind, body.try_into()) {
                 self.reports.insert((from, to, u64::from_le_bytes(tick)));
             }
@@ -153,13 +183,18 @@ impl World {
         for (from, to) in pairs() {
             let (greeting, report) =
                 self.hosts[from].send(address(to), Kind::Report, &self.tick.to_le_bytes());
-            greeting.into_iter().chain([report]).for_each(|bytes| self.transmit(from, to, bytes));
+            greeting
+                .into_iter()
+                .chain([report])
+                .for_each(|bytes| self.transmit(from, to, bytes));
         }
     }
 }
 
 fn pairs() -> impl Iterator<Item = (usize, usize)> {
-    (0..HOSTS).flat_map(|from| (0..HOSTS).map(move |to| (from, to))).filter(|(from, to)| from != to)
+    (0..HOSTS)
+        .flat_map(|from| (0..HOSTS).map(move |to| (from, to)))
+        .filter(|(from, to)| from != to)
 }
 
 #[test]
@@ -173,7 +208,9 @@ fn datagrams_are_accepted_at_most_once_and_hosts_recover() {
         world.loss_percent = 0;
         (0..RECOVERY_TICKS).for_each(|_| world.step());
         for (from, to) in pairs() {
-            let mut recent = world.reports.range((from, to, world.tick - 10)..=(from, to, world.tick));
+            let mut recent = world
+                .reports
+                .range((from, to, world.tick - 10)..=(from, to, world.tick));
             assert!(
                 recent.next().is_some(),
                 "seed {seed}: host {to} no longer accepts reports from host {from}"
@@ -185,7 +222,10 @@ fn datagrams_are_accepted_at_most_once_and_hosts_recover() {
 #[test]
 fn secret_rotation_loses_no_report() {
     for seed in 0..10 {
-        let mut world = World { loss_percent: 0, ..World::new(seed) };
+        let mut world = World {
+            loss_percent: 0,
+            ..World::new(seed)
+        };
         (0..20).for_each(|_| world.step());
         let first = world.tick;
         for step in 0..4 * HOSTS {
@@ -194,7 +234,10 @@ fn secret_rotation_loses_no_report() {
             world.hosts[step % HOSTS].set_keys(keys);
             // The operator waits until `onemac status` shows that every host knows of the change.
             while !world.secrets_are_known() {
-                assert!(world.tick < first + 10_000, "seed {seed}: step {step} was never confirmed");
+                assert!(
+                    world.tick < first + 10_000,
+                    "seed {seed}: step {step} was never confirmed"
+                );
                 world.step();
             }
             (0..5).for_each(|_| world.step());

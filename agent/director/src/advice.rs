@@ -8,30 +8,44 @@ use super::{pool, slots};
 
 /// Returns notes about a configuration, shown to the operator when it is checked.
 pub fn notes(config: &ClusterConfig) -> Vec<String> {
-    config.services.iter().flat_map(|service| service_notes(config, service)).collect()
+    config
+        .services
+        .iter()
+        .flat_map(|service| service_notes(config, service))
+        .collect()
 }
 
 fn service_notes(config: &ClusterConfig, service: &Service) -> Vec<String> {
-    let Some(backends) = &service.backends else { return Vec::new() };
+    let Some(backends) = &service.backends else {
+        return Vec::new();
+    };
     let name = &service.name;
     let mut notes = Vec::new();
-    let vips = if service.vips.is_empty() { &config.vips } else { &service.vips };
+    let vips = if service.vips.is_empty() {
+        &config.vips
+    } else {
+        &service.vips
+    };
     for version in IpVersion::BOTH {
         let of_version = |vip: &&std::net::IpAddr| vip.is_ipv4() == (version == IpVersion::V4);
-        let is_served =
-            pool::addresses(backends).any(|address| pool::serves(backends.method, address, version));
+        let is_served = pool::addresses(backends)
+            .any(|address| pool::serves(backends.method, address, version));
         if let Some(vip) = vips.iter().find(of_version).filter(|_| !is_served) {
-            let which = if version == IpVersion::V4 { "IPv4" } else { "IPv6" };
+            let which = if version == IpVersion::V4 {
+                "IPv4"
+            } else {
+                "IPv6"
+            };
             notes.push(format!(
-                "service {name}: clients of {vip} will get no reply because no real server has an {which} address; add \
-                 one, or leave that VIP out of the service's `vips`"
+                "service {name}: clients of {vip} will get no reply because no real server has an \
+                 {which} address; add one, or leave that VIP out of the service's `vips`"
             ));
         }
     }
     if !service.check.is_empty() && backends.check.is_some() && !check_applies_to_host(service) {
         notes.push(format!(
-            "service {name}: `check` is ignored because `backends.check` is set; only a `check` of type `exec` can be \
-             combined with it, to test the director itself"
+            "service {name}: `check` is ignored because `backends.check` is set; only a `check` \
+             of type `exec` can be combined with it, to test the director itself"
         ));
     }
     notes.extend(companion_note(config, service, backends));
@@ -39,13 +53,17 @@ fn service_notes(config: &ClusterConfig, service: &Service) -> Vec<String> {
 }
 
 /// Explains why `follows` does not keep a client on one real server, if that is the case.
-fn companion_note(config: &ClusterConfig, service: &Service, backends: &Backends) -> Option<String> {
+fn companion_note(
+    config: &ClusterConfig,
+    service: &Service,
+    backends: &Backends,
+) -> Option<String> {
     service.follows.as_ref()?;
     slots::companions(&config.services, service).find_map(|other| {
         let why = selection_difference(backends, other.backends.as_ref()?)?;
         Some(format!(
-            "service {}: `follows` keeps a client on one director, but the client may reach a different real server \
-             than for service {}, because {why}",
+            "service {}: `follows` keeps a client on one director, but the client may reach a \
+             different real server than for service {}, because {why}",
             service.name, other.name
         ))
     })
@@ -53,20 +71,34 @@ fn companion_note(config: &ClusterConfig, service: &Service, backends: &Backends
 
 fn selection_difference(ours: &Backends, theirs: &Backends) -> Option<&'static str> {
     let weights = |backends: &Backends| {
-        let weight = |weight: u16| if backends.scheduler == Scheduler::Rr { weight.min(1) } else { weight };
+        let weight = |weight: u16| {
+            if backends.scheduler == Scheduler::Rr {
+                weight.min(1)
+            } else {
+                weight
+            }
+        };
         let servers = backends.servers.iter();
-        let mut weights: Vec<_> =
-            servers.map(|it| (pool::ip(it.address), it.port, weight(it.weight))).collect();
+        let mut weights: Vec<_> = servers
+            .map(|it| (pool::ip(it.address), it.port, weight(it.weight)))
+            .collect();
         weights.sort_unstable();
-        weights.into_iter().map(|(address, _, weight)| (address, weight)).collect::<Vec<_>>()
+        weights
+            .into_iter()
+            .map(|(address, _, weight)| (address, weight))
+            .collect::<Vec<_>>()
     };
-    if [ours, theirs].iter().any(|backends| backends.effective_engine() == Engine::Ipvs) {
+    if [ours, theirs]
+        .iter()
+        .any(|backends| backends.effective_engine() == Engine::Ipvs)
+    {
         Some("IPVS schedules each service separately; use `engine: nft` for both")
     } else if slots::affinity(ours) == Affinity::ClientPort
         || slots::affinity(ours) != slots::affinity(theirs)
     {
         Some(
-            "they do not both choose by client address; give both `scheduler: mh` without flags, and the same `netmask`",
+            "they do not both choose by client address; give both `scheduler: mh` without flags, \
+             and the same `netmask`",
         )
     } else if weights(ours) != weights(theirs) {
         Some("their servers or weights differ; list the same addresses and weights for both")
@@ -83,23 +115,33 @@ mod tests {
     #[test]
     fn notes_vips_without_real_servers() {
         let web = |more: &str, servers: &str| {
-            notes(&config(&format!("ports: [80], {more} backends: {{ method: nat, servers: [{servers}] }}")))
+            notes(&config(&format!(
+                "ports: [80], {more} backends: {{ method: nat, servers: [{servers}] }}"
+            )))
         };
         let v4 = "{ address: 10.0.0.1 }";
         assert!(web("", v4)[0].contains("clients of 2001:db8::25 will get no reply"));
         assert_eq!(web("vips: [192.0.2.25],", v4), Vec::<String>::new());
-        assert_eq!(web("", &format!("{v4}, {{ address: local }}")), Vec::<String>::new());
+        assert_eq!(
+            web("", &format!("{v4}, {{ address: local }}")),
+            Vec::<String>::new()
+        );
     }
 
     #[test]
     fn notes_linked_services_that_choose_different_servers() {
         let with = |more: &str, weight: u16| {
             let service = |keys: &str, more: &str, weight| {
-                let servers = format!("[{{ address: local }}, {{ address: 10.0.0.1, weight: {weight} }}]");
+                let servers =
+                    format!("[{{ address: local }}, {{ address: 10.0.0.1, weight: {weight} }}]");
                 format!("{keys}, backends: {{ method: nat, {more} servers: {servers} }}")
             };
             let tls = service("name: tls, ports: [443], follows: web", more, weight);
-            notes(&config(&format!("{} }}, {{ {tls}", service("ports: [80]", "", 1)))).concat()
+            notes(&config(&format!(
+                "{} }}, {{ {tls}",
+                service("ports: [80]", "", 1)
+            )))
+            .concat()
         };
         assert_eq!(with("", 1), "");
         assert!(with("", 2).contains("servers or weights differ"));
@@ -109,10 +151,14 @@ mod tests {
 
     #[test]
     fn notes_ignored_health_check() {
-        let backends = "backends: { method: nat, servers: [{ address: local }], check: { type: tcp } }";
+        let backends =
+            "backends: { method: nat, servers: [{ address: local }], check: { type: tcp } }";
         let with = |check: &str| notes(&config(&format!("ports: [80], {check} {backends}")));
         assert_eq!(with(""), Vec::<String>::new());
         assert_eq!(with("check: { type: tcp },").len(), 1);
-        assert_eq!(with("check: { type: exec, command: [/bin/true] },"), Vec::<String>::new());
+        assert_eq!(
+            with("check: { type: exec, command: [/bin/true] },"),
+            Vec::<String>::new()
+        );
     }
 }

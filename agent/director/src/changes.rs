@@ -56,7 +56,12 @@ impl Entry {
     /// configuration that adds it takes precedence.
     fn matching_config(version: u64, by: &str, defined: Option<u16>) -> Self {
         let to = Change::Weight(defined.unwrap_or(0));
-        Entry { version, by: by.into(), to, over: defined.or(Some(0)) }
+        Entry {
+            version,
+            by: by.into(),
+            to,
+            over: defined.or(Some(0)),
+        }
     }
 
     /// Describes for operators how this entry differs from the configuration. `defined` is the server's configured
@@ -88,7 +93,9 @@ impl Entry {
 fn configured_weight(service: &Service, server: &str) -> Option<u16> {
     let (address, port) = parse(server)?;
     let mut servers = service.backends.as_ref()?.servers.iter();
-    servers.find(|s| (s.address, s.port) == (address, port)).map(|s| s.weight)
+    servers
+        .find(|s| (s.address, s.port) == (address, port))
+        .map(|s| s.weight)
 }
 
 impl Changes {
@@ -111,14 +118,21 @@ impl Changes {
     }
 
     fn next_version(&self) -> u64 {
-        self.0.values().map(|entry| entry.version).max().unwrap_or(0) + 1
+        self.0
+            .values()
+            .map(|entry| entry.version)
+            .max()
+            .unwrap_or(0)
+            + 1
     }
 
     /// Describes for operators how the servers differ from the configuration.
     pub fn deviations(&self, service: &Service) -> Vec<String> {
         let of_service = self.0.iter().filter(|((name, _), _)| *name == service.name);
         of_service
-            .filter_map(|((_, server), entry)| entry.deviation(server, configured_weight(service, server)))
+            .filter_map(|((_, server), entry)| {
+                entry.deviation(server, configured_weight(service, server))
+            })
             .collect()
     }
 
@@ -130,7 +144,8 @@ impl Changes {
         for ((name, server), entry) in &mut self.0 {
             let service = services.iter().find(|service| service.name == *name);
             let now = service.and_then(|service| configured_weight(service, server));
-            let is_null = |entry: &Entry| *entry == Entry::matching_config(entry.version, &entry.by, now);
+            let is_null =
+                |entry: &Entry| *entry == Entry::matching_config(entry.version, &entry.by, now);
             // A server added at runtime causes no conflict as long as it has never appeared in a configuration.
             if entry.over != now && !is_null(entry) {
                 *entry = Entry::matching_config(version, me, now);
@@ -143,14 +158,21 @@ impl Changes {
     /// Undoes all changes to a service, and returns a message describing them.
     pub(super) fn reset(&mut self, me: &str, service: &Service) -> String {
         let (version, ended) = (self.next_version(), self.deviations(service));
-        for ((_, server), entry) in self.0.iter_mut().filter(|((name, _), _)| *name == service.name) {
+        for ((_, server), entry) in self
+            .0
+            .iter_mut()
+            .filter(|((name, _), _)| *name == service.name)
+        {
             let weight = configured_weight(service, server);
             if entry.deviation(server, weight).is_some() {
                 *entry = Entry::matching_config(version, me, weight);
             }
         }
         match ended.is_empty() {
-            true => format!("the real servers of {} already match the configuration", service.name),
+            true => format!(
+                "the real servers of {} already match the configuration",
+                service.name
+            ),
             false => format!(
                 "the real servers of {} match the configuration again; undone: {}",
                 service.name,
@@ -161,9 +183,17 @@ impl Changes {
 
     /// If the table is full, evicts the oldest change that matches the configuration.
     fn make_room(&mut self) {
-        let is_null = |entry: &Entry| matches!(entry.to, Change::Weight(to) if Some(to) == entry.over);
-        let oldest = self.0.iter().filter(|(_, entry)| is_null(entry)).min_by_key(|(_, entry)| entry.version);
-        if let Some(key) = oldest.map(|(key, _)| key.clone()).filter(|_| self.0.len() >= MAX) {
+        let is_null =
+            |entry: &Entry| matches!(entry.to, Change::Weight(to) if Some(to) == entry.over);
+        let oldest = self
+            .0
+            .iter()
+            .filter(|(_, entry)| is_null(entry))
+            .min_by_key(|(_, entry)| entry.version);
+        if let Some(key) = oldest
+            .map(|(key, _)| key.clone())
+            .filter(|_| self.0.len() >= MAX)
+        {
             self.0.remove(&key);
         }
     }
@@ -183,28 +213,42 @@ impl Changes {
         }
         if self.0.len() >= MAX && !self.0.contains_key(&key) {
             return Err(Refusal::Failed(format!(
-                "the limit of {MAX} runtime changes to real servers has been reached; add the changes to the config file \
-                 and reload it"
+                "the limit of {MAX} runtime changes to real servers has been reached; add the \
+                 changes to the config file and reload it"
             )));
         }
         let version = self.next_version();
-        self.0.insert(key, Entry { version, by: me.into(), to, over });
+        self.0.insert(
+            key,
+            Entry {
+                version,
+                by: me.into(),
+                to,
+                over,
+            },
+        );
         Ok(())
     }
 
     /// Returns the servers of a service: the configured ones with their runtime changes applied, plus those added at
     /// runtime.
     pub fn servers(&self, service: &Service) -> Vec<Server> {
-        let Some(backends) = &service.backends else { return Vec::new() };
+        let Some(backends) = &service.backends else {
+            return Vec::new();
+        };
         let mut servers = pool::configured(backends);
         let of_service = self.0.iter().filter(|((name, _), _)| *name == service.name);
         for ((_, server), entry) in of_service {
-            let Some((address, port)) = parse(server) else { continue };
+            let Some((address, port)) = parse(server) else {
+                continue;
+            };
             let (weight, removed) = match entry.to {
                 Change::Weight(weight) => (weight, false),
                 Change::Removed => (0, true),
             };
-            let defined = servers.iter_mut().find(|s| (s.address, s.port) == (address, port));
+            let defined = servers
+                .iter_mut()
+                .find(|s| (s.address, s.port) == (address, port));
             match defined {
                 Some(server) if Some(server.weight) == entry.over => {
                     (server.weight, server.removed) = (weight, removed)
@@ -219,7 +263,10 @@ impl Changes {
                 }),
             }
         }
-        servers.iter_mut().filter(|s| s.removed).for_each(|s| s.weight = 0);
+        servers
+            .iter_mut()
+            .filter(|s| s.removed)
+            .for_each(|s| s.weight = 0);
         servers
     }
 
@@ -228,7 +275,10 @@ impl Changes {
         let mut servers = self.servers(service);
         let of_service = former.iter().filter(|(name, _)| *name == service.name);
         for (address, port) in of_service.filter_map(|(_, server)| parse(server)) {
-            if !servers.iter().any(|s| (s.address, s.port) == (address, port)) {
+            if !servers
+                .iter()
+                .any(|s| (s.address, s.port) == (address, port))
+            {
                 servers.push(Server::removed(address, port));
             }
         }
@@ -242,7 +292,10 @@ pub fn parse(server: &str) -> Option<(ServerAddress, Option<u16>)> {
         return Some((ServerAddress::Local, None));
     }
     if let Some(port) = server.strip_prefix("local:") {
-        return Some((ServerAddress::Local, Some(port.parse().ok().filter(|port| *port > 0)?)));
+        return Some((
+            ServerAddress::Local,
+            Some(port.parse().ok().filter(|port| *port > 0)?),
+        ));
     }
     if let Ok(address) = server.parse::<IpAddr>() {
         return Some((ServerAddress::Ip(address), None));
@@ -293,15 +346,22 @@ pub(super) mod tests {
     fn changes_converge_in_any_order() {
         let web = service(5);
         let (mut a, mut b) = (Changes::default(), Changes::default());
-        a.run_command("a", &web, "10.0.0.1:8080", BackendCommand::Weight(7)).unwrap();
-        b.run_command("b", &web, "10.0.0.1:8080", BackendCommand::Drain).unwrap();
-        b.run_command("b", &web, "10.0.0.3", BackendCommand::Add(2)).unwrap();
+        a.run_command("a", &web, "10.0.0.1:8080", BackendCommand::Weight(7))
+            .unwrap();
+        b.run_command("b", &web, "10.0.0.1:8080", BackendCommand::Drain)
+            .unwrap();
+        b.run_command("b", &web, "10.0.0.3", BackendCommand::Add(2))
+            .unwrap();
         assert!(a.merge(b.clone()) | b.merge(a.clone()));
         assert!(!a.merge(b.clone()) && !b.merge(a.clone()));
         assert_eq!(a, b);
         let wanted = [("10.0.0.1:8080", 0), ("10.0.0.2", 1), ("10.0.0.3", 2)];
-        assert_eq!(weights(&a, &web), wanted.map(|(name, weight)| (name.to_owned(), weight)));
-        b.run_command("b", &web, "10.0.0.3", BackendCommand::Remove).unwrap();
+        assert_eq!(
+            weights(&a, &web),
+            wanted.map(|(name, weight)| (name.to_owned(), weight))
+        );
+        b.run_command("b", &web, "10.0.0.3", BackendCommand::Remove)
+            .unwrap();
         assert!(a.merge(b) && weights(&a, &web).len() == 2);
         assert_eq!(a.servers(&web).len(), 3, "its connections stay");
     }
@@ -313,7 +373,9 @@ pub(super) mod tests {
         let with = with_servers("{ address: 10.0.0.1 }, { address: 10.0.0.3, weight: 2 }");
         let mut changes = Changes::default();
         let add = |changes: &mut Changes| {
-            changes.run_command("a", &without, "10.0.0.3", BackendCommand::Add(5)).unwrap()
+            changes
+                .run_command("a", &without, "10.0.0.3", BackendCommand::Add(5))
+                .unwrap()
         };
         add(&mut changes);
         // A configuration that does not mention the server leaves it in place.
@@ -330,26 +392,44 @@ pub(super) mod tests {
         add(&mut late);
         assert!(late.merge(changes.clone()) && !changes.merge(late));
         add(&mut changes);
-        assert_eq!(weights(&changes, &without).len(), 2, "it can be added again");
+        assert_eq!(
+            weights(&changes, &without).len(),
+            2,
+            "it can be added again"
+        );
     }
 
     #[test]
     fn restoring_old_weight_does_not_revive_drain() {
         let mut changes = Changes::default();
-        changes.run_command("a", &service(5), "10.0.0.1:8080", BackendCommand::Drain).unwrap();
-        assert!(!changes.cancel_conflicting("a", &[service(5)]), "nothing has changed");
+        changes
+            .run_command("a", &service(5), "10.0.0.1:8080", BackendCommand::Drain)
+            .unwrap();
+        assert!(
+            !changes.cancel_conflicting("a", &[service(5)]),
+            "nothing has changed"
+        );
         assert!(changes.cancel_conflicting("a", &[service(6)]));
         assert!(changes.cancel_conflicting("a", &[service(5)]));
         assert_eq!(weights(&changes, &service(5))[0].1, 5);
-        assert!(!changes.cancel_conflicting("a", &[service(5)]), "once is enough");
+        assert!(
+            !changes.cancel_conflicting("a", &[service(5)]),
+            "once is enough"
+        );
     }
 
     #[test]
     fn reset_undoes_all_changes() {
         let (web, mut changes) = (service(5), Changes::default());
-        changes.run_command("a", &web, "10.0.0.3", BackendCommand::Add(2)).unwrap();
-        changes.run_command("a", &web, "10.0.0.1:8080", BackendCommand::Weight(7)).unwrap();
-        changes.run_command("a", &web, "10.0.0.2", BackendCommand::Remove).unwrap();
+        changes
+            .run_command("a", &web, "10.0.0.3", BackendCommand::Add(2))
+            .unwrap();
+        changes
+            .run_command("a", &web, "10.0.0.1:8080", BackendCommand::Weight(7))
+            .unwrap();
+        changes
+            .run_command("a", &web, "10.0.0.2", BackendCommand::Remove)
+            .unwrap();
         assert_eq!(
             changes.deviations(&web),
             [
@@ -358,7 +438,9 @@ pub(super) mod tests {
                 "10.0.0.3 was added at runtime with weight 2 (changed on a)",
             ]
         );
-        changes.run_command("b", &web, "", BackendCommand::Reset).unwrap();
+        changes
+            .run_command("b", &web, "", BackendCommand::Reset)
+            .unwrap();
         assert_eq!(changes.deviations(&web), Vec::<String>::new());
         assert_eq!(weights(&changes, &web), weights(&Changes::default(), &web));
     }
@@ -366,7 +448,9 @@ pub(super) mod tests {
     #[test]
     fn new_configured_weight_overrides_runtime_change() {
         let mut changes = Changes::default();
-        changes.run_command("a", &service(5), "10.0.0.1:8080", BackendCommand::Weight(7)).unwrap();
+        changes
+            .run_command("a", &service(5), "10.0.0.1:8080", BackendCommand::Weight(7))
+            .unwrap();
         assert_eq!(weights(&changes, &service(5))[0].1, 7);
         assert_eq!(weights(&changes, &service(6))[0].1, 6);
     }

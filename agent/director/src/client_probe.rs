@@ -23,22 +23,28 @@ pub fn is_probed(service: &Service, backends: &Backends) -> bool {
 /// Returns the thresholds for deciding that a server is not responding to clients.
 pub fn rules(check: Option<&Check>) -> Rules {
     let (fall, rise) = check.map_or((FALL, RISE), |check| (check.fall, check.rise));
-    Rules { interval: INTERVAL, timeout: INTERVAL, fall, rise }
+    Rules {
+        interval: INTERVAL,
+        timeout: INTERVAL,
+        fall,
+        rise,
+    }
 }
 
 /// Returns the reason to display for a server that does not respond.
 pub fn failure_reason(method: Method) -> &'static str {
     match method {
         Method::Direct => {
-            "the server does not accept connections to the VIP; add the VIP to its loopback interface (see `onemac realserver`)"
+            "the server does not accept connections to the VIP; add the VIP to its loopback \
+             interface (see `onemac realserver`)"
         }
         Method::Tunnel => {
-            "the server does not accept tunnelled connections to the VIP; it needs a tunnel interface and the VIP (see \
-             `onemac realserver`)"
+            "the server does not accept tunnelled connections to the VIP; it needs a tunnel \
+             interface and the VIP (see `onemac realserver`)"
         }
         Method::Nat => {
-            "the server's replies do not return through this director; set its default gateway to the configured \
-             `gateway` or to this host, or set `snat: true`"
+            "the server's replies do not return through this director; set its default gateway to \
+             the configured `gateway` or to this host, or set `snat: true`"
         }
     }
 }

@@ -47,19 +47,26 @@ impl Changes {
         }
         let (address, port) = parse(server).ok_or_else(|| {
             Refusal::Usage(format!(
-                "`{server}` is not a valid server; specify an address, an address with a port, or `local`"
+                "`{server}` is not a valid server; specify an address, an address with a port, or \
+                 `local`"
             ))
         })?;
         let mut servers = self.servers(service);
         let usual = service.ports.first().map(|range| range.first);
-        servers.iter_mut().for_each(|server| server.healthy = !reported.is_unhealthy(server, usual));
+        servers
+            .iter_mut()
+            .for_each(|server| server.healthy = !reported.is_unhealthy(server, usual));
         let named = |s: &&Server, port| !s.removed && (s.address, s.port) == (address, port);
         // `onemac backend list` shows the service's port for a server that has no port of its own, so accept both
         // forms.
         let known = servers
             .iter()
             .find(|s| named(s, port))
-            .or_else(|| servers.iter().find(|s| port.is_some() && port == usual && named(s, None)))
+            .or_else(|| {
+                servers
+                    .iter()
+                    .find(|s| port.is_some() && port == usual && named(s, None))
+            })
             .or_else(|| servers.iter().find(|s| port.is_none() && named(s, usual)));
         let port = known.map_or(port, |server| server.port);
         let server = pool::format_server(address, port);
@@ -77,12 +84,16 @@ impl Changes {
         let (to, reply) = match command {
             BackendCommand::Add(_) if known.is_some() => {
                 return Err(Refusal::Usage(format!(
-                    "{server} is already a real server of {name}; use `onemac backend weight` to change its weight"
+                    "{server} is already a real server of {name}; use `onemac backend weight` to \
+                     change its weight"
                 )));
             }
             BackendCommand::Add(weight) => {
                 ensure_addable(backends, address, port).map_err(Refusal::Usage)?;
-                (Change::Weight(weight), format!("added {server} to {name} with weight {weight}"))
+                (
+                    Change::Weight(weight),
+                    format!("added {server} to {name} with weight {weight}"),
+                )
             }
             BackendCommand::Weight(0) | BackendCommand::Drain => {
                 let known = known.ok_or_else(missing)?;
@@ -91,13 +102,17 @@ impl Changes {
                 (
                     Change::Weight(0),
                     format!(
-                        "drained {server} in {name}: it gets no new connections and keeps its existing ones"
+                        "drained {server} in {name}: it gets no new connections and keeps its \
+                         existing ones"
                     ),
                 )
             }
             BackendCommand::Weight(weight) => {
                 known.ok_or_else(missing)?;
-                (Change::Weight(weight), format!("set the weight of {server} in {name} to {weight}"))
+                (
+                    Change::Weight(weight),
+                    format!("set the weight of {server} in {name} to {weight}"),
+                )
             }
             // Handled above.
             BackendCommand::Reset => return Ok(String::new()),
@@ -108,7 +123,8 @@ impl Changes {
                 (
                     Change::Removed,
                     format!(
-                        "removed {server} from {name}; its existing connections are kept until they close"
+                        "removed {server} from {name}; its existing connections are kept until \
+                         they close"
                     ),
                 )
             }
@@ -120,14 +136,18 @@ impl Changes {
 
 /// Rejects draining or removing a server that has clients while the connection table is full. Its connections that did
 /// not fit would be sent to other servers, which would reset them.
-fn ensure_connections_survive(service: &str, reported: &Servers, server: &Server) -> Result<(), Refusal> {
+fn ensure_connections_survive(
+    service: &str,
+    reported: &Servers,
+    server: &Server,
+) -> Result<(), Refusal> {
     if !(reported.table_full && server.healthy && server.weight > 0) {
         return Ok(());
     }
     Err(Refusal::Failed(format!(
-        "this director's connection table is full, so taking {} out of {service} would break its connections that did \
-         not fit; nothing was changed. Wait until the load drops or add a director. To accept the loss, change the server \
-         in the config file instead",
+        "this director's connection table is full, so taking {} out of {service} would break its \
+         connections that did not fit; nothing was changed. Wait until the load drops or add a \
+         director. To accept the loss, change the server in the config file instead",
         server.text()
     )))
 }
@@ -135,7 +155,8 @@ fn ensure_connections_survive(service: &str, reported: &Servers, server: &Server
 fn with_table_warning(message: String, reported: &Servers) -> String {
     match reported.table_full {
         true => format!(
-            "{message}\nwarning: this director's connection table is full, so some connections that did not fit may break"
+            "{message}\nwarning: this director's connection table is full, so some connections \
+             that did not fit may break"
         ),
         false => message,
     }
@@ -148,64 +169,95 @@ fn ensure_removable(
     servers: &[Server],
     target: &Server,
 ) -> Result<(), Refusal> {
-    let others = || servers.iter().filter(|s| *s != target && !s.removed && s.weight > 0);
+    let others = || {
+        servers
+            .iter()
+            .filter(|s| *s != target && !s.removed && s.weight > 0)
+    };
     let server = target.text();
     // An IPv4 client cannot be forwarded to an IPv6-only server, except through a tunnel.
     let of = |version| move |s: &&Server| pool::serves(backends.method, s.address, version);
-    let served = || IpVersion::BOTH.into_iter().filter(|version| of(*version)(&target));
+    let served = || {
+        IpVersion::BOTH
+            .into_iter()
+            .filter(|version| of(*version)(&target))
+    };
     if !served().any(|version| others().any(|s| of(version)(&s))) {
         return Err(Refusal::Failed(format!(
-            "{server} is the last server of {service} that accepts new connections; add another server or give one a \
-             non-zero weight first"
+            "{server} is the last server of {service} that accepts new connections; add another \
+             server or give one a non-zero weight first"
         )));
     }
     if !target.healthy || target.weight == 0 {
         return Ok(());
     }
     for version in served() {
-        let unhealthy: Vec<String> =
-            others().filter(of(version)).filter(|s| !s.healthy).map(Server::text).collect();
+        let unhealthy: Vec<String> = others()
+            .filter(of(version))
+            .filter(|s| !s.healthy)
+            .map(Server::text)
+            .collect();
         if !unhealthy.is_empty() && unhealthy.len() == others().filter(of(version)).count() {
             return Err(Refusal::Failed(format!(
-                "{server} is the last healthy server of {service} (the health check is failing on {}); fix that or add \
-                 another server first",
+                "{server} is the last healthy server of {service} (the health check is failing on \
+                 {}); fix that or add another server first",
                 unhealthy.join(", ")
             )));
         }
     }
     // Below the quorum, the sorry server would also take the clients of the remaining servers.
     let left: Vec<Server> = others().cloned().collect();
-    if backends.sorry.is_some() && pool::has_quorum(backends, servers) && !pool::has_quorum(backends, &left) {
+    if backends.sorry.is_some()
+        && pool::has_quorum(backends, servers)
+        && !pool::has_quorum(backends, &left)
+    {
         let left = left.iter().filter(|s| s.healthy);
         let (quorum, left) = match backends.quorum {
             Quorum::Servers(least) => (least.to_string(), format!("{} would remain", left.count())),
             Quorum::Weight { weight, .. } => {
                 let sum: u32 = left.map(|s| u32::from(s.weight)).sum();
-                (format!("{{ weight: {weight} }}"), format!("a total weight of {sum} would remain"))
+                (
+                    format!("{{ weight: {weight} }}"),
+                    format!("a total weight of {sum} would remain"),
+                )
             }
         };
         return Err(Refusal::Failed(format!(
-            "without {server}, {service} would fall below its `quorum: {quorum}` ({left}) and all new connections would \
-             go to the sorry server; fix or add another server first, or lower the quorum"
+            "without {server}, {service} would fall below its `quorum: {quorum}` ({left}) and all \
+             new connections would go to the sorry server; fix or add another server first, or \
+             lower the quorum"
         )));
     }
     Ok(())
 }
 
-fn ensure_addable(backends: &Backends, address: ServerAddress, port: Option<u16>) -> Result<(), String> {
+fn ensure_addable(
+    backends: &Backends,
+    address: ServerAddress,
+    port: Option<u16>,
+) -> Result<(), String> {
     if port.is_some() && backends.method != Method::Nat {
         return Err(format!(
             "a real server can have its own port only with method nat, not with {}",
             backends.method
         ));
     }
-    let defined = || backends.servers.iter().filter_map(|server| pool::ip(server.address));
+    let defined = || {
+        backends
+            .servers
+            .iter()
+            .filter_map(|server| pool::ip(server.address))
+    };
     match pool::ip(address) {
-        Some(ip) if ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() => {
-            Err(format!("{ip} is not a valid real server address; use `local` for the directors themselves"))
-        }
-        Some(ip) if defined().count() > 0 && defined().all(|other| other.is_ipv4() != ip.is_ipv4()) => {
-            Err(format!("{ip} is of a different IP version from all configured real servers"))
+        Some(ip) if ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() => Err(format!(
+            "{ip} is not a valid real server address; use `local` for the directors themselves"
+        )),
+        Some(ip)
+            if defined().count() > 0 && defined().all(|other| other.is_ipv4() != ip.is_ipv4()) =>
+        {
+            Err(format!(
+                "{ip} is of a different IP version from all configured real servers"
+            ))
         }
         _ => Ok(()),
     }
@@ -222,10 +274,14 @@ mod tests {
     #[test]
     fn accepts_server_name_as_listed() {
         let (web, mut changes) = (service(5), Changes::default());
-        changes.run_command("a", &web, "10.0.0.2:80", BackendCommand::Weight(7)).unwrap();
+        changes
+            .run_command("a", &web, "10.0.0.2:80", BackendCommand::Weight(7))
+            .unwrap();
         assert_eq!(weights(&changes, &web)[1], ("10.0.0.2".to_owned(), 7));
         assert!(
-            changes.run_command("a", &web, "10.0.0.1:80", BackendCommand::Weight(7)).is_err(),
+            changes
+                .run_command("a", &web, "10.0.0.1:80", BackendCommand::Weight(7))
+                .is_err(),
             "it has the port 8080"
         );
     }
@@ -237,14 +293,31 @@ mod tests {
         let backends = web.backends.as_mut().unwrap();
         (backends.quorum, backends.sorry) = (
             Quorum::Servers(2),
-            Some(onemac_config::SorryServer { address: ServerAddress::Local, port: None }),
+            Some(onemac_config::SorryServer {
+                address: ServerAddress::Local,
+                port: None,
+            }),
         );
-        for command in [BackendCommand::Drain, BackendCommand::Weight(0), BackendCommand::Remove] {
-            let why = changes.run_command("a", &web, "10.0.0.2", command).unwrap_err().to_string();
-            assert!(why.contains("quorum: 2") && why.contains("1 would remain"), "{why}");
+        for command in [
+            BackendCommand::Drain,
+            BackendCommand::Weight(0),
+            BackendCommand::Remove,
+        ] {
+            let why = changes
+                .run_command("a", &web, "10.0.0.2", command)
+                .unwrap_err()
+                .to_string();
+            assert!(
+                why.contains("quorum: 2") && why.contains("1 would remain"),
+                "{why}"
+            );
         }
-        changes.run_command("a", &web, "10.0.0.3", BackendCommand::Add(1)).unwrap();
-        changes.run_command("a", &web, "10.0.0.2", BackendCommand::Drain).unwrap();
+        changes
+            .run_command("a", &web, "10.0.0.3", BackendCommand::Add(1))
+            .unwrap();
+        changes
+            .run_command("a", &web, "10.0.0.2", BackendCommand::Drain)
+            .unwrap();
     }
 
     /// An unhealthy server cannot take over clients, but one that has not been checked yet can.
@@ -260,33 +333,62 @@ mod tests {
                 why: why.map(str::to_owned),
                 ..Backend::default()
             };
-            let reported = Servers { listed: vec![unhealthy], ..Servers::default() };
-            changes.clone().apply_command("a", &web, &reported, server, BackendCommand::Drain)
+            let reported = Servers {
+                listed: vec![unhealthy],
+                ..Servers::default()
+            };
+            changes
+                .clone()
+                .apply_command("a", &web, &reported, server, BackendCommand::Drain)
         };
-        let why = drain("10.0.0.1:8080", Some("no answer")).unwrap_err().to_string();
-        assert!(why.contains("10.0.0.1:8080") && why.contains("failing on 10.0.0.2"), "{why}");
+        let why = drain("10.0.0.1:8080", Some("no answer"))
+            .unwrap_err()
+            .to_string();
+        assert!(
+            why.contains("10.0.0.1:8080") && why.contains("failing on 10.0.0.2"),
+            "{why}"
+        );
         assert!(
             drain("10.0.0.1:8080", Some(&Unhealthy::Pending.encode())).is_ok()
                 && drain("10.0.0.1:8080", None).is_ok()
         );
-        assert!(drain("10.0.0.2", Some("no answer")).is_ok(), "it has no clients");
+        assert!(
+            drain("10.0.0.2", Some("no answer")).is_ok(),
+            "it has no clients"
+        );
     }
 
     #[test]
     fn full_table_prevents_drains_and_warns_of_other_changes() {
-        let reported = Servers { table_full: true, ..Servers::default() };
-        let run =
-            |command| Changes::default().apply_command("a", &service(5), &reported, "10.0.0.2", command);
-        for command in [BackendCommand::Drain, BackendCommand::Weight(0), BackendCommand::Remove] {
-            assert!(matches!(run(command), Err(Refusal::Failed(why)) if why.contains("table is full")));
+        let reported = Servers {
+            table_full: true,
+            ..Servers::default()
+        };
+        let run = |command| {
+            Changes::default().apply_command("a", &service(5), &reported, "10.0.0.2", command)
+        };
+        for command in [
+            BackendCommand::Drain,
+            BackendCommand::Weight(0),
+            BackendCommand::Remove,
+        ] {
+            assert!(
+                matches!(run(command), Err(Refusal::Failed(why)) if why.contains("table is full"))
+            );
         }
-        assert!(run(BackendCommand::Weight(2)).unwrap().contains("\nwarning: "));
+        assert!(
+            run(BackendCommand::Weight(2))
+                .unwrap()
+                .contains("\nwarning: ")
+        );
     }
 
     #[test]
     fn rejects_invalid_or_unsafe_commands() {
         let (web, mut changes) = (service(5), Changes::default());
-        changes.run_command("a", &web, "10.0.0.2", BackendCommand::Drain).unwrap();
+        changes
+            .run_command("a", &web, "10.0.0.2", BackendCommand::Drain)
+            .unwrap();
         // Exit code 1 means that the current state forbids the command, and 2 means that it is invalid.
         for (server, command, code) in [
             ("10.0.0.2:80", BackendCommand::Add(1), 2),
@@ -299,10 +401,12 @@ mod tests {
             ("example.org", BackendCommand::Weight(1), 2),
         ] {
             let before = changes.clone();
-            let refused = changes.run_command("a", &web, server, command).map_err(|refusal| match refusal {
-                Refusal::Failed(_) | Refusal::Unconfirmed(_) => 1,
-                Refusal::Usage(_) => 2,
-            });
+            let refused = changes
+                .run_command("a", &web, server, command)
+                .map_err(|refusal| match refusal {
+                    Refusal::Failed(_) | Refusal::Unconfirmed(_) => 1,
+                    Refusal::Usage(_) => 2,
+                });
             assert_eq!(refused.err(), Some(code), "{server} {command:?}");
             assert_eq!(changes, before);
         }

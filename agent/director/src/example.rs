@@ -6,7 +6,9 @@ use onemac_config::{ClusterConfig, Service};
 
 /// Returns a configuration with a single service `web` that has the given keys.
 pub fn config(keys: &str) -> ClusterConfig {
-    let host = |name, last| format!("{{ name: {name}, gossip: \"192.0.2.{last}:7946\", interface: eth0 }}");
+    let host = |name, last| {
+        format!("{{ name: {name}, gossip: \"192.0.2.{last}:7946\", interface: eth0 }}")
+    };
     let (a, b) = (host("a", 11), host("b", 12));
     let text = format!(
         "cluster: a\nsecret_file: s\nvips: [192.0.2.25, \"2001:db8::25\"]\nhosts: [{a}, {b}]\n\

@@ -17,7 +17,10 @@ impl Hosts {
     /// Collects the addresses from the configuration, as seen by the host `this`.
     pub fn new(config: &ClusterConfig, this: &Host) -> Self {
         let all = config.hosts.iter().map(|host| host.gossip.ip()).collect();
-        Hosts { own: Some(this.gossip.ip()), all }
+        Hosts {
+            own: Some(this.gossip.ip()),
+            all,
+        }
     }
 
     /// Returns whether the address belongs to this host.

@@ -7,7 +7,11 @@
 /// Returns the index into `servers` for each slot. `servers` holds names and weights, and `slots` must be a prime
 /// number. The result is empty if all weights are zero.
 pub fn slots(servers: &[(String, u16)], slots: u32) -> Vec<u16> {
-    let heaviest = servers.iter().map(|(_, weight)| u32::from(*weight)).max().unwrap_or(0);
+    let heaviest = servers
+        .iter()
+        .map(|(_, weight)| u32::from(*weight))
+        .max()
+        .unwrap_or(0);
     if heaviest == 0 || slots < 2 {
         return Vec::new();
     }
@@ -52,9 +56,13 @@ pub fn slots_with_failover(usual: &[(String, u16)], now: &[(String, u16)], slots
     if others.is_empty() || usual == now {
         return others;
     }
-    let is_here = |place: u16| now.get(usize::from(place)).is_some_and(|(_, weight)| *weight > 0);
+    let is_here = |place: u16| {
+        now.get(usize::from(place))
+            .is_some_and(|(_, weight)| *weight > 0)
+    };
     let all = self::slots(usual, slots).into_iter().zip(others);
-    all.map(|(usual, other)| if is_here(usual) { usual } else { other }).collect()
+    all.map(|(usual, other)| if is_here(usual) { usual } else { other })
+        .collect()
 }
 
 /// The order in which one server visits the slots.
@@ -70,8 +78,9 @@ struct Permutation {
 impl Permutation {
     fn new(place: u16, name: &str, weight: u32, slots: u32) -> Self {
         let digest = *blake3::hash(name.as_bytes()).as_bytes();
-        let number =
-            |at: usize| u32::from_le_bytes([digest[at], digest[at + 1], digest[at + 2], digest[at + 3]]);
+        let number = |at: usize| {
+            u32::from_le_bytes([digest[at], digest[at + 1], digest[at + 2], digest[at + 3]])
+        };
         Permutation {
             place,
             weight,
@@ -89,11 +98,17 @@ mod tests {
     use crate::slots::SLOTS;
 
     fn servers(weights: &[u16]) -> Vec<(String, u16)> {
-        weights.iter().enumerate().map(|(n, weight)| (format!("10.0.0.{n}"), *weight)).collect()
+        weights
+            .iter()
+            .enumerate()
+            .map(|(n, weight)| (format!("10.0.0.{n}"), *weight))
+            .collect()
     }
 
     fn shares(slots: &[u16], servers: usize) -> Vec<usize> {
-        (0..servers).map(|n| slots.iter().filter(|s| usize::from(**s) == n).count()).collect()
+        (0..servers)
+            .map(|n| slots.iter().filter(|s| usize::from(**s) == n).count())
+            .collect()
     }
 
     #[test]
@@ -102,7 +117,13 @@ mod tests {
         assert!(equal.iter().all(|n| (144..=147).contains(n)), "{equal:?}");
         let weighted = shares(&slots(&servers(&[1, 2, 0, 4]), SLOTS), 4);
         let wanted = [146, 292, 0, 583];
-        assert!(weighted.iter().zip(wanted).all(|(n, wanted)| n.abs_diff(wanted) <= 2), "{weighted:?}");
+        assert!(
+            weighted
+                .iter()
+                .zip(wanted)
+                .all(|(n, wanted)| n.abs_diff(wanted) <= 2),
+            "{weighted:?}"
+        );
         let heavy = shares(&slots(&servers(&[65_535, 65_534]), SLOTS), 2);
         assert!(heavy[0].abs_diff(heavy[1]) <= 2, "{heavy:?}");
         assert!(slots(&servers(&[0, 0]), SLOTS).is_empty() && slots(&[], SLOTS).is_empty());
@@ -114,15 +135,21 @@ mod tests {
         let mut without = servers(&[1; 10]);
         without[3].1 = 0;
         let after = slots(&without, SLOTS);
-        let moved =
-            before.iter().zip(&after).filter(|(before, after)| **before != 3 && before != after).count();
+        let moved = before
+            .iter()
+            .zip(&after)
+            .filter(|(before, after)| **before != 3 && before != after)
+            .count();
         assert!(moved < SLOTS as usize / 10, "{moved}");
     }
 
     #[test]
     fn slots_are_independent_of_server_order() {
         let names = |servers: &[(String, u16)]| -> Vec<String> {
-            slots(servers, SLOTS).iter().map(|n| servers[usize::from(*n)].0.clone()).collect()
+            slots(servers, SLOTS)
+                .iter()
+                .map(|n| servers[usize::from(*n)].0.clone())
+                .collect()
         };
         let one = servers(&[1, 2, 3, 4]);
         let mut other = one.clone();

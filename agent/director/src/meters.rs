@@ -31,20 +31,30 @@ pub struct Meters {
 impl Meters {
     /// Updates the meters from the kernel's counters as read at `now`.
     pub fn update(&mut self, now: Time, counted: &BTreeMap<Key, Traffic>) {
-        let passed = self.read.replace(now).map(|before| now.since(before).as_millis().max(1) as u64);
+        let passed = self
+            .read
+            .replace(now)
+            .map(|before| now.since(before).as_millis().max(1) as u64);
         let mut of_services: BTreeMap<&str, Traffic> = BTreeMap::new();
         self.servers.retain(|key, _| counted.contains_key(key));
         for (key, now) in counted {
             let meter = self.servers.entry(key.clone()).or_default();
-            let more = now.combine_with(meter.last, |now, last| if now < last { now } else { now - last });
+            let more = now.combine_with(
+                meter.last,
+                |now, last| if now < last { now } else { now - last },
+            );
             meter.last = *now;
             meter.add(more, passed);
             let sum = of_services.entry(&key.0).or_default();
             *sum = sum.plus(more);
         }
-        self.services.retain(|service, _| of_services.contains_key(service.as_str()));
+        self.services
+            .retain(|service, _| of_services.contains_key(service.as_str()));
         for (service, more) in of_services {
-            self.services.entry(service.to_owned()).or_default().add(more, passed);
+            self.services
+                .entry(service.to_owned())
+                .or_default()
+                .add(more, passed);
         }
     }
 
@@ -65,9 +75,9 @@ impl Meter {
     fn add(&mut self, more: Traffic, passed: Option<u64>) {
         self.total = more.combine_with(self.total, u64::saturating_add);
         self.per_second = match passed {
-            Some(passed) => {
-                more.combine_with(more, |more, _| (more.saturating_mul(1000) + passed / 2) / passed)
-            }
+            Some(passed) => more.combine_with(more, |more, _| {
+                (more.saturating_mul(1000) + passed / 2) / passed
+            }),
             None => Traffic::default(),
         };
     }
@@ -86,7 +96,10 @@ mod tests {
             let counted = servers.iter().map(|(server, connections)| {
                 (
                     ("web".into(), (*server).into()),
-                    Traffic { connections: Some(*connections), ..Traffic::default() },
+                    Traffic {
+                        connections: Some(*connections),
+                        ..Traffic::default()
+                    },
                 )
             });
             meters.update(start + Duration::from_secs(seconds), &counted.collect());
@@ -94,8 +107,17 @@ mod tests {
             let web = meters.for_service("web");
             [a.total, a.per_second, web.total, web.per_second].map(|traffic| traffic.connections)
         };
-        assert_eq!(count(1, &[("a", 10), ("b", 5)]), [Some(10), None, Some(15), None]);
-        assert_eq!(count(3, &[("a", 30), ("b", 5)]), [Some(30), Some(10), Some(35), Some(10)]);
-        assert_eq!(count(4, &[("a", 2)]), [Some(32), Some(2), Some(37), Some(2)]);
+        assert_eq!(
+            count(1, &[("a", 10), ("b", 5)]),
+            [Some(10), None, Some(15), None]
+        );
+        assert_eq!(
+            count(3, &[("a", 30), ("b", 5)]),
+            [Some(30), Some(10), Some(35), Some(10)]
+        );
+        assert_eq!(
+            count(4, &[("a", 2)]),
+            [Some(32), Some(2), Some(37), Some(2)]
+        );
     }
 }

@@ -20,7 +20,11 @@ pub struct Overflow {
 impl Overflow {
     /// Records a reading. The first one is only a baseline, because it includes packets from before the agent started.
     pub fn record(&mut self, now: Time, packets: u64) {
-        if self.packets.replace(packets).is_some_and(|before| packets > before) {
+        if self
+            .packets
+            .replace(packets)
+            .is_some_and(|before| packets > before)
+        {
             self.increased_at = Some(now);
         }
     }

@@ -49,12 +49,24 @@ impl ReportSchedule {
             if is_due {
                 due.entry(key.0.clone()).or_default().push(key.1);
             }
-            self.0.insert(key, if is_due { (times.saturating_add(1), now) } else { (times, last) });
+            self.0.insert(
+                key,
+                if is_due {
+                    (times.saturating_add(1), now)
+                } else {
+                    (times, last)
+                },
+            );
         }
         let of_service = |(service, connections): (String, Vec<_>)| {
-            let message =
-                |chunk: &[_]| PinnedConnections { service: service.clone(), connections: chunk.to_vec() };
-            connections.chunks(MAX_PER_MESSAGE).map(message).collect::<Vec<_>>()
+            let message = |chunk: &[_]| PinnedConnections {
+                service: service.clone(),
+                connections: chunk.to_vec(),
+            };
+            connections
+                .chunks(MAX_PER_MESSAGE)
+                .map(message)
+                .collect::<Vec<_>>()
         };
         due.into_iter().flat_map(of_service).collect()
     }
@@ -65,18 +77,34 @@ mod tests {
     use super::*;
 
     fn connection(port: u16, server: u32) -> Entry {
-        (([198, 51, 100, 7].into(), port), ([192, 0, 2, 25].into(), 80), server)
+        (
+            ([198, 51, 100, 7].into(), port),
+            ([192, 0, 2, 25].into(), 80),
+            server,
+        )
     }
 
     #[test]
     fn reports_twice_then_periodically() {
-        let (mut schedule, start) = (ReportSchedule::default(), Time::default() + Duration::from_secs(100));
+        let (mut schedule, start) = (
+            ReportSchedule::default(),
+            Time::default() + Duration::from_secs(100),
+        );
         let mut at = |seconds, ports: &[u16]| -> usize {
-            let all = ports.iter().map(|port| ("web".to_owned(), connection(*port, 1))).collect();
+            let all = ports
+                .iter()
+                .map(|port| ("web".to_owned(), connection(*port, 1)))
+                .collect();
             let messages = schedule.messages(start + Duration::from_secs(seconds), all);
-            messages.iter().map(|message| message.connections.len()).sum()
+            messages
+                .iter()
+                .map(|message| message.connections.len())
+                .sum()
         };
-        assert_eq!([at(0, &[1]), at(2, &[1, 2]), at(4, &[1, 2]), at(6, &[1, 2])], [1, 2, 1, 0]);
+        assert_eq!(
+            [at(0, &[1]), at(2, &[1, 2]), at(4, &[1, 2]), at(6, &[1, 2])],
+            [1, 2, 1, 0]
+        );
         assert_eq!([at(62, &[1, 2]), at(64, &[1, 2])], [1, 1]);
     }
 }

@@ -69,18 +69,29 @@ impl Server {
 
 /// Returns the IP address of a server, or `None` for `local`.
 pub fn ip(address: ServerAddress) -> Option<IpAddr> {
-    if let ServerAddress::Ip(ip) = address { Some(ip) } else { None }
+    if let ServerAddress::Ip(ip) = address {
+        Some(ip)
+    } else {
+        None
+    }
 }
 
 /// Returns the addresses of the configured servers, with the sorry server last.
 pub fn addresses(backends: &Backends) -> impl Iterator<Item = ServerAddress> {
-    backends.servers.iter().map(|server| server.address).chain(backends.sorry.map(|sorry| sorry.address))
+    backends
+        .servers
+        .iter()
+        .map(|server| server.address)
+        .chain(backends.sorry.map(|sorry| sorry.address))
 }
 
 /// Returns a server's own health check, falling back to the check shared by all servers.
 pub fn health_check_for(service: &Service, server: (ServerAddress, Option<u16>)) -> Option<&Check> {
     let backends = service.backends.as_ref()?;
-    let defined = backends.servers.iter().find(|known| (known.address, known.port) == server);
+    let defined = backends
+        .servers
+        .iter()
+        .find(|known| (known.address, known.port) == server);
     let own = defined.and_then(|server| server.check.as_ref());
     own.or(backends.check.as_ref()).or(service.check.first())
 }
@@ -133,7 +144,10 @@ pub fn configured(backends: &Backends) -> Vec<Server> {
 /// Returns whether enough servers are healthy to satisfy the configured `quorum`. Drained servers do not count, because
 /// they take no clients.
 pub fn has_quorum(backends: &Backends, servers: &[Server]) -> bool {
-    let weights = servers.iter().filter(|s| s.healthy && s.weight > 0).map(|s| u32::from(s.weight));
+    let weights = servers
+        .iter()
+        .filter(|s| s.healthy && s.weight > 0)
+        .map(|s| u32::from(s.weight));
     match backends.quorum {
         Quorum::Servers(least) => weights.count() >= usize::from(least),
         Quorum::Weight { weight, .. } => weights.sum::<u32>() >= weight,
@@ -144,12 +158,14 @@ pub fn has_quorum(backends: &Backends, servers: &[Server]) -> bool {
 /// regain it if it is `lost`.
 pub fn effective_quorum(quorum: Quorum, lost: bool) -> Quorum {
     match quorum {
-        Quorum::Weight { weight, hysteresis } if lost => {
-            Quorum::Weight { weight: weight + hysteresis, hysteresis: 0 }
-        }
-        Quorum::Weight { weight, hysteresis } => {
-            Quorum::Weight { weight: (weight - hysteresis.min(weight)).max(1), hysteresis: 0 }
-        }
+        Quorum::Weight { weight, hysteresis } if lost => Quorum::Weight {
+            weight: weight + hysteresis,
+            hysteresis: 0,
+        },
+        Quorum::Weight { weight, hysteresis } => Quorum::Weight {
+            weight: (weight - hysteresis.min(weight)).max(1),
+            hysteresis: 0,
+        },
         servers => servers,
     }
 }
@@ -158,15 +174,21 @@ pub fn effective_quorum(quorum: Quorum, lost: bool) -> Quorum {
 /// are healthy.
 pub fn last_resort(backends: &Backends, servers: &[Server]) -> Option<String> {
     let takes = |version| {
-        let of_version =
-            || servers.iter().filter(|s| serves(backends.method, s.address, version) && !s.removed);
+        let of_version = || {
+            servers
+                .iter()
+                .filter(|s| serves(backends.method, s.address, version) && !s.removed)
+        };
         let none_is_healthy =
             of_version().next().is_some() && !of_version().any(|s| s.healthy && s.weight > 0);
-        let sorry = backends.sorry.filter(|sorry| serves(backends.method, sorry.address, version));
+        let sorry = backends
+            .sorry
+            .filter(|sorry| serves(backends.method, sorry.address, version));
         match sorry {
-            Some(sorry) if none_is_healthy || !has_quorum(backends, servers) => {
-                Some(format!("the sorry server {}", format_server(sorry.address, sorry.port)))
-            }
+            Some(sorry) if none_is_healthy || !has_quorum(backends, servers) => Some(format!(
+                "the sorry server {}",
+                format_server(sorry.address, sorry.port)
+            )),
             None if none_is_healthy => Some("all servers, including unhealthy ones".to_owned()),
             _ => None,
         }
@@ -218,17 +240,24 @@ pub fn targets(backends: &Backends, servers: &[Server]) -> Vec<Target> {
             (targets[at].u_threshold, targets[at].l_threshold) = (0, 0);
             *targets[at].weight.get_mut(version) = 1;
             // The sorry server also takes over the other servers' persistent clients.
-            targets.iter_mut().for_each(|target| target.keeps_clients = false);
+            targets
+                .iter_mut()
+                .for_each(|target| target.keeps_clients = false);
             continue;
         }
         // If all servers request 0 %, ignore the feedback and use their full weights.
         let is_willing = |s: &Server| s.healthy && s.weight > 0 && s.feedback_percent > 0;
         let none_is_willing = !of_version().any(is_willing);
-        for (server, target) in servers.iter().zip(&mut targets).filter(|(s, _)| serves(s.address)) {
+        for (server, target) in servers
+            .iter()
+            .zip(&mut targets)
+            .filter(|(s, _)| serves(s.address))
+        {
             *target.weight.get_mut(version) = match server.healthy || none_is_healthy {
-                true if none_is_willing => {
-                    effective_weight(&Server { feedback_percent: 100, ..server.clone() })
-                }
+                true if none_is_willing => effective_weight(&Server {
+                    feedback_percent: 100,
+                    ..server.clone()
+                }),
                 true => effective_weight(server),
                 false => 0,
             };
@@ -239,7 +268,8 @@ pub fn targets(backends: &Backends, servers: &[Server]) -> Vec<Target> {
 
 /// Returns whether clients of an IP version can be forwarded to this address. A tunnel supports both versions.
 pub fn serves(method: Method, address: ServerAddress, version: IpVersion) -> bool {
-    method == Method::Tunnel || ip(address).is_none_or(|ip| ip.is_ipv4() == (version == IpVersion::V4))
+    method == Method::Tunnel
+        || ip(address).is_none_or(|ip| ip.is_ipv4() == (version == IpVersion::V4))
 }
 
 /// Returns a server's weight after applying slow start and feedback. It is at least 1, unless the server is drained or
@@ -248,7 +278,9 @@ fn effective_weight(server: &Server) -> u16 {
     let part = u64::from(server.slow_start_progress.min(SLOW_START_COMPLETE))
         * u64::from(server.feedback_percent.min(100));
     let reached = u64::from(server.weight) * part / (u64::from(SLOW_START_COMPLETE) * 100);
-    u16::try_from(reached).unwrap_or(u16::MAX).max(server.weight.min(server.feedback_percent.into()).min(1))
+    u16::try_from(reached)
+        .unwrap_or(u16::MAX)
+        .max(server.weight.min(server.feedback_percent.into()).min(1))
 }
 
 #[cfg(test)]
@@ -258,7 +290,9 @@ mod tests {
 
     fn backends(more: &str) -> Backends {
         let servers = "[{ address: 192.0.2.21, weight: 10 }, { address: 192.0.2.22, weight: 20 }]";
-        example::web(&format!("method: direct, {more}, servers: {servers}")).backends.unwrap()
+        example::web(&format!("method: direct, {more}, servers: {servers}"))
+            .backends
+            .unwrap()
     }
 
     /// This matches IPVS, where removed and unhealthy servers are no longer in the table.
@@ -267,7 +301,10 @@ mod tests {
         let backends = backends("persistence: 300s");
         let mut servers = configured(&backends);
         let keeps = |servers: &[Server]| -> Vec<bool> {
-            targets(&backends, servers).iter().map(|target| target.keeps_clients).collect()
+            targets(&backends, servers)
+                .iter()
+                .map(|target| target.keeps_clients)
+                .collect()
         };
         servers[0].weight = 0;
         assert_eq!(keeps(&servers), [true, true]);
@@ -278,8 +315,14 @@ mod tests {
 
     fn weights(backends: &Backends, healthy: [bool; 2]) -> Vec<u16> {
         let mut servers = configured(backends);
-        servers.iter_mut().zip(healthy).for_each(|(server, healthy)| server.healthy = healthy);
-        targets(backends, &servers).iter().map(|t| t.weight.v4).collect()
+        servers
+            .iter_mut()
+            .zip(healthy)
+            .for_each(|(server, healthy)| server.healthy = healthy);
+        targets(backends, &servers)
+            .iter()
+            .map(|t| t.weight.v4)
+            .collect()
     }
 
     #[test]
@@ -296,13 +339,28 @@ mod tests {
         let backends = backends("quorum: { weight: 20, hysteresis: 5 }");
         let has = |lost: bool, healthy: [bool; 2], weight: u16| {
             let mut servers = configured(&backends);
-            servers.iter_mut().zip(healthy).for_each(|(server, healthy)| server.healthy = healthy);
+            servers
+                .iter_mut()
+                .zip(healthy)
+                .for_each(|(server, healthy)| server.healthy = healthy);
             servers[1].weight = weight;
             let quorum = effective_quorum(backends.quorum, lost);
-            has_quorum(&Backends { quorum, ..backends.clone() }, &servers)
+            has_quorum(
+                &Backends {
+                    quorum,
+                    ..backends.clone()
+                },
+                &servers,
+            )
         };
-        assert_eq!([15, 14].map(|weight| has(false, [false, true], weight)), [true, false]);
-        assert_eq!([15, 14].map(|weight| has(true, [true, true], weight)), [true, false]);
+        assert_eq!(
+            [15, 14].map(|weight| has(false, [false, true], weight)),
+            [true, false]
+        );
+        assert_eq!(
+            [15, 14].map(|weight| has(true, [true, true], weight)),
+            [true, false]
+        );
     }
 
     #[test]
@@ -313,7 +371,10 @@ mod tests {
             servers[0].healthy = healthy;
             last_resort(&backends, &servers)
         };
-        assert_eq!((resort(true), resort(false)), (None, Some("the sorry server 192.0.2.99".into())));
+        assert_eq!(
+            (resort(true), resort(false)),
+            (None, Some("the sorry server 192.0.2.99".into()))
+        );
         assert_eq!(weights(&backends, [true, true]), [10, 20]);
         assert_eq!(weights(&backends, [false, true]), [0, 0, 1]);
         assert_eq!(weights(&backends, [false, false]), [0, 0, 1]);
@@ -331,11 +392,20 @@ mod tests {
             });
             servers[0].healthy = false;
             servers[1].healthy = false;
-            targets(&backends, &servers).iter().map(|t| (t.weight.v4, t.weight.v6)).collect()
+            targets(&backends, &servers)
+                .iter()
+                .map(|t| (t.weight.v4, t.weight.v6))
+                .collect()
         };
         assert_eq!(weights(""), [(10, 0), (20, 0), (0, 10)]);
-        assert_eq!(weights(", sorry: { address: local }"), [(0, 0), (0, 0), (0, 10), (1, 0)]);
-        assert_eq!(weights(", sorry: { address: \"2001:db8::99\" }"), [(10, 0), (20, 0), (0, 10)]);
+        assert_eq!(
+            weights(", sorry: { address: local }"),
+            [(0, 0), (0, 0), (0, 10), (1, 0)]
+        );
+        assert_eq!(
+            weights(", sorry: { address: \"2001:db8::99\" }"),
+            [(10, 0), (20, 0), (0, 10)]
+        );
     }
 
     #[test]
@@ -355,8 +425,14 @@ mod tests {
         let backends = backends("quorum: 1");
         let weights = |wants: [u8; 2]| -> Vec<u16> {
             let mut servers = configured(&backends);
-            servers.iter_mut().zip(wants).for_each(|(server, wants)| server.feedback_percent = wants);
-            targets(&backends, &servers).iter().map(|t| t.weight.v4).collect()
+            servers
+                .iter_mut()
+                .zip(wants)
+                .for_each(|(server, wants)| server.feedback_percent = wants);
+            targets(&backends, &servers)
+                .iter()
+                .map(|t| t.weight.v4)
+                .collect()
         };
         assert_eq!(weights([100, 50]), [10, 10]);
         assert_eq!(weights([5, 0]), [1, 0]);

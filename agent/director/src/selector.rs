@@ -110,8 +110,13 @@ impl Selector {
     pub fn reconfigure(&mut self, services: Vec<Service>, now: Time) {
         self.configured_at = now;
         for old in std::mem::replace(&mut self.services, services) {
-            let had = old.backends.as_ref().map(pool::configured).unwrap_or_default();
-            self.former.extend(had.iter().map(|server| server.key(&old)));
+            let had = old
+                .backends
+                .as_ref()
+                .map(pool::configured)
+                .unwrap_or_default();
+            self.former
+                .extend(had.iter().map(|server| server.key(&old)));
         }
     }
 
@@ -122,7 +127,11 @@ impl Selector {
 
     /// Forgets servers that a reload has removed, once they have no connections left.
     fn forget_former(&mut self, now: Time) {
-        let Selector { former, connections, .. } = self;
+        let Selector {
+            former,
+            connections,
+            ..
+        } = self;
         if now.since(self.configured_at) >= REMOVED_SERVER_GRACE {
             former.retain(|server| connections.get(server).is_some_and(|count| *count > 0));
         }
@@ -133,8 +142,14 @@ impl Selector {
         let mut before = std::mem::take(&mut self.known);
         let mut jobs = Vec::new();
         for service in &self.services {
-            let Some(backends) = &service.backends else { continue };
-            for server in self.servers(service).iter().filter(|server| !server.removed) {
+            let Some(backends) = &service.backends else {
+                continue;
+            };
+            for server in self
+                .servers(service)
+                .iter()
+                .filter(|server| !server.removed)
+            {
                 let key = server.key(service);
                 let check = health_check_for(service, (server.address, server.port));
                 let known = before.remove(&key);
@@ -158,20 +173,29 @@ impl Selector {
                 let known = known.unwrap_or_default();
                 let rules = client_probe::rules(check);
                 let remote = server.address != ServerAddress::Local;
-                let client_probe = (remote && client_probe::is_probed(service, backends)).then(|| {
-                    match known.client_probe.clone() {
-                        Some(health) => health.resume_with(rules, now),
-                        // Most servers are configured correctly, so assume that this one is healthy until a probe
-                        // fails, unless it was unhealthy before.
-                        None => Health::with_state(rules, !was_unhealthy, now),
-                    }
-                });
-                self.known.insert(key, ServerHealth { health, client_probe, ..known });
+                let client_probe =
+                    (remote && client_probe::is_probed(service, backends)).then(|| {
+                        match known.client_probe.clone() {
+                            Some(health) => health.resume_with(rules, now),
+                            // Most servers are configured correctly, so assume that this one is healthy until a probe
+                            // fails, unless it was unhealthy before.
+                            None => Health::with_state(rules, !was_unhealthy, now),
+                        }
+                    });
+                self.known.insert(
+                    key,
+                    ServerHealth {
+                        health,
+                        client_probe,
+                        ..known
+                    },
+                );
             }
         }
         if std::mem::take(&mut self.continued) {
             // The previous agent was already serving these services.
-            self.tried.extend(self.services.iter().map(|service| service.name.clone()));
+            self.tried
+                .extend(self.services.iter().map(|service| service.name.clone()));
         }
         jobs
     }
@@ -186,15 +210,22 @@ impl Selector {
     ) {
         let (service, server) = key;
         let of_service = self.services.iter().find(|known| known.name == *service);
-        let check = of_service.and_then(|service| health_check_for(service, changes::parse(server)?));
+        let check =
+            of_service.and_then(|service| health_check_for(service, changes::parse(server)?));
         let feedback = check.is_some_and(|check| check.feedback);
         if feedback && result.is_ok() && percentage.is_none() {
-            result =
-                Err("the response does not begin with a percentage from 0 to 100, which `feedback` requires"
-                    .into());
+            result = Err(
+                "the response does not begin with a percentage from 0 to 100, which `feedback` \
+                 requires"
+                    .into(),
+            );
         }
-        let Some(known) = self.known.get_mut(key) else { return };
-        let Some(health) = &mut known.health else { return };
+        let Some(known) = self.known.get_mut(key) else {
+            return;
+        };
+        let Some(health) = &mut known.health else {
+            return;
+        };
         // The first result is the initial state and does not count as a recovery.
         let began = health.state() == State::Unknown;
         if health.record_check(at, result.is_ok()) == Some(Change::BecameHealthy) {
@@ -208,13 +239,19 @@ impl Selector {
 
     /// Returns whether a server is probed through the client forwarding path.
     pub fn has_client_probe(&self, server: &Key) -> bool {
-        self.known.get(server).is_some_and(|known| known.client_probe.is_some())
+        self.known
+            .get(server)
+            .is_some_and(|known| known.client_probe.is_some())
     }
 
     /// Records the results of client probes.
     pub fn record_probe_results(&mut self, answers: &[(Key, bool)], now: Time) {
         for (key, answered) in answers {
-            if let Some(health) = self.known.get_mut(key).and_then(|known| known.client_probe.as_mut()) {
+            if let Some(health) = self
+                .known
+                .get_mut(key)
+                .and_then(|known| known.client_probe.as_mut())
+            {
                 health.record_check(now, *answered);
             }
         }
@@ -222,22 +259,34 @@ impl Selector {
 
     /// Returns the addresses of all servers, excluding this host's own address.
     pub fn addresses(&self) -> BTreeSet<IpAddr> {
-        let servers = self.services.iter().flat_map(|service| self.servers(service));
+        let servers = self
+            .services
+            .iter()
+            .flat_map(|service| self.servers(service));
         self.remote_addresses(servers.map(|server| server.address))
     }
 
     /// Returns the servers that are reached directly by MAC address.
     pub fn on_segment(&self) -> BTreeSet<IpAddr> {
-        let backends = self.services.iter().filter_map(|service| Some((service, service.backends.as_ref()?)));
+        let backends = self
+            .services
+            .iter()
+            .filter_map(|service| Some((service, service.backends.as_ref()?)));
         let direct = backends.filter(|(_, backends)| backends.method == Method::Direct);
         self.remote_addresses(direct.flat_map(|(service, backends)| {
             let sorry = backends.sorry.map(|sorry| sorry.address);
-            self.servers(service).into_iter().map(|server| server.address).chain(sorry)
+            self.servers(service)
+                .into_iter()
+                .map(|server| server.address)
+                .chain(sorry)
         }))
     }
 
     fn remote_addresses(&self, addresses: impl Iterator<Item = ServerAddress>) -> BTreeSet<IpAddr> {
-        addresses.filter_map(pool::ip).filter(|ip| !self.hosts.is_local(*ip)).collect()
+        addresses
+            .filter_map(pool::ip)
+            .filter(|ip| !self.hosts.is_local(*ip))
+            .collect()
     }
 
     /// Evaluates all servers. `heard` holds the neighbour state of their machines.
@@ -245,20 +294,26 @@ impl Selector {
         self.forget_former(now);
         for known in self.known.values_mut() {
             // The hold-down period of a flapping server has just ended.
-            if known.health.as_mut().and_then(|health| health.tick(now)) == Some(Change::BecameHealthy) {
+            if known.health.as_mut().and_then(|health| health.tick(now))
+                == Some(Change::BecameHealthy)
+            {
                 known.recovered_at = Some(now);
             }
         }
         let mut all = Selection::default();
         for service in &self.services {
             let service = with_effective_quorum(service, &self.below_quorum);
-            let Some(backends) = &service.backends else { continue };
+            let Some(backends) = &service.backends else {
+                continue;
+            };
             let mut servers = self.changes.servers_and_former(&service, &self.former);
             let mut changed: [Vec<(String, Option<String>)>; 2] = Default::default();
             let (mut listed, mut untried) = (Vec::new(), false);
             for server in &mut servers {
                 let key = server.key(&service);
-                let Some(known) = self.known.get_mut(&key) else { continue };
+                let Some(known) = self.known.get_mut(&key) else {
+                    continue;
+                };
                 let reason = known.failure_reason(server, backends, (&self.hosts, heard), now);
                 let is_fault = reason.as_ref().is_some_and(Unhealthy::is_fault);
                 let why = reason.map(Unhealthy::encode);
@@ -270,19 +325,25 @@ impl Selector {
                 // Do not report a server with weight 0 as unhealthy, and do not report it as recovered just because its
                 // weight is 0.
                 let is_reportable = server.weight > 0 || unhealthy.is_none();
-                if is_reportable && let Some(is_unhealthy) = known.change_to_report(now, unhealthy.is_some())
+                if is_reportable
+                    && let Some(is_unhealthy) = known.change_to_report(now, unhealthy.is_some())
                 {
-                    changed[usize::from(is_unhealthy)].push((server.text(), unhealthy.map(str::to_owned)));
+                    changed[usize::from(is_unhealthy)]
+                        .push((server.text(), unhealthy.map(str::to_owned)));
                 }
                 // The server's first check, or the resolution of its MAC address, may still be in progress.
-                let lasts = known.unhealthy_since.is_some_and(|(_, is_reported)| is_reported);
+                let lasts = known
+                    .unhealthy_since
+                    .is_some_and(|(_, is_reported)| is_reported);
                 untried |= why.is_some() && !lasts && server.weight > 0;
                 if why.is_some() {
                     all.unhealthy_servers.insert(key.clone());
                 }
                 listed.push(Backend {
                     address: pool::format_server(server.address, None),
-                    port: server.port.or(service.ports.first().map(|range| range.first)),
+                    port: server
+                        .port
+                        .or(service.ports.first().map(|range| range.first)),
                     weight: server.weight,
                     healthy: server.healthy,
                     why,
@@ -294,18 +355,29 @@ impl Selector {
                     cluster: ClusterShare::default(),
                 });
             }
-            for (unhealthy, servers) in
-                [false, true].into_iter().zip(changed).filter(|(_, servers)| !servers.is_empty())
+            for (unhealthy, servers) in [false, true]
+                .into_iter()
+                .zip(changed)
+                .filter(|(_, servers)| !servers.is_empty())
             {
-                all.health_changes.push(HealthChange { service: service.name.clone(), unhealthy, servers });
+                all.health_changes.push(HealthChange {
+                    service: service.name.clone(),
+                    unhealthy,
+                    servers,
+                });
             }
             let healthy = servers.iter().filter(|s| s.healthy && s.weight > 0).count();
             // If no server is healthy, the fault may be on this host, so do not treat any as down.
             for server in servers.iter_mut().filter(|_| healthy > 0) {
                 let key = server.key(&service);
-                let is_unhealthy = self.known.get(&key).is_some_and(|known| known.unhealthy_since.is_some());
-                let is_silent = matches!(server.address, ServerAddress::Ip(ip) if heard.silent.contains(&ip));
-                server.down = is_silent || is_unhealthy && !server.healthy && !backends.inhibit_on_failure;
+                let is_unhealthy = self
+                    .known
+                    .get(&key)
+                    .is_some_and(|known| known.unhealthy_since.is_some());
+                let is_silent =
+                    matches!(server.address, ServerAddress::Ip(ip) if heard.silent.contains(&ip));
+                server.down =
+                    is_silent || is_unhealthy && !server.healthy && !backends.inhibit_on_failure;
                 all.down.extend(server.down.then_some(key));
             }
             // Wait until every server has been checked. The other directors already know all of them, so with a partial
@@ -318,7 +390,13 @@ impl Selector {
             let is_silent = service.all_failed == AllFailed::Silent && backends.sorry.is_none();
             let last_resort = pool::last_resort(backends, &servers)
                 .filter(|_| !begins)
-                .map(|all| if is_silent { "no server (`all_failed: silent`)".into() } else { all });
+                .map(|all| {
+                    if is_silent {
+                        "no server (`all_failed: silent`)".into()
+                    } else {
+                        all
+                    }
+                });
             let answering = format!("{healthy} of {} real servers are healthy", listed.len());
             let why = match &last_resort {
                 _ if begins => Unhealthy::Pending.encode(),
@@ -331,12 +409,23 @@ impl Selector {
                 false => drop(self.below_quorum.insert(service.name.clone())),
             }
             let is_unhealthy = begins || !has_quorum;
-            all.unhealthy.insert(service.name.clone(), Some(why).filter(|_| is_unhealthy));
-            let Meter { total, per_second, .. } = self.meters.for_service(&service.name);
+            all.unhealthy
+                .insert(service.name.clone(), Some(why).filter(|_| is_unhealthy));
+            let Meter {
+                total, per_second, ..
+            } = self.meters.for_service(&service.name);
             let deviations = self.changes.deviations(&service);
-            let uses_table = backends.method == Method::Direct && backends.effective_engine() == Engine::Nft;
+            let uses_table =
+                backends.method == Method::Direct && backends.effective_engine() == Engine::Nft;
             let table_full = uses_table && self.overflow.is_full(now);
-            let status = Servers { listed, deviations, last_resort, table_full, traffic: total, per_second };
+            let status = Servers {
+                listed,
+                deviations,
+                last_resort,
+                table_full,
+                traffic: total,
+                per_second,
+            };
             all.servers.insert(service.name.clone(), status);
             all.targets.insert(service.name.clone(), targets);
         }
@@ -365,7 +454,9 @@ mod tests {
     fn evaluate(backends: &str) -> Selector {
         let mut selector = Selector::default();
         selector.reconfigure(
-            vec![example::web(&format!("method: nat, snat: true, {backends}"))],
+            vec![example::web(&format!(
+                "method: nat, snat: true, {backends}"
+            ))],
             Time::default(),
         );
         selector
@@ -376,15 +467,22 @@ mod tests {
         let servers = "[{ address: 10.0.0.1, check: { type: udp } }, { address: 10.0.0.2 }]";
         let mut selector = evaluate(&format!("check: {{ type: tcp }}, servers: {servers}"));
         let jobs = selector.checks(Time::default());
-        let kinds: Vec<String> = jobs.iter().map(|(_, _, check)| format!("{:?}", check.kind)).collect();
-        assert!(kinds[0].starts_with("Udp") && kinds[1] == "Tcp", "{kinds:?}");
+        let kinds: Vec<String> = jobs
+            .iter()
+            .map(|(_, _, check)| format!("{:?}", check.kind))
+            .collect();
+        assert!(
+            kinds[0].starts_with("Udp") && kinds[1] == "Tcp",
+            "{kinds:?}"
+        );
     }
 
     #[test]
     fn sorry_server_follows_quorum_with_hysteresis() {
         let mut selector = evaluate(
-            "check: { type: tcp, fall: 1, rise: 1 }, quorum: { weight: 3, hysteresis: 1 }, sorry: { address: 10.0.0.9 }, \
-             servers: [{ address: 10.0.0.1, weight: 2 }, { address: 10.0.0.2 }, { address: 10.0.0.3 }]",
+            "check: { type: tcp, fall: 1, rise: 1 }, quorum: { weight: 3, hysteresis: 1 }, sorry: \
+             { address: 10.0.0.9 }, servers: [{ address: 10.0.0.1, weight: 2 }, { address: \
+             10.0.0.2 }, { address: 10.0.0.3 }]",
         );
         let mut now = Time::default() + Duration::from_secs(100);
         selector.checks(now);
@@ -397,7 +495,15 @@ mod tests {
                 selector.record_check(&key, result, None, now);
             }
             let none = &BTreeSet::new();
-            selector.evaluate(Machines { responding: none, silent: none }, now).servers["web"]
+            selector
+                .evaluate(
+                    Machines {
+                        responding: none,
+                        silent: none,
+                    },
+                    now,
+                )
+                .servers["web"]
                 .last_resort
                 .is_some()
         };

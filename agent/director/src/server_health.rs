@@ -77,7 +77,10 @@ impl ServerHealth {
                 None => Unhealthy::Pending,
             });
         }
-        let unanswered = self.client_probe.as_ref().filter(|health| !health.is_healthy());
+        let unanswered = self
+            .client_probe
+            .as_ref()
+            .filter(|health| !health.is_healthy());
         unanswered.map(|_| Unhealthy::Failed(client_probe::failure_reason(backends.method).into()))
     }
 }
@@ -85,7 +88,9 @@ impl ServerHealth {
 /// Returns the fraction of its weight that a server has reached during slow start. It rises in discrete steps because
 /// each one requires a rule update.
 pub fn slow_start_progress(rose: Option<Time>, slow_start: Option<Duration>, now: Time) -> u16 {
-    let (Some(rose), Some(whole)) = (rose, slow_start) else { return SLOW_START_COMPLETE };
+    let (Some(rose), Some(whole)) = (rose, slow_start) else {
+        return SLOW_START_COMPLETE;
+    };
     let step = now.since(rose).as_millis() * u128::from(STEPS) / whole.as_millis().max(1);
     u16::try_from(step).unwrap_or(STEPS).min(STEPS) * (SLOW_START_COMPLETE / STEPS)
 }

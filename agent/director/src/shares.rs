@@ -29,11 +29,23 @@ pub struct Share {
 type Numbers = [Option<u64>; 5];
 
 fn numbers(of: &Traffic) -> Numbers {
-    [of.connections, of.packets_in, of.bytes_in, of.packets_out, of.bytes_out]
+    [
+        of.connections,
+        of.packets_in,
+        of.bytes_in,
+        of.packets_out,
+        of.bytes_out,
+    ]
 }
 
 fn traffic([connections, packets_in, bytes_in, packets_out, bytes_out]: Numbers) -> Traffic {
-    Traffic { connections, packets_in, bytes_in, packets_out, bytes_out }
+    Traffic {
+        connections,
+        packets_in,
+        bytes_in,
+        packets_out,
+        bytes_out,
+    }
 }
 
 /// Returns this director's statistics for the other directors, split into message-sized chunks.
@@ -46,8 +58,9 @@ pub fn local_shares(services: &BTreeMap<String, Servers>) -> Vec<Vec<Share>> {
         total: numbers(&backend.traffic),
         per_second: numbers(&backend.per_second),
     };
-    let servers =
-        services.iter().flat_map(|(service, of)| of.listed.iter().map(move |backend| (service, backend)));
+    let servers = services
+        .iter()
+        .flat_map(|(service, of)| of.listed.iter().map(move |backend| (service, backend)));
     let all: Vec<Share> = servers.map(share).collect();
     all.chunks(MAX_PER_MESSAGE).map(<[Share]>::to_vec).collect()
 }
@@ -64,31 +77,48 @@ impl PeerShares {
     pub fn record(&mut self, now: Time, from: &str, shares: Vec<Share>) {
         self.0.retain(|_, (at, _)| now.since(*at) < REPORT_TTL);
         for share in shares {
-            let key = (from.to_owned(), share.service.clone(), share.address.clone(), share.port);
+            let key = (
+                from.to_owned(),
+                share.service.clone(),
+                share.address.clone(),
+                share.port,
+            );
             self.0.insert(key, (now, share));
         }
     }
 
     /// Returns the hosts among `hosts` that have not reported recently.
-    pub fn missing_hosts<'a>(&self, now: Time, hosts: impl Iterator<Item = &'a str>) -> Vec<String> {
+    pub fn missing_hosts<'a>(
+        &self,
+        now: Time,
+        hosts: impl Iterator<Item = &'a str>,
+    ) -> Vec<String> {
         let has_reported = |host: &str| {
-            self.0.iter().any(|((from, ..), (at, _))| from == host && now.since(*at) < REPORT_TTL)
+            self.0
+                .iter()
+                .any(|((from, ..), (at, _))| from == host && now.since(*at) < REPORT_TTL)
         };
-        hosts.filter(|host| !has_reported(host)).map(str::to_owned).collect()
+        hosts
+            .filter(|host| !has_reported(host))
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Returns the sum of this director's statistics and those reported by `hosts`.
     pub fn sum(&self, now: Time, service: &str, own: &Backend, hosts: &[&str]) -> ClusterShare {
         let is_it = |share: &&Share| {
-            (share.service.as_str(), &share.address, share.port) == (service, &own.address, own.port)
+            (share.service.as_str(), &share.address, share.port)
+                == (service, &own.address, own.port)
         };
-        let of_hosts = self
-            .0
-            .iter()
-            .filter(|((from, ..), (at, _))| hosts.contains(&from.as_str()) && now.since(*at) < REPORT_TTL);
+        let of_hosts = self.0.iter().filter(|((from, ..), (at, _))| {
+            hosts.contains(&from.as_str()) && now.since(*at) < REPORT_TTL
+        });
         let others = of_hosts.map(|(_, (_, share))| share).filter(is_it);
-        let mut sum =
-            ClusterShare { connections: own.connections, traffic: own.traffic, per_second: own.per_second };
+        let mut sum = ClusterShare {
+            connections: own.connections,
+            traffic: own.traffic,
+            per_second: own.per_second,
+        };
         for share in others {
             let both = sum.connections.into_iter().chain(share.connections);
             sum.connections = both.reduce(u32::saturating_add);
@@ -109,10 +139,16 @@ mod tests {
             address: "192.0.2.21".into(),
             port: Some(80),
             connections: Some(connections),
-            traffic: Traffic { bytes_in: Some(bytes_in), ..Traffic::default() },
+            traffic: Traffic {
+                bytes_in: Some(bytes_in),
+                ..Traffic::default()
+            },
             ..Backend::default()
         };
-        let servers = Servers { listed: vec![backend(3, 100)], ..Servers::default() };
+        let servers = Servers {
+            listed: vec![backend(3, 100)],
+            ..Servers::default()
+        };
         let (mut others, start) = (PeerShares::default(), Time::default());
         for host in ["b", "c"] {
             for message in local_shares(&[("web".to_owned(), servers.clone())].into()) {

@@ -21,15 +21,27 @@ pub fn assign(
     version: IpVersion,
     reachable: impl Fn(&Target) -> bool,
 ) -> Vec<u16> {
-    let Some(backends) = &service.backends else { return Vec::new() };
-    let scheduled = |weight: u16| if backends.scheduler == Scheduler::Rr { weight.min(1) } else { weight };
-    let some_reachable = targets.iter().any(|target| *target.weight.get(version) > 0 && reachable(target));
+    let Some(backends) = &service.backends else {
+        return Vec::new();
+    };
+    let scheduled = |weight: u16| {
+        if backends.scheduler == Scheduler::Rr {
+            weight.min(1)
+        } else {
+            weight
+        }
+    };
+    let some_reachable = targets
+        .iter()
+        .any(|target| *target.weight.get(version) > 0 && reachable(target));
     let current = |target: &Target| match some_reachable && !reachable(target) {
         true => 0,
         false => scheduled(*target.weight.get(version)),
     };
     let usual = |target: &Target| match current(target) {
-        0 if pool::serves(backends.method, target.address, version) => scheduled(target.usual_weight),
+        0 if pool::serves(backends.method, target.address, version) => {
+            scheduled(target.usual_weight)
+        }
         weight => weight,
     };
     let names = match companions(all, service).next() {
@@ -45,8 +57,10 @@ pub fn assign(
 /// Returns the client properties that are hashed to select a server. Schedulers that ignore the client distribute
 /// individual connections.
 pub fn affinity(backends: &Backends) -> Affinity {
-    let with_port =
-        backends.flags.iter().any(|flag| matches!(flag, Flag::ShPort | Flag::MhPort | Flag::Flag2));
+    let with_port = backends
+        .flags
+        .iter()
+        .any(|flag| matches!(flag, Flag::ShPort | Flag::MhPort | Flag::Flag2));
     match (backends.persistence, backends.netmask, backends.scheduler) {
         (Some(_), Some(Netmask::V4(24) | Netmask::V6(64)), _) => Affinity::Network,
         (Some(_), _, _) => Affinity::Client,
@@ -56,10 +70,17 @@ pub fn affinity(backends: &Backends) -> Affinity {
 }
 
 /// Returns the other services that are linked to this one by `follows` and forward to some of the same machines.
-pub fn companions<'a>(all: &'a [Service], service: &'a Service) -> impl Iterator<Item = &'a Service> {
+pub fn companions<'a>(
+    all: &'a [Service],
+    service: &'a Service,
+) -> impl Iterator<Item = &'a Service> {
     let leader = |service: &'a Service| service.follows.as_ref().unwrap_or(&service.name);
     let machines = |service: &'a Service| {
-        service.backends.iter().flat_map(|backends| &backends.servers).map(|server| server.address)
+        service
+            .backends
+            .iter()
+            .flat_map(|backends| &backends.servers)
+            .map(|server| server.address)
     };
     all.iter().filter(move |other| {
         other.name != service.name
@@ -74,12 +95,19 @@ fn machine_names(targets: &[Target]) -> Vec<String> {
     let mut ordered: Vec<_> = targets.iter().enumerate().collect();
     // Removed servers come last, because directors forget them at different times.
     ordered.sort_by_key(|(_, target)| (target.removed, target.port));
-    let (mut names, mut counts) = (vec![String::new(); targets.len()], BTreeMap::<String, u32>::new());
+    let (mut names, mut counts) = (
+        vec![String::new(); targets.len()],
+        BTreeMap::<String, u32>::new(),
+    );
     for (index, target) in ordered {
         let machine = address_name(target.address);
         let count = counts.entry(machine.clone()).or_default();
         *count += 1;
-        names[index] = if *count == 1 { machine } else { format!("{machine}#{count}") };
+        names[index] = if *count == 1 {
+            machine
+        } else {
+            format!("{machine}#{count}")
+        };
     }
     names
 }
@@ -107,11 +135,18 @@ mod tests {
 
     /// Returns a NAT service with one server for each port on each of three machines.
     fn service(name: &str, follows: Option<&str>, ports: &[u16]) -> Service {
-        let on =
-            |machine| ports.iter().map(move |port| format!("{{ address: 10.0.0.{machine}, port: {port} }}"));
+        let on = |machine| {
+            ports
+                .iter()
+                .map(move |port| format!("{{ address: 10.0.0.{machine}, port: {port} }}"))
+        };
         let servers = (1..=3).flat_map(on).collect::<Vec<_>>().join(", ");
         let web = example::web(&format!("method: nat, servers: [{servers}]"));
-        Service { name: name.into(), follows: follows.map(Into::into), ..web }
+        Service {
+            name: name.into(),
+            follows: follows.map(Into::into),
+            ..web
+        }
     }
 
     fn machines(all: &[Service], index: usize) -> Vec<ServerAddress> {
@@ -119,17 +154,33 @@ mod tests {
         let targets = pool::targets(backends, &pool::configured(backends));
         let slots = assign(all, &all[index], &targets, IpVersion::V4, |_| true);
         assert_eq!(slots.len(), SLOTS as usize);
-        slots.into_iter().map(|slot| targets[usize::from(slot)].address).collect()
+        slots
+            .into_iter()
+            .map(|slot| targets[usize::from(slot)].address)
+            .collect()
     }
 
     #[test]
     fn linked_services_choose_the_same_machines() {
         for all in [
-            [service("web", None, &[8080]), service("tls", Some("web"), &[8443])],
-            [service("web", Some("default"), &[8080]), service("tls", Some("default"), &[8443])],
-            [service("web", None, &[8080, 8081]), service("tls", Some("web"), &[8444, 8443])],
+            [
+                service("web", None, &[8080]),
+                service("tls", Some("web"), &[8443]),
+            ],
+            [
+                service("web", Some("default"), &[8080]),
+                service("tls", Some("default"), &[8443]),
+            ],
+            [
+                service("web", None, &[8080, 8081]),
+                service("tls", Some("web"), &[8444, 8443]),
+            ],
         ] {
-            assert!(machines(&all, 0) == machines(&all, 1), "{:?}", all[0].backends);
+            assert!(
+                machines(&all, 0) == machines(&all, 1),
+                "{:?}",
+                all[0].backends
+            );
         }
     }
 
@@ -139,6 +190,10 @@ mod tests {
         let all = [service("web", None, &[8080]), service("tls", None, &[8443])];
         let names = [1, 2, 3].map(|machine| (format!("10.0.0.{machine}_8080"), 1));
         let address = |slot: u16| ServerAddress::Ip([10, 0, 0, slot as u8 + 1].into());
-        assert!(machines(&all, 0).into_iter().eq(maglev::slots(&names, SLOTS).into_iter().map(address)));
+        assert!(
+            machines(&all, 0)
+                .into_iter()
+                .eq(maglev::slots(&names, SLOTS).into_iter().map(address))
+        );
     }
 }

@@ -26,9 +26,19 @@ pub struct Servers {
 impl Servers {
     /// Returns whether a server's health check is known to be failing on this host. `usual` is the service's port.
     pub fn is_unhealthy(&self, server: &Server, usual: Option<u16>) -> bool {
-        let (address, port) = (pool::format_server(server.address, None), server.port.or(usual));
-        let mut known = self.listed.iter().filter(|b| b.address == address && b.port == port);
-        known.any(|b| b.why.as_deref().is_some_and(|why| Unhealthy::decode(why).is_fault()))
+        let (address, port) = (
+            pool::format_server(server.address, None),
+            server.port.or(usual),
+        );
+        let mut known = self
+            .listed
+            .iter()
+            .filter(|b| b.address == address && b.port == port);
+        known.any(|b| {
+            b.why
+                .as_deref()
+                .is_some_and(|why| Unhealthy::decode(why).is_fault())
+        })
     }
 }
 
@@ -114,7 +124,9 @@ impl Traffic {
     /// Adds two sets of counters. A counter that is present in only one of them is kept.
     #[must_use]
     pub fn plus(self, other: Traffic) -> Traffic {
-        self.zip(other, |a, b| a.into_iter().chain(b).reduce(u64::saturating_add))
+        self.zip(other, |a, b| {
+            a.into_iter().chain(b).reduce(u64::saturating_add)
+        })
     }
 
     /// Applies `combine` to each counter present in `self` and its counterpart in `other`. Counters missing from

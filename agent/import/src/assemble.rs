@@ -113,13 +113,18 @@ impl VipGroup {
 
     /// Whether the service uses one of these addresses. `vips` lists all VIPs of the cluster.
     fn covers(&self, service: &Service, vips: &[IpAddr]) -> bool {
-        let own = if service.vips.is_empty() { vips } else { &service.vips };
+        let own = if service.vips.is_empty() {
+            vips
+        } else {
+            &service.vips
+        };
         own.iter().any(|vip| self.addresses.contains(vip))
     }
 }
 
-const ALL_DIRECTORS: &str = "`services`: every host is an active director. Ports of the VIP that have no virtual server are spread \
-                             over the hosts too; to keep them on one host, add the service `{ name: default, mode: single }`";
+const ALL_DIRECTORS: &str = "`services`: every host is an active director. Ports of the VIP that \
+                             have no virtual server are spread over the hosts too; to keep them \
+                             on one host, add the service `{ name: default, mode: single }`";
 
 /// A service with its line number in the source file.
 type Built = (usize, Service);
@@ -149,13 +154,28 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, ImportErrors> {
     note_unlisted_vips(&services, named, &mut placeholders);
     let stand_ins = vip_for_marks(&services, names_vips, &mut vips, &mut placeholders);
     if vips.is_empty() {
-        lost.push(Note::general("the file contains no address that can be used as a VIP"));
+        lost.push(Note::general(
+            "the file contains no address that can be used as a VIP",
+        ));
         return Err(ImportErrors(lost));
     }
     owned_vips(&directors, &vips, &mut lost);
-    let hosts = text::hosts(&directors, interface.as_deref(), &vips, &services, &mut placeholders);
-    let own: Vec<IpAddr> = directors.iter().filter_map(|director| director.address).collect();
-    let own = if own.len() == directors.len() { own } else { Vec::new() };
+    let hosts = text::hosts(
+        &directors,
+        interface.as_deref(),
+        &vips,
+        &services,
+        &mut placeholders,
+    );
+    let own: Vec<IpAddr> = directors
+        .iter()
+        .filter_map(|director| director.address)
+        .collect();
+    let own = if own.len() == directors.len() {
+        own
+    } else {
+        Vec::new()
+    };
     let mut drafts = Vec::new();
     for service in &services {
         if let Some(backends) = backends::backends(service, (&vips, &own, &gateways), &mut lost) {
@@ -165,7 +185,8 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, ImportErrors> {
     let mut drafts = merge::merge(drafts);
     if let Some(first) = drafts.get(MAX_SERVICES) {
         let what = format_args!(
-            "{} services, starting with this one, exceed the limit of {MAX_SERVICES} per cluster. Move them to a second cluster",
+            "{} services, starting with this one, exceed the limit of {MAX_SERVICES} per cluster. \
+             Move them to a second cluster",
             drafts.len() - MAX_SERVICES
         );
         lost.push(Note::new(first.line, what));
@@ -175,18 +196,27 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, ImportErrors> {
     let mut built: Vec<Built> = Vec::new();
     for draft in drafts {
         let line = draft.line;
-        built
-            .extend(taken.service(draft, &vips, &mut placeholders, &mut lost).map(|service| (line, service)));
+        built.extend(
+            taken
+                .service(draft, &vips, &mut placeholders, &mut lost)
+                .map(|service| (line, service)),
+        );
     }
     let served: HashSet<IpAddr> = services.iter().filter_map(address_of).collect();
     let by_mark = services.iter().any(|service| address_of(service).is_none());
     let mut rest = None;
     let mut held = active_standby::merge_groups(vip_groups, &vips, &mut lost);
-    let master_only: HashSet<usize> =
-        services.iter().filter(|it| it.is_master_only).map(|it| it.line).collect();
+    let master_only: HashSet<usize> = services
+        .iter()
+        .filter(|it| it.is_master_only)
+        .map(|it| it.line)
+        .collect();
     for holding in &mut held {
         let mut is_used = false;
-        for service in built.iter_mut().filter(|(line, _)| master_only.contains(line)) {
+        for service in built
+            .iter_mut()
+            .filter(|(line, _)| master_only.contains(line))
+        {
             if holding.covers(&service.1, &vips) {
                 active_standby::serve_on_master(holding, &hosts, service, &mut lost);
                 is_used = true;
@@ -212,13 +242,25 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, ImportErrors> {
     }
     held.retain(|holding| !holding.addresses.is_empty());
     if let Some(rest) = rest.filter(|_| held.is_empty()) {
-        held.push(VipGroup { checks: Vec::new(), links: Vec::new(), all_failed: AllFailed::Serve, ..rest });
+        held.push(VipGroup {
+            checks: Vec::new(),
+            links: Vec::new(),
+            all_failed: AllFailed::Serve,
+            ..rest
+        });
     }
     general.cuts_sessions = general.router && held.iter().any(VipGroup::is_tracked);
-    built.extend(active_standby::services(&held, &hosts, &mut taken, general.router, &mut lost));
+    built.extend(active_standby::services(
+        &held,
+        &hosts,
+        &mut taken,
+        general.router,
+        &mut lost,
+    ));
     if let Some((line, _)) = built.get(MAX_SERVICES) {
         let what = format_args!(
-            "the VIPs without a virtual server need a service, but the limit of {MAX_SERVICES} is reached. Move them to a second cluster"
+            "the VIPs without a virtual server need a service, but the limit of {MAX_SERVICES} is \
+             reached. Move them to a second cluster"
         );
         lost.push(Note::new(*line, what));
         built.truncate(MAX_SERVICES);
@@ -230,32 +272,58 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, ImportErrors> {
         &mut lost,
     );
     let vips = vips.iter().map(|vip| {
-        (*vip, prefixes.get(vip).copied().filter(|length| needs_route(*vip, *length, &directors)))
+        (
+            *vip,
+            prefixes
+                .get(vip)
+                .copied()
+                .filter(|length| needs_route(*vip, *length, &directors)),
+        )
     });
     let mut seen = HashSet::new();
     placeholders.retain(|note| seen.insert(note.what.clone()));
-    let mut config = text::ConfigText { port_offset, vips: vips.collect(), hosts, general, built };
+    let mut config = text::ConfigText {
+        port_offset,
+        vips: vips.collect(),
+        hosts,
+        general,
+        built,
+    };
     let yaml = validate::prune_until_valid(&mut config, &mut lost)?;
     lost.sort();
     lost.dedup();
     unknown.sort();
     unknown.dedup();
-    let mut imported = Imported { yaml, placeholders, lost, unknown };
-    imported.yaml.insert_str(0, &header::render(program, &imported));
+    let mut imported = Imported {
+        yaml,
+        placeholders,
+        lost,
+        unknown,
+    };
+    imported
+        .yaml
+        .insert_str(0, &header::render(program, &imported));
     Ok(imported)
 }
 
 /// Whether a VIP needs its prefix length. It does not if a host's own address is known to be in the same subnet.
 fn needs_route(vip: IpAddr, length: u8, hosts: &[Director]) -> bool {
-    hosts.iter().filter_map(|host| host.address).all(|own| common_bits(vip, own) < length)
+    hosts
+        .iter()
+        .filter_map(|host| host.address)
+        .all(|own| common_bits(vip, own) < length)
 }
 
 /// Adds a note if a VIP is also a node's own address, as it is for a VRRP address owner.
 fn owned_vips(hosts: &[Director], vips: &[IpAddr], lost: &mut Vec<Note>) {
-    for address in hosts.iter().filter_map(|host| host.address).filter(|address| vips.contains(address)) {
+    for address in hosts
+        .iter()
+        .filter_map(|host| host.address)
+        .filter(|address| vips.contains(address))
+    {
         lost.push(Note::general(format_args!(
-            "{address} is both a VIP and a node's own address, which onemac does not support. Give that node another address, \
-             and enter it as its `gossip` address"
+            "{address} is both a VIP and a node's own address, which onemac does not support. \
+             Give that node another address, and enter it as its `gossip` address"
         )));
     }
 }
@@ -283,14 +351,18 @@ fn dedup_services(
         };
         if let Some(first) = first_lines.get(&key) {
             let what = format_args!(
-                "this virtual service is already defined on line {first}; only the first definition is used"
+                "this virtual service is already defined on line {first}; only the first \
+                 definition is used"
             );
             lost.push(Note::new(service.line, what));
-        } else if let Some(address) = address_of(&service).filter(|address| elsewhere.contains(address)) {
+        } else if let Some(address) =
+            address_of(&service).filter(|address| elsewhere.contains(address))
+        {
             lost.push(Note::new(
                 service.line,
                 format_args!(
-                    "the virtual service on {address} is skipped, because that VIP is on another interface"
+                    "the virtual service on {address} is skipped, because that VIP is on another \
+                     interface"
                 ),
             ));
         } else {
@@ -311,7 +383,9 @@ fn usable(
     let mut beyond = None;
     let mut share = |line: usize, address: IpAddr, what: &str| {
         if let Some(fault) = address_fault(address) {
-            let what = format_args!("the {what} {address} is skipped: it is {fault}, which cannot be a VIP");
+            let what = format_args!(
+                "the {what} {address} is skipped: it is {fault}, which cannot be a VIP"
+            );
             lost.push(Note::new(line, what));
             return false;
         }
@@ -329,7 +403,8 @@ fn usable(
     let services: Vec<VirtualService> = services
         .into_iter()
         .filter(|service| {
-            address_of(service).is_none_or(|address| share(service.line, address, "virtual service on"))
+            address_of(service)
+                .is_none_or(|address| share(service.line, address, "virtual service on"))
         })
         .collect();
     for (line, address) in vips {
@@ -337,7 +412,8 @@ fn usable(
     }
     if let Some((line, count)) = beyond {
         let what = format_args!(
-            "{count} entries, starting with this one, exceed the limit of {MAX_VIPS} VIPs per cluster. Move them to a second cluster"
+            "{count} entries, starting with this one, exceed the limit of {MAX_VIPS} VIPs per \
+             cluster. Move them to a second cluster"
         );
         lost.push(Note::new(line, what));
     }
@@ -354,23 +430,37 @@ fn vip_for_marks(
 ) -> Vec<IpAddr> {
     let mut stand_ins = Vec::new();
     for service in services {
-        let Target::Mark { mark, ipv6 } = service.target else { continue };
+        let Target::Mark { mark, ipv6 } = service.target else {
+            continue;
+        };
         let is_it = |vip: &IpAddr| vip.is_ipv6() == ipv6;
         if stand_ins.iter().any(is_it) || names_vips && vips.iter().any(is_it) {
             continue;
         }
-        let used =
-            vips.iter().copied().chain(services.iter().flat_map(|s| s.servers.iter().map(|s| s.address)));
+        let used = vips.iter().copied().chain(
+            services
+                .iter()
+                .flat_map(|s| s.servers.iter().map(|s| s.address)),
+        );
         let used: HashSet<IpAddr> = used.collect();
         let ipv4 = (1..=254).map(|last| IpAddr::V4(Ipv4Addr::new(192, 0, 2, last)));
-        let all_v6 = (1..=254).map(|last| IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, last)));
-        let mut free: Box<dyn Iterator<Item = IpAddr>> = if ipv6 { Box::new(all_v6) } else { Box::new(ipv4) };
-        let Some(vip) = free.find(|vip| !used.contains(vip)) else { continue };
+        let all_v6 =
+            (1..=254).map(|last| IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, last)));
+        let mut free: Box<dyn Iterator<Item = IpAddr>> = if ipv6 {
+            Box::new(all_v6)
+        } else {
+            Box::new(ipv4)
+        };
+        let Some(vip) = free.find(|vip| !used.contains(vip)) else {
+            continue;
+        };
         vips.push(vip);
         stand_ins.push(vip);
         placeholders.push(Note::new(
             service.line,
-            format_args!("`vips`: replace {vip} with the address whose packets get the firewall mark {mark}"),
+            format_args!(
+                "`vips`: replace {vip} with the address whose packets get the firewall mark {mark}"
+            ),
         ));
     }
     stand_ins
@@ -378,15 +468,19 @@ fn vip_for_marks(
 
 /// Adds a note for each virtual service address that is not among the `named` VIPs. Does nothing if the file lists no
 /// VIPs.
-fn note_unlisted_vips(services: &[VirtualService], mut named: HashSet<IpAddr>, placeholders: &mut Vec<Note>) {
+fn note_unlisted_vips(
+    services: &[VirtualService],
+    mut named: HashSet<IpAddr>,
+    placeholders: &mut Vec<Note>,
+) {
     if named.is_empty() {
         return;
     }
     for service in services {
         if let Some(address) = address_of(service).filter(|address| named.insert(*address)) {
             let what = format_args!(
-                "`vips`: {address} is not in any `virtual_ipaddress`, but onemac will manage it as a VIP. Remove it from the hosts' \
-                 interfaces, or from `vips`"
+                "`vips`: {address} is not in any `virtual_ipaddress`, but onemac will manage it \
+                 as a VIP. Remove it from the hosts' interfaces, or from `vips`"
             );
             placeholders.push(Note::new(service.line, what));
         }

@@ -36,7 +36,8 @@ impl GlobalSettings {
     pub(crate) fn tolerate_pause(&mut self, pause: Duration, line: usize, lost: &mut Vec<Note>) {
         if pause > LEASE_MAX {
             let what = format_args!(
-                "keepalived waits {} s for a silent master, but `timing.lease` is limited to {} s, so onemac fails over sooner",
+                "keepalived waits {} s for a silent master, but `timing.lease` is limited to {} \
+                 s, so onemac fails over sooner",
                 pause.as_secs(),
                 LEASE_MAX.as_secs()
             );
@@ -65,10 +66,14 @@ impl GlobalSettings {
                     .map_err(|_| format!("the sync ID `{text}` must be a number from 0 to 255"))?,
             ),
         };
-        let sync = ConnectionSync { interface: interface.to_owned(), id: id.unwrap_or(ID) };
+        let sync = ConnectionSync {
+            interface: interface.to_owned(),
+            id: id.unwrap_or(ID),
+        };
         if let Some((first, _)) = self.sync.as_ref().filter(|(_, first)| *first != sync) {
             return Err(format!(
-                "the sync interface or ID differs from the one on line {first}, which is used instead"
+                "the sync interface or ID differs from the one on line {first}, which is used \
+                 instead"
             ));
         }
         self.without_id = id.is_none();
@@ -88,18 +93,29 @@ impl GlobalSettings {
         lost: &mut Vec<Note>,
     ) {
         let (_, timeouts) = self.timeouts.get_or_insert((line, IpvsTimeouts::default()));
-        let places = [(&mut timeouts.tcp, tcp), (&mut timeouts.tcpfin, tcpfin), (&mut timeouts.udp, udp)];
+        let places = [
+            (&mut timeouts.tcp, tcp),
+            (&mut timeouts.tcpfin, tcpfin),
+            (&mut timeouts.udp, udp),
+        ];
         for (timeout, seconds) in places {
-            let Some(seconds) = seconds.filter(|seconds| *seconds > 0) else { continue };
+            let Some(seconds) = seconds.filter(|seconds| *seconds > 0) else {
+                continue;
+            };
             if seconds > TIMEOUT_MAX {
                 lost.push(Note::new(
                     line,
-                    format_args!("the timeout of {seconds} s is reduced to the maximum of {TIMEOUT_MAX} s"),
+                    format_args!(
+                        "the timeout of {seconds} s is reduced to the maximum of {TIMEOUT_MAX} s"
+                    ),
                 ));
             }
             *timeout = Some(Duration::from_secs(seconds.min(TIMEOUT_MAX)));
         }
-        self.timeouts = self.timeouts.take().filter(|(_, timeouts)| *timeouts != IpvsTimeouts::default());
+        self.timeouts = self
+            .timeouts
+            .take()
+            .filter(|(_, timeouts)| *timeouts != IpvsTimeouts::default());
     }
 
     /// Drops the IPVS-only settings if no service uses IPVS. With nftables, every director picks the same server
@@ -110,16 +126,19 @@ impl GlobalSettings {
         placeholders: &mut Vec<Note>,
         lost: &mut Vec<Note>,
     ) {
-        let mut backends = services.iter().filter_map(|service| service.backends.as_ref());
+        let mut backends = services
+            .iter()
+            .filter_map(|service| service.backends.as_ref());
         if !backends.any(|backends| backends.effective_engine() == Engine::Ipvs) {
             self.sync = None;
             lost.extend(self.timeouts.take().map(|(line, _)| {
-                let what = "the timeouts for IPVS do not apply, because nftables forwards these services. Set \
-                            `net.netfilter.nf_conntrack_tcp_timeout_*` instead";
+                let what = "the timeouts for IPVS do not apply, because nftables forwards these \
+                            services. Set `net.netfilter.nf_conntrack_tcp_timeout_*` instead";
                 Note::new(line, what)
             }));
         }
-        if let Some((line, ConnectionSync { interface, id })) = self.sync.as_ref().filter(|_| self.without_id)
+        if let Some((line, ConnectionSync { interface, id })) =
+            self.sync.as_ref().filter(|_| self.without_id)
         {
             let what = format_args!(
                 "`sync`: replace the ID {id} with one that no other cluster on {interface} uses"
@@ -132,8 +151,8 @@ impl GlobalSettings {
         let (default, mut comments, mut keys) = (Timing::default(), String::new(), Vec::new());
         // A pause may begin just before a heartbeat is due.
         let heartbeat_ms = default.heartbeat.as_millis();
-        let lease_ms =
-            (self.pause.as_millis().next_multiple_of(heartbeat_ms) + heartbeat_ms).min(LEASE_MAX.as_millis());
+        let lease_ms = (self.pause.as_millis().next_multiple_of(heartbeat_ms) + heartbeat_ms)
+            .min(LEASE_MAX.as_millis());
         if lease_ms > default.lease.as_millis() {
             comments += &format!(
                 "# keepalived waits {:.1} s for a silent master, and this lease rides out the same pauses. To fail over in under a\n\
@@ -143,10 +162,15 @@ impl GlobalSettings {
             keys.push(format!("lease: {lease_ms}ms"));
         }
         if self.cuts_sessions {
-            comments += "# `drain_timeout` moves forwarded sessions as soon as the check fails, as keepalived does.\n";
+            comments += "# `drain_timeout` moves forwarded sessions as soon as the check fails, \
+                         as keepalived does.\n";
             keys.push("drain_timeout: 0s".into());
         }
-        if keys.is_empty() { String::new() } else { format!("{comments}timing: {{ {} }}\n", keys.join(", ")) }
+        if keys.is_empty() {
+            String::new()
+        } else {
+            format!("{comments}timing: {{ {} }}\n", keys.join(", "))
+        }
     }
 
     /// Formats the settings as lines of the config file.
@@ -154,7 +178,8 @@ impl GlobalSettings {
         let mut yaml = String::from(if self.router { "router: true\n" } else { "" });
         if let Some(link) = self.link {
             if link == Link::Relay {
-                yaml += "# As with keepalived, one host answers ARP with its own MAC address, so the switch need not flood.\n";
+                yaml += "# As with keepalived, one host answers ARP with its own MAC address, so \
+                         the switch need not flood.\n";
             }
             yaml += &format!("link: {link}\n");
         }
@@ -164,9 +189,13 @@ impl GlobalSettings {
         }
         if let Some((_, IpvsTimeouts { tcp, tcpfin, udp })) = &self.timeouts {
             let named = [("tcp", tcp), ("tcpfin", tcpfin), ("udp", udp)];
-            let named =
-                named.iter().filter_map(|(key, timeout)| Some(format!("{key}: {}s", (**timeout)?.as_secs())));
-            yaml += &format!("ipvs_timeouts: {{ {} }}\n", named.collect::<Vec<_>>().join(", "));
+            let named = named
+                .iter()
+                .filter_map(|(key, timeout)| Some(format!("{key}: {}s", (**timeout)?.as_secs())));
+            yaml += &format!(
+                "ipvs_timeouts: {{ {} }}\n",
+                named.collect::<Vec<_>>().join(", ")
+            );
         }
         yaml
     }

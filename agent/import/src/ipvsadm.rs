@@ -39,7 +39,10 @@ pub fn ipvsadm(text: &str) -> Result<Imported, ImportErrors> {
     let reason = || format!("the input has more than {MAX_LINES} lines");
     limits::ensure(text.lines().count() <= MAX_LINES, MAX_LINES + 1, reason)?;
     let mut table = Table::default();
-    let mut lines = text.lines().enumerate().map(|(index, line)| (index + 1, line));
+    let mut lines = text
+        .lines()
+        .enumerate()
+        .map(|(index, line)| (index + 1, line));
     while let Some((number, line)) = lines.next() {
         let mut line = line.to_owned();
         while line.ends_with('\\') {
@@ -48,14 +51,23 @@ pub fn ipvsadm(text: &str) -> Result<Imported, ImportErrors> {
         }
         match commands(&line) {
             Ok(all) => all.iter().for_each(|words| table.take(number, words)),
-            Err(what) => table.lost.push(Note::new(number, format_args!("`{}`: {what}", line.trim()))),
+            Err(what) => table
+                .lost
+                .push(Note::new(number, format_args!("`{}`: {what}", line.trim()))),
         }
     }
-    let Table { services, general, mut lost, others, .. } = table;
+    let Table {
+        services,
+        general,
+        mut lost,
+        others,
+        ..
+    } = table;
     if let Some((line, count)) = others {
         let what = format_args!(
-            "commands other than ipvsadm are skipped ({count}, starting here). The agent configures the VIPs and forwarding \
-             itself; move anything else to the host's own configuration"
+            "commands other than ipvsadm are skipped ({count}, starting here). The agent \
+             configures the VIPs and forwarding itself; move anything else to the host's own \
+             configuration"
         );
         lost.push(Note::new(line, what));
     }
@@ -66,19 +78,33 @@ pub fn ipvsadm(text: &str) -> Result<Imported, ImportErrors> {
         return Err(ImportErrors(lost));
     }
     let services = services.into_values().collect();
-    assemble(Source { program: "ipvsadm", services, general, lost, ..Source::default() })
+    assemble(Source {
+        program: "ipvsadm",
+        services,
+        general,
+        lost,
+        ..Source::default()
+    })
 }
 
 /// If the input is not a plain list of commands, returns a note that explains how to get one.
 fn check_input_format(text: &str) -> Option<Note> {
-    let lines = || text.lines().enumerate().map(|(index, line)| (index + 1, line.trim()));
-    if let Some((line, _)) = lines().find(|(_, line)| line.starts_with("IP Virtual Server version")) {
-        let what = "this is the output of `ipvsadm -L`. Import the output of `ipvsadm-save -n` instead";
+    let lines = || {
+        text.lines()
+            .enumerate()
+            .map(|(index, line)| (index + 1, line.trim()))
+    };
+    if let Some((line, _)) = lines().find(|(_, line)| line.starts_with("IP Virtual Server version"))
+    {
+        let what =
+            "this is the output of `ipvsadm -L`. Import the output of `ipvsadm-save -n` instead";
         return Some(Note::new(line, what));
     }
     let names = |line: &str| {
         let mut behind = line.split('$').skip(1);
-        behind.any(|rest| rest.starts_with(|c: char| c.is_ascii_alphanumeric() || "_{(@*?".contains(c)))
+        behind.any(|rest| {
+            rest.starts_with(|c: char| c.is_ascii_alphanumeric() || "_{(@*?".contains(c))
+        })
     };
     let (line, _) =
         lines().find(|(_, line)| !line.starts_with('#') && (names(line) || line.contains('`')))?;
@@ -106,7 +132,9 @@ struct Services {
 
 impl Services {
     fn get(&mut self, target: Target) -> Option<&mut VirtualService> {
-        self.places.get(&target).and_then(|place| self.all.get_mut(*place)?.as_mut())
+        self.places
+            .get(&target)
+            .and_then(|place| self.all.get_mut(*place)?.as_mut())
     }
 
     fn add(&mut self, service: VirtualService) {
@@ -134,16 +162,23 @@ impl Table {
     fn take(&mut self, number: usize, words: &[String]) {
         // In scripts, the arguments follow the name `ipvsadm`, which may itself follow a wrapper such as `sudo`.
         let is = |word: &String, name: &str| word.rsplit('/').next() == Some(name);
-        let start = words.iter().position(|word| is(word, "ipvsadm")).map(|at| at + 1);
+        let start = words
+            .iter()
+            .position(|word| is(word, "ipvsadm"))
+            .map(|at| at + 1);
         let is_bare = words.first().is_some_and(|word| word.starts_with('-'));
         // A command such as `chkconfig ipvsadm on` mentions ipvsadm without running it.
-        let is_named =
-            |at: usize| words.get(at).is_some_and(|word| word.starts_with(|c: char| c.is_ascii_alphabetic()));
+        let is_named = |at: usize| {
+            words
+                .get(at)
+                .is_some_and(|word| word.starts_with(|c: char| c.is_ascii_alphabetic()))
+        };
         let words = match start.filter(|start| !is_named(*start)) {
             Some(start) => &words[start..],
             None if is_bare => words,
             None if words.iter().any(|word| is(word, "ipvsadm-restore")) => {
-                let what = "this command reads the table from another file. Import that file instead";
+                let what =
+                    "this command reads the table from another file. Import that file instead";
                 return self.lost.push(Note::new(number, what));
             }
             None => {
@@ -157,15 +192,21 @@ impl Table {
         let done = Arguments::parse(words).and_then(|arguments| self.execute(number, &arguments));
         if let Err(what) = done {
             let text = words.join(" ");
-            self.lost.push(Note::new(number, format_args!("`{text}`: {what}")));
+            self.lost
+                .push(Note::new(number, format_args!("`{text}`: {what}")));
         }
     }
 
     fn execute(&mut self, number: usize, arguments: &Arguments) -> Result<(), String> {
-        let own = ["t", "u", "f", "sctp-service"].iter().find_map(|option| arguments.value(option));
+        let own = ["t", "u", "f", "sctp-service"]
+            .iter()
+            .find_map(|option| arguments.value(option));
         let own = own.unwrap_or_default().to_owned();
         match arguments.command {
-            Command::AddServer | Command::EditServer | Command::DeleteServer | Command::EditService
+            Command::AddServer
+            | Command::EditServer
+            | Command::DeleteServer
+            | Command::EditService
                 if self.refused.contains(&own) =>
             {
                 return Ok(());
@@ -181,7 +222,10 @@ impl Table {
                 let edited = service(number, arguments)?;
                 self.persistence_engine(number, arguments);
                 let old = self.known(edited.target)?;
-                *old = VirtualService { servers: std::mem::take(&mut old.servers), ..edited };
+                *old = VirtualService {
+                    servers: std::mem::take(&mut old.servers),
+                    ..edited
+                };
             }
             Command::DeleteService => {
                 let target = target(arguments)?;
@@ -197,8 +241,12 @@ impl Table {
                 let servers = &mut self.known(target)?.servers;
                 let there = servers.iter().position(|other| same(other, &server));
                 match (there, arguments.command) {
-                    (Some(_), Command::AddServer) => return Err("this real server was already added".into()),
-                    (None, Command::EditServer) => return Err("there is no such real server to edit".into()),
+                    (Some(_), Command::AddServer) => {
+                        return Err("this real server was already added".into());
+                    }
+                    (None, Command::EditServer) => {
+                        return Err("there is no such real server to edit".into());
+                    }
                     (Some(there), _) => servers[there] = server,
                     (None, _) => servers.push(server),
                 }
@@ -214,14 +262,20 @@ impl Table {
                 let seconds: Vec<Option<u64>> = seconds.collect();
                 let [Some(_), Some(_), Some(_)] = seconds[..] else {
                     return Err(
-                        "--set takes three numbers: the tcp, tcpfin and udp timeouts in seconds".into()
+                        "--set takes three numbers: the tcp, tcpfin and udp timeouts in seconds"
+                            .into(),
                     );
                 };
-                self.general.set_timeouts(number, [seconds[0], seconds[1], seconds[2]], &mut self.lost);
+                self.general.set_timeouts(
+                    number,
+                    [seconds[0], seconds[1], seconds[2]],
+                    &mut self.lost,
+                );
             }
             Command::StartDaemon => {
                 let interface = arguments.value("mcast-interface").unwrap_or("eth0");
-                self.general.enable_sync(number, interface, arguments.value("syncid"))?;
+                self.general
+                    .enable_sync(number, interface, arguments.value("syncid"))?;
                 let others = ["mcast-group", "mcast-port", "mcast-ttl", "sync-maxlen"];
                 for other in others.into_iter().filter(|other| arguments.has(other)) {
                     self.lost.push(Note::new(
@@ -233,7 +287,10 @@ impl Table {
             // onemac runs either both sync daemons or neither.
             Command::StopDaemon => self.general.disable_sync(),
             Command::Restore => {
-                return Err("this command reads the table from another file. Import that file instead".into());
+                return Err(
+                    "this command reads the table from another file. Import that file instead"
+                        .into(),
+                );
             }
             Command::Other => {}
         }
@@ -267,7 +324,8 @@ impl Table {
     fn persistence_engine(&mut self, number: usize, arguments: &Arguments) {
         if let Some(engine) = arguments.value("pe") {
             let what = format_args!(
-                "the persistence engine `{engine}` is not supported; persistence uses the client's IP address"
+                "the persistence engine `{engine}` is not supported; persistence uses the \
+                 client's IP address"
             );
             self.lost.push(Note::new(number, what));
         }
@@ -283,7 +341,10 @@ fn target(arguments: &Arguments) -> Result<Target, String> {
         let mark: u32 = mark.parse().ok().filter(|mark| *mark > 0).ok_or_else(|| {
             format!("`{mark}` is not a valid firewall mark; expected a positive whole number")
         })?;
-        return Ok(Target::Mark { mark, ipv6: arguments.has("6") });
+        return Ok(Target::Mark {
+            mark,
+            ipv6: arguments.has("6"),
+        });
     }
     let (protocol, text) = match (arguments.value("t"), arguments.value("u")) {
         (Some(text), _) => (Protocol::Tcp, text),
@@ -291,7 +352,11 @@ fn target(arguments: &Arguments) -> Result<Target, String> {
         _ => return Err("the virtual service is missing: -t, -u or -f".into()),
     };
     let (address, port) = endpoint(text)?;
-    Ok(Target::Address { protocol, address, port: port.unwrap_or(0) })
+    Ok(Target::Address {
+        protocol,
+        address,
+        port: port.unwrap_or(0),
+    })
 }
 
 fn service(number: usize, arguments: &Arguments) -> Result<VirtualService, String> {
@@ -303,13 +368,20 @@ fn service(number: usize, arguments: &Arguments) -> Result<VirtualService, Strin
     if arguments.has("o") {
         service.flags.push(flag("ops")?);
     }
-    for name in arguments.value("b").into_iter().flat_map(|flags| flags.split(',')) {
+    for name in arguments
+        .value("b")
+        .into_iter()
+        .flat_map(|flags| flags.split(','))
+    {
         service.flags.push(flag(name)?);
     }
     if arguments.has("p") {
-        let seconds = arguments.value("p").map_or(Ok(PERSISTENCE_SECONDS), |text| {
-            text.parse().map_err(|_| format!("`{text}` is not a timeout in seconds"))
-        })?;
+        let seconds = arguments
+            .value("p")
+            .map_or(Ok(PERSISTENCE_SECONDS), |text| {
+                text.parse()
+                    .map_err(|_| format!("`{text}` is not a timeout in seconds"))
+            })?;
         service.persistence = Some(Duration::from_secs(seconds));
     }
     if let Some(mask) = arguments.value("M") {
@@ -322,7 +394,11 @@ fn service(number: usize, arguments: &Arguments) -> Result<VirtualService, Strin
 }
 
 fn server(number: usize, arguments: &Arguments) -> Result<RealServer, String> {
-    let (address, port) = endpoint(arguments.value("r").ok_or("the real server is missing: -r")?)?;
+    let (address, port) = endpoint(
+        arguments
+            .value("r")
+            .ok_or("the real server is missing: -r")?,
+    )?;
     let method = match (arguments.has("m"), arguments.has("i")) {
         (true, false) => Method::Nat,
         (false, true) => Method::Tunnel,
@@ -330,11 +406,16 @@ fn server(number: usize, arguments: &Arguments) -> Result<RealServer, String> {
         (false, false) => Method::Direct,
     };
     let number_of = |option: &str, default: u32| match arguments.value(option) {
-        Some(text) => text.parse().map_err(|_| format!("`{text}` is not a whole number")),
+        Some(text) => text
+            .parse()
+            .map_err(|_| format!("`{text}` is not a whole number")),
         None => Ok(default),
     };
     let mut server = RealServer::new(number, address, port, method);
-    if let Some(kind) = arguments.value("tun-type").filter(|_| method == Method::Tunnel) {
+    if let Some(kind) = arguments
+        .value("tun-type")
+        .filter(|_| method == Method::Tunnel)
+    {
         server.tunnel = tunnel(kind, arguments.value("tun-port"))?;
     }
     server.weight = number_of("w", 1)?;
@@ -350,18 +431,22 @@ fn endpoint(text: &str) -> Result<(IpAddr, Option<u16>), String> {
     }
     let (address, port) = match text.strip_prefix('[').and_then(|text| text.split_once(']')) {
         Some((address, port)) => (address, port.strip_prefix(':')),
-        None => text.rsplit_once(':').map_or((text, None), |(address, port)| (address, Some(port))),
+        None => text
+            .rsplit_once(':')
+            .map_or((text, None), |(address, port)| (address, Some(port))),
     };
     let Ok(address) = address.parse() else {
         return Err(format!(
             "`{address}` is not an IP address. Save the table in numeric form with `ipvsadm -S -n`"
         ));
     };
-    let Some(port) = port else { return Ok((address, None)) };
+    let Some(port) = port else {
+        return Ok((address, None));
+    };
     match port.parse().ok().or_else(|| ports::port(port)) {
         Some(port) => Ok((address, Some(port))),
-        None => {
-            Err(format!("`{port}` is not a known port. Save the table in numeric form with `ipvsadm -S -n`"))
-        }
+        None => Err(format!(
+            "`{port}` is not a known port. Save the table in numeric form with `ipvsadm -S -n`"
+        )),
     }
 }

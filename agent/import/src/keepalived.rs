@@ -81,7 +81,14 @@ pub struct Options<'a> {
 ///
 /// Returns the reasons if nothing in the file can be converted.
 pub fn keepalived(text: &str) -> Result<Imported, ImportErrors> {
-    keepalived_cluster(&[ConfigFile { name: None, text, directory: None }], Options::default())
+    keepalived_cluster(
+        &[ConfigFile {
+            name: None,
+            text,
+            directory: None,
+        }],
+        Options::default(),
+    )
 }
 
 /// Imports the files of a cluster's nodes together. Line numbers in notes continue from one file to the next.
@@ -89,10 +96,17 @@ pub fn keepalived(text: &str) -> Result<Imported, ImportErrors> {
 /// # Errors
 ///
 /// Returns an error if nothing in the files can be converted, or if no VIP is on the chosen interface.
-pub fn keepalived_cluster(files: &[ConfigFile<'_>], options: Options<'_>) -> Result<Imported, ImportErrors> {
-    if let Some(line) = files.iter().flat_map(|file| file.text.lines()).position(has_template_syntax) {
-        let what =
-            "this is a template with unresolved variables. Import the rendered file from a node instead";
+pub fn keepalived_cluster(
+    files: &[ConfigFile<'_>],
+    options: Options<'_>,
+) -> Result<Imported, ImportErrors> {
+    if let Some(line) = files
+        .iter()
+        .flat_map(|file| file.text.lines())
+        .position(has_template_syntax)
+    {
+        let what = "this is a template with unresolved variables. Import the rendered file from a \
+                    node instead";
         return Err(ImportErrors::one(Note::new(line + 1, what)));
     }
     let mut source = cluster::combine(nodes::read(files, options.find_file)?, options)?;
@@ -114,19 +128,33 @@ fn read_node(
 ) -> Result<Node, ImportErrors> {
     let mut lost = Vec::new();
     let lines = expand::expand(text, offset, host, &mut lost, usage)?;
-    let file = Statement { block: syntax::parse(lines, &mut lost)?, ..Statement::default() };
+    let file = Statement {
+        block: syntax::parse(lines, &mut lost)?,
+        ..Statement::default()
+    };
     let statements = &file.block;
-    let excess = file.all("vrrp_instance").nth(MAX_INSTANCES).map(|instance| instance.line);
+    let excess = file
+        .all("vrrp_instance")
+        .nth(MAX_INSTANCES)
+        .map(|instance| instance.line);
     limits::ensure(excess.is_none(), excess.unwrap_or_default(), || {
         format!("a node has more than {MAX_INSTANCES} VRRP instances")
     })?;
     // keepalived uses the first block with a given name.
     let named = |keyword: &'static str| {
-        let all = statements.iter().rev().filter(move |statement| statement.keyword() == keyword);
-        all.filter_map(|statement| Some((statement.value()?, statement))).collect::<HashMap<_, _>>()
+        let all = statements
+            .iter()
+            .rev()
+            .filter(move |statement| statement.keyword() == keyword);
+        all.filter_map(|statement| Some((statement.value()?, statement)))
+            .collect::<HashMap<_, _>>()
     };
     let mut reader = Reader {
-        source: Source { program: "keepalived", lost, ..Source::default() },
+        source: Source {
+            program: "keepalived",
+            lost,
+            ..Source::default()
+        },
         groups: named("virtual_server_group"),
         scripts: named("vrrp_script"),
         processes: named("vrrp_track_process"),
@@ -135,7 +163,10 @@ fn read_node(
         needs_drop_in: false,
         usage,
         reviewed: HashSet::new(),
-        sync_groups: statements.iter().filter(|statement| statement.keyword() == "vrrp_sync_group").collect(),
+        sync_groups: statements
+            .iter()
+            .filter(|statement| statement.keyword() == "vrrp_sync_group")
+            .collect(),
         members: named("vrrp_instance"),
         instances: Vec::new(),
         has_virtual_servers: !named("virtual_server").is_empty(),
@@ -148,10 +179,16 @@ fn read_node(
         client_certificate: None,
     };
     // Global settings are read first, wherever they are in the file.
-    for statement in statements.iter().filter(|statement| statement.keyword() == "global_defs") {
+    for statement in statements
+        .iter()
+        .filter(|statement| statement.keyword() == "global_defs")
+    {
         reader.global(statement, statements);
     }
-    for statement in statements.iter().filter(|statement| statement.keyword() == "SSL") {
+    for statement in statements
+        .iter()
+        .filter(|statement| statement.keyword() == "SSL")
+    {
         reader.ssl(statement);
     }
     reader.review(&["top"], &file);
@@ -165,14 +202,26 @@ fn read_node(
         }
         reader.usage.check_servers(statement.line)?;
     }
-    Ok(Node { name: host.map(str::to_owned), source: reader.source, instances: reader.instances })
+    Ok(Node {
+        name: host.map(str::to_owned),
+        source: reader.source,
+        instances: reader.instances,
+    })
 }
 
 /// Whether a line contains a Jinja, ERB, Go or shell template placeholder or directive.
 fn has_template_syntax(line: &str) -> bool {
-    let mut line = line.trim_start().split(" #").next().unwrap_or_default().to_owned();
+    let mut line = line
+        .trim_start()
+        .split(" #")
+        .next()
+        .unwrap_or_default()
+        .to_owned();
     // Commands may contain their own format strings, as in `docker inspect -f {{.State.Running}}`.
-    if ["script", "misc_path", "notify"].iter().any(|keyword| line.starts_with(keyword)) {
+    if ["script", "misc_path", "notify"]
+        .iter()
+        .any(|keyword| line.starts_with(keyword))
+    {
         line = line.replace("{{.", "").replace("{{ .", "");
     }
     !line.starts_with(['#', '!'])
@@ -181,7 +230,10 @@ fn has_template_syntax(line: &str) -> bool {
 
 /// Whether a line contains `${NAME:-DEFAULT}`.
 fn has_default(line: &str) -> bool {
-    let mut names = line.split("${").skip(1).filter_map(|rest| rest.split('}').next());
+    let mut names = line
+        .split("${")
+        .skip(1)
+        .filter_map(|rest| rest.split('}').next());
     names.any(|name| name.contains(":-"))
 }
 
@@ -238,7 +290,9 @@ impl Reader<'_> {
 
     /// Returns the parsed value, or adds a note and returns `None` if it is invalid.
     fn read<T>(&mut self, statement: &Statement, value: Result<T, String>) -> Option<T> {
-        value.map_err(|what| self.report_unsupported(statement, what)).ok()
+        value
+            .map_err(|what| self.report_unsupported(statement, what))
+            .ok()
     }
 
     /// Adds notes for the statements in a block that onemac has no equivalent for. `kinds` names the keyword groups
@@ -249,7 +303,8 @@ impl Reader<'_> {
             if syntax::is_include(keyword) {
                 let file = statement.value().unwrap_or_default();
                 let what = format_args!(
-                    "cannot read the included file {file}. Copy it to this machine, or paste its contents here"
+                    "cannot read the included file {file}. Copy it to this machine, or paste its \
+                     contents here"
                 );
                 self.report_unsupported(statement, what);
                 continue;
@@ -258,7 +313,9 @@ impl Reader<'_> {
                 // The value is left out, because it could be a misplaced password.
                 None => self.report_ignored(
                     statement,
-                    format_args!("`{keyword}`: unknown keyword in this block; keepalived ignores it too"),
+                    format_args!(
+                        "`{keyword}`: unknown keyword in this block; keepalived ignores it too"
+                    ),
                 ),
                 Some(Handling::Unsupported(instead)) if !is_off(statement) => {
                     self.report_unsupported(
@@ -276,19 +333,25 @@ impl Reader<'_> {
     /// Adds a note about extra words after a setting's value. keepalived ignores them, but the author probably expected
     /// them to have an effect.
     fn one_value(&mut self, statement: &Statement) {
-        const SETTINGS: &str = "delay_loop lb_algo lvs_sched persistence_timeout persistence_granularity protocol quorum \
-                                hysteresis weight uthreshold lthreshold retry nb_get_retry delay_before_retry connect_timeout \
-                                connect_port connect_ip virtualhost path digest misc_timeout interface state priority \
-                                virtual_router_id advert_int preempt_delay unicast_src_ip interval timeout rise fall";
-        const LISTS: &str = "virtual_ipaddress virtual_ipaddress_excluded unicast_peer track_script track_interface track_process group";
+        const SETTINGS: &str = "delay_loop lb_algo lvs_sched persistence_timeout \
+                                persistence_granularity protocol quorum hysteresis weight \
+                                uthreshold lthreshold retry nb_get_retry delay_before_retry \
+                                connect_timeout connect_port connect_ip virtualhost path digest \
+                                misc_timeout interface state priority virtual_router_id \
+                                advert_int preempt_delay unicast_src_ip interval timeout rise fall";
+        const LISTS: &str = "virtual_ipaddress virtual_ipaddress_excluded unicast_peer \
+                             track_script track_interface track_process group";
         let keyword = statement.keyword();
         let is_in = |list: &str| list.split(' ').any(|known| known == keyword);
         let first = if is_in(LISTS) { 1 } else { 2 };
-        let Some(rest) = statement.words.get(first..).filter(|rest| !rest.is_empty()) else { return };
+        let Some(rest) = statement.words.get(first..).filter(|rest| !rest.is_empty()) else {
+            return;
+        };
         let what = match keyword {
             "weight" if matches!(rest, [word] if word.ends_with("reverse")) => return,
             "user" | "script_user" if rest[0].trim_start_matches(':') != statement.words[1] => {
-                "onemac runs a command with the primary group of its user. Make sure that this is sufficient"
+                "onemac runs a command with the primary group of its user. Make sure that this is \
+                 sufficient"
             }
             "script" | "misc_path" => {
                 "keepalived ignores unquoted arguments. Put the whole command in quotes"
@@ -315,7 +378,9 @@ impl Reader<'_> {
                 // `vrrp_iptables` without a chain turns the rules off.
                 "vrrp_iptables" => self.has_firewall_rules = statement.value().is_some(),
                 "vrrp_version" => self.version = statement.value().map(str::to_owned),
-                "vrrp_down_timer_adverts" => self.down_timer_adverts = statement.value().map(str::to_owned),
+                "vrrp_down_timer_adverts" => {
+                    self.down_timer_adverts = statement.value().map(str::to_owned)
+                }
                 "default_interface" => self.interface = statement.value().map(str::to_owned),
                 "script_user" => self.script_user = statement.value().map(str::to_owned),
                 // With this keyword, keepalived does not run commands as root by default.
@@ -328,8 +393,9 @@ impl Reader<'_> {
                 }
                 "lvs_timeouts" => {
                     let seconds = ["tcp", "tcpfin", "udp"].map(|name| {
-                        let value =
-                            word_after(statement, name).map(|text| number(Some(text), name)).transpose();
+                        let value = word_after(statement, name)
+                            .map(|text| number(Some(text), name))
+                            .transpose();
                         self.read(statement, value).flatten()
                     });
                     let Source { general, lost, .. } = &mut self.source;
@@ -343,32 +409,50 @@ impl Reader<'_> {
     /// Reads `lvs_sync_daemon INTERFACE [[inst] INSTANCE] [id ID] …`. The ID defaults to that of the VRRP instance.
     fn synchronise(&mut self, statement: &Statement, all: &[Statement]) -> Result<(), String> {
         const OPTIONS: [&str; 4] = ["maxlen", "port", "ttl", "group"];
-        let interface = statement.value().ok_or("`lvs_sync_daemon` needs an interface")?;
-        for option in OPTIONS.into_iter().filter(|option| word_after(statement, option).is_some()) {
+        let interface = statement
+            .value()
+            .ok_or("`lvs_sync_daemon` needs an interface")?;
+        for option in OPTIONS
+            .into_iter()
+            .filter(|option| word_after(statement, option).is_some())
+        {
             let what = format_args!(
-                "the `{option}` option of `lvs_sync_daemon` is not supported; the kernel's default is used"
+                "the `{option}` option of `lvs_sync_daemon` is not supported; the kernel's \
+                 default is used"
             );
             self.report_unsupported(statement, what);
         }
         let instance = word_after(statement, "inst").or(statement.word(2));
-        let is_it = |other: &&Statement| other.keyword() == "vrrp_instance" && other.value() == instance;
-        let of_instance =
-            all.iter().find(is_it).and_then(|instance| instance.get("virtual_router_id")?.value());
+        let is_it =
+            |other: &&Statement| other.keyword() == "vrrp_instance" && other.value() == instance;
+        let of_instance = all
+            .iter()
+            .find(is_it)
+            .and_then(|instance| instance.get("virtual_router_id")?.value());
         let id = word_after(statement, "id").or(of_instance);
-        self.source.general.enable_sync(statement.line, interface, id)
+        self.source
+            .general
+            .enable_sync(statement.line, interface, id)
     }
 }
 
 /// Returns the word that follows `name` in a statement.
 fn word_after<'a>(statement: &'a Statement, name: &str) -> Option<&'a str> {
-    let at = statement.words.iter().skip(1).position(|word| word == name)?;
+    let at = statement
+        .words
+        .iter()
+        .skip(1)
+        .position(|word| word == name)?;
     statement.word(at + 2)
 }
 
 /// Parses an integer that must fit in `T`.
 fn number<T: TryFrom<u64>>(text: Option<&str>, keyword: &str) -> Result<T, String> {
     let text = text.ok_or_else(|| format!("`{keyword}` needs a value"))?;
-    let number = text.parse::<u64>().ok().and_then(|number| T::try_from(number).ok());
+    let number = text
+        .parse::<u64>()
+        .ok()
+        .and_then(|number| T::try_from(number).ok());
     number.ok_or_else(|| {
         format!("`{keyword}`: `{text}` is not a whole number in the allowed range and is skipped")
     })

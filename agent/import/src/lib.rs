@@ -42,6 +42,10 @@ impl Imported {
     /// Returns the notes with their labels, the most important ones first.
     #[must_use]
     pub fn notes(&self) -> [(&'static str, &[Note]); 3] {
-        [("differs", &self.lost), ("unknown", &self.unknown), ("review", &self.placeholders)]
+        [
+            ("differs", &self.lost),
+            ("unknown", &self.unknown),
+            ("review", &self.placeholders),
+        ]
     }
 }

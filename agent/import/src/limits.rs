@@ -36,7 +36,8 @@ impl Usage {
         self.work_bytes += length + LINE_OVERHEAD_BYTES;
         ensure(self.work_bytes <= MAX_WORK_BYTES, number, || {
             format!(
-                "expanding the parameters, repetitions and `@` conditions up to this line takes more than {} MiB",
+                "expanding the parameters, repetitions and `@` conditions up to this line takes \
+                 more than {} MiB",
                 MAX_WORK_BYTES >> 20
             )
         })
@@ -45,9 +46,16 @@ impl Usage {
     /// Accounts for a line of the result.
     pub(crate) fn add_line(&mut self, number: usize, length: usize) -> Result<(), ImportErrors> {
         (self.lines, self.line_bytes) = (self.lines + 1, self.line_bytes + length);
-        ensure(self.lines <= MAX_LINES && self.line_bytes <= MAX_INPUT_BYTES, number, || {
-            format!("the input expands to more than {MAX_LINES} lines or {} MiB", MAX_INPUT_BYTES >> 20)
-        })
+        ensure(
+            self.lines <= MAX_LINES && self.line_bytes <= MAX_INPUT_BYTES,
+            number,
+            || {
+                format!(
+                    "the input expands to more than {MAX_LINES} lines or {} MiB",
+                    MAX_INPUT_BYTES >> 20
+                )
+            },
+        )
     }
 
     /// Accounts for virtual or real servers, and returns whether they are within the limit.
@@ -73,7 +81,9 @@ pub(crate) fn ensure(
     if is_within {
         return Ok(());
     }
-    let what =
-        format!("{}, which is the limit. Check that this is the right file, or import it in parts", reason());
+    let what = format!(
+        "{}, which is the limit. Check that this is the right file, or import it in parts",
+        reason()
+    );
     Err(ImportErrors::one(Note::new(line, what)))
 }

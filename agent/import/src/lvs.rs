@@ -9,7 +9,11 @@ use onemac_config::{Check, Flag, Keyword, Method, Netmask, Protocol, Scheduler, 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Target {
     /// An address and port. Port 0 matches every port that no other service uses.
-    Address { protocol: Protocol, address: IpAddr, port: u16 },
+    Address {
+        protocol: Protocol,
+        address: IpAddr,
+        port: u16,
+    },
     /// Packets that a firewall rule has marked.
     Mark { mark: u32, ipv6: bool },
 }
@@ -81,18 +85,37 @@ pub(crate) struct RealServer {
 impl RealServer {
     pub(crate) fn new(line: usize, address: IpAddr, port: Option<u16>, method: Method) -> Self {
         let tunnel = Tunnel::Ipip;
-        RealServer { line, address, port, method, tunnel, weight: 1, u_threshold: 0, l_threshold: 0 }
+        RealServer {
+            line,
+            address,
+            port,
+            method,
+            tunnel,
+            weight: 1,
+            u_threshold: 0,
+            l_threshold: 0,
+        }
     }
 }
 
 /// Parses a scheduler name. The error message lists the valid names.
 pub(crate) fn scheduler(name: &str) -> Result<Scheduler, String> {
-    word(name).ok_or_else(|| format!("`{name}` is not a scheduler; expected one of {}", words::<Scheduler>()))
+    word(name).ok_or_else(|| {
+        format!(
+            "`{name}` is not a scheduler; expected one of {}",
+            words::<Scheduler>()
+        )
+    })
 }
 
 /// Parses a flag name. The error message lists the valid names.
 pub(crate) fn flag(name: &str) -> Result<Flag, String> {
-    word(name).ok_or_else(|| format!("`{name}` is not a scheduler flag; expected one of {}", words::<Flag>()))
+    word(name).ok_or_else(|| {
+        format!(
+            "`{name}` is not a scheduler flag; expected one of {}",
+            words::<Flag>()
+        )
+    })
 }
 
 /// Parses a tunnel type, as named in ipvsadm and keepalived.
@@ -105,7 +128,9 @@ pub(crate) fn tunnel(kind: &str, port: Option<&str>) -> Result<Tunnel, String> {
             _ => Err(format!("`{port}` is not a valid tunnel port")),
         },
         ("gue", None) => Err("a tunnel of type gue needs a port".into()),
-        _ => Err(format!("`{kind}` is not a tunnel type; expected ipip, gue or gre")),
+        _ => Err(format!(
+            "`{kind}` is not a tunnel type; expected ipip, gue or gre"
+        )),
     }
 }
 
@@ -118,7 +143,11 @@ fn word<W: Keyword>(name: &str) -> Option<W> {
 }
 
 fn words<W: Keyword>() -> String {
-    W::ALL.iter().map(|word| word.as_str()).collect::<Vec<_>>().join(", ")
+    W::ALL
+        .iter()
+        .map(|word| word.as_str())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Parses a persistence netmask, which is a dotted mask for IPv4 or a prefix length for IPv6. Returns `None` if it
@@ -127,7 +156,9 @@ pub(crate) fn netmask(text: &str) -> Result<Option<Netmask>, String> {
     if let Ok(mask) = text.parse::<Ipv4Addr>() {
         let ones = mask.to_bits().leading_ones();
         if ones == 0 || ones + mask.to_bits().trailing_zeros() != 32 && ones != 32 {
-            return Err(format!("`{text}` is not a valid netmask, such as 255.255.255.0"));
+            return Err(format!(
+                "`{text}` is not a valid netmask, such as 255.255.255.0"
+            ));
         }
         let length = u8::try_from(ones).unwrap_or(32);
         return Ok((length != 32).then_some(Netmask::V4(length)));
@@ -136,7 +167,8 @@ pub(crate) fn netmask(text: &str) -> Result<Option<Netmask>, String> {
         Ok(128) => Ok(None),
         Ok(length @ 1..128) => Ok(Some(Netmask::V6(length))),
         _ => Err(format!(
-            "`{text}` is not a valid netmask. Use the form 255.255.255.0 for IPv4, or a prefix length for IPv6"
+            "`{text}` is not a valid netmask. Use the form 255.255.255.0 for IPv4, or a prefix \
+             length for IPv6"
         )),
     }
 }

@@ -13,11 +13,17 @@ pub struct Note {
 
 impl Note {
     pub(crate) fn new(line: usize, what: impl fmt::Display) -> Self {
-        Note { line: Some(line), what: what.to_string() }
+        Note {
+            line: Some(line),
+            what: what.to_string(),
+        }
     }
 
     pub(crate) fn general(what: impl fmt::Display) -> Self {
-        Note { line: None, what: what.to_string() }
+        Note {
+            line: None,
+            what: what.to_string(),
+        }
     }
 
     /// Formats the note as `FILE:LINE: what`, like a compiler diagnostic.
@@ -42,6 +48,10 @@ impl ImportErrors {
     /// Formats the errors, one per line.
     #[must_use]
     pub fn at(&self, file: &str) -> String {
-        self.0.iter().map(|note| note.at(file)).collect::<Vec<_>>().join("\n")
+        self.0
+            .iter()
+            .map(|note| note.at(file))
+            .collect::<Vec<_>>()
+            .join("\n")
     }
 }

@@ -55,13 +55,20 @@ const KNOWN: [(&str, u16); 46] = [
 
 /// Looks up a port by name.
 pub(crate) fn port(name: &str) -> Option<u16> {
-    KNOWN.iter().find(|(known, _)| *known == name).map(|(_, port)| *port)
+    KNOWN
+        .iter()
+        .find(|(known, _)| *known == name)
+        .map(|(_, port)| *port)
 }
 
 /// Returns a name for a service on this port.
 pub(crate) fn service_name(port: u16, protocols: &[Protocol]) -> String {
     if let Some((name, _)) = KNOWN.iter().find(|(_, known)| *known == port) {
-        return if *name == "domain" { "dns".to_owned() } else { (*name).to_owned() };
+        return if *name == "domain" {
+            "dns".to_owned()
+        } else {
+            (*name).to_owned()
+        };
     }
     let protocol = protocols.first().copied().unwrap_or(Protocol::Tcp);
     format!("{protocol}-{port}")

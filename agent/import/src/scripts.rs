@@ -12,8 +12,8 @@ use std::path::Path;
 use servers::Servers;
 
 /// The command that turns on the systemd drop-in for scripts.
-pub const INSTALL_DROP_IN: &str =
-    "install -D -m 644 /usr/share/onemac/scripts.conf /etc/systemd/system/onemac.service.d/scripts.conf";
+pub const INSTALL_DROP_IN: &str = "install -D -m 644 /usr/share/onemac/scripts.conf \
+                                   /etc/systemd/system/onemac.service.d/scripts.conf";
 /// The file that [`INSTALL_DROP_IN`] creates.
 pub(crate) const INSTALLED_DROP_IN: &str = "/etc/systemd/system/onemac.service.d/scripts.conf";
 
@@ -21,18 +21,34 @@ pub(crate) const INSTALLED_DROP_IN: &str = "/etc/systemd/system/onemac.service.d
 pub const IS_ACTIVE: &str = "onemac status --check --service NAME";
 
 /// Directories of the distribution's own scripts, which are not read when another script calls them.
-const SYSTEM: [&str; 7] = ["/bin", "/sbin", "/lib", "/usr/bin", "/usr/sbin", "/usr/lib", "/etc/init.d"];
+const SYSTEM: [&str; 7] = [
+    "/bin",
+    "/sbin",
+    "/lib",
+    "/usr/bin",
+    "/usr/sbin",
+    "/usr/lib",
+    "/etc/init.d",
+];
 /// Programs that run the script named among their arguments.
-const INTERPRETERS: [&str; 9] = ["sh", "bash", "dash", "zsh", "python", "python3", "perl", "sudo", "timeout"];
+const INTERPRETERS: [&str; 9] = [
+    "sh", "bash", "dash", "zsh", "python", "python3", "perl", "sudo", "timeout",
+];
 /// Programs that fail or hang in the sandbox of the systemd unit.
 const RESTRICTED: [&str; 17] = [
-    "mail", "mailx", "sendmail", "mutt", "msmtp", "ssh", "scp", "rsync", "sudo", "su", "runuser", "lsof",
-    "fuser", "mount", "umount", "modprobe", "nohup",
+    "mail", "mailx", "sendmail", "mutt", "msmtp", "ssh", "scp", "rsync", "sudo", "su", "runuser",
+    "lsof", "fuser", "mount", "umount", "modprobe", "nohup",
 ];
 /// Directories that `ProtectHome=` and `PrivateTmp=` hide.
 const HIDDEN: [&str; 4] = ["/root", "/home", "/tmp", "/var/tmp"];
 /// Prefixes of the paths that a script can write to in the sandbox.
-const WRITABLE: [&str; 5] = ["/dev/", "/etc/onemac/", "/proc/sys/net/", "/run/onemac/", "/run/onemac@"];
+const WRITABLE: [&str; 5] = [
+    "/dev/",
+    "/etc/onemac/",
+    "/proc/sys/net/",
+    "/run/onemac/",
+    "/run/onemac@",
+];
 
 const MAX_FURTHER_FILES: usize = 16;
 const MAX_VARIABLES: usize = 16;
@@ -101,8 +117,16 @@ pub fn analyse(command: &[String], find: Option<impl Fn(&str) -> Option<File>>) 
         .join("\n")
         .replace("=\"", "=")
         .replace("='", "=");
-    let lines = || text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
-    let commands = || lines().flat_map(simple_commands).filter(|words| !is_message(words));
+    let lines = || {
+        text.lines()
+            .map(str::trim)
+            .filter(|line| !line.starts_with('#'))
+    };
+    let commands = || {
+        lines()
+            .flat_map(simple_commands)
+            .filter(|words| !is_message(words))
+    };
     let names = names_of_keepalived(commands().flatten());
     let code = lines().collect::<Vec<_>>().join("\n");
     Analysis {
@@ -122,28 +146,46 @@ pub fn analyse(command: &[String], find: Option<impl Fn(&str) -> Option<File>>) 
 /// Returns the command that `env` runs, or the whole command if `env` has options.
 #[must_use]
 pub fn without_env(command: &[String]) -> &[String] {
-    let Some(rest) = command.strip_prefix(&["/usr/bin/env".to_owned()]) else { return command };
-    let program = rest.iter().position(|word| word.starts_with('-') || !word.contains('='));
-    program.filter(|index| !rest[*index].starts_with('-')).map_or(command, |index| &rest[index..])
+    let Some(rest) = command.strip_prefix(&["/usr/bin/env".to_owned()]) else {
+        return command;
+    };
+    let program = rest
+        .iter()
+        .position(|word| word.starts_with('-') || !word.contains('='));
+    program
+        .filter(|index| !rest[*index].starts_with('-'))
+        .map_or(command, |index| &rest[index..])
 }
 
 /// Returns the text of the script that a command runs, which is empty for a binary.
-fn read_script(command: &[String], find: impl Fn(&str) -> Option<File>) -> Result<String, CannotRun> {
-    let Some((program, arguments)) = command.split_first() else { return Ok(String::new()) };
+fn read_script(
+    command: &[String],
+    find: impl Fn(&str) -> Option<File>,
+) -> Result<String, CannotRun> {
+    let Some((program, arguments)) = command.split_first() else {
+        return Ok(String::new());
+    };
     let require = |path: &str| find(path).ok_or_else(|| CannotRun::Missing(path.to_owned()));
     let file = require(program)?;
     if !file.is_executable {
         return Err(CannotRun::NotExecutable(program.clone()));
     }
     if INTERPRETERS.contains(&base_name(program)) {
-        let script =
-            arguments.iter().find(|word| !word.starts_with(|c: char| c == '-' || c.is_ascii_digit()));
+        let script = arguments
+            .iter()
+            .find(|word| !word.starts_with(|c: char| c == '-' || c.is_ascii_digit()));
         let script = script.and_then(|text| text.split([' ', ';', '|', '&', '>']).next());
         let script = script.filter(|path| path.starts_with('/') && !path.contains(['$', '*']));
-        return Ok(script.map(require).transpose()?.and_then(|file| file.text).unwrap_or_default());
+        return Ok(script
+            .map(require)
+            .transpose()?
+            .and_then(|file| file.text)
+            .unwrap_or_default());
     }
     let text = file.text.unwrap_or_default();
-    let interpreter = text.strip_prefix("#!").and_then(|rest| rest.lines().next()?.split_whitespace().next());
+    let interpreter = text
+        .strip_prefix("#!")
+        .and_then(|rest| rest.lines().next()?.split_whitespace().next());
     interpreter.map(require).transpose()?;
     Ok(text)
 }
@@ -160,8 +202,12 @@ fn simple_commands(line: &str) -> impl Iterator<Item = Vec<&str>> {
 
 /// Whether a command only prints its arguments.
 fn is_message(words: &[&str]) -> bool {
-    let program = words.iter().find(|word| !["then", "else", "do", "{"].contains(word));
-    program.is_some_and(|program| ["echo", "printf", "logger", "log", "print"].contains(&base_name(program)))
+    let program = words
+        .iter()
+        .find(|word| !["then", "else", "do", "{"].contains(word));
+    program.is_some_and(|program| {
+        ["echo", "printf", "logger", "log", "print"].contains(&base_name(program))
+    })
 }
 
 fn base_name(path: &str) -> &str {
@@ -171,19 +217,29 @@ fn base_name(path: &str) -> &str {
 /// Returns the text of the scripts that these lines source or call by their absolute paths.
 fn further_scripts(text: &str, find: impl Fn(&str) -> Option<File>) -> String {
     let (mut scripts, mut seen) = (String::new(), HashSet::new());
-    for words in text.lines().filter(|line| !line.trim_start().starts_with('#')).flat_map(simple_commands) {
-        for (before, path) in [""].iter().chain(&words).zip(&words).filter(|(_, word)| word.starts_with('/'))
+    for words in text
+        .lines()
+        .filter(|line| !line.trim_start().starts_with('#'))
+        .flat_map(simple_commands)
+    {
+        for (before, path) in [""]
+            .iter()
+            .chain(&words)
+            .zip(&words)
+            .filter(|(_, word)| word.starts_with('/'))
         {
             let is_sourced = [".", "source"].contains(before);
-            let is_in = |directories: &[&str]| directories.iter().any(|it| Path::new(path).starts_with(it));
+            let is_in =
+                |directories: &[&str]| directories.iter().any(|it| Path::new(path).starts_with(it));
             // Reading a file of the kernel may block.
             let is_skipped = is_in(&["/dev", "/proc", "/sys"]) || is_in(&SYSTEM) && !is_sourced;
             if is_skipped || seen.len() == MAX_FURTHER_FILES || !seen.insert(*path) {
                 continue;
             }
             let is_run = is_sourced || INTERPRETERS.contains(&base_name(before));
-            if let Some(text) =
-                find(path).filter(|file| is_run || file.is_executable).and_then(|file| file.text)
+            if let Some(text) = find(path)
+                .filter(|file| is_run || file.is_executable)
+                .and_then(|file| file.text)
             {
                 scripts.extend(["\n", &text]);
             }
@@ -194,7 +250,9 @@ fn further_scripts(text: &str, find: impl Fn(&str) -> Option<File>) -> String {
 
 /// Removes the quoted text that a line prints, which may look like commands.
 fn without_message(line: &str) -> String {
-    let message = ["echo \"", "logger \""].iter().find_map(|start| line.split_once(start));
+    let message = ["echo \"", "logger \""]
+        .iter()
+        .find_map(|start| line.split_once(start));
     match message.and_then(|(before, rest)| Some((before, rest.split_once('"')?))) {
         Some((before, (text, after))) if !text.contains("$(") => format!("{before}echo{after}"),
         _ => line.into(),
@@ -205,16 +263,24 @@ fn without_message(line: &str) -> String {
 fn names_of_keepalived<'a>(words: impl Iterator<Item = &'a str>) -> Vec<String> {
     const NAMES: [&str; 3] = ["keepalived", "keepalived.service", "keepalived.pid"];
     let assignments = words.filter_map(|word| word.split_once('='));
-    let variables = assignments.filter(|(_, value)| NAMES.contains(&base_name(value))).take(MAX_VARIABLES);
+    let variables = assignments
+        .filter(|(_, value)| NAMES.contains(&base_name(value)))
+        .take(MAX_VARIABLES);
     let variables = variables.flat_map(|(name, _)| [format!("${name}"), format!("${{{name}}}")]);
-    NAMES.map(String::from).into_iter().chain(variables).collect()
+    NAMES
+        .map(String::from)
+        .into_iter()
+        .chain(variables)
+        .collect()
 }
 
 fn controls_keepalived(words: &[&str], keepalived: &[String]) -> bool {
     let has = |names: &[&str]| words.iter().any(|word| names.contains(&base_name(word)));
     // Signal 0 only tests whether the process exists.
     let kills = has(&["kill", "killall", "pkill"]) && !has(&["-0"]);
-    words.iter().any(|word| keepalived.iter().any(|name| name == base_name(word)))
+    words
+        .iter()
+        .any(|word| keepalived.iter().any(|name| name == base_name(word)))
         && (kills || has(&["stop", "start", "restart"]))
 }
 
@@ -223,22 +289,32 @@ fn tests_keepalived(words: &[&str], keepalived: &[String]) -> bool {
     // `grep -v keepalived` only keeps a script in /etc/keepalived from finding itself.
     !words.contains(&"-v")
         && words.iter().any(|word| TESTS.contains(&base_name(word)))
-        && words.iter().any(|word| keepalived.iter().any(|name| name == base_name(word)))
+        && words
+            .iter()
+            .any(|word| keepalived.iter().any(|name| name == base_name(word)))
 }
 
 fn restricted_program(words: &[&str]) -> Option<String> {
-    let has_flag_p =
-        || words.iter().any(|word| word.starts_with('-') && !word.starts_with("--") && word.contains('p'));
+    let has_flag_p = || {
+        words
+            .iter()
+            .any(|word| word.starts_with('-') && !word.starts_with("--") && word.contains('p'))
+    };
     let mut programs = words.iter().enumerate().filter(|(index, _)| {
         let leads = |word: &&str| {
-            ["if", "then", "else", "do", "!", "{", "exec", "-c"].contains(word) || word.ends_with('$')
+            ["if", "then", "else", "do", "!", "{", "exec", "-c"].contains(word)
+                || word.ends_with('$')
         };
         *index == 0 || leads(&words[index - 1])
     });
     programs.find_map(|(index, word)| match base_name(word) {
         name if RESTRICTED.contains(&name) => Some(format!("runs `{name}`")),
         name @ ("ss" | "netstat") if has_flag_p() => Some(format!("runs `{name} -p`")),
-        "pidof" if words.get(index + 1).is_some_and(|path| path.starts_with('/')) => {
+        "pidof"
+            if words
+                .get(index + 1)
+                .is_some_and(|path| path.starts_with('/')) =>
+        {
             Some("runs `pidof` with a path".into())
         }
         _ => None,
@@ -247,13 +323,18 @@ fn restricted_program(words: &[&str]) -> Option<String> {
 
 fn restricted_file(line: &str) -> Option<String> {
     let mut paths = line.split(|c: char| c.is_whitespace() || "'\"=<>".contains(c));
-    if let Some(hidden) = paths.find_map(|path| HIDDEN.into_iter().find(|it| Path::new(path).starts_with(it)))
-    {
+    if let Some(hidden) = paths.find_map(|path| {
+        HIDDEN
+            .into_iter()
+            .find(|it| Path::new(path).starts_with(it))
+    }) {
         return Some(format!("uses {hidden}"));
     }
     let mut targets = line.split('>').skip(1).chain(line.split("tee ").skip(1));
     let is_file = |target: &str| {
-        let target = target.trim_start_matches("-a ").trim_start_matches([' ', '"']);
+        let target = target
+            .trim_start_matches("-a ")
+            .trim_start_matches([' ', '"']);
         target.starts_with(['/', '$']) && !WRITABLE.iter().any(|prefix| target.starts_with(prefix))
     };
     targets.any(is_file).then(|| "writes to a file".into())
@@ -264,7 +345,10 @@ mod tests {
     use super::*;
 
     fn line(text: &str) -> Analysis {
-        analyse(&["/bin/sh".into(), "-c".into(), text.into()], None::<FindFile>)
+        analyse(
+            &["/bin/sh".into(), "-c".into(), text.into()],
+            None::<FindFile>,
+        )
     }
 
     #[test]
@@ -293,7 +377,10 @@ mod tests {
     #[test]
     fn finds_what_the_sandbox_prevents() {
         for (text, expected) in [
-            ("true\necho up | /usr/bin/mail -s up root", Some("runs `mail`")),
+            (
+                "true\necho up | /usr/bin/mail -s up root",
+                Some("runs `mail`"),
+            ),
             ("n=$(ss -ltnp | grep -c nginx)", Some("runs `ss -p`")),
             ("pidof /usr/sbin/nginx", Some("runs `pidof` with a path")),
             ("date >> \"$LOG\"", Some("writes to a file")),
@@ -325,7 +412,10 @@ mod tests {
             ("ip addr add 192.0.2.9/24 dev eth1", false),
             ("ifconfig eth1 192.0.2.9 up", false),
             ("own=$(ip a | grep -v 127.0.0.1 | awk '{print $2}')", false),
-            ("onemac status --check || ip a show eth0 | grep -q $VIP", false),
+            (
+                "onemac status --check || ip a show eth0 | grep -q $VIP",
+                false,
+            ),
         ] {
             assert_eq!(line(text).searches_addresses, expected, "{text}");
         }
@@ -333,10 +423,17 @@ mod tests {
 
     #[test]
     fn finds_a_test_for_keepalived() {
-        for text in ["killall -0 keepalived", "ps ax | grep keepalived", "systemctl is-active keepalived"] {
+        for text in [
+            "killall -0 keepalived",
+            "ps ax | grep keepalived",
+            "systemctl is-active keepalived",
+        ] {
             assert!(line(text).tests_keepalived, "{text}");
         }
-        for text in ["ps ax | grep -v keepalived | grep nginx", "/etc/keepalived/web status"] {
+        for text in [
+            "ps ax | grep -v keepalived | grep nginx",
+            "/etc/keepalived/web status",
+        ] {
             assert!(!line(text).tests_keepalived, "{text}");
         }
     }
@@ -352,21 +449,37 @@ mod tests {
                 "/python2" => (true, Some("#!/usr/bin/python2\n")),
                 _ => return None,
             };
-            Some(File { is_executable, text: text.map(String::from) })
+            Some(File {
+                is_executable,
+                text: text.map(String::from),
+            })
         };
-        let of =
-            |command: &str| analyse(&command.split(' ').map(String::from).collect::<Vec<_>>(), Some(find));
-        assert!(of("/usr/bin/env bash /plain").controls_keepalived && of("/sources").controls_keepalived);
+        let of = |command: &str| {
+            analyse(
+                &command.split(' ').map(String::from).collect::<Vec<_>>(),
+                Some(find),
+            )
+        };
+        assert!(
+            of("/usr/bin/env bash /plain").controls_keepalived
+                && of("/sources").controls_keepalived
+        );
         assert!(of("/usr/bin/env A=1 bash /plain").controls_keepalived);
         assert!(of("/calls").controls_keepalived);
         assert_eq!(of("/usr/bin/env -i A=1 /sources").cannot_run, None);
-        assert_eq!(of("/plain").cannot_run, Some(CannotRun::NotExecutable("/plain".into())));
+        assert_eq!(
+            of("/plain").cannot_run,
+            Some(CannotRun::NotExecutable("/plain".into()))
+        );
         for (command, missing) in [
             ("/usr/bin/env killall", "killall"),
             ("/bin/sh /gone", "/gone"),
             ("/python2", "/usr/bin/python2"),
         ] {
-            assert_eq!(of(command).cannot_run, Some(CannotRun::Missing(missing.into())));
+            assert_eq!(
+                of(command).cannot_run,
+                Some(CannotRun::Missing(missing.into()))
+            );
         }
     }
 }

@@ -1,6 +1,6 @@
 use onemac_config::{
-    AllFailed, Backends, BytePattern, Check, CheckKind, ClusterConfig, Mode, Protocol, Quorum, ServerAddress,
-    Service,
+    AllFailed, Backends, BytePattern, Check, CheckKind, ClusterConfig, Mode, Protocol, Quorum,
+    ServerAddress, Service,
 };
 
 use crate::{ConfigFile, Imported, Options, ipvsadm, keepalived, keepalived_cluster};
@@ -16,33 +16,59 @@ mod tolerance;
 mod vrrp;
 
 fn faults(read: fn(&str) -> Result<Imported, crate::ImportErrors>, text: &str) -> String {
-    read(text).map(|imported| imported.yaml).unwrap_err().at("f")
+    read(text)
+        .map(|imported| imported.yaml)
+        .unwrap_err()
+        .at("f")
 }
 
 /// Parses an imported config after filling in the addresses that are unknown.
 fn parse(yaml: &str) -> ClusterConfig {
-    let fill = |(index, line): (usize, &str)| match line.split_once(onemac_config::GOSSIP_PLACEHOLDER) {
-        Some((head, rest)) => format!("{head}203.0.113.{index}:{}\n", rest.split_once(':').unwrap().1),
-        None => format!("{line}\n"),
-    };
-    let filled: String = yaml.lines().filter(|line| !line.starts_with('#')).enumerate().map(fill).collect();
+    let fill =
+        |(index, line): (usize, &str)| match line.split_once(onemac_config::GOSSIP_PLACEHOLDER) {
+            Some((head, rest)) => format!(
+                "{head}203.0.113.{index}:{}\n",
+                rest.split_once(':').unwrap().1
+            ),
+            None => format!("{line}\n"),
+        };
+    let filled: String = yaml
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .enumerate()
+        .map(fill)
+        .collect();
     onemac_config::parse("a", &filled).unwrap_or_else(|problems| panic!("{problems}\n{yaml}"))
 }
 
 /// Imports the text and returns the config, along with the notes about unconverted settings.
-fn read(read: fn(&str) -> Result<Imported, crate::ImportErrors>, text: &str) -> (ClusterConfig, String) {
+fn read(
+    read: fn(&str) -> Result<Imported, crate::ImportErrors>,
+    text: &str,
+) -> (ClusterConfig, String) {
     let Imported { yaml, lost, .. } =
         read(text).unwrap_or_else(|faults| panic!("{}\n{text}", faults.at("f")));
     let config = parse(&yaml);
     assert_eq!(config.ineffective_keys(), []);
-    (config, lost.iter().map(|note| note.at("f")).collect::<Vec<_>>().join("\n"))
+    (
+        config,
+        lost.iter()
+            .map(|note| note.at("f"))
+            .collect::<Vec<_>>()
+            .join("\n"),
+    )
 }
 
 /// Returns the notes of a file that must behave the same under both programs.
 fn review_notes(text: &str) -> String {
     let imported = keepalived(text).unwrap();
     assert_eq!(imported.lost, [], "{text}");
-    imported.placeholders.iter().map(|note| note.at("f")).collect::<Vec<_>>().join("\n")
+    imported
+        .placeholders
+        .iter()
+        .map(|note| note.at("f"))
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 fn backends(service: &Service) -> &Backends {
@@ -102,21 +128,35 @@ fn reports_and_skips_invalid_ipvsadm_lines() {
         (14, "needs a port"),
     ] {
         let found = notes.lines().nth(line - 1).unwrap();
-        assert!(found.starts_with(&format!("f:{line}: ")) && found.contains(part), "{found}");
+        assert!(
+            found.starts_with(&format!("f:{line}: ")) && found.contains(part),
+            "{found}"
+        );
     }
 }
 
 #[test]
 fn rejects_unusable_input_with_one_error() {
-    let shown = "IP Virtual Server version 1.2.1 (size=4096)\nProt LocalAddress:Port Scheduler Flags\n";
+    let shown =
+        "IP Virtual Server version 1.2.1 (size=4096)\nProt LocalAddress:Port Scheduler Flags\n";
     let script = "#!/bin/sh\nVIP=192.0.2.1\n/sbin/ipvsadm -C\n/sbin/ipvsadm -A -t $VIP:80 -s rr\n";
     for (text, part) in [
-        (shown, "f:1: this is the output of `ipvsadm -L`. Import the output of `ipvsadm-save -n`"),
-        (script, "f:4: the script uses variables. Run it, and then import the output of `ipvsadm-save -n`"),
+        (
+            shown,
+            "f:1: this is the output of `ipvsadm -L`. Import the output of `ipvsadm-save -n`",
+        ),
+        (
+            script,
+            "f:4: the script uses variables. Run it, and then import the output of `ipvsadm-save \
+             -n`",
+        ),
         ("# empty rules file for ipvsadm\n", "no virtual service"),
     ] {
         let notes = faults(ipvsadm, text);
-        assert!(notes.lines().count() == 1 && notes.contains(part), "{notes}");
+        assert!(
+            notes.lines().count() == 1 && notes.contains(part),
+            "{notes}"
+        );
     }
     assert!(faults(keepalived, "global_defs {\n}\n").contains("no virtual_server or"));
 }
@@ -126,8 +166,14 @@ fn parses_shell_startup_script() {
     let text = "#!/bin/sh\nifconfig eth0:0 192.0.2.1 up\nsudo /sbin/ipvsadm -C && ipvsadm -A -t 192.0.2.1:80 -p \\\n  -s rr\n\
                 ipvsadm -a -t 192.0.2.1:80 -r 10.0.0.1 -g >/dev/null 2>&1; ipvsadm -Ln --timeout\necho done # ipvsadm\n";
     let (config, notes) = read(ipvsadm, text);
-    assert_eq!(backends(&config.services[0]).persistence.unwrap().as_secs(), 360);
-    assert!(notes.lines().count() == 1 && notes.starts_with("f:2: commands other than ipvsadm"), "{notes}");
+    assert_eq!(
+        backends(&config.services[0]).persistence.unwrap().as_secs(),
+        360
+    );
+    assert!(
+        notes.lines().count() == 1 && notes.starts_with("f:2: commands other than ipvsadm"),
+        "{notes}"
+    );
 }
 
 /// The table does not give the address of a firewall mark service, so it gets a placeholder rather than another
@@ -145,7 +191,10 @@ fn fwmark_service_gets_placeholder_vip() {
     let (config, notes) = read(ipvsadm, text);
     assert_eq!((config.vips.len(), notes.as_str()), (2, ""));
     let [dns, marked] = ["192.0.2.53", "192.0.2.1"].map(|vip| vec![vip.parse().unwrap()]);
-    assert_eq!((&config.services[0].vips, &config.services[1].vips), (&marked, &dns));
+    assert_eq!(
+        (&config.services[0].vips, &config.services[1].vips),
+        (&marked, &dns)
+    );
 }
 
 /// In keepalived, each real server has its own check that names the server, and the quorum counts weights.
@@ -157,10 +206,15 @@ fn merges_server_checks_and_imports_weighted_quorum() {
              \x20   }}\n  }}\n"
         )
     };
-    let by_weight = |hysteresis| Quorum::Weight { weight: 2, hysteresis };
-    for (weights, more, quorum) in
-        [([3, 1], "", by_weight(0)), ([1, 1], "", Quorum::Servers(2)), ([1, 1], "hysteresis 1", by_weight(1))]
-    {
+    let by_weight = |hysteresis| Quorum::Weight {
+        weight: 2,
+        hysteresis,
+    };
+    for (weights, more, quorum) in [
+        ([3, 1], "", by_weight(0)),
+        ([1, 1], "", Quorum::Servers(2)),
+        ([1, 1], "hysteresis 1", by_weight(1)),
+    ] {
         let servers = server(5, weights[0]) + &server(6, weights[1]);
         let sorry = "sorry_server 10.0.0.9 80";
         let text = format!(
@@ -203,7 +257,9 @@ fn reports_and_skips_invalid_values() {
     assert_eq!(notes.lines().count(), lines.len(), "{notes}");
     for (line, part) in lines {
         assert!(
-            notes.lines().any(|l| l.starts_with(&format!("f:{line}: ")) && l.contains(part)),
+            notes
+                .lines()
+                .any(|l| l.starts_with(&format!("f:{line}: ")) && l.contains(part)),
             "{line}: {notes}"
         );
     }
@@ -214,7 +270,10 @@ fn keeps_first_of_duplicate_services() {
     let twice = virtual_server("", "").repeat(2);
     let (config, notes) = read(keepalived, &twice);
     assert_eq!(config.services.len(), 1);
-    assert!(notes.starts_with("f:9: this virtual service is already defined on line 1"), "{notes}");
+    assert!(
+        notes.starts_with("f:9: this virtual service is already defined on line 1"),
+        "{notes}"
+    );
 }
 
 #[test]
@@ -225,12 +284,17 @@ fn drops_ops_flag_with_nat() {
         );
         let imported = keepalived(&text).unwrap();
         assert_eq!(
-            !backends(&parse(&imported.yaml).services[0]).flags.is_empty(),
+            !backends(&parse(&imported.yaml).services[0])
+                .flags
+                .is_empty(),
             works,
             "{}",
             imported.yaml
         );
-        let notes = imported.lost.iter().any(|note| note.what.starts_with("the flag ops is dropped: "));
+        let notes = imported
+            .lost
+            .iter()
+            .any(|note| note.what.starts_with("the flag ops is dropped: "));
         assert_eq!(notes, !works, "{:?}", imported.lost);
     }
 }
@@ -244,8 +308,16 @@ fn omitted_settings_use_keepalived_defaults() {
          virtual_server 192.0.2.2 80 {\nprotocol TCP\npersistence_granularity 255.255.255.0\nreal_server 10.0.0.1 80 {\n}\n}\n",
     );
     assert_eq!(notes, "");
-    let [all, one] = &config.services[..] else { panic!("{:?}", config.services) };
-    assert_eq!((all.protocols[0].to_string().as_str(), backends(all).servers[0].weight), ("udp", 7));
+    let [all, one] = &config.services[..] else {
+        panic!("{:?}", config.services)
+    };
+    assert_eq!(
+        (
+            all.protocols[0].to_string().as_str(),
+            backends(all).servers[0].weight
+        ),
+        ("udp", 7)
+    );
     for service in [all, one] {
         assert_eq!(backends(service).persistence.unwrap().as_secs(), 360);
         assert_eq!(service.all_failed, AllFailed::Serve, "nothing is checked");
@@ -255,18 +327,38 @@ fn omitted_settings_use_keepalived_defaults() {
 #[test]
 fn check_inherits_settings_and_server_port() {
     let (check, notes) = check("connect_timeout 2\ndelay_loop 9\nretry 2", "TCP_CHECK {\n}");
-    assert_eq!((check.timeout.as_secs(), check.fall, check.port, notes.as_str()), (2, 3, None, ""));
+    assert_eq!(
+        (
+            check.timeout.as_secs(),
+            check.fall,
+            check.port,
+            notes.as_str()
+        ),
+        (2, 3, None, "")
+    );
     // Direct routing does not change the destination port.
     let text = virtual_server("", "TCP_CHECK {\n}").replace("10.0.0.1 80", "10.0.0.1 8080");
     let (config, notes) = read(keepalived, &text);
     let of_servers = backends(&config.services[0]);
-    assert_eq!((of_servers.check.as_ref().unwrap().port, of_servers.servers[0].port), (Some(8080), None));
-    assert_eq!((config.services[0].ports[0].first, notes.as_str()), (80, ""));
+    assert_eq!(
+        (
+            of_servers.check.as_ref().unwrap().port,
+            of_servers.servers[0].port
+        ),
+        (Some(8080), None)
+    );
+    assert_eq!(
+        (config.services[0].ports[0].first, notes.as_str()),
+        (80, "")
+    );
 }
 
 #[test]
 fn all_failed_is_silent_without_sorry_server() {
-    for (sorry, all_failed) in [("", AllFailed::Silent), ("sorry_server 10.0.0.9 80", AllFailed::Serve)] {
+    for (sorry, all_failed) in [
+        ("", AllFailed::Silent),
+        ("sorry_server 10.0.0.9 80", AllFailed::Serve),
+    ] {
         let (config, _) = read(keepalived, &virtual_server(sorry, "TCP_CHECK {\n}"));
         assert_eq!(config.services[0].all_failed, all_failed);
     }
@@ -306,8 +398,14 @@ fn misc_check_keeps_user_and_quoting() {
     };
     assert_eq!(user("", ""), "root");
     assert_eq!(user("global_defs {\nscript_user lb\n}\n", ""), "lb");
-    assert_eq!(user("global_defs {\nscript_user lb\n}\n", "user other"), "other");
-    assert_eq!(user("global_defs {\nenable_script_security\n}\n", ""), "keepalived_script");
+    assert_eq!(
+        user("global_defs {\nscript_user lb\n}\n", "user other"),
+        "other"
+    );
+    assert_eq!(
+        user("global_defs {\nenable_script_security\n}\n", ""),
+        "keepalived_script"
+    );
 }
 
 #[test]
@@ -315,29 +413,57 @@ fn reports_unsupported_check_settings() {
     for (check_, part) in [
         ("TCP_CHECK {\nbindto 10.0.0.9\n}", "`bindto 10.0.0.9`"),
         ("TCP_CHECK {\nfwmark 7\n}", "`fwmark 7`"),
-        ("TCP_CHECK {\nconnect_ip 10.0.0.2\nconnect_port 81\n}", "checks 10.0.0.2 port 81"),
-        ("SMTP_CHECK {\nhost {\nconnect_ip 10.0.0.2\n}\n}", "checks 10.0.0.2"),
-        ("TCP_CHECK {\n}\nTCP_CHECK {\nconnect_port 81\n}", "only one check"),
+        (
+            "TCP_CHECK {\nconnect_ip 10.0.0.2\nconnect_port 81\n}",
+            "checks 10.0.0.2 port 81",
+        ),
+        (
+            "SMTP_CHECK {\nhost {\nconnect_ip 10.0.0.2\n}\n}",
+            "checks 10.0.0.2",
+        ),
+        (
+            "TCP_CHECK {\n}\nTCP_CHECK {\nconnect_port 81\n}",
+            "only one check",
+        ),
         ("PING_CHECK {\n}\nTCP_CHECK {\n}", "`PING_CHECK`"),
-        ("MISC_CHECK {\nmisc_path /bin/x\nmisc_dynamic\n}", "`misc_dynamic`"),
+        (
+            "MISC_CHECK {\nmisc_path /bin/x\nmisc_dynamic\n}",
+            "`misc_dynamic`",
+        ),
         ("HTTP_GET {\nurl {\npath /a\ndigest 12\n}\n}", "`digest 12`"),
-        ("HTTP_GET {\nurl {\npath /a\n}\nurl {\npath /b\n}\n}", "the url /b"),
+        (
+            "HTTP_GET {\nurl {\npath /a\n}\nurl {\npath /b\n}\n}",
+            "the url /b",
+        ),
     ] {
         let (_, notes) = check("", check_);
-        assert!(notes.lines().count() == 1 && notes.contains(part), "{check_}: {notes}");
+        assert!(
+            notes.lines().count() == 1 && notes.contains(part),
+            "{check_}: {notes}"
+        );
     }
 }
 
 #[test]
 fn client_certificate_is_imported() {
     let checked = virtual_server("", "SSL_GET {\nurl {\npath /\n}\n}");
-    let (config, notes) =
-        read(keepalived, &(checked + "SSL {\ncertificate /etc/a.pem\nkey /etc/a.key\npassword hunter2\n}\n"));
+    let (config, notes) = read(
+        keepalived,
+        &(checked + "SSL {\ncertificate /etc/a.pem\nkey /etc/a.key\npassword hunter2\n}\n"),
+    );
     let kind = &backends(&config.services[0]).check.as_ref().unwrap().kind;
-    let CheckKind::Http { tls: Some(tls), .. } = kind else { panic!("{kind:?}") };
+    let CheckKind::Http { tls: Some(tls), .. } = kind else {
+        panic!("{kind:?}")
+    };
     let client = tls.client.clone().unwrap();
-    assert_eq!((client.cert, client.key), ("/etc/a.pem".into(), Some("/etc/a.key".into())));
-    assert!(notes.contains("encrypted private keys") && !notes.contains("hunter2"), "{notes}");
+    assert_eq!(
+        (client.cert, client.key),
+        ("/etc/a.pem".into(), Some("/etc/a.key".into()))
+    );
+    assert!(
+        notes.contains("encrypted private keys") && !notes.contains("hunter2"),
+        "{notes}"
+    );
 }
 
 #[test]
@@ -346,23 +472,49 @@ fn servers_keep_their_own_checks() {
                 require_reply 0x\n}\n}\nreal_server 10.0.0.2 53 {\nTCP_CHECK {\n}\n}\nreal_server 10.0.0.3 53 {\n}\n}\n";
     let (config, notes) = read(keepalived, text);
     let of_servers = backends(&config.services[0]);
-    let kinds = of_servers.servers.iter().map(|server| Some(server.check.as_ref()?.kind.clone()));
-    let udp = CheckKind::Udp { send: BytePattern::parse("0a01").unwrap(), reply: BytePattern::parse("0x") };
-    assert_eq!(kinds.collect::<Vec<_>>(), [Some(udp), Some(CheckKind::Tcp), None]);
+    let kinds = of_servers
+        .servers
+        .iter()
+        .map(|server| Some(server.check.as_ref()?.kind.clone()));
+    let udp = CheckKind::Udp {
+        send: BytePattern::parse("0a01").unwrap(),
+        reply: BytePattern::parse("0x"),
+    };
+    assert_eq!(
+        kinds.collect::<Vec<_>>(),
+        [Some(udp), Some(CheckKind::Tcp), None]
+    );
     assert_eq!((&of_servers.check, notes.as_str()), (&None, ""));
 }
 
 #[test]
 fn imports_status_codes_and_literal_patterns() {
-    let http = |url: &str| match check("", &format!("HTTP_GET {{\nurl {{\npath /a\n{url}\n}}\n}}")).0.kind {
-        CheckKind::Http { status, body, digest, .. } => (status, body.or(digest)),
+    let http = |url: &str| match check("", &format!("HTTP_GET {{\nurl {{\npath /a\n{url}\n}}\n}}"))
+        .0
+        .kind
+    {
+        CheckKind::Http {
+            status,
+            body,
+            digest,
+            ..
+        } => (status, body.or(digest)),
         other => panic!("{other:?}"),
     };
     assert_eq!(http(""), (vec![200..=299], None));
-    assert_eq!(http("status_code 200 300-399"), (vec![200..=200, 300..=399], None));
-    assert_eq!(http("regex \"all well\""), (vec![200..=299], Some("all well".into())));
+    assert_eq!(
+        http("status_code 200 300-399"),
+        (vec![200..=200, 300..=399], None)
+    );
+    assert_eq!(
+        http("regex \"all well\""),
+        (vec![200..=299], Some("all well".into()))
+    );
     let digest = "900150983cd24fb0d6963f7d28e17f72";
-    assert_eq!(http(&format!("digest {digest}")), (vec![200..=299], Some(digest.into())));
+    assert_eq!(
+        http(&format!("digest {digest}")),
+        (vec![200..=299], Some(digest.into()))
+    );
 }
 
 #[test]
@@ -391,15 +543,26 @@ fn vip_on_server_network_becomes_gateway() {
     let (config, notes) = read(keepalived, &text);
     assert_eq!((config.vips.len(), notes.as_str()), (1, ""));
     let gateway = backends(&config.services[0]).gateway.clone().unwrap();
-    assert_eq!((gateway.address.to_string().as_str(), gateway.interface.as_str()), ("10.0.0.254", "eth1"));
-    let hosts: Vec<String> =
-        config.hosts.iter().map(|host| format!("{} {}", host.gossip.ip(), host.interface)).collect();
+    assert_eq!(
+        (
+            gateway.address.to_string().as_str(),
+            gateway.interface.as_str()
+        ),
+        ("10.0.0.254", "eth1")
+    );
+    let hosts: Vec<String> = config
+        .hosts
+        .iter()
+        .map(|host| format!("{} {}", host.gossip.ip(), host.interface))
+        .collect();
     assert_eq!(hosts, ["192.0.2.2 eth0", "192.0.2.3 eth0"]);
 }
 
 /// A VRRP instance with these settings and this address.
 fn instance(name: &str, settings: &str, address: &str) -> String {
-    format!("vrrp_instance {name} {{\ninterface eth0\n{settings}\nvirtual_ipaddress {{\n{address}\n}}\n}}\n")
+    format!(
+        "vrrp_instance {name} {{\ninterface eth0\n{settings}\nvirtual_ipaddress {{\n{address}\n}}\n}}\n"
+    )
 }
 
 /// A firewall mark service gets its servers' port. If all directors are also real servers, each serves its own clients.
@@ -422,7 +585,10 @@ fn directors_as_real_servers_become_local() {
     for (service, port) in config.services.iter().zip([443, 80]) {
         let backends = backends(service);
         assert_eq!((service.ports[0].first, service.mode), (port, Mode::Shared));
-        assert_eq!((backends.servers.len(), backends.servers[0].address), (1, ServerAddress::Local));
+        assert_eq!(
+            (backends.servers.len(), backends.servers[0].address),
+            (1, ServerAddress::Local)
+        );
         assert_eq!(backends.check.as_ref().unwrap().port, None);
     }
 }
@@ -432,7 +598,11 @@ fn directors_as_real_servers_become_local() {
 fn fwmark_servers_keep_their_port() {
     let text = "-A -f 1\n-a -f 1 -r 10.0.0.1:80 -m\n-A -f 2\n-a -f 2 -r 10.0.0.2:80 -m\n";
     let (config, _) = read(ipvsadm, text);
-    let ports: Vec<_> = config.services.iter().map(|s| (s.mode, backends(s).servers[0].port)).collect();
+    let ports: Vec<_> = config
+        .services
+        .iter()
+        .map(|s| (s.mode, backends(s).servers[0].port))
+        .collect();
     assert_eq!(ports, [(Mode::Shared, None), (Mode::Off, Some(80))]);
 }
 
@@ -445,7 +615,10 @@ fn fwmark_service_uses_virtual_server_protocol() {
         );
         let (config, notes) = read(keepalived, &text);
         let service = &config.services[0];
-        assert_eq!((service.protocols.as_slice(), service.mode), (&[protocol][..], Mode::Shared));
+        assert_eq!(
+            (service.protocols.as_slice(), service.mode),
+            (&[protocol][..], Mode::Shared)
+        );
         assert_eq!((backends(service).flags.len(), notes.as_str()), (1, ""));
     }
 }
@@ -461,7 +634,10 @@ fn drops_flags_that_keepalived_ignores() {
     ] {
         let text = virtual_server(written, "");
         let (config, notes) = (read(keepalived, &text).0, review_notes(&text));
-        let found = (backends(&config.services[0]).flags.len(), notes.matches("ignores this flag").count());
+        let found = (
+            backends(&config.services[0]).flags.len(),
+            notes.matches("ignores this flag").count(),
+        );
         assert_eq!(found, (flags, count), "{written}: {notes}");
     }
 }
@@ -470,8 +646,14 @@ fn drops_flags_that_keepalived_ignores() {
 fn skips_commands_that_only_mention_ipvsadm() {
     let table = "-A -t 192.0.2.1:80\n-a -t 192.0.2.1:80 -r 10.0.0.1\n";
     let (_, notes) = read(ipvsadm, &format!("{table}chkconfig ipvsadm on\n"));
-    assert!(notes.lines().count() == 1 && notes.starts_with("f:3: commands other than ipvsadm"), "{notes}");
-    let (_, notes) = read(ipvsadm, &format!("{table}ipvsadm \u{2013}A -t 192.0.2.1:81\n"));
+    assert!(
+        notes.lines().count() == 1 && notes.starts_with("f:3: commands other than ipvsadm"),
+        "{notes}"
+    );
+    let (_, notes) = read(
+        ipvsadm,
+        &format!("{table}ipvsadm \u{2013}A -t 192.0.2.1:81\n"),
+    );
     assert!(notes.contains('\u{2013}'), "{notes}");
 }
 
@@ -479,23 +661,54 @@ fn skips_commands_that_only_mention_ipvsadm() {
 fn reports_missing_include_file() {
     let text = virtual_server("include web.conf", "");
     let (_, notes) = read(keepalived, &text);
-    assert!(notes.starts_with("f:4: cannot read the included file web.conf"), "{notes}");
+    assert!(
+        notes.starts_with("f:4: cannot read the included file web.conf"),
+        "{notes}"
+    );
 }
 
 #[test]
 fn failure_detection_time_matches_keepalived() {
     for (checked, interval, timeout, fall) in [
         ("TCP_CHECK {\nconnect_timeout 2\n}", 2000, 2000, 2),
-        ("TCP_CHECK {\nconnect_timeout 2\nretry 3\ndelay_before_retry 3.5\n}", 3500, 2000, 4),
+        (
+            "TCP_CHECK {\nconnect_timeout 2\nretry 3\ndelay_before_retry 3.5\n}",
+            3500,
+            2000,
+            4,
+        ),
         ("TCP_CHECK {\nretry 0\n}", 30_000, 5000, 1),
-        ("HTTP_GET {\nurl {\npath /\n}\nnb_get_retry 5\n}", 5000, 5000, 6),
+        (
+            "HTTP_GET {\nurl {\npath /\n}\nnb_get_retry 5\n}",
+            5000,
+            5000,
+            6,
+        ),
         ("MISC_CHECK {\nmisc_path /bin/true\n}", 30_000, 30_000, 1),
-        ("MISC_CHECK {\nmisc_path /bin/true\nmisc_timeout 40\n}", 30_000, 40_000, 1),
-        ("TCP_CHECK {\nconnect_timeout 20\nretry 3\ndelay_before_retry 2\n}", 9000, 20_000, 4),
+        (
+            "MISC_CHECK {\nmisc_path /bin/true\nmisc_timeout 40\n}",
+            30_000,
+            40_000,
+            1,
+        ),
+        (
+            "TCP_CHECK {\nconnect_timeout 20\nretry 3\ndelay_before_retry 2\n}",
+            9000,
+            20_000,
+            4,
+        ),
     ] {
         let (check, notes) = check("delay_loop 30", checked);
-        let found = (check.interval.as_millis(), check.timeout.as_millis(), check.fall);
-        assert_eq!((found, notes.as_str()), ((interval, timeout, fall), ""), "{checked}");
+        let found = (
+            check.interval.as_millis(),
+            check.timeout.as_millis(),
+            check.fall,
+        );
+        assert_eq!(
+            (found, notes.as_str()),
+            ((interval, timeout, fall), ""),
+            "{checked}"
+        );
     }
 }
 
@@ -505,7 +718,10 @@ fn drops_parts_that_the_parser_rejects() {
     let broken = "HTTP_GET {\nurl {\npath \"no path\"\n}\n}";
     let (config, notes) = read(keepalived, &virtual_server("", broken));
     assert_eq!(backends(&config.services[0]).check, None);
-    assert!(notes.starts_with("f:1: the check of the service http had to be dropped: "), "{notes}");
+    assert!(
+        notes.starts_with("f:1: the check of the service http had to be dropped: "),
+        "{notes}"
+    );
 }
 
 /// If there are more services than a cluster allows, the first ones are converted and a single note covers the rest.
@@ -521,13 +737,22 @@ fn truncates_services_beyond_the_limit() {
     };
     let table: String = (0..20_000).map(one).collect();
     let (config, notes) = read(ipvsadm, &table);
-    assert_eq!((config.services.len(), notes.lines().count()), (64, 1), "{notes}");
+    assert_eq!(
+        (config.services.len(), notes.lines().count()),
+        (64, 1),
+        "{notes}"
+    );
 }
 
 #[test]
 fn status_code_lines_accumulate() {
-    let (check, notes) = check("", "HTTP_GET {\nurl {\npath /\nstatus_code 204\nstatus_code 301-302\n}\n}");
-    let CheckKind::Http { status, .. } = check.kind else { panic!("{check:?}") };
+    let (check, notes) = check(
+        "",
+        "HTTP_GET {\nurl {\npath /\nstatus_code 204\nstatus_code 301-302\n}\n}",
+    );
+    let CheckKind::Http { status, .. } = check.kind else {
+        panic!("{check:?}")
+    };
     assert_eq!((status, notes.as_str()), (vec![204..=204, 301..=302], ""));
 }
 
@@ -537,16 +762,33 @@ fn imports_inhibit_on_failure() {
         ("lb_algo rr", "", false),
         ("lb_algo rr", "inhibit_on_failure", true),
         ("lb_algo rr\ninhibit_on_failure", "", true),
-        ("lb_algo rr\ninhibit_on_failure", "inhibit_on_failure off", false),
+        (
+            "lb_algo rr\ninhibit_on_failure",
+            "inhibit_on_failure off",
+            false,
+        ),
         ("lb_algo wlc", "", false),
     ] {
-        let (config, _) = read(keepalived, &virtual_server(settings, &format!("{real}\nTCP_CHECK {{\n}}")));
-        assert_eq!(backends(&config.services[0]).inhibit_on_failure, keeps, "{settings} {real}");
+        let (config, _) = read(
+            keepalived,
+            &virtual_server(settings, &format!("{real}\nTCP_CHECK {{\n}}")),
+        );
+        assert_eq!(
+            backends(&config.services[0]).inhibit_on_failure,
+            keeps,
+            "{settings} {real}"
+        );
     }
 }
 
 #[test]
 fn rejected_value_is_reported_at_its_source_line() {
-    let (_, notes) = read(keepalived, &virtual_server("", "HTTP_GET {\nurl {\npath \"/a b\"\n}\n}"));
-    assert!(notes.starts_with("f:1: the check of the service http had to be dropped: `path`"), "{notes}");
+    let (_, notes) = read(
+        keepalived,
+        &virtual_server("", "HTTP_GET {\nurl {\npath \"/a b\"\n}\n}"),
+    );
+    assert!(
+        notes.starts_with("f:1: the check of the service http had to be dropped: `path`"),
+        "{notes}"
+    );
 }

@@ -10,9 +10,14 @@ pub(crate) fn words(text: &str) -> Result<Vec<String>, String> {
 pub(crate) fn commands(line: &str) -> Result<Vec<Vec<String>>, String> {
     let mut commands = split(line, true)?;
     for command in &mut commands {
-        let is_redirection =
-            |word: &String| word.trim_start_matches(|c: char| c.is_ascii_digit()).starts_with(['>', '<']);
-        let end = command.iter().position(is_redirection).unwrap_or(command.len());
+        let is_redirection = |word: &String| {
+            word.trim_start_matches(|c: char| c.is_ascii_digit())
+                .starts_with(['>', '<'])
+        };
+        let end = command
+            .iter()
+            .position(is_redirection)
+            .unwrap_or(command.len());
         command.truncate(end);
     }
     commands.retain(|command| !command.is_empty());
@@ -40,11 +45,17 @@ fn split(text: &str, is_script: bool) -> Result<Vec<Vec<String>>, String> {
             (None, ';' | '|' | '&')
                 if is_script && !word.as_ref().is_some_and(|word| word.ends_with(['>', '<'])) =>
             {
-                commands.last_mut().into_iter().for_each(|last| last.extend(word.take()));
+                commands
+                    .last_mut()
+                    .into_iter()
+                    .for_each(|last| last.extend(word.take()));
                 commands.push(Vec::new());
             }
             (None, c) if c.is_whitespace() => {
-                commands.last_mut().into_iter().for_each(|last| last.extend(word.take()));
+                commands
+                    .last_mut()
+                    .into_iter()
+                    .for_each(|last| last.extend(word.take()));
             }
             (None, c) => word.get_or_insert_default().push(c),
         }
@@ -52,7 +63,10 @@ fn split(text: &str, is_script: bool) -> Result<Vec<Vec<String>>, String> {
     if quote.is_some() {
         return Err("the closing quotation mark is missing".into());
     }
-    commands.last_mut().into_iter().for_each(|last| last.extend(word.take()));
+    commands
+        .last_mut()
+        .into_iter()
+        .for_each(|last| last.extend(word.take()));
     Ok(commands)
 }
 

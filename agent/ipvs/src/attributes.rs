@@ -59,13 +59,17 @@ impl<'a> Reader<'a> {
         std::iter::from_fn(move || {
             let (length, kind) = (word(rest)?, word(rest.get(2..)?)?);
             let value = rest.get(HEADER..usize::from(length))?;
-            rest = rest.get(usize::from(length).next_multiple_of(4)..).unwrap_or_default();
+            rest = rest
+                .get(usize::from(length).next_multiple_of(4)..)
+                .unwrap_or_default();
             Some((kind & TYPE_MASK, value))
         })
     }
 
     pub(crate) fn get(self, kind: u16) -> Option<&'a [u8]> {
-        self.all().find(|(found, _)| *found == kind).map(|(_, value)| value)
+        self.all()
+            .find(|(found, _)| *found == kind)
+            .map(|(_, value)| value)
     }
 
     pub(crate) fn nested(self, kind: u16) -> Option<Reader<'a>> {
@@ -94,7 +98,10 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn text(self, kind: u16) -> Option<String> {
         let bytes = self.get(kind)?;
-        let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len());
+        let end = bytes
+            .iter()
+            .position(|byte| *byte == 0)
+            .unwrap_or(bytes.len());
         Some(String::from_utf8_lossy(&bytes[..end]).into_owned())
     }
 }

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use crate::attributes::{Reader, Writer};
 use crate::difference::Change;
 use crate::table::{
-    Destination, Flags, Key, Method, Protocol, Service, SyncDaemon, SyncRole, Timeouts, Traffic, Tunnel,
-    Usage,
+    Destination, Flags, Key, Method, Protocol, Service, SyncDaemon, SyncRole, Timeouts, Traffic,
+    Tunnel, Usage,
 };
 
 /// Generic netlink command numbers.
@@ -86,7 +86,10 @@ impl Message {
     pub(crate) fn new(command: u8, fill: impl FnOnce(&mut Writer)) -> Self {
         let mut writer = Writer::default();
         fill(&mut writer);
-        Message { command, attributes: writer.0 }
+        Message {
+            command,
+            attributes: writer.0,
+        }
     }
 }
 
@@ -99,11 +102,15 @@ pub(crate) fn change(change: &Change) -> Message {
         })
     };
     match change {
-        Change::AddService(service) => Message::new(command::NEW_SERVICE, |w| write_service(w, service)),
-        Change::EditService(service) => Message::new(command::SET_SERVICE, |w| write_service(w, service)),
-        Change::DeleteService(key) => {
-            Message::new(command::DEL_SERVICE, |w| w.nested(SERVICE, |w| write_key(w, key)))
+        Change::AddService(service) => {
+            Message::new(command::NEW_SERVICE, |w| write_service(w, service))
         }
+        Change::EditService(service) => {
+            Message::new(command::SET_SERVICE, |w| write_service(w, service))
+        }
+        Change::DeleteService(key) => Message::new(command::DEL_SERVICE, |w| {
+            w.nested(SERVICE, |w| write_key(w, key))
+        }),
         Change::AddDestination(key, destination) => with(command::NEW_DEST, key, destination),
         Change::EditDestination(key, destination) => with(command::SET_DEST, key, destination),
         Change::DeleteDestination(key, destination) => with(command::DEL_DEST, key, destination),
@@ -112,7 +119,9 @@ pub(crate) fn change(change: &Change) -> Message {
 
 /// Builds a request for the destinations of a service.
 pub(crate) fn get_destinations(key: &Key) -> Message {
-    Message::new(command::GET_DEST, |w| w.nested(SERVICE, |w| write_key(w, key)))
+    Message::new(command::GET_DEST, |w| {
+        w.nested(SERVICE, |w| write_key(w, key))
+    })
 }
 
 /// Builds a message that starts or stops a sync daemon.
@@ -159,7 +168,11 @@ fn write_key(w: &mut Writer, key: &Key) {
     w.u16(service::FAMILY, family(key.is_ipv6()));
     match key {
         Key::Mark { mark, .. } => w.u32(service::FWMARK, *mark),
-        Key::Address { address, protocol, port } => {
+        Key::Address {
+            address,
+            protocol,
+            port,
+        } => {
             w.u16(service::PROTOCOL, number(*protocol));
             w.bytes(service::ADDRESS, &address_bytes(*address));
             w.port(service::PORT, *port);
@@ -168,15 +181,25 @@ fn write_key(w: &mut Writer, key: &Key) {
 }
 
 fn write_service(w: &mut Writer, of: &Service) {
-    let persistent = if of.persistence_s.is_some() { Flags::PERSISTENT } else { Flags::default() };
+    let persistent = if of.persistence_s.is_some() {
+        Flags::PERSISTENT
+    } else {
+        Flags::default()
+    };
     let flags = of.flags.without(Flags::PERSISTENT).with(persistent);
     w.nested(SERVICE, |w| {
         write_key(w, &of.key);
         w.text(service::SCHEDULER, &of.scheduler);
         // The flags are followed by a mask, which here selects all of them.
-        w.bytes(service::FLAGS, &[flags.0.to_ne_bytes(), u32::MAX.to_ne_bytes()].concat());
+        w.bytes(
+            service::FLAGS,
+            &[flags.0.to_ne_bytes(), u32::MAX.to_ne_bytes()].concat(),
+        );
         w.u32(service::TIMEOUT, of.persistence_s.unwrap_or(0));
-        w.bytes(service::NETMASK, &netmask_bytes(of.netmask_bits, of.key.is_ipv6()));
+        w.bytes(
+            service::NETMASK,
+            &netmask_bytes(of.netmask_bits, of.key.is_ipv6()),
+        );
     });
 }
 
@@ -185,7 +208,10 @@ fn netmask_bytes(bits: u8, ipv6: bool) -> [u8; 4] {
     if ipv6 {
         return u32::from(bits).to_ne_bytes();
     }
-    u32::MAX.checked_shl(32 - u32::from(bits.min(32))).unwrap_or(0).to_be_bytes()
+    u32::MAX
+        .checked_shl(32 - u32::from(bits.min(32)))
+        .unwrap_or(0)
+        .to_be_bytes()
 }
 
 fn write_destination(w: &mut Writer, of: &Destination) {
@@ -234,12 +260,20 @@ pub(crate) fn read_service(attributes: &[u8]) -> Option<(Service, Traffic)> {
     };
     let flags = Flags(u32::from_ne_bytes(*all.get(service::FLAGS)?.first_chunk()?));
     let netmask: [u8; 4] = *all.get(service::NETMASK)?.first_chunk()?;
-    let bits = if ipv6 { u32::from_ne_bytes(netmask) } else { u32::from_be_bytes(netmask).leading_ones() };
+    let bits = if ipv6 {
+        u32::from_ne_bytes(netmask)
+    } else {
+        u32::from_be_bytes(netmask).leading_ones()
+    };
     let found = Service {
         key,
         scheduler: all.text(service::SCHEDULER)?,
         flags: flags.without(Flags::HASHED).without(Flags::PERSISTENT),
-        persistence_s: if flags.contains(Flags::PERSISTENT) { all.u32(service::TIMEOUT) } else { None },
+        persistence_s: if flags.contains(Flags::PERSISTENT) {
+            all.u32(service::TIMEOUT)
+        } else {
+            None
+        },
         netmask_bits: u8::try_from(bits).ok()?,
         destinations: Vec::new(),
     };
@@ -249,11 +283,15 @@ pub(crate) fn read_service(attributes: &[u8]) -> Option<(Service, Traffic)> {
 /// Reads a destination from a dump. `ipv6` is the family of its service: older kernels do not report the destination's.
 pub(crate) fn read_destination(attributes: &[u8], ipv6: bool) -> Option<(Destination, Usage)> {
     let all = Reader(attributes).nested(DEST)?;
-    let ipv6 = all.u16(dest::FAMILY).map_or(ipv6, |family| family == AF_INET6);
+    let ipv6 = all
+        .u16(dest::FAMILY)
+        .map_or(ipv6, |family| family == AF_INET6);
     let method = match (all.u32(dest::METHOD)? & 7, all.u8(dest::TUNNEL_TYPE)) {
         (0, _) => Method::Masquerade,
         (1, _) => Method::Local,
-        (2, Some(1)) => Method::Tunnel(Tunnel::Gue { port: all.port(dest::TUNNEL_PORT)? }),
+        (2, Some(1)) => Method::Tunnel(Tunnel::Gue {
+            port: all.port(dest::TUNNEL_PORT)?,
+        }),
         (2, Some(2)) => Method::Tunnel(Tunnel::Gre),
         (2, _) => Method::Tunnel(Tunnel::Ipip),
         _ => Method::Route,
@@ -280,7 +318,11 @@ pub(crate) fn read_destination(attributes: &[u8], ipv6: bool) -> Option<(Destina
 pub(crate) fn read_daemon(attributes: &[u8]) -> Option<SyncDaemon> {
     let all = Reader(attributes).nested(DAEMON)?;
     Some(SyncDaemon {
-        role: if all.u32(daemon::STATE)? == 1 { SyncRole::Master } else { SyncRole::Backup },
+        role: if all.u32(daemon::STATE)? == 1 {
+            SyncRole::Master
+        } else {
+            SyncRole::Backup
+        },
         interface: all.text(daemon::INTERFACE)?,
         id: u8::try_from(all.u32(daemon::ID)?).ok()?,
     })
@@ -289,7 +331,11 @@ pub(crate) fn read_daemon(attributes: &[u8]) -> Option<SyncDaemon> {
 /// Reads the timeouts from the reply to `GET_CONFIG`.
 pub(crate) fn read_timeouts(attributes: &[u8]) -> Timeouts {
     let seconds = |kind| Reader(attributes).u32(kind).unwrap_or(0);
-    Timeouts { tcp: seconds(TIMEOUT_TCP), tcp_fin: seconds(TIMEOUT_TCP_FIN), udp: seconds(TIMEOUT_UDP) }
+    Timeouts {
+        tcp: seconds(TIMEOUT_TCP),
+        tcp_fin: seconds(TIMEOUT_TCP_FIN),
+        udp: seconds(TIMEOUT_UDP),
+    }
 }
 
 fn read_address(bytes: &[u8], ipv6: bool) -> Option<IpAddr> {

@@ -16,7 +16,11 @@ impl fmt::Display for Change {
             Change::AddDestination(key, server) => write!(f, "ipvsadm -a {key} {server}"),
             Change::EditDestination(key, server) => write!(f, "ipvsadm -e {key} {server}"),
             Change::DeleteDestination(key, server) => {
-                write!(f, "ipvsadm -d {key} -r {}", endpoint(server.address, server.port))
+                write!(
+                    f,
+                    "ipvsadm -d {key} -r {}",
+                    endpoint(server.address, server.port)
+                )
             }
         }
     }
@@ -27,7 +31,11 @@ impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Key::Mark { mark, ipv6 } => write!(f, "-f {mark}{}", if *ipv6 { " -6" } else { "" }),
-            Key::Address { address, protocol, port } => {
+            Key::Address {
+                address,
+                protocol,
+                port,
+            } => {
                 let option = match protocol {
                     Protocol::Tcp => "-t",
                     Protocol::Udp => "-u",
@@ -46,7 +54,9 @@ impl fmt::Display for Destination {
             Method::Masquerade => f.write_str(" -m")?,
             Method::Route | Method::Local => f.write_str(" -g")?,
             Method::Tunnel(Tunnel::Ipip) => f.write_str(" -i")?,
-            Method::Tunnel(Tunnel::Gue { port }) => write!(f, " -i --tun-type gue --tun-port {port}")?,
+            Method::Tunnel(Tunnel::Gue { port }) => {
+                write!(f, " -i --tun-type gue --tun-port {port}")?
+            }
             Method::Tunnel(Tunnel::Gre) => f.write_str(" -i --tun-type gre")?,
         }
         write!(f, " -w {}", self.weight)?;
@@ -59,8 +69,15 @@ impl fmt::Display for Destination {
 
 impl fmt::Display for SyncDaemon {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let SyncDaemon { role, interface, id } = self;
-        write!(f, "ipvsadm --start-daemon {role} --mcast-interface {interface} --syncid {id}")
+        let SyncDaemon {
+            role,
+            interface,
+            id,
+        } = self;
+        write!(
+            f,
+            "ipvsadm --start-daemon {role} --mcast-interface {interface} --syncid {id}"
+        )
     }
 }
 
@@ -108,9 +125,16 @@ fn options(service: &Service) -> String {
         "mh" => ["mh-fallback", "mh-port"],
         _ => ["flag-1", "flag-2"],
     };
-    let flags = [(Flags::SCHEDULER_1, first), (Flags::SCHEDULER_2, second), (Flags::SCHEDULER_3, "flag-3")];
-    let named: Vec<&str> =
-        flags.iter().filter(|(flag, _)| service.flags.contains(*flag)).map(|(_, name)| *name).collect();
+    let flags = [
+        (Flags::SCHEDULER_1, first),
+        (Flags::SCHEDULER_2, second),
+        (Flags::SCHEDULER_3, "flag-3"),
+    ];
+    let named: Vec<&str> = flags
+        .iter()
+        .filter(|(flag, _)| service.flags.contains(*flag))
+        .map(|(_, name)| *name)
+        .collect();
     if !named.is_empty() {
         out += &format!(" -b {}", named.join(","));
     }

@@ -57,17 +57,36 @@ pub fn difference(
     for service in wanted {
         match found(service.key) {
             None => {
-                let bare = Service { destinations: Vec::new(), ..service.clone() };
+                let bare = Service {
+                    destinations: Vec::new(),
+                    ..service.clone()
+                };
                 changes.push(Change::AddService(bare));
-                changes.extend(service.destinations.iter().map(|d| Change::AddDestination(service.key, *d)));
+                changes.extend(
+                    service
+                        .destinations
+                        .iter()
+                        .map(|d| Change::AddDestination(service.key, *d)),
+                );
             }
             Some(present) => edit(present, service, &mut changes),
         }
     }
-    let unwanted = |key: &Key| own.contains(key) && !wanted.iter().any(|service| service.key == *key);
-    for present in present.iter().filter(|present| unwanted(&present.service.key)) {
+    let unwanted =
+        |key: &Key| own.contains(key) && !wanted.iter().any(|service| service.key == *key);
+    for present in present
+        .iter()
+        .filter(|present| unwanted(&present.service.key))
+    {
         if present.usage.iter().any(Usage::is_used) {
-            edit(present, &Service { destinations: Vec::new(), ..present.service.clone() }, &mut changes);
+            edit(
+                present,
+                &Service {
+                    destinations: Vec::new(),
+                    ..present.service.clone()
+                },
+                &mut changes,
+            );
         } else {
             changes.push(Change::DeleteService(present.service.key));
         }
@@ -77,7 +96,10 @@ pub fn difference(
 
 fn edit(present: &ServiceState, wanted: &Service, changes: &mut Vec<Change>) {
     let key = wanted.key;
-    let bare = |service: &Service| Service { destinations: Vec::new(), ..service.clone() };
+    let bare = |service: &Service| Service {
+        destinations: Vec::new(),
+        ..service.clone()
+    };
     if bare(&present.service) != bare(wanted) {
         changes.push(Change::EditService(bare(wanted)));
     }
@@ -91,13 +113,23 @@ fn edit(present: &ServiceState, wanted: &Service, changes: &mut Vec<Change>) {
         }
     }
     for (server, usage) in there.iter().zip(&present.usage) {
-        if wanted.destinations.iter().any(|other| other.key() == server.key()) {
+        if wanted
+            .destinations
+            .iter()
+            .any(|other| other.key() == server.key())
+        {
             continue;
         }
         if !usage.is_used() {
             changes.push(Change::DeleteDestination(key, *server));
         } else if server.weight != 0 {
-            changes.push(Change::EditDestination(key, Destination { weight: 0, ..*server }));
+            changes.push(Change::EditDestination(
+                key,
+                Destination {
+                    weight: 0,
+                    ..*server
+                },
+            ));
         }
     }
 }

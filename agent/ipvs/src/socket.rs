@@ -17,12 +17,14 @@ use crate::table::{Key, ServiceState, SyncDaemon, Timeouts};
 pub enum Error {
     /// IPVS is not available in this kernel.
     #[error(
-        "this kernel has no IPVS; load the module (`modprobe ip_vs`), or use `engine: nft` if it supports your settings"
+        "this kernel has no IPVS; load the module (`modprobe ip_vs`), or use `engine: nft` if it \
+         supports your settings"
     )]
     NoIpvs,
     /// The scheduler's kernel module is not loaded.
     #[error(
-        "IPVS scheduler {0} is not available; load the module (`modprobe ip_vs_{0}`), or choose another `scheduler`"
+        "IPVS scheduler {0} is not available; load the module (`modprobe ip_vs_{0}`), or choose \
+         another `scheduler`"
     )]
     NoScheduler(String),
     /// The kernel rejected a change.
@@ -69,13 +71,21 @@ impl Ipvs {
         let mut socket = Socket::new(NETLINK_GENERIC).map_err(failed)?;
         socket.bind_auto().map_err(failed)?;
         socket.connect(&SocketAddr::new(0, 0)).map_err(failed)?;
-        let mut ipvs = Ipvs { socket, family: CONTROL, sequence: 0 };
+        let mut ipvs = Ipvs {
+            socket,
+            family: CONTROL,
+            sequence: 0,
+        };
         let family_request = Message::new(GET_FAMILY, |w: &mut Writer| w.text(FAMILY_NAME, "IPVS"));
         let answers = match ipvs.request(&family_request, 0) {
             Err(Failure::Kernel(Errno::ENOENT)) => return Err(Error::NoIpvs),
-            other => other.map_err(|failure| failure.into_error("look up the IPVS netlink family"))?,
+            other => {
+                other.map_err(|failure| failure.into_error("look up the IPVS netlink family"))?
+            }
         };
-        let family = answers.first().and_then(|attributes| Reader(attributes).u16(FAMILY_ID));
+        let family = answers
+            .first()
+            .and_then(|attributes| Reader(attributes).u16(FAMILY_ID));
         ipvs.family = family.ok_or(Error::NoIpvs)?;
         Ok(ipvs)
     }
@@ -83,15 +93,28 @@ impl Ipvs {
     /// Reads the whole table, including traffic counters.
     pub fn table(&mut self) -> Result<Vec<ServiceState>, Error> {
         let failed = |failure: Failure| failure.into_error("list the virtual services");
-        let all = self.request(&Message::new(command::GET_SERVICE, |_| {}), DUMP).map_err(failed)?;
+        let all = self
+            .request(&Message::new(command::GET_SERVICE, |_| {}), DUMP)
+            .map_err(failed)?;
         let mut table = Vec::new();
-        for (mut service, traffic) in all.iter().filter_map(|attributes| codec::read_service(attributes)) {
+        for (mut service, traffic) in all
+            .iter()
+            .filter_map(|attributes| codec::read_service(attributes))
+        {
             let key = service.key;
-            let servers = self.request(&codec::get_destinations(&key), DUMP).map_err(failed)?;
-            let servers = servers.iter().filter_map(|a| codec::read_destination(a, key.is_ipv6()));
+            let servers = self
+                .request(&codec::get_destinations(&key), DUMP)
+                .map_err(failed)?;
+            let servers = servers
+                .iter()
+                .filter_map(|a| codec::read_destination(a, key.is_ipv6()));
             let (destinations, usage) = servers.unzip();
             service.destinations = destinations;
-            table.push(ServiceState { service, traffic, usage });
+            table.push(ServiceState {
+                service,
+                traffic,
+                usage,
+            });
         }
         Ok(table)
     }
@@ -100,15 +123,19 @@ impl Ipvs {
     pub fn apply(&mut self, change: &Change) -> Result<(), Error> {
         match (self.request(&codec::change(change), ACK), change) {
             (Ok(_), _) => Ok(()),
-            (Err(Failure::Kernel(Errno::ENOENT)), Change::AddService(s) | Change::EditService(s)) => {
-                Err(Error::NoScheduler(s.scheduler.clone()))
-            }
+            (
+                Err(Failure::Kernel(Errno::ENOENT)),
+                Change::AddService(s) | Change::EditService(s),
+            ) => Err(Error::NoScheduler(s.scheduler.clone())),
             // Another process has already removed the entry.
             (
                 Err(Failure::Kernel(Errno::ESRCH | Errno::ENOENT)),
                 Change::DeleteService(_) | Change::DeleteDestination(..),
             ) => Ok(()),
-            (Err(Failure::Kernel(errno)), _) => Err(Error::Refused { what: change.to_string(), errno }),
+            (Err(Failure::Kernel(errno)), _) => Err(Error::Refused {
+                what: change.to_string(),
+                errno,
+            }),
             (Err(Failure::Socket(e)), _) => Err(Error::Socket("communicate with IPVS", e)),
         }
     }
@@ -128,12 +155,17 @@ impl Ipvs {
     pub fn sync_daemons(&mut self) -> Result<Vec<SyncDaemon>, Error> {
         let all = self.request(&Message::new(command::GET_DAEMON, |_| {}), DUMP);
         let all = all.map_err(|failure| failure.into_error("list the synchronisation daemons"))?;
-        Ok(all.iter().filter_map(|attributes| codec::read_daemon(attributes)).collect())
+        Ok(all
+            .iter()
+            .filter_map(|attributes| codec::read_daemon(attributes))
+            .collect())
     }
 
     /// Starts a synchronisation daemon.
     pub fn start_sync_daemon(&mut self, daemon: &SyncDaemon) -> Result<(), Error> {
-        self.execute(&codec::sync_daemon(command::NEW_DAEMON, daemon), || daemon.to_string())
+        self.execute(&codec::sync_daemon(command::NEW_DAEMON, daemon), || {
+            daemon.to_string()
+        })
     }
 
     /// Stops the daemon with this role.
@@ -146,7 +178,10 @@ impl Ipvs {
     pub fn timeouts(&mut self) -> Result<Timeouts, Error> {
         let answers = self.request(&Message::new(command::GET_CONFIG, |_| {}), 0);
         let answers = answers.map_err(|failure| failure.into_error("read the timeouts"))?;
-        Ok(answers.first().map(|attributes| codec::read_timeouts(attributes)).unwrap_or_default())
+        Ok(answers
+            .first()
+            .map(|attributes| codec::read_timeouts(attributes))
+            .unwrap_or_default())
     }
 
     /// Sets the connection timeouts. A value of 0 leaves that timeout unchanged.
@@ -157,7 +192,10 @@ impl Ipvs {
     fn execute(&mut self, message: &Message, what: impl FnOnce() -> String) -> Result<(), Error> {
         match self.request(message, ACK) {
             Ok(_) => Ok(()),
-            Err(Failure::Kernel(errno)) => Err(Error::Refused { what: what(), errno }),
+            Err(Failure::Kernel(errno)) => Err(Error::Refused {
+                what: what(),
+                errno,
+            }),
             Err(Failure::Socket(e)) => Err(Error::Socket("communicate with IPVS", e)),
         }
     }
@@ -186,7 +224,10 @@ impl Ipvs {
                 }
                 match header.kind {
                     ERROR | DONE => {
-                        let code = header.body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
+                        let code = header
+                            .body
+                            .first_chunk()
+                            .map_or(0, |code| i32::from_ne_bytes(*code));
                         return if code < 0 {
                             Err(Failure::Kernel(Errno::from_raw(-code)))
                         } else {
@@ -230,5 +271,12 @@ pub(crate) fn split(bytes: &[u8]) -> Option<(Header<'_>, &[u8])> {
     let kind = u16::from_ne_bytes(*bytes.get(4..)?.first_chunk()?);
     let sequence = u32::from_ne_bytes(*bytes.get(8..)?.first_chunk()?);
     let body = bytes.get(16..length)?;
-    Some((Header { kind, sequence, body }, bytes.get(length.next_multiple_of(4)..).unwrap_or_default()))
+    Some((
+        Header {
+            kind,
+            sequence,
+            body,
+        },
+        bytes.get(length.next_multiple_of(4)..).unwrap_or_default(),
+    ))
 }

@@ -48,7 +48,9 @@ fn with_name_candidates(command: Command) -> Command {
         })),
         _ => arg,
     };
-    command.mut_args(offer).mut_subcommands(with_name_candidates)
+    command
+        .mut_args(offer)
+        .mut_subcommands(with_name_candidates)
 }
 
 /// Returns the host and service names. They come from the config file on the command line if there is one, otherwise
@@ -58,15 +60,36 @@ fn names() -> (Vec<CompletionCandidate>, Vec<CompletionCandidate>) {
     let of_file = |file: &Path| {
         let config = read_config(file).ok()?;
         let hosts = config.hosts.into_iter().map(|host| host.name).collect();
-        Some((hosts, config.services.into_iter().map(|service| service.name).collect()))
+        Some((
+            hosts,
+            config
+                .services
+                .into_iter()
+                .map(|service| service.name)
+                .collect(),
+        ))
     };
-    let is_config = |word: &&PathBuf| word.extension().is_some_and(|end| end == "yaml") && word.is_file();
-    let run_dir = words.iter().skip_while(|word| word.as_os_str() != "--run-dir").nth(1);
+    let is_config =
+        |word: &&PathBuf| word.extension().is_some_and(|end| end == "yaml") && word.is_file();
+    let run_dir = words
+        .iter()
+        .skip_while(|word| word.as_os_str() != "--run-dir")
+        .nth(1);
     let of_agent = || {
         let run_dir = run_dir.map_or(Path::new(DEFAULT_RUN_DIR), PathBuf::as_path);
-        let status: Status = runtime().ok()?.block_on(client::get(run_dir, "/status")).ok()?;
+        let status: Status = runtime()
+            .ok()?
+            .block_on(client::get(run_dir, "/status"))
+            .ok()?;
         let hosts = status.hosts.into_iter().map(|host| host.name).collect();
-        Some((hosts, status.services.into_iter().map(|service| service.name).collect()))
+        Some((
+            hosts,
+            status
+                .services
+                .into_iter()
+                .map(|service| service.name)
+                .collect(),
+        ))
     };
     let found: Option<(Vec<String>, Vec<String>)> = match words.iter().find(is_config) {
         Some(file) => of_file(file),

@@ -9,7 +9,10 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
     (
         "run",
         &[
-            ("onemac run --config /etc/onemac/cluster.yaml", "Run the agent as the systemd unit does"),
+            (
+                "onemac run --config /etc/onemac/cluster.yaml",
+                "Run the agent as the systemd unit does",
+            ),
             (
                 "onemac run --config cluster.yaml --host ns1 --record night.rec",
                 "Record a run for `onemac replay`",
@@ -24,7 +27,8 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
                 "Share all ports of a VIP with one other host",
             ),
             (
-                "onemac init --vip 192.0.2.80 --peer web2=192.0.2.12%ens18 --service web --service 25",
+                "onemac init --vip 192.0.2.80 --peer web2=192.0.2.12%ens18 --service web \
+                 --service 25",
                 "Check two services, with a peer whose interface has another name",
             ),
             (
@@ -33,21 +37,51 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
             ),
         ],
     ),
-    ("join", &[("onemac join", "Read the token from standard input and set up this host")]),
-    ("check", &[("onemac check /etc/onemac/cluster.yaml", "Validate the installed config file")]),
-    ("schema", &[("onemac schema", "Print the schema, to save it for your editor")]),
+    (
+        "join",
+        &[(
+            "onemac join",
+            "Read the token from standard input and set up this host",
+        )],
+    ),
+    (
+        "check",
+        &[(
+            "onemac check /etc/onemac/cluster.yaml",
+            "Validate the installed config file",
+        )],
+    ),
+    (
+        "schema",
+        &[(
+            "onemac schema",
+            "Print the schema, to save it for your editor",
+        )],
+    ),
     (
         "plan",
         &[
-            ("onemac plan cluster.yaml --host ns1", "Show everything that the agent would set up on ns1"),
-            ("onemac plan cluster.yaml --host ns1 --short", "Show a one-screen summary"),
-            ("onemac plan cluster.yaml --host ns1 --alive ns1,ns3", "Show the plan for when ns2 is down"),
+            (
+                "onemac plan cluster.yaml --host ns1",
+                "Show everything that the agent would set up on ns1",
+            ),
+            (
+                "onemac plan cluster.yaml --host ns1 --short",
+                "Show a one-screen summary",
+            ),
+            (
+                "onemac plan cluster.yaml --host ns1 --alive ns1,ns3",
+                "Show the plan for when ns2 is down",
+            ),
         ],
     ),
     (
         "owner",
         &[
-            ("onemac owner 198.51.100.7", "Find the host that serves this client"),
+            (
+                "onemac owner 198.51.100.7",
+                "Find the host that serves this client",
+            ),
             (
                 "onemac owner 198.51.100.7 --service dns --config cluster.yaml --alive ns1,ns3",
                 "Compute the owner offline, assuming that ns2 is down",
@@ -57,69 +91,171 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
     (
         "status",
         &[
-            ("onemac status", "Show which host serves what, and any warnings"),
-            ("onemac status --verbose", "Add the details of the membership and the kernel"),
-            ("onemac status --check --service dns", "Exit with 0 if this host is serving dns"),
-            ("onemac status --nagios", "Report the state of the cluster to Nagios or Icinga"),
+            (
+                "onemac status",
+                "Show which host serves what, and any warnings",
+            ),
+            (
+                "onemac status --verbose",
+                "Add the details of the membership and the kernel",
+            ),
+            (
+                "onemac status --check --service dns",
+                "Exit with 0 if this host is serving dns",
+            ),
+            (
+                "onemac status --nagios",
+                "Report the state of the cluster to Nagios or Icinga",
+            ),
         ],
     ),
     (
         "doctor",
         &[
             ("onemac doctor", "Check the running agent and its host"),
-            ("onemac doctor /etc/onemac/cluster.yaml", "Check this host before the first start"),
+            (
+                "onemac doctor /etc/onemac/cluster.yaml",
+                "Check this host before the first start",
+            ),
         ],
     ),
     (
         "explain",
-        &[("onemac explain", "List all warning codes"), ("onemac explain host-down", "Explain one code")],
+        &[
+            ("onemac explain", "List all warning codes"),
+            ("onemac explain host-down", "Explain one code"),
+        ],
     ),
-    ("slices", &[("onemac slices", "Print a map of slice ownership")]),
-    ("events", &[("onemac events --follow --json", "Stream events as JSON")]),
+    (
+        "slices",
+        &[("onemac slices", "Print a map of slice ownership")],
+    ),
+    (
+        "events",
+        &[("onemac events --follow --json", "Stream events as JSON")],
+    ),
     ("metrics", &[("onemac metrics", "Print all metrics once")]),
     ("top", &[("onemac top", "Monitor the cluster")]),
     (
         "drain",
         &[
-            ("onemac drain --wait", "Drain this host and wait for its connections to close"),
-            ("onemac drain --persist --wait", "Drain this host for maintenance that includes a reboot"),
-            ("onemac drain --host ns2 --service dns", "Drain only the dns service on ns2"),
+            (
+                "onemac drain --wait",
+                "Drain this host and wait for its connections to close",
+            ),
+            (
+                "onemac drain --persist --wait",
+                "Drain this host for maintenance that includes a reboot",
+            ),
+            (
+                "onemac drain --host ns2 --service dns",
+                "Drain only the dns service on ns2",
+            ),
         ],
     ),
-    ("resume", &[("onemac resume --host ns2", "Put ns2 back in service")]),
-    ("switchover", &[("onemac switchover lb2 --service dhcp", "Make lb2 the active host of dhcp")]),
-    ("weight", &[("onemac weight ns2 3", "Give ns2 three times the share of a host with weight 1")]),
-    ("backend list", &[("onemac backend list --service web", "List the real servers of web")]),
+    (
+        "resume",
+        &[("onemac resume --host ns2", "Put ns2 back in service")],
+    ),
+    (
+        "switchover",
+        &[(
+            "onemac switchover lb2 --service dhcp",
+            "Make lb2 the active host of dhcp",
+        )],
+    ),
+    (
+        "weight",
+        &[(
+            "onemac weight ns2 3",
+            "Give ns2 three times the share of a host with weight 1",
+        )],
+    ),
+    (
+        "backend list",
+        &[(
+            "onemac backend list --service web",
+            "List the real servers of web",
+        )],
+    ),
     (
         "backend weight",
-        &[("onemac backend weight 192.0.2.21 2", "Give a server twice the share of one with weight 1")],
+        &[(
+            "onemac backend weight 192.0.2.21 2",
+            "Give a server twice the share of one with weight 1",
+        )],
     ),
-    ("backend drain", &[("onemac backend drain 192.0.2.21", "Stop sending new connections to a server")]),
+    (
+        "backend drain",
+        &[(
+            "onemac backend drain 192.0.2.21",
+            "Stop sending new connections to a server",
+        )],
+    ),
     (
         "backend add",
-        &[("onemac backend add 192.0.2.23 --weight 2", "Add a server without editing the configuration")],
+        &[(
+            "onemac backend add 192.0.2.23 --weight 2",
+            "Add a server without editing the configuration",
+        )],
     ),
     (
         "backend remove",
-        &[("onemac backend remove 192.0.2.22", "Remove a server and let its connections finish")],
+        &[(
+            "onemac backend remove 192.0.2.22",
+            "Remove a server and let its connections finish",
+        )],
     ),
     (
         "backend reset",
-        &[("onemac backend reset --service web", "Undo all runtime changes to the servers of web")],
+        &[(
+            "onemac backend reset --service web",
+            "Undo all runtime changes to the servers of web",
+        )],
     ),
     (
         "reload",
-        &[("onemac reload --wait", "Reload the last host and wait until the new configuration is active")],
+        &[(
+            "onemac reload --wait",
+            "Reload the last host and wait until the new configuration is active",
+        )],
     ),
-    ("apply", &[("onemac apply", "Distribute this host's edited config file to all running hosts")]),
-    ("restart", &[("onemac restart", "Switch to the new binary after a package upgrade")]),
-    ("replay", &[("onemac replay night.rec", "Print the decisions in a recording")]),
-    ("clean", &[("onemac clean", "Clean up after an agent that was killed")]),
+    (
+        "apply",
+        &[(
+            "onemac apply",
+            "Distribute this host's edited config file to all running hosts",
+        )],
+    ),
+    (
+        "restart",
+        &[(
+            "onemac restart",
+            "Switch to the new binary after a package upgrade",
+        )],
+    ),
+    (
+        "replay",
+        &[(
+            "onemac replay night.rec",
+            "Print the decisions in a recording",
+        )],
+    ),
+    (
+        "clean",
+        &[("onemac clean", "Clean up after an agent that was killed")],
+    ),
     (
         "keygen",
         &[
-            ("onemac keygen /etc/onemac/secret.key", "Create the secret for a new cluster"),
-            ("onemac keygen --add /etc/onemac/secret.key", "Start a secret rotation"),
+            (
+                "onemac keygen /etc/onemac/secret.key",
+                "Create the secret for a new cluster",
+            ),
+            (
+                "onemac keygen --add /etc/onemac/secret.key",
+                "Start a secret rotation",
+            ),
         ],
     ),
     (
@@ -138,11 +274,17 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
     ),
     (
         "realserver clean",
-        &[("onemac realserver clean cluster.yaml --service web", "Undo the changes made by `apply`")],
+        &[(
+            "onemac realserver clean cluster.yaml --service web",
+            "Undo the changes made by `apply`",
+        )],
     ),
     (
         "import ipvsadm",
-        &[("onemac import ipvsadm /etc/ipvsadm.rules", "Convert saved IPVS rules and print the result")],
+        &[(
+            "onemac import ipvsadm /etc/ipvsadm.rules",
+            "Convert saved IPVS rules and print the result",
+        )],
     ),
     (
         "import keepalived",
@@ -164,8 +306,7 @@ pub(crate) const EXAMPLES: &[(&str, &[(&str, &str)])] = &[
             ("onemac man backend add", "Print the page for a command"),
             (
                 "onemac man onemac.yaml",
-                "Print the page for the \
-             config file format",
+                "Print the page for the config file format",
             ),
         ],
     ),
@@ -204,7 +345,12 @@ pub(crate) const RELATED: &[(&str, &[&str])] = &[
 /// Formats the examples for a command, one per line.
 pub(crate) fn for_command(command: &str) -> Option<String> {
     let (_, examples) = EXAMPLES.iter().find(|(name, _)| *name == command)?;
-    Some(examples.iter().map(|(line, about)| format!("  # {about}\n  {line}\n")).collect())
+    Some(
+        examples
+            .iter()
+            .map(|(line, about)| format!("  # {about}\n  {line}\n"))
+            .collect(),
+    )
 }
 
 /// Returns the CLI definition with examples added to each command's help.
@@ -234,7 +380,10 @@ mod tests {
     fn every_command_has_valid_examples() {
         let mut all = command();
         all.build();
-        for command in all.get_subcommands().filter(|command| command.get_name() != "help") {
+        for command in all
+            .get_subcommands()
+            .filter(|command| command.get_name() != "help")
+        {
             let below: Vec<&str> = command
                 .get_subcommands()
                 .map(clap::Command::get_name)
@@ -242,7 +391,10 @@ mod tests {
                 .collect();
             let names = match below.is_empty() {
                 true => vec![command.get_name().to_owned()],
-                false => below.iter().map(|name| format!("{} {name}", command.get_name())).collect(),
+                false => below
+                    .iter()
+                    .map(|name| format!("{} {name}", command.get_name()))
+                    .collect(),
             };
             for name in names {
                 assert!(for_command(&name).is_some(), "{name} has no example");
@@ -251,12 +403,19 @@ mod tests {
         for (name, examples) in EXAMPLES {
             for (line, _) in *examples {
                 assert!(line.starts_with(&format!("onemac {name}")), "{line}");
-                Cli::try_parse_from(line.split(' ')).unwrap_or_else(|error| panic!("{line}: {error}"));
+                Cli::try_parse_from(line.split(' '))
+                    .unwrap_or_else(|error| panic!("{line}: {error}"));
             }
         }
-        let known = |name: &str| all.get_subcommands().any(|command| command.get_name() == name);
+        let known = |name: &str| {
+            all.get_subcommands()
+                .any(|command| command.get_name() == name)
+        };
         for (name, others) in RELATED {
-            assert!(known(name) && others.iter().all(|other| known(other)), "{name}: {others:?}");
+            assert!(
+                known(name) && others.iter().all(|other| known(other)),
+                "{name}: {others:?}"
+            );
         }
     }
 }

@@ -5,10 +5,24 @@ use clap::Command;
 use crate::util::names::wrap_words;
 
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Everyday", &["status", "top", "events", "drain", "resume", "switchover", "weight"]),
+    (
+        "Everyday",
+        &[
+            "status",
+            "top",
+            "events",
+            "drain",
+            "resume",
+            "switchover",
+            "weight",
+        ],
+    ),
     ("Setup", &["init", "join", "import", "keygen"]),
     ("Configuration", &["check", "apply", "reload", "plan"]),
-    ("Troubleshooting", &["doctor", "explain", "owner", "slices", "metrics", "replay"]),
+    (
+        "Troubleshooting",
+        &["doctor", "explain", "owner", "slices", "metrics", "replay"],
+    ),
     ("Agent", &["run", "restart", "clean"]),
     ("Director mode", &["backend", "realserver"]),
     ("Reference", &["man", "completions", "schema"]),
@@ -20,14 +34,25 @@ const INDENT: usize = 15;
 
 /// Replaces the list of commands in the help of `onemac` itself.
 pub fn with_grouped_help(all: Command) -> Command {
-    let (header, literal) = (all.get_styles().get_header(), all.get_styles().get_literal());
+    let (header, literal) = (
+        all.get_styles().get_header(),
+        all.get_styles().get_literal(),
+    );
     let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (task, names) in GROUPS {
         text += &format!("\n{header}{task} commands:{header:#}\n");
         for command in names.iter().filter_map(|name| all.find_subcommand(name)) {
-            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-            let about = wrap_words(about.split(' '), WIDTH - INDENT, 0).join(&format!("\n{:INDENT$}", ""));
-            text += &format!("  {literal}{:1$}{literal:#}{about}\n", command.get_name(), INDENT - 2);
+            let about = command
+                .get_about()
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            let about =
+                wrap_words(about.split(' '), WIDTH - INDENT, 0).join(&format!("\n{:INDENT$}", ""));
+            text += &format!(
+                "  {literal}{:1$}{literal:#}{about}\n",
+                command.get_name(),
+                INDENT - 2
+            );
         }
     }
     text += "\nRun `onemac help COMMAND` for a command's options and examples.\n";
@@ -42,9 +67,16 @@ mod tests {
     #[test]
     fn every_command_is_in_one_group() {
         let all = crate::cli::examples::command();
-        let mut declared: Vec<&str> =
-            all.get_subcommands().filter(|it| !it.is_hide_set()).map(Command::get_name).collect();
-        let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
+        let mut declared: Vec<&str> = all
+            .get_subcommands()
+            .filter(|it| !it.is_hide_set())
+            .map(Command::get_name)
+            .collect();
+        let mut grouped: Vec<&str> = GROUPS
+            .iter()
+            .flat_map(|(_, names)| *names)
+            .copied()
+            .collect();
         declared.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, declared);

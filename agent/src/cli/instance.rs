@@ -10,14 +10,20 @@ use crate::config::instance;
 /// Parses the command line and selects the instance for this process. `defaults` holds the config file and run
 /// directory of the unnamed instance.
 pub fn matches(command: Command, defaults: [&str; 2]) -> Result<ArgMatches, clap::Error> {
-    let name = command.clone().try_get_matches()?.get_one::<String>("instance").cloned();
+    let name = command
+        .clone()
+        .try_get_matches()?
+        .get_one::<String>("instance")
+        .cloned();
     let mut command = match &name {
         Some(name) => with_defaults(command, defaults, name),
         None => command,
     };
     let matches = command.try_get_matches_from_mut(std::env::args_os())?;
     let levels = std::iter::successors(Some(&matches), |matches| Some(matches.subcommand()?.1));
-    let run_dir = levels.last().and_then(|last| last.try_get_one::<PathBuf>("run_dir").ok()?);
+    let run_dir = levels
+        .last()
+        .and_then(|last| last.try_get_one::<PathBuf>("run_dir").ok()?);
     if let Err(why) = instance::select(name.as_deref(), run_dir.map(PathBuf::as_path)) {
         return Err(command.error(ErrorKind::ValueValidation, why));
     }
@@ -26,11 +32,15 @@ pub fn matches(command: Command, defaults: [&str; 2]) -> Result<ArgMatches, clap
 
 fn with_defaults(command: Command, [config, run_dir]: [&str; 2], name: &str) -> Command {
     let replace = |arg: Arg| match arg.get_default_values() {
-        [default] if default == config => arg.default_value(&*format!("/etc/onemac/{name}.yaml").leak()),
+        [default] if default == config => {
+            arg.default_value(&*format!("/etc/onemac/{name}.yaml").leak())
+        }
         [default] if default == run_dir => arg.default_value(&*format!("{run_dir}@{name}").leak()),
         _ => arg,
     };
-    command.mut_args(replace).mut_subcommands(|below| with_defaults(below, [config, run_dir], name))
+    command
+        .mut_args(replace)
+        .mut_subcommands(|below| with_defaults(below, [config, run_dir], name))
 }
 
 #[cfg(test)]
@@ -43,12 +53,22 @@ mod tests {
     #[test]
     fn instance_changes_default_config_and_run_dir() {
         let parsed = |line: &str| {
-            let command = with_defaults(examples::command(), [DEFAULT_CONFIG, DEFAULT_RUN_DIR], "dmz");
-            format!("{:?}", Cli::from_arg_matches(&command.get_matches_from(line.split(' '))).unwrap())
+            let command = with_defaults(
+                examples::command(),
+                [DEFAULT_CONFIG, DEFAULT_RUN_DIR],
+                "dmz",
+            );
+            format!(
+                "{:?}",
+                Cli::from_arg_matches(&command.get_matches_from(line.split(' '))).unwrap()
+            )
         };
         for line in ["onemac run --instance dmz", "onemac -i dmz apply"] {
             let cli = parsed(line);
-            assert!(cli.contains("/etc/onemac/dmz.yaml") && cli.contains("/run/onemac@dmz"), "{cli}");
+            assert!(
+                cli.contains("/etc/onemac/dmz.yaml") && cli.contains("/run/onemac@dmz"),
+                "{cli}"
+            );
         }
         assert!(parsed("onemac backend list -i dmz").contains("/run/onemac@dmz"));
     }

@@ -27,7 +27,8 @@ mod plan;
 #[derive(Debug, Parser)]
 #[command(name = "onemac", version = VERSION.as_str(), max_term_width = 110)]
 #[command(
-    after_help = "Exit codes: 0 success, 1 failure, 2 invalid usage or configuration, 3 no agent running."
+    after_help = "Exit codes: 0 success, 1 failure, 2 invalid usage or configuration, 3 no agent \
+                  running."
 )]
 pub struct Cli {
     /// The command to run.
@@ -41,17 +42,22 @@ pub struct Cli {
 
 /// Parses the command line, and exits the process if it is invalid.
 pub fn matches() -> clap::ArgMatches {
-    instance::matches(groups::with_grouped_help(examples::command()), [DEFAULT_CONFIG, DEFAULT_RUN_DIR])
-        .unwrap_or_else(|error| {
-            // A monitoring system would read the usual exit code as CRITICAL.
-            if error.use_stderr() && std::env::args_os().any(|argument| argument == "--nagios") {
-                let output =
-                    PluginOutput::error(Level::Unknown, error.to_string().lines().next().unwrap_or_default());
-                println!("{output}");
-                std::process::exit(output.exit_code().into());
-            }
-            error.exit()
-        })
+    instance::matches(
+        groups::with_grouped_help(examples::command()),
+        [DEFAULT_CONFIG, DEFAULT_RUN_DIR],
+    )
+    .unwrap_or_else(|error| {
+        // A monitoring system would read the usual exit code as CRITICAL.
+        if error.use_stderr() && std::env::args_os().any(|argument| argument == "--nagios") {
+            let output = PluginOutput::error(
+                Level::Unknown,
+                error.to_string().lines().next().unwrap_or_default(),
+            );
+            println!("{output}");
+            std::process::exit(output.exit_code().into());
+        }
+        error.exit()
+    })
 }
 
 /// Path of the config file used by the packaged systemd unit.
@@ -63,9 +69,9 @@ static VERSION: LazyLock<String> = LazyLock::new(messages::version_text);
 /// meaningful on this machine.
 fn client_address(text: &str) -> Result<IpAddr, String> {
     let address = text.split('%').next().unwrap_or_default();
-    address
-        .parse()
-        .map_err(|_| "expected an IP address such as 198.51.100.7 or 2001:db8::7, without a port".into())
+    address.parse().map_err(|_| {
+        "expected an IP address such as 198.51.100.7 or 2001:db8::7, without a port".into()
+    })
 }
 
 /// Selects the agent.

@@ -92,22 +92,45 @@ pub struct Setting {
 pub fn plan(config: &ClusterConfig, host: &Host, alive: Vec<String>, wanted: DesiredState) -> Plan {
     let owned_of = |service: &str| -> Vec<u32> {
         match alive.contains(&host.name) {
-            true => table(config, service, &alive).slices_of(&host.name).collect(),
+            true => table(config, service, &alive)
+                .slices_of(&host.name)
+                .collect(),
             false => Vec::new(),
         }
     };
-    let owned: BTreeMap<String, Vec<u32>> =
-        wanted.services.iter().map(|s| (s.name.clone(), owned_of(&s.name))).collect();
-    let services = wanted.services.iter().map(|s| s.owning(owned[&s.name].iter().copied())).collect();
+    let owned: BTreeMap<String, Vec<u32>> = wanted
+        .services
+        .iter()
+        .map(|s| (s.name.clone(), owned_of(&s.name)))
+        .collect();
+    let services = wanted
+        .services
+        .iter()
+        .map(|s| s.owning(owned[&s.name].iter().copied()))
+        .collect();
     let has = |v4: bool| config.vips.iter().any(|vip| vip.is_ipv4() == v4);
     let mut settings = sysctl::required_for(&wanted, true);
-    if wanted.forwards.iter().any(|forward| forward.method == Forwarding::Nat) {
+    if wanted
+        .forwards
+        .iter()
+        .any(|forward| forward.method == Forwarding::Nat)
+    {
         // The agent also sets these on the interfaces that lead to its real servers.
-        settings.extend(sysctl::forwarding([host.interface.as_str()], has(true), has(false)));
+        settings.extend(sysctl::forwarding(
+            [host.interface.as_str()],
+            has(true),
+            has(false),
+        ));
     }
-    let addresses =
-        |of: &[IpAddr]| of.iter().map(|address| format!("{address}/{}", host_prefix(address))).collect();
-    let rules = ruleset(&DesiredState { services, ..wanted.clone() });
+    let addresses = |of: &[IpAddr]| {
+        of.iter()
+            .map(|address| format!("{address}/{}", host_prefix(address)))
+            .collect()
+    };
+    let rules = ruleset(&DesiredState {
+        services,
+        ..wanted.clone()
+    });
     Plan {
         cluster: config.cluster.clone(),
         host: host.name.clone(),
@@ -140,7 +163,10 @@ pub fn plan(config: &ClusterConfig, host: &Host, alive: Vec<String>, wanted: Des
             .collect(),
         sysctls: settings.iter().map(setting).collect(),
         slices: config.slices,
-        owned: owned.get(setup::DEFAULT_SERVICE).cloned().unwrap_or_default(),
+        owned: owned
+            .get(setup::DEFAULT_SERVICE)
+            .cloned()
+            .unwrap_or_default(),
         services: owned,
         hooks: hooks(&rules),
         nft: rules.to_nft(),
@@ -152,15 +178,27 @@ pub fn plan(config: &ClusterConfig, host: &Host, alive: Vec<String>, wanted: Des
             .flat_map(synchronisation::daemons)
             .map(|daemon| daemon.to_string())
             .collect(),
-        timeouts: config.ipvs_timeouts.as_ref().map(|of| timeouts::from_config(of).to_string()),
+        timeouts: config
+            .ipvs_timeouts
+            .as_ref()
+            .map(|of| timeouts::from_config(of).to_string()),
     }
 }
 
 fn hooks(rules: &Ruleset) -> Vec<Hook> {
     let of = |table: &onemac_rules::model::Table| {
         let hook = |chain: &Chain| {
-            let place = chain.hook.as_ref()?.place.to_nft().replace(" device ", " of ").replace('"', "");
-            Some(Hook { place: format!("{} {place}", table.family.name()), purpose: chain.comment.clone() })
+            let place = chain
+                .hook
+                .as_ref()?
+                .place
+                .to_nft()
+                .replace(" device ", " of ")
+                .replace('"', "");
+            Some(Hook {
+                place: format!("{} {place}", table.family.name()),
+                purpose: chain.comment.clone(),
+            })
         };
         table.chains.iter().filter_map(hook).collect::<Vec<_>>()
     };
@@ -174,7 +212,11 @@ fn setting(s: &Sysctl) -> Setting {
         '.' => '/',
         other => other,
     });
-    Setting { name: name.collect(), value: s.value, reason: s.reason }
+    Setting {
+        name: name.collect(),
+        value: s.value,
+        reason: s.reason,
+    }
 }
 
 impl Plan {
@@ -197,13 +239,20 @@ impl Plan {
             self.link.name,
             self.link.kind,
             self.link.on,
-            if self.link.relay { "relay mode" } else { &self.link.mac },
+            if self.link.relay {
+                "relay mode"
+            } else {
+                &self.link.mac
+            },
         );
         for address in &self.link.addresses {
             text += &format!("#   {address}\n");
         }
         if self.link.own_mac != self.link.mac {
-            text += &format!("#   internal MAC address (never sent on the network): {}\n", self.link.own_mac);
+            text += &format!(
+                "#   internal MAC address (never sent on the network): {}\n",
+                self.link.own_mac
+            );
         }
         if let Some(group) = &self.link.group {
             text += &format!("#   joins multicast group {group} (IGMP)\n");
@@ -213,7 +262,10 @@ impl Plan {
                 "#\n# gateway for the real servers: {} on {}, {}\n",
                 gateway.name, gateway.on, gateway.mac
             );
-            gateway.addresses.iter().for_each(|address| text += &format!("#   {address}\n"));
+            gateway
+                .addresses
+                .iter()
+                .for_each(|address| text += &format!("#   {address}\n"));
         }
         for (service, addresses) in &self.addresses {
             text += &format!("#\n# addresses while this host is active for service {service}:\n");
@@ -221,7 +273,10 @@ impl Plan {
         }
         text += "#\n# sysctls:\n";
         for setting in &self.sysctls {
-            text += &format!("#   {} = {}   ({})\n", setting.name, setting.value, setting.reason);
+            text += &format!(
+                "#   {} = {}   ({})\n",
+                setting.name, setting.value, setting.reason
+            );
         }
         if !self.forwarded_by.is_empty() {
             text += "#\n# forwarding to real servers:\n";
@@ -232,7 +287,10 @@ impl Plan {
         if !self.ipvs.is_empty() {
             text += "#\n# IPVS table:\n";
             let commands = virtual_services::commands(&self.ipvs);
-            let all = commands.iter().chain(&self.synchronisation).chain(&self.timeouts);
+            let all = commands
+                .iter()
+                .chain(&self.synchronisation)
+                .chain(&self.timeouts);
             all.for_each(|command| text += &format!("#   {command}\n"));
         }
         text += "#\n# rules:\n";

@@ -38,7 +38,13 @@ impl Names {
         let unit = name.map_or("onemac".into(), |name| format!("onemac@{name}"));
         let [table, vip_interface, gateway] =
             [TABLE, VIP_INTERFACE, GATEWAY_INTERFACE].map(|it| format!("{it}{suffix}"));
-        Names { unit, table, vip_interface, gateway, suffix }
+        Names {
+            unit,
+            table,
+            vip_interface,
+            gateway,
+            suffix,
+        }
     }
 
     /// Returns whether the interface with this name belongs to another instance.
@@ -57,7 +63,9 @@ pub fn parse_name(text: &str) -> std::result::Result<String, String> {
     let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     match (1..=NAME_MAX).contains(&text.len()) && text.chars().all(fits) {
         true => Ok(text.into()),
-        false => Err(format!("an instance name must be 1 to {NAME_MAX} characters from a-z, 0-9 and -")),
+        false => Err(format!(
+            "an instance name must be 1 to {NAME_MAX} characters from a-z, 0-9 and -"
+        )),
     }
 }
 
@@ -67,9 +75,9 @@ pub fn select(named: Option<&str>, run_dir: Option<&Path>) -> std::result::Resul
     let of_dir = run_dir.map(|dir| dir.file_name()?.to_str()?.strip_prefix("onemac@"));
     let chosen = of_dir.unwrap_or(named).map(parse_name).transpose()?;
     match named {
-        Some(named) if chosen.as_deref() != Some(named) => {
-            Err(format!("the run directory of instance {named} must be named onemac@{named}"))
-        }
+        Some(named) if chosen.as_deref() != Some(named) => Err(format!(
+            "the run directory of instance {named} must be named onemac@{named}"
+        )),
         _ => NAMES
             .set(Names::for_instance(chosen.as_deref()))
             .map_err(|_| "the instance has already been selected".into()),
@@ -84,33 +92,47 @@ pub fn open_netfilter() -> std::result::Result<Netfilter, Error> {
 /// Returns the names of all interfaces that agents have created on this host, including those left behind by a killed
 /// agent.
 pub fn agent_interfaces() -> Vec<String> {
-    let Ok(all) = nix::net::if_::if_nameindex() else { return Vec::new() };
-    let names = all.iter().map(|device| device.name().to_string_lossy().into_owned());
+    let Ok(all) = nix::net::if_::if_nameindex() else {
+        return Vec::new();
+    };
+    let names = all
+        .iter()
+        .map(|device| device.name().to_string_lossy().into_owned());
     names.filter(|name| is_agent_interface(name)).collect()
 }
 
 /// Returns whether another instance has interfaces on this host.
 pub fn other_instances_exist() -> bool {
-    agent_interfaces().iter().any(|device| names().belongs_to_other_instance(device))
+    agent_interfaces()
+        .iter()
+        .any(|device| names().belongs_to_other_instance(device))
 }
 
 /// Returns a message saying which agent owns an interface and how to remove the interface.
 pub fn describe_owner(device: &str) -> String {
     let name = device.split_once('-').map(|(_, name)| name);
-    let (unit, flag) =
-        (Names::for_instance(name).unit, name.map(|name| format!(" --instance {name}")).unwrap_or_default());
+    let (unit, flag) = (
+        Names::for_instance(name).unit,
+        name.map(|name| format!(" --instance {name}"))
+            .unwrap_or_default(),
+    );
     format!(
-        "{device} is in use by the agent {unit} (if that agent has been stopped permanently, run `onemac clean{flag}`)"
+        "{device} is in use by the agent {unit} (if that agent has been stopped permanently, run \
+         `onemac clean{flag}`)"
     )
 }
 
 /// Rejects IPVS for named instances, because its firewall marks, timeouts and sync daemons are global to the host.
 pub fn check_ipvs_allowed(config: &ClusterConfig) -> Result<()> {
     let mut services = config.services.iter();
-    match services.find(|s| s.backends.as_ref().is_some_and(|b| b.effective_engine() == Engine::Ipvs)) {
+    match services.find(|s| {
+        s.backends
+            .as_ref()
+            .is_some_and(|b| b.effective_engine() == Engine::Ipvs)
+    }) {
         Some(service) if !names().suffix.is_empty() => Err(usage!(
-            "service {} needs IPVS, which only the default instance (without --instance) may use; set `engine: nft`, or \
-             run this configuration as the default instance",
+            "service {} needs IPVS, which only the default instance (without --instance) may use; \
+             set `engine: nft`, or run this configuration as the default instance",
             service.name
         )),
         _ => Ok(()),

@@ -60,7 +60,10 @@ impl Secret {
     }
 
     fn key(&self) -> Key {
-        Key { id: self.id(), gossip: blake3::derive_key("onemac 2026-11 gossip authentication", &self.0) }
+        Key {
+            id: self.id(),
+            gossip: blake3::derive_key("onemac 2026-11 gossip authentication", &self.0),
+        }
     }
 
     fn hash_key(&self) -> [u8; 32] {
@@ -71,7 +74,11 @@ impl Secret {
 impl Secrets {
     /// Creates the contents of a file that has only this secret and no `seed` line.
     pub fn from_secret(secret: Secret) -> Self {
-        Secrets { hash_key: secret.hash_key(), first: secret, second: None }
+        Secrets {
+            hash_key: secret.hash_key(),
+            first: secret,
+            second: None,
+        }
     }
 
     /// Parses the text of a secret file. Errors include the line number.
@@ -83,10 +90,13 @@ impl Secrets {
                 continue;
             }
             if let Some(digits) = line.strip_prefix("seed") {
-                let bytes = bytes(digits.trim())
-                    .ok_or_else(|| format!("line {number} must be `seed` followed by 64 hex digits"))?;
+                let bytes = bytes(digits.trim()).ok_or_else(|| {
+                    format!("line {number} must be `seed` followed by 64 hex digits")
+                })?;
                 if let Some((first, _)) = seed.replace((number, bytes)) {
-                    return Err(format!("lines {first} and {number} both set the seed; remove one"));
+                    return Err(format!(
+                        "lines {first} and {number} both set the seed; remove one"
+                    ));
                 }
                 continue;
             }
@@ -94,38 +104,47 @@ impl Secrets {
                 .map(Secret)
                 .ok_or_else(|| format!("line {number} is not 64 hex digits (32 bytes)"))?;
             if let Some((first, _)) = secrets.iter().find(|(_, other)| *other == secret) {
-                return Err(format!("lines {first} and {number} contain the same secret; remove one"));
+                return Err(format!(
+                    "lines {first} and {number} contain the same secret; remove one"
+                ));
             }
             secrets.push((number, secret));
         }
         let mut secrets = secrets.into_iter();
-        let (_, first) = secrets
-            .next()
-            .ok_or("the file contains no secret; expected 64 hex digits (32 bytes), see `onemac keygen`")?;
+        let (_, first) = secrets.next().ok_or(
+            "the file contains no secret; expected 64 hex digits (32 bytes), see `onemac keygen`",
+        )?;
         let second = secrets.next();
         if let Some((third, _)) = secrets.next() {
             return Err(format!(
-                "line {third} is a third secret, but at most two are allowed; finish the current rotation first"
+                "line {third} is a third secret, but at most two are allowed; finish the current \
+                 rotation first"
             ));
         }
         if let (Some((number, _)), None) = (&second, &seed) {
             return Err(format!(
-                "line {number} is a second secret, but the `seed` line is missing; restore the file with one secret and \
-                 run `{ADD}`"
+                "line {number} is a second secret, but the `seed` line is missing; restore the \
+                 file with one secret and run `{ADD}`"
             ));
         }
         let hash_key = seed.map_or_else(|| first.hash_key(), |(_, bytes)| bytes);
-        Ok(Secrets { first, second: second.map(|(_, secret)| secret), hash_key })
+        Ok(Secrets {
+            first,
+            second: second.map(|(_, secret)| secret),
+            hash_key,
+        })
     }
 
     /// Reads the secret file, and rejects it if other users of the host can read it.
     pub fn load(path: &Path) -> Result<Self> {
         let shown = path.display();
-        let opened = File::open(path).and_then(|file| file.metadata().map(|metadata| (file, metadata)));
+        let opened =
+            File::open(path).and_then(|file| file.metadata().map(|metadata| (file, metadata)));
         let (file, metadata) = opened.map_err(|e| {
             let advice = match e.kind() {
                 ErrorKind::PermissionDenied => {
-                    "run this command as root, and make root the file's owner (`chown root:root FILE`)"
+                    "run this command as root, and make root the file's owner (`chown root:root \
+                     FILE`)"
                 }
                 _ => "create it with `onemac keygen` and copy the same file to every host",
             };
@@ -133,22 +152,23 @@ impl Secrets {
         })?;
         if metadata.is_dir() {
             return Err(usage!(
-                "the secret file {shown} is a directory; set `secret_file` to the file created by `onemac keygen`"
+                "the secret file {shown} is a directory; set `secret_file` to the file created by \
+                 `onemac keygen`"
             ));
         }
         if !secret_mode::is_acceptable(path, metadata.mode()) {
             let mode = metadata.mode() & 0o7777;
             return Err(usage!(
-                "the secret file {shown} is accessible to other users (mode {mode:04o}); run `chmod 600 {shown}`, and \
-                 consider rotating the secret"
+                "the secret file {shown} is accessible to other users (mode {mode:04o}); run \
+                 `chmod 600 {shown}`, and consider rotating the secret"
             ));
         }
         let (mut bytes, limit) = (Vec::new(), MAX_FILE_KIB << 10);
         let length = file.take(limit + 1).read_to_end(&mut bytes);
         if length.map_err(|e| usage!("cannot read the secret file {shown}: {e}"))? as u64 > limit {
             return Err(usage!(
-                "the secret file {shown} is larger than {MAX_FILE_KIB} KiB; set `secret_file` to the file created by \
-                 `onemac keygen`"
+                "the secret file {shown} is larger than {MAX_FILE_KIB} KiB; set `secret_file` to \
+                 the file created by `onemac keygen`"
             ));
         }
         let text = String::from_utf8_lossy(&bytes);
@@ -169,7 +189,11 @@ impl Secrets {
 
     /// Returns the keys of the accepted secrets. This host sends with the first one.
     pub fn keys(&self) -> Vec<Key> {
-        [Some(&self.first), self.second.as_ref()].into_iter().flatten().map(Secret::key).collect()
+        [Some(&self.first), self.second.as_ref()]
+            .into_iter()
+            .flatten()
+            .map(Secret::key)
+            .collect()
     }
 
     /// Returns the same keys without their IDs, for authenticating frames.
@@ -186,30 +210,41 @@ impl Secrets {
     #[must_use]
     pub fn with_new_secret(&self, new: Secret) -> Option<Self> {
         let second = self.second.is_none().then(|| self.first.clone())?;
-        Some(Secrets { first: new, second: Some(second), hash_key: self.hash_key })
+        Some(Secrets {
+            first: new,
+            second: Some(second),
+            hash_key: self.hash_key,
+        })
     }
 
     /// Removes the second secret. Returns `None` if there is only one.
     #[must_use]
     pub fn without_second(&self) -> Option<Self> {
-        self.second.as_ref().map(|_| Secrets { second: None, ..self.clone() })
+        self.second.as_ref().map(|_| Secrets {
+            second: None,
+            ..self.clone()
+        })
     }
 
     pub fn to_text(&self) -> String {
         let mut text = String::new();
         if self.second.is_some() || self.hash_key != self.first.hash_key() {
-            text += "# The seed determines how clients are divided among the hosts. It stays the same when the secret is \
-                 rotated.\n";
+            text += "# The seed determines how clients are divided among the hosts. It stays the \
+                     same when the secret is rotated.\n";
             text += &format!("seed {}\n", hex(&self.hash_key));
         }
         if let Some(second) = &self.second {
             text += &format!(
-                "# {} is used with every host that accepts it. {} is still accepted until you run `{DROP}`.\n",
+                "# {} is used with every host that accepts it. {} is still accepted until you run \
+                 `{DROP}`.\n",
                 self.first.id(),
                 second.id()
             );
         }
-        for secret in [Some(&self.first), self.second.as_ref()].into_iter().flatten() {
+        for secret in [Some(&self.first), self.second.as_ref()]
+            .into_iter()
+            .flatten()
+        {
             text += &format!("{}\n", secret.to_hex());
         }
         text
@@ -217,7 +252,8 @@ impl Secrets {
 
     /// Replaces the file, or its target if it is a symlink, and keeps its mode and owner.
     pub fn replace(&self, path: &Path) -> Result<Option<OwnerNotKept>> {
-        durable::replace(path, self.to_text().as_bytes()).map_err(cannot!("write {}", path.display()))
+        durable::replace(path, self.to_text().as_bytes())
+            .map_err(cannot!("write {}", path.display()))
     }
 }
 
@@ -245,9 +281,15 @@ mod tests {
     #[test]
     fn secret_must_be_64_hex_digits() {
         let hex = "00ff".repeat(16);
-        assert_eq!(Secrets::parse(&format!(" {hex}\n")).unwrap().first.0[..2], [0, 255]);
+        assert_eq!(
+            Secrets::parse(&format!(" {hex}\n")).unwrap().first.0[..2],
+            [0, 255]
+        );
         for wrong in ["00", &hex[1..], &format!("{hex}00"), &hex.replace('f', "g")] {
-            assert_eq!(why(&format!("# mine\n\n{wrong}")), "line 3 is not 64 hex digits (32 bytes)");
+            assert_eq!(
+                why(&format!("# mine\n\n{wrong}")),
+                "line 3 is not 64 hex digits (32 bytes)"
+            );
         }
         assert!(why("# nothing\n").contains("no secret"));
     }
@@ -257,10 +299,13 @@ mod tests {
         let [a, b, c] = [1, 2, 3].map(|n| secret(n).to_hex());
         let seed = format!("seed {c}");
         assert!(
-            why(&format!("{a}\n{b}")).contains("line 2 is a second secret, but the `seed` line is missing")
+            why(&format!("{a}\n{b}"))
+                .contains("line 2 is a second secret, but the `seed` line is missing")
         );
         assert!(why(&format!("{seed}\n{a}\n{b}\n{c}")).contains("line 4 is a third secret"));
-        assert!(why(&format!("{seed}\n{a}\n\n{a}")).contains("lines 2 and 4 contain the same secret"));
+        assert!(
+            why(&format!("{seed}\n{a}\n\n{a}")).contains("lines 2 and 4 contain the same secret")
+        );
         assert!(why(&format!("{seed}\n{seed}\n{a}")).contains("lines 1 and 2 both set the seed"));
         assert!(
             why(&format!("seed {}\n{a}", &c[1..]))
@@ -281,7 +326,11 @@ mod tests {
     fn seed_survives_rotation() {
         let mut now = Secrets::from_secret(secret(1));
         let seed = now.hash_seed();
-        assert_eq!(now.to_text(), format!("{}\n", secret(1).to_hex()), "a plain file stays plain");
+        assert_eq!(
+            now.to_text(),
+            format!("{}\n", secret(1).to_hex()),
+            "a plain file stays plain"
+        );
         for n in 2..5 {
             let two = now.with_new_secret(secret(n)).unwrap();
             assert_eq!(two.ids(), [secret(n).id(), now.ids()[0]]);
@@ -302,7 +351,18 @@ mod tests {
         let secrets = Secrets::from_secret(secret(1));
         secrets.replace(file.path()).unwrap();
         assert!(Secrets::load(file.path()).unwrap() == secrets);
-        File::options().write(true).open(file.path()).unwrap().set_len(1 << 30).unwrap();
-        assert!(Secrets::load(file.path()).err().unwrap().to_string().contains("larger than 64 KiB"));
+        File::options()
+            .write(true)
+            .open(file.path())
+            .unwrap()
+            .set_len(1 << 30)
+            .unwrap();
+        assert!(
+            Secrets::load(file.path())
+                .err()
+                .unwrap()
+                .to_string()
+                .contains("larger than 64 KiB")
+        );
     }
 }

@@ -37,7 +37,12 @@ mod tests {
             ("/run/secrets/onemac", false, 0o444, false),
             ("/run/secrets-old/onemac", true, 0o444, false),
             ("/run/credentials/onemac.service/secret", false, 0o440, true),
-            ("/run/credentials/onemac.service/secret", false, 0o444, false),
+            (
+                "/run/credentials/onemac.service/secret",
+                false,
+                0o444,
+                false,
+            ),
         ] {
             assert_eq!(
                 mode & forbidden_bits(Path::new(path), in_container) == 0,

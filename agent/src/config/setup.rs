@@ -7,7 +7,9 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use onemac_config::{ClusterConfig, Host, Keyword as _, Method, Protocol, Track};
-pub use onemac_decisions::core_config::{DEFAULT_SERVICE, connection_tracking, service_at, services, timing};
+pub use onemac_decisions::core_config::{
+    DEFAULT_SERVICE, connection_tracking, service_at, services, timing,
+};
 use onemac_decisions::core_config::{find_host, unknown_host_message, uses_nft_nat};
 use onemac_rules::{Affinity, DesiredState, Gateway, MacAddr, Probes, ServiceAddress, gateway_mac};
 
@@ -29,8 +31,15 @@ pub fn load_config(file: &Path) -> Result<ClusterConfig> {
 pub fn load_config_text(file: &Path, text: &str) -> Result<ClusterConfig> {
     let config = parse(file, text)?;
     let idle = config.ineffective_keys();
-    let idle: Vec<String> = idle.iter().map(|idle| format!("{}: {idle}", file.display())).collect();
-    if idle.is_empty() { Ok(config) } else { Err(Failure::File(idle.join("\n"))) }
+    let idle: Vec<String> = idle
+        .iter()
+        .map(|idle| format!("{}: {idle}", file.display()))
+        .collect();
+    if idle.is_empty() {
+        Ok(config)
+    } else {
+        Err(Failure::File(idle.join("\n")))
+    }
 }
 
 /// Reads and validates a configuration for `check`, which also accepts and reports keys that the agent does not support
@@ -40,16 +49,17 @@ pub fn read_config(file: &Path) -> Result<ClusterConfig> {
 }
 
 fn parse(file: &Path, text: &str) -> Result<ClusterConfig> {
-    let config =
-        onemac_config::parse(&file.display().to_string(), text).map_err(|e| Failure::File(e.to_string()))?;
+    let config = onemac_config::parse(&file.display().to_string(), text)
+        .map_err(|e| Failure::File(e.to_string()))?;
     instance::check_ipvs_allowed(&config).map(|()| config)
 }
 
 /// Reads and decodes a config file.
 pub fn read_text(file: &Path) -> Result<String> {
-    let bytes =
-        read_bytes(file).map_err(|e| usage!("cannot read the config file {}: {e}", file.display()))?;
-    onemac_config::decode(&file.display().to_string(), bytes).map_err(|e| Failure::File(e.to_string()))
+    let bytes = read_bytes(file)
+        .map_err(|e| usage!("cannot read the config file {}: {e}", file.display()))?;
+    onemac_config::decode(&file.display().to_string(), bytes)
+        .map_err(|e| Failure::File(e.to_string()))
 }
 
 /// Reads a config file, unless it is far too large to be one.
@@ -78,29 +88,39 @@ fn read_at_most(file: &Path, max: u64) -> io::Result<Vec<u8>> {
 
 /// Returns the path of the secret file that the configuration refers to.
 pub fn secret_path(file: &Path, config: &ClusterConfig) -> PathBuf {
-    file.parent().unwrap_or(Path::new(".")).join(&config.secret_file)
+    file.parent()
+        .unwrap_or(Path::new("."))
+        .join(&config.secret_file)
 }
 
 /// Returns the host named by `--host`. Without that option, returns the host that matches the machine's hostname or,
 /// failing that, one of its addresses.
 pub fn pick_host<'a>(config: &'a ClusterConfig, wanted: Option<&str>) -> Result<&'a Host> {
-    let machine = nix::unistd::gethostname().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
+    let machine = nix::unistd::gethostname()
+        .map(|n| n.to_string_lossy().into_owned())
+        .unwrap_or_default();
     let found = find_host(config, wanted.unwrap_or(&machine));
     let found = found.or_else(|| by_address(config).filter(|_| wanted.is_none()));
     found.ok_or_else(|| {
         Failure::Usage(match wanted {
             Some(name) => unknown_host_message(config, &format!("`{name}`")),
-            None => {
-                unknown_host_message(config, &format!("has this machine's name `{machine}` (or say --host)"))
-            }
+            None => unknown_host_message(
+                config,
+                &format!("has this machine's name `{machine}` (or say --host)"),
+            ),
         })
     })
 }
 
 /// Finds the host by its gossip address, in case this machine has been renamed since the configuration was written.
 fn by_address(config: &ClusterConfig) -> Option<&Host> {
-    let ours: BTreeSet<IpAddr> = addresses::list(None).filter(|ip| !ip.is_loopback()).collect();
-    let mut found = config.hosts.iter().filter(|host| ours.contains(&host.gossip.ip()));
+    let ours: BTreeSet<IpAddr> = addresses::list(None)
+        .filter(|ip| !ip.is_loopback())
+        .collect();
+    let mut found = config
+        .hosts
+        .iter()
+        .filter(|host| ours.contains(&host.gossip.ip()));
     found.next().filter(|_| found.next().is_none())
 }
 
@@ -109,7 +129,10 @@ pub fn alive_hosts(config: &ClusterConfig, alive: Option<&[String]>) -> Result<V
     let Some(names) = alive else {
         return Ok(config.hosts.iter().map(|h| h.name.clone()).collect());
     };
-    names.iter().map(|n| pick_host(config, Some(n.trim())).map(|h| h.name.clone())).collect()
+    names
+        .iter()
+        .map(|n| pick_host(config, Some(n.trim())).map(|h| h.name.clone()))
+        .collect()
 }
 
 /// Returns the services for the kernel ruleset, with no slices accepted yet.
@@ -119,15 +142,25 @@ pub fn kernel_services(config: &ClusterConfig) -> Vec<onemac_rules::Service> {
         let tracked = follow.services.contains(&name);
         let written = config.service(&name);
         onemac_rules::Service {
-            ports: written
-                .filter(|s| !s.ports.is_empty())
-                .map(|s| if s.matches_all_traffic() { Vec::new() } else { ports(s) }),
+            ports: written.filter(|s| !s.ports.is_empty()).map(|s| {
+                if s.matches_all_traffic() {
+                    Vec::new()
+                } else {
+                    ports(s)
+                }
+            }),
             portless: written
-                .map(|s| s.portless.iter().map(|protocol| (protocol.number(), protocol.as_str())).collect())
+                .map(|s| {
+                    s.portless
+                        .iter()
+                        .map(|protocol| (protocol.number(), protocol.as_str()))
+                        .collect()
+                })
                 .unwrap_or_default(),
             vips: written.map(|s| s.vips.clone()).unwrap_or_default(),
-            datagrams_tracked: written
-                .is_some_and(|s| matches!(s.track, Track::Always | Track::Sessions) || uses_nft_nat(s)),
+            datagrams_tracked: written.is_some_and(|s| {
+                matches!(s.track, Track::Always | Track::Sessions) || uses_nft_nat(s)
+            }),
             sessions: follow.sessions.contains(&name),
             cut: written.is_some_and(|s| s.cut_connections),
             affinity: affinity(config, &name),
@@ -155,8 +188,8 @@ pub fn require_port(
 ) -> std::result::Result<(), String> {
     match affinity(config, service) {
         Affinity::ClientPort if port.is_none() => Err(format!(
-            "service {service} has `affinity: client-port`, so the owner depends on the client's port; give \
-             it with --port"
+            "service {service} has `affinity: client-port`, so the owner depends on the client's \
+             port; give it with --port"
         )),
         _ => Ok(()),
     }
@@ -164,7 +197,11 @@ pub fn require_port(
 
 /// Returns the initial kernel state for this host, in which it accepts no traffic. `director::initial_state` completes
 /// it with the forwarding to real servers.
-pub fn state_without_forwarding(config: &ClusterConfig, host: &Host, secrets: &Secrets) -> DesiredState {
+pub fn state_without_forwarding(
+    config: &ClusterConfig,
+    host: &Host,
+    secrets: &Secrets,
+) -> DesiredState {
     DesiredState {
         table: &names().table,
         interface: host.interface.clone(),
@@ -192,7 +229,10 @@ pub fn state_without_forwarding(config: &ClusterConfig, host: &Host, secrets: &S
         is_network_routed: false,
         internal_interfaces: Default::default(),
         gossip: Some(host.gossip),
-        probes: Some(Probes { port: probe_port(config), ..Probes::default() }),
+        probes: Some(Probes {
+            port: probe_port(config),
+            ..Probes::default()
+        }),
         lease: None,
         longest_lease: config.timing.lease,
         // Replaced with a random token when the rules are installed.
@@ -202,19 +242,24 @@ pub fn state_without_forwarding(config: &ClusterConfig, host: &Host, secrets: &S
 
 /// Returns the services' addresses on other interfaces. Each interface is assumed to exist until it is looked up.
 pub fn service_addresses(config: &ClusterConfig) -> Vec<ServiceAddress> {
-    let entries = config.service_addresses().map(|(service, entry)| ServiceAddress {
-        service: service.name.clone(),
-        address: entry.address,
-        prefix_length: entry.prefix_length,
-        interface: entry.interface.clone(),
-        index: Some(0),
-    });
+    let entries = config
+        .service_addresses()
+        .map(|(service, entry)| ServiceAddress {
+            service: service.name.clone(),
+            address: entry.address,
+            prefix_length: entry.prefix_length,
+            interface: entry.interface.clone(),
+            index: Some(0),
+        });
     entries.collect()
 }
 
 /// Returns the gateway addresses that real servers send their replies through, and the interface for those addresses.
 pub fn gateway(config: &ClusterConfig) -> Option<Gateway> {
-    let gateways = config.services.iter().filter_map(|service| service.backends.as_ref()?.gateway.as_ref());
+    let gateways = config
+        .services
+        .iter()
+        .filter_map(|service| service.backends.as_ref()?.gateway.as_ref());
     let addresses: BTreeSet<IpAddr> = gateways.clone().map(|gateway| gateway.address).collect();
     Some(Gateway {
         // Config validation guarantees that all gateways use the same interface.
@@ -230,28 +275,48 @@ pub fn gateway(config: &ClusterConfig) -> Option<Gateway> {
 /// Returns the UDP port for delivery probes. This is the gossip port, which firewalls already allow, or the next port
 /// that no service uses. A single probe frame is delivered to all hosts, so they must all use the same port.
 pub fn probe_port(config: &ClusterConfig) -> u16 {
-    let gossip = config.hosts.iter().map(|host| host.gossip.port()).min().unwrap_or(7946);
+    let gossip = config
+        .hosts
+        .iter()
+        .map(|host| host.gossip.port())
+        .min()
+        .unwrap_or(7946);
     let is_free = |port: &u16| {
-        let has = |s: &onemac_config::Service| s.ports.iter().any(|r| (r.first..=r.last).contains(port));
+        let has =
+            |s: &onemac_config::Service| s.ports.iter().any(|r| (r.first..=r.last).contains(port));
         !config.services.iter().any(has)
     };
-    (gossip..=u16::MAX).chain(1024..gossip).find(is_free).unwrap_or(gossip)
+    (gossip..=u16::MAX)
+        .chain(1024..gossip)
+        .find(is_free)
+        .unwrap_or(gossip)
 }
 
 /// Returns every protocol and port combination of a service.
 fn ports(service: &onemac_config::Service) -> Vec<(onemac_rules::Protocol, u16)> {
-    let ports = || service.ports.iter().flat_map(|range| range.first..=range.last);
+    let ports = || {
+        service
+            .ports
+            .iter()
+            .flat_map(|range| range.first..=range.last)
+    };
     let protocol = |p: &Protocol| match p {
         Protocol::Tcp => onemac_rules::Protocol::Tcp,
         Protocol::Udp => onemac_rules::Protocol::Udp,
     };
-    service.protocols.iter().flat_map(|p| ports().map(move |port| (protocol(p), port))).collect()
+    service
+        .protocols
+        .iter()
+        .flat_map(|p| ports().map(move |port| (protocol(p), port)))
+        .collect()
 }
 
 /// Returns the services that have real servers, with their forwarding methods.
 pub fn forwarded_services(config: &ClusterConfig) -> Vec<(&str, Method)> {
     let services = config.services.iter();
-    services.filter_map(|service| Some((service.name.as_str(), service.backends.as_ref()?.method))).collect()
+    services
+        .filter_map(|service| Some((service.name.as_str(), service.backends.as_ref()?.method)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -264,24 +329,41 @@ mod tests {
     fn matches_host_name_with_or_without_domain() {
         let named = |names: &str, wanted: &str| {
             let host = |(n, name): (usize, &str)| {
-                format!("{{ name: {name}, gossip: '192.0.2.{}:7946', interface: eth0 }}", n + 1)
+                format!(
+                    "{{ name: {name}, gossip: '192.0.2.{}:7946', interface: eth0 }}",
+                    n + 1
+                )
             };
             let hosts: Vec<String> = names.split(' ').enumerate().map(host).collect();
-            let text =
-                format!("cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{}]\n", hosts.join(", "));
+            let text = format!(
+                "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{}]\n",
+                hosts.join(", ")
+            );
             let config = onemac_config::parse("a.yaml", &text).unwrap();
             find_host(&config, wanted).map(|host| host.name.clone())
         };
         for (names, wanted, found) in [
             ("ns1 ns2", "ns1", Some("ns1")),
             ("ns1 ns2", "ns1.example.org", Some("ns1")),
-            ("ns1.example.org ns2.example.org", "ns1", Some("ns1.example.org")),
+            (
+                "ns1.example.org ns2.example.org",
+                "ns1",
+                Some("ns1.example.org"),
+            ),
             ("ns1.example.org ns1.example.net", "ns1", None),
-            ("ns1.example.org ns1.example.net", "ns1.example.net", Some("ns1.example.net")),
+            (
+                "ns1.example.org ns1.example.net",
+                "ns1.example.net",
+                Some("ns1.example.net"),
+            ),
             ("ns1.example.org ns2", "ns1.example.net", None),
             ("ns1 ns2", "ns", None),
         ] {
-            assert_eq!(named(names, wanted).as_deref(), found, "{wanted} among {names}");
+            assert_eq!(
+                named(names, wanted).as_deref(),
+                found,
+                "{wanted} among {names}"
+            );
         }
     }
 
@@ -310,7 +392,10 @@ mod tests {
         let config = onemac_config::parse("printed.yaml", text).unwrap();
         let secrets = Secrets::parse(&"0123456789abcdef".repeat(4)).unwrap();
         let digest = HashedConfig::new(config, secrets.hash_key()).full_id.0;
-        assert_eq!(format!("{:032x}", u128::from_be_bytes(digest)), "332115805c0cf7e5052056a2a1af96db");
+        assert_eq!(
+            format!("{:032x}", u128::from_be_bytes(digest)),
+            "332115805c0cf7e5052056a2a1af96db"
+        );
     }
 
     /// docs/reference/configuration.md states for each key whether `onemac reload` can change it.
@@ -319,13 +404,38 @@ mod tests {
         // For each key in each table of the manual, an edit that changes its value in the configuration below.
         let other = [
             ("## Top level", "cluster", "cluster: a", "cluster: b"),
-            ("## Top level", "secret_file", "secret_file: s", "secret_file: t"),
-            ("## Top level", "vips", "vips: [192.0.2.53]", "vips: [192.0.2.53, 192.0.2.54]"),
-            ("## Top level", "mac", "link: unicast", "mac: \"02:00:00:00:00:01\""),
+            (
+                "## Top level",
+                "secret_file",
+                "secret_file: s",
+                "secret_file: t",
+            ),
+            (
+                "## Top level",
+                "vips",
+                "vips: [192.0.2.53]",
+                "vips: [192.0.2.53, 192.0.2.54]",
+            ),
+            (
+                "## Top level",
+                "mac",
+                "link: unicast",
+                "mac: \"02:00:00:00:00:01\"",
+            ),
             ("## Top level", "link", "link: unicast", "link: igmp"),
             ("## Top level", "slices", "link: unicast", "slices: 512"),
-            ("## Top level", "affinity", "link: unicast", "affinity: network"),
-            ("## Top level", "partition", "link: unicast", "partition: majority"),
+            (
+                "## Top level",
+                "affinity",
+                "link: unicast",
+                "affinity: network",
+            ),
+            (
+                "## Top level",
+                "partition",
+                "link: unicast",
+                "partition: majority",
+            ),
             ("## Top level", "router", "link: unicast", "router: true"),
             (
                 "## Top level",
@@ -333,29 +443,114 @@ mod tests {
                 "hosts: [",
                 "hosts: [{ name: b, gossip: \"192.0.2.12:7946\", interface: eth0 }, ",
             ),
-            ("## Top level", "services", "services: [", "services: [{ name: dns, ports: [53] }, "),
-            ("## Top level", "metrics", "link: unicast", "metrics: { listen: \"127.0.0.1:9946\" }"),
-            ("## Top level", "on_event", "link: unicast", "on_event: [/bin/true]"),
+            (
+                "## Top level",
+                "services",
+                "services: [",
+                "services: [{ name: dns, ports: [53] }, ",
+            ),
+            (
+                "## Top level",
+                "metrics",
+                "link: unicast",
+                "metrics: { listen: \"127.0.0.1:9946\" }",
+            ),
+            (
+                "## Top level",
+                "on_event",
+                "link: unicast",
+                "on_event: [/bin/true]",
+            ),
             ("## Top level", "xdp", "link: unicast", "xdp: auto"),
-            ("## Top level", "sync", "link: unicast", "sync: { interface: eth1, id: 1 }"),
-            ("## Top level", "ipvs_timeouts", "link: unicast", "ipvs_timeouts: { tcp: 1m }"),
-            ("## `timing`", "heartbeat", "timing: {", "timing: { heartbeat: 110ms,"),
+            (
+                "## Top level",
+                "sync",
+                "link: unicast",
+                "sync: { interface: eth1, id: 1 }",
+            ),
+            (
+                "## Top level",
+                "ipvs_timeouts",
+                "link: unicast",
+                "ipvs_timeouts: { tcp: 1m }",
+            ),
+            (
+                "## `timing`",
+                "heartbeat",
+                "timing: {",
+                "timing: { heartbeat: 110ms,",
+            ),
             ("## `timing`", "lease", "lease: 800ms", "lease: 900ms"),
-            ("## `timing`", "drain_timeout", "timing: {", "timing: { drain_timeout: 1m,"),
-            ("## `timing`", "reset_after", "timing: {", "timing: { reset_after: 9s,"),
-            ("## `timing`", "stop_timeout", "timing: {", "timing: { stop_timeout: 9s,"),
+            (
+                "## `timing`",
+                "drain_timeout",
+                "timing: {",
+                "timing: { drain_timeout: 1m,",
+            ),
+            (
+                "## `timing`",
+                "reset_after",
+                "timing: {",
+                "timing: { reset_after: 9s,",
+            ),
+            (
+                "## `timing`",
+                "stop_timeout",
+                "timing: {",
+                "timing: { stop_timeout: 9s,",
+            ),
             ("## `hosts`", "name", "name: a,", "name: c,"),
             ("## `hosts`", "gossip", "192.0.2.11", "192.0.2.13"),
-            ("## `hosts`", "interface", "interface: eth0", "interface: eth2"),
-            ("## `hosts`", "weight", "interface: eth0", "interface: eth0, weight: 2"),
-            ("## `hosts`", "accept_apply", "interface: eth0", "interface: eth0, accept_apply: false"),
+            (
+                "## `hosts`",
+                "interface",
+                "interface: eth0",
+                "interface: eth2",
+            ),
+            (
+                "## `hosts`",
+                "weight",
+                "interface: eth0",
+                "interface: eth0, weight: 2",
+            ),
+            (
+                "## `hosts`",
+                "accept_apply",
+                "interface: eth0",
+                "interface: eth0, accept_apply: false",
+            ),
             ("## `services`", "name", "name: web", "name: www"),
             ("## `services`", "ports", "ports: [80]", "ports: [80, 81]"),
-            ("## `services`", "protocols", "ports: [80]", "ports: [80], protocols: [udp]"),
-            ("## `services`", "mode", "ports: [80]", "ports: [80], mode: single"),
-            ("## `services`", "hosts", "ports: [80]", "ports: [80], hosts: [a]"),
-            ("## `services`", "follows", "ports: [80]", "ports: [80], follows: default"),
-            ("## `services`", "preempt", "ports: [80]", "ports: [80], mode: single, preempt: true"),
+            (
+                "## `services`",
+                "protocols",
+                "ports: [80]",
+                "ports: [80], protocols: [udp]",
+            ),
+            (
+                "## `services`",
+                "mode",
+                "ports: [80]",
+                "ports: [80], mode: single",
+            ),
+            (
+                "## `services`",
+                "hosts",
+                "ports: [80]",
+                "ports: [80], hosts: [a]",
+            ),
+            (
+                "## `services`",
+                "follows",
+                "ports: [80]",
+                "ports: [80], follows: default",
+            ),
+            (
+                "## `services`",
+                "preempt",
+                "ports: [80]",
+                "ports: [80], mode: single, preempt: true",
+            ),
             (
                 "## `services`",
                 "preempt_delay",
@@ -368,17 +563,48 @@ mod tests {
                 "ports: [80], mode: single",
                 "ports: [80], mode: single, cut_connections: true",
             ),
-            ("## `services`", "affinity", "ports: [80]", "ports: [80], affinity: network"),
-            ("## `services`", "vips", "ports: [80]", "ports: [80], vips: [192.0.2.53]"),
-            ("## `services`", "all_failed", "ports: [80]", "ports: [80], all_failed: silent"),
-            ("## `services`", "track", "ports: [80]", "ports: [80], track: never"),
-            ("## `services`", "check", "ports: [80]", "ports: [80], check: { type: tcp }"),
-            ("## `services`", "track_interfaces", "ports: [80]", "ports: [80], track_interfaces: [eth1]"),
+            (
+                "## `services`",
+                "affinity",
+                "ports: [80]",
+                "ports: [80], affinity: network",
+            ),
+            (
+                "## `services`",
+                "vips",
+                "ports: [80]",
+                "ports: [80], vips: [192.0.2.53]",
+            ),
+            (
+                "## `services`",
+                "all_failed",
+                "ports: [80]",
+                "ports: [80], all_failed: silent",
+            ),
+            (
+                "## `services`",
+                "track",
+                "ports: [80]",
+                "ports: [80], track: never",
+            ),
+            (
+                "## `services`",
+                "check",
+                "ports: [80]",
+                "ports: [80], check: { type: tcp }",
+            ),
+            (
+                "## `services`",
+                "track_interfaces",
+                "ports: [80]",
+                "ports: [80], track_interfaces: [eth1]",
+            ),
             (
                 "## `services`",
                 "addresses",
                 "ports: [80]",
-                "ports: [80], mode: single, addresses: [{ address: 203.0.113.80, interface: eth1 }]",
+                "ports: [80], mode: single, addresses: [{ address: 203.0.113.80, interface: eth1 \
+                 }]",
             ),
             (
                 "## `services`",
@@ -392,7 +618,8 @@ mod tests {
                     hosts: [{ name: a, gossip: \"192.0.2.11:7946\", interface: eth0 }]\n\
                     services: [{ name: web, ports: [80] }, { name: mail, ports: [25], backends: \
                     { method: direct, engine: ipvs, servers: [{ address: 192.0.2.21 }] } }]\n";
-        let parse = |text: &str| onemac_config::parse("a.yaml", text).unwrap_or_else(|e| panic!("{e}"));
+        let parse =
+            |text: &str| onemac_config::parse("a.yaml", text).unwrap_or_else(|e| panic!("{e}"));
         let before = parse(text);
         let page = include_str!("../../../docs/reference/configuration.md");
         let mut section = "";
@@ -401,14 +628,25 @@ mod tests {
             if line.starts_with('#') {
                 section = line;
             }
-            let Some(row) = line.strip_prefix("| `") else { continue };
+            let Some(row) = line.strip_prefix("| `") else {
+                continue;
+            };
             let cells: Vec<&str> = row.split(" | ").collect();
             let key = cells[0].trim_end_matches('`');
-            let Some(taken) = cells.get(2).filter(|cell| ["yes", "no"].contains(cell)) else { continue };
-            let changed = other.iter().find(|(of, name, ..)| (*of, *name) == (section, key));
-            let (_, _, from, to) = changed.unwrap_or_else(|| panic!("{key} of {section} is not tried"));
+            let Some(taken) = cells.get(2).filter(|cell| ["yes", "no"].contains(cell)) else {
+                continue;
+            };
+            let changed = other
+                .iter()
+                .find(|(of, name, ..)| (*of, *name) == (section, key));
+            let (_, _, from, to) =
+                changed.unwrap_or_else(|| panic!("{key} of {section} is not tried"));
             let after = parse(&text.replacen(from, to, 1));
-            assert_eq!(*taken == "yes", needs_restart(&before, &after, "a").is_empty(), "{key} of {section}");
+            assert_eq!(
+                *taken == "yes",
+                needs_restart(&before, &after, "a").is_empty(),
+                "{key} of {section}"
+            );
             found += 1;
         }
         assert_eq!(found, other.len());

@@ -48,31 +48,57 @@ impl CheckResults {
             .iter()
             .zip(PluginOutput::by_service(status))
             .map(|(service, plugin)| (service.name.clone(), result(Some(&service.name), plugin)));
-        CheckResults { any: result(None, PluginOutput::of(status)), services: services.collect() }
+        CheckResults {
+            any: result(None, PluginOutput::of(status)),
+            services: services.collect(),
+        }
     }
 
     /// Returns the result for a service, or for any service if `None`.
     pub fn get(&self, service: Option<&str>) -> Result<&CheckResult> {
-        let Some(wanted) = service else { return Ok(&self.any) };
+        let Some(wanted) = service else {
+            return Ok(&self.any);
+        };
         let found = self.services.iter().find(|(name, _)| name == wanted);
         found.map(|(_, result)| result).ok_or_else(|| {
-            let known: Vec<&str> = self.services.iter().map(|(name, _)| name.as_str()).collect();
-            usage!("unknown service `{wanted}`; the services are {}", known.join(", "))
+            let known: Vec<&str> = self
+                .services
+                .iter()
+                .map(|(name, _)| name.as_str())
+                .collect();
+            usage!(
+                "unknown service `{wanted}`; the services are {}",
+                known.join(", ")
+            )
         })
     }
 }
 
 /// Returns a one-line summary of what this host is serving, or the reason why it is not serving.
-fn verdict(status: &Status, service: Option<&str>, errors: Errors) -> std::result::Result<String, String> {
+fn verdict(
+    status: &Status,
+    service: Option<&str>,
+    errors: Errors,
+) -> std::result::Result<String, String> {
     let host = &status.host;
-    let selected = || status.services.iter().filter(|s| service.is_none_or(|name| s.name == name));
+    let selected = || {
+        status
+            .services
+            .iter()
+            .filter(|s| service.is_none_or(|name| s.name == name))
+    };
     let served: Vec<&Service> = selected().filter(|s| s.owned > 0).collect();
     let what = service.unwrap_or("anything");
     if status.state != State::Serving && status.state != State::Draining {
-        return Err(format!("{host} does not serve {what}: it is {}", status.state));
+        return Err(format!(
+            "{host} does not serve {what}: it is {}",
+            status.state
+        ));
     }
     if status.lease_ms == 0 {
-        return Err(format!("{host} does not serve {what}: its lease has expired"));
+        return Err(format!(
+            "{host} does not serve {what}: its lease has expired"
+        ));
     }
     if status.view.disagreed_ms > MAX_DISAGREEMENT_EXPIRIES * status.expiry_ms {
         return Err(format!(
@@ -86,13 +112,21 @@ fn verdict(status: &Status, service: Option<&str>, errors: Errors) -> std::resul
         let why = why.map(|why| format!(": {why}")).unwrap_or_default();
         return Err(format!("{host} does not serve {what}{why}"));
     }
-    if let Some((name, fallback)) = served.iter().find_map(|s| Some((&s.name, s.last_resort.as_ref()?))) {
+    if let Some((name, fallback)) = served
+        .iter()
+        .find_map(|s| Some((&s.name, s.last_resort.as_ref()?)))
+    {
         return Err(format!(
-            "{host} serves {name}, but too few of its real servers are healthy: new connections go to {fallback}"
+            "{host} serves {name}, but too few of its real servers are healthy: new connections \
+             go to {fallback}"
         ));
     }
-    let share = |service: &&Service| format!("{} {} of {}", service.name, service.owned, status.slices);
-    Ok(format!("{host} serves {} slices", join_abbreviated(&served.iter().map(share).collect::<Vec<_>>())))
+    let share =
+        |service: &&Service| format!("{} {} of {}", service.name, service.owned, status.slices);
+    Ok(format!(
+        "{host} serves {} slices",
+        join_abbreviated(&served.iter().map(share).collect::<Vec<_>>())
+    ))
 }
 
 fn reason(standing: &ServiceEligibility, errors: Errors) -> Option<&str> {
@@ -100,7 +134,9 @@ fn reason(standing: &ServiceEligibility, errors: Errors) -> Option<&str> {
         (Errors::Hidden, Some(CheckState::Failing)) => {
             Some("unhealthy (`onemac status` shows the error to root)")
         }
-        (Errors::Hidden, Some(CheckState::NotPrimary)) => Some("standby (its role check does not pass)"),
+        (Errors::Hidden, Some(CheckState::NotPrimary)) => {
+            Some("standby (its role check does not pass)")
+        }
         _ => standing.why.as_deref(),
     }
 }
@@ -117,9 +153,15 @@ mod tests {
     fn hidden_errors_do_not_appear_in_any_result() {
         for check in [CheckState::Failing, CheckState::NotPrimary] {
             let mut status = status("/services/1/owned=0");
-            status.hosts[0].services.values_mut().for_each(|standing| standing.check = Some(check));
+            status.hosts[0]
+                .services
+                .values_mut()
+                .for_each(|standing| standing.check = Some(check));
             let json = |errors| serde_json::to_string(&CheckResults::new(&status, errors)).unwrap();
-            assert!(json(Errors::Shown).contains("SERVFAIL") && !json(Errors::Hidden).contains("SERVFAIL"));
+            assert!(
+                json(Errors::Shown).contains("SERVFAIL")
+                    && !json(Errors::Hidden).contains("SERVFAIL")
+            );
         }
     }
 
@@ -134,7 +176,10 @@ mod tests {
                 {"name": "dns", "owned": 0, "moving": 0, "healthy": false},
                 {"name": "web", "owned": 512, "moving": 0, "healthy": true}],
         });
-        for (path, value) in change.split_whitespace().filter_map(|part| part.split_once('=')) {
+        for (path, value) in change
+            .split_whitespace()
+            .filter_map(|part| part.split_once('='))
+        {
             *status.pointer_mut(path).unwrap() = serde_json::from_str(value).unwrap();
         }
         serde_json::from_value(status).unwrap()
@@ -142,8 +187,14 @@ mod tests {
 
     #[test]
     fn check_requires_owned_slices_and_agreement() {
-        assert_eq!(verdict(&status(""), None), Ok("a serves web 512 of 1024 slices".into()));
-        assert_eq!(verdict(&status(""), Some("web")), Ok("a serves web 512 of 1024 slices".into()));
+        assert_eq!(
+            verdict(&status(""), None),
+            Ok("a serves web 512 of 1024 slices".into())
+        );
+        assert_eq!(
+            verdict(&status(""), Some("web")),
+            Ok("a serves web 512 of 1024 slices".into())
+        );
         assert_eq!(
             verdict(&status(""), Some("dns")),
             Err("a does not serve dns: unhealthy: SERVFAIL".into())
@@ -153,8 +204,17 @@ mod tests {
         assert!(verdict(&status("/view/agreed=false /view/disagreed_ms=1741"), None).is_err());
         let mut failed = status("");
         failed.services[1].last_resort = Some("the sorry server 192.0.2.99".into());
-        assert!(verdict(&failed, Some("web")).unwrap_err().contains("the sorry server 192.0.2.99"));
-        for change in ["/lease_ms=0", "/state=\"joining\"", "/state=\"leaving\"", "/services/1/owned=0"] {
+        assert!(
+            verdict(&failed, Some("web"))
+                .unwrap_err()
+                .contains("the sorry server 192.0.2.99")
+        );
+        for change in [
+            "/lease_ms=0",
+            "/state=\"joining\"",
+            "/state=\"leaving\"",
+            "/services/1/owned=0",
+        ] {
             assert!(verdict(&status(change), None).is_err(), "{change}");
         }
     }

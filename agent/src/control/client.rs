@@ -28,11 +28,16 @@ pub async fn get<T: DeserializeOwned>(run_dir: &Path, path: &str) -> Result<T> {
 }
 
 /// Sends a command to the agent that uses this run directory.
-pub async fn post<T: DeserializeOwned>(run_dir: &Path, what: &str, body: &impl Serialize) -> Result<T> {
+pub async fn post<T: DeserializeOwned>(
+    run_dir: &Path,
+    what: &str,
+    body: &impl Serialize,
+) -> Result<T> {
     let body = serde_json::to_vec(body).map_err(Failure::failed)?;
     let gives_up = (clock::now() + RESPONSE_TIMEOUT).0;
-    let request =
-        Request::post(what).header("content-type", "application/json").header(DEADLINE_HEADER, gives_up);
+    let request = Request::post(what)
+        .header("content-type", "application/json")
+        .header(DEADLINE_HEADER, gives_up);
     parse_response(run_dir, send(run_dir, request, body.into())).await
 }
 
@@ -44,8 +49,8 @@ pub fn is_forbidden(run_dir: &Path) -> bool {
 /// Returns the error for a socket on which no agent accepts connections.
 pub(super) fn no_agent(socket: &Path, error: &std::io::Error) -> Failure {
     Failure::NoAgent(format!(
-        "no agent is listening on {} ({error}); check `systemctl status {}`, or select another agent with --instance or \
-         --run-dir",
+        "no agent is listening on {} ({error}); check `systemctl status {}`, or select another \
+         agent with --instance or --run-dir",
         socket.display(),
         crate::config::instance::names().unit
     ))
@@ -78,35 +83,51 @@ pub(super) async fn parse_response<T: DeserializeOwned>(
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, response).await;
     let body = response.map_err(|_| {
         Failure::Unconfirmed(format!(
-            "the agent in {} is not responding: it is suspended, hung or waiting for its disk (a hung agent's host stops \
-             accepting VIP traffic when its lease expires)",
+            "the agent in {} is not responding: it is suspended, hung or waiting for its disk (a \
+             hung agent's host stops accepting VIP traffic when its lease expires)",
             run_dir.display()
         ))
     })??;
     serde_json::from_slice(&body).map_err(|e| {
-        failed!("cannot parse the agent's response: {e}; the agent and this binary may be different versions")
+        failed!(
+            "cannot parse the agent's response: {e}; the agent and this binary may be different \
+             versions"
+        )
     })
 }
 
 async fn send(run_dir: &Path, request: Builder, body: Bytes) -> Result<Bytes> {
     let _hangup = IgnoreSigpipeGuard::new();
     let path = socket_path(run_dir);
-    let stream = UnixStream::connect(&path).await.map_err(|e| match e.kind() {
-        std::io::ErrorKind::PermissionDenied => failed!(
-            "permission denied for the control socket {}: {e}; run this command as root (only `onemac status \
-             --check` and `--nagios` work for other users)",
-            path.display()
-        ),
-        _ => no_agent(&path, &e),
-    })?;
-    let lost = |e: hyper::Error| Failure::Unconfirmed(format!("the connection to the agent was lost: {e}"));
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(lost)?;
+    let stream = UnixStream::connect(&path)
+        .await
+        .map_err(|e| match e.kind() {
+            std::io::ErrorKind::PermissionDenied => failed!(
+                "permission denied for the control socket {}: {e}; run this command as root (only \
+                 `onemac status --check` and `--nagios` work for other users)",
+                path.display()
+            ),
+            _ => no_agent(&path, &e),
+        })?;
+    let lost = |e: hyper::Error| {
+        Failure::Unconfirmed(format!("the connection to the agent was lost: {e}"))
+    };
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(lost)?;
     tokio::spawn(connection);
     let request = request.header("host", "localhost").body(Full::new(body));
-    let response = sender.send_request(request.map_err(Failure::failed)?).await.map_err(lost)?;
+    let response = sender
+        .send_request(request.map_err(Failure::failed)?)
+        .await
+        .map_err(lost)?;
     let status = response.status();
-    let body = response.into_body().collect().await.map_err(lost)?.to_bytes();
+    let body = response
+        .into_body()
+        .collect()
+        .await
+        .map_err(lost)?
+        .to_bytes();
     match status {
         StatusCode::OK => Ok(body),
         StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST => {

@@ -21,7 +21,10 @@ pub async fn active_config(run_dir: &Path) -> Result<ClusterConfig> {
             .map_err(|why| failed!("{why}\nThe agent may run a newer release than this binary.")),
         // Agents up to release 0.3.0 only leave a copy in the run directory.
         Err(error) => active_config::load(run_dir).ok_or_else(|| {
-            failed!("cannot get the active configuration from the agent; if you have upgraded, run `onemac restart`. {error}")
+            failed!(
+                "cannot get the active configuration from the agent; if you have upgraded, run \
+                 `onemac restart`. {error}"
+            )
         }),
     }
 }
@@ -33,16 +36,34 @@ pub async fn note(run_dir: &Path, status: &Status) -> Option<Warning> {
         return None;
     }
     let (file, active) = (&status.process.config, active_config(run_dir).await.ok()?);
-    let change = compare(&active, setup::load_config(file).ok().as_ref(), &status.host)?;
-    Some(Condition::ConfigFileChanged { file: file.display().to_string(), change }.into())
+    let change = compare(
+        &active,
+        setup::load_config(file).ok().as_ref(),
+        &status.host,
+    )?;
+    Some(
+        Condition::ConfigFileChanged {
+            file: file.display().to_string(),
+            change,
+        }
+        .into(),
+    )
 }
 
 /// Compares the settings, so that comments and layout do not count. `on_disk` is `None` if the file cannot be loaded.
-fn compare(active: &ClusterConfig, on_disk: Option<&ClusterConfig>, me: &str) -> Option<FileChange> {
-    let Some(on_disk) = on_disk else { return Some(FileChange::Unusable) };
-    (on_disk.to_yaml() != active.to_yaml()).then(|| match needs_restart(active, on_disk, me).is_empty() {
-        true => FileChange::Reloadable(describe(active, on_disk)),
-        false => FileChange::NeedsRestart,
+fn compare(
+    active: &ClusterConfig,
+    on_disk: Option<&ClusterConfig>,
+    me: &str,
+) -> Option<FileChange> {
+    let Some(on_disk) = on_disk else {
+        return Some(FileChange::Unusable);
+    };
+    (on_disk.to_yaml() != active.to_yaml()).then(|| {
+        match needs_restart(active, on_disk, me).is_empty() {
+            true => FileChange::Reloadable(describe(active, on_disk)),
+            false => FileChange::NeedsRestart,
+        }
     })
 }
 

@@ -19,10 +19,17 @@ pub use crate::observe::status::*;
 /// Before `onemac restart`, the running agent reads the new binary's version to check that it can take over. Release
 /// 0.2 looks for `(protocol 7)` anywhere in the text, while release 0.1 expects it at the end.
 pub fn version_text() -> String {
-    let (release, xdp) =
-        (env!("CARGO_PKG_VERSION"), if onemac_xdp::BUILT { "" } else { ", built without XDP" });
+    let (release, xdp) = (
+        env!("CARGO_PKG_VERSION"),
+        if onemac_xdp::BUILT {
+            ""
+        } else {
+            ", built without XDP"
+        },
+    );
     format!(
-        "{release}{xdp}, cluster protocol {PROTOCOL_VERSION}, compatible with the older wire format (protocol {VERSION})"
+        "{release}{xdp}, cluster protocol {PROTOCOL_VERSION}, compatible with the older wire \
+         format (protocol {VERSION})"
     )
 }
 

@@ -31,12 +31,17 @@ pub(super) async fn serve(listener: UnixListener, requests: Queue) {
         if let Ok((stream, _)) = listener.accept().await {
             let began = Instant::now();
             if began >= expires {
-                let Ok(status) = dispatch(requests.clone(), ControlRequest::Status).await else { return };
-                reply = serde_json::to_vec(&CheckResults::new(&status, Errors::Hidden)).unwrap_or_default();
-                expires = Instant::now() + (began.elapsed() * CACHE_FACTOR).clamp(CACHE_TTL, CACHE_TTL * 10);
+                let Ok(status) = dispatch(requests.clone(), ControlRequest::Status).await else {
+                    return;
+                };
+                reply = serde_json::to_vec(&CheckResults::new(&status, Errors::Hidden))
+                    .unwrap_or_default();
+                expires = Instant::now()
+                    + (began.elapsed() * CACHE_FACTOR).clamp(CACHE_TTL, CACHE_TTL * 10);
             }
             // The socket is non-blocking, and its buffer holds the whole reply.
-            let _ = socket2::SockRef::from(&stream).send_with_flags(&reply, nix::libc::MSG_NOSIGNAL);
+            let _ =
+                socket2::SockRef::from(&stream).send_with_flags(&reply, nix::libc::MSG_NOSIGNAL);
         }
         sleep(PAUSE).await;
     }
@@ -46,19 +51,32 @@ pub(super) async fn serve(listener: UnixListener, requests: Queue) {
 pub async fn read(run_dir: &Path) -> Result<CheckResults> {
     let path = public_socket_path(run_dir);
     let reply = async {
-        let mut stream = UnixStream::connect(&path).await.map_err(|error| match error.kind() {
-            ErrorKind::NotFound => failed!(
-                "{} does not exist, probably because the agent runs an older release; run this command as root",
-                path.display()
-            ),
-            ErrorKind::PermissionDenied => {
-                failed!("permission denied for {}; give {} the mode 0755", path.display(), run_dir.display())
-            }
-            ErrorKind::WouldBlock => failed!("too many clients are waiting on {}; try again", path.display()),
-            _ => client::no_agent(&path, &error),
-        })?;
+        let mut stream = UnixStream::connect(&path)
+            .await
+            .map_err(|error| match error.kind() {
+                ErrorKind::NotFound => failed!(
+                    "{} does not exist, probably because the agent runs an older release; run \
+                     this command as root",
+                    path.display()
+                ),
+                ErrorKind::PermissionDenied => {
+                    failed!(
+                        "permission denied for {}; give {} the mode 0755",
+                        path.display(),
+                        run_dir.display()
+                    )
+                }
+                ErrorKind::WouldBlock => failed!(
+                    "too many clients are waiting on {}; try again",
+                    path.display()
+                ),
+                _ => client::no_agent(&path, &error),
+            })?;
         let mut reply = Vec::new();
-        stream.read_to_end(&mut reply).await.map_err(cannot!("read from {}", path.display()))?;
+        stream
+            .read_to_end(&mut reply)
+            .await
+            .map_err(cannot!("read from {}", path.display()))?;
         match reply.is_empty() {
             true => Err(failed!("the agent is shutting down")),
             false => Ok(reply.into()),

@@ -19,7 +19,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
 use super::{DEADLINE_HEADER, create_run_dir, public, public_socket_path, socket_path};
-use crate::control::messages::{BackendRequest, CommandRequest, CommandResponse, Owner, Slices, Status};
+use crate::control::messages::{
+    BackendRequest, CommandRequest, CommandResponse, Owner, Slices, Status,
+};
 use crate::observe::events::Events;
 use crate::util::clock;
 use crate::util::error::{Failure, Result};
@@ -32,7 +34,12 @@ pub enum ControlRequest {
     /// Returns the active configuration in its printed form.
     Config(oneshot::Sender<String>),
     /// Looks up the host that owns a client. The client receives an error if the service does not exist.
-    Owner(IpAddr, Option<u16>, Option<String>, oneshot::Sender<std::result::Result<Owner, String>>),
+    Owner(
+        IpAddr,
+        Option<u16>,
+        Option<String>,
+        oneshot::Sender<std::result::Result<Owner, String>>,
+    ),
     Command(CommandRequest, ReplySender),
     /// Changes a real server on every host.
     Backend(BackendRequest, ReplySender),
@@ -68,25 +75,43 @@ fn bind(path: &Path, mode: u32) -> Result<UnixListener> {
 pub fn open(run_dir: &Path, events: Events) -> Result<mpsc::Receiver<ControlRequest>> {
     // A small queue is enough for one operator and a few tools. Additional requests wait.
     let (requests, inbox) = mpsc::channel(16);
-    let reload =
-        |force| post(move |State(to): Loop| command(to, move |reply| ControlRequest::Reload(force, reply)));
+    let reload = |force| {
+        post(move |State(to): Loop| command(to, move |reply| ControlRequest::Reload(force, reply)))
+    };
     let router = Router::new()
-        .route("/status", get(|State(to): Loop| handle_query(to, ControlRequest::Status)))
-        .route("/slices", get(|State(to): Loop| handle_query(to, ControlRequest::Slices)))
-        .route("/config", get(|State(to): Loop| handle_query(to, ControlRequest::Config)))
+        .route(
+            "/status",
+            get(|State(to): Loop| handle_query(to, ControlRequest::Status)),
+        )
+        .route(
+            "/slices",
+            get(|State(to): Loop| handle_query(to, ControlRequest::Slices)),
+        )
+        .route(
+            "/config",
+            get(|State(to): Loop| handle_query(to, ControlRequest::Config)),
+        )
         .route("/owner", get(owner))
-        .route("/order", post(|State(to): Loop, Json(it)| command(to, |to| ControlRequest::Command(it, to))))
+        .route(
+            "/order",
+            post(|State(to): Loop, Json(it)| command(to, |to| ControlRequest::Command(it, to))),
+        )
         .route(
             "/backend",
             post(|State(to): Loop, Json(it)| command(to, |to| ControlRequest::Backend(it, to))),
         )
         .route("/reload", reload(false))
         .route("/reload/force", reload(true))
-        .route("/restart", post(|State(to): Loop| command(to, ControlRequest::Restart)))
+        .route(
+            "/restart",
+            post(|State(to): Loop| command(to, ControlRequest::Restart)),
+        )
         .route_layer(from_fn(reject_expired))
         .with_state(requests.clone())
         .route("/events", get(|query| list_events(events, query)));
-    listen(public_socket_path(run_dir), 0o666, move |listener| public::serve(listener, requests.clone()))?;
+    listen(public_socket_path(run_dir), 0o666, move |listener| {
+        public::serve(listener, requests.clone())
+    })?;
     listen(socket_path(run_dir), 0o600, move |listener| {
         let server = axum::serve(listener, router.clone());
         async {
@@ -113,7 +138,10 @@ fn listen<F: Future<Output = ()> + Send>(
                 () = removed(&path) => {}
             }
             listener = loop {
-                let created = path.parent().map_or(Ok(()), create_run_dir).map_err(Failure::failed);
+                let created = path
+                    .parent()
+                    .map_or(Ok(()), create_run_dir)
+                    .map_err(Failure::failed);
                 match created.and_then(|()| bind(&path, mode)) {
                     Ok(listener) => break listener,
                     Err(error) => tracing::debug!("{error}"),
@@ -143,7 +171,11 @@ struct OwnerQuery {
 }
 
 async fn owner(State(to): Loop, Query(query): Query<OwnerQuery>) -> Response {
-    match dispatch(to, |reply| ControlRequest::Owner(query.client, query.port, query.service, reply)).await {
+    match dispatch(to, |reply| {
+        ControlRequest::Owner(query.client, query.port, query.service, reply)
+    })
+    .await
+    {
         Ok(Ok(owner)) => Json(owner).into_response(),
         Ok(Err(why)) => (StatusCode::NOT_FOUND, why).into_response(),
         Err(_) => shutting_down(),
@@ -171,8 +203,10 @@ async fn list_events(events: Events, Query(query): Query<EventsQuery>) -> Respon
 /// Rejects commands whose client has already timed out. This happens after the agent has stalled, and the client may
 /// have taken other action in the meantime.
 async fn reject_expired(request: Request, next: Next) -> Response {
-    let gives_up =
-        request.headers().get(DEADLINE_HEADER).and_then(|at| at.to_str().ok()?.parse().ok().map(Time));
+    let gives_up = request
+        .headers()
+        .get(DEADLINE_HEADER)
+        .and_then(|at| at.to_str().ok()?.parse().ok().map(Time));
     if gives_up.is_some_and(|at| clock::now() >= at) {
         tracing::info!("ignored an operator command because the client had already timed out");
         return shutting_down();
@@ -183,7 +217,9 @@ async fn reject_expired(request: Request, next: Next) -> Response {
 async fn command(to: Queue, request: impl FnOnce(ReplySender) -> ControlRequest) -> Response {
     match dispatch(to, request).await {
         Ok(Ok(message)) => Json(CommandResponse { message }).into_response(),
-        Ok(Err(Failure::Usage(why) | Failure::File(why))) => (StatusCode::BAD_REQUEST, why).into_response(),
+        Ok(Err(Failure::Usage(why) | Failure::File(why))) => {
+            (StatusCode::BAD_REQUEST, why).into_response()
+        }
         Ok(Err(Failure::Unconfirmed(why))) => (StatusCode::GATEWAY_TIMEOUT, why).into_response(),
         Ok(Err(why)) => (StatusCode::CONFLICT, why.to_string()).into_response(),
         Err(_) => shutting_down(),
@@ -194,7 +230,9 @@ async fn handle_query<T: Serialize>(
     to: Queue,
     request: fn(oneshot::Sender<T>) -> ControlRequest,
 ) -> Response {
-    dispatch(to, request).await.map_or_else(|_| shutting_down(), |reply| Json(reply).into_response())
+    dispatch(to, request)
+        .await
+        .map_or_else(|_| shutting_down(), |reply| Json(reply).into_response())
 }
 
 /// Sends a request to the event loop and waits for the reply.
@@ -208,5 +246,9 @@ pub(super) async fn dispatch<T>(
 }
 
 fn shutting_down() -> Response {
-    (StatusCode::SERVICE_UNAVAILABLE, "the agent is shutting down").into_response()
+    (
+        StatusCode::SERVICE_UNAVAILABLE,
+        "the agent is shutting down",
+    )
+        .into_response()
 }

@@ -39,8 +39,8 @@ impl Announcements {
         kernel.links.runtime.clone().spawn(async move {
             if let Err(error) = kernel.announce(scope, is_repeat).await {
                 tracing::warn!(
-                    "cannot send gratuitous ARP or neighbour advertisements for the VIPs, so clients may keep using a \
-                     stale MAC address: {error}"
+                    "cannot send gratuitous ARP or neighbour advertisements for the VIPs, so \
+                     clients may keep using a stale MAC address: {error}"
                 );
             }
         });

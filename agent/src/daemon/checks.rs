@@ -24,13 +24,18 @@ impl Checks {
     /// Starts or updates the health checks to match the configured services.
     pub fn reconfigure(&mut self, Context { config, file, .. }: &Context) -> Result<()> {
         let base = file.parent().unwrap_or(Path::new("."));
-        let services = config.services.iter().filter(|service| check_applies_to_host(service));
+        let services = config
+            .services
+            .iter()
+            .filter(|service| check_applies_to_host(service));
         let jobs = services.flat_map(|service| Job::for_service(config, service, base));
-        let runs =
-            |job: &Job| !job.check.active_only || self.jobs.iter().any(|(old, runs)| *runs && old == job);
+        let runs = |job: &Job| {
+            !job.check.active_only || self.jobs.iter().any(|(old, runs)| *runs && old == job)
+        };
         self.jobs = jobs.map(|job| (job.clone(), runs(&job))).collect();
         if self.thread.is_none() && !self.jobs.is_empty() {
-            let started = Runner::start(Vec::new(), u64::from_le_bytes(random::bytes()?), clock::now);
+            let started =
+                Runner::start(Vec::new(), u64::from_le_bytes(random::bytes()?), clock::now);
             self.thread = Some(started.map_err(cannot!("start the health checks"))?);
         }
         self.send_jobs();
@@ -40,7 +45,11 @@ impl Checks {
     /// Starts and stops the checks that run only on the active host.
     pub fn follow_roles(&mut self, healths: &HealthTracker) {
         let mut has_changed = false;
-        for (job, runs) in self.jobs.iter_mut().filter(|(job, _)| job.check.active_only) {
+        for (job, runs) in self
+            .jobs
+            .iter_mut()
+            .filter(|(job, _)| job.check.active_only)
+        {
             let is_scheduled = healths.is_scheduled(&job.service, job.index);
             has_changed |= std::mem::replace(runs, is_scheduled) != is_scheduled;
         }
@@ -51,18 +60,31 @@ impl Checks {
 
     fn send_jobs(&self) {
         if let Some((runner, _)) = &self.thread {
-            runner.replace(self.jobs.iter().filter(|(_, runs)| *runs).map(|(job, _)| job.clone()).collect());
+            runner.replace(
+                self.jobs
+                    .iter()
+                    .filter(|(_, runs)| *runs)
+                    .map(|(job, _)| job.clone())
+                    .collect(),
+            );
         }
     }
 
     /// Waits for the next result. Never completes if there are no checks.
     pub async fn next_outcome(&mut self) -> Result<Outcome> {
-        let Some((_, outcomes)) = &mut self.thread else { return std::future::pending().await };
-        outcomes.recv().await.ok_or_else(|| Failure::failed("the health check thread exited unexpectedly"))
+        let Some((_, outcomes)) = &mut self.thread else {
+            return std::future::pending().await;
+        };
+        outcomes
+            .recv()
+            .await
+            .ok_or_else(|| Failure::failed("the health check thread exited unexpectedly"))
     }
 
     /// Returns the number of results that were dropped because the agent was busy.
     pub fn lost(&self) -> u64 {
-        self.thread.as_ref().map_or(0, |(runner, _)| runner.dropped_results())
+        self.thread
+            .as_ref()
+            .map_or(0, |(runner, _)| runner.dropped_results())
     }
 }

@@ -41,7 +41,8 @@ impl Connections {
 
     pub fn scan(&mut self, context: &Context, agent: &Agent) {
         let abandoned = agent.abandoned_services(clock::now());
-        self.scanner.start(context, agent, self.lists.has_pending_requests(), abandoned);
+        self.scanner
+            .start(context, agent, self.lists.has_pending_requests(), abandoned);
     }
 
     /// Responds to all pending requests from a scan, provided that its clients were grouped by the services of the
@@ -56,7 +57,9 @@ impl Connections {
             Some((config, clients)) if config == node.config() => {
                 for (host, round, slices) in self.lists.take_requests(node, scan.at) {
                     answers.extend(
-                        messages(round, &slices, &clients).into_iter().map(|list| (host.clone(), list)),
+                        messages(round, &slices, &clients)
+                            .into_iter()
+                            .map(|list| (host.clone(), list)),
                     );
                 }
             }
@@ -76,7 +79,9 @@ impl Connections {
         from: String,
         listing: ConnectionList,
     ) -> Option<Input> {
-        let list = by_slice(listing, |service, client, port| context.slice_of(service, client, Some(port)));
+        let list = by_slice(listing, |service, client, port| {
+            context.slice_of(service, client, Some(port))
+        });
         match self.lists.handle_list(node, from, list) {
             StoreOutcome::Stored(input) => Some(input),
             StoreOutcome::Late => None,
@@ -84,9 +89,9 @@ impl Connections {
                 static WARNED: Once = Once::new();
                 WARNED.call_once(|| {
                     tracing::warn!(
-                        "the slices taken over from a failed host have more than {MAX_REMOTE_CONNECTIONS} connections on other \
-                         hosts, so this host cannot reset all of the lost connections; some clients will wait for a \
-                         timeout"
+                        "the slices taken over from a failed host have more than \
+                         {MAX_REMOTE_CONNECTIONS} connections on other hosts, so this host cannot \
+                         reset all of the lost connections; some clients will wait for a timeout"
                     );
                 });
                 None
@@ -95,29 +100,55 @@ impl Connections {
     }
 }
 
-fn by_slice(listing: ConnectionList, slice_of: impl Fn(&str, IpAddr, u16) -> u32) -> List<(IpAddr, u16)> {
-    let ConnectionList { round, service, slices, clients } = listing;
+fn by_slice(
+    listing: ConnectionList,
+    slice_of: impl Fn(&str, IpAddr, u16) -> u32,
+) -> List<(IpAddr, u16)> {
+    let ConnectionList {
+        round,
+        service,
+        slices,
+        clients,
+    } = listing;
     let mut connections: BTreeMap<u32, Vec<(IpAddr, u16)>> = BTreeMap::new();
     for (client, port) in clients {
-        connections.entry(slice_of(&service, client, port)).or_default().push((client, port));
+        connections
+            .entry(slice_of(&service, client, port))
+            .or_default()
+            .push((client, port));
     }
-    List { round, service, slices, connections }
+    List {
+        round,
+        service,
+        slices,
+        connections,
+    }
 }
 
 /// Builds the replies to a request for `slices`. `clients` holds all connections on this host.
 fn messages(round: Stamp, slices: &Claims, clients: &Clients) -> Vec<PeerMessage> {
     let mut messages = Vec::new();
     for (service, slices) in slices {
-        let mut next = ConnectionList { round, service: service.clone(), ..ConnectionList::default() };
+        let mut next = ConnectionList {
+            round,
+            service: service.clone(),
+            ..ConnectionList::default()
+        };
         for slice in slices.iter() {
-            let of_slice = clients.get(&(service.clone(), slice)).map_or(&[][..], Vec::as_slice);
+            let of_slice = clients
+                .get(&(service.clone(), slice))
+                .map_or(&[][..], Vec::as_slice);
             if of_slice.len() > CLIENTS_MAX {
                 continue;
             }
             if !next.slices.is_empty() && next.clients.len() + of_slice.len() > CLIENTS {
                 let full = std::mem::replace(
                     &mut next,
-                    ConnectionList { round, service: service.clone(), ..ConnectionList::default() },
+                    ConnectionList {
+                        round,
+                        service: service.clone(),
+                        ..ConnectionList::default()
+                    },
                 );
                 messages.push(PeerMessage::Connections(full));
             }
@@ -136,7 +167,10 @@ mod tests {
     use super::*;
     use onemac_core::slices::SliceSet;
 
-    const ROUND: Stamp = Stamp { incarnation: 3, seq: 7 };
+    const ROUND: Stamp = Stamp {
+        incarnation: 3,
+        seq: 7,
+    };
 
     fn client(slice: u32, n: u32) -> (IpAddr, u16) {
         let address = std::net::Ipv6Addr::from((u128::from(slice) << 64) | u128::from(n / 1000));
@@ -144,20 +178,30 @@ mod tests {
     }
 
     fn slice_of(_: &str, client: IpAddr, _: u16) -> u32 {
-        let IpAddr::V6(address) = client else { panic!("{client}") };
+        let IpAddr::V6(address) = client else {
+            panic!("{client}")
+        };
         (u128::from(address) >> 64) as u32
     }
 
     /// Returns a host's replies to a request for `slices`. `of` gives the number of connections in each slice.
     fn replies(slices: &[u32], of: &[(u32, u32)]) -> Vec<PeerMessage> {
         let requested = [("dns".into(), slices.iter().copied().collect())].into();
-        let list = |&(slice, many)| (("dns".into(), slice), (0..many).map(|n| client(slice, n)).collect());
+        let list = |&(slice, many)| {
+            (
+                ("dns".into(), slice),
+                (0..many).map(|n| client(slice, n)).collect(),
+            )
+        };
         messages(ROUND, &requested, &of.iter().map(list).collect())
     }
 
     #[test]
     fn splits_list_into_datagram_sized_messages() {
-        let messages = replies(&[1, 2, 3, 4, 5], &[(1, 3), (2, 499), (3, 0), (4, 2999), (9, 5)]);
+        let messages = replies(
+            &[1, 2, 3, 4, 5],
+            &[(1, 3), (2, 499), (3, 0), (4, 2999), (9, 5)],
+        );
         assert_eq!(messages.len(), 4);
         let (mut listed, mut slices) = (BTreeMap::new(), SliceSet::new());
         for message in &messages {
@@ -169,7 +213,11 @@ mod tests {
             let list = by_slice(listing, slice_of);
             assert_eq!((list.round, list.service.as_str()), (ROUND, "dns"));
             slices = slices.union(&list.slices);
-            listed.extend(list.connections.into_iter().map(|(slice, clients)| (slice, clients.len())));
+            listed.extend(
+                list.connections
+                    .into_iter()
+                    .map(|(slice, clients)| (slice, clients.len())),
+            );
         }
         assert_eq!(slices, [1, 2, 3, 4, 5].into_iter().collect());
         assert_eq!(listed, BTreeMap::from([(1, 3), (2, 499), (4, 2999)]));

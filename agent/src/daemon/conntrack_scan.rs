@@ -46,7 +46,10 @@ impl LiveConnections {
 
     pub fn merge(&mut self, other: &Self) {
         self.count += other.count;
-        other.oldest.iter().for_each(|(age, client)| self.keep_if_oldest(*age, *client));
+        other
+            .oldest
+            .iter()
+            .for_each(|(age, client)| self.keep_if_oldest(*age, *client));
     }
 
     pub fn oldest_age(&self) -> Option<Duration> {
@@ -73,7 +76,10 @@ pub type Clients = BTreeMap<(String, u32), Vec<(IpAddr, u16)>>;
 
 /// Start time of a scan and its result, which is `None` if the scan failed. Clients are included only if they were
 /// requested.
-type ScanResult = (Time, Option<(LiveConnectionsBySlice, Option<(ConfigId, Clients)>)>);
+type ScanResult = (
+    Time,
+    Option<(LiveConnectionsBySlice, Option<(ConfigId, Clients)>)>,
+);
 
 /// Parameters of a scan.
 struct Scan {
@@ -134,7 +140,9 @@ impl ConntrackScanner {
 
     /// Brings the next scan forward as far as possible, because another host is waiting for it.
     pub fn expedite(&mut self) {
-        self.due = self.due.map(|due| due.min(clock::now()).max(self.not_before));
+        self.due = self
+            .due
+            .map(|due| due.min(clock::now()).max(self.not_before));
     }
 
     /// Sets the VIPs whose packets cannot be relayed to this host. Their connections in moved slices are reset.
@@ -146,16 +154,36 @@ impl ConntrackScanner {
     }
 
     /// Starts a scan on the scanner thread, because listing many connections is slow.
-    pub fn start(&mut self, context: &Context, node: &Node, with_clients: bool, abandoned: BTreeSet<String>) {
+    pub fn start(
+        &mut self,
+        context: &Context,
+        node: &Node,
+        with_clients: bool,
+        abandoned: BTreeSet<String>,
+    ) {
         self.running = true;
         self.due = None;
-        let (config, seed, id) = (context.config.clone(), context.secrets.hash_seed(), node.config());
+        let (config, seed, id) = (
+            context.config.clone(),
+            context.secrets.hash_seed(),
+            node.config(),
+        );
         let stranded = Stranded::new(&self.stranded_vips, node);
-        let _ = self.scans.send(Scan { config, seed, id, with_clients, abandoned, stranded });
+        let _ = self.scans.send(Scan {
+            config,
+            seed,
+            id,
+            with_clients,
+            abandoned,
+            stranded,
+        });
     }
 
     /// Waits for the next scan result and converts it for the core.
-    pub async fn result(&mut self, node: &Node) -> Option<(ConntrackScan, Option<(ConfigId, Clients)>)> {
+    pub async fn result(
+        &mut self,
+        node: &Node,
+    ) -> Option<(ConntrackScan, Option<(ConfigId, Clients)>)> {
         let Some((at, found)) = self.results.recv().await else {
             // The scanner thread has exited, so no result will ever arrive.
             return std::future::pending().await;
@@ -163,14 +191,18 @@ impl ConntrackScanner {
         self.running = false;
         let took = clock::now().since(at);
         // The scan does not cover slices that were handed over after it started.
-        let missed = node.moving_slices().values().flat_map(BTreeMap::values).any(|&since| since >= at);
+        let missed = node
+            .moving_slices()
+            .values()
+            .flat_map(BTreeMap::values)
+            .any(|&since| since >= at);
         let pause = if missed { FIRST } else { NEXT };
         self.not_before = clock::now() + took * PAUSE;
         self.due = Some(self.not_before.max(clock::now() + pause));
         if found.is_none() && !self.failed {
             tracing::warn!(
-                "cannot list this host's connections (is the nf_conntrack_netlink module available?); handovers will wait \
-                 for the full drain timeout"
+                "cannot list this host's connections (is the nf_conntrack_netlink module \
+                 available?); handovers will wait for the full drain timeout"
             );
         }
         self.failed = found.is_none();
@@ -203,16 +235,33 @@ pub fn forget_connections(context: &Context, slices: &BTreeSet<(String, u32)>) {
 /// kernel finish cleaning up earlier transactions, which blocks new transactions for every process on the machine.
 fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSender<ScanResult>) {
     let mut socket = None;
-    while let Ok(Scan { config, seed, id, with_clients, abandoned, stranded }) = inbox.recv() {
+    while let Ok(Scan {
+        config,
+        seed,
+        id,
+        with_clients,
+        abandoned,
+        stranded,
+    }) = inbox.recv()
+    {
         let at = clock::now();
-        let connections = socket.take().map_or_else(Rules::open, Ok).and_then(|mut rules| {
-            let connections = rules.connections(&config.vips, config.router)?;
-            socket = Some(rules);
-            Ok(connections)
-        });
-        let found = connections.inspect_err(|error| tracing::debug!("{error}")).ok();
+        let connections = socket
+            .take()
+            .map_or_else(Rules::open, Ok)
+            .and_then(|mut rules| {
+                let connections = rules.connections(&config.vips, config.router)?;
+                socket = Some(rules);
+                Ok(connections)
+            });
+        let found = connections
+            .inspect_err(|error| tracing::debug!("{error}"))
+            .ok();
         let found = found.map(|mut connections| {
-            let own = if config.router { addresses::list(None).collect() } else { BTreeSet::new() };
+            let own = if config.router {
+                addresses::list(None).collect()
+            } else {
+                BTreeSet::new()
+            };
             let sessions = setup::connection_tracking(&config).sessions;
             let needs_slice = |c: &Connection| {
                 let stays = || c.is_live() && sessions.contains(service_of(&config, c));
@@ -222,14 +271,22 @@ fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSende
             };
             connections.retain(needs_slice);
             let is_abandoned = |c: &Connection| {
-                !abandoned.is_empty() && abandoned.contains(service_of(&config, c)) && needs_slice(c)
+                !abandoned.is_empty()
+                    && abandoned.contains(service_of(&config, c))
+                    && needs_slice(c)
             };
             // With the entries left in place, this host would accept those sessions again when their slices return,
             // although another host has them by then.
-            if let Some(rules) = socket.as_mut().filter(|_| connections.iter().any(is_abandoned)) {
+            if let Some(rules) = socket
+                .as_mut()
+                .filter(|_| connections.iter().any(is_abandoned))
+            {
                 match rules.delete_connections(&config.vips, &is_abandoned) {
                     Ok(count) => {
-                        tracing::info!("gave up {count} connections because this host has lost a link or an address that they need")
+                        tracing::info!(
+                            "gave up {count} connections because this host has lost a link or an \
+                             address that they need"
+                        )
                     }
                     Err(error) => tracing::warn!("{error}"),
                 }
@@ -251,16 +308,26 @@ fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSende
 /// Returns whether a connection comes from the network, either to a VIP or routed through this host. Local connections,
 /// such as health checks, originate from the VIP itself and do not need a slice. `own` holds this host's addresses if
 /// it is a router.
-fn is_from_outside(vips: &[IpAddr], own: &BTreeSet<IpAddr>, (client, to): (IpAddr, IpAddr)) -> bool {
+fn is_from_outside(
+    vips: &[IpAddr],
+    own: &BTreeSet<IpAddr>,
+    (client, to): (IpAddr, IpAddr),
+) -> bool {
     !vips.contains(&client) && (vips.contains(&to) || !own.contains(&client) && !own.contains(&to))
 }
 
 /// Aggregates the live connections by service and slice.
-fn live(connections: &[Connection], place: impl Fn(&Connection) -> (String, u32)) -> LiveConnectionsBySlice {
+fn live(
+    connections: &[Connection],
+    place: impl Fn(&Connection) -> (String, u32),
+) -> LiveConnectionsBySlice {
     let mut live = LiveConnectionsBySlice::new();
     for connection in connections.iter().filter(|c| c.is_live()) {
         let found = live.entry(place(connection)).or_default();
-        found.add(connection.age, SocketAddr::new(connection.client, connection.client_port));
+        found.add(
+            connection.age,
+            SocketAddr::new(connection.client, connection.client_port),
+        );
     }
     live
 }
@@ -268,7 +335,10 @@ fn live(connections: &[Connection], place: impl Fn(&Connection) -> (String, u32)
 fn clients(connections: &[Connection], place: impl Fn(&Connection) -> (String, u32)) -> Clients {
     let mut clients = Clients::new();
     for connection in connections {
-        clients.entry(place(connection)).or_default().push((connection.client, connection.client_port));
+        clients
+            .entry(place(connection))
+            .or_default()
+            .push((connection.client, connection.client_port));
     }
     clients
 }
@@ -294,7 +364,11 @@ fn for_core(at: Time, live: &LiveConnectionsBySlice, node: &Node) -> ConntrackSc
     let mut left = RemainingConnections::default();
     for ((service, slice), found) in live {
         alive.entry(service.clone()).or_default().insert(*slice);
-        if node.moving_slices().get(service).is_some_and(|slices| slices.contains_key(slice)) {
+        if node
+            .moving_slices()
+            .get(service)
+            .is_some_and(|slices| slices.contains_key(slice))
+        {
             left.connections += found.count;
             let age = found.oldest_age().map_or(0, |age| age.as_secs());
             left.oldest_s = left.oldest_s.max(u32::try_from(age).unwrap_or(u32::MAX));
@@ -309,8 +383,13 @@ mod tests {
 
     #[test]
     fn ignores_local_connections() {
-        let [vip, own, client, server] =
-            [[192, 0, 2, 53], [192, 0, 2, 11], [198, 51, 100, 7], [203, 0, 113, 9]].map(IpAddr::from);
+        let [vip, own, client, server] = [
+            [192, 0, 2, 53],
+            [192, 0, 2, 11],
+            [198, 51, 100, 7],
+            [203, 0, 113, 9],
+        ]
+        .map(IpAddr::from);
         for (from, to, is_client) in [
             (client, vip, true),
             (vip, vip, false),
@@ -318,7 +397,11 @@ mod tests {
             (client, own, false),
             (own, server, false),
         ] {
-            assert_eq!(is_from_outside(&[vip], &[vip, own].into(), (from, to)), is_client, "{from} to {to}");
+            assert_eq!(
+                is_from_outside(&[vip], &[vip, own].into(), (from, to)),
+                is_client,
+                "{from} to {to}"
+            );
         }
     }
 
@@ -333,7 +416,10 @@ mod tests {
             live
         });
         all.merge(&other);
-        assert_eq!((all.count, all.oldest_age()), (8, Some(Duration::from_secs(40))));
+        assert_eq!(
+            (all.count, all.oldest_age()),
+            (8, Some(Duration::from_secs(40)))
+        );
         assert_eq!(all.clients(), [40, 30, 20].map(client));
     }
 
@@ -345,7 +431,8 @@ mod tests {
         scanner.running = true;
         let (done, results) = mpsc::unbounded_channel();
         scanner.results = results;
-        done.send((began, Some((LiveConnectionsBySlice::new(), None)))).unwrap();
+        done.send((began, Some((LiveConnectionsBySlice::new(), None))))
+            .unwrap();
         let cluster = onemac_core::view::Cluster {
             name: "t".into(),
             config: onemac_core::view::ConfigId([1; 16]),
@@ -362,6 +449,9 @@ mod tests {
         let due = scanner.due().unwrap();
         assert!(due.since(clock::now()) > Duration::from_secs(9));
         scanner.expedite();
-        assert!(scanner.due().unwrap().since(clock::now()) > Duration::from_secs(1), "scans again at once");
+        assert!(
+            scanner.due().unwrap().since(clock::now()) > Duration::from_secs(1),
+            "scans again at once"
+        );
     }
 }

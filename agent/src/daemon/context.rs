@@ -35,7 +35,11 @@ impl Context {
 
     /// Returns information about the agent process.
     pub fn process_info(&self) -> ProcessInfo {
-        ProcessInfo { version: messages::version_text(), pid: std::process::id(), config: self.file.clone() }
+        ProcessInfo {
+            version: messages::version_text(),
+            pid: std::process::id(),
+            config: self.file.clone(),
+        }
     }
 
     pub fn secret_path(&self) -> PathBuf {

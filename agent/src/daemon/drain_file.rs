@@ -36,7 +36,12 @@ impl DrainFile {
                 path.display()
             );
         }
-        DrainFile { path, stored: stored.unwrap_or_default(), writing: None, replies: Vec::new() }
+        DrainFile {
+            path,
+            stored: stored.unwrap_or_default(),
+            writing: None,
+            replies: Vec::new(),
+        }
     }
 
     pub fn stored(&self) -> &PersistentDrain {
@@ -62,7 +67,9 @@ impl DrainFile {
     /// Keeps the file in step with the agent, and returns the replies that are due. Never blocks.
     pub fn poll(&mut self, agent: &mut Agent) -> Vec<(Requester, CommandResult)> {
         if let Some((drain, task)) = &mut self.writing {
-            let Some(result) = task.now_or_never() else { return Vec::new() };
+            let Some(result) = task.now_or_never() else {
+                return Vec::new();
+            };
             let drain = std::mem::take(drain);
             self.writing = None;
             match result.unwrap_or_else(|error| Err(io::Error::other(error))) {
@@ -71,7 +78,11 @@ impl DrainFile {
             }
         }
         if *agent.persistent_drain() == self.stored {
-            return self.replies.drain(..).map(|(to, message)| (to, Ok(message))).collect();
+            return self
+                .replies
+                .drain(..)
+                .map(|(to, message)| (to, Ok(message)))
+                .collect();
         }
         let (path, drain) = (self.path.clone(), agent.persistent_drain().clone());
         self.writing = Some((drain.clone(), spawn_blocking(move || write(&path, &drain))));
@@ -86,9 +97,14 @@ impl DrainFile {
         error: &io::Error,
     ) -> Vec<(Requester, CommandResult)> {
         agent.set_persistent_drain(self.stored.clone());
-        let change = if wanted.is_empty() { "removed" } else { "written" };
+        let change = if wanted.is_empty() {
+            "removed"
+        } else {
+            "written"
+        };
         let why = format!(
-            "a reboot will undo this, because {} cannot be {change}: {error}; fix that and repeat the command",
+            "a reboot will undo this, because {} cannot be {change}: {error}; fix that and repeat \
+             the command",
             self.path.display()
         );
         tracing::warn!("this host's drain has changed, but {why}");
@@ -103,6 +119,11 @@ fn write(path: &Path, drain: &PersistentDrain) -> io::Result<()> {
     if !drain.is_empty() {
         return durable::replace(path, &serde_json::to_vec(drain)?).map(drop);
     }
-    durable::remove(path)
-        .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    durable::remove(path).or_else(|error| {
+        if error.kind() == ErrorKind::NotFound {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    })
 }

@@ -85,14 +85,21 @@ impl Driver {
         self.stop_roles().await;
         self.files.recorder.finish(RECORDER_FLUSH_TIMEOUT);
         ended?;
-        let serves_on = self.agent.lease_until.is_some_and(|until| until > clock::now());
+        let serves_on = self
+            .agent
+            .lease_until
+            .is_some_and(|until| until > clock::now());
         let left = self.agent.exit_checkpoint().filter(|_| serves_on);
         if left.is_some() && self.files.checkpoint.save(left) {
             tracing::info!(
-                "no other host can take over, so the VIPs stay on this host until its lease has expired"
+                "no other host can take over, so the VIPs stay on this host until its lease has \
+                 expired"
             );
             self.kernel.netfilter.finish().await;
-            self.context.warnings.events().hand_over(&self.context.run_dir, true);
+            self.context
+                .warnings
+                .events()
+                .hand_over(&self.context.run_dir, true);
             self.prepare_for_another_binary().await;
             return Ok(ExitState::KernelStillServing);
         }
@@ -107,7 +114,9 @@ impl Driver {
             // Sources that belong to the previous configuration are not read while a new one is being installed.
             let is_installed = !self.activation.is_installing();
             let probes_due = self.probes.due(&self.context, &self.agent);
-            let due = probes_due.into_iter().fold(self.transports.due(clock::now(), &self.agent), Time::min);
+            let due = probes_due
+                .into_iter()
+                .fold(self.transports.due(clock::now(), &self.agent), Time::min);
             tokio::select! {
                 () = inputs.alarm.wait(due) => {
                     // Read pending messages first, so that the next heartbeat acknowledges them.
@@ -161,7 +170,11 @@ impl Driver {
     }
 
     /// Handles a notice. Returns `Break` if the agent must exit immediately.
-    fn handle_notice(&mut self, notice: Notice, ends: &mut TerminationTracker) -> Result<ControlFlow<()>> {
+    fn handle_notice(
+        &mut self,
+        notice: Notice,
+        ends: &mut TerminationTracker,
+    ) -> Result<ControlFlow<()>> {
         match notice {
             Notice::GossipBody(body) => {
                 let now = self.now();
@@ -173,15 +186,18 @@ impl Driver {
                 self.transports.on_frame(now, &mut self.agent);
             }
             Notice::Committed(Committed { change, ok }) => {
-                self.housekeeping.counts.commit_finished(clock::now(), change, ok);
+                self.housekeeping
+                    .counts
+                    .commit_finished(clock::now(), change, ok);
                 self.handle(Input::Committed { change, ok });
             }
             Notice::Path(path) => self.handle_path_change(path),
             Notice::Request(request) => self.run_in_order(Ordered::Request(request)),
             Notice::Hangup => self.reload_and_log(),
-            Notice::Terminate => match ends
-                .record(clock::now(), matches!(self.agent.state(), HostState::Leaving | HostState::Left))
-            {
+            Notice::Terminate => match ends.record(
+                clock::now(),
+                matches!(self.agent.state(), HostState::Leaving | HostState::Left),
+            ) {
                 TerminationSignal::First => self.leave(),
                 TerminationSignal::Duplicate => {}
                 TerminationSignal::Second => return Ok(self.stop_now()),
@@ -209,11 +225,16 @@ impl Driver {
     /// Passes frames received on the service network to the agent. Returns whether any of them were new.
     fn receive_frames(&mut self) -> bool {
         let now = self.now();
-        self.transports.receive_frames(now, &mut self.agent, self.context.config.hosts.len() - 1)
+        self.transports
+            .receive_frames(now, &mut self.agent, self.context.config.hosts.len() - 1)
     }
 
     /// Passes a batch of datagrams to the agent in a single step.
-    fn receive(&mut self, datagrams: impl Iterator<Item = Incoming>, chitchat: &mpsc::Sender<Datagram>) {
+    fn receive(
+        &mut self,
+        datagrams: impl Iterator<Item = Incoming>,
+        chitchat: &mpsc::Sender<Datagram>,
+    ) {
         let mut messages = Vec::new();
         for datagram in datagrams {
             match datagram {
@@ -225,7 +246,12 @@ impl Driver {
             }
         }
         let now = self.now();
-        self.agent.receive(now, messages.iter().map(|(from, message)| (Via::Datagram(from), &message[..])));
+        self.agent.receive(
+            now,
+            messages
+                .iter()
+                .map(|(from, message)| (Via::Datagram(from), &message[..])),
+        );
     }
 }
 

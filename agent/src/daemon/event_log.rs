@@ -47,7 +47,10 @@ pub struct EventLog {
 
 impl EventLog {
     pub fn new(events: Events) -> Self {
-        EventLog { events, ..EventLog::default() }
+        EventLog {
+            events,
+            ..EventLog::default()
+        }
     }
 
     /// Sets the shares that this agent has taken over from the previous one.
@@ -58,18 +61,32 @@ impl EventLog {
     /// Logs an event from the core.
     pub fn record(&mut self, now: Time, event: &Event) {
         // The core retries a rejected change ten times per second.
-        let again = std::mem::replace(&mut self.refused, *event == Event::KernelRefused) && self.refused;
+        let again =
+            std::mem::replace(&mut self.refused, *event == Event::KernelRefused) && self.refused;
         // Every heartbeat from a machine using this host's name triggers this event.
         let named = matches!(event, Event::DuplicateName { .. });
         if again
-            || named && self.named.replace(now).is_some_and(|at| now.since(at) < DUPLICATE_NAME_QUIET_PERIOD)
+            || named
+                && self
+                    .named
+                    .replace(now)
+                    .is_some_and(|at| now.since(at) < DUPLICATE_NAME_QUIET_PERIOD)
         {
             return;
         }
         let (level, text) = match event {
-            Event::AdminChange { host, weight, drained } => (
+            Event::AdminChange {
+                host,
+                weight,
+                drained,
+            } => (
                 Level::Info,
-                admin_change(host.as_deref(), *weight, drained, drained.len() == self.service_count),
+                admin_change(
+                    host.as_deref(),
+                    *weight,
+                    drained,
+                    drained.len() == self.service_count,
+                ),
             ),
             _ => describe(event),
         };
@@ -79,15 +96,26 @@ impl EventLog {
         match (self.kind(now, event), level) {
             (Some(kind), _) => {
                 let (host, service) = (host(event).cloned(), service(event).cloned());
-                self.events.emit(NewEvent { kind, level, host, service, servers: Vec::new(), text });
+                self.events.emit(NewEvent {
+                    kind,
+                    level,
+                    host,
+                    service,
+                    servers: Vec::new(),
+                    text,
+                });
             }
             (None, level) => match event {
                 Event::ViewChanged { .. } | Event::Agreed { .. } | Event::SlicesMoved { .. } => {
                     tracing::debug!("{text}")
                 }
                 // Brief waits occur on every start. If one persists, `flush_pending` reports it with advice.
-                Event::Holding { why: HoldReason::Isolated } => {
-                    tracing::info!("this host is waiting for traffic from another machine before it serves")
+                Event::Holding {
+                    why: HoldReason::Isolated,
+                } => {
+                    tracing::info!(
+                        "this host is waiting for traffic from another machine before it serves"
+                    )
                 }
                 Event::Holding { why } => tracing::info!("{}", hold_text(why).what),
                 _ if level == Level::Info => tracing::info!("{text}"),
@@ -98,7 +126,10 @@ impl EventLog {
 
     /// Reports a persistent wait. Should be called about once per second.
     pub fn flush_pending(&mut self, now: Time) {
-        if let Some((_, why)) = self.hold.take_if(|(since, _)| now.since(*since) >= HOLD_REPORT_DELAY) {
+        if let Some((_, why)) = self
+            .hold
+            .take_if(|(since, _)| now.since(*since) >= HOLD_REPORT_DELAY)
+        {
             self.events.emit(NewEvent::warning(Kind::NotServing, why));
         }
     }
@@ -110,12 +141,17 @@ impl EventLog {
         is_settled: impl FnOnce() -> bool,
         current: impl FnOnce() -> Shares,
     ) {
-        if self.moved.take_if(|last| now.since(*last) >= QUIET || is_settled()).is_none() {
+        if self
+            .moved
+            .take_if(|last| now.since(*last) >= QUIET || is_settled())
+            .is_none()
+        {
             return;
         }
         let before = std::mem::replace(&mut self.shares, current());
         if let Some(text) = self.shares.describe_change(&before) {
-            self.events.emit(NewEvent::new(Kind::SlicesMoved, Level::Info, text));
+            self.events
+                .emit(NewEvent::new(Kind::SlicesMoved, Level::Info, text));
         }
     }
 
@@ -156,7 +192,10 @@ impl EventLog {
                 return None;
             }
             Event::Health { health_failure, .. } => {
-                let key = (host(event).cloned(), service(event).cloned().unwrap_or_default());
+                let key = (
+                    host(event).cloned(),
+                    service(event).cloned().unwrap_or_default(),
+                );
                 return match health_failure {
                     None => self.unhealthy.remove(&key).then_some(Kind::ServiceHealthy),
                     Some(why) if why.is_standby() => {
@@ -166,7 +205,9 @@ impl EventLog {
                     Some(_) => self.unhealthy.insert(key).then_some(Kind::ServiceUnhealthy),
                 };
             }
-            Event::DeliveryChanged { no_delivery: true } | Event::PacketLoss => Kind::DeliveryFailed,
+            Event::DeliveryChanged { no_delivery: true } | Event::PacketLoss => {
+                Kind::DeliveryFailed
+            }
             Event::DeliveryChanged { no_delivery: false } => Kind::DeliveryRestored,
             Event::KernelRefused => Kind::KernelRefused,
             Event::Paused { .. } => Kind::Stalled,
@@ -174,9 +215,10 @@ impl EventLog {
             | Event::PeerStalled { .. }
             | Event::LeaseExpired
             | Event::RenewalFailed => Kind::LeaseExpired,
-            Event::Isolated | Event::Unreachable | Event::Outvoted { .. } | Event::NewerVersion { .. } => {
-                Kind::Rejoining
-            }
+            Event::Isolated
+            | Event::Unreachable
+            | Event::Outvoted { .. }
+            | Event::NewerVersion { .. } => Kind::Rejoining,
             Event::AdminChange { .. } => Kind::Operator,
             Event::ConfigChanged => Kind::Config,
             Event::LeaveCancelled { .. } => Kind::ShutdownCancelled,
@@ -204,9 +246,9 @@ impl EventLog {
 /// Returns the remote host that an event refers to, or `None` if it refers to the local host.
 fn host(event: &Event) -> Option<&String> {
     match event {
-        Event::HostAlive { host, .. } | Event::HostDown { host, .. } | Event::HostIsolated { host } => {
-            Some(host)
-        }
+        Event::HostAlive { host, .. }
+        | Event::HostDown { host, .. }
+        | Event::HostIsolated { host } => Some(host),
         Event::Leaving { host }
         | Event::LeaveCancelled { host }
         | Event::Left { host }
@@ -229,7 +271,11 @@ mod tests {
     use crate::observe::conditions::Unhealthy;
 
     fn reported(log: &EventLog) -> Vec<(Kind, String, String)> {
-        log.events.after(0).into_iter().map(|event| (event.kind, event.host, event.text)).collect()
+        log.events
+            .after(0)
+            .into_iter()
+            .map(|event| (event.kind, event.host, event.text))
+            .collect()
     }
 
     #[test]
@@ -243,14 +289,27 @@ mod tests {
         let (here, there) = (|why| health(None, why), |why| health(Some("b"), why));
         // Every agent emits these events at startup, both locally and on other hosts.
         let pending = &*Unhealthy::Pending.encode();
-        for event in [here(Some(pending)), here(None), there(Some(pending)), there(None)] {
+        for event in [
+            here(Some(pending)),
+            here(None),
+            there(Some(pending)),
+            there(None),
+        ] {
             log.record(Time(0), &event);
         }
         assert_eq!(reported(&log), []);
-        for event in [here(Some("refused")), here(Some("timeout")), there(Some("SERVFAIL")), here(None)] {
+        for event in [
+            here(Some("refused")),
+            here(Some("timeout")),
+            there(Some("SERVFAIL")),
+            here(None),
+        ] {
             log.record(Time(0), &event);
         }
-        let events: Vec<_> = reported(&log).into_iter().map(|(kind, host, _)| (kind, host)).collect();
+        let events: Vec<_> = reported(&log)
+            .into_iter()
+            .map(|(kind, host, _)| (kind, host))
+            .collect();
         let at = |kind, host: &str| (kind, host.to_owned());
         assert_eq!(
             events,
@@ -265,27 +324,49 @@ mod tests {
     #[test]
     fn handover_is_reported_once_when_it_has_settled_or_halted() {
         for (settles_ms, expected_ms) in [(1000, 1000), (9000, 1900)] {
-            let mut log = EventLog::new(Events::new("c", "me")).with_shares(Shares::example(50, 50));
+            let mut log =
+                EventLog::new(Events::new("c", "me")).with_shares(Shares::example(50, 50));
             for ms in (0..3000).step_by(100) {
                 if [0, 500, 900].contains(&ms) {
                     log.record(
                         Time::from_millis(ms),
-                        &Event::SlicesMoved { acquired: 9, released: 0, owned: 9 },
+                        &Event::SlicesMoved {
+                            acquired: 9,
+                            released: 0,
+                            owned: 9,
+                        },
                     );
                 }
-                log.report_shares(Time::from_millis(ms), || ms >= settles_ms, || Shares::example(100, 100));
-                assert_eq!(reported(&log).len(), usize::from(ms >= expected_ms), "after {ms} ms");
+                log.report_shares(
+                    Time::from_millis(ms),
+                    || ms >= settles_ms,
+                    || Shares::example(100, 100),
+                );
+                assert_eq!(
+                    reported(&log).len(),
+                    usize::from(ms >= expected_ms),
+                    "after {ms} ms"
+                );
             }
             let text = "this host now serves 100 % of the clients of web (was 50 %)";
-            assert_eq!(reported(&log), [(Kind::SlicesMoved, "me".into(), text.into())]);
+            assert_eq!(
+                reported(&log),
+                [(Kind::SlicesMoved, "me".into(), text.into())]
+            );
         }
     }
 
     #[test]
     fn host_up_is_reported_once_per_outage() {
         let mut log = EventLog::new(Events::new("c", "me"));
-        let alive = |incarnation| Event::HostAlive { host: "b".into(), incarnation };
-        let down = Event::HostDown { host: "b".into(), silent_ms: 900 };
+        let alive = |incarnation| Event::HostAlive {
+            host: "b".into(),
+            incarnation,
+        };
+        let down = Event::HostDown {
+            host: "b".into(),
+            silent_ms: 900,
+        };
         for event in [alive(1), alive(2), down, alive(3)] {
             log.record(Time(0), &event);
         }
@@ -297,9 +378,18 @@ mod tests {
     fn reports_only_persistent_holds() {
         let mut log = EventLog::new(Events::new("c", "me"));
         let at = |ms: u64| Time(ms * 1_000_000);
-        let isolated = Event::Holding { why: HoldReason::Isolated };
+        let isolated = Event::Holding {
+            why: HoldReason::Isolated,
+        };
         log.record(at(0), &isolated);
-        log.record(at(900), &Event::Holding { why: HoldReason::Listening { missing: vec!["b".into()] } });
+        log.record(
+            at(900),
+            &Event::Holding {
+                why: HoldReason::Listening {
+                    missing: vec!["b".into()],
+                },
+            },
+        );
         log.flush_pending(at(9000));
         assert_eq!(reported(&log), []);
         log.record(at(10_000), &isolated);

@@ -36,17 +36,24 @@ impl FaultLog {
 
     fn changes(&mut self, now: Time, is_held_down: bool, problems: &[Problem]) -> Vec<Line> {
         let mut lines = Vec::new();
-        match (std::mem::replace(&mut self.is_held_down, is_held_down), is_held_down) {
+        match (
+            std::mem::replace(&mut self.is_held_down, is_held_down),
+            is_held_down,
+        ) {
             (false, true) => lines.push(Line::Info(
-                "this host is held down after repeated pauses or network faults: it gets new clients only if no other \
-                 host can serve them, and returns automatically after 10 s to 5 min without a fault"
+                "this host is held down after repeated pauses or network faults: it gets new \
+                 clients only if no other host can serve them, and returns automatically after 10 \
+                 s to 5 min without a fault"
                     .into(),
             )),
             (true, false) => lines.push(Line::Info("this host is no longer held down".into())),
             _ => {}
         }
         let mut before = std::mem::take(&mut self.problems);
-        for Problem { what, code, advice, .. } in problems.iter().filter(|problem| problem.urgent) {
+        for Problem {
+            what, code, advice, ..
+        } in problems.iter().filter(|problem| problem.urgent)
+        {
             let (since, was_logged) = before.remove(what).unwrap_or((now, false));
             let is_due = now.since(since) >= GRACE;
             if is_due && !was_logged {
@@ -54,7 +61,9 @@ impl FaultLog {
             }
             self.problems.insert(what.clone(), (since, is_due));
         }
-        let ended = before.into_iter().filter(|(_, (_, was_logged))| *was_logged);
+        let ended = before
+            .into_iter()
+            .filter(|(_, (_, was_logged))| *was_logged);
         lines.extend(ended.map(|(what, _)| Line::Info(format!("resolved: {what}"))));
         lines
     }
@@ -67,21 +76,33 @@ mod tests {
 
     #[test]
     fn lasting_problem_is_logged_once_and_then_resolved() {
-        let problem = [Problem::from(Condition::Probe(ProbeFault::HostsIsolated { port: 7953 }))];
+        let problem = [Problem::from(Condition::Probe(ProbeFault::HostsIsolated {
+            port: 7953,
+        }))];
         let (mut log, mut lines) = (FaultLog::default(), Vec::new());
         for second in 0..30 {
-            let problems = if matches!(second, 0..3 | 10..20) { &problem[..] } else { &[] };
+            let problems = if matches!(second, 0..3 | 10..20) {
+                &problem[..]
+            } else {
+                &[]
+            };
             let changes = log.changes(Time::from_millis(second * 1000), false, problems);
             lines.extend(changes.into_iter().map(|line| (second, line)));
         }
-        let [(15, Line::Warning(began)), (20, Line::Info(ended))] = &lines[..] else { panic!("{lines:?}") };
-        assert!(began.contains("[vip-traffic-not-received]") && ended.starts_with("resolved: "), "{lines:?}");
+        let [(15, Line::Warning(began)), (20, Line::Info(ended))] = &lines[..] else {
+            panic!("{lines:?}")
+        };
+        assert!(
+            began.contains("[vip-traffic-not-received]") && ended.starts_with("resolved: "),
+            "{lines:?}"
+        );
     }
 
     #[test]
     fn hold_down_is_logged_when_it_begins_and_ends() {
         let mut log = FaultLog::default();
-        let counts = [false, true, true, false, false].map(|it| log.changes(Time::default(), it, &[]).len());
+        let counts =
+            [false, true, true, false, false].map(|it| log.changes(Time::default(), it, &[]).len());
         assert_eq!(counts, [0, 1, 0, 1, 0]);
     }
 }

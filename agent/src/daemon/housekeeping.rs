@@ -52,7 +52,11 @@ impl Housekeeping {
     ) -> Result<Self> {
         let events = context.warnings.events();
         let mut observers = Observers::default();
-        observers.start(&context.config, context.run_dir.clone(), events.initial_id());
+        observers.start(
+            &context.config,
+            context.run_dir.clone(),
+            events.initial_id(),
+        );
         let mut event_log = EventLog::new(events.clone()).with_shares(Shares::current(agent));
         event_log.service_count = setup::services(&context.config).len();
         Ok(Housekeeping {
@@ -72,7 +76,11 @@ impl Housekeeping {
 
     /// Applies a new configuration, in which observers, addresses and ports may have changed.
     pub fn reconfigure(&mut self, now: Time, context: &Context) {
-        self.observers.start(&context.config, context.run_dir.clone(), context.warnings.events().last_id());
+        self.observers.start(
+            &context.config,
+            context.run_dir.clone(),
+            context.warnings.events().last_id(),
+        );
         self.event_log.service_count = setup::services(&context.config).len();
         (self.surroundings, self.announcements) = (LocalChecks::new(now), Announcements::default());
     }
@@ -85,11 +93,18 @@ impl Housekeeping {
 
     /// Reports a change in this host's share of the clients. Call this after every step of the agent.
     pub fn report_shares(&mut self, now: Time, agent: &Agent) {
-        self.event_log.report_shares(now, || agent.is_settled(), || Shares::current(agent));
+        self.event_log
+            .report_shares(now, || agent.is_settled(), || Shares::current(agent));
     }
 
     /// Runs the once-per-second tasks if they are due, and returns whether they ran.
-    pub fn tick(&mut self, now: Time, context: &Context, kernel: &Arc<Kernel>, node: &Node) -> bool {
+    pub fn tick(
+        &mut self,
+        now: Time,
+        context: &Context,
+        kernel: &Arc<Kernel>,
+        node: &Node,
+    ) -> bool {
         if now < self.due {
             return false;
         }
@@ -102,15 +117,22 @@ impl Housekeeping {
             let is_running = host.name == context.host.name || node.is_peer_alive(&host.name);
             is_running && node.probe_results_for(&host.name).foreign_host.is_some()
         });
-        let serves = |host: &str| node.live_report(host).is_some_and(|it| it.state == HostState::Serving);
-        let is_first =
-            !context.config.hosts.iter().any(|host| host.name < context.host.name && serves(&host.name));
+        let serves = |host: &str| {
+            node.live_report(host)
+                .is_some_and(|it| it.state == HostState::Serving)
+        };
+        let is_first = !context
+            .config
+            .hosts
+            .iter()
+            .any(|host| host.name < context.host.name && serves(&host.name));
         let scope = match (is_vip_taken, is_first) {
             (true, _) => Announce::Nothing,
             (false, false) => Announce::Checked,
             (false, true) => Announce::All,
         };
-        self.announcements.tick(now, node.state() == HostState::Serving, scope, kernel);
+        self.announcements
+            .tick(now, node.state() == HostState::Serving, scope, kernel);
         self.observers.check(&context.warnings);
         true
     }

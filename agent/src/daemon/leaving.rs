@@ -18,21 +18,34 @@ pub fn quorum_loss_warning(configs: &Configs, status: &Status) -> Option<Problem
         return None;
     }
     let stays = |state| !matches!(state, HostState::Leaving | HostState::Left);
-    let stay = status.hosts.iter().filter(|h| h.name != *me && h.alive && stays(h.report.state));
+    let stay = status
+        .hosts
+        .iter()
+        .filter(|h| h.name != *me && h.alive && stays(h.report.state));
     let stay = stay.map(|h| h.name.clone()).collect();
     let start = configs.start_params();
     cost(start.partition, &start.cluster, me, &stay)
 }
 
 /// Returns the same warning, given the set `stay` of live hosts that will remain.
-fn cost(partition: Partition, cluster: &Cluster, me: &str, stay: &BTreeSet<String>) -> Option<Problem> {
+fn cost(
+    partition: Partition,
+    cluster: &Cluster,
+    me: &str,
+    stay: &BTreeSet<String>,
+) -> Option<Problem> {
     if stay.is_empty() || partition.allows_serving(cluster, |h| stay.contains(h)) {
         return None;
     }
-    let absent: Vec<String> =
-        cluster.hosts.keys().filter(|h| *h != me && !stay.contains(*h)).cloned().collect();
-    let restores_quorum =
-        |h: &&String| partition.allows_serving(cluster, |other| stay.contains(other) || other == *h);
+    let absent: Vec<String> = cluster
+        .hosts
+        .keys()
+        .filter(|h| *h != me && !stay.contains(*h))
+        .cloned()
+        .collect();
+    let restores_quorum = |h: &&String| {
+        partition.allows_serving(cluster, |other| stay.contains(other) || other == *h)
+    };
     let sufficient: Vec<String> = absent.iter().filter(restores_quorum).cloned().collect();
     let one_suffices = !sufficient.is_empty();
     let condition = Condition::LeavingLosesQuorum {
@@ -60,19 +73,25 @@ mod tests {
         };
         let stay = stay.iter().map(|h| (*h).to_owned()).collect();
         assert_eq!(cost(Partition::Serve, &cluster, me, &stay), None);
-        cost(Partition::Majority, &cluster, me, &stay).map_or(String::new(), |p| p.what + "; " + &p.advice)
+        cost(Partition::Majority, &cluster, me, &stay)
+            .map_or(String::new(), |p| p.what + "; " + &p.advice)
     }
 
     #[test]
     fn warns_when_leaving_would_lose_quorum() {
-        assert_eq!(warning_text(&["a", "b"], "b", &["a"]), "", "the first host counts for half");
+        assert_eq!(
+            warning_text(&["a", "b"], "b", &["a"]),
+            "",
+            "the first host counts for half"
+        );
         assert!(warning_text(&["a", "b"], "a", &["b"]).ends_with(
-            "1 of 2 hosts (b) would have no quorum; add a host, or remove a from the configuration and run `onemac reload` \
-             on every host"
+            "1 of 2 hosts (b) would have no quorum; add a host, or remove a from the \
+             configuration and run `onemac reload` on every host"
         ));
         assert_eq!(warning_text(&["a", "b", "c"], "a", &["b", "c"]), "");
         assert!(
-            warning_text(&["a", "b", "c"], "b", &["c"]).contains("start one of these hosts first: a, or")
+            warning_text(&["a", "b", "c"], "b", &["c"])
+                .contains("start one of these hosts first: a, or")
         );
         assert!(
             warning_text(&["a", "b", "c", "d", "e"], "b", &["c"])
@@ -83,6 +102,10 @@ mod tests {
                 .contains("start one of these hosts first: a, or"),
             "half with the first"
         );
-        assert_eq!(warning_text(&["a"], "a", &[]), "", "nobody stays, and that is no news");
+        assert_eq!(
+            warning_text(&["a"], "a", &[]),
+            "",
+            "nobody stays, and that is no news"
+        );
     }
 }

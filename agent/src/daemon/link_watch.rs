@@ -27,7 +27,11 @@ pub struct LinkWatch(Option<watch::Receiver<BTreeSet<String>>>);
 impl LinkWatch {
     /// Starts watching if the configuration is the first to need it, and then returns the interfaces that are up.
     pub fn reconfigure(&mut self, config: &ClusterConfig) -> Result<Option<BTreeSet<String>>> {
-        if self.0.is_some() || config.services.iter().all(|service| service.required_interfaces().is_empty())
+        if self.0.is_some()
+            || config
+                .services
+                .iter()
+                .all(|service| service.required_interfaces().is_empty())
         {
             return Ok(None);
         }
@@ -42,8 +46,12 @@ impl LinkWatch {
 
     /// Waits for a change, and returns the interfaces that are up. Never completes if none is tracked.
     pub async fn changed(&mut self) -> Result<BTreeSet<String>> {
-        let Some(up) = &mut self.0 else { return std::future::pending().await };
-        up.changed().await.map_err(|_| Failure::failed("the link watch thread exited unexpectedly"))?;
+        let Some(up) = &mut self.0 else {
+            return std::future::pending().await;
+        };
+        up.changed()
+            .await
+            .map_err(|_| Failure::failed("the link watch thread exited unexpectedly"))?;
         Ok(up.borrow_and_update().clone())
     }
 }
@@ -75,6 +83,9 @@ fn report_changes(socket: &Socket, sender: &watch::Sender<BTreeSet<String>>) {
 /// Returns the interfaces that are administratively up and operational, which is also keepalived's test.
 fn interfaces_up() -> io::Result<BTreeSet<String>> {
     let all = nix::ifaddrs::getifaddrs()?;
-    let up = all.filter(|it| it.flags.contains(InterfaceFlags::IFF_UP | InterfaceFlags::IFF_RUNNING));
+    let up = all.filter(|it| {
+        it.flags
+            .contains(InterfaceFlags::IFF_UP | InterfaceFlags::IFF_RUNNING)
+    });
     Ok(up.map(|it| it.interface_name).collect())
 }

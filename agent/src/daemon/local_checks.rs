@@ -35,25 +35,38 @@ pub struct LocalChecks {
 
 impl LocalChecks {
     pub fn new(now: Time) -> Self {
-        LocalChecks { due: now + FIRST, last: now, running: Arc::default() }
+        LocalChecks {
+            due: now + FIRST,
+            last: now,
+            running: Arc::default(),
+        }
     }
 
     /// Checks the gossip address, and starts a full check if one is due. Never blocks.
     pub fn tick(&mut self, now: Time, context: &Context, kernel: &Arc<Kernel>) {
         let address = context.host.gossip.ip();
-        let missing =
-            ensure_local_address(address).is_err().then_some(ClientFault::GossipAddressMissing { address });
+        let missing = ensure_local_address(address)
+            .is_err()
+            .then_some(ClientFault::GossipAddressMissing { address });
         context.warnings.set(&GOSSIP_ADDRESS_MISSING, missing);
-        if kernel.netfilter.take_external_change() || context.warnings.get(&VIP_CONFLICT).is_some() {
+        if kernel.netfilter.take_external_change() || context.warnings.get(&VIP_CONFLICT).is_some()
+        {
             self.due = self.due.min(self.last + PAUSE);
         }
         if now < self.due || self.running.swap(true, Ordering::AcqRel) {
             return;
         }
         (self.due, self.last) = (now + INTERVAL, now);
-        let (config, host, file) = (context.config.clone(), context.host.clone(), context.file.clone());
-        let (warnings, looks, kernel) =
-            (context.warnings.clone(), Arc::clone(&self.running), Arc::clone(kernel));
+        let (config, host, file) = (
+            context.config.clone(),
+            context.host.clone(),
+            context.file.clone(),
+        );
+        let (warnings, looks, kernel) = (
+            context.warnings.clone(),
+            Arc::clone(&self.running),
+            Arc::clone(kernel),
+        );
         kernel.links.runtime.clone().spawn(async move {
             match kernel.find_local_conflict().await {
                 Ok(conflict) => warnings.set(&VIP_CONFLICT, conflict.map(ClientFault::VipConflict)),
@@ -61,8 +74,16 @@ impl LocalChecks {
                 Err(error) => tracing::debug!("{error}"),
             }
             let service = kernel.service_interface().await;
-            warnings.set(&INTERFACE_MODE, interface_modes::check(&service.name).into_iter().next());
-            let site = Site { file: &file, config: &config, host: &host, agent: None };
+            warnings.set(
+                &INTERFACE_MODE,
+                interface_modes::check(&service.name).into_iter().next(),
+            );
+            let site = Site {
+                file: &file,
+                config: &config,
+                host: &host,
+                agent: None,
+            };
             let drops = doctor::firewall_failures(&site, &service, &kernel.links).await;
             warnings.set(&FIREWALL_DROPS_TRAFFIC, summarize(&drops));
             looks.store(false, Ordering::Release);
@@ -73,7 +94,14 @@ impl LocalChecks {
 /// Combines all firewall faults into one warning.
 fn summarize(faults: &[FirewallFault]) -> Option<ClientFault> {
     let (first, others) = faults.split_first()?;
-    let blocked: BTreeSet<&String> = faults.iter().filter_map(FirewallFault::blocked_service).collect();
+    let blocked: BTreeSet<&String> = faults
+        .iter()
+        .filter_map(FirewallFault::blocked_service)
+        .collect();
     let blocked_services = blocked.into_iter().cloned().collect();
-    Some(ClientFault::Firewall { first: first.clone(), others: others.len(), blocked_services })
+    Some(ClientFault::Firewall {
+        first: first.clone(),
+        others: others.len(),
+        blocked_services,
+    })
 }

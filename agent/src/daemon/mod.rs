@@ -118,15 +118,22 @@ pub async fn run(
     let open = |path: &Path| Recorder::open(path).map_err(cannot!("record to {}", path.display()));
     let recorder = record.map_or(Ok(Recorder::disabled()), open)?;
     let _lock = Lock::acquire()?;
-    control::create_run_dir(run_dir).map_err(cannot!("create the run directory {}", run_dir.display()))?;
+    control::create_run_dir(run_dir)
+        .map_err(cannot!("create the run directory {}", run_dir.display()))?;
     let _run_dir_lock = Lock::acquire_run_dir(run_dir)?;
     let events = Events::open(run_dir, &config.cluster, &host.name);
     let warnings = Warnings::new(events.clone());
     if let Err(error) = memory::lock() {
-        warnings.raise(LocalFault::MemoryNotLocked { error, environment: Environment::detect() });
+        warnings.raise(LocalFault::MemoryNotLocked {
+            error,
+            environment: Environment::detect(),
+        });
     }
     // Use an absolute path, which stays valid if the process is restarted from another directory.
-    let (key, file) = (*secrets.hash_key(), std::path::absolute(file).unwrap_or_else(|_| file.into()));
+    let (key, file) = (
+        *secrets.hash_key(),
+        std::path::absolute(file).unwrap_or_else(|_| file.into()),
+    );
     let named = HashedConfig::new(config.clone(), &key);
     let mut kept = run_files::load_config_state(run_dir);
     let generation = GenerationFile::open(&file, &named, &mut kept);
@@ -149,29 +156,56 @@ pub async fn run(
 
     let mut file = CheckpointFile::new(run_dir, &context.host.name, name, warnings.clone());
     let last = file.take_over();
-    let neighbours = match neighbours::validate_direct_servers(&context.config, &context.host.interface).await
-    {
-        // The previous agent was serving despite this error and has live connections, so continue.
-        Err(error) if last.is_some() => {
-            tracing::warn!("{error}");
-            Neighbours::new()
-        }
-        surveyed => surveyed?,
-    };
+    let neighbours =
+        match neighbours::validate_direct_servers(&context.config, &context.host.interface).await {
+            // The previous agent was serving despite this error and has live connections, so continue.
+            Err(error) if last.is_some() => {
+                tracing::warn!("{error}");
+                Neighbours::new()
+            }
+            surveyed => surveyed?,
+        };
     let saved = SavedState::load(run_dir);
-    let Context { config, host, secrets, .. } = &context;
+    let Context {
+        config,
+        host,
+        secrets,
+        ..
+    } = &context;
     let forwards = saved.forwards(config, &Hosts::new(config, host), neighbours);
-    let wanted = DesiredState { forwards, ..initial_state(config, host, secrets) };
+    let wanted = DesiredState {
+        forwards,
+        ..initial_state(config, host, secrets)
+    };
     // Set up IPVS before clients arrive, and while a failure still leaves the system unchanged.
-    let virtual_services = ipvs::DesiredState::new(saved.virtual_services(config), config.into()).await?;
+    let virtual_services =
+        ipvs::DesiredState::new(saved.virtual_services(config), config.into()).await?;
     let table = ipvs::Table::start(run_dir, &warnings, &virtual_services)?;
-    let real_servers = RealServers::new(run_dir.to_owned(), saved, wanted.forwards.clone(), table.clone());
+    let real_servers = RealServers::new(
+        run_dir.to_owned(),
+        saved,
+        wanted.forwards.clone(),
+        table.clone(),
+    );
     let hosts: Vec<IpAddr> = config.hosts.iter().map(|h| h.gossip.ip()).collect();
-    let result = match Kernel::bring_up(wanted, config.xdp, run_dir, last.is_some(), &hosts, warnings).await {
+    let result = match Kernel::bring_up(
+        wanted,
+        config.xdp,
+        run_dir,
+        last.is_some(),
+        &hosts,
+        warnings,
+    )
+    .await
+    {
         Ok((kernel, leftover, commits)) => {
             let (kernel, checkpoint) = (Arc::new(kernel), last.and_then(|last| last.core));
-            let files =
-                RunFiles { checkpoint: file, generation, drain: DrainFile::open(&context.file), recorder };
+            let files = RunFiles {
+                checkpoint: file,
+                generation,
+                drain: DrainFile::open(&context.file),
+                recorder,
+            };
             let endpoints = Endpoints {
                 socket,
                 incoming,
@@ -192,11 +226,14 @@ pub async fn run(
                     exit_without_teardown(run_dir, is_restart);
                 }
                 tracing::info!(
-                    "this host has IPVS virtual services or `addresses`, so it removes them and the VIPs now"
+                    "this host has IPVS virtual services or `addresses`, so it removes them and \
+                     the VIPs now"
                 );
             }
             let failures = kernel.tear_down().await;
-            failures.iter().for_each(|failure| tracing::error!("{failure}"));
+            failures
+                .iter()
+                .for_each(|failure| tracing::error!("{failure}"));
             served.and(failures.into_iter().next().map_or(Ok(()), Err))
         }
         Err(error) => Err(error),
@@ -216,12 +253,20 @@ fn exit_without_teardown(run_dir: &Path, is_restart: bool) -> ! {
     }
     let program = std::env::current_exe().unwrap_or_else(|_| "onemac".into());
     let mut remover = Command::new(program);
-    remover.args(["clean", "--left", "--run-dir"]).arg(run_dir).stdin(Stdio::null());
+    remover
+        .args(["clean", "--left", "--run-dir"])
+        .arg(run_dir)
+        .stdin(Stdio::null());
     // A container's other processes are killed when its main process exits, so that process has to clean up itself.
-    let started =
-        if container::is_main_process() { Err(remover.exec()) } else { remover.process_group(0).spawn() };
+    let started = if container::is_main_process() {
+        Err(remover.exec())
+    } else {
+        remover.process_group(0).spawn()
+    };
     if let Err(error) = started {
-        tracing::warn!("cannot remove the VIP's macvlan interface and rules (run `onemac clean`): {error}");
+        tracing::warn!(
+            "cannot remove the VIP's macvlan interface and rules (run `onemac clean`): {error}"
+        );
     }
     std::process::exit(0)
 }
@@ -255,16 +300,22 @@ async fn serve(
         incarnation: context.run,
     };
     let seeds: Vec<SocketAddr> = configs.peers().into_keys().collect();
-    let anti_entropy = AntiEntropy::start(me, &seeds, Arc::clone(&socket), gossip_queue, bodies).await;
+    let anti_entropy =
+        AntiEntropy::start(me, &seeds, Arc::clone(&socket), gossip_queue, bodies).await;
     let anti_entropy = anti_entropy.map_err(|e| failed!("cannot start gossip: {e:#}"))?;
     anti_entropy.publish_traffic(traffic_meter::start()?);
     let known = kernel.path_state().await;
     let PathState { up, index, mac, .. } = known;
-    let beacon =
-        Beacon::open(index).map_err(cannot!("open the layer 2 heartbeat socket on {}", host.interface))?;
+    let beacon = Beacon::open(index).map_err(cannot!(
+        "open the layer 2 heartbeat socket on {}",
+        host.interface
+    ))?;
 
     conntrack::log_tracked_services(
-        &setup::connection_tracking(config).services.into_iter().collect::<Vec<_>>(),
+        &setup::connection_tracking(config)
+            .services
+            .into_iter()
+            .collect::<Vec<_>>(),
     );
     tokio::spawn(conntrack::watch_boot_file(context.warnings.clone()));
 
@@ -276,9 +327,18 @@ async fn serve(
         checkpoint,
         ..configs.start_params()
     };
-    let header = RunHeader { start, at: clock::now() };
+    let header = RunHeader {
+        start,
+        at: clock::now(),
+    };
     let frames = Frames::new(&config.cluster, &context.secrets.frame_keys(), mac);
-    let mut agent = Agent::new(clock::now(), header.node(), configs, frames, random::bytes()?);
+    let mut agent = Agent::new(
+        clock::now(),
+        header.node(),
+        configs,
+        frames,
+        random::bytes()?,
+    );
     // This cannot fail because the queue is empty.
     let _ = files.recorder.record(Entry::Header(Box::new(header)));
     agent.set_recording(files.recorder.is_active());
@@ -288,15 +348,38 @@ async fn serve(
         probes.resolution.set_vip_holder(clock::now(), mac);
         agent.handle(clock::now(), Input::VipProbeReply { by: Some(mac) });
     }
-    agent.restore(clock::now(), leftover.lease_until, run_files::load_overrides(&context.run_dir));
+    agent.restore(
+        clock::now(),
+        leftover.lease_until,
+        run_files::load_overrides(&context.run_dir),
+    );
     agent.restore_persistent_drain(clock::now(), files.drain.stored().clone());
 
     let path = kernel.spawn_monitor(known.clone());
-    let (frame_watch, frames) = frame_watch::open(path.clone(), config.timing.heartbeat, &context.warnings)?;
+    let (frame_watch, frames) =
+        frame_watch::open(path.clone(), config.timing.heartbeat, &context.warnings)?;
     let alarm = Alarm::new().map_err(cannot!("create a timer"))?;
-    let sources = NoticeSources { bodies: spread_bodies, frames, path, commits, control_requests, signals };
-    let inputs = Inputs { alarm, incoming, gossip_in, notices: sources.merge(anti_entropy.terminated()) };
-    let transports = Transports::new(socket, anti_entropy, beacon, frame_watch, context.warnings.clone());
+    let sources = NoticeSources {
+        bodies: spread_bodies,
+        frames,
+        path,
+        commits,
+        control_requests,
+        signals,
+    };
+    let inputs = Inputs {
+        alarm,
+        incoming,
+        gossip_in,
+        notices: sources.merge(anti_entropy.terminated()),
+    };
+    let transports = Transports::new(
+        socket,
+        anti_entropy,
+        beacon,
+        frame_watch,
+        context.warnings.clone(),
+    );
     let housekeeping = Housekeeping::new(clock::now(), &context, &agent, &kernel, continued)?;
     let mut driver = Driver {
         agent,
@@ -322,8 +405,8 @@ async fn serve(
     driver.persist_state();
     if unread {
         tracing::warn!(
-            "the config file has changed since the previous agent was killed; continuing with the previously active \
-             configuration and reloading the new one"
+            "the config file has changed since the previous agent was killed; continuing with the \
+             previously active configuration and reloading the new one"
         );
         driver.reload_and_log();
     }
@@ -342,9 +425,12 @@ async fn open_socket(
     let socket = GossipSocket::open(me.gossip, context.secrets.keys(), context.run, peers).await;
     let socket = socket.map_err(|e| {
         let advice = match e.kind() {
-            std::io::ErrorKind::AddrNotAvailable => "that address is not configured on this host; check the --host value",
+            std::io::ErrorKind::AddrNotAvailable => {
+                "that address is not configured on this host; check the --host value"
+            }
             std::io::ErrorKind::AddrInUse => {
-                "another program, possibly another onemac agent, is using this port; choose a different `gossip` port"
+                "another program, possibly another onemac agent, is using this port; choose a \
+                 different `gossip` port"
             }
             _ => "check this host's `gossip` setting in the configuration",
         };

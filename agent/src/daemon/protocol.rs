@@ -10,8 +10,14 @@ use crate::observe::conditions::Condition;
 pub fn protocol(me: &str, node: &Node, status: &Status) -> Protocol {
     let others = status.hosts.iter().filter(|h| h.alive && h.name != me);
     let versions = others.map(|h: &HostStatus| (h.name.clone(), node.details_of(&h.name).protocol));
-    let earlier: Vec<(String, u8)> = versions.filter(|(_, version)| *version < PROTOCOL_VERSION).collect();
-    let cluster = earlier.iter().map(|(_, version)| *version).min().unwrap_or(PROTOCOL_VERSION);
+    let earlier: Vec<(String, u8)> = versions
+        .filter(|(_, version)| *version < PROTOCOL_VERSION)
+        .collect();
+    let cluster = earlier
+        .iter()
+        .map(|(_, version)| *version)
+        .min()
+        .unwrap_or(PROTOCOL_VERSION);
     Protocol {
         supported: PROTOCOL_VERSION,
         cluster,
@@ -21,7 +27,17 @@ pub fn protocol(me: &str, node: &Node, status: &Status) -> Protocol {
 
 /// Returns a note for operators while an upgrade is in progress.
 pub fn upgrade_note(protocol: &Protocol) -> Option<Warning> {
-    let Protocol { supported: own_protocol, cluster: cluster_protocol, waits_for: hosts } = protocol.clone();
-    (!hosts.is_empty())
-        .then(|| Problem::from(Condition::MixedVersions { hosts, cluster_protocol, own_protocol }).into())
+    let Protocol {
+        supported: own_protocol,
+        cluster: cluster_protocol,
+        waits_for: hosts,
+    } = protocol.clone();
+    (!hosts.is_empty()).then(|| {
+        Problem::from(Condition::MixedVersions {
+            hosts,
+            cluster_protocol,
+            own_protocol,
+        })
+        .into()
+    })
 }

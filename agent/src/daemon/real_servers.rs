@@ -83,9 +83,15 @@ impl RealServers {
     ) -> Result<()> {
         let config = &context.config;
         let is_forwarded = |service: &onemac_config::Service| service.backends.is_some();
-        self.reported.retain(|name, _| config.service(name).is_some_and(is_forwarded));
-        if self.changes.cancel_conflicting(&context.host.name, &config.services) {
-            tracing::info!("the new configuration overrides conflicting runtime changes to real servers");
+        self.reported
+            .retain(|name, _| config.service(name).is_some_and(is_forwarded));
+        if self
+            .changes
+            .cancel_conflicting(&context.host.name, &config.services)
+        {
+            tracing::info!(
+                "the new configuration overrides conflicting runtime changes to real servers"
+            );
             self.instruct(Instruction::Changes(self.changes.clone()));
         }
         if !config.services.iter().any(is_forwarded) && self.worker.is_none() {
@@ -95,8 +101,13 @@ impl RealServers {
             saved.changes = self.changes.clone();
             saved.continued = continued;
             let updater = Box::new(kernel.netfilter.forward_updater());
-            self.worker =
-                Some(worker::start(self.run_dir.clone(), saved, forwarded, updater, self.table.clone())?);
+            self.worker = Some(worker::start(
+                self.run_dir.clone(),
+                saved,
+                forwarded,
+                updater,
+                self.table.clone(),
+            )?);
             for (service, by) in engine::describe_all(config) {
                 tracing::info!("{service} is forwarded by {by}");
             }
@@ -105,7 +116,13 @@ impl RealServers {
         let config = Box::new(config.clone());
         let hosts = Hosts::new(&config, &context.host);
         let (device, seed) = (device.to_owned(), context.secrets.hash_seed());
-        self.instruct(Instruction::Reconfigure { config, hosts, base, device, seed });
+        self.instruct(Instruction::Reconfigure {
+            config,
+            hosts,
+            base,
+            device,
+            seed,
+        });
         Ok(())
     }
 
@@ -130,14 +147,22 @@ impl RealServers {
         news: Option<Update>,
         events: &Events,
     ) -> Result<Vec<(String, Option<String>)>> {
-        let news =
-            news.ok_or_else(|| Failure::failed("the real server monitoring thread exited unexpectedly"))?;
-        news.health_changes.into_iter().for_each(|change| events.emit(health_event(change)));
+        let news = news.ok_or_else(|| {
+            Failure::failed("the real server monitoring thread exited unexpectedly")
+        })?;
+        news.health_changes
+            .into_iter()
+            .for_each(|change| events.emit(health_event(change)));
         self.reported = news.servers;
-        self.outbox.extend(news.pinned.into_iter().map(PeerMessage::PinnedConnections));
+        self.outbox
+            .extend(news.pinned.into_iter().map(PeerMessage::PinnedConnections));
         if clock::now() >= self.shared + shares::INTERVAL {
             self.shared = clock::now();
-            self.outbox.extend(shares::local_shares(&self.reported).into_iter().map(PeerMessage::Shares));
+            self.outbox.extend(
+                shares::local_shares(&self.reported)
+                    .into_iter()
+                    .map(PeerMessage::Shares),
+            );
         }
         Ok(news.unhealthy.into_iter().collect())
     }
@@ -157,7 +182,10 @@ impl RealServers {
         for server in &mut servers.listed {
             server.cluster = self.others.sum(now, service, server, hosts);
         }
-        (servers, self.others.missing_hosts(now, hosts.iter().copied()))
+        (
+            servers,
+            self.others.missing_hosts(now, hosts.iter().copied()),
+        )
     }
 
     /// Records the counts reported by another director.
@@ -167,8 +195,19 @@ impl RealServers {
 
     /// Applies an operator command on this host. The change is then sent to the other hosts immediately.
     pub fn apply_command(&mut self, context: &Context, request: BackendRequest) -> Result<String> {
-        let with_backends: Vec<_> = context.config.services.iter().filter(|s| s.backends.is_some()).collect();
-        let names = || with_backends.iter().map(|s| s.name.as_str()).collect::<Vec<_>>().join(", ");
+        let with_backends: Vec<_> = context
+            .config
+            .services
+            .iter()
+            .filter(|s| s.backends.is_some())
+            .collect();
+        let names = || {
+            with_backends
+                .iter()
+                .map(|s| s.name.as_str())
+                .collect::<Vec<_>>()
+                .join(", ")
+        };
         let service = match (&request.service, &with_backends[..]) {
             (Some(name), _) => {
                 check_service(&context.config, name).map_err(Failure::usage)?;
@@ -183,30 +222,40 @@ impl RealServers {
                 ));
             }
         };
-        let service = service.ok_or_else(|| Failure::usage("no service in this cluster has real servers"))?;
+        let service =
+            service.ok_or_else(|| Failure::usage("no service in this cluster has real servers"))?;
         if let (BackendCommand::Add(_), Some((ServerAddress::Ip(ip), _))) =
             (request.command, changes::parse(&request.server))
         {
             if context.config.vips.contains(&ip) {
                 return Err(usage!(
-                    "{ip} is a VIP; specify the real server's own address, or `local` for the directors themselves"
+                    "{ip} is a VIP; specify the real server's own address, or `local` for the \
+                     directors themselves"
                 ));
             }
-            let why =
-                match service.backends.as_ref().filter(|_| context.config.is_host(ip)).map(|it| it.method) {
-                    Some(Method::Direct) => {
-                        Some("so it can only be added as a real server in the config file")
-                    }
-                    Some(Method::Tunnel) => {
-                        Some("which cannot be a tunnel endpoint; use another server, or `local`")
-                    }
-                    Some(Method::Nat) | None => None,
-                };
-            why.map_or(Ok(()), |why| Err(usage!("{ip} is a host of this cluster, {why}")))?;
+            let why = match service
+                .backends
+                .as_ref()
+                .filter(|_| context.config.is_host(ip))
+                .map(|it| it.method)
+            {
+                Some(Method::Direct) => {
+                    Some("so it can only be added as a real server in the config file")
+                }
+                Some(Method::Tunnel) => {
+                    Some("which cannot be a tunnel endpoint; use another server, or `local`")
+                }
+                Some(Method::Nat) | None => None,
+            };
+            why.map_or(Ok(()), |why| {
+                Err(usage!("{ip} is a host of this cluster, {why}"))
+            })?;
         }
         let reported = self.for_service(&service.name);
         let me = &context.host.name;
-        let reply = self.changes.apply_command(me, service, &reported, &request.server, request.command)?;
+        let reply =
+            self.changes
+                .apply_command(me, service, &reported, &request.server, request.command)?;
         tracing::info!("operator command: {reply}");
         self.instruct(Instruction::Changes(self.changes.clone()));
         Ok(reply)

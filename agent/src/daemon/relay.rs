@@ -62,7 +62,9 @@ impl Relay {
         kernel: &Kernel,
     ) {
         if context.config.link != Link::Relay {
-            return self.misdirected.tick(&context.config, agent, path, &kernel.netfilter);
+            return self
+                .misdirected
+                .tick(&context.config, agent, path, &kernel.netfilter);
         }
         if let Some(routes) = self.role.tick(now, agent) {
             self.log_receivers();
@@ -71,7 +73,14 @@ impl Relay {
     }
 
     /// Keeps answering for this host's VIPs, and watches the relayed traffic after a drain or stop. Never blocks.
-    pub fn tick(&mut self, now: Time, context: &Context, agent: &Agent, path: &PathState, kernel: &Kernel) {
+    pub fn tick(
+        &mut self,
+        now: Time,
+        context: &Context,
+        agent: &Agent,
+        path: &PathState,
+        kernel: &Kernel,
+    ) {
         if context.config.link != Link::Relay {
             return;
         }
@@ -81,8 +90,13 @@ impl Relay {
             self.is_relaying_off = self.are_all_routed;
             kernel.netfilter.set_network_routed(self.are_all_routed);
         }
-        let fault = ClientFault::TrafficNotMoved { is_relayed: !self.role.is_network_routed };
-        context.warnings.set(&TRAFFIC_NOT_MOVED, self.role.has_stale_sender(now).then_some(fault));
+        let fault = ClientFault::TrafficNotMoved {
+            is_relayed: !self.role.is_network_routed,
+        };
+        context.warnings.set(
+            &TRAFFIC_NOT_MOVED,
+            self.role.has_stale_sender(now).then_some(fault),
+        );
     }
 
     /// Acts on the results of the relay test: warns about clients that get no reply, and gives up the connections that
@@ -102,25 +116,39 @@ impl Relay {
         self.role.is_network_routed = tests.routed_peers().next().is_some();
         self.are_all_routed = tests.are_all_routed(now).unwrap_or(self.are_all_routed);
         tests.is_idle = self.role.is_idle(now);
-        let paths = BrokenPaths::new(&self.role.receivers, |host, version| tests.outcome(now, host, version));
+        let paths = BrokenPaths::new(&self.role.receivers, |host, version| {
+            tests.outcome(now, host, version)
+        });
         scanner.set_stranded_vips(paths.stranded_vips());
         let outage = match paths.is_empty() {
             true => None,
-            false => paths.outage(&context.config, &agent.own_claims(), &probes.listening_ports()),
+            false => paths.outage(
+                &context.config,
+                &agent.own_claims(),
+                &probes.listening_ports(),
+            ),
         };
         self.outage_since = outage.as_ref().map(|_| self.outage_since.unwrap_or(now));
-        let lasts = self.outage_since.is_some_and(|since| now.since(since) >= OUTAGE_DELAY);
-        let fault = outage.filter(|_| lasts).map(|Outage { cause, receivers, services }| {
-            // Two hosts that relay to each other get the same text, which the status shows only once.
-            let mut hosts = Vec::from_iter(receivers.into_iter().take(NAMES_MAX));
-            hosts.push(context.host.name.clone());
-            hosts.sort();
-            ClientFault::RelayedPacketsDropped {
-                cause,
-                hosts,
-                services: services.into_iter().take(NAMES_MAX).collect(),
-            }
-        });
+        let lasts = self
+            .outage_since
+            .is_some_and(|since| now.since(since) >= OUTAGE_DELAY);
+        let fault = outage.filter(|_| lasts).map(
+            |Outage {
+                 cause,
+                 receivers,
+                 services,
+             }| {
+                // Two hosts that relay to each other get the same text, which the status shows only once.
+                let mut hosts = Vec::from_iter(receivers.into_iter().take(NAMES_MAX));
+                hosts.push(context.host.name.clone());
+                hosts.sort();
+                ClientFault::RelayedPacketsDropped {
+                    cause,
+                    hosts,
+                    services: services.into_iter().take(NAMES_MAX).collect(),
+                }
+            },
+        );
         context.warnings.set(&RELAYED_PACKETS_DROPPED, fault);
     }
 
@@ -139,7 +167,11 @@ impl Relay {
     }
 
     fn log_receivers(&mut self) {
-        for (vip, host) in self.role.receivers.iter().filter(|(vip, host)| self.logged.get(vip) != Some(host))
+        for (vip, host) in self
+            .role
+            .receivers
+            .iter()
+            .filter(|(vip, host)| self.logged.get(vip) != Some(host))
         {
             tracing::info!("{host} now receives the traffic for {vip}");
         }
@@ -147,27 +179,43 @@ impl Relay {
     }
 
     fn answer(&mut self, now: Time, context: &Context, agent: &Agent, path: &PathState) {
-        self.responder.take_if(|responder| !responder.is_bound_to(path.index));
+        self.responder
+            .take_if(|responder| !responder.is_bound_to(path.index));
         if self.responder.is_none() && path.carrier {
             let started = Responder::start(path.index);
-            let fault =
-                started.as_ref().err().map(|error| KernelFault::ResponderFailed { error: error.to_string() });
+            let fault = started
+                .as_ref()
+                .err()
+                .map(|error| KernelFault::ResponderFailed {
+                    error: error.to_string(),
+                });
             context.warnings.set(Slot::RESPONDER, fault);
             self.responder = started.ok();
         }
-        let Some(responder) = &self.responder else { return };
+        let Some(responder) = &self.responder else {
+            return;
+        };
         let OwnVips { vips, until } = self.role.own_vips(agent);
-        responder.set(Answers { vips: vips.clone(), mac: path.mac, is_router: context.config.router, until });
+        responder.set(Answers {
+            vips: vips.clone(),
+            mac: path.mac,
+            is_router: context.config.router,
+            until,
+        });
         self.announced.retain(|vip| vips.contains(vip));
         self.to_announce.retain(|vip| vips.contains(vip));
         if self.role.poll_announcement(now, agent) {
-            let new: Vec<IpAddr> = vips.into_iter().filter(|vip| !self.to_announce.contains(vip)).collect();
+            let new: Vec<IpAddr> = vips
+                .into_iter()
+                .filter(|vip| !self.to_announce.contains(vip))
+                .collect();
             self.to_announce.extend(new);
         }
         // Failover waits for the first announcement of a VIP, so only the repeats count towards the ARP budget.
         self.to_announce.retain(|vip| {
-            let may_send =
-                self.announced.insert(*vip) || vip.is_ipv6() || arp_budget::try_spend(arp_budget::BACKGROUND);
+            let may_send = self.announced.insert(*vip)
+                || vip.is_ipv6()
+                || arp_budget::try_spend(arp_budget::BACKGROUND);
             if may_send {
                 responder.announce(*vip);
             }
@@ -182,19 +230,32 @@ impl Relay {
             _ => {}
         }
         self.reading = None;
-        if let Some(interval) = self.role.counting_interval().filter(|_| now >= self.next_reading) {
-            (self.reading, self.next_reading) = (Some(netfilter.packets_to_relay()), now + interval);
+        if let Some(interval) = self
+            .role
+            .counting_interval()
+            .filter(|_| now >= self.next_reading)
+        {
+            (self.reading, self.next_reading) =
+                (Some(netfilter.packets_to_relay()), now + interval);
         }
     }
 }
 
 fn kernel_routes(routes: decisions::Routes) -> Routes {
     let route = |(slice, decisions::Route { owner, holders })| {
-        (slice, Route { owner: owner.map(MacAddr), holders: holders.into_iter().map(MacAddr).collect() })
+        (
+            slice,
+            Route {
+                owner: owner.map(MacAddr),
+                holders: holders.into_iter().map(MacAddr).collect(),
+            },
+        )
     };
     let services = routes.services.into_iter();
     Routes {
         hosts: routes.hosts.into_iter().map(MacAddr).collect(),
-        services: services.map(|(name, routes)| (name, routes.into_iter().map(route).collect())).collect(),
+        services: services
+            .map(|(name, routes)| (name, routes.into_iter().map(route).collect()))
+            .collect(),
     }
 }

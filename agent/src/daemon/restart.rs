@@ -40,10 +40,16 @@ pub struct Restart {
 impl Restart {
     /// Validates the binary on a separate thread.
     pub fn check(&mut self, context: &Context, answer: ReplySender) {
-        let (program, file, gossip) =
-            (context.binary.clone(), context.file.clone(), context.host.gossip.ip());
+        let (program, file, gossip) = (
+            context.binary.clone(),
+            context.file.clone(),
+            context.host.gossip.ip(),
+        );
         self.checks.spawn_blocking(move || {
-            (ensure_local_address(gossip).and_then(|()| validate_binary(&program, &file)), answer)
+            (
+                ensure_local_address(gossip).and_then(|()| validate_binary(&program, &file)),
+                answer,
+            )
         });
     }
 
@@ -60,7 +66,10 @@ impl Restart {
     /// renewal.
     pub fn is_due(&mut self, now: Time, settled: bool) -> bool {
         std::mem::take(&mut self.renewed)
-            && self.pending.as_ref().is_some_and(|(until, _)| settled || now >= *until)
+            && self
+                .pending
+                .as_ref()
+                .is_some_and(|(until, _)| settled || now >= *until)
     }
 }
 
@@ -76,14 +85,22 @@ pub fn refuse(answer: ReplySender, why: Failure) {
 /// Replaces this process with `program`. The host name is passed explicitly, because the machine's hostname may have
 /// changed. Returns only on failure.
 pub fn execute(program: &Path, host: &str) {
-    let error =
-        Command::new(program).args(with_host_argument(std::env::args_os().skip(1).collect(), host)).exec();
-    tracing::error!("cannot execute {}: {error}; the current agent keeps running", program.display());
+    let error = Command::new(program)
+        .args(with_host_argument(
+            std::env::args_os().skip(1).collect(),
+            host,
+        ))
+        .exec();
+    tracing::error!(
+        "cannot execute {}: {error}; the current agent keeps running",
+        program.display()
+    );
 }
 
 /// Appends `--host` to the agent's arguments unless it is already present.
 fn with_host_argument(mut arguments: Vec<OsString>, host: &str) -> Vec<OsString> {
-    let names_it = |argument: &OsString| argument == "--host" || argument.as_bytes().starts_with(b"--host=");
+    let names_it =
+        |argument: &OsString| argument == "--host" || argument.as_bytes().starts_with(b"--host=");
     if !arguments.iter().any(names_it) {
         arguments.extend(["--host".into(), host.into()]);
     }
@@ -93,7 +110,10 @@ fn with_host_argument(mut arguments: Vec<OsString>, host: &str) -> Vec<OsString>
 /// Closes netfilter sockets that an older release leaked when it executed this binary. Must be called before anything
 /// else is opened.
 pub fn close_inherited() {
-    let descriptors = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+    let descriptors = std::fs::read_dir("/proc/self/fd")
+        .into_iter()
+        .flatten()
+        .flatten();
     let numbers: Vec<RawFd> = descriptors
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
         .filter(|fd| *fd > 2)
@@ -103,8 +123,14 @@ pub fn close_inherited() {
         // returns an error.
         let socket = unsafe { BorrowedFd::borrow_raw(fd) };
         let socket = SockRef::from(&socket);
-        let netlink = socket.domain().is_ok_and(|domain| domain == Domain::from(libc::AF_NETLINK));
-        if netlink && socket.protocol().is_ok_and(|p| p == Some(Protocol::from(libc::NETLINK_NETFILTER))) {
+        let netlink = socket
+            .domain()
+            .is_ok_and(|domain| domain == Domain::from(libc::AF_NETLINK));
+        if netlink
+            && socket
+                .protocol()
+                .is_ok_and(|p| p == Some(Protocol::from(libc::NETLINK_NETFILTER)))
+        {
             // SAFETY: the descriptor was inherited, so nothing else in this process owns it.
             drop(unsafe { OwnedFd::from_raw_fd(fd) });
         }
@@ -116,7 +142,8 @@ pub fn close_inherited() {
 pub fn ensure_local_address(gossip: IpAddr) -> Result<()> {
     match UdpSocket::bind((gossip, 0)) {
         Err(error) if error.kind() == ErrorKind::AddrNotAvailable => Err(failed!(
-            "this host no longer has its gossip address {gossip}, which the other hosts use to reach it"
+            "this host no longer has its gossip address {gossip}, which the other hosts use to \
+             reach it"
         )),
         _ => Ok(()),
     }
@@ -141,9 +168,9 @@ fn validate_binary(program: &Path, file: &Path) -> Result<()> {
     }
     if !is_compatible_version(&version) {
         return Err(failed!(
-            "the new binary {name} ({}) is not compatible with protocol {VERSION}, so it cannot be restarted in place. \
-             Run `systemctl restart onemac` instead, which hands this host's clients over first; the new version starts \
-             serving once all hosts are upgraded",
+            "the new binary {name} ({}) is not compatible with protocol {VERSION}, so it cannot \
+             be restarted in place. Run `systemctl restart onemac` instead, which hands this \
+             host's clients over first; the new version starts serving once all hosts are upgraded",
             version.trim(),
         ));
     }
@@ -168,10 +195,16 @@ mod tests {
         let arguments = |text: &str| text.split(' ').map(OsString::from).collect::<Vec<_>>();
         for (before, after) in [
             ("run --config a.yaml", "run --config a.yaml --host ns1"),
-            ("run --host ns2 --config a.yaml", "run --host ns2 --config a.yaml"),
+            (
+                "run --host ns2 --config a.yaml",
+                "run --host ns2 --config a.yaml",
+            ),
             ("run --host=ns2", "run --host=ns2"),
         ] {
-            assert_eq!(with_host_argument(arguments(before), "ns1"), arguments(after));
+            assert_eq!(
+                with_host_argument(arguments(before), "ns1"),
+                arguments(after)
+            );
         }
     }
 }

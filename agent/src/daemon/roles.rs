@@ -30,7 +30,12 @@ impl RoleReporter {
     /// `continued` is true if this agent resumes the previous agent's incarnation, and with it its roles.
     pub fn new(context: &Context, addresses: AddressKeeper, continued: bool) -> Result<Self> {
         let (hooks, completed) = HookThread::start(&context.run_dir, addresses.clone(), continued)?;
-        Ok(RoleReporter { roles: Roles::resuming(completed), hooks, addresses, failures: BTreeMap::new() })
+        Ok(RoleReporter {
+            roles: Roles::resuming(completed),
+            hooks,
+            addresses,
+            failures: BTreeMap::new(),
+        })
     }
 
     pub fn get(&self, service: &str) -> Option<Role> {
@@ -69,7 +74,8 @@ impl RoleReporter {
             }
             if transition.ends_split_brain && !transition.hooks.is_empty() {
                 tracing::info!(
-                    "another host was active for service {} too and has stepped down, so the `active` hooks run again",
+                    "another host was active for service {} too and has stepped down, so the \
+                     `active` hooks run again",
                     transition.service
                 );
             }
@@ -80,8 +86,17 @@ impl RoleReporter {
                 self.update_warning(context);
             }
         }
-        while let Some(Finished { transition, failure }) = self.hooks.poll() {
-            let Transition { service, role, hooks, .. } = transition;
+        while let Some(Finished {
+            transition,
+            failure,
+        }) = self.hooks.poll()
+        {
+            let Transition {
+                service,
+                role,
+                hooks,
+                ..
+            } = transition;
             match failure {
                 None if hooks.is_empty() => continue,
                 None => {
@@ -91,7 +106,12 @@ impl RoleReporter {
                 Some((program, error)) => {
                     self.failures.insert(
                         service.clone(),
-                        LocalFault::RoleHookFailed { service, role, program, error },
+                        LocalFault::RoleHookFailed {
+                            service,
+                            role,
+                            program,
+                            error,
+                        },
                     );
                 }
             }
@@ -100,19 +120,30 @@ impl RoleReporter {
     }
 
     fn update_warning(&self, context: &Context) {
-        context.warnings.set(&ROLE_HOOK_FAILED, self.failures.values().next().cloned());
+        context
+            .warnings
+            .set(&ROLE_HOOK_FAILED, self.failures.values().next().cloned());
     }
 }
 
 fn event(Transition { service, role, .. }: &Transition) -> NewEvent {
     let (kind, text) = match role {
-        Role::Active => (Kind::ServiceActive, format!("this host is active for service {service}")),
-        Role::Standby => (Kind::ServiceStandby, format!("this host is standby for service {service}")),
+        Role::Active => (
+            Kind::ServiceActive,
+            format!("this host is active for service {service}"),
+        ),
+        Role::Standby => (
+            Kind::ServiceStandby,
+            format!("this host is standby for service {service}"),
+        ),
         Role::Fault => (
             Kind::ServiceStandby,
             format!("this host is not active for service {service} because of a fault"),
         ),
-        Role::Stopped => (Kind::ServiceStandby, format!("this host has stopped serving service {service}")),
+        Role::Stopped => (
+            Kind::ServiceStandby,
+            format!("this host has stopped serving service {service}"),
+        ),
     };
     NewEvent::new(kind, Level::Info, text).service(service)
 }

@@ -66,7 +66,9 @@ pub fn next_incarnation(run_dir: &Path) -> Result<u64> {
     let file = run_dir.join("incarnation");
     let last: u64 = files::read(&file).unwrap_or(0);
     let next = (clock::unix_ns() / 1_000_000).max(last.saturating_add(1));
-    files::write(&file, &next).map(|()| next).map_err(cannot!("write {}", file.display()))
+    files::write(&file, &next)
+        .map(|()| next)
+        .map_err(cannot!("write {}", file.display()))
 }
 
 /// Loads the operator overrides made since the last boot.
@@ -84,8 +86,12 @@ pub fn killed_agent_config(
 ) -> Option<ClusterConfig> {
     let config = active_config::load(run_dir)?;
     let me = &setup::pick_host(&config, host).ok()?.name;
-    let is_reloadable = |file: &ClusterConfig| *file != config && needs_restart(&config, file, me).is_empty();
-    file.as_ref().ok().is_none_or(is_reloadable).then_some(config)
+    let is_reloadable =
+        |file: &ClusterConfig| *file != config && needs_restart(&config, file, me).is_empty();
+    file.as_ref()
+        .ok()
+        .is_none_or(is_reloadable)
+        .then_some(config)
 }
 
 /// Saves the agent's configuration state and the operator overrides, if they have changed.
@@ -96,8 +102,8 @@ pub fn save_state(agent: &Agent, context: &Context) {
         .and(store(dir, APPLIED, kept.applied.clone()));
     if let Err(error) = stored {
         tracing::warn!(
-            "cannot save a copy of the active configuration, so after a crash the agent will start with the config file \
-             as it is then: {error}"
+            "cannot save a copy of the active configuration, so after a crash the agent will \
+             start with the config file as it is then: {error}"
         );
     }
     save_overrides(agent, context);
@@ -106,7 +112,9 @@ pub fn save_state(agent: &Agent, context: &Context) {
 /// Saves the operator overrides, if they have changed.
 pub fn save_overrides(agent: &Agent, context: &Context) {
     let failed = store(&context.run_dir, OVERRIDES, agent.overrides()).err();
-    let fault = failed.map(|error| LocalFault::OverridesNotSaved { error: error.to_string() });
+    let fault = failed.map(|error| LocalFault::OverridesNotSaved {
+        error: error.to_string(),
+    });
     context.warnings.set(Slot::OVERRIDES, fault);
 }
 
@@ -114,7 +122,10 @@ pub fn save_overrides(agent: &Agent, context: &Context) {
 /// from its config file. If `all` is set, the operator overrides are removed too.
 pub fn remove(run_dir: &Path, all: bool) {
     let decisions = [OVERRIDES, APPLIED].into_iter().filter(|_| all);
-    for name in [checkpoint::FILE, active_config::FILE].into_iter().chain(decisions) {
+    for name in [checkpoint::FILE, active_config::FILE]
+        .into_iter()
+        .chain(decisions)
+    {
         let _ = fs::remove_file(run_dir.join(name));
     }
 }

@@ -35,19 +35,20 @@ pub fn validate(
     let shown = path.display();
     if secrets.hash_key() != context.secrets.hash_key() {
         return Err(usage!(
-            "the secret file {shown} has a different hash seed from the one in use, which would reassign all clients; \
-             nothing was changed. To rotate the secret, run `onemac keygen --add` on the current file, which keeps the \
-             seed"
+            "the secret file {shown} has a different hash seed from the one in use, which would \
+             reassign all clients; nothing was changed. To rotate the secret, run `onemac keygen \
+             --add` on the current file, which keeps the seed"
         ));
     }
     let live = live_peers(status, &context.host.name, peer_secrets);
     let unheard = cut_off(&context.secrets.ids(), &secrets.ids(), &live);
     if *secrets != context.secrets && !unheard.is_empty() {
         return Err(usage!(
-            "loading {shown} would cut this host off from {0}, because the file lacks the secret in use there; nothing \
-             was changed. Add the new secret with `onemac keygen --add`, and drop the old one only when `onemac status` \
-             shows that all running hosts use the new one. If you no longer have a file with both secrets, or the old \
-             one is compromised, stop each agent in turn and start it with the new file",
+            "loading {shown} would cut this host off from {0}, because the file lacks the secret \
+             in use there; nothing was changed. Add the new secret with `onemac keygen --add`, \
+             and drop the old one only when `onemac status` shows that all running hosts use the \
+             new one. If you no longer have a file with both secrets, or the old one is \
+             compromised, stop each agent in turn and start it with the new file",
             unheard.join(", ")
         ));
     }
@@ -70,10 +71,23 @@ pub fn problem(
 ) -> Option<Problem> {
     let me = &context.host.name;
     let dead = status.hosts.iter().filter(|h| h.name != *me && !h.alive);
-    let (accepted, file) = (context.secrets.ids(), context.secret_path().display().to_string());
-    let stage =
-        stage(&accepted, &live_peers(status, me, peer_secrets), dead.map(|h| h.name.clone()).collect())?;
-    Some(Condition::SecretRotation { accepted, file, stage }.into())
+    let (accepted, file) = (
+        context.secrets.ids(),
+        context.secret_path().display().to_string(),
+    );
+    let stage = stage(
+        &accepted,
+        &live_peers(status, me, peer_secrets),
+        dead.map(|h| h.name.clone()).collect(),
+    )?;
+    Some(
+        Condition::SecretRotation {
+            accepted,
+            file,
+            stage,
+        }
+        .into(),
+    )
 }
 
 fn live_peers<'a>(
@@ -81,7 +95,10 @@ fn live_peers<'a>(
     me: &str,
     peer_secrets: &HashMap<String, PeerSecrets>,
 ) -> Vec<Peer<'a>> {
-    let others = status.hosts.iter().filter(|h: &&HostStatus| h.name != me && h.alive);
+    let others = status
+        .hosts
+        .iter()
+        .filter(|h: &&HostStatus| h.name != me && h.alive);
     let peer = |h: &'a HostStatus| Peer {
         name: &h.name,
         peer_secrets: peer_secrets.get(&h.name).cloned().unwrap_or_default(),
@@ -96,23 +113,31 @@ fn cut_off<'a>(before: &[SecretId], ours: &[SecretId], live: &[Peer<'a>]) -> Vec
         Some(last) => ours.contains(&last),
         None => before.iter().all(|id| ours.contains(id)),
     };
-    live.iter().filter(|peer| !common(peer)).map(|peer| peer.name).collect()
+    live.iter()
+        .filter(|peer| !common(peer))
+        .map(|peer| peer.name)
+        .collect()
 }
 
 /// Returns the stage of a secret rotation, if one is in progress.
 fn stage(ours: &[SecretId], live: &[Peer<'_>], down: Vec<String>) -> Option<RotationStage> {
     let peers = |matches: &dyn Fn(&Peer<'_>) -> bool| {
-        let hosts: Vec<String> =
-            live.iter().filter(|peer| matches(peer)).map(|peer| peer.name.into()).collect();
+        let hosts: Vec<String> = live
+            .iter()
+            .filter(|peer| matches(peer))
+            .map(|peer| peer.name.into())
+            .collect();
         Some(hosts).filter(|hosts| !hosts.is_empty())
     };
     let is_unknown = |id: &SecretId| !ours.contains(id);
     if let [new, _] = ours[..] {
-        let not_loaded =
-            peers(&|peer| !peer.accepts(new)).map(|hosts| RotationStage::NotLoadedOnPeers { hosts });
-        let in_use =
-            peers(&|peer| peer.peer_secrets.last != Some(new)).map(|hosts| RotationStage::OldInUse { hosts });
-        return not_loaded.or(in_use).or(Some(RotationStage::ReadyToDrop { down }));
+        let not_loaded = peers(&|peer| !peer.accepts(new))
+            .map(|hosts| RotationStage::NotLoadedOnPeers { hosts });
+        let in_use = peers(&|peer| peer.peer_secrets.last != Some(new))
+            .map(|hosts| RotationStage::OldInUse { hosts });
+        return not_loaded
+            .or(in_use)
+            .or(Some(RotationStage::ReadyToDrop { down }));
     }
     if let Some(hosts) = peers(&|peer| peer.peer_secrets.accepts.first().is_some_and(is_unknown)) {
         return Some(RotationStage::NotLoadedHere { hosts });
@@ -122,7 +147,10 @@ fn stage(ours: &[SecretId], live: &[Peer<'_>], down: Vec<String>) -> Option<Rota
 }
 
 fn list(ids: &[SecretId]) -> String {
-    ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    ids.iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 #[cfg(test)]
@@ -145,7 +173,12 @@ mod tests {
 
     #[test]
     fn lists_hosts_that_would_be_cut_off() {
-        let live = [peer("a", 1, &[2, 1]), peer("b", 1, &[1]), peer("c", 2, &[2, 1]), peer("d", 1, &[])];
+        let live = [
+            peer("a", 1, &[2, 1]),
+            peer("b", 1, &[1]),
+            peer("c", 2, &[2, 1]),
+            peer("d", 1, &[]),
+        ];
         let [one, two, both] = [&[id(1)][..], &[id(2)], &[id(2), id(1)]];
         assert!(cut_off(one, both, &live).is_empty());
         assert_eq!(cut_off(both, two, &live), ["a", "b", "d"]);
@@ -153,7 +186,10 @@ mod tests {
         assert!(cut_off(both, two, &[peer("c", 2, &[2])]).is_empty());
         assert!(cut_off(one, two, &[]).is_empty());
         // A host whose messages only arrive indirectly, through other hosts.
-        let unknown = || Peer { name: "e", peer_secrets: PeerSecrets::default() };
+        let unknown = || Peer {
+            name: "e",
+            peer_secrets: PeerSecrets::default(),
+        };
         assert!(cut_off(one, both, &[unknown()]).is_empty());
         assert_eq!(cut_off(both, two, &[unknown()]), ["e"]);
     }
@@ -163,13 +199,23 @@ mod tests {
         let warning = |ours: &[u8], live: &[Peer<'_>], dead: &[&str]| {
             let ours: Vec<_> = ours.iter().map(|&n| id(n)).collect();
             let stage = stage(&ours, live, dead.iter().map(ToString::to_string).collect())?;
-            let text = Condition::SecretRotation { accepted: ours, file: "key".into(), stage }.text();
+            let text = Condition::SecretRotation {
+                accepted: ours,
+                file: "key".into(),
+                stage,
+            }
+            .text();
             Some(format!("{} -> {}", text.what, text.advice))
         };
-        assert_eq!(warning(&[1], &[peer("a", 1, &[1]), peer("b", 1, &[])], &["c"]), None);
+        assert_eq!(
+            warning(&[1], &[peer("a", 1, &[1]), peer("b", 1, &[])], &["c"]),
+            None
+        );
         let assert_contains = |message: Option<String>, words: &[&str]| {
             let message = message.unwrap();
-            words.iter().for_each(|word| assert!(message.contains(word), "{word}: {message}"));
+            words
+                .iter()
+                .for_each(|word| assert!(message.contains(word), "{word}: {message}"));
         };
         // First only another host has the new secret, and then only this host has it.
         assert_contains(
@@ -178,14 +224,31 @@ mod tests {
         );
         assert_contains(
             warning(&[2, 1], &[peer("a", 1, &[1]), peer("b", 2, &[2, 1])], &[]),
-            &["02020202 has not been loaded on a", "copy key from this host to a"],
+            &[
+                "02020202 has not been loaded on a",
+                "copy key from this host to a",
+            ],
         );
-        assert_contains(warning(&[2, 1], &[peer("a", 1, &[2, 1])], &[]), &["01010101 is still used by a"]);
         assert_contains(
-            warning(&[2, 1], &[peer("a", 2, &[2, 1]), peer("b", 2, &[2])], &["c"]),
-            &["all running hosts use 02020202", "keygen --drop key", "also copy it to c (currently down)"],
+            warning(&[2, 1], &[peer("a", 1, &[2, 1])], &[]),
+            &["01010101 is still used by a"],
+        );
+        assert_contains(
+            warning(
+                &[2, 1],
+                &[peer("a", 2, &[2, 1]), peer("b", 2, &[2])],
+                &["c"],
+            ),
+            &[
+                "all running hosts use 02020202",
+                "keygen --drop key",
+                "also copy it to c (currently down)",
+            ],
         );
         // This host has dropped the old secret, but another host has not.
-        assert_contains(warning(&[2], &[peer("a", 2, &[2, 1])], &[]), &["copy key from this host to a"]);
+        assert_contains(
+            warning(&[2], &[peer("a", 2, &[2, 1])], &[]),
+            &["copy key from this host to a"],
+        );
     }
 }

@@ -24,7 +24,10 @@ impl Shares {
     pub fn current(agent: &Agent) -> Self {
         let (config, claims) = (agent.configs.active(), agent.own_claims());
         let share = |service: String| Share {
-            percent: overview::percent(claims.get(&service).map_or(0, SliceSet::len), config.slices),
+            percent: overview::percent(
+                claims.get(&service).map_or(0, SliceSet::len),
+                config.slices,
+            ),
             is_incidental: overview::is_incidental(config, &service),
             service,
         };
@@ -33,18 +36,36 @@ impl Shares {
 
     /// Returns a phrase such as "serving 50 % of the clients of web".
     pub fn describe(&self) -> String {
-        let served = self.0.iter().filter(|share| !share.is_incidental && share.percent > 0);
+        let served = self
+            .0
+            .iter()
+            .filter(|share| !share.is_incidental && share.percent > 0);
         let phrases = self.phrases(served.map(|share| (share, None)));
-        format!("serving {}", if phrases.is_empty() { "no clients" } else { &phrases })
+        format!(
+            "serving {}",
+            if phrases.is_empty() {
+                "no clients"
+            } else {
+                &phrases
+            }
+        )
     }
 
     /// Describes what has changed since `before`, if anything has.
     pub fn describe_change(&self, before: &Shares) -> Option<String> {
         let previous = |share: &Share| {
-            before.0.iter().find(|old| old.service == share.service).map_or(0, |old| old.percent)
+            before
+                .0
+                .iter()
+                .find(|old| old.service == share.service)
+                .map_or(0, |old| old.percent)
         };
-        let changed = self.0.iter().filter(|share| share.percent != previous(share));
-        let (incidental, main): (Vec<&Share>, Vec<&Share>) = changed.partition(|share| share.is_incidental);
+        let changed = self
+            .0
+            .iter()
+            .filter(|share| share.percent != previous(share));
+        let (incidental, main): (Vec<&Share>, Vec<&Share>) =
+            changed.partition(|share| share.is_incidental);
         if main.is_empty() {
             let percent = incidental.first()?.percent;
             return Some(format!(
@@ -57,14 +78,21 @@ impl Shares {
 
     /// Joins the services that have the same share, and the same previous share if one is given.
     fn phrases<'a>(&self, shares: impl Iterator<Item = (&'a Share, Option<u32>)>) -> String {
-        let groups =
-            overview::group_by(shares.map(|(share, was)| ((share.percent, was), share.service.as_str())));
+        let groups = overview::group_by(
+            shares.map(|(share, was)| ((share.percent, was), share.service.as_str())),
+        );
         let phrase = |((percent, was), services): &((u32, Option<u32>), Vec<&str>)| {
             let was = was.map(|was| format!(" (was {was} %)")).unwrap_or_default();
             format!("{percent} % of {}{was}", clients_of(services, self.0.len()))
         };
         let more = (groups.len() > MAX_GROUPS).then(|| "shares of other services".to_owned());
-        groups.iter().take(MAX_GROUPS).map(phrase).chain(more).collect::<Vec<_>>().join(", ")
+        groups
+            .iter()
+            .take(MAX_GROUPS)
+            .map(phrase)
+            .chain(more)
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 }
 
@@ -87,8 +115,12 @@ mod tests {
 
     #[test]
     fn describes_changes_without_the_incidental_service() {
-        let change = |web, default| Shares::example(web, default).describe_change(&Shares::example(50, 50));
-        assert_eq!(change(100, 100).unwrap(), "this host now serves 100 % of the clients of web (was 50 %)");
+        let change =
+            |web, default| Shares::example(web, default).describe_change(&Shares::example(50, 50));
+        assert_eq!(
+            change(100, 100).unwrap(),
+            "this host now serves 100 % of the clients of web (was 50 %)"
+        );
         assert_eq!(
             change(50, 0).unwrap(),
             "this host now accepts 0 % of the VIP traffic that belongs to no service"

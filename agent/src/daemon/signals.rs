@@ -40,11 +40,16 @@ pub struct RestartWatch(Option<Signal>);
 impl RestartWatch {
     pub fn open() -> Result<Self> {
         let interrupts = std::env::var_os("NOTIFY_SOCKET").map(|_| signal(SignalKind::interrupt()));
-        interrupts.transpose().map(RestartWatch).map_err(cannot!("watch for signals"))
+        interrupts
+            .transpose()
+            .map(RestartWatch)
+            .map_err(cannot!("watch for signals"))
     }
 
     pub fn is_restart(&mut self) -> bool {
-        self.0.as_mut().is_some_and(|interrupts| interrupts.recv().now_or_never().is_some())
+        self.0
+            .as_mut()
+            .is_some_and(|interrupts| interrupts.recv().now_or_never().is_some())
     }
 }
 
@@ -88,7 +93,11 @@ mod tests {
         let mut at = |ms, leaves| ends.record(Time::from_millis(ms), leaves);
         assert_eq!(
             [at(1000, true), at(1499, true), at(1500, true)],
-            [TerminationSignal::First, TerminationSignal::Duplicate, TerminationSignal::Second]
+            [
+                TerminationSignal::First,
+                TerminationSignal::Duplicate,
+                TerminationSignal::Second
+            ]
         );
         assert_eq!(
             [at(9000, false), at(9001, true)],

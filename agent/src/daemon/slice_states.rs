@@ -18,9 +18,13 @@ pub fn services(
 ) -> Vec<Service> {
     let mut services = setup::kernel_services(config);
     for service in &mut services {
-        let Some(held) = states.get(&service.name) else { continue };
+        let Some(held) = states.get(&service.name) else {
+            continue;
+        };
         let all = (0..config.slices).map(|slice| (slice, state(held, slice, mac_of)));
-        service.slices = all.filter(|(_, state)| *state != SliceState::Foreign).collect();
+        service.slices = all
+            .filter(|(_, state)| *state != SliceState::Foreign)
+            .collect();
     }
     services
 }
@@ -70,10 +74,24 @@ mod tests {
 
     /// Returns the variant names of the `SliceState` enum in a source file.
     fn states(source: &str) -> Vec<String> {
-        let body = source.split_once("pub enum SliceState").unwrap().1.split_once("\n}").unwrap().0;
-        let variants =
-            body.lines().skip(1).map(str::trim).filter(|line| line.starts_with(char::is_uppercase));
-        let name = |line: &str| line.split(['(', ',']).next().unwrap_or_default().to_lowercase();
+        let body = source
+            .split_once("pub enum SliceState")
+            .unwrap()
+            .1
+            .split_once("\n}")
+            .unwrap()
+            .0;
+        let variants = body
+            .lines()
+            .skip(1)
+            .map(str::trim)
+            .filter(|line| line.starts_with(char::is_uppercase));
+        let name = |line: &str| {
+            line.split(['(', ','])
+                .next()
+                .unwrap_or_default()
+                .to_lowercase()
+        };
         let mut states: Vec<String> = variants.map(name).collect();
         states.sort();
         states

@@ -29,8 +29,8 @@ use super::{protocol, secrets};
 use crate::config::secret::SecretId;
 use crate::config::setup;
 use crate::control::messages::{
-    Counters, Host, MovingSlice, Owner, Problem, Service, Slice, Slices, StagedConfig, State, Status, View,
-    Warning,
+    Counters, Host, MovingSlice, Owner, Problem, Service, Slice, Slices, StagedConfig, State,
+    Status, View, Warning,
 };
 use crate::director::engine;
 use crate::director::updates::Servers;
@@ -59,7 +59,11 @@ pub struct Snapshot<'a> {
 /// Returns the hosts that claim a slice.
 fn claimants(claims: &BTreeMap<&str, Claims>, service: &str, slice: u32) -> Vec<String> {
     let has = |c: &Claims| c.get(service).is_some_and(|slices| slices.contains(slice));
-    claims.iter().filter(|(_, c)| has(c)).map(|(name, _)| (*name).to_string()).collect()
+    claims
+        .iter()
+        .filter(|(_, c)| has(c))
+        .map(|(name, _)| (*name).to_string())
+        .collect()
 }
 
 impl Snapshot<'_> {
@@ -82,10 +86,21 @@ impl Snapshot<'_> {
 
     /// Returns the output of `onemac status`.
     pub fn status(&self) -> Status {
-        let Snapshot { now, context, agent: node, .. } = *self;
+        let Snapshot {
+            now,
+            context,
+            agent: node,
+            ..
+        } = *self;
         let core = node.status(now);
-        let lease_ms = node.lease_until.map_or(0, |until| until.since(now).as_millis() as u64);
-        let disagreed_ms = if core.agreed { 0 } else { now.since(node.last_agreed).as_millis() as u64 };
+        let lease_ms = node
+            .lease_until
+            .map_or(0, |until| until.since(now).as_millis() as u64);
+        let disagreed_ms = if core.agreed {
+            0
+        } else {
+            now.since(node.last_agreed).as_millis() as u64
+        };
         let secrets_in_use = self.transports.socket.peer_secrets();
         let mut problems = self.problems(&core, lease_ms);
         let (late, overdue): (Vec<_>, Vec<_>) =
@@ -96,29 +111,53 @@ impl Snapshot<'_> {
         let mut warnings = context.warnings.list();
         warnings.extend(problems.iter().cloned().map(Into::into));
         let protocol = protocol::protocol(&context.host.name, node, &core);
-        let mut notes: Vec<Warning> =
-            quorum_loss_warning(&node.configs, &core).into_iter().map(Into::into).collect();
+        let mut notes: Vec<Warning> = quorum_loss_warning(&node.configs, &core)
+            .into_iter()
+            .map(Into::into)
+            .collect();
         notes.extend(late.into_iter().map(Warning::from));
         notes.extend(protocol::upgrade_note(&protocol));
         let of_config = context.config.notes().into_iter();
-        let advice =
-            of_config.map(|note| Condition::ConfigAdvice(Text { what: note.what, advice: note.advice }));
+        let advice = of_config.map(|note| {
+            Condition::ConfigAdvice(Text {
+                what: note.what,
+                advice: note.advice,
+            })
+        });
         notes.extend(advice.map(Warning::from));
         let leaving = node.configs.saved_state().leaving.values();
-        let staged = |(id, waits)| StagedConfig { config: short_id(id), waits_for: Vec::from_iter(waits) };
+        let staged = |(id, waits)| StagedConfig {
+            config: short_id(id),
+            waits_for: Vec::from_iter(waits),
+        };
         Status {
             cluster: context.config.cluster.clone(),
             host: context.host.name.clone(),
             state: core.state.into(),
-            view: View { id: core.view.map(|id| id.to_string()), agreed: core.agreed, disagreed_ms },
+            view: View {
+                id: core.view.map(|id| id.to_string()),
+                agreed: core.agreed,
+                disagreed_ms,
+            },
             lease_ms,
             expiry_ms: setup::timing(&context.config).expiry().as_millis() as u64,
             problems,
             warnings,
             notes,
-            hosts: core.hosts.iter().map(|h| self.host(h, secrets_in_use.get(&h.name))).collect(),
-            leaving: leaving.filter(|host| node.is_peer_alive(host)).cloned().collect(),
-            services: core.services.iter().map(|s| self.service(s, &core)).collect(),
+            hosts: core
+                .hosts
+                .iter()
+                .map(|h| self.host(h, secrets_in_use.get(&h.name)))
+                .collect(),
+            leaving: leaving
+                .filter(|host| node.is_peer_alive(host))
+                .cloned()
+                .collect(),
+            services: core
+                .services
+                .iter()
+                .map(|s| self.service(s, &core))
+                .collect(),
             probes_received: self.probes.reception_matrix(now, &core, &context.host.name),
             conntrack: conntrack::table(),
             xdp: self.xdp.mode.into(),
@@ -133,7 +172,8 @@ impl Snapshot<'_> {
             counters: self.counters(),
             mac: context.config.mac.to_string(),
             vips: context.config.vips.clone(),
-            receivers: (context.config.link == onemac_config::Link::Relay).then(|| self.receivers.clone()),
+            receivers: (context.config.link == onemac_config::Link::Relay)
+                .then(|| self.receivers.clone()),
             secrets: names(&context.secrets.ids()),
             process: context.process_info(),
             protocol,
@@ -142,9 +182,18 @@ impl Snapshot<'_> {
 
     /// Returns the problems that the probes of all hosts reveal.
     pub fn probe_problems(&self, core: &CoreStatus) -> Vec<Problem> {
-        let resolution =
-            resolution::problems(&self.context.host.name, core, self.agent, &self.context.config);
-        self.probes.problems(core, self.agent).into_iter().chain(resolution).map(Into::into).collect()
+        let resolution = resolution::problems(
+            &self.context.host.name,
+            core,
+            self.agent,
+            &self.context.config,
+        );
+        self.probes
+            .problems(core, self.agent)
+            .into_iter()
+            .chain(resolution)
+            .map(Into::into)
+            .collect()
     }
 
     fn state_of(&self, h: &HostStatus) -> State {
@@ -160,8 +209,10 @@ impl Snapshot<'_> {
         let state = self.state_of(h);
         // Ignore a failed host's last claims, because other hosts have taken over those slices.
         let live = Some(&h.report).filter(|_| h.alive);
-        let count =
-            |service: &String| live.and_then(|report| report.claims.get(service)).map_or(0, SliceSet::len);
+        let count = |service: &String| {
+            live.and_then(|report| report.claims.get(service))
+                .map_or(0, SliceSet::len)
+        };
         let services = setup::services(&self.context.config).into_iter();
         let left = live.map_or(RemainingConnections::default(), |report| report.left);
         let last_frame = self.agent.exchange.last_frame_from(&h.name);
@@ -176,8 +227,12 @@ impl Snapshot<'_> {
             no_delivery: live.is_some_and(|report| report.no_delivery),
             relay_test: self.probes.relay_test(self.now, &h.name),
             still_relaying: live.is_some_and(|report| report.state == HostState::Draining)
-                && self.probes.has_vip_traffic(self.now, &h.name, &self.context.host.name),
-            slices: services.map(|service| (service.clone(), count(&service))).collect(),
+                && self
+                    .probes
+                    .has_vip_traffic(self.now, &h.name, &self.context.host.name),
+            slices: services
+                .map(|service| (service.clone(), count(&service)))
+                .collect(),
             packets_per_second: live.and_then(|_| self.transports.anti_entropy.traffic_of(&h.name)),
             moving: live.map_or(0, |report| report.moving.values().map(SliceSet::len).sum()),
             connections: left.connections,
@@ -185,7 +240,9 @@ impl Snapshot<'_> {
             drained: h.report.drained.iter().cloned().collect(),
             services: self.eligibility_by_service(h),
             secret: secrets_in_use.and_then(|s| s.last).map(|id| id.to_string()),
-            secrets: secrets_in_use.map(|s| names(&s.accepts)).unwrap_or_default(),
+            secrets: secrets_in_use
+                .map(|s| names(&s.accepts))
+                .unwrap_or_default(),
         }
     }
 
@@ -193,16 +250,28 @@ impl Snapshot<'_> {
         let why = self.agent.healths.unhealthy_reason(&s.name);
         let left = |until: Time| until.since(self.now).as_secs() + 1;
         let written = self.context.config.service(&s.name);
-        let others = core.hosts.iter().filter(|h| h.alive && h.name != self.context.host.name);
+        let others = core
+            .hosts
+            .iter()
+            .filter(|h| h.alive && h.name != self.context.host.name);
         let others: Vec<&str> = others.map(|h| h.name.as_str()).collect();
         let (servers, uncounted) = self.real_servers.cluster_totals(&s.name, &others);
-        let Servers { listed, deviations, last_resort, traffic, per_second, .. } = servers;
+        let Servers {
+            listed,
+            deviations,
+            last_resort,
+            traffic,
+            per_second,
+            ..
+        } = servers;
         Service {
             name: s.name.clone(),
             mode: written.map_or(Mode::Shared, |service| service.mode).into(),
             ports: written.map(standing::ports).unwrap_or_default(),
             checked_ports: written.map(standing::checked_ports).unwrap_or_default(),
-            vips: written.map(|service| service.vips.clone()).unwrap_or_default(),
+            vips: written
+                .map(|service| service.vips.clone())
+                .unwrap_or_default(),
             addresses: written.map(ServiceAddress::list).unwrap_or_default(),
             incidental: overview::is_incidental(&self.context.config, &s.name),
             owned: s.owned,
@@ -210,7 +279,11 @@ impl Snapshot<'_> {
             unsettled: s.unsettled,
             drained: s.drained,
             persistent_drain: self.agent.persistent_drain().covers(&s.name),
-            role: self.housekeeping.roles.get(&s.name).map(|role| role.to_string()),
+            role: self
+                .housekeeping
+                .roles
+                .get(&s.name)
+                .map(|role| role.to_string()),
             healthy: why.as_ref().is_none_or(Unhealthy::is_standby),
             why: why.map(Unhealthy::encode),
             held_down_s: self
@@ -219,7 +292,9 @@ impl Snapshot<'_> {
                 .held_down_until(&s.name)
                 .filter(|until| *until > self.now)
                 .map(left),
-            forwarded_by: written.and_then(|s| s.backends.as_ref()).map(engine::describe),
+            forwarded_by: written
+                .and_then(|s| s.backends.as_ref())
+                .map(engine::describe),
             backends: listed,
             uncounted,
             deviations,
@@ -233,17 +308,24 @@ impl Snapshot<'_> {
     fn moving(&self) -> Vec<MovingSlice> {
         let drain = self.context.config.timing.drain_timeout;
         let moving = self.agent.moving_slices().iter();
-        let slices =
-            moving.flat_map(|(service, slices)| slices.iter().map(move |(s, at)| (service, *s, *at)));
+        let slices = moving
+            .flat_map(|(service, slices)| slices.iter().map(move |(s, at)| (service, *s, *at)));
         slices
             .map(|(service, slice, since)| {
                 let live = self.scanner.live.as_ref();
-                let found = live.map(|l| l.get(&(service.clone(), slice)).cloned().unwrap_or_default());
+                let found = live.map(|l| {
+                    l.get(&(service.clone(), slice))
+                        .cloned()
+                        .unwrap_or_default()
+                });
                 MovingSlice {
                     service: service.clone(),
                     slice,
                     connections: found.as_ref().map(|f| f.count),
-                    oldest_s: found.as_ref().and_then(LiveConnections::oldest_age).map(|age| age.as_secs()),
+                    oldest_s: found
+                        .as_ref()
+                        .and_then(LiveConnections::oldest_age)
+                        .map(|age| age.as_secs()),
                     clients: found.map(|f| f.clients()).unwrap_or_default(),
                     closes_in_s: drain.saturating_sub(self.now.since(since)).as_secs(),
                 }
@@ -261,25 +343,46 @@ impl Snapshot<'_> {
                 return format!("{what}; {advice}");
             }
             (None, HostState::Serving) => Shares::current(self.agent).describe(),
-            (None, HostState::Draining) => format!("drained, {}", Shares::current(self.agent).describe()),
+            (None, HostState::Draining) => {
+                format!("drained, {}", Shares::current(self.agent).describe())
+            }
             (None, state) => State::from(state).to_string(),
         };
         format!("{activity}; {alive} of {} hosts up", status.hosts.len())
     }
 
     /// Returns the output of `onemac owner`, or an error if the service does not exist.
-    pub fn owner(&self, client: IpAddr, port: Option<u16>, service: Option<String>) -> Result<Owner, String> {
-        let first = || setup::services(&self.context.config).into_iter().next().unwrap_or_default();
+    pub fn owner(
+        &self,
+        client: IpAddr,
+        port: Option<u16>,
+        service: Option<String>,
+    ) -> Result<Owner, String> {
+        let first = || {
+            setup::services(&self.context.config)
+                .into_iter()
+                .next()
+                .unwrap_or_default()
+        };
         let service = service.unwrap_or_else(first);
         check_service(&self.context.config, &service)?;
         setup::require_port(&self.context.config, &service, port)?;
         let slice = self.context.slice_of(&service, client, port);
         let owner = self.owner_of(&service, slice);
-        let claimed_by = claimants(&self.agent.claims(), &service, slice).into_iter().next();
+        let claimed_by = claimants(&self.agent.claims(), &service, slice)
+            .into_iter()
+            .next();
         let hosts = self.agent.status(self.now).hosts;
         let why = |h: &HostStatus| Some((h.name.clone(), self.eligibility(h, &service).why?));
         let not_serving = hosts.iter().filter_map(why).collect();
-        Ok(Owner { client, service, slice, owner, claimed_by, not_serving })
+        Ok(Owner {
+            client,
+            service,
+            slice,
+            owner,
+            claimed_by,
+            not_serving,
+        })
     }
 
     /// Returns the output of `onemac slices`.
@@ -294,11 +397,17 @@ impl Snapshot<'_> {
             let slices = (0..self.context.config.slices).map(slice).collect();
             (name, slices)
         };
-        setup::services(&self.context.config).into_iter().map(of_service).collect()
+        setup::services(&self.context.config)
+            .into_iter()
+            .map(of_service)
+            .collect()
     }
 
     fn owner_of(&self, service: &str, slice: u32) -> Option<String> {
-        self.agent.table(service).and_then(|table| table.owner(slice)).map(String::from)
+        self.agent
+            .table(service)
+            .and_then(|table| table.owner(slice))
+            .map(String::from)
     }
 }
 

@@ -60,12 +60,22 @@ impl StopWait {
             return None;
         }
         let config = agent.configs.active();
-        let moved_at = agent.moving_slices().values().flat_map(|slices| slices.values()).max();
+        let moved_at = agent
+            .moving_slices()
+            .values()
+            .flat_map(|slices| slices.values())
+            .max();
         let drained_by = *moved_at.unwrap_or(&now) + config.timing.drain_timeout;
-        let limit = agent.stop_deadline().map_or(drained_by, |deadline| deadline.min(drained_by)).since(now);
+        let limit = agent
+            .stop_deadline()
+            .map_or(drained_by, |deadline| deadline.min(drained_by))
+            .since(now);
         let (reason, limit) = match connections.count {
             _ if is_relaying => (Reason::Relaying, limit),
-            0 => (Reason::Handover, setup::timing(config).expiry() * HANDOVER_EXPIRIES),
+            0 => (
+                Reason::Handover,
+                setup::timing(config).expiry() * HANDOVER_EXPIRIES,
+            ),
             _ => (Reason::Connections(connections), limit),
         };
         let remedy = match agent.stop_deadline() {
@@ -73,23 +83,37 @@ impl StopWait {
             Some(_) if has_systemd => Remedy::SystemctlKill,
             Some(_) => Remedy::SecondSignal,
         };
-        Some(StopWait { reason, limit, remedy })
+        Some(StopWait {
+            reason,
+            limit,
+            remedy,
+        })
     }
 }
 
 impl fmt::Display for StopWait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "waiting up to {} for ", format_age((self.limit.as_millis() as u64).div_ceil(1000)))?;
+        write!(
+            f,
+            "waiting up to {} for ",
+            format_age((self.limit.as_millis() as u64).div_ceil(1000))
+        )?;
         match &self.reason {
             Reason::Handover => f.write_str("another host to take over this host's clients"),
             Reason::Connections(open) => write!(f, "{} to close", describe(open)),
             Reason::Relaying => f.write_str("the router to stop sending VIP traffic to this host"),
         }?;
         match self.remedy {
-            Remedy::SystemctlKill => write!(f, "; to stop now, run `systemctl kill {}`", names().unit),
+            Remedy::SystemctlKill => {
+                write!(f, "; to stop now, run `systemctl kill {}`", names().unit)
+            }
             Remedy::SecondSignal => write!(f, "; to stop now, run `kill {}`", std::process::id()),
             Remedy::Stop(timeout) => {
-                write!(f, "; to wait at most {}, stop or restart the agent", format_age(timeout.as_secs()))
+                write!(
+                    f,
+                    "; to wait at most {}, stop or restart the agent",
+                    format_age(timeout.as_secs())
+                )
             }
         }
     }
@@ -112,7 +136,15 @@ impl WaitLog {
 
     /// Logs the connections that the agent was waiting for when the stop timeout expired.
     pub fn give_up(&mut self, now: Time) {
-        if let Some((began, _, StopWait { reason: Reason::Connections(open), .. })) = self.last.take() {
+        if let Some((
+            began,
+            _,
+            StopWait {
+                reason: Reason::Connections(open),
+                ..
+            },
+        )) = self.last.take()
+        {
             let waited = format_age(now.since(began).as_secs() + 1);
             tracing::info!(
                 "gave up {} after {waited}; `timing.stop_timeout` sets this limit",
@@ -123,9 +155,11 @@ impl WaitLog {
 
     fn due(&mut self, now: Time, wait: Option<StopWait>) -> Option<StopWait> {
         let (before, wait) = (self.last.take(), wait?);
-        let (began, logged, previous) =
-            before.map_or((now, now, None), |(began, logged, it)| (began, logged, Some(it)));
-        let is_new = previous.is_none_or(|it| discriminant(&it.reason) != discriminant(&wait.reason));
+        let (began, logged, previous) = before.map_or((now, now, None), |(began, logged, it)| {
+            (began, logged, Some(it))
+        });
+        let is_new =
+            previous.is_none_or(|it| discriminant(&it.reason) != discriminant(&wait.reason));
         let is_due = is_new || now.since(logged) >= LOG_INTERVAL.max(logged.since(began) / 2);
         self.last = Some((began, if is_due { now } else { logged }, wait.clone()));
         is_due.then_some(wait)
@@ -139,25 +173,34 @@ mod tests {
     fn connections(count: u16) -> Reason {
         let mut open = LiveConnections::default();
         for port in 4000..4000 + count {
-            open.add(Some(Duration::from_secs((5000 - port).into())), ([198, 51, 100, 7], port).into());
+            open.add(
+                Some(Duration::from_secs((5000 - port).into())),
+                ([198, 51, 100, 7], port).into(),
+            );
         }
         Reason::Connections(open)
     }
 
     fn wait(reason: Reason) -> StopWait {
-        StopWait { reason, limit: Duration::from_millis(28_100), remedy: Remedy::SystemctlKill }
+        StopWait {
+            reason,
+            limit: Duration::from_millis(28_100),
+            remedy: Remedy::SystemctlKill,
+        }
     }
 
     #[test]
     fn names_the_reason_the_limit_and_the_way_out() {
         assert_eq!(
             wait(connections(1)).to_string(),
-            "waiting up to 29 s for 1 open connection (from 198.51.100.7:4000) to close; to stop now, run `systemctl kill \
-             onemac`"
+            "waiting up to 29 s for 1 open connection (from 198.51.100.7:4000) to close; to stop \
+             now, run `systemctl kill onemac`"
         );
         let many = wait(connections(5)).to_string();
         assert!(
-            many.contains("(from 198.51.100.7:4000, 198.51.100.7:4001, 198.51.100.7:4002 and 2 more)"),
+            many.contains(
+                "(from 198.51.100.7:4000, 198.51.100.7:4001, 198.51.100.7:4002 and 2 more)"
+            ),
             "{many}"
         );
     }
@@ -165,10 +208,17 @@ mod tests {
     #[test]
     fn long_wait_is_logged_at_growing_intervals() {
         let mut log = WaitLog::default();
-        let mut is_logged =
-            |seconds: u64, reason| log.due(Time::from_millis(seconds * 1000), Some(wait(reason))).is_some();
-        let logged: Vec<u64> = (0..100).filter(|s| is_logged(*s, connections(100 - *s as u16))).collect();
+        let mut is_logged = |seconds: u64, reason| {
+            log.due(Time::from_millis(seconds * 1000), Some(wait(reason)))
+                .is_some()
+        };
+        let logged: Vec<u64> = (0..100)
+            .filter(|s| is_logged(*s, connections(100 - *s as u16)))
+            .collect();
         assert_eq!(logged, [0, 10, 20, 30, 45, 68]);
-        assert!(is_logged(100, Reason::Relaying), "a new reason is logged at once");
+        assert!(
+            is_logged(100, Reason::Relaying),
+            "a new reason is logged at once"
+        );
     }
 }

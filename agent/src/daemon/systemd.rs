@@ -58,7 +58,14 @@ impl Systemd {
             }
         });
         let beat = sd_notify::watchdog_enabled().map(|limit| limit / 3);
-        Systemd { to, beat, beat_due: now, due: now, ready: true, ..Systemd::default() }
+        Systemd {
+            to,
+            beat,
+            beat_due: now,
+            due: now,
+            ready: true,
+            ..Systemd::default()
+        }
     }
 
     /// Returns whether systemd has started the agent.
@@ -80,24 +87,36 @@ impl Systemd {
     /// Returns whether systemd is about to kill the agent because it is still draining connections long after being
     /// told to stop.
     pub fn is_stop_timeout_imminent(&self, now: Time) -> bool {
-        self.to.is_some() && self.stop_requested_at.is_some_and(|since| now.since(since) >= LEAVE_MAX)
+        self.to.is_some()
+            && self
+                .stop_requested_at
+                .is_some_and(|since| now.since(since) >= LEAVE_MAX)
     }
 
     /// Sends the notifications that are due, unless the socket is full. `line` is the status line.
     pub fn notify(&mut self, now: Time, line: String, leaves: bool) {
-        let Some((socket, systemd)) = &self.to else { return };
+        let Some((socket, systemd)) = &self.to else {
+            return;
+        };
         let beats = self.beat.is_some() && now >= self.beat_due;
         let changed = line != self.last_status;
-        let extends =
-            leaves && !self.is_stop_timeout_imminent(now) && self.more_due.is_some_and(|due| now >= due);
+        let extends = leaves
+            && !self.is_stop_timeout_imminent(now)
+            && self.more_due.is_some_and(|due| now >= due);
         let words = [
             self.ready.then_some(NotifyState::Ready),
             self.stopping.then_some(NotifyState::Stopping),
-            extends.then_some(NotifyState::ExtendTimeoutUsec(TIMEOUT_EXTENSION.as_micros() as u32)),
+            extends.then_some(NotifyState::ExtendTimeoutUsec(
+                TIMEOUT_EXTENSION.as_micros() as u32,
+            )),
             beats.then_some(NotifyState::Watchdog),
             changed.then_some(NotifyState::Status(&line)),
         ];
-        let message: String = words.into_iter().flatten().map(|word| format!("{word}\n")).collect();
+        let message: String = words
+            .into_iter()
+            .flatten()
+            .map(|word| format!("{word}\n"))
+            .collect();
         if !message.is_empty()
             && let Err(error) = socket.send_to_addr(message.as_bytes(), systemd)
         {
@@ -114,7 +133,11 @@ impl Systemd {
             self.beat_due = now + beat;
         }
         let next = now + STATUS_INTERVAL;
-        self.due = if self.beat.is_some() { next.min(self.beat_due) } else { next };
+        self.due = if self.beat.is_some() {
+            next.min(self.beat_due)
+        } else {
+            next
+        };
     }
 }
 
@@ -145,17 +168,32 @@ mod tests {
         let address = SocketAddr::from_abstract_name("onemac-test-leave").unwrap();
         let at = UnixDatagram::bind_addr(&address).unwrap();
         at.set_nonblocking(true).unwrap();
-        let mut systemd =
-            Systemd { to: open_notify_socket(&"@onemac-test-leave".into()).ok(), ..Systemd::default() };
+        let mut systemd = Systemd {
+            to: open_notify_socket(&"@onemac-test-leave".into()).ok(),
+            ..Systemd::default()
+        };
         assert_eq!(received(&mut systemd, &at, 1, false), "");
         systemd.stopping(Time::from_millis(2000), Duration::from_secs(3600));
         let more = "EXTEND_TIMEOUT_USEC=60000000\n";
-        assert_eq!(received(&mut systemd, &at, 2, true), format!("STOPPING=1\n{more}"));
-        for (seconds, leaves, expected) in
-            [(3, true, ""), (22, true, more), (50, false, ""), (1600, true, "")]
-        {
-            assert_eq!(received(&mut systemd, &at, seconds, leaves), expected, "after {seconds} s");
-            assert_eq!(systemd.is_stop_timeout_imminent(Time::from_millis(seconds * 1000)), seconds == 1600);
+        assert_eq!(
+            received(&mut systemd, &at, 2, true),
+            format!("STOPPING=1\n{more}")
+        );
+        for (seconds, leaves, expected) in [
+            (3, true, ""),
+            (22, true, more),
+            (50, false, ""),
+            (1600, true, ""),
+        ] {
+            assert_eq!(
+                received(&mut systemd, &at, seconds, leaves),
+                expected,
+                "after {seconds} s"
+            );
+            assert_eq!(
+                systemd.is_stop_timeout_imminent(Time::from_millis(seconds * 1000)),
+                seconds == 1600
+            );
         }
     }
 }

@@ -27,8 +27,15 @@ pub fn start() -> Result<mpsc::Receiver<Option<PacketRates>>> {
             let counts = rules.as_mut().and_then(|rules| rules.packet_counts().ok());
             // A failed request may leave replies in the socket.
             rules = rules.filter(|_| counts.is_some());
-            let now = counts.map(|counts| Reading { at: Instant::now(), counts });
-            let _ = sender.try_send(now.as_ref().zip(before.as_ref()).map(|(now, before)| now.since(before)));
+            let now = counts.map(|counts| Reading {
+                at: Instant::now(),
+                counts,
+            });
+            let _ = sender.try_send(
+                now.as_ref()
+                    .zip(before.as_ref())
+                    .map(|(now, before)| now.since(before)),
+            );
             before = now;
             sleep(INTERVAL);
         }
@@ -46,8 +53,13 @@ impl Reading {
     fn since(&self, before: &Reading) -> PacketRates {
         let seconds = (self.at - before.at).as_secs_f64();
         let rate = |(service, now): (&String, &PacketCounts)| {
-            let packets = now.accepted.checked_sub(before.counts.get(service)?.accepted)?;
-            Some((service.clone(), (packets as f64 / seconds * 10.0).round() / 10.0))
+            let packets = now
+                .accepted
+                .checked_sub(before.counts.get(service)?.accepted)?;
+            Some((
+                service.clone(),
+                (packets as f64 / seconds * 10.0).round() / 10.0,
+            ))
         };
         self.counts.iter().filter_map(rate).collect()
     }
@@ -61,12 +73,27 @@ mod tests {
     fn new_and_reset_counters_have_no_rate() {
         let reading = |at, counts: &[(&str, u64)]| {
             let count = |&(name, accepted): &(&str, u64)| {
-                (name.into(), PacketCounts { accepted, ..Default::default() })
+                (
+                    name.into(),
+                    PacketCounts {
+                        accepted,
+                        ..Default::default()
+                    },
+                )
             };
-            Reading { at, counts: counts.iter().map(count).collect() }
+            Reading {
+                at,
+                counts: counts.iter().map(count).collect(),
+            }
         };
         let before = reading(Instant::now(), &[("dns", 100), ("idle", 7), ("reset", 50)]);
-        let now = reading(before.at + INTERVAL, &[("dns", 225), ("idle", 7), ("reset", 3), ("new", 9)]);
-        assert_eq!(now.since(&before), [("dns".into(), 12.5), ("idle".into(), 0.0)].into());
+        let now = reading(
+            before.at + INTERVAL,
+            &[("dns", 225), ("idle", 7), ("reset", 3), ("new", 9)],
+        );
+        assert_eq!(
+            now.since(&before),
+            [("dns".into(), 12.5), ("idle".into(), 0.0)].into()
+        );
     }
 }

@@ -54,16 +54,29 @@ impl Transports {
         warnings: Warnings,
     ) -> Self {
         let (unpublished, beacon_due, refusals) = Default::default();
-        Transports { socket, anti_entropy, unpublished, beacon, frame_watch, warnings, beacon_due, refusals }
+        Transports {
+            socket,
+            anti_entropy,
+            unpublished,
+            beacon,
+            frame_watch,
+            warnings,
+            beacon_due,
+            refusals,
+        }
     }
 
     pub fn send(&self, host: &str, message: &PeerMessage) {
-        self.socket.send_to_hosts(Some(host), Kind::PeerMessage, &message.encode());
+        self.socket
+            .send_to_hosts(Some(host), Kind::PeerMessage, &message.encode());
     }
 
     /// Returns the earlier of the agent's next deadline and the time at which queued frames should be read.
     pub fn due(&self, now: Time, agent: &Agent) -> Time {
-        self.beacon.next_read(now, agent.batch_delay()).into_iter().fold(agent.next_deadline(), Time::min)
+        self.beacon
+            .next_read(now, agent.batch_delay())
+            .into_iter()
+            .fold(agent.next_deadline(), Time::min)
     }
 
     /// Passes frames from the service network to the agent, and returns whether any were new. Forged and duplicate
@@ -79,7 +92,10 @@ impl Transports {
             self.beacon.cancel_delay();
         }
         self.on_frame(now, agent);
-        agent.receive(now, messages.into_iter().map(|message| (Via::Frame, message)));
+        agent.receive(
+            now,
+            messages.into_iter().map(|message| (Via::Frame, message)),
+        );
         true
     }
 
@@ -91,22 +107,38 @@ impl Transports {
     }
 
     /// Sends a report as datagrams and frames. Returns whether at least one was sent.
-    pub fn send_report(&mut self, now: Time, outgoing: Outgoing, frames: &Frames, device: &str) -> bool {
-        let Outgoing { messages, broadcast, unicast_to, anti_entropy } = outgoing;
+    pub fn send_report(
+        &mut self,
+        now: Time,
+        outgoing: Outgoing,
+        frames: &Frames,
+        device: &str,
+    ) -> bool {
+        let Outgoing {
+            messages,
+            broadcast,
+            unicast_to,
+            anti_entropy,
+        } = outgoing;
         let mut left = broadcast && self.send_frames(&messages, frames, device);
         for host in &unicast_to {
             for message in &messages {
                 left |= self.socket.send_to_hosts(Some(host), Kind::Report, message);
             }
         }
-        self.unpublished = anti_entropy.map(|body| (now, body)).or(self.unpublished.take());
+        self.unpublished = anti_entropy
+            .map(|body| (now, body))
+            .or(self.unpublished.take());
         left
     }
 
     /// Publishes the newest report body to chitchat once it has been stable for a while. While hosts are joining, each
     /// host's body changes with every heartbeat.
     pub async fn publish_if_stable(&mut self, now: Time) {
-        if let Some((_, body)) = self.unpublished.take_if(|(since, _)| now.since(*since) >= PUBLISH_DELAY) {
+        if let Some((_, body)) = self
+            .unpublished
+            .take_if(|(since, _)| now.since(*since) >= PUBLISH_DELAY)
+        {
             self.anti_entropy.publish(&body).await;
         }
     }
@@ -120,13 +152,20 @@ impl Transports {
 
     /// Sends frames on the service network. Returns whether all of them were sent.
     fn send_frames(&self, messages: &[Vec<u8>], frames: &Frames, device: &str) -> bool {
-        let sent = messages.iter().try_for_each(|message| self.beacon.send(&frames.sign(message)));
+        let sent = messages
+            .iter()
+            .try_for_each(|message| self.beacon.send(&frames.sign(message)));
         let Err(error) = sent else { return true };
         // Do not warn if the interface's queue is briefly full, or if the interface is down or missing, which the
         // kernel layer already reports.
-        if !matches!(error.raw_os_error(), Some(libc::ENOBUFS | libc::EAGAIN | libc::ENETDOWN | libc::ENXIO))
-        {
-            let fault = LocalFault::HeartbeatNotSent { interface: device.into(), error: error.to_string() };
+        if !matches!(
+            error.raw_os_error(),
+            Some(libc::ENOBUFS | libc::EAGAIN | libc::ENETDOWN | libc::ENXIO)
+        ) {
+            let fault = LocalFault::HeartbeatNotSent {
+                interface: device.into(),
+                error: error.to_string(),
+            };
             self.warnings.raise_for(SEND_WARNING_DURATION, fault);
         }
         false
@@ -134,12 +173,16 @@ impl Transports {
 
     /// Reopens the layer 2 socket if the service interface has changed.
     pub fn update_interface(&mut self, now: Time, path: &PathState) {
-        let PathState { up, index, name, .. } = path;
+        let PathState {
+            up, index, name, ..
+        } = path;
         if !up || self.beacon.is_bound_to(*index) || now < self.beacon_due {
             return;
         }
         self.beacon_due = now + REOPEN;
-        let failed = Beacon::open(*index).map(|beacon| self.beacon = beacon).err();
+        let failed = Beacon::open(*index)
+            .map(|beacon| self.beacon = beacon)
+            .err();
         let fault = failed.map(|error| LocalFault::HeartbeatSocketFailed {
             interface: name.clone(),
             error: error.to_string(),
@@ -158,10 +201,12 @@ impl Transports {
     /// Updates the counts of rejected datagrams. Should be called about once per second.
     pub fn update_rejection_counts(&mut self, now: Time, frames: &mut Frames) {
         if frames.take_secret_reuse_detected() {
-            self.warnings.raise_for(REJECTION_WARNING_DURATION, LocalFault::SecretReused);
+            self.warnings
+                .raise_for(REJECTION_WARNING_DURATION, LocalFault::SecretReused);
         }
         let c = &self.socket.counts;
-        let all = [&c.forged, &c.replayed, &c.unknown, &c.unreadable].map(|n| n.load(Ordering::Relaxed));
+        let all =
+            [&c.forged, &c.replayed, &c.unknown, &c.unreadable].map(|n| n.load(Ordering::Relaxed));
         self.refusals.count(now, all);
     }
 }
@@ -214,6 +259,9 @@ mod tests {
             refusals.recent()[2]
         };
         assert_eq!([at(1, 0), at(2, 4), at(16, 4), at(17, 4)], [0, 4, 4, 0]);
-        assert_eq!([at(90, 5), at(104, 6), at(118, 6), at(119, 6)], [1, 2, 2, 0]);
+        assert_eq!(
+            [at(90, 5), at(104, 6), at(118, 6), at(119, 6)],
+            [1, 2, 2, 0]
+        );
     }
 }

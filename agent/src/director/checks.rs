@@ -14,8 +14,15 @@ use super::pool::Server;
 pub fn jobs(selector: &mut Selector, vips: &[IpAddr], base: &Path, now: Time) -> Vec<Job> {
     let own = selector.hosts.own;
     let job = |(service, server, check): (&Service, Server, &Check)| {
-        let vips = if service.vips.is_empty() { vips } else { &service.vips };
-        let by_ipvs = service.backends.as_ref().is_some_and(|b| b.effective_engine() == Engine::Ipvs);
+        let vips = if service.vips.is_empty() {
+            vips
+        } else {
+            &service.vips
+        };
+        let by_ipvs = service
+            .backends
+            .as_ref()
+            .is_some_and(|b| b.effective_engine() == Engine::Ipvs);
         let target = Target {
             addresses: match server.address {
                 ServerAddress::Ip(address) => vec![address],
@@ -24,7 +31,11 @@ pub fn jobs(selector: &mut Selector, vips: &[IpAddr], base: &Path, now: Time) ->
                 ServerAddress::Local => vips.to_vec(),
             },
             remote: server.address != ServerAddress::Local,
-            port: check.port.or(server.port).or(service.probe_port(None)).unwrap_or(0),
+            port: check
+                .port
+                .or(server.port)
+                .or(service.probe_port(None))
+                .unwrap_or(0),
             protocols: match &service.protocols[..] {
                 [] => vec![Protocol::Tcp, Protocol::Udp],
                 some => some.to_vec(),
@@ -32,14 +43,33 @@ pub fn jobs(selector: &mut Selector, vips: &[IpAddr], base: &Path, now: Time) ->
             timeout: check.timeout,
             base: base.to_owned(),
         };
-        Job { service: format!("{} {}", service.name, server.text()), index: 0, check: check.clone(), target }
+        Job {
+            service: format!("{} {}", service.name, server.text()),
+            index: 0,
+            check: check.clone(),
+            target,
+        }
     };
     selector.checks(now).into_iter().map(job).collect()
 }
 
 /// Passes the result of one of those jobs to the selector.
-pub fn record(selector: &mut Selector, Outcome { service: job, result, at, percentage, .. }: Outcome) {
+pub fn record(
+    selector: &mut Selector,
+    Outcome {
+        service: job,
+        result,
+        at,
+        percentage,
+        ..
+    }: Outcome,
+) {
     if let Some((service, server)) = job.split_once(' ') {
-        selector.record_check(&(service.to_owned(), server.to_owned()), result, percentage, at);
+        selector.record_check(
+            &(service.to_owned(), server.to_owned()),
+            result,
+            percentage,
+            at,
+        );
     }
 }

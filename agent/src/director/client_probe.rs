@@ -21,16 +21,27 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the test client addresses. No machine has them, so servers' replies to them are consumed by this host.
 pub fn clients(config: &ClusterConfig) -> BTreeSet<IpAddr> {
-    let services = config.services.iter().filter_map(|service| Some((service, service.backends.as_ref()?)));
-    let seen =
-        services.filter(|(service, backends)| backends.method == Method::Nat && is_probed(service, backends));
-    seen.flat_map(|(_, backends)| config.vips.iter().map(|vip| client(backends, *vip))).collect()
+    let services = config
+        .services
+        .iter()
+        .filter_map(|service| Some((service, service.backends.as_ref()?)));
+    let seen = services.filter(|(service, backends)| {
+        backends.method == Method::Nat && is_probed(service, backends)
+    });
+    seen.flat_map(|(_, backends)| config.vips.iter().map(|vip| client(backends, *vip)))
+        .collect()
 }
 
 /// Returns the test client address of the same IP version as `server`.
 fn client(backends: &Backends, server: IpAddr) -> IpAddr {
-    let named = backends.test_client.filter(|client| client.is_ipv4() == server.is_ipv4());
-    named.unwrap_or(if server.is_ipv4() { TEST_CLIENT4.into() } else { TEST_CLIENT6.into() })
+    let named = backends
+        .test_client
+        .filter(|client| client.is_ipv4() == server.is_ipv4());
+    named.unwrap_or(if server.is_ipv4() {
+        TEST_CLIENT4.into()
+    } else {
+        TEST_CLIENT6.into()
+    })
 }
 
 /// Builds the probe for one server. Returns `None` if there is nothing to probe or the server's MAC address is unknown.
@@ -41,25 +52,46 @@ pub fn build_probe(
     mac: Option<&MacAddr>,
     hosts: &Hosts,
 ) -> Option<Probe> {
-    let backends = service.backends.as_ref().filter(|b| is_probed(service, b))?;
-    let ServerAddress::Ip(address) = server.address else { return None };
-    let port = service
-        .probe_port(health_check_for(service, (server.address, server.port)).and_then(|check| check.port))?;
-    let vips = if service.vips.is_empty() { vips } else { &service.vips };
+    let backends = service
+        .backends
+        .as_ref()
+        .filter(|b| is_probed(service, b))?;
+    let ServerAddress::Ip(address) = server.address else {
+        return None;
+    };
+    let port = service.probe_port(
+        health_check_for(service, (server.address, server.port)).and_then(|check| check.port),
+    )?;
+    let vips = if service.vips.is_empty() {
+        vips
+    } else {
+        &service.vips
+    };
     // A tunnel could carry the other IP version, but the reply must be able to reach this host.
     let vip = vips.iter().find(|vip| vip.is_ipv4() == address.is_ipv4());
     let (at, path) = match backends.method {
         Method::Direct => (
             SocketAddr::new(*vip?, port),
-            ProbePath::Frame { to: *mac?, is_director: hosts.is_peer(address) },
+            ProbePath::Frame {
+                to: *mac?,
+                is_director: hosts.is_peer(address),
+            },
         ),
-        Method::Tunnel => (SocketAddr::new(*vip?, port), ProbePath::Tunnelled(backends.tunnel)),
+        Method::Tunnel => (
+            SocketAddr::new(*vip?, port),
+            ProbePath::Tunnelled(backends.tunnel),
+        ),
         Method::Nat => {
             let at = SocketAddr::new(address, server.port.unwrap_or(port));
             (at, ProbePath::Routed(client(backends, address)))
         }
     };
-    Some(Probe { key: server.key(service), server: address, at, path })
+    Some(Probe {
+        key: server.key(service),
+        server: address,
+        at,
+        path,
+    })
 }
 
 /// Sends all probes, each on the interface with the given index, and returns whether each server replied. Blocks until
@@ -70,8 +102,16 @@ pub fn send_probes(
     timeout: Duration,
 ) -> Vec<(Key, bool)> {
     let on = |(device, probes): (u32, Vec<Probe>)| {
-        match handshake::probe_servers(device, gateway, &probes, timeout.clamp(MIN_TIMEOUT, MAX_TIMEOUT)) {
-            Ok(answered) => probes.into_iter().map(|q| (q.key.clone(), answered.contains(&q.key))).collect(),
+        match handshake::probe_servers(
+            device,
+            gateway,
+            &probes,
+            timeout.clamp(MIN_TIMEOUT, MAX_TIMEOUT),
+        ) {
+            Ok(answered) => probes
+                .into_iter()
+                .map(|q| (q.key.clone(), answered.contains(&q.key)))
+                .collect(),
             // This is a local error, which says nothing about the servers.
             Err(error) => {
                 tracing::debug!("cannot probe real servers through the forwarding path: {error}");
@@ -80,8 +120,14 @@ pub fn send_probes(
         }
     };
     std::thread::scope(|scope| {
-        let threads: Vec<_> = probes.into_iter().map(|one| scope.spawn(move || on(one))).collect();
-        threads.into_iter().flat_map(|thread| thread.join().unwrap_or_default()).collect()
+        let threads: Vec<_> = probes
+            .into_iter()
+            .map(|one| scope.spawn(move || on(one)))
+            .collect();
+        threads
+            .into_iter()
+            .flat_map(|thread| thread.join().unwrap_or_default())
+            .collect()
     })
 }
 
@@ -99,7 +145,8 @@ mod tests {
         let service = &config.services[0];
         let servers = pool::configured(service.backends.as_ref().unwrap());
         let mac = MacAddr([2, 0, 0, 0, 0, 1]);
-        let probe_of = |server| build_probe(service, &config.vips, server, Some(&mac), &Hosts::default());
+        let probe_of =
+            |server| build_probe(service, &config.vips, server, Some(&mac), &Hosts::default());
         let describe = |q: Probe| (q.at.to_string(), format!("{:?}", q.path));
         servers.iter().filter_map(probe_of).map(describe).collect()
     }
@@ -107,29 +154,51 @@ mod tests {
     #[test]
     fn probes_a_listening_service_port() {
         let server = "method: nat, servers: [{ address: 10.0.0.1 }]";
-        let port =
-            |ports: &str, check: &str| probes_for_ports(ports, &format!("{server}{check}"))[0].0.clone();
+        let port = |ports: &str, check: &str| {
+            probes_for_ports(ports, &format!("{server}{check}"))[0]
+                .0
+                .clone()
+        };
         assert_eq!(port("[20-21, 80]", ""), "10.0.0.1:21");
-        assert_eq!(port("[20, 21, 80]", ", check: { type: http, port: 80 }"), "10.0.0.1:80");
-        assert_eq!(port("[80]", ", check: { type: http, port: 8080 }"), "10.0.0.1:80", "not a client's port");
+        assert_eq!(
+            port("[20, 21, 80]", ", check: { type: http, port: 80 }"),
+            "10.0.0.1:80"
+        );
+        assert_eq!(
+            port("[80]", ", check: { type: http, port: 8080 }"),
+            "10.0.0.1:80",
+            "not a client's port"
+        );
     }
 
     #[test]
     fn builds_probe_for_each_forwarding_method() {
         let describe = |at: &str, way: &str| (at.to_owned(), way.to_owned());
-        let servers = "servers: [{ address: 10.0.0.1 }, { address: local }, { address: \"2001:db8:1::1\" }]";
+        let servers =
+            "servers: [{ address: 10.0.0.1 }, { address: local }, { address: \"2001:db8:1::1\" }]";
         assert_eq!(
             probes(&format!("method: nat, {servers}")),
-            [describe("10.0.0.1:80", "Routed(192.0.0.8)"), describe("[2001:db8:1::1]:80", "Routed(100::8)")]
+            [
+                describe("10.0.0.1:80", "Routed(192.0.0.8)"),
+                describe("[2001:db8:1::1]:80", "Routed(100::8)")
+            ]
         );
         assert_eq!(
             probes(&format!("method: nat, test_client: 10.1.0.9, {servers}")),
-            [describe("10.0.0.1:80", "Routed(10.1.0.9)"), describe("[2001:db8:1::1]:80", "Routed(100::8)")]
+            [
+                describe("10.0.0.1:80", "Routed(10.1.0.9)"),
+                describe("[2001:db8:1::1]:80", "Routed(100::8)")
+            ]
         );
         assert!(probes(&format!("method: nat, snat: true, {servers}")).is_empty());
         assert_eq!(
-            probes(&format!("method: tunnel, tunnel: {{ type: gre }}, {servers}")),
-            [describe("192.0.2.25:80", "Tunnelled(Gre)"), describe("[2001:db8::25]:80", "Tunnelled(Gre)")]
+            probes(&format!(
+                "method: tunnel, tunnel: {{ type: gre }}, {servers}"
+            )),
+            [
+                describe("192.0.2.25:80", "Tunnelled(Gre)"),
+                describe("[2001:db8::25]:80", "Tunnelled(Gre)")
+            ]
         );
     }
 }

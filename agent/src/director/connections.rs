@@ -35,13 +35,24 @@ pub fn forwarded_traffic(
 ) -> Result<BTreeMap<Key, Traffic>, Error> {
     let mut traffic = BTreeMap::new();
     for (name, id, sent) in crate::config::instance::open_netfilter()?.server_traffic(forwarded)? {
-        let servers =
-            services.iter().filter(|(service, _)| service.name == name).flat_map(|(_, servers)| servers);
-        let mut servers = servers.filter(|server| forwards::server_id(server.address, server.port) == id);
+        let servers = services
+            .iter()
+            .filter(|(service, _)| service.name == name)
+            .flat_map(|(_, servers)| servers);
+        let mut servers =
+            servers.filter(|server| forwards::server_id(server.address, server.port) == id);
         let connections = Some(sent.connections);
-        let passed =
-            Traffic { connections, packets_in: sent.packets, bytes_in: sent.bytes, ..Traffic::default() };
-        traffic.extend(servers.next().map(|server| ((name.to_owned(), server.text()), passed)));
+        let passed = Traffic {
+            connections,
+            packets_in: sent.packets,
+            bytes_in: sent.bytes,
+            ..Traffic::default()
+        };
+        traffic.extend(
+            servers
+                .next()
+                .map(|server| ((name.to_owned(), server.text()), passed)),
+        );
     }
     Ok(traffic)
 }
@@ -58,7 +69,10 @@ pub fn count(
     let mut rules = crate::config::instance::open_netfilter()?;
     let with = |method| {
         let has = move |(service, _): &&(Service, Vec<Server>)| {
-            service.backends.as_ref().is_some_and(|backends| backends.method == method)
+            service
+                .backends
+                .as_ref()
+                .is_some_and(|backends| backends.method == method)
         };
         services.iter().filter(has)
     };
@@ -71,14 +85,21 @@ pub fn count(
         // Several services may use the same port on different addresses.
         let found = with(method).find(|(service, servers)| has(service) && servers.iter().any(is));
         let found = found.or_else(|| with(method).find(|(service, _)| service.ports.is_empty()));
-        let Some((service, servers)) = found else { return };
+        let Some((service, servers)) = found else {
+            return;
+        };
         if let Some(server) = servers.iter().find(|server| is(server)) {
             *connections.entry(server.key(service)).or_default() += u32::from(lives);
-            let kept =
-                ForwardedConnection { server: forwards::server_id(server.address, server.port), ..kept };
+            let kept = ForwardedConnection {
+                server: forwards::server_id(server.address, server.port),
+                ..kept
+            };
             // Only these connections can be continued through another director.
             let finds_back = method == Method::Direct
-                || service.backends.as_ref().is_some_and(|backends| backends.gateway.is_some());
+                || service
+                    .backends
+                    .as_ref()
+                    .is_some_and(|backends| backends.gateway.is_some());
             let moves = finds_back && server.address != ServerAddress::Local;
             if moves && slots.misdirects_connection(service, &kept) {
                 pinned.push((service.name.clone(), connection_entry(&kept)));
@@ -92,12 +113,14 @@ pub fn count(
         // Other directors also need to know about closing connections, because their servers may still be sending.
         let ending = forwarded.ending.into_iter().map(|kept| (kept, false));
         for (kept, lives) in current.chain(ending) {
-            let is_it = |server: &Server| forwards::server_id(server.address, server.port) == kept.server;
+            let is_it =
+                |server: &Server| forwards::server_id(server.address, server.port) == kept.server;
             add(Method::Direct, kept, lives, &is_it);
         }
     }
     if with(Method::Nat).next().is_some() {
-        let is_live = |connection: &&Connection| connection.protocol == Protocol::Tcp && connection.is_live();
+        let is_live =
+            |connection: &&Connection| connection.protocol == Protocol::Tcp && connection.is_live();
         for connection in rules.connections(vips, false)?.iter().filter(is_live) {
             let (address, port) = connection.server;
             let kept = ForwardedConnection {
@@ -112,14 +135,22 @@ pub fn count(
         }
     }
     for (service, _) in services {
-        let forward = slots.forwards.iter().find(|forward| forward.service == service.name);
+        let forward = slots
+            .forwards
+            .iter()
+            .find(|forward| forward.service == service.name);
         if let Some(forward) = forward.filter(|forward| forward.persistence.is_some()) {
             let clients = rules.persistent_clients(forward)?.into_iter();
             let clients = clients.filter(|client| slots.misdirects_client(service, client));
             pinned.extend(clients.map(|client| (service.name.clone(), client_entry(&client))));
         }
     }
-    Ok(ConnectionCounts { live: connections, full_percent, pinned, ..ConnectionCounts::default() })
+    Ok(ConnectionCounts {
+        live: connections,
+        full_percent,
+        pinned,
+        ..ConnectionCounts::default()
+    })
 }
 
 /// Adds the connections of services forwarded by IPVS. One service may consist of several IPVS virtual services.
@@ -131,10 +162,14 @@ pub fn add_ipvs_usage(
     let mut counted = ConnectionCounts::default();
     for one in carried {
         let is_it = |server: &&Server| match server.address {
-            ServerAddress::Ip(ip) => ip == one.address && server.port.is_none_or(|port| port == one.port),
+            ServerAddress::Ip(ip) => {
+                ip == one.address && server.port.is_none_or(|port| port == one.port)
+            }
             ServerAddress::Local => one.address.is_loopback(),
         };
-        let service = services.iter().find(|(service, _)| service.name == one.service);
+        let service = services
+            .iter()
+            .find(|(service, _)| service.name == one.service);
         if let Some(server) = service.and_then(|(_, servers)| servers.iter().find(is_it)) {
             let key = (one.service.clone(), server.text());
             *counted.live.entry(key.clone()).or_default() += one.connections;
@@ -156,15 +191,23 @@ pub fn flush_unhealthy_servers(
 ) -> Result<(), Error> {
     let mut lost = Vec::new();
     for (service, servers) in services {
-        let nat = service.backends.as_ref().is_some_and(|backends| backends.method == Method::Nat);
-        let is_unhealthy = |server: &&Server| server.removed || unhealthy.contains(&server.key(service));
+        let nat = service
+            .backends
+            .as_ref()
+            .is_some_and(|backends| backends.method == Method::Nat);
+        let is_unhealthy =
+            |server: &&Server| server.removed || unhealthy.contains(&server.key(service));
         // If all servers are unhealthy, they keep receiving traffic as if they were healthy.
         if !nat || servers.iter().all(|server| is_unhealthy(&server)) {
             continue;
         }
         lost.extend(servers.iter().filter(is_unhealthy).filter_map(|server| {
             let all = down.contains(&server.key(service));
-            Some(FailedServer { address: pool::ip(server.address)?, port: server.port, all })
+            Some(FailedServer {
+                address: pool::ip(server.address)?,
+                port: server.port,
+                all,
+            })
         }));
     }
     if !lost.is_empty() {

@@ -21,15 +21,21 @@ pub type Neighbours = BTreeMap<IpAddr, MacAddr>;
 /// Returns whether cluster hosts act as each other's real servers, listed by their own addresses with method `direct`.
 pub fn hosts_are_real_servers(config: &ClusterConfig) -> bool {
     let is_host = |address| matches!(address, ServerAddress::Ip(ip) if config.is_host(ip));
-    let backends = config.services.iter().filter_map(|service| service.backends.as_ref());
-    let mut direct = backends.filter(|b| b.method == Method::Direct && b.effective_engine() == Engine::Nft);
+    let backends = config
+        .services
+        .iter()
+        .filter_map(|service| service.backends.as_ref());
+    let mut direct =
+        backends.filter(|b| b.method == Method::Direct && b.effective_engine() == Engine::Nft);
     direct.any(|backends| pool::addresses(backends).any(is_host))
 }
 
 /// Returns how many TCP connections to track per IP version on a machine with this much memory. At about 100 bytes
 /// each, they use less than 1 % of it.
 pub fn max_connections(memory_kib: u64) -> u32 {
-    let one_in_16_kib = u32::try_from(memory_kib / 16).unwrap_or(u32::MAX).min(1 << 22);
+    let one_in_16_kib = u32::try_from(memory_kib / 16)
+        .unwrap_or(u32::MAX)
+        .min(1 << 22);
     one_in_16_kib.next_power_of_two().max(1 << 18)
 }
 
@@ -46,9 +52,17 @@ pub fn initial(config: &ClusterConfig, hosts: &Hosts, neighbours: &Neighbours) -
 /// Returns the slots that a service will have once all of these healthy servers are reachable. The MAC addresses are
 /// placeholders, so the result must not be installed as rules.
 pub fn projected(all: &[Service], service: &Service, servers: &[Server]) -> Option<Forward> {
-    let reached =
-        servers.iter().filter_map(|server| Some((pool::ip(server.address)?, MacAddr([0; 6])))).collect();
-    forward(all, service, &pool::targets(service.backends.as_ref()?, servers), &Hosts::default(), &reached)
+    let reached = servers
+        .iter()
+        .filter_map(|server| Some((pool::ip(server.address)?, MacAddr([0; 6]))))
+        .collect();
+    forward(
+        all,
+        service,
+        &pool::targets(service.backends.as_ref()?, servers),
+        &Hosts::default(),
+        &reached,
+    )
 }
 
 /// Returns the forwarding rules for one service, or `None` if nftables is not involved in forwarding it. `all` lists
@@ -70,11 +84,15 @@ pub fn forward(
         Method::Tunnel => return None,
     };
     let place = |target: &Target| match (target.address, method) {
-        (ServerAddress::Local, Forwarding::Nat) => {
-            target.port.map_or(ServerLocation::Local, ServerLocation::LocalPort)
+        (ServerAddress::Local, Forwarding::Nat) => target
+            .port
+            .map_or(ServerLocation::Local, ServerLocation::LocalPort),
+        (ServerAddress::Local, Forwarding::Direct | Forwarding::Ipvs { .. }) => {
+            ServerLocation::Local
         }
-        (ServerAddress::Local, Forwarding::Direct | Forwarding::Ipvs { .. }) => ServerLocation::Local,
-        (ServerAddress::Ip(address), Forwarding::Direct) if hosts.is_local(address) => ServerLocation::Local,
+        (ServerAddress::Ip(address), Forwarding::Direct) if hosts.is_local(address) => {
+            ServerLocation::Local
+        }
         (ServerAddress::Ip(address), Forwarding::Direct) => match neighbours.get(&address) {
             Some(mac) if target.down => ServerLocation::Down(*mac),
             Some(mac) if hosts.is_peer(address) => ServerLocation::Director(*mac),
@@ -83,14 +101,25 @@ pub fn forward(
         },
         (ServerAddress::Ip(_), Forwarding::Nat) if target.down => ServerLocation::Unknown,
         (ServerAddress::Ip(address), Forwarding::Nat | Forwarding::Ipvs { .. }) => {
-            ServerLocation::Address { address, port: target.port, masquerade: backends.snat }
+            ServerLocation::Address {
+                address,
+                port: target.port,
+                masquerade: backends.snat,
+            }
         }
     };
-    let slots =
-        |version| slots::assign(all, service, targets, version, |t| place(t) != ServerLocation::Unknown);
+    let slots = |version| {
+        slots::assign(all, service, targets, version, |t| {
+            place(t) != ServerLocation::Unknown
+        })
+    };
     let server = |target: &Target| {
         let name = name(target);
-        RealServer { id: server_id(target.address, target.port), at: place(target), name }
+        RealServer {
+            id: server_id(target.address, target.port),
+            at: place(target),
+            name,
+        }
     };
     Some(Forward {
         service: service.name.clone(),
@@ -103,21 +132,29 @@ pub fn forward(
         servers: targets.iter().map(server).collect(),
         slots4: slots(IpVersion::V4),
         slots6: slots(IpVersion::V6),
-        persistence: backends
-            .persistence
-            .map(|time| Persistence { time, keeping: persistent_server_indices(targets) }),
+        persistence: backends.persistence.map(|time| Persistence {
+            time,
+            keeping: persistent_server_indices(targets),
+        }),
     })
 }
 
 /// Returns the services in `new` whose slots map to different servers than in `old`.
 pub fn services_with_changed_slots(old: &[Forward], new: &[Forward]) -> Vec<String> {
     let same = |new: &Forward, old: &Forward| {
-        let ids = |of: &Forward| of.servers.iter().map(|server| server.id).collect::<Vec<_>>();
+        let ids = |of: &Forward| {
+            of.servers
+                .iter()
+                .map(|server| server.id)
+                .collect::<Vec<_>>()
+        };
         old.service == new.service
             && (&new.slots4, &new.slots6) == (&old.slots4, &old.slots6)
             && ids(new) == ids(old)
     };
-    let changed = new.iter().filter(|new| !old.iter().any(|old| same(new, old)));
+    let changed = new
+        .iter()
+        .filter(|new| !old.iter().any(|old| same(new, old)));
     changed.map(|new| new.service.clone()).collect()
 }
 
@@ -132,15 +169,25 @@ fn ipvs_forward(service: &Service, backends: &Backends, targets: &[Target]) -> O
         ServerAddress::Ip(address) => Some(RealServer {
             name: name(target),
             id: server_id(target.address, target.port),
-            at: ServerLocation::Address { address, port: target.port, masquerade: false },
+            at: ServerLocation::Address {
+                address,
+                port: target.port,
+                masquerade: false,
+            },
         }),
         ServerAddress::Local => None,
     };
     Some(Forward {
         service: service.name.clone(),
-        method: Forwarding::Ipvs { mark: backends.fwmark },
+        method: Forwarding::Ipvs {
+            mark: backends.fwmark,
+        },
         by: Affinity::default(),
-        servers: targets.iter().filter(|_| answering).filter_map(server).collect(),
+        servers: targets
+            .iter()
+            .filter(|_| answering)
+            .filter_map(server)
+            .collect(),
         slots4: Vec::new(),
         slots6: Vec::new(),
         persistence: None,
@@ -150,15 +197,24 @@ fn ipvs_forward(service: &Service, backends: &Backends, targets: &[Target]) -> O
 /// Returns the indices of the servers that keep their persistent clients: those that accept new clients, and drained
 /// ones.
 fn persistent_server_indices(targets: &[Target]) -> Vec<u16> {
-    let keeps = |target: &Target| target.keeps_clients || target.weight.v4 > 0 || target.weight.v6 > 0;
-    (0..).zip(targets).filter(|(_, target)| keeps(target)).map(|(place, _)| place).collect()
+    let keeps =
+        |target: &Target| target.keeps_clients || target.weight.v4 > 0 || target.weight.v6 > 0;
+    (0..)
+        .zip(targets)
+        .filter(|(_, target)| keeps(target))
+        .map(|(place, _)| place)
+        .collect()
 }
 
 /// Returns the ID that connections use to refer to a server. It is stable across restarts and ranges from 1 to 2^31 -
 /// 1.
 pub fn server_id(address: ServerAddress, port: Option<u16>) -> u32 {
     let digest = blake3::hash(pool::format_server(address, port).as_bytes());
-    digest.as_bytes().first_chunk().map_or(1, |bytes| u32::from_le_bytes(*bytes) >> 1).max(1)
+    digest
+        .as_bytes()
+        .first_chunk()
+        .map_or(1, |bytes| u32::from_le_bytes(*bytes) >> 1)
+        .max(1)
 }
 
 #[cfg(test)]
@@ -168,7 +224,10 @@ mod tests {
 
     fn forward_of(backends: &str, known: &[&str]) -> Forward {
         let config = example::forwarding(&format!("engine: nft, {backends}"));
-        let neighbours = known.iter().map(|a| (a.parse().unwrap(), MacAddr([2, 0, 0, 0, 0, 1]))).collect();
+        let neighbours = known
+            .iter()
+            .map(|a| (a.parse().unwrap(), MacAddr([2, 0, 0, 0, 0, 1])))
+            .collect();
         initial(&config, &Hosts::new(&config, &config.hosts[0]), &neighbours).remove(0)
     }
 
@@ -182,23 +241,34 @@ mod tests {
     #[test]
     fn connection_limit_scales_with_memory() {
         let gib = |gib: u64| max_connections(gib << 20);
-        assert_eq!([0, 1, 8, 1000].map(gib), [262_144, 262_144, 524_288, 4_194_304]);
+        assert_eq!(
+            [0, 1, 8, 1000].map(gib),
+            [262_144, 262_144, 524_288, 4_194_304]
+        );
         // The kernel reserves a varying amount of memory for itself.
         assert_eq!(max_connections(7_900_000), gib(8));
     }
 
     #[test]
     fn persistent_clients_stay_with_drained_servers() {
-        let servers = "persistence: 300s, method: nat, servers: [{ address: 10.0.0.1, weight: 0 }, { address: 10.0.0.2 }]";
+        let servers = "persistence: 300s, method: nat, servers: [{ address: 10.0.0.1, weight: 0 \
+                       }, { address: 10.0.0.2 }]";
         let persistence = forward_of(servers, &[]).persistence.unwrap();
-        assert_eq!((persistence.time.as_secs(), persistence.keeping), (300, vec![0, 1]));
+        assert_eq!(
+            (persistence.time.as_secs(), persistence.keeping),
+            (300, vec![0, 1])
+        );
     }
 
     #[test]
     fn each_ip_version_has_its_own_servers() {
-        let servers = "servers: [{ address: 192.0.2.21 }, { address: \"2001:db8::21\" }, { address: local }]";
+        let servers =
+            "servers: [{ address: 192.0.2.21 }, { address: \"2001:db8::21\" }, { address: local }]";
         let forward = forward_of(&format!("method: nat, {servers}"), &[]);
-        assert_eq!((served(&forward.slots4), served(&forward.slots6)), (vec![0, 2], vec![1, 2]));
+        assert_eq!(
+            (served(&forward.slots4), served(&forward.slots6)),
+            (vec![0, 2], vec![1, 2])
+        );
         assert_eq!(forward.servers[1].name, "2001.db8..21");
     }
 
@@ -213,57 +283,103 @@ mod tests {
     /// by their slots.
     #[test]
     fn server_failure_does_not_remap_other_clients() {
-        let servers =
-            "{ address: 10.0.0.1 }, { address: 10.0.0.2, weight: 3 }, { address: 10.0.0.3, weight: 2 }";
+        let servers = "{ address: 10.0.0.1 }, { address: 10.0.0.2, weight: 3 }, { address: \
+                       10.0.0.3, weight: 2 }";
         let service = &example::web(&format!("method: nat, servers: [{servers}]"));
         let backends = service.backends.as_ref().unwrap();
         let slots = |unhealthy: Option<usize>| {
             let mut servers = pool::configured(backends);
-            unhealthy.into_iter().for_each(|unhealthy| servers[unhealthy].healthy = false);
+            unhealthy
+                .into_iter()
+                .for_each(|unhealthy| servers[unhealthy].healthy = false);
             let targets = pool::targets(backends, &servers);
-            forward(&[], service, &targets, &Hosts::default(), &Neighbours::new()).unwrap().slots4
+            forward(
+                &[],
+                service,
+                &targets,
+                &Hosts::default(),
+                &Neighbours::new(),
+            )
+            .unwrap()
+            .slots4
         };
         let all = slots(None);
         for unhealthy in 0..3 {
             let without = slots(Some(unhealthy));
-            let moved = all.iter().zip(&without).filter(|(before, after)| before != after);
-            assert!(moved.clone().all(|(before, _)| usize::from(*before) == unhealthy));
-            assert!(without.iter().all(|server| usize::from(*server) != unhealthy));
+            let moved = all
+                .iter()
+                .zip(&without)
+                .filter(|(before, after)| before != after);
+            assert!(
+                moved
+                    .clone()
+                    .all(|(before, _)| usize::from(*before) == unhealthy)
+            );
+            assert!(
+                without
+                    .iter()
+                    .all(|server| usize::from(*server) != unhealthy)
+            );
         }
         let of_first = slots(Some(2)).iter().filter(|server| **server == 0).count();
-        assert!(of_first.abs_diff(FORWARD_SLOTS as usize / 4) < 40, "{of_first}");
+        assert!(
+            of_first.abs_diff(FORWARD_SLOTS as usize / 4) < 40,
+            "{of_first}"
+        );
     }
 
     #[test]
     fn cluster_host_is_local_server_or_remote_director() {
-        let servers = "method: direct, servers: [{ address: 192.0.2.11 }, { address: 192.0.2.12 }, { address: 192.0.2.21 }]";
+        let servers = "method: direct, servers: [{ address: 192.0.2.11 }, { address: 192.0.2.12 \
+                       }, { address: 192.0.2.21 }]";
         let config = example::forwarding(servers);
         assert!(hosts_are_real_servers(&config) && config.ineffective_keys().is_empty());
         let mac = MacAddr([2, 0, 0, 0, 0, 1]);
-        let known = ["192.0.2.11", "192.0.2.12", "192.0.2.21"].map(|a| (a.parse().unwrap(), mac)).into();
+        let known = ["192.0.2.11", "192.0.2.12", "192.0.2.21"]
+            .map(|a| (a.parse().unwrap(), mac))
+            .into();
         let places = |host: usize| -> Vec<_> {
             let hosts = Hosts::new(&config, &config.hosts[host]);
-            initial(&config, &hosts, &known)[0].servers.iter().map(|s| s.at).collect()
+            initial(&config, &hosts, &known)[0]
+                .servers
+                .iter()
+                .map(|s| s.at)
+                .collect()
         };
         assert_eq!(
             places(0),
-            [ServerLocation::Local, ServerLocation::Director(mac), ServerLocation::Mac(mac)]
+            [
+                ServerLocation::Local,
+                ServerLocation::Director(mac),
+                ServerLocation::Mac(mac)
+            ]
         );
         assert_eq!(
             places(1),
-            [ServerLocation::Director(mac), ServerLocation::Local, ServerLocation::Mac(mac)]
+            [
+                ServerLocation::Director(mac),
+                ServerLocation::Local,
+                ServerLocation::Mac(mac)
+            ]
         );
     }
 
     #[test]
     fn affinity_depends_on_scheduler_and_persistence() {
         let by = |more: &str| {
-            forward_of(&format!("method: nat, servers: [{{ address: 10.0.0.1 }}], {more}"), &[]).by
+            forward_of(
+                &format!("method: nat, servers: [{{ address: 10.0.0.1 }}], {more}"),
+                &[],
+            )
+            .by
         };
         assert_eq!(by("scheduler: mh"), Affinity::Client);
         assert_eq!(by("scheduler: mh, flags: [mh-port]"), Affinity::ClientPort);
         assert_eq!(by("scheduler: wrr"), Affinity::ClientPort);
         assert_eq!(by("scheduler: wrr, persistence: 300s"), Affinity::Client);
-        assert_eq!(by("scheduler: wrr, persistence: 300s, netmask: 255.255.255.0"), Affinity::Network);
+        assert_eq!(
+            by("scheduler: wrr, persistence: 300s, netmask: 255.255.255.0"),
+            Affinity::Network
+        );
     }
 }

@@ -56,10 +56,14 @@ pub fn probe_servers(
     probes: &[Probe],
     timeout: Duration,
 ) -> io::Result<BTreeSet<Key>> {
-    let socket = PacketSocket::open_with_filter(device, libc::ETH_P_ALL as u16, &segment::syn_ack_filter())?;
+    let socket =
+        PacketSocket::open_with_filter(device, libc::ETH_P_ALL as u16, &segment::syn_ack_filter())?;
     // Replies are not read until all probes have been sent, and the default buffer only holds about 200.
     socket.set_buffers(BUFFER_BYTES_PER_FRAME * (probes.len() + 64));
-    let wire = ProbeSocket { socket, mac: mac_of(device)? };
+    let wire = ProbeSocket {
+        socket,
+        mac: mac_of(device)?,
+    };
     let random = u32::from_le_bytes(random::bytes().map_err(io::Error::other)?);
     // Use ports outside the kernel's ephemeral range, to avoid colliding with a real connection.
     let ports = 1024 + (random % 16_384) as u16..;
@@ -70,7 +74,12 @@ pub fn probe_servers(
         // along the way.
         let sequence = random.wrapping_add(number << 16);
         let from = SocketAddr::new(client, port);
-        let segment = Segment { from, to: probe.at, sequence, flags: TcpFlags::SYN };
+        let segment = Segment {
+            from,
+            to: probe.at,
+            sequence,
+            flags: TcpFlags::SYN,
+        };
         // A send error simply shows up as a missing reply.
         let _ = wire.send(probe, &segment);
         pending.push((probe, segment));
@@ -82,18 +91,32 @@ pub fn probe_servers(
         if left.is_zero() {
             break;
         }
-        let Some(length) = wire.socket.receive(&mut buffer, left)? else { continue };
-        let Some(accepted) = wire.packet(&buffer[..length], gateway).and_then(segment::parse_syn_ack) else {
+        let Some(length) = wire.socket.receive(&mut buffer, left)? else {
+            continue;
+        };
+        let Some(accepted) = wire
+            .packet(&buffer[..length], gateway)
+            .and_then(segment::parse_syn_ack)
+        else {
             continue;
         };
         let is_it = |(_, pending): &&(&Probe, Segment)| {
             (pending.to, pending.sequence.wrapping_add(1)) == (accepted.by, accepted.acknowledged)
         };
-        answered.extend(pending.iter().find(is_it).map(|(probe, _)| probe.key.clone()));
+        answered.extend(
+            pending
+                .iter()
+                .find(is_it)
+                .map(|(probe, _)| probe.key.clone()),
+        );
     }
     // Reset all connections, because a server whose reply did not arrive here may have replied over another path.
     for (probe, segment) in &pending {
-        let reset = Segment { sequence: segment.sequence.wrapping_add(1), flags: TcpFlags::RST, ..*segment };
+        let reset = Segment {
+            sequence: segment.sequence.wrapping_add(1),
+            flags: TcpFlags::RST,
+            ..*segment
+        };
         let _ = wire.send(probe, &reset);
     }
     Ok(answered)
@@ -123,7 +146,13 @@ impl ProbeSocket {
         let packet = segment.packet().ok_or(io::ErrorKind::InvalidInput)?;
         match probe.path {
             ProbePath::Frame { to, is_director } => {
-                let from = self.mac.map(|own| if is_director { director_source_mac(own) } else { own });
+                let from = self.mac.map(|own| {
+                    if is_director {
+                        director_source_mac(own)
+                    } else {
+                        own
+                    }
+                });
                 let frame = from.map(|from| segment::frame(from, to, &packet));
                 self.socket.send(&frame.ok_or(io::ErrorKind::InvalidInput)?)
             }
@@ -134,9 +163,13 @@ impl ProbeSocket {
 
     /// Returns the IP packet inside a received frame, if the frame is addressed to this host.
     fn packet<'a>(&self, frame: &'a [u8], gateway: Option<MacAddr>) -> Option<&'a [u8]> {
-        let Some(own) = self.mac else { return Some(frame) };
+        let Some(own) = self.mac else {
+            return Some(frame);
+        };
         let to = MacAddr(*frame.first_chunk()?);
-        (to == own || Some(to) == gateway).then(|| frame.get(ETHERNET..)).flatten()
+        (to == own || Some(to) == gateway)
+            .then(|| frame.get(ETHERNET..))
+            .flatten()
     }
 }
 
@@ -144,24 +177,38 @@ impl ProbeSocket {
 fn mac_of(device: u32) -> io::Result<Option<MacAddr>> {
     let mut addresses = nix::ifaddrs::getifaddrs()?.filter_map(|address| address.address);
     let found = addresses.find_map(|address| {
-        address.as_link_addr().filter(|address| address.ifindex() == device as usize).copied()
+        address
+            .as_link_addr()
+            .filter(|address| address.ifindex() == device as usize)
+            .copied()
     });
     let found = found.ok_or_else(|| io::Error::other("the interface no longer exists"))?;
-    Ok(found.addr().filter(|_| found.hatype() == libc::ARPHRD_ETHER).map(MacAddr))
+    Ok(found
+        .addr()
+        .filter(|_| found.hatype() == libc::ARPHRD_ETHER)
+        .map(MacAddr))
 }
 
 /// Sends a packet with the same encapsulation as IPVS: RFC 2003, RFC 2784, or version 0 of GUE
 /// (draft-ietf-intarea-gue).
 fn send_encapsulated(packet: &[u8], server: IpAddr, tunnel: Tunnel) -> io::Result<()> {
-    let inner = if is_ipv4(packet) { libc::IPPROTO_IPIP } else { libc::IPPROTO_IPV6 };
+    let inner = if is_ipv4(packet) {
+        libc::IPPROTO_IPIP
+    } else {
+        libc::IPPROTO_IPV6
+    };
     match tunnel {
         Tunnel::Ipip => send_raw(packet, server, inner),
-        Tunnel::Gre => {
-            send_raw(&[&[0, 0], &segment::ethertype(packet), packet].concat(), server, libc::IPPROTO_GRE)
-        }
+        Tunnel::Gre => send_raw(
+            &[&[0, 0], &segment::ethertype(packet), packet].concat(),
+            server,
+            libc::IPPROTO_GRE,
+        ),
         Tunnel::Gue { port } => {
             let socket = socket_for(server)?;
-            socket.send_to(&[&[0, inner as u8, 0, 0], packet].concat(), (server, port)).map(drop)
+            socket
+                .send_to(&[&[0, inner as u8, 0, 0], packet].concat(), (server, port))
+                .map(drop)
         }
     }
 }
@@ -169,10 +216,16 @@ fn send_encapsulated(packet: &[u8], server: IpAddr, tunnel: Tunnel) -> io::Resul
 /// Sends `bytes` as the payload of an IP packet with the given protocol. With `IPPROTO_RAW`, `bytes` includes the IP
 /// header.
 fn send_raw(bytes: &[u8], to: IpAddr, protocol: i32) -> io::Result<()> {
-    let domain = if to.is_ipv4() { Domain::IPV4 } else { Domain::IPV6 };
+    let domain = if to.is_ipv4() {
+        Domain::IPV4
+    } else {
+        Domain::IPV6
+    };
     let socket = Socket::new(domain, Type::RAW, Some(Protocol::from(protocol)))?;
     socket.set_nonblocking(true)?;
-    socket.send_to(bytes, &SocketAddr::new(to, 0).into()).map(drop)
+    socket
+        .send_to(bytes, &SocketAddr::new(to, 0).into())
+        .map(drop)
 }
 
 #[cfg(test)]

@@ -23,5 +23,7 @@ pub fn initial_state(config: &ClusterConfig, host: &Host, secrets: &Secrets) -> 
 fn memory_kib() -> u64 {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    total.and_then(|total| total.trim().strip_suffix(" kB")?.parse().ok()).unwrap_or(0)
+    total
+        .and_then(|total| total.trim().strip_suffix(" kB")?.parse().ok())
+        .unwrap_or(0)
 }

@@ -56,7 +56,11 @@ impl Table {
             true => State::Off,
             false => State::On(Box::new(Engine::start(run_dir, wanted)?)),
         };
-        Ok(Table { run_dir: run_dir.into(), warnings: warnings.clone(), state: Arc::new(Mutex::new(state)) })
+        Ok(Table {
+            run_dir: run_dir.into(),
+            warnings: warnings.clone(),
+            state: Arc::new(Mutex::new(state)),
+        })
     }
 
     /// Reconciles the table with `wanted`. Must be called repeatedly, because servers that are no longer wanted are
@@ -66,14 +70,17 @@ impl Table {
         let followed = match &mut *state {
             State::ShutDown => return,
             State::Off if wanted.services.is_empty() => return,
-            State::Off => {
-                Engine::start(&self.run_dir, wanted).map(|engine| *state = State::On(Box::new(engine)))
-            }
+            State::Off => Engine::start(&self.run_dir, wanted)
+                .map(|engine| *state = State::On(Box::new(engine))),
             State::On(engine) => engine.reconcile(wanted).map(|changes| {
-                changes.iter().for_each(|change| tracing::info!("IPVS: {change}"));
+                changes
+                    .iter()
+                    .for_each(|change| tracing::info!("IPVS: {change}"));
             }),
         };
-        let fault = followed.err().map(|error| LocalFault::IpvsUpdateFailed { error: error.to_string() });
+        let fault = followed.err().map(|error| LocalFault::IpvsUpdateFailed {
+            error: error.to_string(),
+        });
         self.warnings.set(&codes::IPVS_UPDATE_FAILED, fault);
         if let State::On(engine) = &mut *state {
             self.synchronise(engine, wanted);
@@ -83,10 +90,20 @@ impl Table {
 
     /// Sets the idle connection timeouts. Services do not depend on them, so errors are only reported.
     fn apply_timeouts(&self, engine: &mut Engine, wanted: &DesiredState) {
-        let Engine { ipvs, managed, shared } = engine;
-        let done = managed.timeouts.reconcile(ipvs, wanted.general.timeouts.as_ref(), *shared);
-        done.iter().flatten().for_each(|what| tracing::info!("IPVS: {what}"));
-        let fault = done.err().map(|error| LocalFault::IpvsTimeoutsNotSet { error: error.to_string() });
+        let Engine {
+            ipvs,
+            managed,
+            shared,
+        } = engine;
+        let done = managed
+            .timeouts
+            .reconcile(ipvs, wanted.general.timeouts.as_ref(), *shared);
+        done.iter()
+            .flatten()
+            .for_each(|what| tracing::info!("IPVS: {what}"));
+        let fault = done.err().map(|error| LocalFault::IpvsTimeoutsNotSet {
+            error: error.to_string(),
+        });
         self.warnings.set(&codes::IPVS_TIMEOUTS_NOT_SET, fault);
     }
 
@@ -94,15 +111,22 @@ impl Table {
     /// and the setup is retried later.
     fn synchronise(&self, engine: &mut Engine, wanted: &DesiredState) {
         let sync = wanted.general.sync.as_ref();
-        let done = engine.managed.synchronisation.reconcile(&mut engine.ipvs, sync);
-        done.iter().flatten().for_each(|what| tracing::info!("IPVS: {what}"));
+        let done = engine
+            .managed
+            .synchronisation
+            .reconcile(&mut engine.ipvs, sync);
+        done.iter()
+            .flatten()
+            .for_each(|what| tracing::info!("IPVS: {what}"));
         if let (Ok([_, ..]), Some(ConnectionSync { interface, .. })) = (done.as_deref(), sync) {
             tracing::warn!(
-                "IPVS connection synchronisation on {interface} is not authenticated: any machine on that network can \
-                 misdirect clients"
+                "IPVS connection synchronisation on {interface} is not authenticated: any machine \
+                 on that network can misdirect clients"
             );
         }
-        let fault = done.err().map(|error| LocalFault::IpvsSyncFailed { error: error.to_string() });
+        let fault = done.err().map(|error| LocalFault::IpvsSyncFailed {
+            error: error.to_string(),
+        });
         self.warnings.set(&codes::IPVS_SYNC_FAILED, fault);
     }
 
@@ -119,11 +143,16 @@ impl Table {
 
     /// Returns the established connections and the traffic in both directions for each real server of these services.
     pub fn connections(&self, of: &[VirtualService]) -> Result<Vec<ServerUsage>> {
-        let State::On(engine) = &mut *self.state.lock() else { return Ok(Vec::new()) };
+        let State::On(engine) = &mut *self.state.lock() else {
+            return Ok(Vec::new());
+        };
         let table = engine.ipvs.table().map_err(Failure::failed)?;
         let mut all = Vec::new();
         for wanted in of {
-            let Some(present) = table.iter().find(|present| present.service.key == wanted.entry.key) else {
+            let Some(present) = table
+                .iter()
+                .find(|present| present.service.key == wanted.entry.key)
+            else {
                 continue;
             };
             let servers = present.service.destinations.iter().zip(&present.usage);
@@ -196,18 +225,28 @@ pub struct GlobalSettings {
 
 impl From<&ClusterConfig> for GlobalSettings {
     fn from(config: &ClusterConfig) -> Self {
-        GlobalSettings { sync: config.sync.clone(), timeouts: config.ipvs_timeouts }
+        GlobalSettings {
+            sync: config.sync.clone(),
+            timeouts: config.ipvs_timeouts,
+        }
     }
 }
 
 impl DesiredState {
     /// Creates the desired state, looking up the interfaces that the services need.
     pub async fn new(services: Vec<VirtualService>, general: GlobalSettings) -> Result<Self> {
-        let translated = services.iter().flat_map(|service| &service.entry.destinations);
+        let translated = services
+            .iter()
+            .flat_map(|service| &service.entry.destinations);
         let translated = translated.filter(|server| server.method == Method::Masquerade);
         let devices =
-            route_lookup::egress_interfaces(translated.map(|server| server.address).collect()).await?;
-        Ok(DesiredState { services, devices, general })
+            route_lookup::egress_interfaces(translated.map(|server| server.address).collect())
+                .await?;
+        Ok(DesiredState {
+            services,
+            devices,
+            general,
+        })
     }
 }
 
@@ -247,7 +286,11 @@ impl Engine {
     fn start(run_dir: &Path, wanted: &DesiredState) -> Result<Self> {
         let ipvs = Ipvs::open().map_err(Failure::failed)?;
         create_directory(&directory(run_dir))?;
-        let mut engine = Engine { ipvs, managed: open(run_dir)?, shared: false };
+        let mut engine = Engine {
+            ipvs,
+            managed: open(run_dir)?,
+            shared: false,
+        };
         let new = engine.managed.own.value.is_empty();
         match engine.reconcile(wanted) {
             Ok(_) => Ok(engine),
@@ -266,7 +309,9 @@ impl Engine {
     fn reconcile(&mut self, wanted: &DesiredState) -> Result<Vec<Change>> {
         let mut present = self.ipvs.table().map_err(Failure::failed)?;
         let all = present.iter().map(|present| present.service.key);
-        let foreign: Vec<_> = all.filter(|key| !self.managed.own.value.contains(key)).collect();
+        let foreign: Vec<_> = all
+            .filter(|key| !self.managed.own.value.contains(key))
+            .collect();
         self.shared = !foreign.is_empty();
         let hidden = shadowed_services(foreign.into_iter(), &wanted.services);
         if !hidden.is_empty() {
@@ -274,8 +319,12 @@ impl Engine {
         }
         let (mut services, mut stranded) = (Vec::new(), false);
         for service in &wanted.services {
-            let present = present.iter_mut().find(|present| present.service.key == service.entry.key);
-            stranded |= present.as_ref().is_some_and(|present| service.has_stranded_clients(present));
+            let present = present
+                .iter_mut()
+                .find(|present| present.service.key == service.entry.key);
+            stranded |= present
+                .as_ref()
+                .is_some_and(|present| service.has_stranded_clients(present));
             services.push(service.next_entry(present));
         }
         let changes = difference(&present, &services, &self.managed.own.value)
@@ -301,12 +350,18 @@ impl Engine {
         let settings = self.managed.sysctls.paths();
         // Run all steps even if one of them fails, for example because the disk is full.
         let removed = self.ipvs.remove(own).map_err(Failure::failed);
-        let saved = if removed.is_ok() { self.managed.own.save() } else { Ok(()) };
+        let saved = if removed.is_ok() {
+            self.managed.own.save()
+        } else {
+            Ok(())
+        };
         let synchronisation = self.managed.synchronisation.stop(&mut self.ipvs);
         let timeouts = self.managed.timeouts.restore(&mut self.ipvs);
         self.managed.sysctls.restore()?;
-        let mut descriptions: Vec<String> =
-            removed?.iter().map(|key| format!("IPVS virtual service {key}")).collect();
+        let mut descriptions: Vec<String> = removed?
+            .iter()
+            .map(|key| format!("IPVS virtual service {key}"))
+            .collect();
         saved?;
         if !synchronisation?.is_empty() {
             descriptions.push("the IPVS sync daemon".into());
@@ -314,7 +369,11 @@ impl Engine {
         if timeouts?.is_some() {
             descriptions.push("the change to the IPVS timeouts".into());
         }
-        descriptions.extend(settings.iter().map(|path| format!("the change to {}", path.replace('/', "."))));
+        descriptions.extend(
+            settings
+                .iter()
+                .map(|path| format!("the change to {}", path.replace('/', "."))),
+        );
         Ok(descriptions)
     }
 }
@@ -322,22 +381,45 @@ impl Engine {
 /// Removes everything left by a previous agent, and returns a description of each item.
 pub fn clean(run_dir: &Path) -> Result<Vec<String>> {
     let managed = open(run_dir)?;
-    let ManagedState { own, sysctls, synchronisation, timeouts } = &managed;
+    let ManagedState {
+        own,
+        sysctls,
+        synchronisation,
+        timeouts,
+    } = &managed;
     let nothing = own.value.is_empty() && sysctls.paths().is_empty();
     if nothing && synchronisation.is_off() && timeouts.is_unchanged() {
         return Ok(Vec::new());
     }
-    Engine { ipvs: Ipvs::open().map_err(Failure::failed)?, managed, shared: false }.remove()
+    Engine {
+        ipvs: Ipvs::open().map_err(Failure::failed)?,
+        managed,
+        shared: false,
+    }
+    .remove()
 }
 
 /// Returns other software's virtual services that ours would shadow, because the kernel matches firewall marks first.
-fn shadowed_services(others: impl Iterator<Item = table::Key>, wanted: &[VirtualService]) -> Vec<table::Key> {
+fn shadowed_services(
+    others: impl Iterator<Item = table::Key>,
+    wanted: &[VirtualService],
+) -> Vec<table::Key> {
     let is_hidden = |other: &table::Key| {
-        let table::Key::Address { address, protocol, port } = *other else { return false };
-        wanted.iter().flat_map(|service| &service.marked).any(|marked| {
-            let in_range = (marked.ports.first..=marked.ports.last).contains(&port);
-            marked.address == address && marked.protocol == protocol && in_range
-        })
+        let table::Key::Address {
+            address,
+            protocol,
+            port,
+        } = *other
+        else {
+            return false;
+        };
+        wanted
+            .iter()
+            .flat_map(|service| &service.marked)
+            .any(|marked| {
+                let in_range = (marked.ports.first..=marked.ports.last).contains(&port);
+                marked.address == address && marked.protocol == protocol && in_range
+            })
     };
     others.filter(is_hidden).collect()
 }
@@ -345,8 +427,9 @@ fn shadowed_services(others: impl Iterator<Item = table::Key>, wanted: &[Virtual
 fn conflict_error(ForeignServices(keys): &ForeignServices) -> Failure {
     let line = |key| {
         format!(
-            "IPVS virtual service {key} already exists and was not created by onemac; remove it with `ipvsadm -D {key}` \
-             and stop whatever creates it (keepalived, ldirectord or ipvsadm.service)"
+            "IPVS virtual service {key} already exists and was not created by onemac; remove it \
+             with `ipvsadm -D {key}` and stop whatever creates it (keepalived, ldirectord or \
+             ipvsadm.service)"
         )
     };
     Failure::failed(keys.iter().map(line).collect::<Vec<_>>().join("\n"))
@@ -356,7 +439,14 @@ fn conflict_error(ForeignServices(keys): &ForeignServices) -> Failure {
 const REFRESH_S: u32 = 10;
 
 /// Returns the IPVS sysctls. `stranded` is true if persistence is keeping clients on an unhealthy or removed server.
-fn settings(DesiredState { services, devices, general }: &DesiredState, stranded: bool) -> Vec<Sysctl> {
+fn settings(
+    DesiredState {
+        services,
+        devices,
+        general,
+    }: &DesiredState,
+    stranded: bool,
+) -> Vec<Sysctl> {
     let setting = |name: &str, value, reason| Sysctl {
         path: format!("net/ipv4/vs/{name}"),
         value,
@@ -371,20 +461,39 @@ fn settings(DesiredState { services, devices, general }: &DesiredState, stranded
         reason,
     };
     let persistent = "moves persistent clients off a server that is unhealthy or has been removed";
-    let removed = "closes connections to a removed server instead of silently dropping their packets";
-    let mut table = vec![setting("expire_quiescent_template", stranded.into(), persistent)];
+    let removed =
+        "closes connections to a removed server instead of silently dropping their packets";
+    let mut table = vec![setting(
+        "expire_quiescent_template",
+        stranded.into(),
+        persistent,
+    )];
     table.push(setting("expire_nodest_conn", 1, removed));
     if services.iter().any(VirtualService::is_hashed) {
-        let goes_on = "lets this director continue a connection that another one started; the hash selects the same server";
+        let goes_on = "lets this director continue a connection that another one started; the \
+                       hash selects the same server";
         table.push(setting("sloppy_tcp", 1, goes_on));
     }
     if general.sync.is_some() {
-        let both = "lets every director forward traffic while it also receives the others' connections";
-        let again = "resends connections periodically so that they do not expire on the other directors";
-        table.extend([setting("backup_only", 0, both), setting("sync_refresh_period", REFRESH_S, again)]);
+        let both =
+            "lets every director forward traffic while it also receives the others' connections";
+        let again =
+            "resends connections periodically so that they do not expire on the other directors";
+        table.extend([
+            setting("backup_only", 0, both),
+            setting("sync_refresh_period", REFRESH_S, again),
+        ]);
     }
-    let has = |ipv6: bool| services.iter().any(|service| service.entry.key.is_ipv6() == ipv6);
-    table.extend(forwarding(devices.iter().map(String::as_str), has(false), has(true)));
+    let has = |ipv6: bool| {
+        services
+            .iter()
+            .any(|service| service.entry.key.is_ipv6() == ipv6)
+    };
+    table.extend(forwarding(
+        devices.iter().map(String::as_str),
+        has(false),
+        has(true),
+    ));
     table
 }
 
@@ -397,9 +506,9 @@ mod tests {
     #[test]
     fn converts_config_to_ipvsadm_commands() {
         let wanted = from_config(&example::config(
-            "ports: [80], vips: [192.0.2.25], backends: { method: nat, engine: ipvs, scheduler: mh, flags: [mh-port], \
-             persistence: 300s, netmask: 255.255.255.0, \
-             servers: [{ address: 10.0.0.1, port: 8080, weight: 2, u_threshold: 9 }, { address: local }] }",
+            "ports: [80], vips: [192.0.2.25], backends: { method: nat, engine: ipvs, scheduler: \
+             mh, flags: [mh-port], persistence: 300s, netmask: 255.255.255.0, servers: [{ \
+             address: 10.0.0.1, port: 8080, weight: 2, u_threshold: 9 }, { address: local }] }",
         ));
         assert_eq!(
             commands(&wanted),
@@ -409,14 +518,24 @@ mod tests {
                 "ipvsadm -a -t 192.0.2.25:80 -r 127.0.0.1:80 -g -w 1",
             ]
         );
-        let wanted = DesiredState { services: wanted, ..DesiredState::default() };
-        assert!(settings(&wanted, false).iter().any(|setting| setting.path.ends_with("sloppy_tcp")));
+        let wanted = DesiredState {
+            services: wanted,
+            ..DesiredState::default()
+        };
+        assert!(
+            settings(&wanted, false)
+                .iter()
+                .any(|setting| setting.path.ends_with("sloppy_tcp"))
+        );
     }
 
     #[test]
     fn detects_services_shadowed_by_fwmark() {
-        let backends = "{ method: direct, engine: ipvs, fwmark: 7, servers: [{ address: 192.0.2.21 }] }";
-        let wanted = from_config(&example::config(&format!("ports: [80, 8000-8010], backends: {backends}")));
+        let backends =
+            "{ method: direct, engine: ipvs, fwmark: 7, servers: [{ address: 192.0.2.21 }] }";
+        let wanted = from_config(&example::config(&format!(
+            "ports: [80, 8000-8010], backends: {backends}"
+        )));
         let at = |address: &str, protocol, port| table::Key::Address {
             address: address.parse().unwrap(),
             protocol,
@@ -428,7 +547,10 @@ mod tests {
             at("192.0.2.25", table::Protocol::Udp, 8005),
             at("192.0.2.25", table::Protocol::Tcp, 8011),
             at("192.0.2.26", table::Protocol::Tcp, 80),
-            table::Key::Mark { mark: 8, ipv6: false },
+            table::Key::Mark {
+                mark: 8,
+                ipv6: false,
+            },
         ];
         assert_eq!(shadowed_services(others.into_iter(), &wanted), [ours]);
     }
@@ -436,7 +558,11 @@ mod tests {
     #[test]
     fn full_map_warning_has_hysteresis() {
         let state = Arc::new(Mutex::new(State::Off));
-        let table = Table { run_dir: PathBuf::new(), warnings: Warnings::default(), state };
+        let table = Table {
+            run_dir: PathBuf::new(),
+            warnings: Warnings::default(),
+            state,
+        };
         let warned = [79, 80, 75, 69].map(|full_percent| {
             table.warn_of_full_maps(full_percent);
             table.warnings.list().len()

@@ -58,10 +58,21 @@ pub struct WatchedServers {
 
 impl ServerReachability {
     /// Updates the state from the neighbour table as read at `now`. `device` is the index of the service interface.
-    fn update(&mut self, now: Time, table: &[Neighbour], device: Option<u32>, watched: &WatchedServers) {
+    fn update(
+        &mut self,
+        now: Time,
+        table: &[Neighbour],
+        device: Option<u32>,
+        watched: &WatchedServers,
+    ) {
         self.silent.retain(|address| watched.all.contains(address));
         for address in &watched.all {
-            let entries = || table.iter().filter(|one| one.address == *address).map(|one| &one.entry);
+            let entries = || {
+                table
+                    .iter()
+                    .filter(|one| one.address == *address)
+                    .map(|one| &one.entry)
+            };
             let is_heard = entries().any(|entry| matches!(entry, Entry::Known { fresh: true, .. }));
             let has_failed = entries().any(|entry| matches!(entry, Entry::Failed));
             // A stale entry on another interface, such as the gateway interface, is irrelevant here.
@@ -83,10 +94,13 @@ impl ServerReachability {
                 }
             }
         }
-        self.known.retain(|address, _| watched.direct.contains(address));
-        self.responding.retain(|address| watched.direct.contains(address) && !self.silent.contains(address));
-        for one in
-            table.iter().filter(|one| Some(one.device) == device && watched.direct.contains(&one.address))
+        self.known
+            .retain(|address, _| watched.direct.contains(address));
+        self.responding
+            .retain(|address| watched.direct.contains(address) && !self.silent.contains(address));
+        for one in table
+            .iter()
+            .filter(|one| Some(one.device) == device && watched.direct.contains(&one.address))
         {
             if let Entry::Known { mac, .. } = one.entry {
                 self.known.insert(one.address, mac);
@@ -104,7 +118,10 @@ impl NeighbourMonitor {
             known,
             ..ServerReachability::default()
         };
-        Ok(NeighbourMonitor { handle: rtnl::connect()?, reachability })
+        Ok(NeighbourMonitor {
+            handle: rtnl::connect()?,
+            reachability,
+        })
     }
 
     /// Reads the neighbour table and triggers resolution for servers whose entries are stale.
@@ -120,11 +137,17 @@ impl NeighbourMonitor {
         self.reachability.update(now, &table, device, watched);
         // The kernel considers a machine reachable for about 30 seconds, so force a probe of unhealthy ones.
         let believed = |one: &&Neighbour| matches!(one.entry, Entry::Known { believed: true, .. });
-        for one in table.iter().filter(believed).filter(|one| watched.unhealthy.contains(&one.address)) {
+        for one in table
+            .iter()
+            .filter(believed)
+            .filter(|one| watched.unhealthy.contains(&one.address))
+        {
             verify(&self.handle, one).await;
         }
         let is_fresh = |server: &IpAddr| {
-            let mut entries = table.iter().filter(|one| Some(one.device) == device && one.address == *server);
+            let mut entries = table
+                .iter()
+                .filter(|one| Some(one.device) == device && one.address == *server);
             entries.any(|one| matches!(one.entry, Entry::Known { fresh: true, .. }))
         };
         let stale = watched.direct.iter().filter(|server| !is_fresh(server));
@@ -144,7 +167,10 @@ impl NeighbourMonitor {
         let mut devices = BTreeMap::new();
         for server in servers {
             let way = lookup_route(&self.handle, server).await;
-            devices.extend(way.filter(|way| way.device != own).map(|way| (server, way.device)));
+            devices.extend(
+                way.filter(|way| way.device != own)
+                    .map(|way| (server, way.device)),
+            );
         }
         devices
     }
@@ -175,13 +201,23 @@ enum Entry {
 }
 
 async fn table(handle: &Handle) -> Result<Vec<Neighbour>> {
-    let all = handle.neighbours().get().execute().try_filter_map(|one| std::future::ready(Ok(read(&one))));
-    all.try_collect().await.map_err(cannot!("read the kernel's neighbour table"))
+    let all = handle
+        .neighbours()
+        .get()
+        .execute()
+        .try_filter_map(|one| std::future::ready(Ok(read(&one))));
+    all.try_collect()
+        .await
+        .map_err(cannot!("read the kernel's neighbour table"))
 }
 
 /// Makes the kernel probe a machine that it currently considers reachable.
 async fn verify(handle: &Handle, one: &Neighbour) {
-    let request = handle.neighbours().add(one.device, one.address).replace().state(NeighbourState::Probe);
+    let request = handle
+        .neighbours()
+        .add(one.device, one.address)
+        .replace()
+        .state(NeighbourState::Probe);
     // Ignore errors, because the entry may have been removed.
     let _ = request.execute().await;
 }
@@ -193,7 +229,13 @@ fn read(neighbour: &NeighbourMessage) -> Option<Neighbour> {
         NeighbourAddress::Inet6(v6) => v6.into(),
         _ => return None,
     };
-    let known = |fresh, believed| Some(Entry::Known { mac: rtnl::mac(neighbour)?, fresh, believed });
+    let known = |fresh, believed| {
+        Some(Entry::Known {
+            mac: rtnl::mac(neighbour)?,
+            fresh,
+            believed,
+        })
+    };
     let entry = match neighbour.header.state {
         Reachable => known(true, true)?,
         Permanent | Noarp => known(true, false)?,
@@ -202,7 +244,11 @@ fn read(neighbour: &NeighbourMessage) -> Option<Neighbour> {
         Failed => Entry::Failed,
         _ => return None,
     };
-    Some(Neighbour { device: neighbour.header.ifindex, address, entry })
+    Some(Neighbour {
+        device: neighbour.header.ifindex,
+        address,
+        entry,
+    })
 }
 
 /// Sends a datagram to a server, which makes the kernel resolve its MAC address or confirm a stale one.
@@ -223,24 +269,34 @@ pub async fn validate_direct_servers(config: &ClusterConfig, device: &str) -> Re
     }
     let handle = rtnl::connect()?;
     // A missing interface is reported elsewhere.
-    let Ok(index) = if_nametoindex(device) else { return Ok(Neighbours::new()) };
+    let Ok(index) = if_nametoindex(device) else {
+        return Ok(Neighbours::new());
+    };
     let own = if_nametoindex("lo").ok();
     for server in &direct {
         let why = match lookup_route(&handle, *server).await {
-            Some(Route { device, by_gateway: false }) if device == index => {
+            Some(Route {
+                device,
+                by_gateway: false,
+            }) if device == index => {
                 trigger_resolution(*server);
                 continue;
             }
             // The server is this host.
-            Some(Route { device, .. }) if Some(device) == own && config.is_host(*server) => continue,
-            Some(Route { by_gateway: true, .. }) => "behind a router",
+            Some(Route { device, .. }) if Some(device) == own && config.is_host(*server) => {
+                continue;
+            }
+            Some(Route {
+                by_gateway: true, ..
+            }) => "behind a router",
             Some(_) => "on another interface's network",
             None => "unreachable (no route)",
         };
         // This is not a configuration error, because an address or route may appear shortly, for example during boot.
         return Err(failed!(
-            "real server {server} is {why}, but method `direct` can only reach servers on the same segment as {device}; \
-             give {device} an address in the server's subnet, or use method `nat`"
+            "real server {server} is {why}, but method `direct` can only reach servers on the \
+             same segment as {device}; give {device} an address in the server's subnet, or use \
+             method `nat`"
         ));
     }
     let mac = |one: Neighbour| match one.entry {
@@ -254,7 +310,10 @@ pub async fn validate_direct_servers(config: &ClusterConfig, device: &str) -> Re
 
 /// Returns the addresses of all servers that use this forwarding method, including sorry servers.
 pub fn servers(config: &ClusterConfig, method: Method) -> impl Iterator<Item = IpAddr> {
-    let backends = config.services.iter().filter_map(|service| service.backends.as_ref());
+    let backends = config
+        .services
+        .iter()
+        .filter_map(|service| service.backends.as_ref());
     let of_method = backends.filter(move |backends| backends.method == method);
     of_method.flat_map(pool::addresses).filter_map(pool::ip)
 }
@@ -267,24 +326,65 @@ mod tests {
     #[test]
     fn detects_unresponsive_neighbour() {
         let address: IpAddr = [10, 77, 0, 151].into();
-        let watched = WatchedServers { all: [address].into(), ..WatchedServers::default() };
+        let watched = WatchedServers {
+            all: [address].into(),
+            ..WatchedServers::default()
+        };
         let mut heard = ServerReachability::default();
         let mut look = |seconds, entry: Option<Entry>| {
-            let table: Vec<_> =
-                entry.into_iter().map(|entry| Neighbour { device: 3, address, entry }).collect();
-            heard.update(Time::default() + Duration::from_secs(seconds), &table, Some(2), &watched);
+            let table: Vec<_> = entry
+                .into_iter()
+                .map(|entry| Neighbour {
+                    device: 3,
+                    address,
+                    entry,
+                })
+                .collect();
+            heard.update(
+                Time::default() + Duration::from_secs(seconds),
+                &table,
+                Some(2),
+                &watched,
+            );
             !heard.silent.is_empty()
         };
-        let known = || Some(Entry::Known { mac: MacAddr([2, 0, 0, 0, 0, 1]), fresh: false, believed: false });
+        let known = || {
+            Some(Entry::Known {
+                mac: MacAddr([2, 0, 0, 0, 0, 1]),
+                fresh: false,
+                believed: false,
+            })
+        };
         assert_eq!(
-            [look(0, Some(Entry::Incomplete)), look(1, Some(Entry::Incomplete)), look(2, known())],
+            [
+                look(0, Some(Entry::Incomplete)),
+                look(1, Some(Entry::Incomplete)),
+                look(2, known())
+            ],
             [false; 3]
         );
         assert_eq!(
-            [look(3, Some(Entry::Incomplete)), look(4, None), look(5, Some(Entry::Incomplete))],
+            [
+                look(3, Some(Entry::Incomplete)),
+                look(4, None),
+                look(5, Some(Entry::Incomplete))
+            ],
             [false; 3]
         );
-        assert_eq!([look(6, Some(Entry::Incomplete)), look(7, Some(Entry::Incomplete))], [false, true]);
-        assert_eq!([look(8, None), look(9, known()), look(10, Some(Entry::Failed))], [true, false, true]);
+        assert_eq!(
+            [
+                look(6, Some(Entry::Incomplete)),
+                look(7, Some(Entry::Incomplete))
+            ],
+            [false, true]
+        );
+        assert_eq!(
+            [
+                look(8, None),
+                look(9, known()),
+                look(10, Some(Entry::Failed))
+            ],
+            [true, false, true]
+        );
     }
 }

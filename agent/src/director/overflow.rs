@@ -31,12 +31,19 @@ impl OverflowReader {
                 .inspect_err(|error| tracing::debug!("cannot read the overflow counters: {error}"))
                 .ok();
         }
-        let direct = || forwards.iter().filter(|forward| forward.method == Forwarding::Direct);
+        let direct = || {
+            forwards
+                .iter()
+                .filter(|forward| forward.method == Forwarding::Direct)
+        };
         if self.running.is_none() && now >= self.due && direct().next().is_some() {
             let direct: Vec<Forward> = direct().cloned().collect();
             self.running = Some(tokio::task::spawn_blocking(move || {
                 let before = clock::thread_cpu_time();
-                (read(&direct), clock::thread_cpu_time().saturating_sub(before))
+                (
+                    read(&direct),
+                    clock::thread_cpu_time().saturating_sub(before),
+                )
             }));
         }
         None
@@ -45,5 +52,8 @@ impl OverflowReader {
 
 fn read(forwards: &[Forward]) -> Result<u64, Error> {
     let traffic = crate::config::instance::open_netfilter()?.server_traffic(forwards)?;
-    Ok(traffic.iter().map(|(_, _, traffic)| traffic.overflowed).sum())
+    Ok(traffic
+        .iter()
+        .map(|(_, _, traffic)| traffic.overflowed)
+        .sum())
 }

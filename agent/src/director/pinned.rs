@@ -26,16 +26,25 @@ impl Slots<'_> {
     fn maps_elsewhere(&self, service: &Service, (client, port): Endpoint, server: u32) -> bool {
         let port = Some(port).filter(|_| !service.ports.is_empty());
         self.for_service(service).any(|forward| {
-            let slots = if client.is_ipv4() { &forward.slots4 } else { &forward.slots6 };
+            let slots = if client.is_ipv4() {
+                &forward.slots4
+            } else {
+                &forward.slots6
+            };
             // The rules use a different hash seed for selecting servers than for slices.
             let slot = forward.by.slice_of(client, port, FORWARD_SLOTS, !self.seed);
-            let found = slots.get(slot as usize).and_then(|place| forward.servers.get(usize::from(*place)));
+            let found = slots
+                .get(slot as usize)
+                .and_then(|place| forward.servers.get(usize::from(*place)));
             found.is_some_and(|found| found.id != server)
         })
     }
 
     fn for_service(&self, service: &Service) -> impl Iterator<Item = &Forward> {
-        self.forwards.iter().chain(self.coming).filter(|forward| forward.service == service.name)
+        self.forwards
+            .iter()
+            .chain(self.coming)
+            .filter(|forward| forward.service == service.name)
     }
 
     /// Returns whether the slots map a connection of this service to a server other than its current one.
@@ -60,8 +69,11 @@ pub fn connection_entry(kept: &ForwardedConnection) -> Entry {
 
 /// Returns the report entry for a persistent client.
 pub fn client_entry(kept: &PersistentClient) -> Entry {
-    let none: IpAddr =
-        if kept.client.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let none: IpAddr = if kept.client.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     ((kept.client, 0), (none, 0), kept.server)
 }
 
@@ -70,13 +82,22 @@ pub fn split_entries(
     report: &PinnedConnections,
     persistence: Option<Duration>,
 ) -> (Vec<ForwardedConnection>, Vec<PersistentClient>) {
-    let all =
-        report.connections.iter().map(|&(client, at, server)| ForwardedConnection { client, at, server });
+    let all = report
+        .connections
+        .iter()
+        .map(|&(client, at, server)| ForwardedConnection { client, at, server });
     let (clients, connections): (Vec<_>, Vec<_>) = all.partition(|kept| kept.client.1 == 0);
     let client = |kept: ForwardedConnection| {
-        Some(PersistentClient { client: kept.client.0, server: kept.server, left: persistence? })
+        Some(PersistentClient {
+            client: kept.client.0,
+            server: kept.server,
+            left: persistence?,
+        })
     };
-    (connections, clients.into_iter().filter_map(client).collect())
+    (
+        connections,
+        clients.into_iter().filter_map(client).collect(),
+    )
 }
 
 #[cfg(test)]
@@ -96,14 +117,21 @@ mod tests {
     /// All directors have the same slots, so they can derive the servers of the remaining connections themselves.
     #[test]
     fn pins_only_connections_that_differ_from_slots() {
-        let config =
-            example::forwarding("method: nat, servers: [{ address: 10.0.0.1 }, { address: 10.0.0.2 }]");
+        let config = example::forwarding(
+            "method: nat, servers: [{ address: 10.0.0.1 }, { address: 10.0.0.2 }]",
+        );
         let hosts = Hosts::new(&config, &config.hosts[0]);
         let forwards = forwards::initial(&config, &hosts, &Neighbours::new());
-        let slots = Slots { seed: 7, forwards: &forwards, coming: &forwards, changed: &BTreeSet::new() };
+        let slots = Slots {
+            seed: 7,
+            forwards: &forwards,
+            coming: &forwards,
+            changed: &BTreeSet::new(),
+        };
         let ids = forwards[0].servers.iter().map(|server| server.id);
-        let misdirected =
-            ids.filter(|id| slots.misdirects_connection(&config.services[0], &connection(4000, *id))).count();
+        let misdirected = ids
+            .filter(|id| slots.misdirects_connection(&config.services[0], &connection(4000, *id)))
+            .count();
         assert_eq!(misdirected, 1);
     }
 
@@ -119,22 +147,45 @@ mod tests {
         let coming = Vec::from_iter(forwards::projected(&[], &web, &servers));
         servers[1].healthy = false;
         let targets = pool::targets(backends, &servers);
-        let now =
-            Vec::from_iter(forwards::forward(&[], &web, &targets, &Hosts::default(), &Neighbours::new()));
-        let slots = Slots { seed: 7, forwards: &now, coming: &coming, changed: &BTreeSet::new() };
-        let reports = (0..100)
-            .filter(|port| slots.misdirects_connection(&web, &connection(*port, now[0].servers[0].id)));
+        let now = Vec::from_iter(forwards::forward(
+            &[],
+            &web,
+            &targets,
+            &Hosts::default(),
+            &Neighbours::new(),
+        ));
+        let slots = Slots {
+            seed: 7,
+            forwards: &now,
+            coming: &coming,
+            changed: &BTreeSet::new(),
+        };
+        let reports = (0..100).filter(|port| {
+            slots.misdirects_connection(&web, &connection(*port, now[0].servers[0].id))
+        });
         assert!((30..70).contains(&reports.count()));
     }
 
     #[test]
     fn clients_and_connections_round_trip() {
-        let client =
-            PersistentClient { client: [198, 51, 100, 7].into(), server: 5, left: Duration::from_secs(9) };
-        let connections = vec![connection_entry(&connection(4000, 1)), client_entry(&client)];
-        let report = PinnedConnections { service: "web".into(), connections };
+        let client = PersistentClient {
+            client: [198, 51, 100, 7].into(),
+            server: 5,
+            left: Duration::from_secs(9),
+        };
+        let connections = vec![
+            connection_entry(&connection(4000, 1)),
+            client_entry(&client),
+        ];
+        let report = PinnedConnections {
+            service: "web".into(),
+            connections,
+        };
         let (connections, clients) = split_entries(&report, Some(Duration::from_secs(9)));
-        assert_eq!((connections, clients), (vec![connection(4000, 1)], vec![client]));
+        assert_eq!(
+            (connections, clients),
+            (vec![connection(4000, 1)], vec![client])
+        );
         assert!(split_entries(&report, None).1.is_empty());
     }
 }

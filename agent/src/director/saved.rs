@@ -50,13 +50,25 @@ impl SavedState {
         former: BTreeSet<Key>,
         neighbours: &Neighbours,
     ) -> Self {
-        let neighbours = neighbours.iter().map(|(address, mac)| (*address, mac.0)).collect();
-        SavedState { boot: boot_id(), changes, unhealthy, former, neighbours, continued: false }
+        let neighbours = neighbours
+            .iter()
+            .map(|(address, mac)| (*address, mac.0))
+            .collect();
+        SavedState {
+            boot: boot_id(),
+            changes,
+            unhealthy,
+            former,
+            neighbours,
+            continued: false,
+        }
     }
 
     /// Reads the file. Returns the empty state if there is no readable file from the current boot.
     pub fn load(run_dir: &Path) -> Self {
-        files::read(&path(run_dir)).filter(|saved: &SavedState| saved.boot == boot_id()).unwrap_or_default()
+        files::read(&path(run_dir))
+            .filter(|saved: &SavedState| saved.boot == boot_id())
+            .unwrap_or_default()
     }
 
     pub fn store(&self, run_dir: &Path) {
@@ -70,12 +82,26 @@ impl SavedState {
     }
 
     pub fn previous_run(&self) -> PreviousRun {
-        let SavedState { changes, unhealthy, former, continued, .. } = self.clone();
-        PreviousRun { changes, unhealthy, former, continued }
+        let SavedState {
+            changes,
+            unhealthy,
+            former,
+            continued,
+            ..
+        } = self.clone();
+        PreviousRun {
+            changes,
+            unhealthy,
+            former,
+            continued,
+        }
     }
 
     pub fn neighbours(&self) -> Neighbours {
-        self.neighbours.iter().map(|(address, mac)| (*address, (*mac).into())).collect()
+        self.neighbours
+            .iter()
+            .map(|(address, mac)| (*address, (*mac).into()))
+            .collect()
     }
 
     /// Returns the servers of a service as last known to the previous agent.
@@ -89,12 +115,18 @@ impl SavedState {
 
     /// Returns the initial IPVS virtual services, built from the saved servers.
     pub fn virtual_services(&self, config: &ClusterConfig) -> Vec<VirtualService> {
-        let of = |service| virtual_services::for_service(&config.vips, service, &self.servers(service));
+        let of =
+            |service| virtual_services::for_service(&config.vips, service, &self.servers(service));
         config.services.iter().flat_map(of).collect()
     }
 
     /// Returns the initial forwarding rules, which match the previous agent's if nothing has changed since.
-    pub fn forwards(&self, config: &ClusterConfig, hosts: &Hosts, found: Neighbours) -> Vec<Forward> {
+    pub fn forwards(
+        &self,
+        config: &ClusterConfig,
+        hosts: &Hosts,
+        found: Neighbours,
+    ) -> Vec<Forward> {
         let mut neighbours = self.neighbours();
         neighbours.extend(found);
         let of = |service: &onemac_config::Service| {
@@ -121,11 +153,23 @@ mod tests {
     fn removed_server_stays_in_rules_after_restart() {
         let config = example::forwarding("method: direct, servers: [{ address: 192.0.2.21 }]");
         let former = [("web".to_owned(), "192.0.2.22".to_owned())].into();
-        let saved = SavedState::new(Changes::default(), BTreeSet::new(), former, &Neighbours::new());
+        let saved = SavedState::new(
+            Changes::default(),
+            BTreeSet::new(),
+            former,
+            &Neighbours::new(),
+        );
         let hosts = Hosts::new(&config, &config.hosts[0]);
         let forwards = saved.forwards(&config, &hosts, Neighbours::new());
-        let names: Vec<&str> = forwards[0].servers.iter().map(|server| server.name.as_str()).collect();
+        let names: Vec<&str> = forwards[0]
+            .servers
+            .iter()
+            .map(|server| server.name.as_str())
+            .collect();
         assert_eq!(names, ["192.0.2.21", "192.0.2.22"]);
-        assert!(forwards[0].slots4.iter().all(|slot| *slot == 0), "it gets nothing new");
+        assert!(
+            forwards[0].slots4.iter().all(|slot| *slot == 0),
+            "it gets nothing new"
+        );
     }
 }

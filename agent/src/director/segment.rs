@@ -77,7 +77,11 @@ pub fn frame(from: MacAddr, to: MacAddr, packet: &[u8]) -> Vec<u8> {
 
 /// Returns the EtherType for an IP packet.
 pub fn ethertype(packet: &[u8]) -> [u8; 2] {
-    if is_ipv4(packet) { [0x08, 0x00] } else { [0x86, 0xdd] }
+    if is_ipv4(packet) {
+        [0x08, 0x00]
+    } else {
+        [0x86, 0xdd]
+    }
 }
 
 pub fn is_ipv4(packet: &[u8]) -> bool {
@@ -100,13 +104,17 @@ pub fn parse_syn_ack(packet: &[u8]) -> Option<SynAck> {
         (ip.get_source().into(), ip.payload().to_vec())
     } else {
         let ip = Ipv6Packet::new(packet)?;
-        (ip.get_version() == 6 && ip.get_next_header() == IpNextHeaderProtocols::Tcp).then_some(())?;
+        (ip.get_version() == 6 && ip.get_next_header() == IpNextHeaderProtocols::Tcp)
+            .then_some(())?;
         (ip.get_source().into(), ip.payload().to_vec())
     };
     let tcp = TcpPacket::new(&segment)?;
     let accepts = TcpFlags::SYN | TcpFlags::ACK;
     (tcp.get_flags() & (accepts | TcpFlags::RST) == accepts).then_some(())?;
-    Some(SynAck { by: SocketAddr::new(from, tcp.get_source()), acknowledged: tcp.get_acknowledgement() })
+    Some(SynAck {
+        by: SocketAddr::new(from, tcp.get_source()),
+        acknowledged: tcp.get_acknowledgement(),
+    })
 }
 
 /// Returns a socket filter that passes only the packets that [`parse_syn_ack`] can use, since a director's interface carries a
@@ -118,7 +126,14 @@ pub fn syn_ack_filter() -> [SockFilter; 16] {
         let at = (libc::SKF_NET_OFF + at) as u32;
         SockFilter::new((libc::BPF_LD | libc::BPF_B | mode) as u16, 0, 0, at)
     };
-    let and = |value| SockFilter::new((libc::BPF_ALU | libc::BPF_AND | libc::BPF_K) as u16, 0, 0, value);
+    let and = |value| {
+        SockFilter::new(
+            (libc::BPF_ALU | libc::BPF_AND | libc::BPF_K) as u16,
+            0,
+            0,
+            value,
+        )
+    };
     let header_length = (libc::BPF_LDX | libc::BPF_B | libc::BPF_MSH) as u16;
     [
         load(libc::BPF_ABS, 0),
@@ -148,32 +163,80 @@ mod tests {
 
     #[test]
     fn parses_only_syn_ack_segments() {
-        for (from, to) in [("192.0.2.11:2000", "192.0.2.53:80"), ("[2001:db8::11]:2000", "[2001:db8::53]:80")]
-        {
+        for (from, to) in [
+            ("192.0.2.11:2000", "192.0.2.53:80"),
+            ("[2001:db8::11]:2000", "[2001:db8::53]:80"),
+        ] {
             let (from, to) = (from.parse().unwrap(), to.parse().unwrap());
-            let parsed = |flags| parse_syn_ack(&Segment { from, to, sequence: 7, flags }.packet().unwrap());
-            assert_eq!(parsed(TcpFlags::SYN | TcpFlags::ACK), Some(SynAck { by: from, acknowledged: 0 }));
+            let parsed = |flags| {
+                parse_syn_ack(
+                    &Segment {
+                        from,
+                        to,
+                        sequence: 7,
+                        flags,
+                    }
+                    .packet()
+                    .unwrap(),
+                )
+            };
+            assert_eq!(
+                parsed(TcpFlags::SYN | TcpFlags::ACK),
+                Some(SynAck {
+                    by: from,
+                    acknowledged: 0
+                })
+            );
             assert_eq!(parsed(TcpFlags::SYN), None);
             assert_eq!(parsed(TcpFlags::RST | TcpFlags::ACK), None);
-            let packet =
-                Segment { from, to, sequence: 7, flags: TcpFlags::SYN | TcpFlags::ACK }.packet().unwrap();
+            let packet = Segment {
+                from,
+                to,
+                sequence: 7,
+                flags: TcpFlags::SYN | TcpFlags::ACK,
+            }
+            .packet()
+            .unwrap();
             assert!((0..packet.len()).all(|cut| parse_syn_ack(&packet[..cut]).is_none()));
         }
-        let (from, to) = ("192.0.2.11:2000".parse().unwrap(), "[2001:db8::53]:80".parse().unwrap());
-        assert!(Segment { from, to, sequence: 7, flags: TcpFlags::SYN }.packet().is_none());
+        let (from, to) = (
+            "192.0.2.11:2000".parse().unwrap(),
+            "[2001:db8::53]:80".parse().unwrap(),
+        );
+        assert!(
+            Segment {
+                from,
+                to,
+                sequence: 7,
+                flags: TcpFlags::SYN
+            }
+            .packet()
+            .is_none()
+        );
     }
 
     #[test]
     fn corrupt_packets_do_not_panic() {
-        let ends = [("192.0.2.11:80", "192.0.2.53:2000"), ("[2001:db8::11]:80", "[2001:db8::53]:2000")];
+        let ends = [
+            ("192.0.2.11:80", "192.0.2.53:2000"),
+            ("[2001:db8::11]:80", "[2001:db8::53]:2000"),
+        ];
         let flags = TcpFlags::SYN | TcpFlags::ACK;
         let packet = |(from, to): (&str, &str)| {
-            let segment =
-                Segment { from: from.parse().unwrap(), to: to.parse().unwrap(), sequence: 7, flags };
+            let segment = Segment {
+                from: from.parse().unwrap(),
+                to: to.parse().unwrap(),
+                sequence: 7,
+                flags,
+            };
             segment.packet().unwrap()
         };
-        fuzz::fuzz_bytes("answers of real servers", &Samples::new(ends.map(packet)), |packet| {
-            let _ = parse_syn_ack(packet);
-        });
+        fuzz::fuzz_bytes(
+            "answers of real servers",
+            &Samples::new(ends.map(packet)),
+            |packet| {
+                let _ = parse_syn_ack(packet);
+            },
+        );
     }
 }

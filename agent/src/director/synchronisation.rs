@@ -37,7 +37,11 @@ pub struct Synchronisation(Persisted<OwnedState>);
 
 /// Returns the master and backup daemons. Every director runs both, because it both sends and receives connections.
 pub fn daemons(ConnectionSync { interface, id }: &ConnectionSync) -> [SyncDaemon; 2] {
-    let daemon = |role| SyncDaemon { role, interface: interface.clone(), id: *id };
+    let daemon = |role| SyncDaemon {
+        role,
+        interface: interface.clone(),
+        id: *id,
+    };
     [SyncRole::Master, SyncRole::Backup].map(daemon)
 }
 
@@ -52,31 +56,50 @@ impl Synchronisation {
     }
 
     /// Starts the wanted daemons and stops any others that this agent started. Returns a description of each action.
-    pub fn reconcile(&mut self, ipvs: &mut Ipvs, wanted: Option<&ConnectionSync>) -> Result<Vec<String>> {
+    pub fn reconcile(
+        &mut self,
+        ipvs: &mut Ipvs,
+        wanted: Option<&ConnectionSync>,
+    ) -> Result<Vec<String>> {
         let wanted_is = |(interface, id): &(String, u8)| {
             wanted.is_some_and(|wanted| wanted.interface == *interface && wanted.id == *id)
         };
         let mut actions = Vec::new();
         let index = wanted.and_then(|wanted| if_nametoindex(wanted.interface.as_str()).ok());
-        let is_made_anew = self.0.value.index.zip(index).is_some_and(|(then, now)| then != now);
-        if !self.is_off() && (is_made_anew || !self.0.value.daemons.as_ref().is_some_and(wanted_is)) {
+        let is_made_anew = self
+            .0
+            .value
+            .index
+            .zip(index)
+            .is_some_and(|(then, now)| then != now);
+        if !self.is_off() && (is_made_anew || !self.0.value.daemons.as_ref().is_some_and(wanted_is))
+        {
             actions = self.stop(ipvs)?;
         }
-        let Some(wanted) = wanted else { return Ok(actions) };
+        let Some(wanted) = wanted else {
+            return Ok(actions);
+        };
         let running = ipvs.sync_daemons().map_err(Failure::failed)?;
         let own = self.0.value.daemons.is_some();
-        let missing: Vec<SyncDaemon> = daemons(wanted).into_iter().filter(|d| !running.contains(d)).collect();
-        let foreign = running.iter().find(|daemon| !own || !daemons(wanted).contains(daemon));
+        let missing: Vec<SyncDaemon> = daemons(wanted)
+            .into_iter()
+            .filter(|d| !running.contains(d))
+            .collect();
+        let foreign = running
+            .iter()
+            .find(|daemon| !own || !daemons(wanted).contains(daemon));
         if let Some(daemon) = foreign {
             return Err(failed!(
-                "an IPVS sync daemon that onemac did not start is already running; stop it with `{}` and disable whatever \
-                 starts it (keepalived's `lvs_sync_daemon` or ipvsadm.service)",
+                "an IPVS sync daemon that onemac did not start is already running; stop it with \
+                 `{}` and disable whatever starts it (keepalived's `lvs_sync_daemon` or \
+                 ipvsadm.service)",
                 stop_command(daemon)
             ));
         }
         let index_is_known = self.0.value.index.is_some() || index.is_none();
         if !missing.is_empty() || !index_is_known {
-            (self.0.value.daemons, self.0.value.index) = (Some((wanted.interface.clone(), wanted.id)), index);
+            (self.0.value.daemons, self.0.value.index) =
+                (Some((wanted.interface.clone(), wanted.id)), index);
             self.0.save()?;
         }
         for daemon in &missing {
@@ -104,7 +127,10 @@ impl Synchronisation {
         let mut actions = Vec::new();
         if let Some((interface, id)) = self.0.value.daemons.take() {
             let running = ipvs.sync_daemons().map_err(Failure::failed)?;
-            for daemon in daemons(&ConnectionSync { interface, id }).iter().filter(|d| running.contains(d)) {
+            for daemon in daemons(&ConnectionSync { interface, id })
+                .iter()
+                .filter(|d| running.contains(d))
+            {
                 ipvs.stop_sync_daemon(daemon).map_err(Failure::failed)?;
                 actions.push(stop_command(daemon));
             }

@@ -27,9 +27,15 @@ pub struct ManagedTimeouts(Persisted<Option<Change>>);
 /// Converts the configured timeouts. A value of 0 leaves that timeout unchanged.
 pub fn from_config(of: &IpvsTimeouts) -> Timeouts {
     let seconds = |timeout: Option<Duration>| {
-        timeout.map_or(0, |timeout| u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX))
+        timeout.map_or(0, |timeout| {
+            u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX)
+        })
     };
-    Timeouts { tcp: seconds(of.tcp), tcp_fin: seconds(of.tcpfin), udp: seconds(of.udp) }
+    Timeouts {
+        tcp: seconds(of.tcp),
+        tcp_fin: seconds(of.tcpfin),
+        udp: seconds(of.udp),
+    }
 }
 
 impl ManagedTimeouts {
@@ -50,7 +56,9 @@ impl ManagedTimeouts {
         wanted: Option<&IpvsTimeouts>,
         shared: bool,
     ) -> Result<Option<String>> {
-        let Some(wanted) = wanted else { return self.restore(ipvs) };
+        let Some(wanted) = wanted else {
+            return self.restore(ipvs);
+        };
         let now = ipvs.timeouts().map_err(Failure::failed)?;
         let from = self.0.value.map_or(now, |change| change.from);
         let to = overlay(from, from_config(wanted));
@@ -59,7 +67,8 @@ impl ManagedTimeouts {
         }
         if shared {
             return Err(Failure::failed(
-                "IPVS timeouts apply to the whole host, and other programs have virtual services here (see `ipvsadm -Ln`)",
+                "IPVS timeouts apply to the whole host, and other programs have virtual services \
+                 here (see `ipvsadm -Ln`)",
             ));
         }
         self.0.value = Some(Change { from, to });
@@ -71,7 +80,9 @@ impl ManagedTimeouts {
     /// Restores the previous timeouts, unless other software has changed them in the meantime. Returns a description of
     /// the change, if any.
     pub fn restore(&mut self, ipvs: &mut Ipvs) -> Result<Option<String>> {
-        let Some(Change { from, to }) = self.0.value else { return Ok(None) };
+        let Some(Change { from, to }) = self.0.value else {
+            return Ok(None);
+        };
         let ours = ipvs.timeouts().map_err(Failure::failed)? == to;
         if ours {
             ipvs.set_timeouts(from).map_err(Failure::failed)?;
@@ -98,8 +109,18 @@ mod tests {
 
     #[test]
     fn unset_timeouts_are_unchanged() {
-        let wanted = IpvsTimeouts { tcp: Some(Duration::from_secs(7200)), ..IpvsTimeouts::default() };
-        let from = Timeouts { tcp: 900, tcp_fin: 120, udp: 300 };
-        assert_eq!(overlay(from, from_config(&wanted)), Timeouts { tcp: 7200, ..from });
+        let wanted = IpvsTimeouts {
+            tcp: Some(Duration::from_secs(7200)),
+            ..IpvsTimeouts::default()
+        };
+        let from = Timeouts {
+            tcp: 900,
+            tcp_fin: 120,
+            udp: 300,
+        };
+        assert_eq!(
+            overlay(from, from_config(&wanted)),
+            Timeouts { tcp: 7200, ..from }
+        );
     }
 }

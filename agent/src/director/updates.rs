@@ -16,7 +16,13 @@ use crate::observe::events::{self, Kind, Level};
 pub enum Instruction {
     /// Applies a new active configuration. `base` is the directory for relative paths in health checks, `device` is the
     /// service interface, and `seed` is the seed of the slice hash.
-    Reconfigure { config: Box<ClusterConfig>, hosts: Hosts, base: PathBuf, device: String, seed: u32 },
+    Reconfigure {
+        config: Box<ClusterConfig>,
+        hosts: Hosts,
+        base: PathBuf,
+        device: String,
+        seed: u32,
+    },
     /// Another director has pinned connections, whose servers cannot be derived from the slots.
     Pinned(PinnedConnections),
     /// Operators have made runtime changes to the servers.
@@ -36,16 +42,34 @@ pub struct Update {
 }
 
 /// Converts a change into an operator event.
-pub fn health_event(HealthChange { service, unhealthy, servers }: HealthChange) -> events::NewEvent {
-    let (which, are) = if servers.len() == 1 { ("real server", "is") } else { ("real servers", "are") };
+pub fn health_event(
+    HealthChange {
+        service,
+        unhealthy,
+        servers,
+    }: HealthChange,
+) -> events::NewEvent {
+    let (which, are) = if servers.len() == 1 {
+        ("real server", "is")
+    } else {
+        ("real servers", "are")
+    };
     let with_reason = |(server, why): &(String, Option<String>)| match why {
         Some(why) => format!("{server} ({})", Unhealthy::decode(why)),
         None => server.clone(),
     };
     let text = format!(
         "{which} of service {service} {are} {}: {}",
-        if unhealthy { "unhealthy" } else { "healthy again" },
-        servers.iter().map(with_reason).collect::<Vec<_>>().join(", ")
+        if unhealthy {
+            "unhealthy"
+        } else {
+            "healthy again"
+        },
+        servers
+            .iter()
+            .map(with_reason)
+            .collect::<Vec<_>>()
+            .join(", ")
     );
     match unhealthy {
         true => events::NewEvent::warning(Kind::ServerUnhealthy, text),

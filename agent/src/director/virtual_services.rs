@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use onemac_config::{
-    Backends, ClusterConfig, Engine, Flag, Keyword, Method, Netmask, PortRange, Protocol, Service, Tunnel,
+    Backends, ClusterConfig, Engine, Flag, Keyword, Method, Netmask, PortRange, Protocol, Service,
+    Tunnel,
 };
 use onemac_ipvs::difference;
 use onemac_ipvs::table::{self, Destination, Flags, Key, ServiceState, Usage};
@@ -53,7 +54,9 @@ impl VirtualService {
             // Without the fallback flag, the kernel rejects clients that hash to a server with weight 0. Servers are
             // never removed here, because one that is added back would get a different position in the table, and the
             // directors would no longer hash consistently.
-            let there = present.iter().flat_map(|present| &present.service.destinations);
+            let there = present
+                .iter()
+                .flat_map(|present| &present.service.destinations);
             if there
                 .chain(&entry.destinations)
                 .any(|server| server.weight == 0 || !self.takes_clients(server))
@@ -67,8 +70,12 @@ impl VirtualService {
         {
             // Removing a server from the table makes the kernel drop its connections, so each client's next segment
             // gets a reset.
-            entry.destinations.retain(|server| !self.down.contains(&server.key()));
-            let there = present.into_iter().flat_map(|it| it.service.destinations.iter().zip(&mut it.usage));
+            entry
+                .destinations
+                .retain(|server| !self.down.contains(&server.key()));
+            let there = present
+                .into_iter()
+                .flat_map(|it| it.service.destinations.iter().zip(&mut it.usage));
             there
                 .filter(|(server, _)| self.down.contains(&server.key()))
                 .for_each(|(_, it)| *it = Usage::default());
@@ -79,20 +86,35 @@ impl VirtualService {
     /// Returns whether persistence is keeping clients on a server that should lose them, meaning one that is unhealthy
     /// or removed rather than drained.
     pub fn has_stranded_clients(&self, present: &ServiceState) -> bool {
-        let keeps = |server: &Destination| self.takes_clients(server) || self.keeping.contains(&server.key());
+        let keeps = |server: &Destination| {
+            self.takes_clients(server) || self.keeping.contains(&server.key())
+        };
         let mut there = present.service.destinations.iter().zip(&present.usage);
         there.any(|(server, usage)| usage.persistent > 0 && !keeps(server))
     }
 
     fn takes_clients(&self, server: &Destination) -> bool {
-        self.entry.destinations.iter().any(|wanted| wanted.key() == server.key() && wanted.weight > 0)
+        self.entry
+            .destinations
+            .iter()
+            .any(|wanted| wanted.key() == server.key() && wanted.weight > 0)
     }
 }
 
 /// Returns the virtual services of a configuration, assuming that all servers are healthy.
 pub fn from_config(config: &ClusterConfig) -> Vec<VirtualService> {
-    let servers = |service: &Service| service.backends.as_ref().map(pool::configured).unwrap_or_default();
-    config.services.iter().flat_map(|service| for_service(&config.vips, service, &servers(service))).collect()
+    let servers = |service: &Service| {
+        service
+            .backends
+            .as_ref()
+            .map(pool::configured)
+            .unwrap_or_default()
+    };
+    config
+        .services
+        .iter()
+        .flat_map(|service| for_service(&config.vips, service, &servers(service)))
+        .collect()
 }
 
 /// Returns the ipvsadm commands that create this table from scratch.
@@ -105,15 +127,27 @@ pub fn commands(wanted: &[VirtualService]) -> Vec<String> {
 /// Returns the virtual services for a service with these servers, if it is forwarded by IPVS. `vips` holds all of the
 /// cluster's VIPs.
 pub fn for_service(vips: &[IpAddr], service: &Service, servers: &[Server]) -> Vec<VirtualService> {
-    let targets = service.backends.as_ref().map(|backends| pool::targets(backends, servers));
+    let targets = service
+        .backends
+        .as_ref()
+        .map(|backends| pool::targets(backends, servers));
     for_targets(vips, service, &targets.unwrap_or_default())
 }
 
 /// Like [`for_service`], but for servers whose shares have already been computed.
 pub fn for_targets(vips: &[IpAddr], service: &Service, targets: &[Target]) -> Vec<VirtualService> {
-    let by_ipvs = service.backends.as_ref().filter(|backends| backends.effective_engine() == Engine::Ipvs);
-    let Some(backends) = by_ipvs else { return Vec::new() };
-    let vips = if service.vips.is_empty() { vips } else { &service.vips };
+    let by_ipvs = service
+        .backends
+        .as_ref()
+        .filter(|backends| backends.effective_engine() == Engine::Ipvs);
+    let Some(backends) = by_ipvs else {
+        return Vec::new();
+    };
+    let vips = if service.vips.is_empty() {
+        vips
+    } else {
+        &service.vips
+    };
     let those = |key: Key, is_it: fn(&&Target) -> bool| {
         targets
             .iter()
@@ -125,13 +159,21 @@ pub fn for_targets(vips: &[IpAddr], service: &Service, targets: &[Target]) -> Ve
         service: service.name.clone(),
         entry: entry(key, backends, targets),
         flags: backends.flags.clone(),
-        marked: if backends.fwmark.is_some() { marked(vips, service, key.is_ipv6()) } else { Vec::new() },
+        marked: if backends.fwmark.is_some() {
+            marked(vips, service, key.is_ipv6())
+        } else {
+            Vec::new()
+        },
         keeping: those(key, |target| target.keeps_clients),
         down: those(key, |target| target.down),
     };
     if let Some(mark) = backends.fwmark {
-        let families = [false, true].into_iter().filter(|v6| vips.iter().any(|vip| vip.is_ipv6() == *v6));
-        return families.map(|ipv6| make(Key::Mark { mark, ipv6 })).collect();
+        let families = [false, true]
+            .into_iter()
+            .filter(|v6| vips.iter().any(|vip| vip.is_ipv6() == *v6));
+        return families
+            .map(|ipv6| make(Key::Mark { mark, ipv6 }))
+            .collect();
     }
     let protocols = match &service.protocols[..] {
         [] => &[Protocol::Tcp, Protocol::Udp],
@@ -140,12 +182,21 @@ pub fn for_targets(vips: &[IpAddr], service: &Service, targets: &[Target]) -> Ve
     // Port 0 matches all ports, which the kernel only allows with persistence.
     let ports: Vec<u16> = match &service.ports[..] {
         [] => vec![0],
-        some => some.iter().flat_map(|range| range.first..=range.last).collect(),
+        some => some
+            .iter()
+            .flat_map(|range| range.first..=range.last)
+            .collect(),
     };
     let mut all = Vec::new();
     for &address in vips {
         for protocol in protocols.iter().map(transport) {
-            all.extend(ports.iter().map(|&port| make(Key::Address { address, protocol, port })));
+            all.extend(ports.iter().map(|&port| {
+                make(Key::Address {
+                    address,
+                    protocol,
+                    port,
+                })
+            }));
         }
     }
     all
@@ -161,14 +212,24 @@ fn entry(key: Key, backends: &Backends, targets: &[Target]) -> table::Service {
     table::Service {
         key,
         scheduler: backends.scheduler.as_str().to_owned(),
-        flags: backends.flags.iter().map(bits).fold(Flags::default(), Flags::with),
-        persistence_s: backends.persistence.map(|p| u32::try_from(p.as_secs()).unwrap_or(u32::MAX)),
+        flags: backends
+            .flags
+            .iter()
+            .map(bits)
+            .fold(Flags::default(), Flags::with),
+        persistence_s: backends
+            .persistence
+            .map(|p| u32::try_from(p.as_secs()).unwrap_or(u32::MAX)),
         netmask_bits: match (backends.netmask, key.is_ipv6()) {
             (Some(Netmask::V4(bits)), false) | (Some(Netmask::V6(bits)), true) => bits,
             (_, false) => 32,
             (_, true) => 128,
         },
-        destinations: deduplicate(targets.iter().filter_map(|target| destination(target, key, backends))),
+        destinations: deduplicate(
+            targets
+                .iter()
+                .filter_map(|target| destination(target, key, backends)),
+        ),
     }
 }
 
@@ -199,7 +260,11 @@ fn marked(vips: &[IpAddr], service: &Service, ipv6: bool) -> Vec<MarkMatch> {
     let mut all = Vec::new();
     for &address in vips.iter().filter(|vip| vip.is_ipv6() == ipv6) {
         for protocol in service.protocols.iter().map(transport) {
-            all.extend(service.ports.iter().map(|&ports| MarkMatch { address, protocol, ports }));
+            all.extend(service.ports.iter().map(|&ports| MarkMatch {
+                address,
+                protocol,
+                ports,
+            }));
         }
     }
     all
@@ -209,7 +274,11 @@ fn marked(vips: &[IpAddr], service: &Service, ipv6: bool) -> Vec<MarkMatch> {
 /// supports both.
 fn destination(target: &Target, key: Key, backends: &Backends) -> Option<Destination> {
     let ipv6 = key.is_ipv6();
-    let own: IpAddr = if ipv6 { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() };
+    let own: IpAddr = if ipv6 {
+        Ipv6Addr::LOCALHOST.into()
+    } else {
+        Ipv4Addr::LOCALHOST.into()
+    };
     let address = pool::ip(target.address).unwrap_or(own);
     let method = match (backends.method, backends.tunnel) {
         // Equivalent to `ipvsadm -g` with one of the director's own addresses. The kernel detects that it is local.
@@ -217,14 +286,27 @@ fn destination(target: &Target, key: Key, backends: &Backends) -> Option<Destina
         (Method::Nat, _) => table::Method::Masquerade,
         (Method::Direct, _) => table::Method::Route,
         (Method::Tunnel, Tunnel::Ipip) => table::Method::Tunnel(table::Tunnel::Ipip),
-        (Method::Tunnel, Tunnel::Gue { port }) => table::Method::Tunnel(table::Tunnel::Gue { port }),
+        (Method::Tunnel, Tunnel::Gue { port }) => {
+            table::Method::Tunnel(table::Tunnel::Gue { port })
+        }
         (Method::Tunnel, Tunnel::Gre) => table::Method::Tunnel(table::Tunnel::Gre),
     };
     (address.is_ipv6() == ipv6 || backends.method == Method::Tunnel).then_some(Destination {
         address,
-        port: target.port.unwrap_or(if let Key::Address { port, .. } = key { port } else { 0 }),
+        port: target
+            .port
+            .unwrap_or(if let Key::Address { port, .. } = key {
+                port
+            } else {
+                0
+            }),
         method,
-        weight: if ipv6 { target.weight.v6 } else { target.weight.v4 }.into(),
+        weight: if ipv6 {
+            target.weight.v6
+        } else {
+            target.weight.v4
+        }
+        .into(),
         u_threshold: target.u_threshold,
         l_threshold: target.l_threshold,
     })
@@ -235,7 +317,11 @@ impl Serialize for VirtualService {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let entry = &self.entry;
         let mut all = match entry.key {
-            Key::Address { address, protocol, port } => {
+            Key::Address {
+                address,
+                protocol,
+                port,
+            } => {
                 json!({ "address": address, "protocol": protocol, "port": port })
             }
             Key::Mark { mark, ipv6 } => json!({ "fwmark": mark, "ipv6": ipv6 }),
@@ -262,7 +348,9 @@ fn as_json(server: &Destination) -> serde_json::Value {
         "u_threshold": server.u_threshold, "l_threshold": server.l_threshold,
     });
     match server.method {
-        table::Method::Tunnel(table::Tunnel::Gue { port }) => all["tunnel"] = json!(format!("gue:{port}")),
+        table::Method::Tunnel(table::Tunnel::Gue { port }) => {
+            all["tunnel"] = json!(format!("gue:{port}"))
+        }
         table::Method::Tunnel(table::Tunnel::Gre) => all["tunnel"] = json!("gre"),
         _ => {}
     }
@@ -283,8 +371,8 @@ mod tests {
     #[test]
     fn creates_virtual_service_per_address_and_port() {
         let found = services(
-            "method: nat, scheduler: wlc, \
-             servers: [{ address: 10.0.0.1, port: 8080, weight: 2, u_threshold: 9 }, { address: local }]",
+            "method: nat, scheduler: wlc, servers: [{ address: 10.0.0.1, port: 8080, weight: 2, \
+             u_threshold: 9 }, { address: local }]",
         );
         assert_eq!(found.as_array().unwrap().len(), 4);
         assert_eq!(
@@ -306,19 +394,25 @@ mod tests {
 
     #[test]
     fn deduplicates_server_with_and_without_port() {
-        let service = example::web("method: nat, engine: ipvs, servers: [{ address: 10.0.0.1, weight: 3 }]");
+        let service =
+            example::web("method: nat, engine: ipvs, servers: [{ address: 10.0.0.1, weight: 3 }]");
         let mut servers = pool::configured(service.backends.as_ref().unwrap());
         servers.insert(0, Server::removed(servers[0].address, Some(80)));
         let found = for_service(&[[192, 0, 2, 25].into()], &service, &servers);
-        let weights: Vec<u32> = found[0].entry.destinations.iter().map(|server| server.weight).collect();
+        let weights: Vec<u32> = found[0]
+            .entry
+            .destinations
+            .iter()
+            .map(|server| server.weight)
+            .collect();
         assert_eq!(weights, [3]);
     }
 
     #[test]
     fn fwmark_creates_one_virtual_service_per_ip_version() {
         let found = services(
-            "method: direct, fwmark: 7, persistence: 300s, netmask: 255.255.255.0, flags: [sh-port], scheduler: sh, \
-             servers: [{ address: 192.0.2.21 }]",
+            "method: direct, fwmark: 7, persistence: 300s, netmask: 255.255.255.0, flags: \
+             [sh-port], scheduler: sh, servers: [{ address: 192.0.2.21 }]",
         );
         assert_eq!(found.as_array().unwrap().len(), 2);
         let (v4, v6) = (&found[0], &found[1]);
@@ -326,8 +420,14 @@ mod tests {
             (&v4["fwmark"], &v4["netmask_bits"], &v4["persistence_s"]),
             (&7.into(), &24.into(), &300.into())
         );
-        assert_eq!((&v4["flags"][0], &v4["destinations"][0]["port"]), (&"sh-port".into(), &0.into()));
-        assert_eq!((&v6["ipv6"], &v6["netmask_bits"]), (&true.into(), &128.into()));
+        assert_eq!(
+            (&v4["flags"][0], &v4["destinations"][0]["port"]),
+            (&"sh-port".into(), &0.into())
+        );
+        assert_eq!(
+            (&v6["ipv6"], &v6["netmask_bits"]),
+            (&true.into(), &128.into())
+        );
         assert_eq!(v6["destinations"].as_array().unwrap().len(), 0);
     }
 
@@ -335,12 +435,26 @@ mod tests {
     /// in which both servers have clients.
     fn changed(scheduler: &str, change: fn(&mut [Server])) -> (VirtualService, ServiceState) {
         let servers = "servers: [{ address: 10.0.0.1 }, { address: 10.0.0.2 }]";
-        let service = example::web(&format!("method: nat, engine: ipvs, scheduler: {scheduler}, {servers}"));
+        let service = example::web(&format!(
+            "method: nat, engine: ipvs, scheduler: {scheduler}, {servers}"
+        ));
         let mut servers = pool::configured(service.backends.as_ref().unwrap());
-        let one = |servers: &[Server]| for_service(&[[192, 0, 2, 25].into()], &service, servers).remove(0);
-        let usage = vec![Usage { active: 1, persistent: 1, ..Usage::default() }; 2];
-        let present =
-            ServiceState { service: one(&servers).entry, traffic: table::Traffic::default(), usage };
+        let one = |servers: &[Server]| {
+            for_service(&[[192, 0, 2, 25].into()], &service, servers).remove(0)
+        };
+        let usage = vec![
+            Usage {
+                active: 1,
+                persistent: 1,
+                ..Usage::default()
+            };
+            2
+        ];
+        let present = ServiceState {
+            service: one(&servers).entry,
+            traffic: table::Traffic::default(),
+            usage,
+        };
         change(&mut servers);
         (one(&servers), present)
     }
@@ -348,18 +462,35 @@ mod tests {
     fn changes((wanted, mut present): (VirtualService, ServiceState)) -> Vec<String> {
         let next = wanted.next_entry(Some(&mut present));
         let changes = difference(&[present], &[next], &[wanted.entry.key].into()).unwrap();
-        changes.iter().map(|change| change.to_string().replace(" -t 192.0.2.25:80", "")).collect()
+        changes
+            .iter()
+            .map(|change| change.to_string().replace(" -t 192.0.2.25:80", ""))
+            .collect()
     }
 
     #[test]
     fn failed_server_is_removed_unless_scheduler_hashes() {
         let dies = |servers: &mut [Server]| (servers[0].healthy, servers[0].down) = (false, true);
         let no_weight = "ipvsadm -e -r 10.0.0.1:80 -m -w 0";
-        assert_eq!(changes(changed("wlc", |servers| servers[0].healthy = false)), [no_weight]);
+        assert_eq!(
+            changes(changed("wlc", |servers| servers[0].healthy = false)),
+            [no_weight]
+        );
         assert_eq!(changes(changed("wlc", dies)), ["ipvsadm -d -r 10.0.0.1:80"]);
-        assert!(changes(changed("wlc", |servers| servers.iter_mut().for_each(|s| s.down = true))).is_empty());
-        assert_eq!(changes(changed("mh", dies)), ["ipvsadm -E -s mh -b mh-fallback", no_weight]);
-        assert_eq!(changes(changed("sh", dies)), ["ipvsadm -E -s sh -b sh-fallback", no_weight]);
+        assert!(
+            changes(changed("wlc", |servers| servers
+                .iter_mut()
+                .for_each(|s| s.down = true)))
+            .is_empty()
+        );
+        assert_eq!(
+            changes(changed("mh", dies)),
+            ["ipvsadm -E -s mh -b mh-fallback", no_weight]
+        );
+        assert_eq!(
+            changes(changed("sh", dies)),
+            ["ipvsadm -E -s sh -b sh-fallback", no_weight]
+        );
         assert!(changes(changed("mh", |_| ())).is_empty());
     }
 
@@ -371,6 +502,8 @@ mod tests {
         };
         assert!(!strands(|servers| servers[0].weight = 0));
         assert!(strands(|servers| servers[0].healthy = false));
-        assert!(strands(|servers| (servers[0].weight, servers[0].removed) = (0, true)));
+        assert!(strands(
+            |servers| (servers[0].weight, servers[0].removed) = (0, true)
+        ));
     }
 }

@@ -17,7 +17,9 @@ use onemac_core::time::Time;
 use onemac_director::pinned::{PinnedConnections, ReportSchedule};
 use onemac_director::selector::{Machines, Selection, Selector};
 use onemac_rules::{Forward, MacAddr};
-use tokio::sync::mpsc::{Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel};
+use tokio::sync::mpsc::{
+    Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel,
+};
 
 use super::connections::ConnectionCounts;
 use super::ipvs::{self, Table};
@@ -130,7 +132,9 @@ pub fn start(
     let (updates, update_receiver) = channel(UPDATES);
     let serve = move || {
         if let Err(error) = onemac_checks::drop_realtime_priority() {
-            tracing::warn!("cannot lower the priority of the real server monitoring thread: {error}");
+            tracing::warn!(
+                "cannot lower the priority of the real server monitoring thread: {error}"
+            );
         }
         runtime.block_on(worker.serve(ordered, outcomes, updates));
     };
@@ -201,9 +205,14 @@ impl Worker {
                 || !direct.is_subset(&self.watch.reachability.responding)
             {
                 let unhealthy = self.selection.unhealthy_servers.iter();
-                let unhealthy = unhealthy.filter_map(|(_, server)| pool::ip(changes::parse(server)?.0));
+                let unhealthy =
+                    unhealthy.filter_map(|(_, server)| pool::ip(changes::parse(server)?.0));
                 let all = self.selector.addresses().union(&direct).copied().collect();
-                let watched = WatchedServers { direct, all, unhealthy: unhealthy.collect() };
+                let watched = WatchedServers {
+                    direct,
+                    all,
+                    unhealthy: unhealthy.collect(),
+                };
                 self.watch.refresh(now, &self.interface, &watched).await;
                 looked = now;
             }
@@ -231,59 +240,98 @@ impl Worker {
                 self.count(counts.clone());
             }
             // Do not touch the table until the first configuration has arrived.
-            if !self.interface.is_empty() && (self.update_desired_ipvs().await || now >= followed + COUNT) {
+            if !self.interface.is_empty()
+                && (self.update_desired_ipvs().await || now >= followed + COUNT)
+            {
                 self.table.reconcile(&self.wanted);
                 followed = now;
             }
             let current = (&self.selection.servers, &self.selection.unhealthy);
-            let is_new = last.as_ref().is_none_or(|(servers, unhealthy)| current != (servers, unhealthy));
+            let is_new = last
+                .as_ref()
+                .is_none_or(|(servers, unhealthy)| current != (servers, unhealthy));
             if is_new || !self.health_changes.is_empty() || !self.outbox.is_empty() {
-                let Ok(place) = updates.try_reserve() else { continue };
+                let Ok(place) = updates.try_reserve() else {
+                    continue;
+                };
                 let (servers, unhealthy) = (current.0.clone(), current.1.clone());
                 last = Some((servers.clone(), unhealthy.clone()));
-                let (health_changes, pinned) = (take(&mut self.health_changes), take(&mut self.outbox));
-                place.send(Update { servers, unhealthy, health_changes, pinned });
+                let (health_changes, pinned) =
+                    (take(&mut self.health_changes), take(&mut self.outbox));
+                place.send(Update {
+                    servers,
+                    unhealthy,
+                    health_changes,
+                    pinned,
+                });
             }
         }
     }
 
     fn warn_of_full_maps(&self, counted_percent: u64) {
         let is_full = self.selector.overflow.is_full(clock::now());
-        self.table.warn_of_full_maps(if is_full { 100 } else { counted_percent });
+        self.table
+            .warn_of_full_maps(if is_full { 100 } else { counted_percent });
     }
 
     /// Evaluates the servers and updates the rules. Returns whether a server has become unhealthy or any slots have
     /// changed.
     fn decide(&mut self, now: Time) -> bool {
         let reachability = &self.watch.reachability;
-        let machines = Machines { responding: &reachability.responding, silent: &reachability.silent };
+        let machines = Machines {
+            responding: &reachability.responding,
+            silent: &reachability.silent,
+        };
         let selection = self.selector.evaluate(machines, now);
-        let Selector { services, hosts, .. } = &self.selector;
-        let targets = || services.iter().filter_map(|it| Some((it, selection.targets.get(&it.name)?)));
+        let Selector {
+            services, hosts, ..
+        } = &self.selector;
+        let targets = || {
+            services
+                .iter()
+                .filter_map(|it| Some((it, selection.targets.get(&it.name)?)))
+        };
         let forwards: Vec<Forward> = targets()
             .filter_map(|(service, targets)| {
                 forwards::forward(services, service, targets, hosts, &reachability.known)
             })
             .collect();
         self.virtual_services = targets()
-            .flat_map(|(service, targets)| virtual_services::for_targets(&self.vips, service, targets))
+            .flat_map(|(service, targets)| {
+                virtual_services::for_targets(&self.vips, service, targets)
+            })
             .collect();
-        let mut is_urgent =
-            selection.unhealthy_servers.difference(&self.selection.unhealthy_servers).next().is_some();
+        let mut is_urgent = selection
+            .unhealthy_servers
+            .difference(&self.selection.unhealthy_servers)
+            .next()
+            .is_some();
         self.selection = selection;
-        self.health_changes.append(&mut self.selection.health_changes);
-        self.slots_changed.retain(|_, at| now.since(*at) < MAX_CONNECTION_AGE);
+        self.health_changes
+            .append(&mut self.selection.health_changes);
+        self.slots_changed
+            .retain(|_, at| now.since(*at) < MAX_CONNECTION_AGE);
         if forwards != self.forwarded {
             (self.update_rules)(forwards.clone());
             let changed = forwards::services_with_changed_slots(&self.forwarded, &forwards);
             is_urgent |= !changed.is_empty();
-            self.slots_changed.extend(changed.into_iter().map(|service| (service, now)));
+            self.slots_changed
+                .extend(changed.into_iter().map(|service| (service, now)));
             self.forwarded = forwards;
         }
-        let Selector { changes, former, services, .. } = &self.selector;
+        let Selector {
+            changes,
+            former,
+            services,
+            ..
+        } = &self.selector;
         let unhealthy = self.selection.unhealthy_servers.clone();
-        let saved =
-            SavedState::new(changes.clone(), unhealthy, former.clone(), &self.watch.reachability.known);
+        let saved = SavedState::new(
+            changes.clone(),
+            unhealthy,
+            former.clone(),
+            &self.watch.reachability.known,
+        );
         if self.saved.as_ref() != Some(&saved) && !services.is_empty() {
             saved.store(&self.run_dir);
             self.saved = Some(saved);
@@ -308,18 +356,32 @@ impl Worker {
         let now = clock::now();
         match instruction {
             Instruction::Pinned(report) => return self.import_pinned(report),
-            Instruction::Reconfigure { config, hosts, base, device, seed } => {
+            Instruction::Reconfigure {
+                config,
+                hosts,
+                base,
+                device,
+                seed,
+            } => {
                 self.gateway = setup::gateway(&config).map(|gateway| gateway.mac);
                 self.general = ipvs::GlobalSettings::from(&*config);
                 let ClusterConfig { services, vips, .. } = *config;
-                let services = services.into_iter().filter(|service| service.backends.is_some()).collect();
+                let services = services
+                    .into_iter()
+                    .filter(|service| service.backends.is_some())
+                    .collect();
                 self.selector.reconfigure(services, now);
                 (self.base, self.vips, self.selector.hosts) = (base, vips, hosts);
                 (self.interface, self.seed) = (device, seed);
             }
             Instruction::Changes(changes) => self.selector.changes = changes,
         }
-        self.runner.replace(checks::jobs(&mut self.selector, &self.vips, &self.base, now));
+        self.runner.replace(checks::jobs(
+            &mut self.selector,
+            &self.vips,
+            &self.base,
+            now,
+        ));
     }
 
     /// Sends client probes to the servers from background threads.
@@ -332,7 +394,8 @@ impl Worker {
                 let key = server.key(service);
                 let check = health_check_for(service, (server.address, server.port));
                 timeout = timeout.max(check.map_or(Duration::ZERO, |check| check.timeout));
-                let mac = pool::ip(server.address).and_then(|ip| self.watch.reachability.known.get(&ip));
+                let mac =
+                    pool::ip(server.address).and_then(|ip| self.watch.reachability.known.get(&ip));
                 let has_probe = selector.has_client_probe(&key);
                 match client_probe::build_probe(service, &self.vips, &server, mac, &selector.hosts)
                     .filter(|_| has_probe)
@@ -343,7 +406,10 @@ impl Worker {
                 }
             }
         }
-        let devices = self.watch.egress_interfaces(probes.iter().map(|probe| probe.server)).await;
+        let devices = self
+            .watch
+            .egress_interfaces(probes.iter().map(|probe| probe.server))
+            .await;
         let mut by_device: BTreeMap<u32, Vec<_>> = BTreeMap::new();
         for probe in probes {
             match devices.get(&probe.server) {
@@ -361,10 +427,19 @@ impl Worker {
     /// Adds another director's pinned connections to the rules, because this director may take over their slices. Runs
     /// on another thread.
     fn import_pinned(&self, report: PinnedConnections) {
-        let service = self.selector.services.iter().find(|service| service.name == report.service);
+        let service = self
+            .selector
+            .services
+            .iter()
+            .find(|service| service.name == report.service);
         let persistence = service.and_then(|service| service.backends.as_ref()?.persistence);
-        let forward = self.forwarded.iter().find(|forward| forward.service == report.service);
-        let Some(forward) = forward.cloned() else { return };
+        let forward = self
+            .forwarded
+            .iter()
+            .find(|forward| forward.service == report.service);
+        let Some(forward) = forward.cloned() else {
+            return;
+        };
         let (connections, clients) = pinned::split_entries(&report, persistence);
         tokio::task::spawn_blocking(move || {
             let keep = || {
@@ -384,29 +459,46 @@ impl Worker {
         let all = self.selector.services.clone();
         let with_servers = |service: &Service| (service.clone(), self.selector.servers(service));
         let services: Vec<_> = self.selector.services.iter().map(with_servers).collect();
-        let (unhealthy, down) = (self.selection.unhealthy_servers.clone(), self.selection.down.clone());
+        let (unhealthy, down) = (
+            self.selection.unhealthy_servers.clone(),
+            self.selection.down.clone(),
+        );
         let (table, virtual_services) = (self.table.clone(), self.virtual_services.clone());
         let (forwarded, seed) = (self.forwarded.clone(), self.seed);
-        let changed = self.slots_changed.keys().cloned().collect::<BTreeSet<String>>();
+        let changed = self
+            .slots_changed
+            .keys()
+            .cloned()
+            .collect::<BTreeSet<String>>();
         // Servers whose connections cannot be counted keep their previous counts.
         let before = self.selector.connections.clone();
         tokio::task::spawn_blocking(move || {
             let (began, worked) = (clock::now(), clock::thread_cpu_time());
-            if let Err(error) = connections::flush_unhealthy_servers(&services, &vips, (&unhealthy, &down)) {
+            if let Err(error) =
+                connections::flush_unhealthy_servers(&services, &vips, (&unhealthy, &down))
+            {
                 tracing::debug!("cannot move clients off unhealthy real servers: {error}");
             }
             let failed = |error: &dyn Display| {
                 tracing::debug!("cannot count the connections to real servers: {error}");
             };
-            let coming =
-                services.iter().filter_map(|(service, servers)| forwards::projected(&all, service, servers));
-            let slots =
-                Slots { seed, forwards: &forwarded, coming: &coming.collect::<Vec<_>>(), changed: &changed };
-            let counted = connections::count(&services, &vips, &slots).inspect_err(|error| failed(error));
-            let traffic =
-                connections::forwarded_traffic(&services, &forwarded).inspect_err(|error| failed(error));
-            let mut counted = counted
-                .unwrap_or_else(|_| ConnectionCounts { live: before.clone(), ..ConnectionCounts::default() });
+            let coming = services
+                .iter()
+                .filter_map(|(service, servers)| forwards::projected(&all, service, servers));
+            let slots = Slots {
+                seed,
+                forwards: &forwarded,
+                coming: &coming.collect::<Vec<_>>(),
+                changed: &changed,
+            };
+            let counted =
+                connections::count(&services, &vips, &slots).inspect_err(|error| failed(error));
+            let traffic = connections::forwarded_traffic(&services, &forwarded)
+                .inspect_err(|error| failed(error));
+            let mut counted = counted.unwrap_or_else(|_| ConnectionCounts {
+                live: before.clone(),
+                ..ConnectionCounts::default()
+            });
             counted.traffic = traffic.unwrap_or_default();
             match table.connections(&virtual_services) {
                 Ok(carried) => connections::add_ipvs_usage(&mut counted, &services, &carried),
@@ -418,7 +510,11 @@ impl Worker {
                     }
                 }
             }
-            let _ = done.send((counted, began, clock::thread_cpu_time().saturating_sub(worked)));
+            let _ = done.send((
+                counted,
+                began,
+                clock::thread_cpu_time().saturating_sub(worked),
+            ));
         });
     }
 }

@@ -29,18 +29,24 @@ pub fn check(report: &mut Report, status: &Status) {
     // Report the agent's warnings first, because they explain any check that is missing below.
     for group in group_warnings(status) {
         let what = group.what.join("; ");
-        report.bad(what, "reported by the agent; `onemac status` shows it too", group.remedy);
+        report.bad(
+            what,
+            "reported by the agent; `onemac status` shows it too",
+            group.remedy,
+        );
     }
     for note in &status.notes {
         report.note(&*note.what, "reported by the agent", &*note.advice);
     }
     if status.receivers.is_none() && !status.has_seen_a_peer() {
         report.note(
-            "whether the network delivers VIP traffic to this host is untested until a second host runs",
-            "only another host's probes can test that; on a network that does not flood, no client gets a reply",
+            "whether the network delivers VIP traffic to this host is untested until a second \
+             host runs",
+            "only another host's probes can test that; on a network that does not flood, no \
+             client gets a reply",
             format!(
-                "start the agent on another host; if clients get no reply, use `link: relay`: {}, and also on hosts \
-                 that join later",
+                "start the agent on another host; if clients get no reply, use `link: relay`: {}, \
+                 and also on hosts that join later",
                 switch_to_relay_mode(&program.config)
             ),
         );
@@ -53,7 +59,10 @@ pub fn check(report: &mut Report, status: &Status) {
     }
     if status.lease_ms > 0 {
         report.good(
-            format!("the lease in the kernel is valid for another {} ms", status.lease_ms),
+            format!(
+                "the lease in the kernel is valid for another {} ms",
+                status.lease_ms
+            ),
             "the kernel accepts VIP traffic only while the agent renews the lease",
         );
     }

@@ -9,7 +9,9 @@ use std::path::Path;
 use nix::net::if_::if_nametoindex;
 use onemac_checks::{is_unaffected, look_up_user};
 use onemac_config::{CheckKind, Service};
-use onemac_import::scripts::{Analysis, CannotRun, File, INSTALL_DROP_IN, IS_ACTIVE, analyse, without_env};
+use onemac_import::scripts::{
+    Analysis, CannotRun, File, INSTALL_DROP_IN, IS_ACTIVE, analyse, without_env,
+};
 
 use super::unit::{Unit, search_path};
 use super::{Report, Site};
@@ -24,9 +26,17 @@ pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
         let name = &service.name;
         check_health_checks(report, service, site.agent.is_none());
         let hook = |hook: &'_ onemac_config::RoleHook| (hook.command.clone(), hook.user.clone());
-        hooks
-            .extend(service.role_hooks.iter().map(|it| (format!("a role hook of service {name}"), hook(it))));
-        for interface in service.track_interfaces.iter().filter(|it| if_nametoindex(it.as_str()).is_err()) {
+        hooks.extend(
+            service
+                .role_hooks
+                .iter()
+                .map(|it| (format!("a role hook of service {name}"), hook(it))),
+        );
+        for interface in service
+            .track_interfaces
+            .iter()
+            .filter(|it| if_nametoindex(it.as_str()).is_err())
+        {
             report.note(
                 format!("service {name} tracks the interface {interface}, which does not exist"),
                 "this host counts as unhealthy for the service until that interface is up",
@@ -35,7 +45,10 @@ pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
         }
     }
     if !site.config.on_event.is_empty() {
-        hooks.push(("the `on_event` command".into(), (site.config.on_event.clone(), None)));
+        hooks.push((
+            "the `on_event` command".into(),
+            (site.config.on_event.clone(), None),
+        ));
     }
     for (name, (command, user)) in hooks {
         let analysis = analyse(&command, Some(find_program));
@@ -44,10 +57,19 @@ pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
             continue;
         }
         let program = without_env(&command).first().map_or("", String::as_str);
-        report.good(format!("{program} exists, for {name}"), "hooks are not run by this command");
-        report_address_search(report, &format!("{name}, {program},"), &analysis, site.agent.is_none());
+        report.good(
+            format!("{program} exists, for {name}"),
+            "hooks are not run by this command",
+        );
+        report_address_search(
+            report,
+            &format!("{name}, {program},"),
+            &analysis,
+            site.agent.is_none(),
+        );
         if analysis.controls_keepalived {
-            let why = "that has no effect on onemac, and a keepalived that is started again would compete for the VIPs";
+            let why = "that has no effect on onemac, and a keepalived that is started again would \
+                       compete for the VIPs";
             report.note(
                 format!("{name}, {program}, stops or restarts keepalived"),
                 why,
@@ -81,14 +103,29 @@ pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
 }
 
 fn check_health_checks(report: &mut Report, service: &Service, is_rehearsal: bool) {
-    let own = service.check.iter().enumerate().map(|(index, check)| (check_name(service, index), check));
+    let own = service
+        .check
+        .iter()
+        .enumerate()
+        .map(|(index, check)| (check_name(service, index), check));
     let of_servers = service.backends.iter().flat_map(|backends| {
-        backends.check.iter().chain(backends.servers.iter().filter_map(|server| server.check.as_ref()))
+        backends.check.iter().chain(
+            backends
+                .servers
+                .iter()
+                .filter_map(|server| server.check.as_ref()),
+        )
     });
-    let of_servers =
-        of_servers.map(|check| (format!("a check for the real servers of service {}", service.name), check));
+    let of_servers = of_servers.map(|check| {
+        (
+            format!("a check for the real servers of service {}", service.name),
+            check,
+        )
+    });
     for (name, check) in own.chain(of_servers) {
-        let CheckKind::Exec { command, user } = &check.kind else { continue };
+        let CheckKind::Exec { command, user } = &check.kind else {
+            continue;
+        };
         let analysis = analyse(command, Some(find_program));
         if let Some((why, advice)) = start_problem(&analysis, user.as_deref()) {
             report.bad(
@@ -98,9 +135,12 @@ fn check_health_checks(report: &mut Report, service: &Service, is_rehearsal: boo
             );
         } else if analysis.controls_keepalived {
             report.bad(
-                format!("{name} stops or restarts keepalived, which causes no failover under onemac"),
+                format!(
+                    "{name} stops or restarts keepalived, which causes no failover under onemac"
+                ),
                 "only the exit status of a check counts",
-                "copy the script, replace that command with `exit 1`, and enter the copy as the check's `command`",
+                "copy the script, replace that command with `exit 1`, and enter the copy as the \
+                 check's `command`",
             );
         } else if analysis.tests_keepalived {
             report.add(
@@ -122,8 +162,12 @@ pub fn report_address_search(report: &mut Report, name: &str, analysis: &Analysi
         report.add(
             is_bad,
             format!("{name} searches the host's addresses"),
-            "under onemac every host has the VIP, so a script that looks for it acts as the master on all of them",
-            format!("run `{IS_ACTIVE}` instead (cron needs the full path); if the search is harmless, mention `onemac status` in a comment"),
+            "under onemac every host has the VIP, so a script that looks for it acts as the \
+             master on all of them",
+            format!(
+                "run `{IS_ACTIVE}` instead (cron needs the full path); if the search is harmless, \
+                 mention `onemac status` in a comment"
+            ),
         );
     }
 }
@@ -140,7 +184,8 @@ pub fn drop_in_advice() -> String {
     let unit = &names().unit;
     let command = INSTALL_DROP_IN.replace("onemac.service.d", &format!("{unit}.service.d"));
     format!(
-        "lift the sandbox on every host with `{command}`; a running agent also needs `systemctl daemon-reload` and `systemctl restart {unit}`"
+        "lift the sandbox on every host with `{command}`; a running agent also needs `systemctl \
+         daemon-reload` and `systemctl restart {unit}`"
     )
 }
 
@@ -157,10 +202,14 @@ fn start_problem(analysis: &Analysis, user: Option<&str>) -> Option<(String, &'s
             format!("`{file}` does not exist"),
             "install it, and give each argument as a separate entry of `command`",
         )),
-        Some(CannotRun::NotExecutable(file)) => {
-            Some((format!("`{file}` is not an executable file"), "make it executable with `chmod +x`"))
-        }
-        None => Some((look_up_user(user?).err()?, "create the user, or correct `user`")),
+        Some(CannotRun::NotExecutable(file)) => Some((
+            format!("`{file}` is not an executable file"),
+            "make it executable with `chmod +x`",
+        )),
+        None => Some((
+            look_up_user(user?).err()?,
+            "create the user, or correct `user`",
+        )),
     }
 }
 
@@ -169,7 +218,9 @@ pub fn find_program(name: &str) -> Option<File> {
     if name.contains('/') {
         return inspect(&Path::new("/").join(name));
     }
-    search_path().split(':').find_map(|directory| inspect(&Path::new(directory).join(name)))
+    search_path()
+        .split(':')
+        .find_map(|directory| inspect(&Path::new(directory).join(name)))
 }
 
 fn inspect(path: &Path) -> Option<File> {
@@ -177,16 +228,21 @@ fn inspect(path: &Path) -> Option<File> {
         Ok(metadata) => metadata,
         // An unprivileged user may be unable to look.
         Err(error) => {
-            return (error.kind() == ErrorKind::PermissionDenied)
-                .then_some(File { is_executable: true, text: None });
+            return (error.kind() == ErrorKind::PermissionDenied).then_some(File {
+                is_executable: true,
+                text: None,
+            });
         }
     };
     let mut bytes = Vec::new();
     let is_read = metadata.is_file()
-        && fs::File::open(path).and_then(|file| file.take(MAX_SCRIPT_BYTES).read_to_end(&mut bytes)).is_ok();
+        && fs::File::open(path)
+            .and_then(|file| file.take(MAX_SCRIPT_BYTES).read_to_end(&mut bytes))
+            .is_ok();
     Some(File {
         is_executable: metadata.is_file() && metadata.permissions().mode() & 0o111 != 0,
-        text: (is_read && !bytes.contains(&0)).then(|| String::from_utf8_lossy(&bytes).into_owned()),
+        text: (is_read && !bytes.contains(&0))
+            .then(|| String::from_utf8_lossy(&bytes).into_owned()),
     })
 }
 
@@ -202,15 +258,22 @@ mod tests {
         };
         assert_eq!(problem(&["/bin/sh"], Some("root")), None);
         assert_eq!(problem(&["/usr/bin/env", "sh"], Some("54321")), None);
-        assert_eq!(problem(&["/bin/sh master"], None).unwrap(), "`/bin/sh master` does not exist");
+        assert_eq!(
+            problem(&["/bin/sh master"], None).unwrap(),
+            "`/bin/sh master` does not exist"
+        );
         assert_eq!(
             problem(&["/usr/bin/env", "no-such-tool"], None).unwrap(),
             "`no-such-tool` does not exist"
         );
-        assert_eq!(problem(&["/etc/passwd"], None).unwrap(), "`/etc/passwd` is not an executable file");
+        assert_eq!(
+            problem(&["/etc/passwd"], None).unwrap(),
+            "`/etc/passwd` is not an executable file"
+        );
         assert_eq!(
             problem(&["/bin/sh"], Some("no-such-user")).unwrap(),
-            "user no-such-user does not exist in /etc/passwd; for an LDAP or NIS user, give the numeric ID"
+            "user no-such-user does not exist in /etc/passwd; for an LDAP or NIS user, give the \
+             numeric ID"
         );
     }
 }

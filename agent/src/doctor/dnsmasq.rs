@@ -13,11 +13,20 @@ use crate::config::instance::names;
 use crate::observe::conditions::ServerFault;
 
 /// Binaries that are or embed dnsmasq, with their default config files.
-const BINARIES: [(&str, &[&str]); 2] =
-    [("dnsmasq", &["/etc/dnsmasq.conf"]), ("pihole-FTL", &["/etc/pihole/dnsmasq.conf", "/etc/dnsmasq.conf"])];
+const BINARIES: [(&str, &[&str]); 2] = [
+    ("dnsmasq", &["/etc/dnsmasq.conf"]),
+    (
+        "pihole-FTL",
+        &["/etc/pihole/dnsmasq.conf", "/etc/dnsmasq.conf"],
+    ),
+];
 /// Short and long forms of the relevant command-line options.
-const SHORT: [(&str, &str); 4] =
-    [("-i", "interface"), ("-a", "listen-address"), ("-C", "conf-file"), ("-7", "conf-dir")];
+const SHORT: [(&str, &str); 4] = [
+    ("-i", "interface"),
+    ("-a", "listen-address"),
+    ("-C", "conf-file"),
+    ("-7", "conf-dir"),
+];
 /// Maximum number of config files to read, since includes can form a cycle.
 const FILES_MAX: usize = 256;
 
@@ -26,11 +35,17 @@ type Setting = (String, String);
 
 /// Returns a fault if this process is a dnsmasq that listens on the service interface but not on the VIPs.
 pub fn check(owner: &Owner, interface: &str, vips: &[IpAddr]) -> Option<ServerFault> {
-    let (program, default_files) = BINARIES.into_iter().find(|(name, _)| *name == owner.program)?;
+    let (program, default_files) = BINARIES
+        .into_iter()
+        .find(|(name, _)| *name == owner.program)?;
     let process = PathBuf::from(format!("/proc/{}", owner.pid));
     let mut settings = parse_command_line(&fs::read_to_string(process.join("cmdline")).ok()?);
     if values(&settings, "conf-file").next().is_none() {
-        settings.extend(default_files.iter().map(|file| ("conf-file".into(), (*file).into())));
+        settings.extend(
+            default_files
+                .iter()
+                .map(|file| ("conf-file".into(), (*file).into())),
+        );
     }
     read_included(&mut settings, &process.join("root"));
     let macvlan = &names().vip_interface;
@@ -43,15 +58,22 @@ pub fn check(owner: &Owner, interface: &str, vips: &[IpAddr]) -> Option<ServerFa
 
 fn misses_vips(settings: &[Setting], interface: &str, macvlan: &str, vips: &[IpAddr]) -> bool {
     let listens_on = |name: &str| {
-        values(settings, "interface")
-            .any(|it| it.strip_suffix('*').map_or(it == name, |start| name.starts_with(start)))
+        values(settings, "interface").any(|it| {
+            it.strip_suffix('*')
+                .map_or(it == name, |start| name.starts_with(start))
+        })
     };
-    let is_listed = |vip: &IpAddr| values(settings, "listen-address").any(|it| it.parse() == Ok(*vip));
+    let is_listed =
+        |vip: &IpAddr| values(settings, "listen-address").any(|it| it.parse() == Ok(*vip));
     listens_on(interface) && !listens_on(macvlan) && !vips.iter().all(is_listed)
 }
 
 fn values<'a>(settings: &'a [Setting], name: &'a str) -> impl Iterator<Item = &'a str> {
-    settings.iter().filter(move |(key, _)| key == name).flat_map(|(_, value)| value.split(',')).map(str::trim)
+    settings
+        .iter()
+        .filter(move |(key, _)| key == name)
+        .flat_map(|(_, value)| value.split(','))
+        .map(str::trim)
 }
 
 fn parse_command_line(command_line: &str) -> Vec<Setting> {
@@ -60,7 +82,9 @@ fn parse_command_line(command_line: &str) -> Vec<Setting> {
         for (short, long) in SHORT {
             let value = match word.strip_prefix("--") {
                 Some(rest) if rest == long => words.next(),
-                Some(rest) => rest.strip_prefix(long).and_then(|rest| rest.strip_prefix('=')),
+                Some(rest) => rest
+                    .strip_prefix(long)
+                    .and_then(|rest| rest.strip_prefix('=')),
                 None if word == short => words.next(),
                 None => word.strip_prefix(short),
             };
@@ -71,7 +95,9 @@ fn parse_command_line(command_line: &str) -> Vec<Setting> {
 }
 
 fn parse_config_file(text: &str) -> impl Iterator<Item = Setting> {
-    let settings = text.lines().filter_map(|line| line.split('#').next()?.split_once('='));
+    let settings = text
+        .lines()
+        .filter_map(|line| line.split('#').next()?.split_once('='));
     settings.map(|(key, value)| (key.trim().to_owned(), value.trim().to_owned()))
 }
 
@@ -87,9 +113,15 @@ fn read_included(settings: &mut Vec<Setting>, root: &Path) {
             "conf-dir" => list_conf_dir(&path, &parts.collect::<Vec<_>>()),
             _ => continue,
         };
-        for file in files.into_iter().filter(|file| file.is_file()).take(files_left) {
+        for file in files
+            .into_iter()
+            .filter(|file| file.is_file())
+            .take(files_left)
+        {
             files_left -= 1;
-            settings.extend(parse_config_file(&fs::read_to_string(file).unwrap_or_default()));
+            settings.extend(parse_config_file(
+                &fs::read_to_string(file).unwrap_or_default(),
+            ));
         }
     }
 }
@@ -97,7 +129,10 @@ fn read_included(settings: &mut Vec<Setting>, root: &Path) {
 /// Lists the files in a `conf-dir`. A suffix that starts with `*` includes matching files, and any other suffix
 /// excludes them.
 fn list_conf_dir(directory: &Path, endings: &[&str]) -> Vec<PathBuf> {
-    let selected: Vec<&str> = endings.iter().filter_map(|ending| ending.strip_prefix('*')).collect();
+    let selected: Vec<&str> = endings
+        .iter()
+        .filter_map(|ending| ending.strip_prefix('*'))
+        .collect();
     let is_read = |name: &str| {
         let has = |ending: &&str| name.ends_with(ending);
         !name.starts_with('.')
@@ -106,7 +141,10 @@ fn list_conf_dir(directory: &Path, endings: &[&str]) -> Vec<PathBuf> {
             && (selected.is_empty() || selected.iter().any(has))
     };
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.filter(|entry| is_read(&entry.file_name().to_string_lossy())).map(|entry| entry.path()).collect()
+    entries
+        .filter(|entry| is_read(&entry.file_name().to_string_lossy()))
+        .map(|entry| entry.path())
+        .collect()
 }
 
 #[cfg(test)]
@@ -116,31 +154,63 @@ mod tests {
     fn misses(command_line: &str, files: &[(&str, &str)]) -> bool {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir(root.path().join("d")).unwrap();
-        files.iter().for_each(|(name, text)| fs::write(root.path().join(name), text).unwrap());
+        files
+            .iter()
+            .for_each(|(name, text)| fs::write(root.path().join(name), text).unwrap());
         let mut settings = parse_command_line(&command_line.replace(' ', "\0"));
         read_included(&mut settings, root.path());
-        misses_vips(&settings, "eth0", "onemac0", &["192.0.2.53".parse().unwrap()])
+        misses_vips(
+            &settings,
+            "eth0",
+            "onemac0",
+            &["192.0.2.53".parse().unwrap()],
+        )
     }
 
     #[test]
     fn detects_restriction_on_command_line() {
-        for restricted in ["--interface=eth0", "--interface eth0", "-i eth0", "-ieth*", "-i lo,eth0"] {
+        for restricted in [
+            "--interface=eth0",
+            "--interface eth0",
+            "-i eth0",
+            "-ieth*",
+            "-i lo,eth0",
+        ] {
             assert!(misses(restricted, &[]), "{restricted}");
         }
-        for fine in ["", "-i virbr0", "-i eth0 -i onemac0", "-i eth0,onemac*", "-i eth0 -a 192.0.2.53"] {
+        for fine in [
+            "",
+            "-i virbr0",
+            "-i eth0 -i onemac0",
+            "-i eth0,onemac*",
+            "-i eth0 -a 192.0.2.53",
+        ] {
             assert!(!misses(fine, &[]), "{fine}");
         }
     }
 
     #[test]
     fn detects_restriction_in_included_files() {
-        let main = ("main", "conf-file=/main\n#interface=onemac0\nconf-dir=/d,.old\n");
+        let main = (
+            "main",
+            "conf-file=/main\n#interface=onemac0\nconf-dir=/d,.old\n",
+        );
         assert!(misses(
             "-7 /d,.old",
-            &[("d/lan", "interface = eth0 # LAN"), ("d/vip.old", "interface=onemac0")]
+            &[
+                ("d/lan", "interface = eth0 # LAN"),
+                ("d/vip.old", "interface=onemac0")
+            ]
         ));
         assert!(misses("-C /main", &[main, ("d/lan", "interface=eth0")]));
-        assert!(!misses("-C /main", &[main, ("d/lan", "interface=eth0"), ("d/vip", "interface=onemac0")]));
+        assert!(!misses(
+            "-C /main",
+            &[
+                main,
+                ("d/lan", "interface=eth0"),
+                ("d/vip", "interface=onemac0")
+            ]
+        ));
         assert!(!misses("-7 /d,*.conf", &[("d/lan", "interface=eth0")]));
     }
 }

@@ -24,16 +24,29 @@ pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
     match Secrets::load(&secret) {
         Ok(_) if !is_readable => {}
         Ok(_) => report.good(
-            format!("the secret file {} is valid, and has safe permissions", secret.display()),
+            format!(
+                "the secret file {} is valid, and has safe permissions",
+                secret.display()
+            ),
             "anyone who knows the secret can join the cluster and take over clients",
         ),
-        Err(error) if File::open(&secret).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) => {
-            report.note("the secret was not checked", error.to_string(), "run `onemac doctor` as root");
+        Err(error)
+            if File::open(&secret)
+                .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) =>
+        {
+            report.note(
+                "the secret was not checked",
+                error.to_string(),
+                "run `onemac doctor` as root",
+            );
         }
         Err(error) => report.bad(
             "the secret cannot be used",
             error.to_string(),
-            format!("copy the cluster's secret to {}, with the owner root and mode 0600", secret.display()),
+            format!(
+                "copy the cluster's secret to {}, with the owner root and mode 0600",
+                secret.display()
+            ),
         ),
     }
 }
@@ -41,20 +54,34 @@ pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
 /// Reports why the unit cannot read a file, and returns `true` if it can. That is only a note unless the unit is known to
 /// use the file.
 fn check_access(report: &mut Report, file: &Path, unit: Option<&Unit>, is_installed: bool) -> bool {
-    let Ok(real) = file.canonicalize() else { return true };
+    let Ok(real) = file.canonicalize() else {
+        return true;
+    };
     let is_used = is_installed && unit.is_some();
     let what = format!("the systemd unit cannot read {}", file.display());
-    if let Some(hidden) = unit.filter(|_| is_used).and_then(|unit| unit.hidden_directory(&real)) {
-        report.bad(what, format!("its sandbox hides {hidden}"), format!("move the file to {DIRECTORY}"));
+    if let Some(hidden) = unit
+        .filter(|_| is_used)
+        .and_then(|unit| unit.hidden_directory(&real))
+    {
+        report.bad(
+            what,
+            format!("its sandbox hides {hidden}"),
+            format!("move the file to {DIRECTORY}"),
+        );
         return false;
     }
     if unit.is_some_and(|unit| !unit.is_restricted_root()) {
         return true;
     }
     let mut paths = real.ancestors().filter(|path| is_used || *path == real);
-    let Some(closed) = paths.find(|path| is_closed_to_root(path)) else { return true };
+    let Some(closed) = paths.find(|path| is_closed_to_root(path)) else {
+        return true;
+    };
     let advice = if closed == real || closed.starts_with(DIRECTORY) {
-        format!("run `chown root:root {0}` and `chmod u+rX {0}`", closed.display())
+        format!(
+            "run `chown root:root {0}` and `chmod u+rX {0}`",
+            closed.display()
+        )
     } else {
         format!("move the file to {DIRECTORY}")
     };
@@ -91,8 +118,16 @@ mod tests {
     /// Returns the severity and the advice for a file, under the shipped unit with these further settings.
     fn finding(file: &Path, settings: &str, is_installed: bool) -> Option<(bool, String)> {
         let mut report = Report::default();
-        check_access(&mut report, file, Some(&Unit::parse(&format!("{UNIT}{settings}"))), is_installed);
-        report.findings.pop().map(|finding| (finding.bad, finding.advice))
+        check_access(
+            &mut report,
+            file,
+            Some(&Unit::parse(&format!("{UNIT}{settings}"))),
+            is_installed,
+        );
+        report
+            .findings
+            .pop()
+            .map(|finding| (finding.bad, finding.advice))
     }
 
     #[test]
@@ -103,11 +138,25 @@ mod tests {
             chown(file, Some(1000), Some(1000)).unwrap();
         }
         let (is_bad, advice) = finding(file, "PrivateTmp=false", true).unwrap();
-        assert!(is_bad && advice.contains(&format!("`chown root:root {}`", file.display())), "{advice}");
+        assert!(
+            is_bad && advice.contains(&format!("`chown root:root {}`", file.display())),
+            "{advice}"
+        );
         assert_eq!(finding(file, "", false), Some((false, advice)));
-        assert_eq!(finding(file, "", true), Some((true, "move the file to /etc/onemac".into())));
-        for settings in [DROP_IN, "CapabilityBoundingSet=CAP_DAC_READ_SEARCH", "User=onemac"] {
-            assert_eq!(finding(file, &format!("PrivateTmp=false\n{settings}"), true), None, "{settings}");
+        assert_eq!(
+            finding(file, "", true),
+            Some((true, "move the file to /etc/onemac".into()))
+        );
+        for settings in [
+            DROP_IN,
+            "CapabilityBoundingSet=CAP_DAC_READ_SEARCH",
+            "User=onemac",
+        ] {
+            assert_eq!(
+                finding(file, &format!("PrivateTmp=false\n{settings}"), true),
+                None,
+                "{settings}"
+            );
         }
         assert_eq!(finding(Path::new("/etc/passwd"), "", true), None);
     }

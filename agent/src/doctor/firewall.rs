@@ -18,8 +18,10 @@ use crate::observe::conditions::{DropDetails, FirewallFault, Traffic};
 use crate::util::error::Failure;
 
 /// IPv4 and IPv6 client addresses that no rule should mention, taken from the documentation ranges (RFC 5737 and 3849).
-const CLIENT: (Ipv4Addr, Ipv6Addr) =
-    (Ipv4Addr::new(203, 0, 113, 1), Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1));
+const CLIENT: (Ipv4Addr, Ipv6Addr) = (
+    Ipv4Addr::new(203, 0, 113, 1),
+    Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1),
+);
 
 /// Limits [`Ports::InUse`] for each service and protocol, because the agent repeats its test every minute.
 const MAX_PORTS_IN_USE: usize = 64;
@@ -48,12 +50,20 @@ pub async fn check(
     ports: Ports,
 ) {
     // Reading the ruleset can be slow, so avoid blocking the other tasks on this thread.
-    let read = spawn_blocking(|| Netfilter::open().and_then(|mut netfilter| netfilter.firewall())).await;
-    let firewall = match read.map_err(Failure::failed).and_then(|read| read.map_err(Failure::failed)) {
+    let read =
+        spawn_blocking(|| Netfilter::open().and_then(|mut netfilter| netfilter.firewall())).await;
+    let firewall = match read
+        .map_err(Failure::failed)
+        .and_then(|read| read.map_err(Failure::failed))
+    {
         Ok(firewall) => firewall,
         Err(error) => {
             let advice = "run `onemac doctor` as root";
-            return report.note("the firewall rules were not checked", error.to_string(), advice);
+            return report.note(
+                "the firewall rules were not checked",
+                error.to_string(),
+                advice,
+            );
         }
     };
     let gossip_device = match links.by_address(site.host.gossip.ip()).await {
@@ -65,23 +75,41 @@ pub async fn check(
     let mut services = services(site, &device, ports);
     // Packets for a container's published port are forwarded, so the input rules do not apply to them.
     services.retain(|TestPacket { packet, .. }| {
-        let client = if packet.to.is_ipv4() { CLIENT.0.into() } else { CLIENT.1.into() };
-        !(packet.tracked && firewall.translates(&Packet { from: Some(client), ..packet.clone() }))
+        let client = if packet.to.is_ipv4() {
+            CLIENT.0.into()
+        } else {
+            CLIENT.1.into()
+        };
+        !(packet.tracked
+            && firewall.translates(&Packet {
+                from: Some(client),
+                ..packet.clone()
+            }))
     });
     let replies = reply_packets(site, &device, &firewall, &services);
     let why = "docs/reference/firewalls.md lists the ports that must be open";
     if report_drops(report, &firewall, &gossip) {
-        report.good("no firewall rule on this host drops gossip from the other hosts", why);
+        report.good(
+            "no firewall rule on this host drops gossip from the other hosts",
+            why,
+        );
     }
     if !services.is_empty() && report_drops(report, &firewall, &services) {
         report.good("no firewall rule on this host blocks a service", why);
     }
     report_drops(report, &firewall, &replies);
-    if let Some(chain) = services.iter().find_map(|test| firewall.classifying_chain(&test.packet)) {
+    if let Some(chain) = services
+        .iter()
+        .find_map(|test| firewall.classifying_chain(&test.packet))
+    {
         report.note(
             "programs on this host cannot reach the VIP while another host is serving them",
-            format!("chain `{chain}` overwrites the packet priority with which onemac tags their packets"),
-            "add `oifname != \"lo\"` to the rule that sets the priority, or `! -o lo` with iptables",
+            format!(
+                "chain `{chain}` overwrites the packet priority with which onemac tags their \
+                 packets"
+            ),
+            "add `oifname != \"lo\"` to the rule that sets the priority, or `! -o lo` with \
+             iptables",
         );
     }
     check_published(report, site, &device, &firewall);
@@ -95,10 +123,16 @@ fn report_drops(report: &mut Report, firewall: &Firewall, tests: &[TestPacket]) 
     };
     for group in tests.chunk_by(differ_in_port) {
         let TestPacket { traffic, packet } = &group[0];
-        let outcomes: Vec<(u16, Outcome)> =
-            group.iter().map(|test| (test.packet.port, firewall.evaluate(&test.packet))).collect();
-        for range in outcomes.chunk_by(|(port, a), (next, b)| port.checked_add(1) == Some(*next) && a == b) {
-            let [(port, Outcome::Dropped { by }), rest @ ..] = range else { continue };
+        let outcomes: Vec<(u16, Outcome)> = group
+            .iter()
+            .map(|test| (test.packet.port, firewall.evaluate(&test.packet)))
+            .collect();
+        for range in
+            outcomes.chunk_by(|(port, a), (next, b)| port.checked_add(1) == Some(*next) && a == b)
+        {
+            let [(port, Outcome::Dropped { by }), rest @ ..] = range else {
+                continue;
+            };
             open = false;
             let fault = FirewallFault::Drops {
                 traffic: traffic.clone(),
@@ -113,7 +147,10 @@ fn report_drops(report: &mut Report, firewall: &Firewall, tests: &[TestPacket]) 
                 },
             };
             let way = if packet.is_reply { "out" } else { "in" };
-            report.firewall_fault(fault, format!("no rule in chain `{by}` lets these packets {way}"));
+            report.firewall_fault(
+                fault,
+                format!("no rule in chain `{by}` lets these packets {way}"),
+            );
         }
     }
     open
@@ -126,7 +163,10 @@ fn all_tracked(config: &ClusterConfig) -> bool {
         let by_gateway = backends.method == Method::Nat && backends.gateway.is_some();
         by_gateway && backends.effective_engine() == Engine::Ipvs
     };
-    let mut backends = config.services.iter().filter_map(|service| service.backends.as_ref());
+    let mut backends = config
+        .services
+        .iter()
+        .filter_map(|service| service.backends.as_ref());
     setup::connection_tracking(config).services.is_empty() && !backends.any(replies_through_ipvs)
 }
 
@@ -134,8 +174,9 @@ fn all_tracked(config: &ClusterConfig) -> bool {
 fn is_tracked(config: &ClusterConfig, service: &str, protocol: Protocol) -> bool {
     let services = setup::kernel_services(config);
     // Exemptions are by port, and a service for all traffic has no list of ports.
-    let is_it =
-        |it: &&Service| it.name == service && it.ports.as_ref().is_some_and(|ports| !ports.is_empty());
+    let is_it = |it: &&Service| {
+        it.name == service && it.ports.as_ref().is_some_and(|ports| !ports.is_empty())
+    };
     match (services.iter().find(is_it), protocol) {
         _ if all_tracked(config) => true,
         (Some(service), Protocol::Tcp) => service.tracked || service.cut,
@@ -147,10 +188,17 @@ fn is_tracked(config: &ClusterConfig, service: &str, protocol: Protocol) -> bool
 
 fn gossip(site: &Site<'_>, device: (u32, String)) -> Vec<TestPacket> {
     let to = site.host.gossip;
-    let others = site.config.hosts.iter().filter(|host| host.name != site.host.name);
+    let others = site
+        .config
+        .hosts
+        .iter()
+        .filter(|host| host.name != site.host.name);
     let of_same_family = others.filter(|host| host.gossip.is_ipv4() == to.is_ipv4());
     let test = |host: &onemac_config::Host| TestPacket {
-        traffic: Traffic::Gossip { host: host.name.clone(), from: host.gossip.ip() },
+        traffic: Traffic::Gossip {
+            host: host.name.clone(),
+            from: host.gossip.ip(),
+        },
         packet: Packet {
             is_reply: false,
             interface: device.clone(),
@@ -166,8 +214,10 @@ fn gossip(site: &Site<'_>, device: (u32, String)) -> Vec<TestPacket> {
 
 /// Returns whether a service's client traffic traverses this host's input rules.
 fn uses_input_chain(service: &onemac_config::Service, host: &str) -> bool {
-    let forwarded =
-        service.backends.as_ref().is_some_and(|backends| backends.effective_engine() == Engine::Nft);
+    let forwarded = service
+        .backends
+        .as_ref()
+        .is_some_and(|backends| backends.effective_engine() == Engine::Nft);
     service.mode != Mode::Off && service.allows_host(host) && !forwarded
 }
 
@@ -175,14 +225,29 @@ fn uses_input_chain(service: &onemac_config::Service, host: &str) -> bool {
 fn services(site: &Site<'_>, interface: &(u32, String), which: Ports) -> Vec<TestPacket> {
     let listening = (which == Ports::InUse).then(listeners::Listening::read);
     let mut tests = Vec::new();
-    for Service { name, ports, vips, .. } in setup::kernel_services(site.config) {
-        if !site.config.service(&name).is_none_or(|service| uses_input_chain(service, &site.host.name)) {
+    for Service {
+        name, ports, vips, ..
+    } in setup::kernel_services(site.config)
+    {
+        if !site
+            .config
+            .service(&name)
+            .is_none_or(|service| uses_input_chain(service, &site.host.name))
+        {
             continue;
         }
-        let vips = if vips.is_empty() { site.config.vips.clone() } else { vips };
+        let vips = if vips.is_empty() {
+            site.config.vips.clone()
+        } else {
+            vips
+        };
         for protocol in [Protocol::Udp, Protocol::Tcp] {
-            let listed: Vec<u16> =
-                ports.iter().flatten().filter(|(of, _)| *of == protocol).map(|(_, port)| *port).collect();
+            let listed: Vec<u16> = ports
+                .iter()
+                .flatten()
+                .filter(|(of, _)| *of == protocol)
+                .map(|(_, port)| *port)
+                .collect();
             if listed.is_empty() || listed.len() > CATCH_ALL_PORTS {
                 continue;
             }
@@ -195,7 +260,9 @@ fn services(site: &Site<'_>, interface: &(u32, String), which: Ports) -> Vec<Tes
                     tested.truncate(MAX_PORTS_IN_USE);
                 }
                 tests.extend(tested.into_iter().map(|port| TestPacket {
-                    traffic: Traffic::Requests { service: name.clone() },
+                    traffic: Traffic::Requests {
+                        service: name.clone(),
+                    },
                     packet: Packet {
                         is_reply: false,
                         interface: interface.clone(),
@@ -227,20 +294,36 @@ fn reply_packets(
         let tracked = is_tracked(site.config, setup::DEFAULT_SERVICE, protocol);
         for port in listeners::udp_server_ports(site.config, site.host, agent, vip) {
             let interface = interface.clone();
-            packets.push(Packet { is_reply: false, interface, from: None, to: vip, protocol, port, tracked });
+            packets.push(Packet {
+                is_reply: false,
+                interface,
+                from: None,
+                to: vip,
+                protocol,
+                port,
+                tracked,
+            });
         }
     }
     packets.retain(|packet| !matches!(firewall.evaluate(packet), Outcome::Dropped { .. }));
     let reply = |packet: Packet| TestPacket {
         traffic: Traffic::Replies,
-        packet: Packet { is_reply: true, ..packet },
+        packet: Packet {
+            is_reply: true,
+            ..packet
+        },
     };
     packets.into_iter().map(reply).collect()
 }
 
 /// Reports ports that have a DNAT rule, such as a container's published ports, but whose VIP traffic bypasses
 /// conntrack. Those packets are not translated and are delivered to the host itself.
-fn check_published(report: &mut Report, site: &Site<'_>, interface: &(u32, String), firewall: &Firewall) {
+fn check_published(
+    report: &mut Report,
+    site: &Site<'_>,
+    interface: &(u32, String),
+    firewall: &Firewall,
+) {
     let config = site.config;
     let (mut named, mut others) = (BTreeSet::new(), BTreeSet::new());
     // Cache the result per service, since there are few services but possibly thousands of ports.
@@ -258,9 +341,21 @@ fn check_published(report: &mut Report, site: &Site<'_>, interface: &(u32, Strin
             if *is_tracked || !service.is_none_or(|s| uses_input_chain(s, &site.host.name)) {
                 continue;
             }
-            let from = Some(if vip.is_ipv4() { CLIENT.0.into() } else { CLIENT.1.into() });
+            let from = Some(if vip.is_ipv4() {
+                CLIENT.0.into()
+            } else {
+                CLIENT.1.into()
+            });
             let interface = interface.clone();
-            let packet = Packet { is_reply: false, interface, from, to: vip, protocol, port, tracked: true };
+            let packet = Packet {
+                is_reply: false,
+                interface,
+                from,
+                to: vip,
+                protocol,
+                port,
+                tracked: true,
+            };
             if firewall.translates(&packet) {
                 let is_named = service.is_some_and(|service| !service.ports.is_empty());
                 let ports = if is_named { &mut named } else { &mut others };
@@ -271,7 +366,12 @@ fn check_published(report: &mut Report, site: &Site<'_>, interface: &(u32, Strin
     let list = |ports: BTreeSet<String>| ports.into_iter().collect::<Vec<_>>().join(", ");
     let why = "these packets are untracked, so the DNAT rule does not apply to them";
     if !named.is_empty() {
-        report.firewall_fault(FirewallFault::PublishedPortsUntracked { ports: Vec::from_iter(named) }, why);
+        report.firewall_fault(
+            FirewallFault::PublishedPortsUntracked {
+                ports: Vec::from_iter(named),
+            },
+            why,
+        );
     }
     if !others.is_empty() {
         report.note(
@@ -312,7 +412,11 @@ mod tests {
         let gateway = "method: nat, gateway: { address: 10.0.0.254, interface: eth1 }";
         assert!(all_tracked("protocols: [udp]"));
         assert!(!all_tracked("protocols: [tcp]"));
-        assert!(all_tracked(&format!("backends: {{ method: direct, {servers} }}")));
-        assert!(!all_tracked(&format!("backends: {{ {gateway}, {servers} }}")));
+        assert!(all_tracked(&format!(
+            "backends: {{ method: direct, {servers} }}"
+        )));
+        assert!(!all_tracked(&format!(
+            "backends: {{ {gateway}, {servers} }}"
+        )));
     }
 }

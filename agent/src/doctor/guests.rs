@@ -12,14 +12,28 @@ use crate::observe::conditions::codes::host::TC_FILTERS_UNAVAILABLE;
 /// Maximum number of interfaces that a finding names. A Kubernetes node may have one for each pod.
 const NAMES_MAX: usize = 4;
 
-pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceInterface, links: &Links) {
+pub async fn check(
+    report: &mut Report,
+    site: &Site<'_>,
+    service: &ServiceInterface,
+    links: &Links,
+) {
     let outside = ExternalNetwork {
         service: service.index,
         name: service.name.clone(),
         vips: site.config.vips.clone(),
-        hosts: site.config.hosts.iter().map(|host| host.gossip.ip()).collect(),
+        hosts: site
+            .config
+            .hosts
+            .iter()
+            .map(|host| host.gossip.ip())
+            .collect(),
     };
-    let found = tokio::try_join!(internal_interfaces::detect(&outside), links.all(), links.all_addresses());
+    let found = tokio::try_join!(
+        internal_interfaces::detect(&outside),
+        links.all(),
+        links.all_addresses()
+    );
     let (internal, interfaces, addresses) = match found {
         Ok(found) => found,
         Err(error) => {
@@ -30,14 +44,24 @@ pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceInterf
             );
         }
     };
-    let guests: Vec<String> =
-        interfaces.into_iter().filter(|it| internal.contains(&it.index)).map(|it| it.name).collect();
+    let guests: Vec<String> = interfaces
+        .into_iter()
+        .filter(|it| internal.contains(&it.index))
+        .map(|it| it.name)
+        .collect();
     if site.config.vips.iter().any(IpAddr::is_ipv4) {
         check_ipv4(report, site, &guests);
     }
-    let is_global = |address: &IpAddr| matches!(address, IpAddr::V6(v6) if !v6.is_unicast_link_local());
-    let has_ipv6 = |name: &str| addresses.iter().any(|(address, of)| of == name && is_global(address));
-    if let Some(names) = list(&guests, has_ipv6).filter(|_| site.config.vips.iter().any(IpAddr::is_ipv6)) {
+    let is_global =
+        |address: &IpAddr| matches!(address, IpAddr::V6(v6) if !v6.is_unicast_link_local());
+    let has_ipv6 = |name: &str| {
+        addresses
+            .iter()
+            .any(|(address, of)| of == name && is_global(address))
+    };
+    if let Some(names) =
+        list(&guests, has_ipv6).filter(|_| site.config.vips.iter().any(IpAddr::is_ipv6))
+    {
         report.note(
             format!("guests behind {names} cannot reach another host through an IPv6 VIP"),
             "their IPv6 packets stay on this host even while it is not serving",
@@ -47,17 +71,29 @@ pub async fn check(report: &mut Report, site: &Site<'_>, service: &ServiceInterf
 }
 
 fn check_ipv4(report: &mut Report, site: &Site<'_>, guests: &[String]) {
-    let what = |names| format!("guests behind {names} cannot reach the VIP while this host is not serving");
-    let is_closed = |name: &str| matches!(sysctl::read(&format!("net/ipv4/conf/{name}/forwarding")), Ok(0));
+    let what = |names| {
+        format!("guests behind {names} cannot reach the VIP while this host is not serving")
+    };
+    let is_closed = |name: &str| {
+        matches!(
+            sysctl::read(&format!("net/ipv4/conf/{name}/forwarding")),
+            Ok(0)
+        )
+    };
     if let Some(names) = list(guests, is_closed) {
         report.note(
             what(names),
             "IPv4 forwarding is disabled, so their packets cannot be sent to another host",
-            "if they use the VIP, run `sysctl -w net.ipv4.ip_forward=1`, and masquerade or route their subnet",
+            "if they use the VIP, run `sysctl -w net.ipv4.ip_forward=1`, and masquerade or route \
+             their subnet",
         );
     }
-    let lacks_filters =
-        site.agent.is_some_and(|agent| agent.warnings.iter().any(|it| it.code == TC_FILTERS_UNAVAILABLE.id));
+    let lacks_filters = site.agent.is_some_and(|agent| {
+        agent
+            .warnings
+            .iter()
+            .any(|it| it.code == TC_FILTERS_UNAVAILABLE.id)
+    });
     if let Some(names) = list(guests, |_| lacks_filters) {
         report.note(
             what(names),
@@ -69,10 +105,18 @@ fn check_ipv4(report: &mut Report, site: &Site<'_>, guests: &[String]) {
 
 /// Names the selected interfaces, or returns `None` if there are none.
 fn list(guests: &[String], is_selected: impl Fn(&str) -> bool) -> Option<String> {
-    let names: Vec<&str> = guests.iter().map(String::as_str).filter(|name| is_selected(name)).collect();
+    let names: Vec<&str> = guests
+        .iter()
+        .map(String::as_str)
+        .filter(|name| is_selected(name))
+        .collect();
     match names.len() {
         0 => None,
         1..=NAMES_MAX => Some(names.join(", ")),
-        count => Some(format!("{} and {} more", names[..NAMES_MAX].join(", "), count - NAMES_MAX)),
+        count => Some(format!(
+            "{} and {} more",
+            names[..NAMES_MAX].join(", "),
+            count - NAMES_MAX
+        )),
     }
 }

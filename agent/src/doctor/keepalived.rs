@@ -16,7 +16,11 @@ const DEFAULT_CONFIG: &str = "/etc/keepalived/keepalived.conf";
 /// Whether keepalived runs in this network namespace, and is not known to manage only other addresses.
 pub fn manages(vips: &[IpAddr]) -> bool {
     let own = fs::read_link("/proc/self/ns/net").ok();
-    let mut processes = fs::read_dir("/proc").into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut processes = fs::read_dir("/proc")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
     processes.any(|process| {
         fs::read_to_string(process.join("comm")).is_ok_and(|name| name.trim() == "keepalived")
             && fs::read_link(process.join("ns/net")).ok() == own
@@ -26,7 +30,10 @@ pub fn manages(vips: &[IpAddr]) -> bool {
 
 /// Reports whether a reboot before the cutover would start the agent beside keepalived.
 pub fn check_boot(report: &mut Report) {
-    let (unit, why) = (&names().unit, "after a reboot, keepalived and the agent would compete for the VIPs");
+    let (unit, why) = (
+        &names().unit,
+        "after a reboot, keepalived and the agent would compete for the VIPs",
+    );
     if Unit::is_enabled() {
         let advice = format!("run `systemctl disable {unit}`; the cutover enables it again");
         report.bad(
@@ -35,18 +42,25 @@ pub fn check_boot(report: &mut Report) {
             advice,
         );
     } else {
-        report.good(format!("{unit}.service does not start at boot before the cutover"), why);
+        report.good(
+            format!("{unit}.service does not start at boot before the cutover"),
+            why,
+        );
     }
 }
 
 fn read_config(process: &Path) -> Option<String> {
     let command_line = fs::read_to_string(process.join("cmdline")).ok()?;
-    let mut words = command_line.split(['\0', '=']).skip_while(|word| !matches!(*word, "-f" | "--use-file"));
+    let mut words = command_line
+        .split(['\0', '='])
+        .skip_while(|word| !matches!(*word, "-f" | "--use-file"));
     let path = words.nth(1).unwrap_or(DEFAULT_CONFIG).strip_prefix('/')?;
     let mut text = String::new();
     // keepalived may run in a container.
     let file = File::open(process.join("root").join(path)).ok()?;
-    file.take(MAX_INPUT_BYTES as u64).read_to_string(&mut text).ok()?;
+    file.take(MAX_INPUT_BYTES as u64)
+        .read_to_string(&mut text)
+        .ok()?;
     Some(text)
 }
 
@@ -54,11 +68,13 @@ fn read_config(process: &Path) -> Option<String> {
 fn may_list(config: &str, vips: &[IpAddr]) -> bool {
     // The address of a virtual server alone stays on the host when keepalived stops.
     let has_vips = config.contains("virtual_ipaddress");
-    config.split(|c: char| c.is_whitespace() || "/{}".contains(c)).any(|word| {
-        word.starts_with("include")
-            || word.starts_with('$')
-            || has_vips && word.parse().is_ok_and(|ip| vips.contains(&ip))
-    })
+    config
+        .split(|c: char| c.is_whitespace() || "/{}".contains(c))
+        .any(|word| {
+            word.starts_with("include")
+                || word.starts_with('$')
+                || has_vips && word.parse().is_ok_and(|ip| vips.contains(&ip))
+        })
 }
 
 #[cfg(test)]

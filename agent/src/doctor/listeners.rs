@@ -60,7 +60,11 @@ impl Listening {
 
     /// Returns the ports on which a server receives packets for this VIP.
     pub fn ports(&self, protocol: Protocol, vip: IpAddr) -> BTreeSet<u16> {
-        self.0.iter().filter(|it| it.protocol == protocol && it.accepts(vip)).map(|it| it.port).collect()
+        self.0
+            .iter()
+            .filter(|it| it.protocol == protocol && it.accepts(vip))
+            .map(|it| it.port)
+            .collect()
     }
 }
 
@@ -69,11 +73,23 @@ impl Listening {
 pub fn check(config: &ClusterConfig, host: &Host, agent: Option<u32>) -> Vec<ServerFault> {
     let owners = |inodes: &BTreeSet<u64>| process::owners(inodes);
     let listeners = read(agent);
-    let of_dns: BTreeSet<u64> = listeners.iter().filter(|it| it.port == DNS).map(|it| it.inode).collect();
-    let dns_servers = if of_dns.is_empty() { BTreeMap::new() } else { owners(&of_dns) };
-    let by_interface =
-        dns_servers.values().find_map(|owner| dnsmasq::check(owner, &host.interface, &config.vips));
-    by_interface.into_iter().chain(check_listeners(config, host, &listeners, &owners)).collect()
+    let of_dns: BTreeSet<u64> = listeners
+        .iter()
+        .filter(|it| it.port == DNS)
+        .map(|it| it.inode)
+        .collect();
+    let dns_servers = if of_dns.is_empty() {
+        BTreeMap::new()
+    } else {
+        owners(&of_dns)
+    };
+    let by_interface = dns_servers
+        .values()
+        .find_map(|owner| dnsmasq::check(owner, &host.interface, &config.vips));
+    by_interface
+        .into_iter()
+        .chain(check_listeners(config, host, &listeners, &owners))
+        .collect()
 }
 
 /// Returns the UDP ports on which servers receive datagrams for a VIP and that do not belong to any configured service.
@@ -85,10 +101,18 @@ pub fn udp_server_ports(
 ) -> BTreeSet<u16> {
     let serves = |it: &Listener| {
         let service = setup::service_at(config, vip, Protocol::Udp, it.port);
-        let is_server = it.port < EPHEMERAL && it.port != host.gossip.port() && !ONE_WAY.contains(&it.port);
-        it.protocol == Protocol::Udp && it.accepts(vip) && is_server && service == setup::DEFAULT_SERVICE
+        let is_server =
+            it.port < EPHEMERAL && it.port != host.gossip.port() && !ONE_WAY.contains(&it.port);
+        it.protocol == Protocol::Udp
+            && it.accepts(vip)
+            && is_server
+            && service == setup::DEFAULT_SERVICE
     };
-    read(agent).into_iter().filter(serves).map(|it| it.port).collect()
+    read(agent)
+        .into_iter()
+        .filter(serves)
+        .map(|it| it.port)
+        .collect()
 }
 
 /// Lists the ports that have a listener on a VIP but no health check. A healthy host has such ports, so this is only a note.
@@ -101,11 +125,17 @@ pub fn unchecked_ports(config: &ClusterConfig, host: &Host, agent: Option<u32>) 
     };
     let mut names: Vec<String> = ports.iter().take(MAX_LISTED_PORTS).map(describe).collect();
     names.extend(
-        (ports.len() > MAX_LISTED_PORTS).then(|| format!("and {} more", ports.len() - MAX_LISTED_PORTS)),
+        (ports.len() > MAX_LISTED_PORTS)
+            .then(|| format!("and {} more", ports.len() - MAX_LISTED_PORTS)),
     );
     (!ports.is_empty()).then(|| Note {
-        what: format!("these ports have a listener on the VIP but no health check: {}", names.join(", ")),
-        advice: "if clients use a port through the VIP, add it to a service that has a `check`; otherwise ignore this note".into(),
+        what: format!(
+            "these ports have a listener on the VIP but no health check: {}",
+            names.join(", ")
+        ),
+        advice: "if clients use a port through the VIP, add it to a service that has a `check`; \
+                 otherwise ignore this note"
+            .into(),
     })
 }
 
@@ -121,7 +151,8 @@ fn find_unchecked(
         config.metrics.map(|it| it.listen.port()),
     ];
     let is_unchecked = |it: &&Listener| {
-        let is_server = it.protocol == Protocol::Tcp || it.port < EPHEMERAL && !ONE_WAY.contains(&it.port);
+        let is_server =
+            it.protocol == Protocol::Tcp || it.port < EPHEMERAL && !ONE_WAY.contains(&it.port);
         let lacks_check = |vip: &IpAddr| {
             let service = config.service(setup::service_at(config, *vip, it.protocol, it.port));
             // Services that are linked by `follows` move together.
@@ -133,19 +164,31 @@ fn find_unchecked(
         };
         is_server
             && !own.contains(&Some(it.port))
-            && config.vips.iter().any(|vip| it.accepts(*vip) && lacks_check(vip))
+            && config
+                .vips
+                .iter()
+                .any(|vip| it.accepts(*vip) && lacks_check(vip))
     };
-    listeners.iter().filter(is_unchecked).map(|it| ((it.port, it.protocol), it.inode)).collect()
+    listeners
+        .iter()
+        .filter(is_unchecked)
+        .map(|it| ((it.port, it.protocol), it.inode))
+        .collect()
 }
 
 /// Reads the listening sockets in the network namespace of the given process, or of the current process if `None`.
 fn read(agent: Option<u32>) -> Vec<Listener> {
     let process = agent.map_or("self".to_owned(), |pid| pid.to_string());
     let mut listeners = Vec::new();
-    for (name, protocol) in
-        [("tcp", Protocol::Tcp), ("tcp6", Protocol::Tcp), ("udp", Protocol::Udp), ("udp6", Protocol::Udp)]
-    {
-        let Ok(file) = File::open(format!("/proc/{process}/net/{name}")) else { continue };
+    for (name, protocol) in [
+        ("tcp", Protocol::Tcp),
+        ("tcp6", Protocol::Tcp),
+        ("udp", Protocol::Udp),
+        ("udp6", Protocol::Udp),
+    ] {
+        let Ok(file) = File::open(format!("/proc/{process}/net/{name}")) else {
+            continue;
+        };
         let lines = BufReader::new(file).lines().skip(1).map_while(Result::ok);
         // Listening TCP sockets come first in the file, so stop before the potentially long list of connections.
         let listening = lines
@@ -163,7 +206,11 @@ fn listener(line: &str, protocol: Protocol) -> Option<Listener> {
     let (address, port) = words.get(1)?.split_once(':')?;
     let (_, other_port) = words.get(2)?.split_once(':')?;
     // `0A` is TCP_LISTEN in the kernel's net/tcp_states.h. A connected UDP socket belongs to a client.
-    let listens = if protocol == Protocol::Tcp { words.get(3) == Some(&"0A") } else { other_port == "0000" };
+    let listens = if protocol == Protocol::Tcp {
+        words.get(3) == Some(&"0A")
+    } else {
+        other_port == "0000"
+    };
     let listener = Listener {
         protocol,
         address: self::address(address)?,
@@ -175,7 +222,13 @@ fn listener(line: &str, protocol: Protocol) -> Option<Listener> {
 
 /// Parses a hex-encoded address, which consists of 32-bit words in native byte order.
 fn address(hex: &str) -> Option<IpAddr> {
-    let word = |at: usize| Some(u32::from_str_radix(hex.get(at * 8..at * 8 + 8)?, 16).ok()?.to_ne_bytes());
+    let word = |at: usize| {
+        Some(
+            u32::from_str_radix(hex.get(at * 8..at * 8 + 8)?, 16)
+                .ok()?
+                .to_ne_bytes(),
+        )
+    };
     match hex.len() {
         8 => Some(Ipv4Addr::from(word(0)?).into()),
         32 => {
@@ -193,27 +246,47 @@ fn check_listeners(
     listeners: &[Listener],
     owners: &dyn Fn(&BTreeSet<u64>) -> BTreeMap<u64, Owner>,
 ) -> Vec<ServerFault> {
-    let agents = [Some(host.gossip.port()), config.metrics.map(|metrics| metrics.listen.port())];
+    let agents = [
+        Some(host.gossip.port()),
+        config.metrics.map(|metrics| metrics.listen.port()),
+    ];
     let mut by_port: BTreeMap<(Protocol, u16), Vec<&Listener>> = BTreeMap::new();
-    for listener in listeners.iter().filter(|listener| !agents.contains(&Some(listener.port))) {
-        by_port.entry((listener.protocol, listener.port)).or_default().push(listener);
+    for listener in listeners
+        .iter()
+        .filter(|listener| !agents.contains(&Some(listener.port)))
+    {
+        by_port
+            .entry((listener.protocol, listener.port))
+            .or_default()
+            .push(listener);
     }
     let (mut missed, mut wild) = (Vec::new(), Vec::new());
     for ((protocol, port), here) in &by_port {
         for vip in &config.vips {
             let service = config.service(setup::service_at(config, *vip, *protocol, *port));
             let elsewhere = |service: &onemac_config::Service| {
-                service.backends.is_some() || service.mode == Mode::Off || !service.allows_host(&host.name)
+                service.backends.is_some()
+                    || service.mode == Mode::Off
+                    || !service.allows_host(&host.name)
             };
             if service.is_some_and(elsewhere) {
                 continue;
             }
             // A service for all ports does not say which servers are meant for VIP clients.
-            let is_listed =
-                |range: &PortRange| range.contains(*port) && *range != PortRange { first: 1, last: u16::MAX };
+            let is_listed = |range: &PortRange| {
+                range.contains(*port)
+                    && *range
+                        != PortRange {
+                            first: 1,
+                            last: u16::MAX,
+                        }
+            };
             let is_named = service.is_some_and(|service| service.ports.iter().any(is_listed));
-            let same: Vec<&Listener> =
-                here.iter().copied().filter(|it| it.address.is_ipv4() == vip.is_ipv4()).collect();
+            let same: Vec<&Listener> = here
+                .iter()
+                .copied()
+                .filter(|it| it.address.is_ipv4() == vip.is_ipv4())
+                .collect();
             if !here.iter().any(|listener| listener.accepts(*vip)) {
                 // If the port belongs to no configured service, assume that the server is meant for VIP clients only if
                 // it binds every existing address.
@@ -227,16 +300,30 @@ fn check_listeners(
                 && (is_named || *port < EPHEMERAL)
             {
                 wild.extend(
-                    here.iter().copied().find(|it| it.accepts(*vip)).map(|listener| (*vip, listener)),
+                    here.iter()
+                        .copied()
+                        .find(|it| it.accepts(*vip))
+                        .map(|listener| (*vip, listener)),
                 );
             }
         }
     }
-    let inodes = missed.iter().flat_map(|(_, at)| at.iter().map(|it| it.inode));
-    let inodes: BTreeSet<u64> = inodes.chain(wild.iter().map(|(_, listener)| listener.inode)).collect();
-    let owners = if inodes.is_empty() { BTreeMap::new() } else { owners(&inodes) };
-    let name =
-        |listener: &Listener| owners.get(&listener.inode).map_or("a server", |owner| owner.program.as_str());
+    let inodes = missed
+        .iter()
+        .flat_map(|(_, at)| at.iter().map(|it| it.inode));
+    let inodes: BTreeSet<u64> = inodes
+        .chain(wild.iter().map(|(_, listener)| listener.inode))
+        .collect();
+    let owners = if inodes.is_empty() {
+        BTreeMap::new()
+    } else {
+        owners(&inodes)
+    };
+    let name = |listener: &Listener| {
+        owners
+            .get(&listener.inode)
+            .map_or("a server", |owner| owner.program.as_str())
+    };
 
     // Combine all ports of a process into one warning.
     let mut absent = BTreeMap::<_, Vec<(u16, Protocol)>>::new();
@@ -257,13 +344,19 @@ fn check_listeners(
         })
         .collect();
     let wrong_source = wild.iter().filter(|(_, it)| {
-        let owner = owners.get(&it.inode).filter(|owner| !PORT_HOLDERS.contains(&owner.program.as_str()));
+        let owner = owners
+            .get(&it.inode)
+            .filter(|owner| !PORT_HOLDERS.contains(&owner.program.as_str()));
         owner.is_some_and(|owner| owner.receives_destination == Some(false))
     });
     let mut reported = BTreeSet::new();
-    warnings.extend(wrong_source.filter(|(_, it)| reported.insert(it.port)).map(|(vip, listener)| {
-        ServerFault::WrongSource { program: name(listener).into(), vip: *vip, port: listener.port }
-    }));
+    warnings.extend(wrong_source.filter(|(_, it)| reported.insert(it.port)).map(
+        |(vip, listener)| ServerFault::WrongSource {
+            program: name(listener).into(),
+            vip: *vip,
+            port: listener.port,
+        },
+    ));
     warnings
 }
 
@@ -272,14 +365,36 @@ pub fn check_timeouts(config: &ClusterConfig) -> Vec<ServerFault> {
     let follow = setup::connection_tracking(config);
     let keepalive = sysctl::read("net/ipv4/tcp_keepalive_time").unwrap_or_default();
     let timeouts = [
-        (&follow.services, Protocol::Tcp, "tcp_timeout_established", keepalive + 1, 432_000),
-        (&follow.sessions, Protocol::Udp, "udp_timeout_stream", SESSION_PAUSE_S, 120),
+        (
+            &follow.services,
+            Protocol::Tcp,
+            "tcp_timeout_established",
+            keepalive + 1,
+            432_000,
+        ),
+        (
+            &follow.sessions,
+            Protocol::Udp,
+            "udp_timeout_stream",
+            SESSION_PAUSE_S,
+            120,
+        ),
     ];
-    let too_short = timeouts.into_iter().filter_map(|(followed, protocol, setting, least_s, usual_s)| {
-        let timeout_s = sysctl::read(&format!("net/netfilter/nf_conntrack_{setting}")).ok()?;
-        let fault = ServerFault::ConntrackTimeoutTooShort { protocol, setting, timeout_s, least_s, usual_s };
-        (!followed.is_empty() && timeout_s < least_s).then_some(fault)
-    });
+    let too_short =
+        timeouts
+            .into_iter()
+            .filter_map(|(followed, protocol, setting, least_s, usual_s)| {
+                let timeout_s =
+                    sysctl::read(&format!("net/netfilter/nf_conntrack_{setting}")).ok()?;
+                let fault = ServerFault::ConntrackTimeoutTooShort {
+                    protocol,
+                    setting,
+                    timeout_s,
+                    least_s,
+                    usual_s,
+                };
+                (!followed.is_empty() && timeout_s < least_s).then_some(fault)
+            });
     too_short.collect()
 }
 
@@ -289,7 +404,11 @@ mod tests {
 
     /// Returns the warnings for a host with the given (protocol, address, port) sockets, all owned by one process.
     /// `learns` is whether that process receives each datagram's destination address.
-    fn warnings_for(services: &str, sockets: &[(Protocol, &str, u16)], learns: bool) -> Vec<String> {
+    fn warnings_for(
+        services: &str,
+        sockets: &[(Protocol, &str, u16)],
+        learns: bool,
+    ) -> Vec<String> {
         warnings_about("openvpn", services, sockets, learns)
     }
 
@@ -302,12 +421,13 @@ mod tests {
     }
 
     fn listeners(sockets: &[(Protocol, &str, u16)]) -> Vec<Listener> {
-        let listener = |(&(protocol, address, port), inode): (&(Protocol, &str, u16), u64)| Listener {
-            protocol,
-            address: address.parse().unwrap(),
-            port,
-            inode,
-        };
+        let listener =
+            |(&(protocol, address, port), inode): (&(Protocol, &str, u16), u64)| Listener {
+                protocol,
+                address: address.parse().unwrap(),
+                port,
+                inode,
+            };
         sockets.iter().zip(1..).map(listener).collect()
     }
 
@@ -319,22 +439,34 @@ mod tests {
     ) -> Vec<String> {
         let (config, listeners) = (config(services), listeners(sockets));
         let owners = |inodes: &BTreeSet<u64>| {
-            let owner = Owner { pid: 1, program: program.into(), receives_destination: Some(learns) };
+            let owner = Owner {
+                pid: 1,
+                program: program.into(),
+                receives_destination: Some(learns),
+            };
             inodes.iter().map(|inode| (*inode, owner.clone())).collect()
         };
         let warnings = check_listeners(&config, &config.hosts[0], &listeners, &owners);
-        warnings.into_iter().map(|warning| warning.text().what).collect()
+        warnings
+            .into_iter()
+            .map(|warning| warning.text().what)
+            .collect()
     }
 
     use Protocol::{Tcp, Udp};
 
     #[test]
     fn parses_proc_net_lines() {
-        let line = "   7: 3500007F:0035 00000000:0000 0A 00000000:00000000 00:00000000 00000000   101        0 19513 1 0";
+        let line = "   7: 3500007F:0035 00000000:0000 0A 00000000:00000000 00:00000000 00000000   \
+                    101        0 19513 1 0";
         let found = listener(line, Tcp).unwrap();
-        assert_eq!((found.address.to_string().as_str(), found.port, found.inode), ("127.0.0.53", 53, 19513));
+        assert_eq!(
+            (found.address.to_string().as_str(), found.port, found.inode),
+            ("127.0.0.53", 53, 19513)
+        );
         assert_eq!(listener(&line.replace(" 0A ", " 01 "), Tcp), None);
-        let line = "  12: 00000000000000000000000001000000:14E9 00000000000000000000000000000000:0000 07 0:0 0:0 0 0 0 77 2 0";
+        let line = "  12: 00000000000000000000000001000000:14E9 \
+                    00000000000000000000000000000000:0000 07 0:0 0:0 0 0 0 77 2 0";
         assert_eq!(listener(line, Udp).unwrap().address.to_string(), "::1");
         assert_eq!(listener("  sl  local_address", Udp), None);
     }
@@ -346,13 +478,24 @@ mod tests {
         for services in [sip, ""] {
             let warnings = warnings_for(services, &each, true);
             assert!(
-                warnings[0].contains("127.0.0.1 and 192.0.2.11, port 5060/udp, but not on VIP 192.0.2.53"),
+                warnings[0]
+                    .contains("127.0.0.1 and 192.0.2.11, port 5060/udp, but not on VIP 192.0.2.53"),
                 "{warnings:?}"
             );
         }
-        assert_eq!(warnings_for(sip, &[(Tcp, "127.0.0.1", 5060)], true).len(), 1);
+        assert_eq!(
+            warnings_for(sip, &[(Tcp, "127.0.0.1", 5060)], true).len(),
+            1
+        );
         // Binding one specific address is assumed to be intentional if the port belongs to no configured service.
-        assert_eq!(warnings_for("", &[(Tcp, "192.0.2.11", 22), (Tcp, "127.0.0.1", 5432)], true), [""; 0]);
+        assert_eq!(
+            warnings_for(
+                "",
+                &[(Tcp, "192.0.2.11", 22), (Tcp, "127.0.0.1", 5432)],
+                true
+            ),
+            [""; 0]
+        );
         for all in ["0.0.0.0", "::", "192.0.2.53"] {
             assert_eq!(
                 warnings_for(sip, &[(Tcp, all, 5060), (Tcp, "127.0.0.1", 5060)], true),
@@ -361,18 +504,33 @@ mod tests {
             );
         }
         // The agent's own port is ignored.
-        assert_eq!(warnings_for("", &[(Udp, "192.0.2.11", 7946), (Udp, "127.0.0.1", 7946)], true), [""; 0]);
+        assert_eq!(
+            warnings_for(
+                "",
+                &[(Udp, "192.0.2.11", 7946), (Udp, "127.0.0.1", 7946)],
+                true
+            ),
+            [""; 0]
+        );
     }
 
     #[test]
     fn service_for_all_ports_ignores_servers_on_loopback() {
         let all = "{ name: vi-1, ports: [1-65535], protocols: [tcp, udp] }";
-        assert_eq!(warnings_for(all, &[(Tcp, "127.0.0.1", 5432), (Udp, "127.0.0.1", 323)], true), [""; 0]);
+        assert_eq!(
+            warnings_for(
+                all,
+                &[(Tcp, "127.0.0.1", 5432), (Udp, "127.0.0.1", 323)],
+                true
+            ),
+            [""; 0]
+        );
     }
 
     #[test]
     fn lists_ports_on_the_vip_without_a_check() {
-        let config = config("{ name: web, ports: [80], check: { type: tcp } }, { name: mail, ports: [25] }");
+        let config =
+            config("{ name: web, ports: [80], check: { type: tcp } }, { name: mail, ports: [25] }");
         let sockets = [
             (Tcp, "0.0.0.0", 80),
             (Tcp, "::", 443),
@@ -383,7 +541,10 @@ mod tests {
             (Udp, "192.0.2.53", 7946),
         ];
         let ports = find_unchecked(&config, &config.hosts[0], &listeners(&sockets));
-        assert_eq!(Vec::from_iter(ports.into_keys()), [(25, Tcp), (53, Udp), (443, Tcp)]);
+        assert_eq!(
+            Vec::from_iter(ports.into_keys()),
+            [(25, Tcp), (53, Udp), (443, Tcp)]
+        );
     }
 
     #[test]
@@ -394,14 +555,37 @@ mod tests {
                 .contains("openvpn listens on the wildcard address for UDP port 1194")
         );
         assert_eq!(warnings_for("", &wild, true), [""; 0]);
-        assert_eq!(warnings_about("conmon", "", &wild, false), [""; 0], "a container's published port");
-        assert_eq!(warnings_for("", &[(Udp, "0.0.0.0", 1194), (Udp, "192.0.2.53", 1194)], false), [""; 0]);
         assert_eq!(
-            warnings_for("", &[(Udp, "0.0.0.0", 514), (Udp, "0.0.0.0", 45_000), (Tcp, "0.0.0.0", 80)], false),
+            warnings_about("conmon", "", &wild, false),
+            [""; 0],
+            "a container's published port"
+        );
+        assert_eq!(
+            warnings_for(
+                "",
+                &[(Udp, "0.0.0.0", 1194), (Udp, "192.0.2.53", 1194)],
+                false
+            ),
             [""; 0]
         );
         assert_eq!(
-            warnings_for("{ name: vpn, ports: [1194], protocols: [udp], mode: 'off' }", &wild, false),
+            warnings_for(
+                "",
+                &[
+                    (Udp, "0.0.0.0", 514),
+                    (Udp, "0.0.0.0", 45_000),
+                    (Tcp, "0.0.0.0", 80)
+                ],
+                false
+            ),
+            [""; 0]
+        );
+        assert_eq!(
+            warnings_for(
+                "{ name: vpn, ports: [1194], protocols: [udp], mode: 'off' }",
+                &wild,
+                false
+            ),
             [""; 0]
         );
     }

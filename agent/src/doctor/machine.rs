@@ -20,9 +20,10 @@ pub fn check(report: &mut Report, agent: Option<&Status>) {
     if agent.is_none() {
         check_sysctls(report);
         match memory::check_lock_allowed() {
-            Ok(()) => {
-                report.good("the agent can lock its memory", "a slow page fault could make the lease expire")
-            }
+            Ok(()) => report.good(
+                "the agent can lock its memory",
+                "a slow page fault could make the lease expire",
+            ),
             Err(why) => report.note(
                 format!("this process cannot lock its memory: {why}"),
                 "the lease may expire when the host is short of memory",
@@ -34,7 +35,10 @@ pub fn check(report: &mut Report, agent: Option<&Status>) {
     // A full table is already covered by the agent's own warning earlier in the report.
     if let Some(table) = conntrack::table() {
         report.good(
-            format!("the conntrack table has {} of {} entries", table.count, table.max),
+            format!(
+                "the conntrack table has {} of {} entries",
+                table.count, table.max
+            ),
             "the kernel drops new connections when the table is full",
         );
     }
@@ -57,7 +61,8 @@ pub fn check_socket_destruction(report: &mut Report) {
     match connection_reset::is_supported() {
         Ok(true) => report.good("the kernel can close other programs' connections", why),
         Ok(false) => report.note(
-            "the kernel cannot close other programs' connections, so they stay open until the server times them out",
+            "the kernel cannot close other programs' connections, so they stay open until the \
+             server times them out",
             why,
             "use a kernel with CONFIG_INET_DIAG_DESTROY, or enable TCP keepalives in the server",
         ),
@@ -92,14 +97,14 @@ pub fn report_trial(report: &mut Report, trial: Trial) {
         Trial::Failed(failure) if Environment::detect() == Environment::Unprivileged => report.bad(
             "the kernel refuses something that the agent needs in this unprivileged container",
             failure.to_string(),
-            "if it is not permitted, use a privileged container or a virtual machine; otherwise load the missing \
-             module on the container's host",
+            "if it is not permitted, use a privileged container or a virtual machine; otherwise \
+             load the missing module on the container's host",
         ),
         Trial::Failed(failure) => report.bad(
             "the kernel lacks a feature that the agent needs",
             failure.to_string(),
-            "load the missing module (`modprobe -a macvlan nf_tables nft_ct nf_conntrack nft_fwd_netdev \
-             nft_numgen`), or use a kernel that has it, such as Linux 5.17 or later",
+            "load the missing module (`modprobe -a macvlan nf_tables nft_ct nf_conntrack \
+             nft_fwd_netdev nft_numgen`), or use a kernel that has it, such as Linux 5.17 or later",
         ),
         Trial::Skipped(why) => {
             let advice = match nix::unistd::geteuid().is_root() {
@@ -114,19 +119,28 @@ pub fn report_trial(report: &mut Report, trial: Trial) {
 fn check_priority(report: &mut Report, agent: Option<&Status>) {
     let real_time = match agent {
         // SAFETY: the call takes no pointers and only reads the scheduling policy of a process.
-        Some(status) => match unsafe { libc::sched_getscheduler(status.process.pid as libc::pid_t) } {
-            policy if policy < 0 => return,
-            policy => matches!(policy & !libc::SCHED_RESET_ON_FORK, libc::SCHED_RR | libc::SCHED_FIFO),
-        },
+        Some(status) => {
+            match unsafe { libc::sched_getscheduler(status.process.pid as libc::pid_t) } {
+                policy if policy < 0 => return,
+                policy => matches!(
+                    policy & !libc::SCHED_RESET_ON_FORK,
+                    libc::SCHED_RR | libc::SCHED_FIFO
+                ),
+            }
+        }
         // Use a temporary thread so that the raised priority does not outlive the check.
-        None => std::thread::spawn(|| priority::raise().is_ok()).join().unwrap_or(false),
+        None => std::thread::spawn(|| priority::raise().is_ok())
+            .join()
+            .unwrap_or(false),
     };
     let why = "on a busy host, the lease expires if the agent is not scheduled in time";
     match real_time {
         true => report.good("the agent has real-time priority", why),
-        false => {
-            report.note("the agent has no real-time priority", why, Environment::detect().priority_advice())
-        }
+        false => report.note(
+            "the agent has no real-time priority",
+            why,
+            Environment::detect().priority_advice(),
+        ),
     }
 }
 
@@ -138,8 +152,8 @@ fn check_clock(report: &mut Report) {
         let mut clock: libc::timex = std::mem::zeroed();
         (libc::adjtimex(&raw mut clock) >= 0).then_some(clock.status & libc::STA_UNSYNC == 0)
     };
-    let why = "the hosts' clocks need not agree, but a clock that jumps forward stops this host from serving for \
-         a moment";
+    let why = "the hosts' clocks need not agree, but a clock that jumps forward stops this host \
+               from serving for a moment";
     match state {
         Some(true) => report.good("the clock is synchronised", why),
         _ => report.note(

@@ -77,9 +77,21 @@ pub struct Report {
 }
 
 impl Report {
-    fn add(&mut self, bad: bool, what: impl Into<String>, why: impl Into<String>, advice: impl Into<String>) {
+    fn add(
+        &mut self,
+        bad: bool,
+        what: impl Into<String>,
+        why: impl Into<String>,
+        advice: impl Into<String>,
+    ) {
         let (what, why, advice) = (what.into(), why.into(), advice.into());
-        let finding = Finding { what, bad, why, advice, firewall: None };
+        let finding = Finding {
+            what,
+            bad,
+            why,
+            advice,
+            firewall: None,
+        };
         // Several hooks often run the same script.
         if !self.findings.contains(&finding) {
             self.findings.push(finding);
@@ -102,7 +114,13 @@ impl Report {
 
     fn firewall_fault(&mut self, fault: FirewallFault, why: impl Into<String>) {
         let Text { what, advice } = fault.text();
-        self.findings.push(Finding { what, bad: true, why: why.into(), advice, firewall: Some(fault) });
+        self.findings.push(Finding {
+            what,
+            bad: true,
+            why: why.into(),
+            advice,
+            firewall: Some(fault),
+        });
     }
 
     /// Returns the number of failed checks.
@@ -119,14 +137,22 @@ pub async fn firewall_failures(
 ) -> Vec<FirewallFault> {
     let mut report = Report::default();
     firewall::check(&mut report, site, service, links, firewall::Ports::InUse).await;
-    report.findings.into_iter().filter_map(|finding| finding.firewall).collect()
+    report
+        .findings
+        .into_iter()
+        .filter_map(|finding| finding.firewall)
+        .collect()
 }
 
 /// Returns warnings about local servers and settings that cause problems for VIP clients. `agent` is the PID of the
 /// agent, if it is running.
 pub fn check_servers(config: &ClusterConfig, host: &Host, agent: Option<u32>) -> Vec<Warning> {
-    let faults = listeners::check(config, host, agent).into_iter().chain(listeners::check_timeouts(config));
-    faults.map(|fault| Condition::Server(fault).into()).collect()
+    let faults = listeners::check(config, host, agent)
+        .into_iter()
+        .chain(listeners::check_timeouts(config));
+    faults
+        .map(|fault| Condition::Server(fault).into())
+        .collect()
 }
 
 /// The doctor's report, and whether an agent was expected but not running.
@@ -139,7 +165,10 @@ pub struct Diagnosis {
 pub async fn check_before_start(file: &Path, host: Option<&str>) -> Result<Diagnosis> {
     let mut report = Report::default();
     check_file(&mut report, file, &setup::load_config(file)?, host).await?;
-    Ok(Diagnosis { report, agent_missing: false })
+    Ok(Diagnosis {
+        report,
+        agent_missing: false,
+    })
 }
 
 async fn check_file(
@@ -150,11 +179,22 @@ async fn check_file(
 ) -> Result<()> {
     let host = setup::pick_host(config, host)?;
     report.good(
-        format!("{} is a valid config file for cluster {}", file.display(), config.cluster),
+        format!(
+            "{} is a valid config file for cluster {}",
+            file.display(),
+            config.cluster
+        ),
         "the agent does not start with an invalid config file",
     );
     machine::check(report, None);
-    Site { file, config, host, agent: None }.check(report).await;
+    Site {
+        file,
+        config,
+        host,
+        agent: None,
+    }
+    .check(report)
+    .await;
     Ok(())
 }
 
@@ -162,18 +202,23 @@ async fn check_file(
 async fn check_without_agent(run_dir: &Path, why: String) -> Report {
     let mut report = Report::default();
     let Names { unit, suffix, .. } = names();
-    let file = PathBuf::from(format!("/etc/onemac/{}.yaml", suffix.strip_prefix('-').unwrap_or("cluster")));
+    let file = PathBuf::from(format!(
+        "/etc/onemac/{}.yaml",
+        suffix.strip_prefix('-').unwrap_or("cluster")
+    ));
     // An agent that is started by hand may use any file.
     let is_unit = run_dir == Path::new("/run").join(unit);
     let config = setup::load_config(&file);
     let advice = match &config {
         Ok(config) if keepalived::manages(&config.vips) => format!(
-            "nothing until the cutover, because keepalived manages the VIPs; `onemac doctor {}` rehearses it",
+            "nothing until the cutover, because keepalived manages the VIPs; `onemac doctor {}` \
+             rehearses it",
             file.display()
         ),
         Err(_) if is_unit => format!("see the next problem, and then run `systemctl start {unit}`"),
         _ => format!(
-            "run `systemctl start {unit}`; `onemac doctor FILE` shows what would prevent the agent from starting"
+            "run `systemctl start {unit}`; `onemac doctor FILE` shows what would prevent the \
+             agent from starting"
         ),
     };
     report.bad("no agent is running on this host", why, advice);
@@ -190,14 +235,17 @@ async fn check_without_agent(run_dir: &Path, why: String) -> Report {
             is_unit,
             format!("the config file {} does not exist", file.display()),
             "the systemd unit does not start without it",
-            "create a cluster with `onemac init`, enter an existing one with `onemac join`, or convert keepalived.conf \
-             with `onemac import`",
+            "create a cluster with `onemac init`, enter an existing one with `onemac join`, or \
+             convert keepalived.conf with `onemac import`",
         ),
         Err(error) => report.add(
             is_unit,
             format!("the agent cannot start with {}", file.display()),
             error.to_string(),
-            format!("correct the file, and test it with `onemac check {}`", file.display()),
+            format!(
+                "correct the file, and test it with `onemac check {}`",
+                file.display()
+            ),
         ),
     }
     machine::check(&mut report, None);
@@ -211,22 +259,36 @@ pub async fn check_running_agent(run_dir: &Path) -> Result<Diagnosis> {
     let answer: Value = match client::get(run_dir, "/status").await {
         Ok(answer) => answer,
         Err(Failure::NoAgent(why)) => {
-            return Ok(Diagnosis { report: check_without_agent(run_dir, why).await, agent_missing: true });
+            return Ok(Diagnosis {
+                report: check_without_agent(run_dir, why).await,
+                agent_missing: true,
+            });
         }
         Err(Failure::Failed(why) | Failure::Unconfirmed(why)) => {
             let restart = format!("run `systemctl restart {}`", names().unit);
-            let advice = if geteuid().is_root() { &restart } else { "run this command as root" };
+            let advice = if geteuid().is_root() {
+                &restart
+            } else {
+                "run this command as root"
+            };
             report.bad("the agent does not respond", why, advice);
             machine::check(&mut report, None);
-            return Ok(Diagnosis { report, agent_missing: false });
+            return Ok(Diagnosis {
+                report,
+                agent_missing: false,
+            });
         }
         Err(error) => return Err(error),
     };
-    report.probe_ages = answer.get("sees").and_then(Value::as_object).cloned().unwrap_or_default();
+    report.probe_ages = answer
+        .get("sees")
+        .and_then(Value::as_object)
+        .cloned()
+        .unwrap_or_default();
     let mut status: Status = serde_json::from_value(answer).map_err(|error| {
         failed!(
-            "cannot parse the agent's reply: {error}; if the agent runs another version than this binary, \
-             `onemac restart` upgrades it"
+            "cannot parse the agent's reply: {error}; if the agent runs another version than this \
+             binary, `onemac restart` upgrades it"
         )
     })?;
     report.vips.clone_from(&status.vips);
@@ -235,5 +297,8 @@ pub async fn check_running_agent(run_dir: &Path) -> Result<Diagnosis> {
     cluster::check(&mut report, &status);
     machine::check(&mut report, Some(&status));
     config::check_running_agent(&mut report, &status).await;
-    Ok(Diagnosis { report, agent_missing: false })
+    Ok(Diagnosis {
+        report,
+        agent_missing: false,
+    })
 }

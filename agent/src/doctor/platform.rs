@@ -42,31 +42,113 @@ enum Pattern {
 }
 
 /// An access point sends a unicast frame only to the station that has its destination address.
-const WIFI: Platform = Platform { name: "Wi-Fi", network: Network::Switched };
+const WIFI: Platform = Platform {
+    name: "Wi-Fi",
+    network: Network::Switched,
+};
 
 /// Azure comes before Hyper-V, whose vendor it shares.
 const SIGNATURES: &[Signature] = &[
-    signature("Azure", "chassis_asset_tag", Prefix("7783-7084-3265-9085-8269-3286-77"), Network::Routed),
-    signature("Amazon EC2", "sys_vendor", Prefix("Amazon EC2"), Network::Routed),
+    signature(
+        "Azure",
+        "chassis_asset_tag",
+        Prefix("7783-7084-3265-9085-8269-3286-77"),
+        Network::Routed,
+    ),
+    signature(
+        "Amazon EC2",
+        "sys_vendor",
+        Prefix("Amazon EC2"),
+        Network::Routed,
+    ),
     // The older instance types have the vendor Xen, and versions such as `4.11.amazon`.
-    signature("Amazon EC2", "bios_version", Suffix(".amazon"), Network::Routed),
-    signature("Amazon EC2", "product_version", Suffix(".amazon"), Network::Routed),
-    signature("Google Cloud", "product_name", Prefix("Google Compute Engine"), Network::Routed),
-    signature("Oracle Cloud", "chassis_asset_tag", Prefix("OracleCloud.com"), Network::Routed),
-    signature("Alibaba Cloud", "sys_vendor", Prefix("Alibaba Cloud"), Network::Routed),
-    signature("Hetzner Cloud", "product_name", Prefix("vServer"), Network::Routed),
-    signature("DigitalOcean", "sys_vendor", Prefix("DigitalOcean"), Network::Routed),
-    signature("OpenStack", "product_name", Prefix("OpenStack"), Network::Filtered),
-    signature("OpenStack", "chassis_asset_tag", Prefix("OpenStack"), Network::Filtered),
+    signature(
+        "Amazon EC2",
+        "bios_version",
+        Suffix(".amazon"),
+        Network::Routed,
+    ),
+    signature(
+        "Amazon EC2",
+        "product_version",
+        Suffix(".amazon"),
+        Network::Routed,
+    ),
+    signature(
+        "Google Cloud",
+        "product_name",
+        Prefix("Google Compute Engine"),
+        Network::Routed,
+    ),
+    signature(
+        "Oracle Cloud",
+        "chassis_asset_tag",
+        Prefix("OracleCloud.com"),
+        Network::Routed,
+    ),
+    signature(
+        "Alibaba Cloud",
+        "sys_vendor",
+        Prefix("Alibaba Cloud"),
+        Network::Routed,
+    ),
+    signature(
+        "Hetzner Cloud",
+        "product_name",
+        Prefix("vServer"),
+        Network::Routed,
+    ),
+    signature(
+        "DigitalOcean",
+        "sys_vendor",
+        Prefix("DigitalOcean"),
+        Network::Routed,
+    ),
+    signature(
+        "OpenStack",
+        "product_name",
+        Prefix("OpenStack"),
+        Network::Filtered,
+    ),
+    signature(
+        "OpenStack",
+        "chassis_asset_tag",
+        Prefix("OpenStack"),
+        Network::Filtered,
+    ),
     signature("VMware", "sys_vendor", Prefix("VMware"), Network::Switched),
-    signature("VMware", "product_name", Prefix("VMware"), Network::Switched),
-    signature("VirtualBox", "product_name", Prefix("VirtualBox"), Network::Switched),
+    signature(
+        "VMware",
+        "product_name",
+        Prefix("VMware"),
+        Network::Switched,
+    ),
+    signature(
+        "VirtualBox",
+        "product_name",
+        Prefix("VirtualBox"),
+        Network::Switched,
+    ),
     // The vendor alone would also match Microsoft's own hardware.
-    signature("Hyper-V", "product_name", Prefix("Virtual Machine"), Network::Switched),
+    signature(
+        "Hyper-V",
+        "product_name",
+        Prefix("Virtual Machine"),
+        Network::Switched,
+    ),
 ];
 
-const fn signature(name: &'static str, file: &'static str, pattern: Pattern, network: Network) -> Signature {
-    Signature { platform: Platform { name, network }, file, pattern }
+const fn signature(
+    name: &'static str,
+    file: &'static str,
+    pattern: Pattern,
+    network: Network,
+) -> Signature {
+    Signature {
+        platform: Platform { name, network },
+        file,
+        pattern,
+    }
 }
 
 /// `sys` is the mount point of sysfs.
@@ -80,13 +162,17 @@ fn detect_in(sys: &Path, interface: &str) -> Option<&'static Platform> {
         return Some(&WIFI);
     }
     let matches = |signature: &&Signature| {
-        let text = fs::read_to_string(sys.join("class/dmi/id").join(signature.file)).unwrap_or_default();
+        let text =
+            fs::read_to_string(sys.join("class/dmi/id").join(signature.file)).unwrap_or_default();
         match signature.pattern {
             Prefix(start) => text.starts_with(start),
             Suffix(end) => text.trim_end().ends_with(end),
         }
     };
-    SIGNATURES.iter().find(matches).map(|signature| &signature.platform)
+    SIGNATURES
+        .iter()
+        .find(matches)
+        .map(|signature| &signature.platform)
 }
 
 /// Returns the interface itself if it is a NIC, or else the NICs below a bond, VLAN or bridge.
@@ -100,16 +186,20 @@ fn nics(interface: &Path) -> Vec<PathBuf> {
 }
 
 fn is_wireless(interface: &Path) -> bool {
-    ["phy80211", "wireless"].iter().any(|entry| interface.join(entry).exists())
+    ["phy80211", "wireless"]
+        .iter()
+        .any(|entry| interface.join(entry).exists())
 }
 
 /// Returns whether sysfs describes this interface. It does not if the process has entered another network namespace
 /// without mounting sysfs again.
 fn is_in_sysfs(sys: &Path, interface: &str) -> bool {
-    let listed =
-        fs::read_to_string(sys.join("class/net").join(interface).join("address")).unwrap_or_default();
-    let mut own =
-        nix::ifaddrs::getifaddrs().into_iter().flatten().filter(|it| it.interface_name == interface);
+    let listed = fs::read_to_string(sys.join("class/net").join(interface).join("address"))
+        .unwrap_or_default();
+    let mut own = nix::ifaddrs::getifaddrs()
+        .into_iter()
+        .flatten()
+        .filter(|it| it.interface_name == interface);
     own.find_map(|it| it.address?.as_link_addr().map(ToString::to_string))
         .is_some_and(|mac| mac == listed.trim())
 }
@@ -126,22 +216,50 @@ mod tests {
             fs::create_dir_all(sys.path().join("class/net/eth0").join(entry)).unwrap();
         }
         for (file, text) in dmi {
-            fs::write(sys.path().join("class/dmi/id").join(file), format!("{text}\n")).unwrap();
+            fs::write(
+                sys.path().join("class/dmi/id").join(file),
+                format!("{text}\n"),
+            )
+            .unwrap();
         }
         detect_in(sys.path(), "eth0").map(|platform| platform.name)
     }
 
     #[test]
     fn recognises_platforms_that_do_not_flood() {
-        let hyper_v = [("sys_vendor", "Microsoft Corporation"), ("product_name", "Virtual Machine")];
+        let hyper_v = [
+            ("sys_vendor", "Microsoft Corporation"),
+            ("product_name", "Virtual Machine"),
+        ];
         assert_eq!(detected(&hyper_v, "device"), Some("Hyper-V"));
-        let azure = [hyper_v[0], hyper_v[1], ("chassis_asset_tag", "7783-7084-3265-9085-8269-3286-77")];
+        let azure = [
+            hyper_v[0],
+            hyper_v[1],
+            ("chassis_asset_tag", "7783-7084-3265-9085-8269-3286-77"),
+        ];
         assert_eq!(detected(&azure, "device"), Some("Azure"));
-        assert_eq!(detected(&[("product_name", "OpenStack Nova")], "device"), Some("OpenStack"));
-        assert_eq!(detected(&[("product_name", "VirtualBox")], "device"), Some("VirtualBox"));
-        let xen = |version| detected(&[("sys_vendor", "Xen"), ("bios_version", version)], "device");
-        assert_eq!((xen("4.11.amazon"), xen("4.13")), (Some("Amazon EC2"), None));
-        let proxmox = [("sys_vendor", "QEMU"), ("product_name", "Standard PC (i440FX + PIIX, 1996)")];
+        assert_eq!(
+            detected(&[("product_name", "OpenStack Nova")], "device"),
+            Some("OpenStack")
+        );
+        assert_eq!(
+            detected(&[("product_name", "VirtualBox")], "device"),
+            Some("VirtualBox")
+        );
+        let xen = |version| {
+            detected(
+                &[("sys_vendor", "Xen"), ("bios_version", version)],
+                "device",
+            )
+        };
+        assert_eq!(
+            (xen("4.11.amazon"), xen("4.13")),
+            (Some("Amazon EC2"), None)
+        );
+        let proxmox = [
+            ("sys_vendor", "QEMU"),
+            ("product_name", "Standard PC (i440FX + PIIX, 1996)"),
+        ];
         assert_eq!(detected(&proxmox, "device"), None);
         assert_eq!(detected(&[], "device"), None);
     }
@@ -149,14 +267,26 @@ mod tests {
     #[test]
     fn platform_applies_only_to_interfaces_on_a_nic() {
         let vmware = [("sys_vendor", "VMware, Inc.")];
-        assert_eq!(detected(&vmware, "lower_bond0/lower_ens192/device"), Some("VMware"));
+        assert_eq!(
+            detected(&vmware, "lower_bond0/lower_ens192/device"),
+            Some("VMware")
+        );
         assert_eq!(detected(&vmware, "queues"), None, "a veth");
     }
 
     #[test]
     fn recognises_wifi_unless_it_is_bridged_to_a_wired_nic() {
         assert_eq!(detected(&[], "device phy80211"), Some("Wi-Fi"));
-        assert_eq!(detected(&[], "lower_wlan0/device lower_wlan0/wireless"), Some("Wi-Fi"));
-        assert_eq!(detected(&[], "lower_wlan0/device lower_wlan0/wireless lower_eth1/device"), None);
+        assert_eq!(
+            detected(&[], "lower_wlan0/device lower_wlan0/wireless"),
+            Some("Wi-Fi")
+        );
+        assert_eq!(
+            detected(
+                &[],
+                "lower_wlan0/device lower_wlan0/wireless lower_eth1/device"
+            ),
+            None
+        );
     }
 }

@@ -24,20 +24,42 @@ pub fn owners(inodes: &BTreeSet<u64>) -> BTreeMap<u64, Owner> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
     for pid in pids {
-        for descriptor in fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten() {
+        for descriptor in fs::read_dir(format!("/proc/{pid}/fd"))
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
             let target = fs::read_link(descriptor.path()).ok();
             let inode = target.as_ref().and_then(|target| {
-                target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse::<u64>().ok()
+                target
+                    .to_str()?
+                    .strip_prefix("socket:[")?
+                    .strip_suffix(']')?
+                    .parse::<u64>()
+                    .ok()
             });
-            let Some(inode) = inode.filter(|inode| inodes.contains(inode) && !owners.contains_key(inode))
+            let Some(inode) =
+                inode.filter(|inode| inodes.contains(inode) && !owners.contains_key(inode))
             else {
                 continue;
             };
-            let number = descriptor.file_name().to_str().and_then(|name| name.parse::<i32>().ok());
-            let program =
-                fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default().trim().to_owned();
+            let number = descriptor
+                .file_name()
+                .to_str()
+                .and_then(|name| name.parse::<i32>().ok());
+            let program = fs::read_to_string(format!("/proc/{pid}/comm"))
+                .unwrap_or_default()
+                .trim()
+                .to_owned();
             let receives_destination = number.and_then(|number| receives_destination(pid, number));
-            owners.insert(inode, Owner { pid, program, receives_destination });
+            owners.insert(
+                inode,
+                Owner {
+                    pid,
+                    program,
+                    receives_destination,
+                },
+            );
             if owners.len() == inodes.len() {
                 return owners;
             }
@@ -58,7 +80,13 @@ fn receives_destination(pid: i32, descriptor: i32) -> Option<bool> {
         let (mut value, mut length) = (0i32, mem::size_of::<i32>() as libc::socklen_t);
         // SAFETY: both pointers refer to local variables, and `length` is the size of `value`.
         let result = unsafe {
-            libc::getsockopt(socket.as_raw_fd(), level, option, (&raw mut value).cast(), &raw mut length)
+            libc::getsockopt(
+                socket.as_raw_fd(),
+                level,
+                option,
+                (&raw mut value).cast(),
+                &raw mut length,
+            )
         };
         result == 0 && value != 0
     };

@@ -28,14 +28,20 @@ const TIMED_OUT: i32 = 124;
 pub async fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>, is_migration: bool) {
     let base = site.file.parent().unwrap_or(Path::new("."));
     let local: Vec<IpAddr> = addresses::list(None).collect();
-    let own_command_line =
-        std::fs::read_to_string("/proc/self/cmdline").unwrap_or_default().replace('\0', " ");
+    let own_command_line = std::fs::read_to_string("/proc/self/cmdline")
+        .unwrap_or_default()
+        .replace('\0', " ");
     if is_migration {
         master::check(report, site, &local);
     }
     network::check(report, site, &local, is_migration).await;
     cron::check(report, Path::new("/"), is_migration);
-    for service in site.config.services.iter().filter(|service| check_applies_to_host(service)) {
+    for service in site
+        .config
+        .services
+        .iter()
+        .filter(|service| check_applies_to_host(service))
+    {
         for job in Job::for_service(site.config, service, base) {
             let name = check_name(service, job.index);
             let is_master = job.target.addresses.iter().all(|vip| local.contains(vip));
@@ -45,15 +51,23 @@ pub async fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>, is
             };
             match &job.check.kind {
                 // That has been reported, and running the script could make keepalived fail over.
-                CheckKind::Exec { command, user } if !commands::can_be_tried(command, user.as_deref()) => {}
+                CheckKind::Exec { command, user }
+                    if !commands::can_be_tried(command, user.as_deref()) => {}
                 CheckKind::Exec { .. } if !nix::unistd::geteuid().is_root() => {
-                    skip(report, "only root can run it as the agent does", "run `onemac doctor` as root");
+                    skip(
+                        report,
+                        "only root can run it as the agent does",
+                        "run `onemac doctor` as root",
+                    );
                 }
-                CheckKind::Exec { command, .. } if matches_process(command, &own_command_line) => skip(
-                    report,
-                    "its pattern matches this command, so it would pass without the server, as it may for the agent",
-                    "anchor the pattern with `^`, or use `pgrep -x`",
-                ),
+                CheckKind::Exec { command, .. } if matches_process(command, &own_command_line) => {
+                    skip(
+                        report,
+                        "its pattern matches this command, so it would pass without the server, \
+                         as it may for the agent",
+                        "anchor the pattern with `^`, or use `pgrep -x`",
+                    )
+                }
                 _ if !is_master && (job.check.active_only || !is_command) => {
                     if is_migration {
                         skip(
@@ -70,16 +84,24 @@ pub async fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>, is
 }
 
 async fn run(report: &mut Report, name: &str, job: &Job, unit: Option<&Unit>, is_migration: bool) {
-    let directly =
-        async || check_once(&job.check.kind, &job.target).await.map_err(|failure| failure.to_string());
+    let directly = async || {
+        check_once(&job.check.kind, &job.target)
+            .await
+            .map_err(|failure| failure.to_string())
+    };
     let why = "a host serves clients only while its checks pass";
     let error = match (&job.check.kind, unit) {
         (CheckKind::Exec { command, user }, Some(unit)) => {
             let Err(error) = run_in_unit(command, user.as_deref(), &job.target, unit).await else {
-                return report.good(format!("{name} passes with the restrictions of the systemd unit"), why);
+                return report.good(
+                    format!("{name} passes with the restrictions of the systemd unit"),
+                    why,
+                );
             };
             if unit.is_sandboxed() && directly().await.is_ok() {
-                let what = format!("{name} passes in a shell, but fails in the sandbox of the systemd unit");
+                let what = format!(
+                    "{name} passes in a shell, but fails in the sandbox of the systemd unit"
+                );
                 return report.bad(what, error, drop_in_advice());
             }
             error
@@ -97,13 +119,23 @@ async fn run(report: &mut Report, name: &str, job: &Job, unit: Option<&Unit>, is
     };
     let what = format!("{name} fails on this host");
     if job.check.role {
-        report.note(what, error, "nothing, if this host is meant to be a standby");
+        report.note(
+            what,
+            error,
+            "nothing, if this host is meant to be a standby",
+        );
     } else if is_migration {
-        let advice = "fix the server or the check. If the server runs only on the master, add `active_only: true` to the \
-                      check; if the check tests for a database's primary, add `role: true`";
+        let advice = "fix the server or the check. If the server runs only on the master, add \
+                      `active_only: true` to the check; if the check tests for a database's \
+                      primary, add `role: true`";
         report.bad(what, error, advice);
     } else {
-        report.note(what, error, "start the server, or fix the check; one that connects to a VIP can only pass once the agent runs");
+        report.note(
+            what,
+            error,
+            "start the server, or fix the check; one that connects to a VIP can only pass once \
+             the agent runs",
+        );
     }
 }
 
@@ -114,26 +146,65 @@ async fn run_in_unit(
     target: &Target,
     unit: &Unit,
 ) -> Result<(), String> {
-    let mut words: Vec<String> =
-        ["systemd-run", "--quiet", "--wait", "--pipe", "--collect", "--property=TimeoutStopSec=1"]
-            .map(String::from)
-            .into();
-    words.extend(unit.restrictions.iter().map(|setting| format!("--property={setting}")));
+    let mut words: Vec<String> = [
+        "systemd-run",
+        "--quiet",
+        "--wait",
+        "--pipe",
+        "--collect",
+        "--property=TimeoutStopSec=1",
+    ]
+    .map(String::from)
+    .into();
+    words.extend(
+        unit.restrictions
+            .iter()
+            .map(|setting| format!("--property={setting}")),
+    );
     let mut inner: Vec<String> = ["/usr/bin/env", "-i"].map(String::from).into();
-    inner.extend(command_environment(user, search_path()).map(|(name, value)| format!("{name}={value}")));
-    inner.extend(target.addresses.first().map(|address| format!("SERVER_ADDRESS={address}")));
+    inner.extend(
+        command_environment(user, search_path()).map(|(name, value)| format!("{name}={value}")),
+    );
+    inner.extend(
+        target
+            .addresses
+            .first()
+            .map(|address| format!("SERVER_ADDRESS={address}")),
+    );
     inner.push(format!("SERVER_PORT={}", target.port));
-    inner.extend(Launch { user, is_check: true, is_unrestricted: unit.has_drop_in }.prefix()?);
+    inner.extend(
+        Launch {
+            user,
+            is_check: true,
+            is_unrestricted: unit.has_drop_in,
+        }
+        .prefix()?,
+    );
     inner.extend_from_slice(command);
     words.extend(
-        ["--", "timeout", "--kill-after=1", &target.timeout.as_secs_f64().to_string()].map(String::from),
+        [
+            "--",
+            "timeout",
+            "--kill-after=1",
+            &target.timeout.as_secs_f64().to_string(),
+        ]
+        .map(String::from),
     );
     // systemd would expand variables in the arguments.
     words.extend(encoded(&inner).map(|word| word.replace('$', "$$")));
-    let kind = CheckKind::Exec { command: words, user: Some("root".into()) };
+    let kind = CheckKind::Exec {
+        command: words,
+        user: Some("root".into()),
+    };
     let start = Instant::now();
-    let result =
-        check_once(&kind, &Target { timeout: target.timeout + SYSTEMD_TIMEOUT, ..target.clone() }).await;
+    let result = check_once(
+        &kind,
+        &Target {
+            timeout: target.timeout + SYSTEMD_TIMEOUT,
+            ..target.clone()
+        },
+    )
+    .await;
     result.map_err(|failure| {
         if failure.exit_code() == Some(TIMED_OUT) && start.elapsed() >= target.timeout {
             format!("did not finish within {} ms", target.timeout.as_millis())
@@ -146,10 +217,21 @@ async fn run_in_unit(
 /// Returns a command that turns into the given one, but has its words only as octal escapes. systemd-run and timeout keep
 /// running with their arguments, where `pgrep -f` or `ps | grep` would otherwise find the very text that they look for.
 fn encoded(command: &[String]) -> [String; 4] {
-    let quoted: Vec<String> =
-        command.iter().map(|word| format!("'{}'", word.replace('\'', r"'\''"))).collect();
-    let escapes: Vec<String> = quoted.join(" ").bytes().map(|byte| format!(r"\{byte:03o}")).collect();
-    ["/bin/sh".into(), "-c".into(), r#"eval "exec $(printf "$0")""#.into(), escapes.concat()]
+    let quoted: Vec<String> = command
+        .iter()
+        .map(|word| format!("'{}'", word.replace('\'', r"'\''")))
+        .collect();
+    let escapes: Vec<String> = quoted
+        .join(" ")
+        .bytes()
+        .map(|byte| format!(r"\{byte:03o}"))
+        .collect();
+    [
+        "/bin/sh".into(),
+        "-c".into(),
+        r#"eval "exec $(printf "$0")""#.into(),
+        escapes.concat(),
+    ]
 }
 
 /// Whether a command is `pgrep -f` with a pattern that occurs in this command line, for example in a config file's name.
@@ -163,16 +245,23 @@ mod tests {
 
     #[test]
     fn encoded_command_runs_unchanged_but_is_not_visible_in_its_wrappers() {
-        let wrapped = encoded(&["printf", "<%s>", "nginx: master", "it's $HOME\\\n", ""].map(String::from));
+        let wrapped =
+            encoded(&["printf", "<%s>", "nginx: master", "it's $HOME\\\n", ""].map(String::from));
         assert!(!wrapped.concat().contains("nginx"));
-        let output = std::process::Command::new(&wrapped[0]).args(&wrapped[1..]).output().unwrap();
+        let output = std::process::Command::new(&wrapped[0])
+            .args(&wrapped[1..])
+            .output()
+            .unwrap();
         assert_eq!(output.stdout, b"<nginx: master><it's $HOME\\\n><>");
     }
 
     #[test]
     fn pattern_may_match_the_name_of_the_config_file() {
         let matches = |option: &str| {
-            matches_process(&["pgrep", option, "web"].map(String::from), "onemac doctor web.yaml")
+            matches_process(
+                &["pgrep", option, "web"].map(String::from),
+                "onemac doctor web.yaml",
+            )
         };
         assert!(matches("-f") && !matches("-x"));
     }

@@ -8,15 +8,23 @@ use crate::observe::conditions::codes::network::RELAYED_PACKETS_DROPPED;
 use crate::observe::conditions::{Condition, ProbeFault, Text};
 
 pub fn check(report: &mut Report, status: &Status) {
-    let peers: Vec<&Host> =
-        status.hosts.iter().filter(|host| host.alive && host.name != status.host).collect();
+    let peers: Vec<&Host> = status
+        .hosts
+        .iter()
+        .filter(|host| host.alive && host.name != status.host)
+        .collect();
     // The agent's warnings have already been reported.
-    let is_reported = status.warnings.iter().any(|warning| warning.code == RELAYED_PACKETS_DROPPED.id);
+    let is_reported = status
+        .warnings
+        .iter()
+        .any(|warning| warning.code == RELAYED_PACKETS_DROPPED.id);
     if status.receivers.is_none() || peers.is_empty() || is_reported {
         return;
     }
     let with_result = |result: Option<&str>| -> Vec<String> {
-        let hosts = peers.iter().filter(|host| host.relay_test.as_deref() == result);
+        let hosts = peers
+            .iter()
+            .filter(|host| host.relay_test.as_deref() == result);
         hosts.map(|host| host.name.clone()).collect()
     };
     if with_result(Some("passed")).len() == peers.len() {
@@ -39,7 +47,8 @@ pub fn check(report: &mut Report, status: &Status) {
     if !untested.is_empty() {
         report.note(
             format!("relaying from {} has not been tested", untested.join(", ")),
-            "the test takes a few seconds, and needs working delivery probes and release 0.4.0 on both hosts",
+            "the test takes a few seconds, and needs working delivery probes and release 0.4.0 on \
+             both hosts",
             "run `onemac doctor` again later",
         );
     }
@@ -48,7 +57,8 @@ pub fn check(report: &mut Report, status: &Status) {
 fn consequence(cause: Cause) -> &'static str {
     match cause {
         Cause::Routed | Cause::SourceFilter => {
-            "no client of this host needs relaying now, but open connections are reset when a service moves"
+            "no client of this host needs relaying now, but open connections are reset when a \
+             service moves"
         }
         Cause::StatefulFirewall => "no TCP client of this host needs relaying now",
         Cause::TcpBlocked => {

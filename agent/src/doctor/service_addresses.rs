@@ -15,7 +15,10 @@ use crate::util::error::Result;
 
 pub async fn check(report: &mut Report, site: &Site<'_>, links: &Links, wanted: &DesiredState) {
     let may_serve = |service: &Service| service.allows_host(&site.host.name);
-    for entry in wanted.addresses.iter().filter(|it| site.config.service(&it.service).is_some_and(may_serve))
+    for entry in wanted
+        .addresses
+        .iter()
+        .filter(|it| site.config.service(&it.service).is_some_and(may_serve))
     {
         check_interface(report, links, entry).await;
     }
@@ -30,7 +33,10 @@ pub async fn check(report: &mut Report, site: &Site<'_>, links: &Links, wanted: 
             report.good("no conflict was found for the services' `addresses`", why)
         }
         Ok(_) if keepalived::manages(&addresses) => {
-            report.good("the services' `addresses` are in use, as is expected while keepalived runs", why);
+            report.good(
+                "the services' `addresses` are in use, as is expected while keepalived runs",
+                why,
+            );
         }
         Ok(found) => {
             for Text { what, advice } in found.iter().map(AddressFault::text) {
@@ -55,25 +61,43 @@ async fn find_conflicts(links: &Links, wanted: &DesiredState) -> Result<Vec<Addr
 }
 
 async fn check_interface(report: &mut Report, links: &Links, entry: &ServiceAddress) {
-    let ServiceAddress { service, interface: name, address, .. } = entry;
+    let ServiceAddress {
+        service,
+        interface: name,
+        address,
+        ..
+    } = entry;
     let why = format!("the active host of service {service} needs {entry}");
-    let lacks_ipv6 = || !sysctl::read(&format!("net/ipv6/conf/{name}/disable_ipv6")).is_ok_and(|it| it == 0);
+    let lacks_ipv6 =
+        || !sysctl::read(&format!("net/ipv6/conf/{name}/disable_ipv6")).is_ok_and(|it| it == 0);
     match links.by_name(name).await {
-        Err(error) => report.note(format!("{name} was not checked"), error.to_string(), "check `ip link`"),
+        Err(error) => report.note(
+            format!("{name} was not checked"),
+            error.to_string(),
+            "check `ip link`",
+        ),
         Ok(None) => report.bad(
             format!("there is no interface {name} on this host"),
             why,
-            "create it, or correct `addresses`; the interface must have the same name on every host",
+            "create it, or correct `addresses`; the interface must have the same name on every \
+             host",
         ),
-        Ok(Some(interface)) if !interface.up => {
-            report.bad(format!("{name} is down"), why, format!("run `ip link set {name} up`"))
-        }
-        Ok(Some(interface)) if !interface.carrier => {
-            report.bad(format!("{name} has no carrier"), why, "check the cable and the switch port")
-        }
+        Ok(Some(interface)) if !interface.up => report.bad(
+            format!("{name} is down"),
+            why,
+            format!("run `ip link set {name} up`"),
+        ),
+        Ok(Some(interface)) if !interface.carrier => report.bad(
+            format!("{name} has no carrier"),
+            why,
+            "check the cable and the switch port",
+        ),
         Ok(Some(_)) if address.is_ipv6() && lacks_ipv6() => {
-            let Text { what, advice } =
-                AddressFault::Ipv6Disabled { address: *address, interface: name.clone() }.text();
+            let Text { what, advice } = AddressFault::Ipv6Disabled {
+                address: *address,
+                interface: name.clone(),
+            }
+            .text();
             report.bad(what, why, advice);
         }
         Ok(Some(_)) => report.good(format!("{name} is ready for the address {address}"), why),

@@ -28,10 +28,20 @@ const SANDBOX: [&str; 15] = [
     "UMask",
 ];
 /// Settings whose assignments add up until an empty one resets them. For all others, the last assignment counts.
-const LISTS: [&str; 7] = ["Paths", "Filter", "Families", "Architectures", "Allow", "Deny", "BoundingSet"];
+const LISTS: [&str; 7] = [
+    "Paths",
+    "Filter",
+    "Families",
+    "Architectures",
+    "Allow",
+    "Deny",
+    "BoundingSet",
+];
 /// Settings of the shipped unit, and the directories that they hide.
-const HIDDEN: [(&str, &[&str]); 2] =
-    [("ProtectHome=true", &["/home", "/root", "/run/user"]), ("PrivateTmp=true", &["/tmp", "/var/tmp"])];
+const HIDDEN: [(&str, &[&str]); 2] = [
+    ("ProtectHome=true", &["/home", "/root", "/run/user"]),
+    ("PrivateTmp=true", &["/tmp", "/var/tmp"]),
+];
 
 /// The installed unit, with its drop-ins applied.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -61,7 +71,9 @@ impl Unit {
         let is_booted = Path::new("/run/systemd/system").exists();
         let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/net")).ok();
         let is_elsewhere = namespace("1").is_some_and(|init| Some(init) != namespace("self"));
-        (is_booted && !is_elsewhere).then(|| query_unit("cat"))?.map(|text| Self::parse(&text))
+        (is_booted && !is_elsewhere)
+            .then(|| query_unit("cat"))?
+            .map(|text| Self::parse(&text))
     }
 
     /// Whether the unit starts at boot.
@@ -76,23 +88,33 @@ impl Unit {
 
     /// Whether the agent runs as root, but without the capabilities that override file permissions.
     pub fn is_restricted_root(&self) -> bool {
-        let sets = || self.restrictions.iter().filter_map(|it| it.strip_prefix("CapabilityBoundingSet="));
+        let sets = || {
+            self.restrictions
+                .iter()
+                .filter_map(|it| it.strip_prefix("CapabilityBoundingSet="))
+        };
         let allowed = || sets().filter(|set| !set.starts_with('~'));
-        !self.has_other_user && allowed().next().is_some() && !allowed().any(|set| set.contains("CAP_DAC_"))
+        !self.has_other_user
+            && allowed().next().is_some()
+            && !allowed().any(|set| set.contains("CAP_DAC_"))
     }
 
     /// Returns the directory above a file that the sandbox of the shipped unit hides, unless that has been changed.
     pub fn hidden_directory(&self, file: &Path) -> Option<&'static str> {
-        let in_effect = HIDDEN.iter().filter(|(setting, _)| self.restrictions.iter().any(|it| it == setting));
-        in_effect.flat_map(|(_, directories)| directories.iter().copied()).find(|it| file.starts_with(it))
+        let in_effect = HIDDEN
+            .iter()
+            .filter(|(setting, _)| self.restrictions.iter().any(|it| it == setting));
+        in_effect
+            .flat_map(|(_, directories)| directories.iter().copied())
+            .find(|it| file.starts_with(it))
     }
 
     pub(super) fn parse(text: &str) -> Self {
         let (mut unit, mut environment_files) = (Unit::default(), String::new());
         for (key, value) in text.lines().filter_map(|line| line.split_once('=')) {
             let (key, value) = (key.trim(), value.trim());
-            unit.has_drop_in |=
-                key == "Environment" && value.contains(&format!("{}={}", UNRESTRICTED.0, UNRESTRICTED.1));
+            unit.has_drop_in |= key == "Environment"
+                && value.contains(&format!("{}={}", UNRESTRICTED.0, UNRESTRICTED.1));
             if key == "Environment" {
                 unit.path = assigned_path(value.split_whitespace()).or(unit.path);
             } else if key == "User" {
@@ -106,7 +128,8 @@ impl Unit {
             }
             let is_list = LISTS.iter().any(|end| key.ends_with(end));
             if !is_list || value.is_empty() || value == "~" {
-                unit.restrictions.retain(|earlier| earlier.split('=').next() != Some(key));
+                unit.restrictions
+                    .retain(|earlier| earlier.split('=').next() != Some(key));
             }
             // An empty bounding set is a restriction, whereas other empty values restore the default.
             if value != "~" && (!value.is_empty() || key == "CapabilityBoundingSet") {
@@ -120,7 +143,12 @@ impl Unit {
 
 /// Returns the last value that these assignments give to `PATH`.
 fn assigned_path<'a>(assignments: impl DoubleEndedIterator<Item = &'a str>) -> Option<String> {
-    assignments.rev().find_map(|it| it.replace(['"', '\''], "").trim().strip_prefix("PATH=").map(Into::into))
+    assignments.rev().find_map(|it| {
+        it.replace(['"', '\''], "")
+            .trim()
+            .strip_prefix("PATH=")
+            .map(Into::into)
+    })
 }
 
 fn query_unit(verb: &str) -> Option<String> {
@@ -130,7 +158,10 @@ fn query_unit(verb: &str) -> Option<String> {
 /// Runs systemctl, and returns its output if it succeeds.
 fn systemctl(arguments: &[&str]) -> Option<String> {
     let output = Command::new("systemctl").args(arguments).output().ok()?;
-    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+    output
+        .status
+        .success()
+        .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 #[cfg(test)]
@@ -142,7 +173,9 @@ mod tests {
 
     #[test]
     fn finds_every_restriction_of_the_shipped_unit() {
-        let sandbox = UNIT.lines().skip_while(|line| !line.starts_with("CapabilityBoundingSet="));
+        let sandbox = UNIT
+            .lines()
+            .skip_while(|line| !line.starts_with("CapabilityBoundingSet="));
         let expected: Vec<&str> = sandbox
             .take_while(|line| *line != "[Install]")
             .filter(|line| line.starts_with(char::is_uppercase))
@@ -169,7 +202,8 @@ mod tests {
     fn drop_in_leaves_no_restriction() {
         let mut unit = Unit::parse(&format!("{UNIT}{DROP_IN}"));
         assert!(!unit.is_sandboxed());
-        unit.restrictions.retain(|setting| !setting.ends_with("=false"));
+        unit.restrictions
+            .retain(|setting| !setting.ends_with("=false"));
         assert_eq!(unit.restrictions, ["KeyringMode=private", "UMask=0022"]);
     }
 }

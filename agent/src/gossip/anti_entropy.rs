@@ -13,8 +13,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
 use chitchat::transport::{Socket, Transport};
 use chitchat::{
-    ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, Deserializable, FailureDetectorConfig,
-    Serializable, spawn_chitchat,
+    ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, Deserializable,
+    FailureDetectorConfig, Serializable, spawn_chitchat,
 };
 use tokio::sync::{Mutex, mpsc};
 
@@ -82,7 +82,10 @@ impl AntiEntropy {
             catchup_callback: None,
             extra_liveness_predicate: None,
         };
-        let transport = ChitchatTransport { socket, incoming: Mutex::new(Some(incoming)) };
+        let transport = ChitchatTransport {
+            socket,
+            incoming: Mutex::new(Some(incoming)),
+        };
         let handle = spawn_chitchat(config, Vec::new(), &transport).await?;
         handle
             .with_chitchat(|chitchat| {
@@ -104,7 +107,9 @@ impl AntiEntropy {
         if value.len() > VALUE_MAX {
             return;
         }
-        self.handle.with_chitchat(|c| c.self_node_state().set(BODY_KEY, value.as_str())).await;
+        self.handle
+            .with_chitchat(|c| c.self_node_state().set(BODY_KEY, value.as_str()))
+            .await;
     }
 
     /// Publishes this host's traffic whenever it has been measured.
@@ -112,7 +117,11 @@ impl AntiEntropy {
         let chitchat = self.handle.chitchat();
         tokio::spawn(async move {
             while let Some(rates) = measurements.recv().await {
-                chitchat.lock().await.self_node_state().set(TRAFFIC_KEY, serde_json::json!(rates));
+                chitchat
+                    .lock()
+                    .await
+                    .self_node_state()
+                    .set(TRAFFIC_KEY, serde_json::json!(rates));
             }
         });
     }
@@ -142,8 +151,12 @@ struct ChitchatTransport {
 impl Transport for ChitchatTransport {
     async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let incoming = self.incoming.lock().await.take();
-        let incoming = incoming.ok_or_else(|| anyhow::anyhow!("the gossip transport is already open"))?;
-        Ok(Box::new(ChitchatSocket { socket: Arc::clone(&self.socket), incoming }))
+        let incoming =
+            incoming.ok_or_else(|| anyhow::anyhow!("the gossip transport is already open"))?;
+        Ok(Box::new(ChitchatSocket {
+            socket: Arc::clone(&self.socket),
+            incoming,
+        }))
     }
 }
 
@@ -155,15 +168,19 @@ struct ChitchatSocket {
 #[async_trait]
 impl Socket for ChitchatSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        self.socket.send(to, Kind::Chitchat, &message.serialize_to_vec());
+        self.socket
+            .send(to, Kind::Chitchat, &message.serialize_to_vec());
         Ok(())
     }
 
     // chitchat cancels this future on every round. That is safe because unread datagrams stay in the queue.
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         loop {
-            let (from, bytes) =
-                self.incoming.recv().await.ok_or_else(|| anyhow::anyhow!("the gossip socket was closed"))?;
+            let (from, bytes) = self
+                .incoming
+                .recv()
+                .await
+                .ok_or_else(|| anyhow::anyhow!("the gossip socket was closed"))?;
             if let Ok(message) = ChitchatMessage::deserialize(&mut bytes.as_slice()) {
                 return Ok((from, message));
             }

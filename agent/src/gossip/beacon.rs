@@ -42,7 +42,12 @@ impl Beacon {
     pub fn open(index: u32) -> io::Result<Self> {
         let socket = PacketSocket::open(index, ETHERTYPE)?;
         socket.set_buffers(BUFFER);
-        Ok(Beacon { socket: Arc::new(socket), waiting: None, paused_until: None, failed: false })
+        Ok(Beacon {
+            socket: Arc::new(socket),
+            waiting: None,
+            paused_until: None,
+            failed: false,
+        })
     }
 
     /// Returns whether this beacon is bound to the given interface and is still receiving its frames.
@@ -52,7 +57,10 @@ impl Beacon {
 
     /// Sends a message as one frame per accepted secret. Succeeds if at least one frame was sent.
     pub fn send(&self, frames: &[Vec<u8>]) -> io::Result<()> {
-        let sent = frames.iter().map(|frame| self.socket.send(frame)).reduce(io::Result::or);
+        let sent = frames
+            .iter()
+            .map(|frame| self.socket.send(frame))
+            .reduce(io::Result::or);
         sent.unwrap_or_else(|| Err(io::ErrorKind::InvalidInput.into()))
     }
 
@@ -130,7 +138,9 @@ impl AsRawFd for Readable {
 fn read_batch(socket: &PacketSocket, frames: &mut Vec<Vec<u8>>) -> io::Result<bool> {
     let mut frame = [0; FRAME_MAX];
     while frames.len() < BATCH_SIZE {
-        let Some(len) = socket.try_receive(&mut frame)? else { return Ok(true) };
+        let Some(len) = socket.try_receive(&mut frame)? else {
+            return Ok(true);
+        };
         frames.push(frame[..len].to_vec());
     }
     Ok(false)

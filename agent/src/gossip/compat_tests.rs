@@ -26,15 +26,24 @@ const FRAMES: [&str; 2] = [
 ];
 
 fn bytes(digits: &str) -> Vec<u8> {
-    let digits: Vec<u8> =
-        digits.bytes().filter_map(|digit| char::from(digit).to_digit(16)).map(|d| d as u8).collect();
-    digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect()
+    let digits: Vec<u8> = digits
+        .bytes()
+        .filter_map(|digit| char::from(digit).to_digit(16))
+        .map(|d| d as u8)
+        .collect();
+    digits
+        .chunks(2)
+        .map(|pair| pair[0] << 4 | pair[1])
+        .collect()
 }
 
 #[test]
 fn verifies_and_decodes_frames_from_first_release() {
     let keys = Secrets::parse(SECRET).unwrap().keys();
-    let key = blake3::derive_key("onemac 2026-11 reports on the service wire", &keys[0].gossip);
+    let key = blake3::derive_key(
+        "onemac 2026-11 reports on the service wire",
+        &keys[0].gossip,
+    );
     let timing = onemac_core::time::Timing {
         heartbeat: Duration::from_millis(100),
         lease: Duration::from_millis(800),
@@ -44,14 +53,24 @@ fn verifies_and_decodes_frames_from_first_release() {
         let frame = bytes(frame);
         let length = usize::from(u16::from_be_bytes([frame[14], frame[15]]));
         let content = &frame[32..32 + length];
-        assert_eq!(frame[16..32], blake3::keyed_hash(&key, content).as_bytes()[..16]);
-        let received = exchange.receive(Time::from_millis(2), Via::Datagram("h1"), content).unwrap();
-        let Some(Message::Report(heard)) = received.message else { panic!("{received:?}") };
+        assert_eq!(
+            frame[16..32],
+            blake3::keyed_hash(&key, content).as_bytes()[..16]
+        );
+        let received = exchange
+            .receive(Time::from_millis(2), Via::Datagram("h1"), content)
+            .unwrap();
+        let Some(Message::Report(heard)) = received.message else {
+            panic!("{received:?}")
+        };
         assert_eq!((heard.report.host.as_str(), heard.stamp.seq), ("h1", seq));
         assert_eq!(heard.report.state, HostState::Serving);
         assert!(heard.report.view.is_some());
         assert!(heard.acknowledged.is_some());
         // Reports from 0.1.0 have no extension fields, and the core is notified of that only once.
-        assert_eq!(received.details.map(|it| it.protocol), (seq == 12).then_some(7));
+        assert_eq!(
+            received.details.map(|it| it.protocol),
+            (seq == 12).then_some(7)
+        );
     }
 }

@@ -85,9 +85,16 @@ mod tests {
 
     #[test]
     fn message_round_trips() {
-        let command =
-            PeerMessage::Command { id: 7, command: AdminCommand::Drain { service: Some("dns".into()) } };
-        let reply = PeerMessage::Reply { id: 7, result: Err("no".into()) };
+        let command = PeerMessage::Command {
+            id: 7,
+            command: AdminCommand::Drain {
+                service: Some("dns".into()),
+            },
+        };
+        let reply = PeerMessage::Reply {
+            id: 7,
+            result: Err("no".into()),
+        };
         for message in [command, reply] {
             assert_eq!(PeerMessage::decode(&message.encode()), Some(message));
         }

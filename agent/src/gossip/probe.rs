@@ -30,7 +30,8 @@ pub type Macs = ([u8; 6], [u8; 6]);
 
 /// Encodes a probe with one authentication tag per secret.
 pub fn sign(probe: &Probe, keys: &[Key]) -> Vec<u8> {
-    let content = postcard::to_extend(&(probe, probe.number, probe.relay), Vec::new()).unwrap_or_default();
+    let content =
+        postcard::to_extend(&(probe, probe.number, probe.relay), Vec::new()).unwrap_or_default();
     let mut bytes = vec![keys.len() as u8];
     for key in keys {
         bytes.extend_from_slice(&authentication(key, &content));
@@ -48,9 +49,16 @@ pub fn verify(bytes: &[u8], keys: &[Key]) -> Option<Probe> {
         let expected = authentication(key, content);
         found.iter().any(|&found| is_authentic(expected, found))
     };
-    let (probe, rest) = keys.iter().any(made_with).then(|| postcard::take_from_bytes(content).ok())??;
+    let (probe, rest) = keys
+        .iter()
+        .any(made_with)
+        .then(|| postcard::take_from_bytes(content).ok())??;
     let (number, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-    Some(Probe { number, relay: postcard::from_bytes(rest).unwrap_or_default(), ..probe })
+    Some(Probe {
+        number,
+        relay: postcard::from_bytes(rest).unwrap_or_default(),
+        ..probe
+    })
 }
 
 fn authentication(key: &Key, content: &[u8]) -> Mac {
@@ -88,8 +96,12 @@ pub(super) fn wrap(
 ) -> Option<Vec<u8>> {
     let length = payload.len() as u16;
     let (ethertype, header) = match addresses {
-        (IpAddr::V4(from), IpAddr::V4(to)) => ([0x08, 0x00], header4(from, to, protocol, hops, length)),
-        (IpAddr::V6(from), IpAddr::V6(to)) => ([0x86, 0xdd], header6(from, to, protocol, hops, length)),
+        (IpAddr::V4(from), IpAddr::V4(to)) => {
+            ([0x08, 0x00], header4(from, to, protocol, hops, length))
+        }
+        (IpAddr::V6(from), IpAddr::V6(to)) => {
+            ([0x86, 0xdd], header6(from, to, protocol, hops, length))
+        }
         _ => return None,
     };
     Some([&destination[..], &source, &ethertype, &header, payload].concat())
@@ -99,8 +111,16 @@ pub(super) fn wrap(
 pub(super) fn contents(frame: &[u8]) -> Option<(IpAddr, u8, &[u8])> {
     let packet = frame.get(14..).filter(|_| is_probe(frame))?;
     Some(match packet.first()? >> 4 {
-        4 => (IpAddr::from(*packet.get(12..)?.first_chunk::<4>()?), *packet.get(9)?, packet.get(24..)?),
-        _ => (IpAddr::from(*packet.get(8..)?.first_chunk::<16>()?), *packet.get(40)?, packet.get(48..)?),
+        4 => (
+            IpAddr::from(*packet.get(12..)?.first_chunk::<4>()?),
+            *packet.get(9)?,
+            packet.get(24..)?,
+        ),
+        _ => (
+            IpAddr::from(*packet.get(8..)?.first_chunk::<16>()?),
+            *packet.get(40)?,
+            packet.get(48..)?,
+        ),
     })
 }
 
@@ -150,13 +170,31 @@ mod tests {
     use crate::config::secret::SecretId;
 
     fn key(n: u8) -> Key {
-        Key { id: SecretId([n; 4]), gossip: [n; 32] }
+        Key {
+            id: SecretId([n; 4]),
+            gossip: [n; 32],
+        }
     }
 
     fn probe() -> Probe {
-        let request = Request { step: Step::Complete, client_port: 40_000, port: 80 };
-        let relay = Some(RelayFields { request: Some(request), sent: None, is_idle: true });
-        Probe { host: "h1".into(), incarnation: 7, sent_ms: 1234, v6: false, number: Some(300), relay }
+        let request = Request {
+            step: Step::Complete,
+            client_port: 40_000,
+            port: 80,
+        };
+        let relay = Some(RelayFields {
+            request: Some(request),
+            sent: None,
+            is_idle: true,
+        });
+        Probe {
+            host: "h1".into(),
+            incarnation: 7,
+            sent_ms: 1234,
+            v6: false,
+            number: Some(300),
+            relay,
+        }
     }
 
     #[test]
@@ -164,8 +202,17 @@ mod tests {
         let earlier = ("h1", 7u64, 1234u64, false, Some(300u32));
         let content = postcard::to_extend(&earlier, Vec::new()).unwrap();
         let signed = [&[1], &authentication(&key(1), &content)[..], &content].concat();
-        assert_eq!(verify(&signed, &[key(1)]), Some(Probe { relay: None, ..probe() }));
-        assert_eq!(sign(&probe(), &[])[1..], [&content[..], b"\x01\x01\x01\xc0\xb8\x02\x50\0\x01"].concat());
+        assert_eq!(
+            verify(&signed, &[key(1)]),
+            Some(Probe {
+                relay: None,
+                ..probe()
+            })
+        );
+        assert_eq!(
+            sign(&probe(), &[])[1..],
+            [&content[..], b"\x01\x01\x01\xc0\xb8\x02\x50\0\x01"].concat()
+        );
     }
 
     #[test]
@@ -173,7 +220,14 @@ mod tests {
         let earlier = ("h1", 7u64, 1234u64, false);
         let content = postcard::to_extend(&earlier, Vec::new()).unwrap();
         let signed = [&[1], &authentication(&key(1), &content)[..], &content].concat();
-        assert_eq!(verify(&signed, &[key(1)]), Some(Probe { number: None, relay: None, ..probe() }));
+        assert_eq!(
+            verify(&signed, &[key(1)]),
+            Some(Probe {
+                number: None,
+                relay: None,
+                ..probe()
+            })
+        );
         assert_eq!(postcard::from_bytes(&sign(&probe(), &[])[1..]), Ok(earlier));
     }
 
@@ -216,6 +270,9 @@ mod tests {
             assert!(frame.ends_with(b"data"));
         }
         assert!(!is_probe(&[0; 60]));
-        assert_eq!(frame(macs, endpoint("192.0.2.1"), endpoint("::1"), b""), None);
+        assert_eq!(
+            frame(macs, endpoint("192.0.2.1"), endpoint("::1"), b""),
+            None
+        );
     }
 }

@@ -27,19 +27,41 @@ pub struct Received {
 }
 
 /// Builds the frame for a test packet. Datagrams go to `probe_port`, which firewalls must admit anyway.
-pub fn frame(macs: Macs, vip: IpAddr, probe_port: u16, request: Request, packet: Packet) -> Option<Vec<u8>> {
-    let client = if vip.is_ipv4() { IpAddr::from(TEST_CLIENT4) } else { TEST_CLIENT6.into() };
-    let (client, server) = (SocketAddr::new(client, request.client_port), SocketAddr::new(vip, request.port));
+pub fn frame(
+    macs: Macs,
+    vip: IpAddr,
+    probe_port: u16,
+    request: Request,
+    packet: Packet,
+) -> Option<Vec<u8>> {
+    let client = if vip.is_ipv4() {
+        IpAddr::from(TEST_CLIENT4)
+    } else {
+        TEST_CLIENT6.into()
+    };
+    let (client, server) = (
+        SocketAddr::new(client, request.client_port),
+        SocketAddr::new(vip, request.port),
+    );
     let (flags, sequence, acknowledged) = match packet {
-        Packet::Datagram => return probe::frame(macs, client, SocketAddr::new(vip, probe_port), &[]),
+        Packet::Datagram => {
+            return probe::frame(macs, client, SocketAddr::new(vip, probe_port), &[]);
+        }
         Packet::Syn => (TcpFlags::SYN, CLIENT_SEQUENCE, 0),
-        Packet::SynAck => (TcpFlags::SYN | TcpFlags::ACK, SERVER_SEQUENCE, CLIENT_SEQUENCE + 1),
+        Packet::SynAck => (
+            TcpFlags::SYN | TcpFlags::ACK,
+            SERVER_SEQUENCE,
+            CLIENT_SEQUENCE + 1,
+        ),
         Packet::Ack => (TcpFlags::ACK, CLIENT_SEQUENCE + 1, SERVER_SEQUENCE + 1),
         Packet::Reset => (TcpFlags::RST, CLIENT_SEQUENCE + 1, 0),
     };
     // The reply is the only packet that is not for a VIP, so no router may forward it.
-    let (from, to, hops) =
-        if packet == Packet::SynAck { (server, client, 1) } else { (client, server, HOPS) };
+    let (from, to, hops) = if packet == Packet::SynAck {
+        (server, client, 1)
+    } else {
+        (client, server, HOPS)
+    };
     let mut bytes = [0; TCP_HEADER];
     let mut segment = MutableTcpPacket::new(&mut bytes)?;
     segment.set_source(from.port());
@@ -65,15 +87,25 @@ pub fn parse(frame: &[u8]) -> Option<Received> {
         IpAddr::V6(TEST_CLIENT6) => IpVersion::V6,
         _ => return None,
     };
-    let packet = match (protocol, TcpPacket::new(payload).map(|segment| segment.get_flags())) {
+    let packet = match (
+        protocol,
+        TcpPacket::new(payload).map(|segment| segment.get_flags()),
+    ) {
         (IPPROTO_UDP, _) => Packet::Datagram,
         (IPPROTO_TCP, Some(TcpFlags::SYN)) => Packet::Syn,
         (IPPROTO_TCP, Some(TcpFlags::ACK)) => Packet::Ack,
         _ => return None,
     };
-    let (sender, client_port) =
-        (*frame.get(6..)?.first_chunk()?, u16::from_be_bytes(*payload.first_chunk()?));
-    Some(Received { sender, version, packet, client_port })
+    let (sender, client_port) = (
+        *frame.get(6..)?.first_chunk()?,
+        u16::from_be_bytes(*payload.first_chunk()?),
+    );
+    Some(Received {
+        sender,
+        version,
+        packet,
+        client_port,
+    })
 }
 
 #[cfg(test)]
@@ -85,21 +117,33 @@ mod tests {
 
     #[test]
     fn client_packets_round_trip_and_truncated_ones_do_not_panic() {
-        let request = Request { step: Step::Open, client_port: 40_000, port: 443 };
+        let request = Request {
+            step: Step::Open,
+            client_port: 40_000,
+            port: 443,
+        };
         for vip in ["192.0.2.53", "2001:db8::53"].map(|vip| vip.parse::<IpAddr>().unwrap()) {
             let build = |packet| frame(([2; 6], [4; 6]), vip, 7946, request, packet).unwrap();
             for packet in [Packet::Datagram, Packet::Syn, Packet::Ack] {
                 let (frame, version) = (build(packet), version_of(&vip));
                 assert_eq!(
                     parse(&frame),
-                    Some(Received { sender: [2; 6], version, packet, client_port: 40_000 })
+                    Some(Received {
+                        sender: [2; 6],
+                        version,
+                        packet,
+                        client_port: 40_000
+                    })
                 );
                 assert!(frame.len() <= LENGTH);
                 for length in 0..frame.len() {
                     let _ = parse(&frame[..length]);
                 }
             }
-            assert_eq!([Packet::SynAck, Packet::Reset].map(|packet| parse(&build(packet))), [None, None]);
+            assert_eq!(
+                [Packet::SynAck, Packet::Reset].map(|packet| parse(&build(packet))),
+                [None, None]
+            );
         }
     }
 }

@@ -20,17 +20,38 @@ impl Sealed {
     /// Encrypts a message. Returns `None` if OpenSSL or the system random number generator fails.
     pub fn new(message: &PeerMessage, secret: &[u8; 32]) -> Option<Self> {
         let (nonce, mut tag): ([u8; 12], _) = (crate::util::random::bytes().ok()?, [0; 16]);
-        let ciphertext =
-            encrypt_aead(Cipher::aes_256_gcm(), &key(secret), Some(&nonce), &[], &message.encode(), &mut tag)
-                .ok()?;
-        Some(Sealed { nonce, tag, ciphertext })
+        let ciphertext = encrypt_aead(
+            Cipher::aes_256_gcm(),
+            &key(secret),
+            Some(&nonce),
+            &[],
+            &message.encode(),
+            &mut tag,
+        )
+        .ok()?;
+        Some(Sealed {
+            nonce,
+            tag,
+            ciphertext,
+        })
     }
 
     /// Decrypts the message. Returns `None` if it was encrypted with a different secret.
     pub fn open(&self, secret: &[u8; 32]) -> Option<PeerMessage> {
-        let Sealed { nonce, tag, ciphertext } = self;
-        let plain =
-            decrypt_aead(Cipher::aes_256_gcm(), &key(secret), Some(nonce), &[], ciphertext, tag).ok()?;
+        let Sealed {
+            nonce,
+            tag,
+            ciphertext,
+        } = self;
+        let plain = decrypt_aead(
+            Cipher::aes_256_gcm(),
+            &key(secret),
+            Some(nonce),
+            &[],
+            ciphertext,
+            tag,
+        )
+        .ok()?;
         PeerMessage::decode(&plain).filter(|message| !matches!(message, PeerMessage::Sealed(_)))
     }
 }
@@ -46,12 +67,27 @@ mod tests {
 
     #[test]
     fn only_the_same_secret_decrypts_an_unmodified_message() {
-        let command = AdminCommand::Apply { config: "password: hunter2".into(), force: false };
+        let command = AdminCommand::Apply {
+            config: "password: hunter2".into(),
+            force: false,
+        };
         let message = PeerMessage::Command { id: 7, command };
         let mut sealed = Sealed::new(&message, &[1; 32]).unwrap();
-        assert!(!PeerMessage::Sealed(sealed.clone()).encode().windows(7).any(|bytes| bytes == b"hunter2"));
-        assert_ne!(sealed, Sealed::new(&message, &[1; 32]).unwrap(), "nonces must differ");
-        assert_eq!((sealed.open(&[1; 32]), sealed.open(&[2; 32])), (Some(message), None));
+        assert!(
+            !PeerMessage::Sealed(sealed.clone())
+                .encode()
+                .windows(7)
+                .any(|bytes| bytes == b"hunter2")
+        );
+        assert_ne!(
+            sealed,
+            Sealed::new(&message, &[1; 32]).unwrap(),
+            "nonces must differ"
+        );
+        assert_eq!(
+            (sealed.open(&[1; 32]), sealed.open(&[2; 32])),
+            (Some(message), None)
+        );
         sealed.ciphertext[0] ^= 1;
         assert_eq!(sealed.open(&[1; 32]), None);
     }

@@ -84,7 +84,15 @@ pub struct Counts {
 impl Counts {
     /// Returns all counters, keyed by name.
     pub fn list(&self) -> BTreeMap<String, u64> {
-        let Counts { accepted, sent, unsent, forged, replayed, unknown, unreadable } = self;
+        let Counts {
+            accepted,
+            sent,
+            unsent,
+            forged,
+            replayed,
+            unknown,
+            unreadable,
+        } = self;
         let all = [
             ("accepted", accepted),
             ("sent", sent),
@@ -94,7 +102,8 @@ impl Counts {
             ("unknown", unknown),
             ("unreadable", unreadable),
         ];
-        all.map(|(name, count)| (name.to_owned(), count.load(Ordering::Relaxed))).into()
+        all.map(|(name, count)| (name.to_owned(), count.load(Ordering::Relaxed)))
+            .into()
     }
 }
 
@@ -129,7 +138,15 @@ impl GossipSocket {
         let peers = RwLock::new(peers);
         let reported = Mutex::default();
         let (last_unknown_sender, counts) = (Mutex::default(), Counts::default());
-        Ok(Arc::new(GossipSocket { me, socket, authenticator, reported, peers, last_unknown_sender, counts }))
+        Ok(Arc::new(GossipSocket {
+            me,
+            socket,
+            authenticator,
+            reported,
+            peers,
+            last_unknown_sender,
+            counts,
+        }))
     }
 
     /// Sends `body` to `to`, or a greeting instead if the handshake is not complete. Returns whether a datagram was
@@ -156,7 +173,11 @@ impl GossipSocket {
     /// Returns the secrets that the other hosts use and accept.
     pub fn peer_secrets(&self) -> HashMap<String, PeerSecrets> {
         let authenticator = self.authenticator.lock();
-        self.peers.read().iter().map(|(at, host)| (host.clone(), authenticator.peer_secrets(*at))).collect()
+        self.peers
+            .read()
+            .iter()
+            .map(|(at, host)| (host.clone(), authenticator.peer_secrets(*at)))
+            .collect()
     }
 
     /// Sends `body` to one host, or to all hosts if `only` is `None`. Returns whether any datagram was sent.
@@ -182,7 +203,9 @@ impl GossipSocket {
 
     /// Replaces the set of peers.
     pub fn set_peers(&self, peers: HashMap<SocketAddr, String>) {
-        self.last_unknown_sender.lock().take_if(|sender| peers.contains_key(sender));
+        self.last_unknown_sender
+            .lock()
+            .take_if(|sender| peers.contains_key(sender));
         *self.peers.write() = peers;
     }
 
@@ -243,11 +266,13 @@ impl GossipSocket {
             Verified::Forged => {
                 self.counts.forged.fetch_add(1, Ordering::Relaxed);
                 let mut reported = self.reported.lock();
-                let quiet = reported.get(&from).map_or(Duration::MAX, |at| now.since(*at));
+                let quiet = reported
+                    .get(&from)
+                    .map_or(Duration::MAX, |at| now.since(*at));
                 if quiet >= UNAUTHENTICATED_LOG_GAP {
                     tracing::warn!(
-                        "datagrams from {host} ({from}) fail authentication; check that both hosts have the same secret \
-                         file"
+                        "datagrams from {host} ({from}) fail authentication; check that both \
+                         hosts have the same secret file"
                     );
                 }
                 if quiet >= UNAUTHENTICATED_INTERVAL {

@@ -57,9 +57,14 @@ pub async fn holders(wanted: &DesiredState) -> Result<Holders> {
 async fn probe(wanted: &DesiredState, is_startup: bool) -> Result<Holders> {
     let desired = wanted.clone();
     let found = tokio::task::spawn_blocking(move || probe_vips(&desired, is_startup)).await;
-    let (device, advice) = (&wanted.interface, "this needs root, or CAP_NET_ADMIN and CAP_NET_RAW");
+    let (device, advice) = (
+        &wanted.interface,
+        "this needs root, or CAP_NET_ADMIN and CAP_NET_RAW",
+    );
     let cannot = |e| failed!("cannot check for duplicate VIPs on {device}: {e}; {advice}");
-    found.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(cannot)
+    found
+        .unwrap_or_else(|e| Err(io::Error::other(e)))
+        .map_err(cannot)
 }
 
 /// Returns a description of the foreign machine that responds for a VIP, if there is one. Returns an error if the
@@ -71,14 +76,16 @@ pub async fn describe_conflict(wanted: &DesiredState) -> Result<Option<String>> 
 impl Holders {
     /// Evaluates the replies as described for [`ensure_no_address_conflict`].
     pub fn ensure_no_conflict(&self, wanted: &DesiredState) -> Result<Option<MacAddr>> {
-        self.describe_conflict(wanted).map_or(Ok(self.with_cluster_mac), |what| Err(Failure::failed(what)))
+        self.describe_conflict(wanted)
+            .map_or(Ok(self.with_cluster_mac), |what| Err(Failure::failed(what)))
     }
 
     fn describe_conflict(&self, wanted: &DesiredState) -> Option<String> {
         let (vip, mac) = self.others.first_key_value()?;
         Some(format!(
-            "VIP {vip} is already used by {mac} on {}, which is either a machine outside the cluster or a host with a \
-             different `mac` setting (this cluster uses {}); choose another VIP, or remove the address there first",
+            "VIP {vip} is already used by {mac} on {}, which is either a machine outside the \
+             cluster or a host with a different `mac` setting (this cluster uses {}); choose \
+             another VIP, or remove the address there first",
             wanted.interface, wanted.cluster_mac
         ))
     }
@@ -89,13 +96,25 @@ pub async fn announce(wanted: DesiredState, is_repeat: bool) -> Result<()> {
     let announce = move || {
         let socket = PacketSocket::open(if_nametoindex(wanted.interface.as_str())?, 0)?;
         let frame = |vip: &IpAddr| {
-            with_router_flag(announcement(wanted.interface_mac, *vip, wanted.cluster_mac)?, wanted.router)
+            with_router_flag(
+                announcement(wanted.interface_mac, *vip, wanted.cluster_mac)?,
+                wanted.router,
+            )
         };
-        let list = || (addresses::list(None).collect::<BTreeSet<_>>(), Instant::now());
+        let list = || {
+            (
+                addresses::list(None).collect::<BTreeSet<_>>(),
+                Instant::now(),
+            )
+        };
         let (mut assigned, mut listed_at) = list();
         for vip in &wanted.vips {
             if vip.is_ipv4() && assigned.contains(vip) {
-                arp_budget::wait(if is_repeat { arp_budget::REPEATS } else { arp_budget::SERIES });
+                arp_budget::wait(if is_repeat {
+                    arp_budget::REPEATS
+                } else {
+                    arp_budget::SERIES
+                });
             }
             // A reload or the teardown may have removed VIPs during the wait.
             if listed_at.elapsed() > ADDRESSES_MAX_AGE {
@@ -109,12 +128,18 @@ pub async fn announce(wanted: DesiredState, is_repeat: bool) -> Result<()> {
     };
     // Run on a blocking thread, because closing a packet socket takes the kernel many milliseconds.
     let announced = tokio::task::spawn_blocking(announce).await;
-    announced.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(Failure::failed)
+    announced
+        .unwrap_or_else(|e| Err(io::Error::other(e)))
+        .map_err(Failure::failed)
 }
 
 /// Sends the probes and blocks while collecting the replies.
 fn probe_vips(wanted: &DesiredState, is_startup: bool) -> io::Result<Holders> {
-    let limit = if is_startup { arp_budget::BACKGROUND } else { arp_budget::SERIES };
+    let limit = if is_startup {
+        arp_budget::BACKGROUND
+    } else {
+        arp_budget::SERIES
+    };
     let socket = open(if_nametoindex(wanted.interface.as_str())?)?;
     // Nothing is read while the probes wait for the ARP budget.
     socket.set_buffers(4 << 20);
@@ -161,7 +186,9 @@ fn listen(
         if left.is_zero() {
             return Ok(());
         }
-        let Some(len) = socket.receive(&mut buffer, left)? else { continue };
+        let Some(len) = socket.receive(&mut buffer, left)? else {
+            continue;
+        };
         let answer = parse_reply(&buffer[..len]).filter(|(vip, _)| wanted.vips.contains(vip));
         match answer {
             // In relay mode, a cluster host replies with its own MAC address, like any other machine. The core keeps this
@@ -191,16 +218,27 @@ mod tests {
     fn client_traffic_does_not_crowd_out_conflict_replies() {
         let (other, asker) = (MacAddr([2, 0, 0, 0, 0, 9]), MacAddr([2, 0, 0, 0, 0, 1]));
         let answers_behind_clients = || {
-            run("ip", &["link", "add", "near", "up", "type", "veth", "peer", "name", "far"])?;
+            run(
+                "ip",
+                &[
+                    "link", "add", "near", "up", "type", "veth", "peer", "name", "far",
+                ],
+            )?;
             run("ip", &["link", "set", "far", "up"])?;
-            let (near, far) =
-                (open(if_nametoindex("near")?)?, PacketSocket::open(if_nametoindex("far")?, 0)?);
-            for (client, vip) in
-                [("198.51.100.7:4000", "192.0.2.53:53"), ("[2001:db8:1::7]:4000", "[2001:db8::53]:53")]
-            {
+            let (near, far) = (
+                open(if_nametoindex("near")?)?,
+                PacketSocket::open(if_nametoindex("far")?, 0)?,
+            );
+            for (client, vip) in [
+                ("198.51.100.7:4000", "192.0.2.53:53"),
+                ("[2001:db8:1::7]:4000", "[2001:db8::53]:53"),
+            ] {
                 let (client, vip): (SocketAddr, SocketAddr) = (client.parse()?, vip.parse()?);
-                let query =
-                    frames::ethernet_ip(asker.0, other.0, &frames::udp_packet(client, vip, &[0; 1000]));
+                let query = frames::ethernet_ip(
+                    asker.0,
+                    other.0,
+                    &frames::udp_packet(client, vip, &[0; 1000]),
+                );
                 (0..5000).try_for_each(|_| far.send(&query))?;
                 far.send(&reply(other, (vip.ip(), other), (asker, client.ip())).unwrap())?;
                 let mut frame = [0; LENGTH];
@@ -208,10 +246,16 @@ mod tests {
                     let length = near.receive(&mut frame, Duration::from_secs(5)).unwrap()?;
                     Some(parse_reply(&frame[..length]))
                 };
-                assert_eq!(std::iter::from_fn(next).flatten().next(), Some((vip.ip(), other)));
+                assert_eq!(
+                    std::iter::from_fn(next).flatten().next(),
+                    Some((vip.ip(), other))
+                );
             }
             Ok(())
         };
-        Netns::new().unwrap().within(answers_behind_clients).unwrap();
+        Netns::new()
+            .unwrap()
+            .within(answers_behind_clients)
+            .unwrap();
     }
 }

@@ -24,8 +24,15 @@ const BOOT_FILES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.co
 
 /// Reads the current and maximum number of tracked connections. Returns `None` if the kernel has no conntrack.
 pub fn table() -> Option<Conntrack> {
-    let read = |what| super::sysctl::read(&format!("net/netfilter/nf_conntrack_{what}")).ok().map(u64::from);
-    Some(Conntrack { count: read("count")?, max: read("max")? })
+    let read = |what| {
+        super::sysctl::read(&format!("net/netfilter/nf_conntrack_{what}"))
+            .ok()
+            .map(u64::from)
+    };
+    Some(Conntrack {
+        count: read("count")?,
+        max: read("max")?,
+    })
 }
 
 /// Logs at startup that connection tracking is enabled and which services need it.
@@ -33,10 +40,13 @@ pub fn log_tracked_services(followed: &[String]) {
     if followed.is_empty() {
         return;
     }
-    let filled = table().map_or_else(String::new, |t| format!(" ({} of {} entries now)", t.count, t.max));
+    let filled = table().map_or_else(String::new, |t| {
+        format!(" ({} of {} entries now)", t.count, t.max)
+    });
     tracing::info!(
-        "connection tracking is active on this host{filled}, so that the TCP connections of {} survive when \
-         slices move; UDP-only services and services with `track: never` do not need it",
+        "connection tracking is active on this host{filled}, so that the TCP connections of {} \
+         survive when slices move; UDP-only services and services with `track: never` do not need \
+         it",
         followed.join(", ")
     );
 }
@@ -52,12 +62,17 @@ pub async fn watch_boot_file(warnings: Warnings) {
 /// Returns the first boot file below `root` that contains our rules.
 fn find_saved_rules(root: &Path) -> Option<&'static str> {
     let text = |file: &str| boot_text(&root.join(file.trim_start_matches('/')));
-    BOOT_FILES.into_iter().find(|file| text(file).is_ok_and(|text| contains_our_rules(&text)))
+    BOOT_FILES
+        .into_iter()
+        .find(|file| text(file).is_ok_and(|text| contains_our_rules(&text)))
 }
 
 /// Reads a regular file up to the size limit. Does not block if the path is a FIFO.
 fn boot_text(path: &Path) -> io::Result<String> {
-    let file = File::options().read(true).custom_flags(nix::libc::O_NONBLOCK).open(path)?;
+    let file = File::options()
+        .read(true)
+        .custom_flags(nix::libc::O_NONBLOCK)
+        .open(path)?;
     let mut text = String::new();
     if file.metadata()?.is_file() {
         file.take(BOOT_FILE_MAX).read_to_string(&mut text)?;
@@ -67,7 +82,9 @@ fn boot_text(path: &Path) -> io::Result<String> {
 
 /// Raises or clears the warning about a full table.
 pub(super) fn check_usage(table: Option<Conntrack>, warnings: &Warnings) {
-    let Some(Conntrack { count, max }) = table.filter(|table| table.max > 0) else { return };
+    let Some(Conntrack { count, max }) = table.filter(|table| table.max > 0) else {
+        return;
+    };
     if count >= max {
         warnings.raise(ClientFault::ConntrackFull { max });
     } else if count * 100 >= max * NEARLY_FULL {
@@ -80,11 +97,18 @@ pub(super) fn check_usage(table: Option<Conntrack>, warnings: &Warnings) {
 /// Returns whether an `nft -f` script creates the agent's netdev table.
 fn contains_our_rules(text: &str) -> bool {
     let table = format!("table netdev {}", onemac_rules::TABLE);
-    text.lines().any(|line| line.trim_start().strip_prefix(&table).is_some_and(|rest| !rest.starts_with('_')))
+    text.lines().any(|line| {
+        line.trim_start()
+            .strip_prefix(&table)
+            .is_some_and(|rest| !rest.starts_with('_'))
+    })
 }
 
 fn update_boot_file_warning(saved: Option<&'static str>, warnings: &Warnings) {
-    warnings.set(&RULES_SAVED_FOR_BOOT, saved.map(|file| KernelFault::RulesSavedForBoot { file }));
+    warnings.set(
+        &RULES_SAVED_FOR_BOOT,
+        saved.map(|file| KernelFault::RulesSavedForBoot { file }),
+    );
 }
 
 #[cfg(test)]
@@ -98,7 +122,12 @@ mod tests {
         let warnings = Warnings::default();
         let warning_at = |count| {
             check_usage(Some(Conntrack { count, max: 1000 }), &warnings);
-            warnings.list().into_iter().next().map(|warning| warning.what).unwrap_or_default()
+            warnings
+                .list()
+                .into_iter()
+                .next()
+                .map(|warning| warning.what)
+                .unwrap_or_default()
         };
         assert_eq!(warning_at(899), "");
         assert!(warning_at(900).contains("nearly full"));
@@ -127,8 +156,15 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir_all(root.path().join("etc/sysconfig")).unwrap();
         assert_eq!(find_saved_rules(root.path()), None);
-        fs::write(root.path().join("etc/sysconfig/nftables.conf"), "table netdev onemac {\n}\n").unwrap();
-        assert_eq!(find_saved_rules(root.path()), Some("/etc/sysconfig/nftables.conf"));
+        fs::write(
+            root.path().join("etc/sysconfig/nftables.conf"),
+            "table netdev onemac {\n}\n",
+        )
+        .unwrap();
+        assert_eq!(
+            find_saved_rules(root.path()),
+            Some("/etc/sysconfig/nftables.conf")
+        );
     }
 
     #[test]
@@ -144,7 +180,10 @@ mod tests {
     #[test]
     fn detects_our_rules_in_boot_file() {
         for (text, ours) in [
-            ("#!/usr/sbin/nft -f\nflush ruleset\n\ntable inet filter {\n}\n", false),
+            (
+                "#!/usr/sbin/nft -f\nflush ruleset\n\ntable inet filter {\n}\n",
+                false,
+            ),
             ("table inet filter {\n}\ntable netdev onemac {\n}\n", true),
             ("  table netdev onemac\n", true),
             ("# table netdev onemac {\n", false),

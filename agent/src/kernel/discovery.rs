@@ -7,7 +7,8 @@ use pnet::packet::Packet;
 use pnet::packet::arp::{ArpHardwareTypes, ArpOperations, ArpPacket, MutableArpPacket};
 use pnet::packet::ethernet::{EtherTypes, EthernetPacket};
 use pnet::packet::icmpv6::ndp::{
-    MutableNeighborAdvertPacket, MutableNeighborSolicitPacket, NeighborAdvertFlags, NeighborAdvertPacket,
+    MutableNeighborAdvertPacket, MutableNeighborSolicitPacket, NeighborAdvertFlags,
+    NeighborAdvertPacket,
 };
 use pnet::packet::icmpv6::{self, Icmpv6Packet, Icmpv6Type, Icmpv6Types, MutableIcmpv6Packet};
 use pnet::packet::ip::IpNextHeaderProtocols;
@@ -57,7 +58,11 @@ pub fn request((mac, own): Endpoint, target: IpAddr, of: Option<MacAddr>) -> Opt
 
 /// Builds the reply to an ARP request or neighbour solicitation for a VIP, as the kernel would for this host's slices.
 /// `from` is the sender's own MAC address.
-pub fn reply(from: MacAddr, (vip, mac): (IpAddr, MacAddr), (client, to): Endpoint) -> Option<Vec<u8>> {
+pub fn reply(
+    from: MacAddr,
+    (vip, mac): (IpAddr, MacAddr),
+    (client, to): Endpoint,
+) -> Option<Vec<u8>> {
     match (vip, to) {
         (IpAddr::V4(vip), IpAddr::V4(to)) => {
             let mut frame = arp_request(from, (mac, vip), to)?;
@@ -69,8 +74,11 @@ pub fn reply(from: MacAddr, (vip, mac): (IpAddr, MacAddr), (client, to): Endpoin
         }
         (IpAddr::V6(vip), IpAddr::V6(to)) => {
             // A request from the unspecified address is answered to the all-nodes group (RFC 4861, 7.2.4).
-            let (to, flags) =
-                if to.is_unspecified() { (ALL_NODES, 0) } else { (to, NeighborAdvertFlags::Solicited) };
+            let (to, flags) = if to.is_unspecified() {
+                (ALL_NODES, 0)
+            } else {
+                (to, NeighborAdvertFlags::Solicited)
+            };
             let mut message = message(
                 Icmpv6Types::NeighborAdvert,
                 vip,
@@ -90,7 +98,11 @@ pub fn reply(from: MacAddr, (vip, mac): (IpAddr, MacAddr), (client, to): Endpoin
 /// Builds an unsolicited test reply for the other hosts. If it does not arrive, replies to clients do not arrive
 /// either. `own` is one of the sender's addresses, so that the receiver's kernel ignores the frame.
 pub fn test_reply((from, own): Endpoint, vip: IpAddr, mac: MacAddr) -> Option<Vec<u8>> {
-    let to = if vip.is_ipv6() { UNUSED_GROUP.into() } else { own };
+    let to = if vip.is_ipv6() {
+        UNUSED_GROUP.into()
+    } else {
+        own
+    };
     let mut frame = reply(from, (vip, mac), (MacAddr([0xff; 6]), to))?;
     frame[..6].fill(0xff);
     Some(frame)
@@ -104,16 +116,24 @@ pub fn parse_request(frame: &[u8]) -> Option<(Endpoint, IpAddr)> {
     let ethernet = EthernetPacket::new(frame)?;
     if ethernet.get_ethertype() == EtherTypes::Arp {
         let arp = ArpPacket::new(ethernet.payload())?;
-        let sender = (MacAddr(arp.get_sender_hw_addr().octets()), arp.get_sender_proto_addr().into());
+        let sender = (
+            MacAddr(arp.get_sender_hw_addr().octets()),
+            arp.get_sender_proto_addr().into(),
+        );
         return (arp.get_operation() == ArpOperations::Request)
             .then(|| (sender, arp.get_target_proto_addr().into()));
     }
-    let ip = Ipv6Packet::new(ethernet.payload()).filter(|_| ethernet.get_ethertype() == EtherTypes::Ipv6)?;
+    let ip = Ipv6Packet::new(ethernet.payload())
+        .filter(|_| ethernet.get_ethertype() == EtherTypes::Ipv6)?;
     let solicits = ip.get_next_header() == IpNextHeaderProtocols::Icmpv6
         && ip.payload().first() == Some(&Icmpv6Types::NeighborSolicit.0);
     let target: [u8; 16] = *ip.payload().get(8..).filter(|_| solicits)?.first_chunk()?;
-    let mac = link_layer_option(ip.payload(), SOURCE).unwrap_or_else(|| ethernet.get_source().octets());
-    Some(((MacAddr(mac), ip.get_source().into()), Ipv6Addr::from(target).into()))
+    let mac =
+        link_layer_option(ip.payload(), SOURCE).unwrap_or_else(|| ethernet.get_source().octets());
+    Some((
+        (MacAddr(mac), ip.get_source().into()),
+        Ipv6Addr::from(target).into(),
+    ))
 }
 
 /// Builds an ARP announcement (RFC 5227, 2.3) or unsolicited neighbour advertisement (RFC 4861, 7.2.6) that maps `vip`
@@ -133,15 +153,29 @@ pub fn with_router_flag(mut frame: Vec<u8>, is_router: bool) -> Option<Vec<u8>> 
         let ip = Ipv6Packet::new(&headers[ETHERNET..])?;
         let mut advert = MutableNeighborAdvertPacket::new(message)?;
         advert.set_flags(advert.get_flags() | NeighborAdvertFlags::Router);
-        let sum = icmpv6::checksum(&Icmpv6Packet::new(message)?, &ip.get_source(), &ip.get_destination());
+        let sum = icmpv6::checksum(
+            &Icmpv6Packet::new(message)?,
+            &ip.get_source(),
+            &ip.get_destination(),
+        );
         MutableIcmpv6Packet::new(message)?.set_checksum(sum);
     }
     Some(frame)
 }
 
 /// Builds an ARP request; `sender` may be unspecified.
-fn arp_request(from: MacAddr, (mac, sender): (MacAddr, Ipv4Addr), target: Ipv4Addr) -> Option<Vec<u8>> {
-    let mut frame = [&[0xff; 6][..], &from.0, &EtherTypes::Arp.0.to_be_bytes(), &[0; ARP]].concat();
+fn arp_request(
+    from: MacAddr,
+    (mac, sender): (MacAddr, Ipv4Addr),
+    target: Ipv4Addr,
+) -> Option<Vec<u8>> {
+    let mut frame = [
+        &[0xff; 6][..],
+        &from.0,
+        &EtherTypes::Arp.0.to_be_bytes(),
+        &[0; ARP],
+    ]
+    .concat();
     let mut arp = MutableArpPacket::new(&mut frame[ETHERNET..])?;
     arp.set_hardware_type(ArpHardwareTypes::Ethernet);
     arp.set_protocol_type(EtherTypes::Ipv4);
@@ -165,7 +199,11 @@ fn solicitation(from: MacAddr, vip: Ipv6Addr) -> Option<Vec<u8>> {
     let mut solicit = MutableNeighborSolicitPacket::new(&mut message)?;
     solicit.set_icmpv6_type(Icmpv6Types::NeighborSolicit);
     solicit.set_target_addr(vip);
-    icmpv6(from, (Ipv6Addr::UNSPECIFIED, solicited_node(vip)), &mut message)
+    icmpv6(
+        from,
+        (Ipv6Addr::UNSPECIFIED, solicited_node(vip)),
+        &mut message,
+    )
 }
 
 /// Builds a neighbour solicitation or advertisement with a single link-layer address option. Both messages have the
@@ -189,12 +227,22 @@ fn message(
 
 /// Fills in the ICMPv6 checksum and wraps the message in a frame addressed to the multicast group's Ethernet address
 /// (RFC 2464, 7).
-fn icmpv6(from: MacAddr, (sender, to): (Ipv6Addr, Ipv6Addr), message: &mut [u8]) -> Option<Vec<u8>> {
+fn icmpv6(
+    from: MacAddr,
+    (sender, to): (Ipv6Addr, Ipv6Addr),
+    message: &mut [u8],
+) -> Option<Vec<u8>> {
     let sum = icmpv6::checksum(&Icmpv6Packet::new(message)?, &sender, &to);
     MutableIcmpv6Packet::new(message)?.set_checksum(sum);
     let [.., a, b, c, d] = to.octets();
     let group = [0x33, 0x33, a, b, c, d];
-    let mut frame = [&group[..], &from.0, &EtherTypes::Ipv6.0.to_be_bytes(), &[0; IPV6]].concat();
+    let mut frame = [
+        &group[..],
+        &from.0,
+        &EtherTypes::Ipv6.0.to_be_bytes(),
+        &[0; IPV6],
+    ]
+    .concat();
     let mut ip = MutableIpv6Packet::new(&mut frame[ETHERNET..])?;
     ip.set_version(6);
     ip.set_payload_length(message.len() as u16);
@@ -214,9 +262,10 @@ pub fn parse_reply(frame: &[u8]) -> Option<(IpAddr, MacAddr)> {
         let mac = MacAddr(arp.get_sender_hw_addr().octets());
         return Some((arp.get_sender_proto_addr().into(), mac));
     }
-    let ip = Ipv6Packet::new(ethernet.payload()).filter(|_| ethernet.get_ethertype() == EtherTypes::Ipv6)?;
-    let icmp =
-        Icmpv6Packet::new(ip.payload()).filter(|_| ip.get_next_header() == IpNextHeaderProtocols::Icmpv6)?;
+    let ip = Ipv6Packet::new(ethernet.payload())
+        .filter(|_| ethernet.get_ethertype() == EtherTypes::Ipv6)?;
+    let icmp = Icmpv6Packet::new(ip.payload())
+        .filter(|_| ip.get_next_header() == IpNextHeaderProtocols::Icmpv6)?;
     if icmp.get_icmpv6_type() != Icmpv6Types::NeighborAdvert {
         return None;
     }
@@ -236,7 +285,9 @@ fn link_layer_option(message: &[u8], wanted: u8) -> Option<[u8; 6]> {
         }
         // The length is in units of eight bytes and includes the type and length fields. A length of 0 would loop
         // forever.
-        options = options.get(usize::from(*length) * 8..).filter(|_| *length > 0)?;
+        options = options
+            .get(usize::from(*length) * 8..)
+            .filter(|_| *length > 0)?;
     }
     None
 }
@@ -258,7 +309,10 @@ mod tests {
             let mut frame = request((virtual_mac, router), vip, None).unwrap();
             frame[6..12].copy_from_slice(&port_mac);
             let (sender, _) = parse_request(&frame).unwrap();
-            assert_eq!(reply(MINE, (vip, MINE), sender).unwrap()[..6], virtual_mac.0);
+            assert_eq!(
+                reply(MINE, (vip, MINE), sender).unwrap()[..6],
+                virtual_mac.0
+            );
         }
     }
 
@@ -287,11 +341,18 @@ mod tests {
         for vip in [IpAddr::V4(VIP4), vip6.into()] {
             let frame = announcement(MINE, vip, cluster).unwrap();
             assert_eq!(parse_reply(&frame), Some((vip, cluster)));
-            assert_eq!(frame[6..12], MINE.0, "the switch must not learn where the cluster MAC is");
+            assert_eq!(
+                frame[6..12],
+                MINE.0,
+                "the switch must not learn where the cluster MAC is"
+            );
         }
         let frame = announcement(MINE, vip6.into(), cluster).unwrap();
         let message = Icmpv6Packet::new(&frame[ETHERNET + IPV6..]).unwrap();
-        assert_eq!(message.get_checksum(), icmpv6::checksum(&message, &vip6, &ALL_NODES));
+        assert_eq!(
+            message.get_checksum(),
+            icmpv6::checksum(&message, &vip6, &ALL_NODES)
+        );
     }
 
     #[test]
@@ -299,37 +360,60 @@ mod tests {
         let vip: Ipv6Addr = "2001:db8::1".parse().unwrap();
         let frame = with_router_flag(announcement(MINE, vip.into(), MINE).unwrap(), true).unwrap();
         let message = &frame[ETHERNET + IPV6..];
-        assert_ne!(NeighborAdvertPacket::new(message).unwrap().get_flags() & NeighborAdvertFlags::Router, 0);
+        assert_ne!(
+            NeighborAdvertPacket::new(message).unwrap().get_flags() & NeighborAdvertFlags::Router,
+            0
+        );
         let message = Icmpv6Packet::new(message).unwrap();
-        assert_eq!(message.get_checksum(), icmpv6::checksum(&message, &vip, &ALL_NODES));
+        assert_eq!(
+            message.get_checksum(),
+            icmpv6::checksum(&message, &vip, &ALL_NODES)
+        );
     }
 
     #[test]
     fn request_and_reply_round_trip() {
         let (cluster, requester) = (MacAddr([2, 0xbf, 0, 0, 0, 1]), MacAddr([2, 0, 0, 0, 0, 7]));
         let ends = [("192.0.2.7", "192.0.2.53"), ("2001:db8::7", "2001:db8::53")];
-        for (own, vip) in
-            ends.map(|(own, vip)| (own.parse::<IpAddr>().unwrap(), vip.parse::<IpAddr>().unwrap()))
-        {
+        for (own, vip) in ends.map(|(own, vip)| {
+            (
+                own.parse::<IpAddr>().unwrap(),
+                vip.parse::<IpAddr>().unwrap(),
+            )
+        }) {
             let request_frame = request((requester, own), vip, None).unwrap();
             assert_eq!(parse_request(&request_frame), Some(((requester, own), vip)));
             assert_ne!(request_frame[..6], cluster.0);
-            assert_eq!(request((requester, own), vip, Some(cluster)).unwrap()[..6], cluster.0);
+            assert_eq!(
+                request((requester, own), vip, Some(cluster)).unwrap()[..6],
+                cluster.0
+            );
             let reply = reply(MINE, (vip, cluster), (requester, own)).unwrap();
-            assert_eq!((parse_reply(&reply), parse_request(&reply)), (Some((vip, cluster)), None));
+            assert_eq!(
+                (parse_reply(&reply), parse_request(&reply)),
+                (Some((vip, cluster)), None)
+            );
             assert_eq!(
                 reply[..12],
                 [requester.0, MINE.0].concat(),
                 "the switch must not learn where the cluster MAC is"
             );
             let proof = test_reply((MINE, own), vip, cluster).unwrap();
-            assert_eq!((parse_reply(&proof), parse_request(&proof)), (Some((vip, cluster)), None));
+            assert_eq!(
+                (parse_reply(&proof), parse_request(&proof)),
+                (Some((vip, cluster)), None)
+            );
             assert_eq!(proof[..12], [[0xff; 6], MINE.0].concat());
         }
         // A machine performing duplicate address detection (RFC 4862, 5.4.2) receives the reply through the all-nodes
         // group.
         let vip: IpAddr = "2001:db8::53".parse().unwrap();
-        let reply = reply(MINE, (vip, cluster), (requester, Ipv6Addr::UNSPECIFIED.into())).unwrap();
+        let reply = reply(
+            MINE,
+            (vip, cluster),
+            (requester, Ipv6Addr::UNSPECIFIED.into()),
+        )
+        .unwrap();
         assert_eq!(reply[..6], [0x33, 0x33, 0, 0, 0, 1]);
     }
 
@@ -353,10 +437,17 @@ mod tests {
         // Append an eight-byte option.
         advert[ETHERNET + 5] += 8;
         advert.extend([2, 1, 2, 0, 0, 0, 0, 9]);
-        assert_eq!(parse_reply(&advert), Some((vip.into(), MacAddr([2, 0, 0, 0, 0, 9]))));
+        assert_eq!(
+            parse_reply(&advert),
+            Some((vip.into(), MacAddr([2, 0, 0, 0, 0, 9])))
+        );
         let arp = address_probe(MINE, VIP4.into()).unwrap();
-        fuzz::fuzz_bytes("answers for a shared address", &Samples::new([advert, arp]), |frame| {
-            let _ = (parse_reply(frame), parse_request(frame));
-        });
+        fuzz::fuzz_bytes(
+            "answers for a shared address",
+            &Samples::new([advert, arp]),
+            |frame| {
+                let _ = (parse_reply(frame), parse_request(frame));
+            },
+        );
     }
 }

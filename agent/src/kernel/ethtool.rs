@@ -38,7 +38,11 @@ pub fn set_lro(device: &str, is_on: bool) -> io::Result<()> {
     let flags = flags(device)? & !ETH_FLAG_LRO | if is_on { ETH_FLAG_LRO } else { 0 };
     ethtool_ioctl(device, &mut [ETHTOOL_SFLAGS, flags])?;
     // A driver can overrule the request without an error.
-    if lro(device)? == is_on { Ok(()) } else { Err(io::Error::other("the driver ignores the setting")) }
+    if lro(device)? == is_on {
+        Ok(())
+    } else {
+        Err(io::Error::other("the driver ignores the setting"))
+    }
 }
 
 fn flags(device: &str) -> io::Result<u32> {
@@ -50,14 +54,21 @@ fn flags(device: &str) -> io::Result<u32> {
 fn state(device: &str, feature: &str) -> Option<bool> {
     // The fields are the command, a reserved word, the two-word set mask and the size of the set.
     let mut info = [ETHTOOL_GSSET_INFO, 0, 0, 0, 0];
-    let (low, high) = if cfg!(target_endian = "little") { (2, 3) } else { (3, 2) };
+    let (low, high) = if cfg!(target_endian = "little") {
+        (2, 3)
+    } else {
+        (3, 2)
+    };
     (info[low], info[high]) = (1 << ETH_SS_FEATURES, 0);
     ethtool_ioctl(device, &mut info).ok()?;
     let count = info[4] as usize;
     let mut names = vec![0; 3 + count * ETH_GSTRING_LEN / 4];
     names[..3].copy_from_slice(&[ETHTOOL_GSTRINGS, ETH_SS_FEATURES, count as u32]);
     ethtool_ioctl(device, &mut names).ok()?;
-    let names: Vec<u8> = names[3..].iter().flat_map(|word| word.to_ne_bytes()).collect();
+    let names: Vec<u8> = names[3..]
+        .iter()
+        .flat_map(|word| word.to_ne_bytes())
+        .collect();
     let is_it = |name: &[u8]| name.split(|byte| *byte == 0).next() == Some(feature.as_bytes());
     let place = names.chunks(ETH_GSTRING_LEN).position(is_it)?;
     // Each block covers 32 features and has four bitmasks: available, requested, active and fixed.
@@ -84,8 +95,13 @@ fn ethtool_ioctl(device: &str, words: &mut [u32]) -> io::Result<()> {
     request.ifr_ifru.ifru_data = words.as_mut_ptr().cast();
     // SAFETY: the socket is open, `request` and `words` outlive the call, and the sizes in the request match the length
     // of `words`.
-    let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut request) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    let result =
+        unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut request) };
+    if result == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 #[cfg(test)]

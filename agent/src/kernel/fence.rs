@@ -14,7 +14,9 @@
 //! so that a DHCP server replies twice, and Avahi takes its own announcements for a name conflict.
 
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::tc::{TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcOption};
+use netlink_packet_route::tc::{
+    TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
+};
 use nix::errno::Errno;
 use nix::libc;
 use onemac_rules::MacAddr;
@@ -38,7 +40,10 @@ const PRIORITY: u32 = 1;
 const DESTINATION: u32 = 0;
 const SOURCE: u32 = 6;
 /// The MAC addresses of 224.0.0.251 and ff02::fb (RFC 6762).
-const MDNS_GROUPS: [MacAddr; 2] = [MacAddr([1, 0, 0x5e, 0, 0, 0xfb]), MacAddr([0x33, 0x33, 0, 0, 0, 0xfb])];
+const MDNS_GROUPS: [MacAddr; 2] = [
+    MacAddr([1, 0, 0x5e, 0, 0, 0xfb]),
+    MacAddr([0x33, 0x33, 0, 0, 0, 0xfb]),
+];
 
 /// State in which [`Links::ensure_fence`] found the filters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,10 +86,18 @@ impl Kernel {
 impl Links {
     /// Attaches the filters to a macvlan interface with this MAC address. If `replace` is set, filters left by a
     /// previous agent are overwritten, since it may have been a different version.
-    pub(super) async fn ensure_fence(&self, index: u32, mac: MacAddr, replace: bool) -> Result<Fence, Errno> {
+    pub(super) async fn ensure_fence(
+        &self,
+        index: u32,
+        mac: MacAddr,
+        replace: bool,
+    ) -> Result<Fence, Errno> {
         let flags = NLM_F_CREATE | if replace { NLM_F_REPLACE } else { NLM_F_EXCL };
         let mut found = Fence::Present;
-        for (hook, program) in [(TcHandle::MIN_EGRESS, egress(mac)), (TcHandle::MIN_INGRESS, ingress(mac))] {
+        for (hook, program) in [
+            (TcHandle::MIN_EGRESS, egress(mac)),
+            (TcHandle::MIN_INGRESS, ingress(mac)),
+        ] {
             let add = || self.request(filter(index, hook, &program), flags);
             match add().await {
                 Err(Errno::EEXIST) => {}
@@ -105,14 +118,20 @@ impl Links {
 fn clsact(index: u32) -> RouteNetlinkMessage {
     let mut qdisc = TcMessage::with_index(index.cast_signed());
     qdisc.header.parent = TcHandle::CLSACT;
-    qdisc.header.handle = TcHandle { major: u16::MAX, minor: 0 };
+    qdisc.header.handle = TcHandle {
+        major: u16::MAX,
+        minor: 0,
+    };
     qdisc.attributes.push(TcAttribute::Kind("clsact".into()));
     RouteNetlinkMessage::NewQueueDiscipline(qdisc)
 }
 
 fn filter(index: u32, hook: u16, program: &[Instruction]) -> RouteNetlinkMessage {
     let mut filter = TcMessage::with_index(index.cast_signed());
-    filter.header.parent = TcHandle { major: u16::MAX, minor: hook };
+    filter.header.parent = TcHandle {
+        major: u16::MAX,
+        minor: hook,
+    };
     filter.header.handle = TcHandle { major: 0, minor: 1 };
     filter.header.info = PRIORITY << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
     let options = [
@@ -124,7 +143,9 @@ fn filter(index: u32, hook: u16, program: &[Instruction]) -> RouteNetlinkMessage
         TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
     ];
     filter.attributes.push(TcAttribute::Kind("bpf".into()));
-    filter.attributes.push(TcAttribute::Options(options.map(TcOption::Bpf).into()));
+    filter
+        .attributes
+        .push(TcAttribute::Options(options.map(TcOption::Bpf).into()));
     RouteNetlinkMessage::NewTrafficFilter(filter)
 }
 
@@ -132,7 +153,13 @@ fn filter(index: u32, hook: u16, program: &[Instruction]) -> RouteNetlinkMessage
 /// which would advertise a VIP as the address of this host's name.
 fn egress(mac: MacAddr) -> Vec<Instruction> {
     let [mdns4, mdns6] = MDNS_GROUPS.map(|group| if_mac(DESTINATION, group, DROP));
-    [if_mac(SOURCE, mac, DROP).as_slice(), &mdns4, &mdns6, &[end(PASS)]].concat()
+    [
+        if_mac(SOURCE, mac, DROP).as_slice(),
+        &mdns4,
+        &mdns6,
+        &[end(PASS)],
+    ]
+    .concat()
 }
 
 /// Builds the filter that drops client packets. It passes ARP, neighbour discovery, and multicast other than UDP. It also

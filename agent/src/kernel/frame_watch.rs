@@ -63,7 +63,11 @@ impl FrameWatch {
             return false;
         }
         // Advance on a fixed schedule so that a slightly early frame still counts.
-        self.due = if now < self.due + self.heartbeat { self.due } else { now } + self.heartbeat;
+        self.due = if now < self.due + self.heartbeat {
+            self.due
+        } else {
+            now
+        } + self.heartbeat;
         true
     }
 }
@@ -99,9 +103,23 @@ pub fn open(
 ) -> Result<(FrameWatch, mpsc::Receiver<Sender>)> {
     let last = Arc::new(AtomicU64::new(0));
     let (notify, frames) = mpsc::channel(2);
-    let listener = Listener { path, heartbeat, last: Arc::clone(&last), notify, warnings: warnings.clone() };
+    let listener = Listener {
+        path,
+        heartbeat,
+        last: Arc::clone(&last),
+        notify,
+        warnings: warnings.clone(),
+    };
     let listener = crate::util::runtime::thread("frame-watch", move || listener.listen())?;
-    Ok((FrameWatch { heartbeat, last, due: Time::default(), listener }, frames))
+    Ok((
+        FrameWatch {
+            heartbeat,
+            last,
+            due: Time::default(),
+            listener,
+        },
+        frames,
+    ))
 }
 
 struct Listener {
@@ -131,7 +149,9 @@ impl Listener {
                 Err(error) if is_interface_down(&error) => {}
                 // A failure to listen must not be mistaken for a silent link.
                 Err(error) => {
-                    self.warnings.raise(KernelFault::FrameMonitorFailed { error: error.to_string() });
+                    self.warnings.raise(KernelFault::FrameMonitorFailed {
+                        error: error.to_string(),
+                    });
                     let _ = self.notify.try_send(Sender::Machine);
                 }
             }
@@ -142,17 +162,27 @@ impl Listener {
     /// Waits for a frame from another machine. Returns `false` if the interface changes or a report from another host
     /// arrives first.
     fn await_frame(&self, index: u32, mac: [u8; 6]) -> io::Result<bool> {
-        let socket =
-            PacketSocket::open_with_filter(index, libc::ETH_P_ALL as u16, &incoming_frame_filter(mac))?;
+        let socket = PacketSocket::open_with_filter(
+            index,
+            libc::ETH_P_ALL as u16,
+            &incoming_frame_filter(mac),
+        )?;
         let began = clock::now().0;
         loop {
             let mut header = [0; 14];
-            match socket.receive(&mut header, self.heartbeat)?.map(|_| Sender::of(header)) {
+            match socket
+                .receive(&mut header, self.heartbeat)?
+                .map(|_| Sender::of(header))
+            {
                 Some(Sender::Machine) => return Ok(true),
                 Some(Sender::SwitchPort) => drop(self.notify.try_send(Sender::SwitchPort)),
                 None => {}
             }
-            let PathState { index: now, mac: own, .. } = self.path.borrow().clone();
+            let PathState {
+                index: now,
+                mac: own,
+                ..
+            } = self.path.borrow().clone();
             let elsewhere = (now, own) != (index, mac) || !socket.is_bound_to(index);
             if elsewhere || self.last.load(Ordering::Relaxed) > began || self.notify.is_closed() {
                 return Ok(false);
@@ -163,7 +193,9 @@ impl Listener {
 
 /// Returns whether the error means that the interface was removed or is down. The packet path reports those conditions.
 fn is_interface_down(error: &io::Error) -> bool {
-    [Errno::ENODEV, Errno::ENXIO, Errno::ENETDOWN].iter().any(|e| error.raw_os_error() == Some(*e as i32))
+    [Errno::ENODEV, Errno::ENXIO, Errno::ENETDOWN]
+        .iter()
+        .any(|e| error.raw_os_error() == Some(*e as i32))
 }
 
 /// Builds a filter that captures the Ethernet header of each untagged incoming frame. It excludes frames with this host's own
@@ -174,7 +206,12 @@ fn incoming_frame_filter(mac: [u8; 6]) -> [SockFilter; 10] {
         load(4, (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE) as u32),
         jump_if_equal(libc::PACKET_OUTGOING.into(), 7, 0),
         load(4, (libc::SKF_AD_OFF + libc::SKF_AD_VLAN_TAG) as u32),
-        SockFilter::new((libc::BPF_JMP | libc::BPF_JSET | libc::BPF_K) as u16, 5, 0, 0x0fff),
+        SockFilter::new(
+            (libc::BPF_JMP | libc::BPF_JSET | libc::BPF_K) as u16,
+            5,
+            0,
+            0x0fff,
+        ),
         load(4, 6),
         jump_if_equal(u32::from_be_bytes([a, b, c, d]), 0, 2),
         load(2, 10),

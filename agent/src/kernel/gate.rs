@@ -64,8 +64,9 @@ impl Gate {
         });
         let mut closed = self.take_down();
         for vip in vips {
-            closed = closed
-                .and(ignore_missing(send_request(RouteNetlinkMessage::DelRoute(routes::deletion(*vip)))));
+            closed = closed.and(ignore_missing(send_request(RouteNetlinkMessage::DelRoute(
+                routes::deletion(*vip),
+            ))));
         }
         for vip in v4 {
             for index in self.devices() {
@@ -86,7 +87,9 @@ impl Gate {
     }
 
     pub fn open(&self) -> io::Result<()> {
-        self.devices().into_iter().try_for_each(|index| set(index, true))?;
+        self.devices()
+            .into_iter()
+            .try_for_each(|index| set(index, true))?;
         self.0.lock().is_shut = false;
         Ok(())
     }
@@ -101,7 +104,10 @@ fn set(index: u32, up: bool) -> io::Result<()> {
 fn ignore_missing(done: io::Result<()>) -> io::Result<()> {
     match done {
         Err(error)
-            if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::EADDRNOTAVAIL | libc::ESRCH)) =>
+            if matches!(
+                error.raw_os_error(),
+                Some(libc::ENODEV | libc::EADDRNOTAVAIL | libc::ESRCH)
+            ) =>
         {
             Ok(())
         }
@@ -171,9 +177,16 @@ mod tests {
         if env::var_os(ALONE).is_none() {
             let test = "kernel::gate::tests::takes_interfaces_down_when_out_of_file_descriptors";
             let mut alone = Command::new(env::current_exe().unwrap());
-            let run = alone.args(["--exact", "--ignored", test]).env(ALONE, "1").output().unwrap();
+            let run = alone
+                .args(["--exact", "--ignored", test])
+                .env(ALONE, "1")
+                .output()
+                .unwrap();
             let output = String::from_utf8_lossy(&run.stdout);
-            assert!(run.status.success() && output.contains("1 passed"), "{output}");
+            assert!(
+                run.status.success() && output.contains("1 passed"),
+                "{output}"
+            );
             return;
         }
         let gate = Gate::default();

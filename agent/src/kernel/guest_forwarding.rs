@@ -29,7 +29,10 @@ pub(super) struct GuestForwarding {
 
 impl GuestForwarding {
     pub fn new(wanted: &DesiredState) -> Self {
-        Self { has_guests: !wanted.internal_interfaces.is_empty(), forwards_replies: false }
+        Self {
+            has_guests: !wanted.internal_interfaces.is_empty(),
+            forwards_replies: false,
+        }
     }
 
     pub fn is_needed(&self, wanted: &DesiredState) -> bool {
@@ -61,10 +64,19 @@ impl GuestForwarding {
 impl Links {
     /// Maps the IPv4 VIPs to the cluster MAC on the service interface.
     pub(super) async fn refresh_vip_neighbours(&self, wanted: &DesiredState) {
-        for mut entry in wanted.vips.iter().filter_map(|vip| neighbour(wanted.indexes.interface, *vip)) {
+        for mut entry in wanted
+            .vips
+            .iter()
+            .filter_map(|vip| neighbour(wanted.indexes.interface, *vip))
+        {
             entry.header.state = NeighbourState::Reachable;
-            entry.attributes.push(NeighbourAttribute::LinkLayerAddress(wanted.cluster_mac.0.to_vec()));
-            if let Err(errno) = self.request(NewNeighbour(entry), NLM_F_CREATE | NLM_F_REPLACE).await {
+            entry.attributes.push(NeighbourAttribute::LinkLayerAddress(
+                wanted.cluster_mac.0.to_vec(),
+            ));
+            if let Err(errno) = self
+                .request(NewNeighbour(entry), NLM_F_CREATE | NLM_F_REPLACE)
+                .await
+            {
                 tracing::debug!("cannot add the neighbour entry of a VIP: {errno}");
             }
         }
@@ -73,9 +85,12 @@ impl Links {
     /// Removes those entries. Call this while the macvlan interface still has the VIPs.
     pub(super) async fn remove_vip_neighbours(&self) {
         let macvlan = &names().vip_interface;
-        let Ok(Some(service)) = self.macvlan_parent(macvlan).await else { return };
-        let entries: Vec<_> =
-            addresses::list(Some(macvlan)).filter_map(|vip| neighbour(service.index, vip)).collect();
+        let Ok(Some(service)) = self.macvlan_parent(macvlan).await else {
+            return;
+        };
+        let entries: Vec<_> = addresses::list(Some(macvlan))
+            .filter_map(|vip| neighbour(service.index, vip))
+            .collect();
         for entry in entries {
             // A host without guests has none.
             let _ = self.request(DelNeighbour(entry), 0).await;
@@ -87,6 +102,8 @@ fn neighbour(interface: u32, vip: IpAddr) -> Option<NeighbourMessage> {
     let IpAddr::V4(vip) = vip else { return None };
     let mut entry = NeighbourMessage::default();
     (entry.header.family, entry.header.ifindex) = (AddressFamily::Inet, interface);
-    entry.attributes.push(NeighbourAttribute::Destination(NeighbourAddress::Inet(vip)));
+    entry
+        .attributes
+        .push(NeighbourAttribute::Destination(NeighbourAddress::Inet(vip)));
     Some(entry)
 }

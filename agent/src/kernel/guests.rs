@@ -23,20 +23,41 @@ impl Links {
         let known: BTreeSet<MacAddr> = links.iter().filter_map(|link| link.mac).collect();
         // These interface types exchange frames with their siblings directly, bypassing the rules on the parent
         // interface.
-        let kinds = [InfoKind::MacVlan, InfoKind::MacVtap, InfoKind::IpVlan, InfoKind::IpVtap].map(Some);
-        let here = links.into_iter().filter(|it| it.lower == Some(index) && kinds.contains(&it.kind));
-        let mut names: Vec<String> =
-            here.map(|it| it.name).filter(|name| !is_agent_interface(name)).collect();
-        let request = self.handle().neighbours().get().set_address_family(AddressFamily::Bridge);
+        let kinds = [
+            InfoKind::MacVlan,
+            InfoKind::MacVtap,
+            InfoKind::IpVlan,
+            InfoKind::IpVtap,
+        ]
+        .map(Some);
+        let here = links
+            .into_iter()
+            .filter(|it| it.lower == Some(index) && kinds.contains(&it.kind));
+        let mut names: Vec<String> = here
+            .map(|it| it.name)
+            .filter(|name| !is_agent_interface(name))
+            .collect();
+        let request = self
+            .handle()
+            .neighbours()
+            .get()
+            .set_address_family(AddressFamily::Bridge);
         let _alone = self.lock_for_dump().await;
-        let heard: Vec<NeighbourMessage> = request.execute().try_collect().await.unwrap_or_default();
+        let heard: Vec<NeighbourMessage> =
+            request.execute().try_collect().await.unwrap_or_default();
         let elsewhere: BTreeSet<MacAddr> = heard
             .iter()
-            .filter(|entry| entry.header.ifindex == index && entry.header.flags.contains(NeighbourFlags::Own))
+            .filter(|entry| {
+                entry.header.ifindex == index && entry.header.flags.contains(NeighbourFlags::Own)
+            })
             .filter_map(rtnl::mac)
             .filter(|mac| !mac.is_multicast() && !known.contains(mac))
             .collect();
-        names.extend(elsewhere.iter().map(|mac| format!("{mac} in another namespace")));
+        names.extend(
+            elsewhere
+                .iter()
+                .map(|mac| format!("{mac} in another namespace")),
+        );
         Ok(names)
     }
 }

@@ -17,16 +17,30 @@ pub(super) struct HostAddress {
 
 /// Returns the addresses of an interface that are suitable as the source of new connections.
 pub(super) fn sources(addresses: &[HostAddress], interface: u32) -> Vec<IpAddr> {
-    let good = addresses.iter().filter(|it| it.interface == interface && !it.is_deprecated);
+    let good = addresses
+        .iter()
+        .filter(|it| it.interface == interface && !it.is_deprecated);
     good.map(|it| it.address.addr()).collect()
 }
 
 /// Returns the settings that keep a second NIC on the VIPs' subnet from answering ARP requests for them.
-pub(super) fn arp_settings(addresses: &[HostAddress], vips: &[IpAddr], service: u32) -> Vec<Sysctl> {
-    let has_vip = |it: &&HostAddress| vips.iter().any(|vip| vip.is_ipv4() && it.address.contains(vip));
-    let others = addresses.iter().filter(|it| it.interface != service).filter(has_vip);
+pub(super) fn arp_settings(
+    addresses: &[HostAddress],
+    vips: &[IpAddr],
+    service: u32,
+) -> Vec<Sysctl> {
+    let has_vip = |it: &&HostAddress| {
+        vips.iter()
+            .any(|vip| vip.is_ipv4() && it.address.contains(vip))
+    };
+    let others = addresses
+        .iter()
+        .filter(|it| it.interface != service)
+        .filter(has_vip);
     let names = others.filter_map(|it| nix::net::if_::if_indextoname(it.interface).ok());
-    names.map(|name| no_arp_for_vips(&name.to_string_lossy())).collect()
+    names
+        .map(|name| no_arp_for_vips(&name.to_string_lossy()))
+        .collect()
 }
 
 /// Returns the settings that keep the kernel from choosing a VIP as the source of the host's own IPv6 connections.
@@ -37,8 +51,12 @@ pub(super) fn source_settings(addresses: &[HostAddress], vips: &[IpAddr]) -> Vec
     if !vips.iter().any(IpAddr::is_ipv6) || addresses.iter().any(|it| it.address.addr().is_ipv6()) {
         return Vec::new();
     }
-    let Ok(interfaces) = nix::net::if_::if_nameindex() else { return Vec::new() };
-    let names = interfaces.iter().map(|interface| interface.name().to_string_lossy().into_owned());
+    let Ok(interfaces) = nix::net::if_::if_nameindex() else {
+        return Vec::new();
+    };
+    let names = interfaces
+        .iter()
+        .map(|interface| interface.name().to_string_lossy().into_owned());
     names
         .filter(|name| name != "lo" && !is_agent_interface(name))
         .map(|name| no_vip_as_source(&name))

@@ -31,9 +31,14 @@ pub(super) fn stack(service: &str) -> Vec<String> {
         let path = Path::new(DEVICES).join(&name);
         if !path.join("bridge").exists() {
             let files = fs::read_dir(&path).into_iter().flatten().flatten();
-            names.extend(
-                files.filter_map(|file| Some(file.file_name().to_str()?.strip_prefix("lower_")?.to_owned())),
-            );
+            names.extend(files.filter_map(|file| {
+                Some(
+                    file.file_name()
+                        .to_str()?
+                        .strip_prefix("lower_")?
+                        .to_owned(),
+                )
+            }));
         }
         found.push(name);
     }
@@ -46,7 +51,11 @@ fn read(service: &str) -> Vec<Mode> {
         let bond = fs::read_to_string(Path::new(DEVICES).join(&name).join("bonding/mode")).ok();
         let bond = bond.and_then(|mode| Some(mode.split_whitespace().next()?.to_owned()));
         let feeds_macvlans = name == service && ethtool::is_enabled(&name, ethtool::L2_FWD_OFFLOAD);
-        Mode { name, bond, feeds_macvlans }
+        Mode {
+            name,
+            bond,
+            feeds_macvlans,
+        }
     };
     stack(service).into_iter().map(mode).collect()
 }
@@ -58,12 +67,24 @@ pub fn check(service: &str) -> Vec<KernelFault> {
 
 fn faults(modes: &[Mode]) -> Vec<KernelFault> {
     let fault = |mode: &Mode| match mode {
-        Mode { name, bond: Some(bond), .. } if ["balance-tlb", "balance-alb"].contains(&bond.as_str()) => {
-            Some(KernelFault::BondLeaksClusterMac { bond: name.clone(), mode: bond.clone() })
+        Mode {
+            name,
+            bond: Some(bond),
+            ..
+        } if ["balance-tlb", "balance-alb"].contains(&bond.as_str()) => {
+            Some(KernelFault::BondLeaksClusterMac {
+                bond: name.clone(),
+                mode: bond.clone(),
+            })
         }
-        Mode { name, feeds_macvlans: true, .. } => {
-            Some(KernelFault::MacvlanOffload { interface: name.clone(), feature: ethtool::L2_FWD_OFFLOAD })
-        }
+        Mode {
+            name,
+            feeds_macvlans: true,
+            ..
+        } => Some(KernelFault::MacvlanOffload {
+            interface: name.clone(),
+            feature: ethtool::L2_FWD_OFFLOAD,
+        }),
         _ => None,
     };
     modes.iter().filter_map(fault).collect()
@@ -75,16 +96,34 @@ mod tests {
 
     #[test]
     fn harmful_bond_modes_and_macvlan_offload_are_reported() {
-        let bond = |mode: &str| Mode { name: "bond0".into(), bond: Some(mode.into()), ..Mode::default() };
-        let what =
-            |modes: &[Mode]| faults(modes).into_iter().map(|fault| fault.text().what).collect::<String>();
+        let bond = |mode: &str| Mode {
+            name: "bond0".into(),
+            bond: Some(mode.into()),
+            ..Mode::default()
+        };
+        let what = |modes: &[Mode]| {
+            faults(modes)
+                .into_iter()
+                .map(|fault| fault.text().what)
+                .collect::<String>()
+        };
         for mode in ["balance-tlb", "balance-alb"] {
             assert!(what(&[bond(mode)]).contains(mode));
         }
-        for mode in ["active-backup", "balance-rr", "balance-xor", "802.3ad", "broadcast"] {
+        for mode in [
+            "active-backup",
+            "balance-rr",
+            "balance-xor",
+            "802.3ad",
+            "broadcast",
+        ] {
             assert_eq!(what(&[bond(mode)]), "");
         }
-        let card = Mode { name: "eth0".into(), feeds_macvlans: true, ..Mode::default() };
+        let card = Mode {
+            name: "eth0".into(),
+            feeds_macvlans: true,
+            ..Mode::default()
+        };
         assert!(what(&[card]).contains("eth0"));
     }
 }

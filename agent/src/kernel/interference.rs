@@ -30,7 +30,10 @@ impl Kernel {
         match (before, interference.on) {
             (false, true) => {
                 let (last_change, quiet_s) = (what.cloned(), INTERFERENCE.1.as_secs());
-                self.warnings.raise(KernelFault::RulesOverwritten { last_change, quiet_s });
+                self.warnings.raise(KernelFault::RulesOverwritten {
+                    last_change,
+                    quiet_s,
+                });
             }
             (true, false) => self.warnings.clear(&RULES_OVERWRITTEN),
             _ => {}
@@ -52,18 +55,26 @@ impl Interference {
     fn note(&mut self, now: Instant, repaired: bool, rules: u64) {
         let (many, span) = INTERFERENCE;
         let rules = rules.saturating_sub(std::mem::replace(&mut self.rules, rules));
-        let rules = usize::try_from(rules).unwrap_or(RULE_REPAIRS).min(RULE_REPAIRS);
+        let rules = usize::try_from(rules)
+            .unwrap_or(RULE_REPAIRS)
+            .min(RULE_REPAIRS);
         let mut is_frequent = false;
-        for (times, new, limit) in
-            [(&mut self.repairs, usize::from(repaired), many), (&mut self.rule_repairs, rules, RULE_REPAIRS)]
-        {
+        for (times, new, limit) in [
+            (&mut self.repairs, usize::from(repaired), many),
+            (&mut self.rule_repairs, rules, RULE_REPAIRS),
+        ] {
             times.extend(std::iter::repeat_n(now, new));
-            while times.len() > limit || times.front().is_some_and(|&at| now.duration_since(at) >= span) {
+            while times.len() > limit
+                || times
+                    .front()
+                    .is_some_and(|&at| now.duration_since(at) >= span)
+            {
                 times.pop_front();
             }
             is_frequent |= times.len() >= limit;
         }
-        self.on = is_frequent || self.on && !(self.repairs.is_empty() && self.rule_repairs.is_empty());
+        self.on =
+            is_frequent || self.on && !(self.repairs.is_empty() && self.rule_repairs.is_empty());
     }
 }
 

@@ -7,9 +7,13 @@
 use std::net::IpAddr;
 
 use futures_util::TryStreamExt;
-use netlink_packet_route::RouteNetlinkMessage::{DelNeighbour, DelRoute, DelRule, NewRoute, NewRule};
+use netlink_packet_route::RouteNetlinkMessage::{
+    DelNeighbour, DelRoute, DelRule, NewRoute, NewRule,
+};
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
-use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType};
+use netlink_packet_route::route::{
+    RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
+};
 use netlink_packet_route::rule::{RuleAttribute, RuleMessage};
 use rtnetlink::IpVersion;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
@@ -34,12 +38,18 @@ impl Links {
         for vip in vips {
             let query = self.handle().route().get(rtnl::route_to(*vip)?).execute();
             let used: Vec<RouteMessage> = query.try_collect().await.unwrap_or_default();
-            if used.iter().any(|route| route.attributes.contains(&RouteAttribute::Table(TABLE))) {
+            if used
+                .iter()
+                .any(|route| route.attributes.contains(&RouteAttribute::Table(TABLE)))
+            {
                 let mut held = rtnl::route_to(*vip)?;
-                (held.header.kind, held.header.scope) = (RouteType::Unreachable, RouteScope::Universe);
+                (held.header.kind, held.header.scope) =
+                    (RouteType::Unreachable, RouteScope::Universe);
                 held.header.protocol = RouteProtocol::Kernel;
                 held.attributes.push(RouteAttribute::Table(TABLE));
-                let _ = self.request(NewRoute(held), NLM_F_CREATE | NLM_F_REPLACE).await;
+                let _ = self
+                    .request(NewRoute(held), NLM_F_CREATE | NLM_F_REPLACE)
+                    .await;
             }
         }
         Ok(())
@@ -80,8 +90,11 @@ impl Links {
     async fn remove_legacy_route(&self, vip: IpAddr, route: RouteMessage) {
         if let Some(interface) = attribute!(route.attributes, RouteAttribute::Oif) {
             let mut neighbour = NeighbourMessage::default();
-            (neighbour.header.family, neighbour.header.ifindex) = (family(vip.is_ipv4()), *interface);
-            neighbour.attributes.push(NeighbourAttribute::Destination(vip.into()));
+            (neighbour.header.family, neighbour.header.ifindex) =
+                (family(vip.is_ipv4()), *interface);
+            neighbour
+                .attributes
+                .push(NeighbourAttribute::Destination(vip.into()));
             let _ = self.request(DelNeighbour(neighbour), 0).await;
         }
         let _ = self.request(DelRoute(route), 0).await;
@@ -89,30 +102,55 @@ impl Links {
 
     async fn repair_rules(&self, is_ipv4: bool, follows_old_release: bool) -> Result<()> {
         let _common = Lock::acquire_common();
-        let version = if is_ipv4 { IpVersion::V4 } else { IpVersion::V6 };
+        let version = if is_ipv4 {
+            IpVersion::V4
+        } else {
+            IpVersion::V6
+        };
         let rules = {
             let _alone = self.lock_for_dump().await;
-            self.handle().rule().get(version).execute().try_collect::<Vec<RuleMessage>>().await
+            self.handle()
+                .rule()
+                .get(version)
+                .execute()
+                .try_collect::<Vec<RuleMessage>>()
+                .await
         };
         let mut rules = match rules {
             Ok(rules) => rules,
             // The kernel has no policy routing for this IP version.
             Err(error) if rtnl::errno(&error) == nix::errno::Errno::EAFNOSUPPORT => return Ok(()),
-            Err(error) => return Err(netlink_failure("list the routing rules", &error, "check `ip rule`")),
+            Err(error) => {
+                return Err(netlink_failure(
+                    "list the routing rules",
+                    &error,
+                    "check `ip rule`",
+                ));
+            }
         };
         rules.retain(|rule| rule.header.family == family(is_ipv4));
         let failure = |errno: nix::errno::Errno| {
-            failed!("cannot undo the routing rules of onemac 0.2.0: {}; check `ip rule`", errno.desc())
+            failed!(
+                "cannot undo the routing rules of onemac 0.2.0: {}; check `ip rule`",
+                errno.desc()
+            )
         };
         for rule in rules.iter().filter(|rule| is_legacy(rule)) {
-            self.request(DelRule(rule.clone()), 0).await.map_err(failure)?;
+            self.request(DelRule(rule.clone()), 0)
+                .await
+                .map_err(failure)?;
         }
         for (rule, priority) in displaced(&rules, follows_old_release) {
             // Add the copy before deleting the original so that the rule is never missing.
-            self.request(NewRule(with_priority(rule, priority)), NLM_F_CREATE).await.map_err(failure)?;
-            self.request(DelRule(with_priority(rule, 0)), 0).await.map_err(failure)?;
+            self.request(NewRule(with_priority(rule, priority)), NLM_F_CREATE)
+                .await
+                .map_err(failure)?;
+            self.request(DelRule(with_priority(rule, 0)), 0)
+                .await
+                .map_err(failure)?;
             tracing::warn!(
-                "a routing rule that had landed at priority 0 because of onemac 0.2.0 now has priority {priority}; see `ip{} rule`",
+                "a routing rule that had landed at priority 0 because of onemac 0.2.0 now has \
+                 priority {priority}; see `ip{} rule`",
                 if is_ipv4 { "" } else { " -6" }
             );
         }
@@ -125,19 +163,30 @@ fn displaced(rules: &[RuleMessage], follows_old_release: bool) -> Vec<(&RuleMess
     let at_zero = || rules.iter().filter(|rule| priority(rule) == 0);
     // An administrator who deliberately puts a rule before the `local` rule has to re-add the `local` rule, which
     // changes its protocol.
-    let was_moved = at_zero().skip(1).any(|rule| is_local(rule) && is_kernel_rule(rule));
+    let was_moved = at_zero()
+        .skip(1)
+        .any(|rule| is_local(rule) && is_kernel_rule(rule));
     if !(follows_old_release || was_moved || rules.iter().any(is_legacy)) {
         return Vec::new();
     }
     // By default, the kernel assigns one less than the first priority after the `local` rule.
-    let next = rules.iter().map(priority).find(|priority| *priority > 0).unwrap_or(0);
+    let next = rules
+        .iter()
+        .map(priority)
+        .find(|priority| *priority > 0)
+        .unwrap_or(0);
     let foreign = at_zero().filter(|rule| !is_local(rule) && !is_legacy(rule));
-    foreign.zip(1..).map(|(rule, n)| (rule, next.saturating_sub(n))).collect()
+    foreign
+        .zip(1..)
+        .map(|(rule, n)| (rule, next.saturating_sub(n)))
+        .collect()
 }
 
 /// Returns a rule's priority. The kernel omits the attribute when it is 0.
 fn priority(rule: &RuleMessage) -> u32 {
-    attribute!(rule.attributes, RuleAttribute::Priority).copied().unwrap_or(0)
+    attribute!(rule.attributes, RuleAttribute::Priority)
+        .copied()
+        .unwrap_or(0)
 }
 
 fn with_priority(rule: &RuleMessage, priority: u32) -> RuleMessage {
@@ -147,16 +196,20 @@ fn with_priority(rule: &RuleMessage, priority: u32) -> RuleMessage {
 }
 
 fn is_kernel_rule(rule: &RuleMessage) -> bool {
-    rule.attributes.contains(&RuleAttribute::Protocol(RouteProtocol::Kernel))
+    rule.attributes
+        .contains(&RuleAttribute::Protocol(RouteProtocol::Kernel))
 }
 
 fn is_local(rule: &RuleMessage) -> bool {
-    rule.attributes.contains(&RuleAttribute::Table(LOCAL_TABLE.into()))
+    rule.attributes
+        .contains(&RuleAttribute::Table(LOCAL_TABLE.into()))
 }
 
 fn is_legacy(rule: &RuleMessage) -> bool {
     let looks_up = |table| rule.attributes.contains(&RuleAttribute::Table(table));
-    priority(rule) == 0 && is_kernel_rule(rule) && (looks_up(TABLE) || looks_up(LOCAL_DELIVERY_TABLE))
+    priority(rule) == 0
+        && is_kernel_rule(rule)
+        && (looks_up(TABLE) || looks_up(LOCAL_DELIVERY_TABLE))
 }
 
 #[cfg(test)]
@@ -169,12 +222,19 @@ mod tests {
         let rule = |&(priority, table, is_kernels): &(u32, u32, bool)| {
             let mut rule = RuleMessage::default();
             rule.attributes.push(RuleAttribute::Table(table));
-            rule.attributes.extend((priority > 0).then_some(RuleAttribute::Priority(priority)));
-            rule.attributes.extend(is_kernels.then_some(RuleAttribute::Protocol(RouteProtocol::Kernel)));
+            rule.attributes
+                .extend((priority > 0).then_some(RuleAttribute::Priority(priority)));
+            rule.attributes
+                .extend(is_kernels.then_some(RuleAttribute::Protocol(RouteProtocol::Kernel)));
             rule
         };
-        let rules: Vec<RuleMessage> = first.iter().chain(&[(32_766, 254, true)]).map(rule).collect();
-        let table = |rule: &RuleMessage| *attribute!(rule.attributes, RuleAttribute::Table).unwrap();
+        let rules: Vec<RuleMessage> = first
+            .iter()
+            .chain(&[(32_766, 254, true)])
+            .map(rule)
+            .collect();
+        let table =
+            |rule: &RuleMessage| *attribute!(rule.attributes, RuleAttribute::Table).unwrap();
         displaced(&rules, follows_old_release)
             .into_iter()
             .map(|(rule, priority)| (table(rule), priority))
@@ -186,7 +246,16 @@ mod tests {
         let (local, first, second) = ((0, 255, true), (0, 100, false), (0, 101, false));
         let expected = [(100, 32_765), (101, 32_764)];
         assert_eq!(
-            moved(&[(0, LOCAL_DELIVERY_TABLE, true), (0, TABLE, true), local, first, second], false),
+            moved(
+                &[
+                    (0, LOCAL_DELIVERY_TABLE, true),
+                    (0, TABLE, true),
+                    local,
+                    first,
+                    second
+                ],
+                false
+            ),
             expected
         );
         assert_eq!(moved(&[first, local, second], false), expected);

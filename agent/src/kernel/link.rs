@@ -11,8 +11,8 @@ use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo,
 };
 use netlink_packet_route::link::{
-    AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
-    LinkXdp, MacVlanMode, XdpAttached,
+    AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InfoKind, LinkAttribute, LinkFlags, LinkInfo,
+    LinkMessage, LinkXdp, MacVlanMode, XdpAttached,
 };
 use netlink_packet_route::neighbour::NeighbourFlags;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
@@ -86,21 +86,37 @@ pub struct AttachedXdp {
 impl Interface {
     /// Converts this into a service interface. Fails unless it is up, has a MAC address and is not a macvlan.
     pub fn into_service_interface(self) -> Result<ServiceInterface> {
-        let Interface { index, name, mac, carrier, mtu, macvlan_on, .. } = self;
+        let Interface {
+            index,
+            name,
+            mac,
+            carrier,
+            mtu,
+            macvlan_on,
+            ..
+        } = self;
         if !self.up {
-            return Err(failed!("interface {name} is down; run `ip link set {name} up`"));
+            return Err(failed!(
+                "interface {name} is down; run `ip link set {name} up`"
+            ));
         }
         if macvlan_on.is_some() {
             return Err(failed!(
-                "interface {name} is a macvlan, which onemac cannot use because VIP traffic would bypass \
-                 its rules; connect this container through a veth and a bridge, or run the agent on the \
-                 host itself"
+                "interface {name} is a macvlan, which onemac cannot use because VIP traffic would \
+                 bypass its rules; connect this container through a veth and a bridge, or run the \
+                 agent on the host itself"
             ));
         }
         let mac = mac.ok_or_else(|| {
             failed!("interface {name} has no MAC address; onemac needs an Ethernet interface")
         })?;
-        Ok(ServiceInterface { index, name, mac, carrier, mtu })
+        Ok(ServiceInterface {
+            index,
+            name,
+            mac,
+            carrier,
+            mtu,
+        })
     }
 }
 
@@ -123,7 +139,11 @@ pub struct Events(BoxStream<'static, NetlinkMessage<RouteNetlinkMessage>>);
 impl Events {
     /// Subscribes to the notifications.
     pub fn open() -> Result<Self> {
-        let groups = [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
+        let groups = [
+            MulticastGroup::Link,
+            MulticastGroup::Ipv4Ifaddr,
+            MulticastGroup::Ipv6Ifaddr,
+        ];
         let (connection, _, messages) =
             new_multicast_connection(&groups).map_err(cannot!("subscribe to interface changes"))?;
         tokio::spawn(connection);
@@ -134,7 +154,9 @@ impl Events {
     /// has ended.
     pub async fn wait_for_change(&mut self, of: &[u32], named: &[&str]) -> bool {
         loop {
-            let Some(message) = self.0.next().await else { return false };
+            let Some(message) = self.0.next().await else {
+                return false;
+            };
             if !concerns(&message, of, named) {
                 continue;
             }
@@ -151,7 +173,9 @@ fn concerns(message: &NetlinkMessage<RouteNetlinkMessage>, of: &[u32], named: &[
         NetlinkPayload::InnerMessage(NewLink(link) | DelLink(link)) => {
             of.contains(&link.header.index) || named.contains(&parse_interface(link).name.as_str())
         }
-        NetlinkPayload::InnerMessage(NewAddress(it) | DelAddress(it)) => of.contains(&it.header.index),
+        NetlinkPayload::InnerMessage(NewAddress(it) | DelAddress(it)) => {
+            of.contains(&it.header.index)
+        }
         other => matches!(other, NetlinkPayload::Overrun(_)),
     }
 }
@@ -165,7 +189,11 @@ impl Links {
         let runtime = own.handle().clone();
         crate::util::runtime::thread("devices", move || own.block_on(std::future::pending()))?;
         let _inside = runtime.enter();
-        Ok(Links { handle: rtnl::connect()?.into(), dump_lock: Default::default(), runtime: runtime.clone() })
+        Ok(Links {
+            handle: rtnl::connect()?.into(),
+            dump_lock: Default::default(),
+            runtime: runtime.clone(),
+        })
     }
 
     /// Opens a new netlink connection. A connection that has failed or lost a reply never recovers.
@@ -178,10 +206,16 @@ impl Links {
     /// Looks up the service interface and checks that the macvlan can be created on it.
     pub async fn service_interface(&self, name: &str) -> Result<ServiceInterface> {
         let Some(device) = self.by_name(name).await? else {
-            let all: Vec<_> = self.all().await?.into_iter().map(|d| d.name).filter(|n| n != "lo").collect();
+            let all: Vec<_> = self
+                .all()
+                .await?
+                .into_iter()
+                .map(|d| d.name)
+                .filter(|n| n != "lo")
+                .collect();
             return Err(failed!(
-                "there is no interface {name} on this host; set `interface` in the config file to the one \
-                 on which client traffic arrives (this host has {})",
+                "there is no interface {name} on this host; set `interface` in the config file to \
+                 the one on which client traffic arrives (this host has {})",
                 all.join(", ")
             ));
         };
@@ -189,8 +223,14 @@ impl Links {
     }
 
     pub async fn by_index(&self, index: u32) -> Result<Option<Interface>> {
-        let links: std::result::Result<Vec<LinkMessage>, _> =
-            self.handle().link().get().match_index(index).execute().try_collect().await;
+        let links: std::result::Result<Vec<LinkMessage>, _> = self
+            .handle()
+            .link()
+            .get()
+            .match_index(index)
+            .execute()
+            .try_collect()
+            .await;
         match links {
             Ok(links) => Ok(links.first().map(parse_interface)),
             Err(error) if errno(&error) == Errno::ENODEV => Ok(None),
@@ -204,12 +244,20 @@ impl Links {
 
     pub async fn by_name(&self, name: &str) -> Result<Option<Interface>> {
         // List all interfaces, because a lookup by name returns an error if there is no match.
-        Ok(self.all().await?.into_iter().find(|device| device.name == name))
+        Ok(self
+            .all()
+            .await?
+            .into_iter()
+            .find(|device| device.name == name))
     }
 
     /// Returns the parent interface of the macvlan with this name.
     pub async fn macvlan_parent(&self, name: &str) -> Result<Option<Interface>> {
-        match self.by_name(name).await?.and_then(|device| device.macvlan_on) {
+        match self
+            .by_name(name)
+            .await?
+            .and_then(|device| device.macvlan_on)
+        {
             Some(lower) => self.by_index(lower).await,
             None => Ok(None),
         }
@@ -217,22 +265,39 @@ impl Links {
 
     /// Fails if a VIP is configured on another interface of this host.
     pub async fn ensure_no_local_conflict(&self, vips: &[IpAddr]) -> Result<()> {
-        self.find_local_conflict(vips).await?.map_or(Ok(()), |what| Err(Failure::failed(what)))
+        self.find_local_conflict(vips)
+            .await?
+            .map_or(Ok(()), |what| Err(Failure::failed(what)))
     }
 
     /// Returns the conflict if a VIP is configured on another interface of this host.
     pub async fn find_local_conflict(&self, vips: &[IpAddr]) -> Result<Option<LocalConflict>> {
-        let ours = self.by_name(&names().vip_interface).await?.map(|device| device.index);
+        let ours = self
+            .by_name(&names().vip_interface)
+            .await?
+            .map(|device| device.index);
         for message in self.addresses(None).await? {
-            let Some(address) = address_of(&message).filter(|a| vips.contains(a)) else { continue };
+            let Some(address) = address_of(&message).filter(|a| vips.contains(a)) else {
+                continue;
+            };
             if Some(message.header.index) != ours {
-                let device = self.by_index(message.header.index).await?.map(|device| device.name);
+                let device = self
+                    .by_index(message.header.index)
+                    .await?
+                    .map(|device| device.name);
                 let device = device.unwrap_or_else(|| format!("number {}", message.header.index));
                 if names().belongs_to_other_instance(&device) {
-                    return Ok(Some(LocalConflict::OtherInstance { vip: address, interface: device }));
+                    return Ok(Some(LocalConflict::OtherInstance {
+                        vip: address,
+                        interface: device,
+                    }));
                 }
                 let prefix = message.header.prefix_len;
-                return Ok(Some(LocalConflict::OtherInterface { vip: address, prefix, interface: device }));
+                return Ok(Some(LocalConflict::OtherInterface {
+                    vip: address,
+                    prefix,
+                    interface: device,
+                }));
             }
         }
         Ok(None)
@@ -241,7 +306,10 @@ impl Links {
     /// Returns the interface that has this address.
     pub async fn by_address(&self, address: IpAddr) -> Result<Option<Interface>> {
         let found = self.addresses(None).await?;
-        match found.iter().find(|message| address_of(message) == Some(address)) {
+        match found
+            .iter()
+            .find(|message| address_of(message) == Some(address))
+        {
             Some(message) => self.by_index(message.header.index).await,
             None => Ok(None),
         }
@@ -272,15 +340,26 @@ impl Links {
             .alias("onemac")
             .build();
         let service = &on.name;
-        self.handle().link().add(message).execute().await.map_err(|e| {
-            let advice = format!(
-                "if {service} is a port of a bridge or bond, set `interface` to that bridge or bond; \
-                 otherwise check that the kernel supports macvlan (`modprobe macvlan`)"
-            );
-            netlink_failure(&format!("create the macvlan interface {name} on {service}"), &e, &advice)
-        })?;
+        self.handle()
+            .link()
+            .add(message)
+            .execute()
+            .await
+            .map_err(|e| {
+                let advice = format!(
+                    "if {service} is a port of a bridge or bond, set `interface` to that bridge \
+                     or bond; otherwise check that the kernel supports macvlan (`modprobe \
+                     macvlan`)"
+                );
+                netlink_failure(
+                    &format!("create the macvlan interface {name} on {service}"),
+                    &e,
+                    &advice,
+                )
+            })?;
         let made = self.by_name(name).await?;
-        let made = made.ok_or_else(|| failed!("interface {name} disappeared right after it was created"))?;
+        let made =
+            made.ok_or_else(|| failed!("interface {name} disappeared right after it was created"))?;
         Ok((made, true))
     }
 
@@ -288,13 +367,23 @@ impl Links {
     pub async fn set_mtu_and_enable_arp(&self, name: &str, index: u32, mtu: u32) -> Result<()> {
         let message = LinkUnspec::new_with_index(index).mtu(mtu).arp(true).build();
         let set = self.handle().link().set(message).execute().await;
-        set.map_err(|e| netlink_failure(&format!("set the MTU of {name} to {mtu}"), &e, "check `ip link`"))
+        set.map_err(|e| {
+            netlink_failure(
+                &format!("set the MTU of {name} to {mtu}"),
+                &e,
+                "check `ip link`",
+            )
+        })
     }
 
     /// Adds a multicast MAC address to this interface and its lower interfaces, because a NIC only accepts groups that
     /// are in its filter. Returns whether the address was missing.
     pub async fn add_multicast_mac(&self, name: &str, index: u32, group: MacAddr) -> Result<bool> {
-        let request = self.handle().neighbours().add_bridge(index, &group.0).flags(NeighbourFlags::Own);
+        let request = self
+            .handle()
+            .neighbours()
+            .add_bridge(index, &group.0)
+            .flags(NeighbourFlags::Own);
         match request.execute().await {
             // This request reports success as an error message with code 0.
             Err(rtnetlink::Error::NetlinkError(done)) if done.raw_code() == 0 => Ok(true),
@@ -311,25 +400,49 @@ impl Links {
 
     /// Attaches an XDP program to an interface, or detaches it if `program` is -1. `flags` are defined in
     /// linux/if_link.h.
-    pub async fn set_xdp(&self, index: u32, program: RawFd, flags: u32) -> std::result::Result<(), Errno> {
+    pub async fn set_xdp(
+        &self,
+        index: u32,
+        program: RawFd,
+        flags: u32,
+    ) -> std::result::Result<(), Errno> {
         let xdp = LinkAttribute::Xdp(vec![LinkXdp::Fd(program), LinkXdp::Flags(flags)]);
-        let message = LinkUnspec::new_with_index(index).append_extra_attribute(xdp).build();
-        self.handle().link().set(message).execute().await.map_err(|error| errno(&error))
+        let message = LinkUnspec::new_with_index(index)
+            .append_extra_attribute(xdp)
+            .build();
+        self.handle()
+            .link()
+            .set(message)
+            .execute()
+            .await
+            .map_err(|error| errno(&error))
     }
 
     /// Returns the interfaces that have an XDP program attached.
     pub async fn with_xdp(&self) -> Result<Vec<Interface>> {
-        Ok(self.all().await?.into_iter().filter(|device| device.xdp.is_some()).collect())
+        Ok(self
+            .all()
+            .await?
+            .into_iter()
+            .filter(|device| device.xdp.is_some())
+            .collect())
     }
 
     /// Sets the interface's addresses to exactly `vips` and returns a description of each change. If one is an IPv4
     /// multicast address, the kernel stays in that group for as long as the interface has the address.
-    pub async fn set_addresses(&self, name: &str, index: u32, vips: &[IpAddr]) -> Result<Vec<String>> {
+    pub async fn set_addresses(
+        &self,
+        name: &str,
+        index: u32,
+        vips: &[IpAddr],
+    ) -> Result<Vec<String>> {
         let wanted: BTreeSet<IpAddr> = vips.iter().copied().collect();
         let mut there = BTreeSet::new();
         let mut changed = Vec::new();
         for message in self.addresses(Some(index)).await? {
-            let Some(address) = address_of(&message) else { continue };
+            let Some(address) = address_of(&message) else {
+                continue;
+            };
             let whole = message.header.prefix_len == host_prefix(&address);
             // The kernel disables an address for which duplicate address detection has failed.
             let is_refused = message.header.flags.contains(AddressHeaderFlags::Dadfailed);
@@ -350,23 +463,32 @@ impl Links {
     /// Adds an address with no broadcast address. Duplicate address detection is disabled because all hosts have the
     /// same VIPs. IPv6 addresses are marked deprecated so that the host never chooses them as a source.
     pub async fn add_address(&self, name: &str, index: u32, address: IpAddr) -> Result<()> {
-        let mut request = self.handle().address().add(index, address, host_prefix(&address));
+        let mut request = self
+            .handle()
+            .address()
+            .add(index, address, host_prefix(&address));
         let message = request.message_mut();
-        message.attributes.retain(|a| !matches!(a, AddressAttribute::Broadcast(_)));
+        message
+            .attributes
+            .retain(|a| !matches!(a, AddressAttribute::Broadcast(_)));
         if address.is_multicast() {
             // A multicast address must never be used as a source.
             message.header.scope = AddressScope::Host;
             // The request builder omits these attributes for multicast addresses.
             message.attributes.push(AddressAttribute::Address(address));
             message.attributes.push(AddressAttribute::Local(address));
-            message.attributes.push(AddressAttribute::Flags(AddressFlags::Mcautojoin));
+            message
+                .attributes
+                .push(AddressAttribute::Flags(AddressFlags::Mcautojoin));
         }
         if address.is_ipv6() {
             message.header.flags = AddressHeaderFlags::Nodad;
             let flags = AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute);
             let mut lifetime = CacheInfo::default();
             (lifetime.ifa_preferred, lifetime.ifa_valid) = (0, FOREVER);
-            message.attributes.extend([flags, AddressAttribute::CacheInfo(lifetime)]);
+            message
+                .attributes
+                .extend([flags, AddressAttribute::CacheInfo(lifetime)]);
         }
         let advice = match address {
             IpAddr::V6(_) => "check whether IPv6 is disabled (net.ipv6.conf.all.disable_ipv6)",
@@ -377,13 +499,17 @@ impl Links {
         };
         match request.execute().await {
             Err(error) if errno(&error) == Errno::EEXIST => Ok(()),
-            added => added.map_err(|e| netlink_failure(&format!("add {address} to {name}"), &e, advice)),
+            added => {
+                added.map_err(|e| netlink_failure(&format!("add {address} to {name}"), &e, advice))
+            }
         }
     }
 
     /// Removes an address. Returns whether the interface had it.
     pub async fn remove_address(&self, name: &str, address: IpAddr) -> Result<bool> {
-        let Some(device) = self.by_name(name).await? else { return Ok(false) };
+        let Some(device) = self.by_name(name).await? else {
+            return Ok(false);
+        };
         let held = self.addresses(Some(device.index)).await?;
         let Some(message) = held.into_iter().find(|m| address_of(m) == Some(address)) else {
             return Ok(false);
@@ -412,17 +538,28 @@ impl Links {
                 && !except.contains(&header.index);
             let address = ipnet::IpNet::new(address_of(message)?, header.prefix_len).ok()?;
             let is_deprecated = header.flags.contains(AddressHeaderFlags::Deprecated);
-            is_usable.then_some(HostAddress { interface: header.index, address, is_deprecated })
+            is_usable.then_some(HostAddress {
+                interface: header.index,
+                address,
+                is_deprecated,
+            })
         };
-        Ok(self.addresses(None).await?.iter().filter_map(parse).collect())
+        Ok(self
+            .addresses(None)
+            .await?
+            .iter()
+            .filter_map(parse)
+            .collect())
     }
 
     /// Whether the interface is a bridge, or a VLAN on one.
     pub async fn is_bridged(&self, index: u32) -> Result<bool> {
         let device = match self.by_index(index).await? {
-            Some(Interface { kind: Some(InfoKind::Vlan), lower: Some(lower), .. }) => {
-                self.by_index(lower).await?
-            }
+            Some(Interface {
+                kind: Some(InfoKind::Vlan),
+                lower: Some(lower),
+                ..
+            }) => self.by_index(lower).await?,
             device => device,
         };
         Ok(device.is_some_and(|device| device.kind == Some(InfoKind::Bridge)))
@@ -436,7 +573,10 @@ impl Links {
     ) -> std::result::Result<(), Errno> {
         let mut message = NetlinkMessage::from(request);
         message.header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
-        let mut replies = self.handle().request(message).map_err(|_| Errno::ENOTCONN)?;
+        let mut replies = self
+            .handle()
+            .request(message)
+            .map_err(|_| Errno::ENOTCONN)?;
         while let Some(reply) = replies.next().await {
             if let NetlinkPayload::Error(error) = reply.payload
                 && error.code.is_some()
@@ -450,10 +590,16 @@ impl Links {
     /// Lists every address of this host with the name of its interface.
     pub async fn all_addresses(&self) -> Result<Vec<(IpAddr, String)>> {
         let links = self.all().await?;
-        let name =
-            |index| links.iter().find(|device| device.index == index).map(|device| device.name.clone());
+        let name = |index| {
+            links
+                .iter()
+                .find(|device| device.index == index)
+                .map(|device| device.name.clone())
+        };
         let held = self.addresses(None).await?;
-        let held = held.iter().filter_map(|m| Some((address_of(m)?, name(m.header.index)?)));
+        let held = held
+            .iter()
+            .filter_map(|m| Some((address_of(m)?, name(m.header.index)?)));
         Ok(held.collect())
     }
 
@@ -466,7 +612,8 @@ impl Links {
     pub async fn ensure_no_name_conflict(&self, name: &str) -> Result<()> {
         match self.by_name(name).await? {
             Some(device) if device.kind != Some(InfoKind::MacVlan) => Err(failed!(
-                "an interface named {name} already exists and is not onemac's macvlan; rename or remove it"
+                "an interface named {name} already exists and is not onemac's macvlan; rename or \
+                 remove it"
             )),
             _ => Ok(()),
         }
@@ -477,15 +624,22 @@ impl Links {
         let is_it = |made: &Interface| {
             made.macvlan_on == Some(index) && names().belongs_to_other_instance(&made.name)
         };
-        Ok(self.all().await?.into_iter().find(is_it).map(|made| made.name))
+        Ok(self
+            .all()
+            .await?
+            .into_iter()
+            .find(is_it)
+            .map(|made| made.name))
     }
 
     /// Fails if another instance uses this interface.
     pub async fn ensure_no_other_instance(&self, on: &ServiceInterface) -> Result<()> {
-        let Some(other) = self.other_instance(on.index).await? else { return Ok(()) };
+        let Some(other) = self.other_instance(on.index).await? else {
+            return Ok(());
+        };
         Err(failed!(
-            "another agent already uses interface {}; put all VIPs of one interface into one config file, \
-             or choose another `interface`; {}",
+            "another agent already uses interface {}; put all VIPs of one interface into one \
+             config file, or choose another `interface`; {}",
             on.name,
             describe_owner(&other)
         ))
@@ -493,12 +647,22 @@ impl Links {
 
     /// Removes the macvlan if onemac created it. Returns whether it was removed.
     pub async fn remove(&self, name: &str) -> Result<bool> {
-        let found = self.by_name(name).await?.filter(|device| device.kind == Some(InfoKind::MacVlan));
-        let Some(Interface { index, .. }) = found else { return Ok(false) };
+        let found = self
+            .by_name(name)
+            .await?
+            .filter(|device| device.kind == Some(InfoKind::MacVlan));
+        let Some(Interface { index, .. }) = found else {
+            return Ok(false);
+        };
         self.leave_groups(index).await?;
         let removed = self.handle().link().del(index).execute().await;
-        removed
-            .map_err(|e| netlink_failure(&format!("remove {name}"), &e, "remove it with `ip link del`"))?;
+        removed.map_err(|e| {
+            netlink_failure(
+                &format!("remove {name}"),
+                &e,
+                "remove it with `ip link del`",
+            )
+        })?;
         Ok(true)
     }
 
@@ -507,7 +671,9 @@ impl Links {
     async fn leave_groups(&self, index: u32) -> Result<()> {
         let mut left = false;
         for message in self.addresses(Some(index)).await? {
-            if address_of(&message).is_some_and(|address| address.is_ipv4() && address.is_multicast()) {
+            if address_of(&message)
+                .is_some_and(|address| address.is_ipv4() && address.is_multicast())
+            {
                 left |= self.handle().address().del(message).execute().await.is_ok();
             }
         }
@@ -541,20 +707,38 @@ impl Links {
 
 /// Lists all interfaces.
 pub(super) async fn list_interfaces(handle: &Handle) -> Result<Vec<Interface>> {
-    let links = handle.link().get().execute().map_ok(|link| parse_interface(&link)).try_collect().await;
+    let links = handle
+        .link()
+        .get()
+        .execute()
+        .map_ok(|link| parse_interface(&link))
+        .try_collect()
+        .await;
     links.map_err(|e| netlink_failure("list the interfaces", &e, "check `ip link`"))
 }
 
 pub(super) fn address_of(message: &AddressMessage) -> Option<IpAddr> {
-    let known = matches!(message.header.family, AddressFamily::Inet | AddressFamily::Inet6);
+    let known = matches!(
+        message.header.family,
+        AddressFamily::Inet | AddressFamily::Inet6
+    );
     let local = attribute!(message.attributes, AddressAttribute::Local);
-    local.or(attribute!(message.attributes, AddressAttribute::Address)).filter(|_| known).copied()
+    local
+        .or(attribute!(message.attributes, AddressAttribute::Address))
+        .filter(|_| known)
+        .copied()
 }
 
-fn parse_interface(LinkMessage { header, attributes, .. }: &LinkMessage) -> Interface {
+fn parse_interface(
+    LinkMessage {
+        header, attributes, ..
+    }: &LinkMessage,
+) -> Interface {
     let flags = header.flags;
-    let mac = attribute!(attributes, LinkAttribute::Address).and_then(|bytes| bytes[..].try_into().ok());
-    let kind = attribute!(attributes, LinkAttribute::LinkInfo).and_then(|it| attribute!(it, LinkInfo::Kind));
+    let mac =
+        attribute!(attributes, LinkAttribute::Address).and_then(|bytes| bytes[..].try_into().ok());
+    let kind = attribute!(attributes, LinkAttribute::LinkInfo)
+        .and_then(|it| attribute!(it, LinkInfo::Kind));
     let lower = attribute!(attributes, LinkAttribute::Link).copied();
     let xdp = attribute!(attributes, LinkAttribute::Xdp).map_or(&[][..], Vec::as_slice);
     let native = xdp.contains(&LinkXdp::Attached(XdpAttached::Driver));
@@ -562,14 +746,20 @@ fn parse_interface(LinkMessage { header, attributes, .. }: &LinkMessage) -> Inte
         .and_then(|it| attribute!(it, AfSpecUnspec::Inet6));
     Interface {
         index: header.index,
-        name: attribute!(attributes, LinkAttribute::IfName).cloned().unwrap_or_default(),
-        mac: mac.filter(|mac| *mac != [0; 6] && !flags.contains(LinkFlags::Loopback)).map(MacAddr),
+        name: attribute!(attributes, LinkAttribute::IfName)
+            .cloned()
+            .unwrap_or_default(),
+        mac: mac
+            .filter(|mac| *mac != [0; 6] && !flags.contains(LinkFlags::Loopback))
+            .map(MacAddr),
         up: flags.contains(LinkFlags::Up),
         carrier: flags.contains(LinkFlags::Up | LinkFlags::LowerUp),
         arp: !flags.contains(LinkFlags::Noarp),
         generates_link_local: ipv6
             .is_none_or(|it| !it.contains(&AfSpecInet6::AddrGenMode(In6AddrGenMode::None))),
-        mtu: attribute!(attributes, LinkAttribute::Mtu).copied().unwrap_or(0),
+        mtu: attribute!(attributes, LinkAttribute::Mtu)
+            .copied()
+            .unwrap_or(0),
         kind: kind.cloned(),
         master: attribute!(attributes, LinkAttribute::Controller).copied(),
         lower,

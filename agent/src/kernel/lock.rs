@@ -39,29 +39,45 @@ impl Drop for Lock {
 impl Lock {
     /// Acquires the instance lock. Fails if another agent holds it.
     pub fn acquire() -> Result<Self> {
-        let taken = "another onemac agent is running on this host (in this network namespace); stop it first, or \
-             use --instance NAME to run a second agent on another interface (`onemac status` shows the \
-             agent, with --run-dir if it uses another run directory)";
-        Self::acquire_in(Path::new(DIRECTORY), &format!("netns-{}{}", namespace()?, names().suffix), taken)
+        let taken = "another onemac agent is running on this host (in this network namespace); \
+                     stop it first, or use --instance NAME to run a second agent on another \
+                     interface (`onemac status` shows the agent, with --run-dir if it uses \
+                     another run directory)";
+        Self::acquire_in(
+            Path::new(DIRECTORY),
+            &format!("netns-{}{}", namespace()?, names().suffix),
+            taken,
+        )
     }
 
     /// Acquires the lock for a brief change to the state that all instances on a host share.
     pub fn acquire_common() -> Result<Self> {
         let taken = "another onemac agent on this host is changing settings that both use";
-        Self::acquire_in(Path::new(DIRECTORY), &format!("common-{}", namespace()?), taken)
+        Self::acquire_in(
+            Path::new(DIRECTORY),
+            &format!("common-{}", namespace()?),
+            taken,
+        )
     }
 
     /// Acquires the lock for a run directory. Fails if another agent uses the directory.
     pub fn acquire_run_dir(run_dir: &Path) -> Result<Self> {
         let found = fs::metadata(run_dir).map_err(Failure::failed)?;
-        let taken = "another onemac agent uses this run directory from another network namespace; choose a \
-             different one with --run-dir";
-        Self::acquire_in(Path::new(DIRECTORY), &format!("run-{}-{}", found.dev(), found.ino()), taken)
+        let taken = "another onemac agent uses this run directory from another network namespace; \
+                     choose a different one with --run-dir";
+        Self::acquire_in(
+            Path::new(DIRECTORY),
+            &format!("run-{}-{}", found.dev(), found.ino()),
+            taken,
+        )
     }
 
     fn acquire_in(directory: &Path, name: &str, taken: &str) -> Result<Self> {
         let cannot = |e: io::Error| {
-            failed!("cannot take the agent's lock in {}: {e}; run onemac as root", directory.display())
+            failed!(
+                "cannot take the agent's lock in {}: {e}; run onemac as root",
+                directory.display()
+            )
         };
         match DirBuilder::new().mode(0o700).create(directory) {
             Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(cannot(e)),
@@ -71,7 +87,8 @@ impl Lock {
         let me = nix::unistd::geteuid().as_raw();
         if !found.is_dir() || (found.uid() != 0 && found.uid() != me) || found.mode() & 0o022 != 0 {
             return Err(failed!(
-                "{} must be a directory that only root can write to; remove it and start the agent again",
+                "{} must be a directory that only root can write to; remove it and start the \
+                 agent again",
                 directory.display()
             ));
         }
@@ -107,7 +124,9 @@ pub fn common_file(name: &str) -> Result<PathBuf> {
 /// Returns the inode number of this thread's network namespace. During a kernel feature test, it differs from the
 /// process's namespace.
 fn namespace() -> Result<u64> {
-    Ok(fs::metadata("/proc/thread-self/ns/net").map_err(Failure::failed)?.ino())
+    Ok(fs::metadata("/proc/thread-self/ns/net")
+        .map_err(Failure::failed)?
+        .ino())
 }
 
 #[cfg(test)]
@@ -120,13 +139,23 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path().join("locks");
         let held = Lock::acquire_in(&directory, "it", "another has it").unwrap();
-        let refused = Lock::acquire_in(&directory, "it", "another has it").err().unwrap().to_string();
+        let refused = Lock::acquire_in(&directory, "it", "another has it")
+            .err()
+            .unwrap()
+            .to_string();
         assert!(refused.contains("another has it"), "{refused}");
         drop(held);
         drop(Lock::acquire_in(&directory, "it", "another has it").unwrap());
-        assert_eq!(fs::read_dir(&directory).unwrap().count(), 0, "a lock that nobody holds leaves nothing");
+        assert_eq!(
+            fs::read_dir(&directory).unwrap().count(),
+            0,
+            "a lock that nobody holds leaves nothing"
+        );
         fs::set_permissions(&directory, fs::Permissions::from_mode(0o777)).unwrap();
-        let refused = Lock::acquire_in(&directory, "it", "another has it").err().unwrap().to_string();
+        let refused = Lock::acquire_in(&directory, "it", "another has it")
+            .err()
+            .unwrap()
+            .to_string();
         assert!(refused.contains("only root"), "{refused}");
     }
 }

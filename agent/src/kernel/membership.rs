@@ -31,7 +31,8 @@ impl Membership {
             self.0 = None;
             return;
         }
-        let is_recent = |(index, at): &(u32, Instant)| *index == service.index && at.elapsed() < INTERVAL;
+        let is_recent =
+            |(index, at): &(u32, Instant)| *index == service.index && at.elapsed() < INTERVAL;
         if self.0.as_ref().is_some_and(is_recent) {
             return;
         }
@@ -47,7 +48,9 @@ impl Membership {
         let solicited = solicited_node_groups(&wanted.vips);
         let of_mld = (!solicited.is_empty()).then(|| listener_frame(service.mac.0, &solicited));
         for frame in of_igmp.into_iter().chain(of_mld) {
-            if let Err(error) = PacketSocket::open(service.index, 0).and_then(|wire| wire.send(&frame)) {
+            if let Err(error) =
+                PacketSocket::open(service.index, 0).and_then(|wire| wire.send(&frame))
+            {
                 tracing::debug!("cannot send this host's multicast membership reports: {error}");
             }
         }
@@ -86,13 +89,26 @@ fn listener_frame(from: [u8; 6], groups: &BTreeSet<Ipv6Addr>) -> Vec<u8> {
     // Hop-by-hop header with the Router Alert option and padding.
     const HOP_BY_HOP: [u8; 8] = [58, 0, 5, 2, 0, 0, 1, 0];
     let mut mld = vec![143, 0, 0, 0, 0, 0, 0, groups.len() as u8];
-    groups.iter().for_each(|group| mld.extend([&EXCLUDE_NO_SOURCES[..], &group.octets()].concat()));
+    groups
+        .iter()
+        .for_each(|group| mld.extend([&EXCLUDE_NO_SOURCES[..], &group.octets()].concat()));
     let sum = ipv6_checksum(&mld, 1, &[], &Ipv6Addr::UNSPECIFIED, &MLD_ROUTERS, Icmpv6);
     mld[2..4].copy_from_slice(&sum.to_be_bytes());
     let [high, low] = ((HOP_BY_HOP.len() + mld.len()) as u16).to_be_bytes();
     let ip = [0x60, 0, 0, 0, high, low, 0, 1];
-    let ends = [Ipv6Addr::UNSPECIFIED, MLD_ROUTERS].map(|address| address.octets()).concat();
-    [&[0x33, 0x33, 0, 0, 0, 0x16][..], &from, &[0x86, 0xdd], &ip, &ends, &HOP_BY_HOP, &mld].concat()
+    let ends = [Ipv6Addr::UNSPECIFIED, MLD_ROUTERS]
+        .map(|address| address.octets())
+        .concat();
+    [
+        &[0x33, 0x33, 0, 0, 0, 0x16][..],
+        &from,
+        &[0x86, 0xdd],
+        &ip,
+        &ends,
+        &HOP_BY_HOP,
+        &mld,
+    ]
+    .concat()
 }
 
 #[cfg(test)]
@@ -101,7 +117,12 @@ mod tests {
 
     #[test]
     fn mld_report_lists_solicited_node_groups() {
-        let vips = ["2001:db8::53", "2001:db8:1::53", "2001:db8::12:3456", "192.0.2.53"];
+        let vips = [
+            "2001:db8::53",
+            "2001:db8:1::53",
+            "2001:db8::12:3456",
+            "192.0.2.53",
+        ];
         let groups = solicited_node_groups(&vips.map(|vip| vip.parse().unwrap()));
         let wanted = ["ff02::1:ff00:53", "ff02::1:ff12:3456"].map(|group| group.parse().unwrap());
         assert_eq!(groups, wanted.into());
@@ -113,9 +134,20 @@ mod tests {
     #[test]
     fn igmp_report_has_valid_checksums() {
         let group = Ipv4Addr::new(239, 255, 2, 53);
-        let frame = frame([1, 0, 0x5e, 0x7f, 2, 53], [2; 6], Ipv4Addr::new(192, 0, 2, 53), group);
+        let frame = frame(
+            [1, 0, 0x5e, 0x7f, 2, 53],
+            [2; 6],
+            Ipv4Addr::new(192, 0, 2, 53),
+            group,
+        );
         assert_eq!(frame.len(), 14 + 24 + 8);
         // Checksumming data that includes a correct checksum yields zero, as long as no word is skipped.
-        assert_eq!([checksum(&frame[14..38], usize::MAX), checksum(&frame[38..], usize::MAX)], [0, 0]);
+        assert_eq!(
+            [
+                checksum(&frame[14..38], usize::MAX),
+                checksum(&frame[38..], usize::MAX)
+            ],
+            [0, 0]
+        );
     }
 }

@@ -108,7 +108,11 @@ pub async fn describe_vip_conflict(links: &Links, wanted: &DesiredState) -> Resu
 
 /// Returns a copy of `wanted` for the real servers' network, with their interface and with the gateway addresses as
 /// VIPs.
-async fn for_gateway(links: &Links, wanted: &DesiredState, gateway: &Gateway) -> Result<DesiredState> {
+async fn for_gateway(
+    links: &Links,
+    wanted: &DesiredState,
+    gateway: &Gateway,
+) -> Result<DesiredState> {
     let on = packet_path::real_server_interface(links, gateway).await?;
     let (vips, cluster_mac) = (gateway.addresses.clone(), gateway.mac);
     // Without services the state is never in relay mode, which does not apply to that network.
@@ -143,22 +147,34 @@ impl Kernel {
         // If the service interface was renamed during a previous run, the macvlan's parent is still the right one. Do
         // not fall back to it if the configured interface exists but is down.
         let service = match (service, links.macvlan_parent(&names().vip_interface).await?) {
-            (Err(_), Some(device)) if !links.exists(&named).await? => device.into_service_interface(),
+            (Err(_), Some(device)) if !links.exists(&named).await? => {
+                device.into_service_interface()
+            }
             (service, _) => service,
         }?;
-        let wanted = DesiredState { interface: service.name.clone(), interface_mac: service.mac, ..wanted };
-        links.ensure_no_name_conflict(&names().vip_interface).await?;
+        let wanted = DesiredState {
+            interface: service.name.clone(),
+            interface_mac: service.mac,
+            ..wanted
+        };
+        links
+            .ensure_no_name_conflict(&names().vip_interface)
+            .await?;
         links.ensure_no_other_instance(&service).await?;
         // A host that already has the VIPs checked for conflicts before adding them, and exiting now would break its
         // connections. A conflict that has appeared since then is reported in the status.
         let mut held_by = None;
         if !take_over || !links.exists(&names().vip_interface).await? {
             links.ensure_no_local_conflict(&wanted.vips).await?;
-            held_by = conflict::ensure_no_address_conflict(&wanted).await?.map(|mac| mac.0);
+            held_by = conflict::ensure_no_address_conflict(&wanted)
+                .await?
+                .map(|mac| mac.0);
             service_addresses::conflicts::ensure_none_on_this_host(&wanted.addresses).await?;
             if held_by.is_none()
                 && service.carrier
-                && let Some(conflict) = service_addresses::conflicts::before_start(&wanted).await?.pop()
+                && let Some(conflict) = service_addresses::conflicts::before_start(&wanted)
+                    .await?
+                    .pop()
             {
                 return Err(Failure::failed(conflict));
             }
@@ -169,7 +185,8 @@ impl Kernel {
         {
             // Run the same checks on the real servers' network.
             links.ensure_no_local_conflict(&gateway.addresses).await?;
-            conflict::ensure_no_address_conflict(&for_gateway(&links, &wanted, gateway).await?).await?;
+            conflict::ensure_no_address_conflict(&for_gateway(&links, &wanted, gateway).await?)
+                .await?;
         }
 
         let sysctls = sysctl::SavedSysctls::load(run_dir, &warnings)?;
@@ -180,15 +197,20 @@ impl Kernel {
             vips,
             hosts,
         };
-        let mut wanted =
-            DesiredState { internal_interfaces: internal_interfaces::detect(&outside).await?, ..wanted };
+        let mut wanted = DesiredState {
+            internal_interfaces: internal_interfaces::detect(&outside).await?,
+            ..wanted
+        };
 
         // The rules refer to the agent's interfaces, so create those first and leave them down. The lock ensures that
         // if two instances start on the same interface at once, the second sees the first.
         let common = lock::Lock::acquire_common();
         let gateway = reconcile_gateway(&links, &mut wanted).await?;
         let mac = macvlan_mac(wanted.cluster_mac);
-        let (vips, new) = match links.ensure_macvlan(&names().vip_interface, &service, mac.0).await {
+        let (vips, new) = match links
+            .ensure_macvlan(&names().vip_interface, &service, mac.0)
+            .await
+        {
             Ok(made) => made,
             Err(error) => {
                 let _ = links.remove(&names().gateway).await;
@@ -203,7 +225,11 @@ impl Kernel {
         links.hold_legacy_routes(&wanted.vips).await?;
         let gate = Gate::default();
         gate.set_interfaces(packet_path::indices(&vips, &gateway));
-        let part = Shared { gate: gate.clone(), warnings: warnings.clone(), ..Shared::default() };
+        let part = Shared {
+            gate: gate.clone(),
+            warnings: warnings.clone(),
+            ..Shared::default()
+        };
         let (xdp, sieve) = xdp::XdpProgram::load(xdp, warnings.clone());
         let installed = Netfilter::install(wanted.clone(), take_over, part, sieve).await;
         let (netfilter, leftover, commits) = match installed {
@@ -234,7 +260,11 @@ impl Kernel {
             checked_vips, lacks_ipv6: AtomicBool::new(false),
         };
         let made = kernel.ensure(&mut *kernel.path.lock().await).await;
-        if let Err(error) = kernel.links.remove_legacy_routing(follows_old_release).await {
+        if let Err(error) = kernel
+            .links
+            .remove_legacy_routing(follows_old_release)
+            .await
+        {
             tracing::error!("{error}");
         }
         match made {
@@ -243,8 +273,13 @@ impl Kernel {
                 let outside = kernel.outside.subscribe();
                 let routes = (kernel.reverse_path.clone(), kernel.return_path.clone());
                 let warnings = kernel.warnings.clone();
-                let followed =
-                    internal_interfaces::spawn_monitor(outside, inside, &kernel.netfilter, routes, warnings);
+                let followed = internal_interfaces::spawn_monitor(
+                    outside,
+                    inside,
+                    &kernel.netfilter,
+                    routes,
+                    warnings,
+                );
                 if let Err(error) = followed {
                     tracing::warn!("{error}; containers that start later cannot use the VIPs");
                 }
@@ -261,15 +296,26 @@ impl Kernel {
 
     /// Updates the VIPs and host addresses that an internal interface must not lead to.
     pub fn set_external_addresses(&self, shared: Vec<IpAddr>, hosts: Vec<IpAddr>) {
-        self.outside.send_modify(|outside| (outside.vips, outside.hosts) = (shared, hosts));
+        self.outside
+            .send_modify(|outside| (outside.vips, outside.hosts) = (shared, hosts));
     }
 
     /// Changes the VIPs and services without interrupting traffic. The rules cover each address for as long as the
     /// interface has it.
-    pub async fn change(&self, before: &[IpAddr], wanted: DesiredState, sources: &Sources) -> Result<()> {
+    pub async fn change(
+        &self,
+        before: &[IpAddr],
+        wanted: DesiredState,
+        sources: &Sources,
+    ) -> Result<()> {
         let mut path = self.path.lock().await;
         path.configured_name = wanted.interface.clone();
-        let DesiredState { interface, interface_mac, indexes, .. } = &path.wanted;
+        let DesiredState {
+            interface,
+            interface_mac,
+            indexes,
+            ..
+        } = &path.wanted;
         let mut wanted = DesiredState {
             interface: interface.clone(),
             interface_mac: *interface_mac,
@@ -282,12 +328,18 @@ impl Kernel {
         let gateway = reconcile_gateway(&self.links, &mut wanted).await?;
         path.wanted = wanted.clone();
         // The rules must cover an address until it has been removed, which then takes a second update.
-        let gone: Vec<IpAddr> = before.iter().copied().filter(|vip| !wanted.vips.contains(vip)).collect();
+        let gone: Vec<IpAddr> = before
+            .iter()
+            .copied()
+            .filter(|vip| !wanted.vips.contains(vip))
+            .collect();
         let mut both = wanted.clone();
         both.vips.extend(&gone);
         self.netfilter.rebase(both, sources.clone()).await?;
-        path.based = based
-            .map(|based| packet_path::Base { gateway: packet_path::gateway_identity(&gateway), ..based });
+        path.based = based.map(|based| packet_path::Base {
+            gateway: packet_path::gateway_identity(&gateway),
+            ..based
+        });
         path.replaced = true;
         self.ensure_with_retry(&mut path).await?;
         if !gone.is_empty() {
@@ -323,16 +375,26 @@ impl Kernel {
     /// This is skipped if something else has the address, because it would lose its clients.
     pub async fn announce(&self, scope: Announce, is_repeat: bool) -> Result<()> {
         let mut wanted = self.path.lock().await.wanted.clone();
-        if self.links.find_local_conflict(&wanted.vips).await?.is_some() {
+        if self
+            .links
+            .find_local_conflict(&wanted.vips)
+            .await?
+            .is_some()
+        {
             return Ok(());
         }
         let gateway = match &wanted.gateway {
             Some(gateway) => Some(for_gateway(&self.links, &wanted, gateway).await?),
             None => None,
         };
-        wanted.vips.retain(|vip| scope == Announce::All || self.checked_vips.lock().contains(vip));
+        wanted
+            .vips
+            .retain(|vip| scope == Announce::All || self.checked_vips.lock().contains(vip));
         // In relay mode, each VIP is announced by the host that receives it.
-        if !wanted.is_relay_mode() && scope != Announce::Nothing && self.are_added_vips_free(&wanted).await? {
+        if !wanted.is_relay_mode()
+            && scope != Announce::Nothing
+            && self.are_added_vips_free(&wanted).await?
+        {
             conflict::announce(wanted, is_repeat).await?;
         }
         if let Some(gateway) = gateway
@@ -346,8 +408,11 @@ impl Kernel {
     /// Probes the VIPs that a reload has added, and returns whether no machine outside the cluster has one of them.
     async fn are_added_vips_free(&self, wanted: &DesiredState) -> Result<bool> {
         let mut added = wanted.clone();
-        added.vips.retain(|vip| !self.checked_vips.lock().contains(vip));
-        let are_free = added.vips.is_empty() || conflict::describe_conflict(&added).await?.is_none();
+        added
+            .vips
+            .retain(|vip| !self.checked_vips.lock().contains(vip));
+        let are_free =
+            added.vips.is_empty() || conflict::describe_conflict(&added).await?.is_none();
         if are_free {
             self.checked_vips.lock().clone_from(&wanted.vips);
         }
@@ -371,7 +436,9 @@ impl Kernel {
         let routes = self.links.set_routes(&BTreeSet::new()).await;
         self.links.remove_vip_neighbours().await;
         let gateway = self.links.remove(&names().gateway).await;
-        let device = gateway.and(self.links.remove(&names().vip_interface).await).map(drop);
+        let device = gateway
+            .and(self.links.remove(&names().vip_interface).await)
+            .map(drop);
         // The rules that mask the cluster MAC must remain for as long as the interface exists, and the fence for as long as
         // the addresses do.
         let rules = match device.as_ref().and(addresses.as_ref()) {
@@ -379,7 +446,10 @@ impl Kernel {
             Err(_) => Ok(()),
         };
         let sysctls = self.sysctls.lock().restore();
-        [addresses, routes, device, rules, sysctls].into_iter().filter_map(std::result::Result::err).collect()
+        [addresses, routes, device, rules, sysctls]
+            .into_iter()
+            .filter_map(std::result::Result::err)
+            .collect()
     }
 }
 
@@ -424,7 +494,16 @@ pub async fn clean(run_dir: &Path, warnings: &Warnings) -> Result<Cleaned> {
     links.remove_legacy_routing(false).await?;
     let addresses = service_addresses::remove_all().await?;
     let rules = netfilter::remove_stale_rules().await?;
-    let settings = if other_instances_exist() { Vec::new() } else { sysctls.paths() };
+    let settings = if other_instances_exist() {
+        Vec::new()
+    } else {
+        sysctls.paths()
+    };
     sysctls.restore()?;
-    Ok(Cleaned { device, rules, addresses, settings })
+    Ok(Cleaned {
+        device,
+        rules,
+        addresses,
+        settings,
+    })
 }

@@ -109,9 +109,17 @@ pub struct Shared {
 
 enum Request {
     /// Set these slice states and report [`Committed`].
-    Change { change: u64, services: Vec<Service>, elsewhere: BTreeSet<(IpAddr, u16)> },
+    Change {
+        change: u64,
+        services: Vec<Service>,
+        elsewhere: BTreeSet<(IpAddr, u16)>,
+    },
     /// Replace the addresses and services, keeping the slice states.
-    Rebase { wanted: Box<DesiredState>, sources: Sources, done: oneshot::Sender<bool> },
+    Rebase {
+        wanted: Box<DesiredState>,
+        sources: Sources,
+        done: oneshot::Sender<bool>,
+    },
     /// Replace the list of internal interfaces.
     InternalInterfaces(BTreeSet<u32>),
     /// Replace the real servers of forwarded services.
@@ -128,7 +136,10 @@ enum Request {
     PacketsToRelay { done: oneshot::Sender<Option<u64>> },
     /// Read the delivery probe counters, replying with `None` on failure. If `trace` is set, also start counting probes
     /// in the input rules.
-    ProbeCounters { trace: bool, done: oneshot::Sender<Option<Traces>> },
+    ProbeCounters {
+        trace: bool,
+        done: oneshot::Sender<Option<Traces>>,
+    },
     /// Reply once all earlier requests have completed.
     Finish { done: oneshot::Sender<()> },
     /// The lease was renewed. Sent only when requested with [`LeaseHandle::notify_on_next_renewal`].
@@ -136,11 +147,17 @@ enum Request {
     /// The lease could not be renewed. `installs` is the installation count at the time of the failure.
     Repair { error: Error, installs: u64 },
     /// Check that the rules are intact, either on request (with `done`) or after a commit by another process.
-    Check { done: Option<oneshot::Sender<RulesState>> },
+    Check {
+        done: Option<oneshot::Sender<RulesState>>,
+    },
     /// Bring the macvlan interface up if the rules are installed.
-    Open { done: oneshot::Sender<std::result::Result<(), String>> },
+    Open {
+        done: oneshot::Sender<std::result::Result<(), String>>,
+    },
     /// Remove our tables and stop the thread.
-    Remove { done: oneshot::Sender<std::result::Result<bool, Error>> },
+    Remove {
+        done: oneshot::Sender<std::result::Result<bool, Error>>,
+    },
 }
 
 impl Netfilter {
@@ -155,40 +172,68 @@ impl Netfilter {
     ) -> Result<(Self, Leftover, async_mpsc::UnboundedReceiver<Committed>)> {
         let state_changed = Arc::clone(&shared.state_changed);
         let (committed, commits) = async_mpsc::unbounded_channel();
-        let (news, renewed) = (Arc::clone(&shared.check_queued), Arc::clone(&shared.renewed));
+        let (news, renewed) = (
+            Arc::clone(&shared.check_queued),
+            Arc::clone(&shared.renewed),
+        );
         let (foreign, fenced) = (Arc::clone(&shared.foreign), shared.fenced.subscribe());
         let (requests, inbox) = mpsc::channel();
         let (done, installed) = oneshot::channel();
         let to_itself = requests.clone();
         crate::util::runtime::thread("netfilter", move || {
-            let (mut state, leftover) = match State::open(wanted, take_over, shared, sieve, to_itself.clone())
-            {
-                Ok(opened) => opened,
-                Err(error) => return drop(done.send(Err(error))),
-            };
+            let (mut state, leftover) =
+                match State::open(wanted, take_over, shared, sieve, to_itself.clone()) {
+                    Ok(opened) => opened,
+                    Err(error) => return drop(done.send(Err(error))),
+                };
             state.watch = Watch::start(to_itself, news);
             if done.send(Ok((leftover, state.lease.clone()))).is_ok() {
                 state.serve(&inbox, &committed);
             }
         })?;
-        let (leftover, lease) = installed.await.map_err(|_| thread_exited())?.map_err(Failure::failed)?;
-        Ok((Netfilter { requests, lease, state_changed, renewed, foreign, fenced }, leftover, commits))
+        let (leftover, lease) = installed
+            .await
+            .map_err(|_| thread_exited())?
+            .map_err(Failure::failed)?;
+        Ok((
+            Netfilter {
+                requests,
+                lease,
+                state_changed,
+                renewed,
+                foreign,
+                fenced,
+            },
+            leftover,
+            commits,
+        ))
     }
 
     /// Sets the kernel's slice states to exactly these. For slices that this host holds as a successor, packets from
     /// the clients in `elsewhere` are silently dropped. The result is reported as [`Committed`].
     pub fn change(&self, change: u64, services: Vec<Service>, elsewhere: BTreeSet<(IpAddr, u16)>) {
-        let _ = self.requests.send(Request::Change { change, services, elsewhere });
+        let _ = self.requests.send(Request::Change {
+            change,
+            services,
+            elsewhere,
+        });
     }
 
     /// Replaces the rules for a new set of addresses and services. The lease and the slice states of the remaining
     /// services are kept.
     pub async fn rebase(&self, wanted: DesiredState, sources: Sources) -> Result<()> {
-        match self.call(|done| Request::Rebase { wanted: Box::new(wanted), sources, done }).await? {
+        match self
+            .call(|done| Request::Rebase {
+                wanted: Box::new(wanted),
+                sources,
+                done,
+            })
+            .await?
+        {
             true => Ok(()),
             false => Err(Failure::failed(
-                "the kernel rejected the nftables rules for the new configuration; the previous log \
-                 messages give the reason",
+                "the kernel rejected the nftables rules for the new configuration; the previous \
+                 log messages give the reason",
             )),
         }
     }
@@ -248,7 +293,9 @@ impl Netfilter {
 
     /// Brings the macvlan interface up, provided that the rules are installed.
     pub async fn open(&self) -> Result<()> {
-        self.call(|done| Request::Open { done }).await?.map_err(Failure::failed)
+        self.call(|done| Request::Open { done })
+            .await?
+            .map_err(Failure::failed)
     }
 
     /// Waits until the rules are installed, lost or repaired.
@@ -280,7 +327,10 @@ impl Netfilter {
 
     /// Removes the rules and stops the thread.
     pub async fn remove(&self) -> Result<()> {
-        self.call(|done| Request::Remove { done }).await?.map(drop).map_err(Failure::failed)
+        self.call(|done| Request::Remove { done })
+            .await?
+            .map(drop)
+            .map_err(Failure::failed)
     }
 
     async fn call<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request) -> Result<T> {
@@ -293,7 +343,9 @@ impl Netfilter {
 /// Removes the rules left behind by a dead agent. Returns whether there were any.
 pub async fn remove_stale_rules() -> Result<bool> {
     let removed = tokio::task::spawn_blocking(|| instance::open_netfilter()?.remove()).await;
-    removed.map_err(|_| thread_exited())?.map_err(Failure::failed)
+    removed
+        .map_err(|_| thread_exited())?
+        .map_err(Failure::failed)
 }
 
 fn thread_exited() -> Failure {

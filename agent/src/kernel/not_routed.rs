@@ -16,9 +16,17 @@ pub(super) fn update_warning(
     warnings: &Warnings,
 ) {
     // A packet for a neighbour comes from a stale ARP entry, for example that of a former VIP.
-    let is_neighbour = |to: &IpAddr| own.iter().any(|it| it.interface == service && it.address.contains(to));
+    let is_neighbour = |to: &IpAddr| {
+        own.iter()
+            .any(|it| it.interface == service && it.address.contains(to))
+    };
     let is_link_local = |to: &IpAddr| matches!(to, IpAddr::V6(to) if to.is_unicast_link_local());
     let is_routed = |to: &IpAddr| !to.is_multicast() && !is_link_local(to) && !is_neighbour(to);
-    warnings
-        .set(&ROUTING_DISABLED, destinations.iter().any(is_routed).then_some(KernelFault::RoutingDisabled));
+    warnings.set(
+        &ROUTING_DISABLED,
+        destinations
+            .iter()
+            .any(is_routed)
+            .then_some(KernelFault::RoutingDisabled),
+    );
 }

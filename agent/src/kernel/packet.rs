@@ -27,7 +27,11 @@ impl PacketSocket {
     }
 
     /// Opens a socket with a classic BPF filter. An empty program accepts all frames.
-    pub fn open_with_filter(index: u32, ethertype: u16, program: &[SockFilter]) -> io::Result<Self> {
+    pub fn open_with_filter(
+        index: u32,
+        ethertype: u16,
+        program: &[SockFilter],
+    ) -> io::Result<Self> {
         // With no protocol, the socket receives nothing until it is bound. With one, it would start out listening on
         // all interfaces, and rebinding it would cost a kernel grace period, which is long on a busy machine.
         let socket = Socket::new(Domain::PACKET, Type::RAW, None)?;
@@ -36,7 +40,11 @@ impl PacketSocket {
             socket.attach_filter(program)?;
         }
         nix::sys::socket::bind(socket.as_raw_fd(), &link_address(index, ethertype.to_be()))?;
-        Ok(PacketSocket { socket: BackgroundClose(Some(socket)), index, went_down: AtomicBool::new(false) })
+        Ok(PacketSocket {
+            socket: BackgroundClose(Some(socket)),
+            index,
+            went_down: AtomicBool::new(false),
+        })
     }
 
     /// Returns the file descriptor, for callers that poll for frames.
@@ -61,7 +69,11 @@ impl PacketSocket {
 
     /// Reads a pending frame without blocking and returns its length.
     pub fn try_receive(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
-        self.length(recv(self.socket.as_raw_fd(), buffer, MsgFlags::MSG_DONTWAIT))
+        self.length(recv(
+            self.socket.as_raw_fd(),
+            buffer,
+            MsgFlags::MSG_DONTWAIT,
+        ))
     }
 
     /// Waits for a frame and returns its length, or `None` on timeout. `wait` must not be zero.
@@ -106,7 +118,9 @@ impl Deref for BackgroundClose {
     type Target = Socket;
 
     fn deref(&self) -> &Socket {
-        self.0.as_ref().unwrap_or_else(|| unreachable!("taken only when it is dropped"))
+        self.0
+            .as_ref()
+            .unwrap_or_else(|| unreachable!("taken only when it is dropped"))
     }
 }
 
@@ -114,17 +128,31 @@ impl Drop for BackgroundClose {
     fn drop(&mut self) {
         let socket = self.0.take();
         // If the thread cannot be spawned, the socket is closed on this one.
-        let _ = std::thread::Builder::new().name("closing".into()).spawn(move || drop(socket));
+        let _ = std::thread::Builder::new()
+            .name("closing".into())
+            .spawn(move || drop(socket));
     }
 }
 
 /// Stops the kernel from copying every outgoing frame to the socket, which it does even if the filter rejects them all.
 /// Has no effect before Linux 4.20.
 fn ignore_outgoing(socket: &Socket) {
-    let (level, option, on) = (nix::libc::SOL_PACKET, nix::libc::PACKET_IGNORE_OUTGOING, 1i32);
+    let (level, option, on) = (
+        nix::libc::SOL_PACKET,
+        nix::libc::PACKET_IGNORE_OUTGOING,
+        1i32,
+    );
     let size = size_of_val(&on) as u32;
     // SAFETY: `on` is an initialised integer that outlives the call, and `size` is its size.
-    unsafe { nix::libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const on).cast(), size) };
+    unsafe {
+        nix::libc::setsockopt(
+            socket.as_raw_fd(),
+            level,
+            option,
+            (&raw const on).cast(),
+            size,
+        )
+    };
 }
 
 fn link_address(index: u32, protocol: u16) -> LinkAddr {

@@ -18,7 +18,9 @@ pub fn arp_or_icmpv6(operation: Option<u32>, kind: u32, bytes: u32) -> [SockFilt
         load(2, 12),
         jump_if_equal(libc::ETH_P_ARP as u32, 0, 2),
         load(2, 20),
-        operation.map_or(jump_if_equal(0, 5, 5), |operation| jump_if_equal(operation, 5, 6)),
+        operation.map_or(jump_if_equal(0, 5, 5), |operation| {
+            jump_if_equal(operation, 5, 6)
+        }),
         jump_if_equal(libc::ETH_P_IPV6 as u32, 0, 5),
         load(1, 20),
         jump_if_equal(ICMPV6, 0, 3),
@@ -41,7 +43,12 @@ pub fn load(bytes: u32, from: u32) -> SockFilter {
 
 /// Skips `yes` instructions if the loaded value equals `value`, and `no` instructions otherwise.
 pub fn jump_if_equal(value: u32, yes: u8, no: u8) -> SockFilter {
-    SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16, yes, no, value)
+    SockFilter::new(
+        (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16,
+        yes,
+        no,
+        value,
+    )
 }
 
 /// Returns from the program, capturing this many bytes of the frame. A value of 0 rejects the frame.

@@ -124,8 +124,20 @@ impl PacketPath {
     }
 
     fn state(&self, up: bool) -> PathState {
-        let ServiceInterface { index, mac, name, carrier, .. } = &self.service;
-        PathState { up, carrier: *carrier, index: *index, mac: mac.0, name: name.clone() }
+        let ServiceInterface {
+            index,
+            mac,
+            name,
+            carrier,
+            ..
+        } = &self.service;
+        PathState {
+            up,
+            carrier: *carrier,
+            index: *index,
+            mac: mac.0,
+            name: name.clone(),
+        }
     }
 }
 
@@ -146,7 +158,10 @@ impl Kernel {
         let made = indices(&shared, &gateway);
         self.gate.set_interfaces(made.clone());
         let own = self.links.host_addresses(&made).await?;
-        let macs = [shared.mac, gateway.as_ref().and_then(|(_, device)| device.mac)];
+        let macs = [
+            shared.mac,
+            gateway.as_ref().and_then(|(_, device)| device.mac),
+        ];
         self.ensure_fences(
             &mut path.fenced,
             made.into_iter().zip(macs.into_iter().flatten()).collect(),
@@ -159,8 +174,11 @@ impl Kernel {
             gateway: gateway_identity(&gateway),
         };
         if path.based.as_ref() != Some(&base) {
-            self.sysctls.lock().rename(&path.wanted.interface, &service.name)?;
-            (path.wanted.interface, path.wanted.interface_mac) = (service.name.clone(), service.mac);
+            self.sysctls
+                .lock()
+                .rename(&path.wanted.interface, &service.name)?;
+            (path.wanted.interface, path.wanted.interface_mac) =
+                (service.name.clone(), service.mac);
             path.wanted.indexes = indexes(&self.links, &service, &shared).await?;
             // The base is unknown until the rules have been reinstalled.
             path.based = None;
@@ -170,7 +188,9 @@ impl Kernel {
                 (outside.service, outside.name) = (service.index, service.name.clone());
                 before != (outside.service, outside.name.clone())
             });
-            self.netfilter.rebase(path.wanted.clone(), Sources::new()).await?;
+            self.netfilter
+                .rebase(path.wanted.clone(), Sources::new())
+                .await?;
             path.based = Some(base);
             path.remade = true;
         } else if !std::mem::take(&mut path.replaced) {
@@ -193,8 +213,12 @@ impl Kernel {
         let index = shared.index;
         let (mtu, mut held) = (path.service.mtu, addresses(&path.wanted));
         held.retain(|address| takes_v6 || address.is_ipv4());
-        let mut all =
-            vec![ManagedInterface { name: &names().vip_interface, device: shared, mtu, addresses: held }];
+        let mut all = vec![ManagedInterface {
+            name: &names().vip_interface,
+            device: shared,
+            mtu,
+            addresses: held,
+        }];
         if let Some(((on, device), wanted)) = gateway.zip(path.wanted.gateway.as_ref()) {
             all.push(ManagedInterface {
                 name: &names().gateway,
@@ -203,23 +227,33 @@ impl Kernel {
                 addresses: wanted.addresses.clone(),
             });
         }
-        for ManagedInterface { name, device, mtu, .. } in &all {
+        for ManagedInterface {
+            name, device, mtu, ..
+        } in &all
+        {
             if !device.arp || device.mtu != *mtu {
                 let arp = if device.arp { "on" } else { "off" };
                 repairs.push(format!("{name} had MTU {} and ARP {arp}", device.mtu));
                 // Set the MTU first, because an interface whose MTU is too small for IPv6 has no IPv6 sysctls.
-                self.links.set_mtu_and_enable_arp(name, device.index, *mtu).await?;
+                self.links
+                    .set_mtu_and_enable_arp(name, device.index, *mtu)
+                    .await?;
             }
         }
         let (mut of_shared, mut of_service) = settings(&path.wanted, takes_v6);
-        path.guests.adjust_sysctls(&mut of_shared, &path.wanted, self.gate.is_fenced())?;
+        path.guests
+            .adjust_sysctls(&mut of_shared, &path.wanted, self.gate.is_fenced())?;
         of_service.extend(forwarding(&path.wanted).await?);
         // Reading `addr_gen_mode` can busy-wait for a lock, so its value is taken from the interface's attributes.
-        let (modes, others): (Vec<_>, Vec<_>) =
-            of_shared.iter().chain(&of_service).partition(|it| sysctl::is_addr_gen_mode(&it.path));
+        let (modes, others): (Vec<_>, Vec<_>) = of_shared
+            .iter()
+            .chain(&of_service)
+            .partition(|it| sysctl::is_addr_gen_mode(&it.path));
         let has_wrong_mode = |it: &ManagedInterface| {
             it.device.generates_link_local
-                && modes.iter().any(|mode| mode.path.split('/').any(|part| part == it.name))
+                && modes
+                    .iter()
+                    .any(|mode| mode.path.split('/').any(|part| part == it.name))
         };
         if all.iter().any(has_wrong_mode) || !path.settings.all_satisfied(others) {
             let mut sysctls = self.sysctls.lock();
@@ -244,17 +278,38 @@ impl Kernel {
         }
         let cluster_mac = path.wanted.cluster_mac;
         if cluster_mac.is_multicast()
-            && self.links.add_multicast_mac(&names().vip_interface, index, cluster_mac).await?
+            && self
+                .links
+                .add_multicast_mac(&names().vip_interface, index, cluster_mac)
+                .await?
         {
-            repairs.push(format!("{} lacked the multicast address {cluster_mac}", names().vip_interface));
+            repairs.push(format!(
+                "{} lacked the multicast address {cluster_mac}",
+                names().vip_interface
+            ));
         }
-        for ManagedInterface { name, device, addresses, .. } in &all {
-            repairs.extend(self.links.set_addresses(name, device.index, addresses).await?);
+        for ManagedInterface {
+            name,
+            device,
+            addresses,
+            ..
+        } in &all
+        {
+            repairs.extend(
+                self.links
+                    .set_addresses(name, device.index, addresses)
+                    .await?,
+            );
         }
         path.membership.report(&path.wanted, &path.service);
         let sources = host_addresses::sources(&own, path.service.index);
-        let mut wanted =
-            routes::desired_routes(&all[0].addresses, &path.wanted.prefixes, &sources, &path.service, index);
+        let mut wanted = routes::desired_routes(
+            &all[0].addresses,
+            &path.wanted.prefixes,
+            &sources,
+            &path.service,
+            index,
+        );
         if path.guests.is_needed(&path.wanted) {
             self.links.refresh_vip_neighbours(&path.wanted).await;
             wanted.insert(routes::for_guests(path.service.index));
@@ -270,7 +325,13 @@ impl Kernel {
         let mut sysctls = self.sysctls.lock();
         sysctls.release("use_oif_addrs_only", &sources)?;
         sysctls.apply(&sources)?;
-        sysctls.apply(&host_addresses::arp_settings(own, &path.wanted.vips, path.service.index)).map(drop)
+        sysctls
+            .apply(&host_addresses::arp_settings(
+                own,
+                &path.wanted.vips,
+                path.service.index,
+            ))
+            .map(drop)
     }
 
     /// Returns `false` if there is an IPv6 VIP but the service interface cannot use IPv6. Such a host continues with
@@ -301,13 +362,16 @@ impl Kernel {
         }
         let Some(device) = device else {
             return Err(failed!(
-                "service interface {} has disappeared; this host rejoins automatically when it is back",
+                "service interface {} has disappeared; this host rejoins automatically when it is \
+                 back",
                 before.name
             ));
         };
         let (named, name) = (&path.configured_name, &device.name);
-        let fault = (name != named)
-            .then(|| KernelFault::InterfaceRenamed { configured: named.clone(), name: name.clone() });
+        let fault = (name != named).then(|| KernelFault::InterfaceRenamed {
+            configured: named.clone(),
+            name: name.clone(),
+        });
         self.warnings.set(&INTERFACE_MISSING, fault);
         device.into_service_interface()
     }
@@ -329,7 +393,10 @@ impl Kernel {
             }
             self.links.remove(&found.name).await?;
         }
-        let (device, new) = self.links.ensure_macvlan(&names().vip_interface, service, mac.0).await?;
+        let (device, new) = self
+            .links
+            .ensure_macvlan(&names().vip_interface, service, mac.0)
+            .await?;
         if new {
             repairs.push(format!("{} was missing", names().vip_interface));
         }
@@ -406,12 +473,21 @@ impl Kernel {
                         "the agent restored what another program had changed: {}",
                         repairs.join(", ")
                     );
-                    self.warnings.events().emit(NewEvent::warning(Kind::Repaired, what));
+                    self.warnings
+                        .events()
+                        .emit(NewEvent::warning(Kind::Repaired, what));
                 }
                 let rules = path.rule_repairs;
-                self.track_interference(&mut path.interference, !repairs.is_empty(), rules, repairs.first());
+                self.track_interference(
+                    &mut path.interference,
+                    !repairs.is_empty(),
+                    rules,
+                    repairs.first(),
+                );
             }
-            Err(error) => self.warnings.raise(KernelFault::PacketPathFailed { error: error.to_string() }),
+            Err(error) => self.warnings.raise(KernelFault::PacketPathFailed {
+                error: error.to_string(),
+            }),
         }
         let up = outcome.is_ok() && path.service.carrier && !path.interference.on;
         Some(path.state(up))
@@ -452,12 +528,17 @@ fn ipv6_problem(ServiceInterface { name, mtu, .. }: &ServiceInterface) -> Option
     let setting = format!("net/ipv6/conf/{name}/disable_ipv6");
     match sysctl::read(&setting) {
         // The kernel disables IPv6 on an interface with a smaller MTU (RFC 8200, 5).
-        _ if *mtu < IPV6_MTU => Some(Ipv6Fault::SmallMtu { interface: name.clone(), mtu: *mtu }),
-        Ok(1) => Some(Ipv6Fault::Disabled { interface: name.clone() }),
+        _ if *mtu < IPV6_MTU => Some(Ipv6Fault::SmallMtu {
+            interface: name.clone(),
+            mtu: *mtu,
+        }),
+        Ok(1) => Some(Ipv6Fault::Disabled {
+            interface: name.clone(),
+        }),
         // The kernel was started with `ipv6.disable=1`.
-        Err(_) if !Path::new("/proc/sys/net/ipv6").exists() => {
-            Some(Ipv6Fault::Disabled { interface: name.clone() })
-        }
+        Err(_) if !Path::new("/proc/sys/net/ipv6").exists() => Some(Ipv6Fault::Disabled {
+            interface: name.clone(),
+        }),
         _ => None,
     }
 }
@@ -475,20 +556,27 @@ pub(super) async fn ensure_gateway_interface(
     links: &Links,
     wanted: &mut DesiredState,
 ) -> Result<Option<(ServiceInterface, Interface)>> {
-    let Some(gateway) = &mut wanted.gateway else { return Ok(None) };
+    let Some(gateway) = &mut wanted.gateway else {
+        return Ok(None);
+    };
     let on = real_server_interface(links, gateway).await?;
     gateway.interface_mac = on.mac;
-    let (device, _) = links.ensure_macvlan(&names().gateway, &on, gateway.mac.0).await?;
+    let (device, _) = links
+        .ensure_macvlan(&names().gateway, &on, gateway.mac.0)
+        .await?;
     Ok(Some((on, device)))
 }
 
 /// Returns the interface that faces this gateway's real servers.
-pub(super) async fn real_server_interface(links: &Links, gateway: &Gateway) -> Result<ServiceInterface> {
+pub(super) async fn real_server_interface(
+    links: &Links,
+    gateway: &Gateway,
+) -> Result<ServiceInterface> {
     match links.by_name(&gateway.interface).await? {
         Some(device) => device.into_service_interface(),
         None => Err(failed!(
-            "there is no interface {} on this host, but `gateway` in the config file names it as the \
-             interface of the real servers",
+            "there is no interface {} on this host, but `gateway` in the config file names it as \
+             the interface of the real servers",
             gateway.interface
         )),
     }
@@ -500,23 +588,44 @@ pub(super) async fn indexes(
     service: &ServiceInterface,
     shared: &Interface,
 ) -> Result<Indexes> {
-    let macvlan_on_bridge = links.is_bridged(service.index).await?.then_some(shared.index);
-    Ok(Indexes { interface: service.index, macvlan_on_bridge, macvlan: shared.index })
+    let macvlan_on_bridge = links
+        .is_bridged(service.index)
+        .await?
+        .then_some(shared.index);
+    Ok(Indexes {
+        interface: service.index,
+        macvlan_on_bridge,
+        macvlan: shared.index,
+    })
 }
 
 /// Returns the gateway properties that the rules depend on.
-pub(super) fn gateway_identity(gateway: &Option<(ServiceInterface, Interface)>) -> Option<(MacAddr, u32)> {
+pub(super) fn gateway_identity(
+    gateway: &Option<(ServiceInterface, Interface)>,
+) -> Option<(MacAddr, u32)> {
     gateway.as_ref().map(|(on, device)| (on.mac, device.index))
 }
 
 /// Returns the indices of the interfaces that the agent created.
-pub(super) fn indices(shared: &Interface, gateway: &Option<(ServiceInterface, Interface)>) -> Vec<u32> {
-    [shared].into_iter().chain(gateway.iter().map(|(_, device)| device)).map(|device| device.index).collect()
+pub(super) fn indices(
+    shared: &Interface,
+    gateway: &Option<(ServiceInterface, Interface)>,
+) -> Vec<u32> {
+    [shared]
+        .into_iter()
+        .chain(gateway.iter().map(|(_, device)| device))
+        .map(|device| device.index)
+        .collect()
 }
 
 /// Returns the macvlan's addresses, which are the VIPs plus the cluster's multicast group, if any.
 pub(super) fn addresses(wanted: &DesiredState) -> Vec<IpAddr> {
-    wanted.vips.iter().copied().chain(joined_group(wanted.cluster_mac).map(IpAddr::V4)).collect()
+    wanted
+        .vips
+        .iter()
+        .copied()
+        .chain(joined_group(wanted.cluster_mac).map(IpAddr::V4))
+        .collect()
 }
 
 /// Returns the sysctls that the host needs to DNAT traffic to real servers, if it does so.
@@ -534,14 +643,22 @@ async fn forwarding(wanted: &DesiredState) -> Result<Vec<Sysctl>> {
     let (has_v4, has_v6) = (has(true), has(false));
     let mut devices = super::route_lookup::egress_interfaces(servers).await?;
     devices.insert(wanted.interface.clone());
-    Ok(onemac_rules::sysctl::forwarding(devices.iter().map(String::as_str), has_v4, has_v6))
+    Ok(onemac_rules::sysctl::forwarding(
+        devices.iter().map(String::as_str),
+        has_v4,
+        has_v6,
+    ))
 }
 
 /// Returns two lists of sysctls: those of the interfaces that the agent created, and those of their parent interfaces
 /// and the host.
 fn settings(wanted: &DesiredState, takes_v6: bool) -> (Vec<Sysctl>, Vec<Sysctl>) {
     let of_made = |path: &str| {
-        [&names().vip_interface, &names().gateway].iter().any(|device| path.contains(&format!("/{device}/")))
+        [&names().vip_interface, &names().gateway]
+            .iter()
+            .any(|device| path.contains(&format!("/{device}/")))
     };
-    onemac_rules::sysctl::required_for(wanted, takes_v6).into_iter().partition(|s| of_made(&s.path))
+    onemac_rules::sysctl::required_for(wanted, takes_v6)
+        .into_iter()
+        .partition(|s| of_made(&s.path))
 }

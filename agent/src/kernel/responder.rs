@@ -47,7 +47,11 @@ pub struct Responder {
 impl Responder {
     /// Starts listening on the interface with this index. Nothing is answered yet.
     pub fn start(index: u32) -> Result<Self> {
-        let open = |ethertype| open(index, ethertype).map(Arc::new).map_err(cannot!("open a packet socket"));
+        let open = |ethertype| {
+            open(index, ethertype)
+                .map(Arc::new)
+                .map_err(cannot!("open a packet socket"))
+        };
         let sockets = [open(libc::ETH_P_ARP)?, open(libc::ETH_P_IPV6)?];
         let answers = Arc::default();
         for socket in sockets.clone() {
@@ -71,7 +75,8 @@ impl Responder {
     pub fn announce(&self, vip: IpAddr) {
         let answers = self.answers.lock().clone();
         let mac = MacAddr(answers.mac);
-        let frame = announcement(mac, vip, mac).filter(|_| answers.current(clock::now()).contains(&vip));
+        let frame =
+            announcement(mac, vip, mac).filter(|_| answers.current(clock::now()).contains(&vip));
         if let Some(frame) = frame.and_then(|frame| with_router_flag(frame, answers.is_router)) {
             let _ = self.sockets[0].send(&frame);
         }
@@ -80,17 +85,26 @@ impl Responder {
 
 impl Answers {
     fn current(&self, now: Time) -> &[IpAddr] {
-        if self.until.is_some_and(|until| now < until) { &self.vips } else { &[] }
+        if self.until.is_some_and(|until| now < until) {
+            &self.vips
+        } else {
+            &[]
+        }
     }
 
     fn reply_to(&self, now: Time, frame: &[u8]) -> Option<Vec<u8>> {
         let (requester, vip) = parse_request(frame)?;
-        let (is_announcement, is_on_link) =
-            (requester.1 == vip, vip.is_ipv4() || frame.get(HOP_LIMIT) == Some(&255));
+        let (is_announcement, is_on_link) = (
+            requester.1 == vip,
+            vip.is_ipv4() || frame.get(HOP_LIMIT) == Some(&255),
+        );
         if is_announcement || !is_on_link || !self.current(now).contains(&vip) {
             return None;
         }
-        with_router_flag(reply(MacAddr(self.mac), (vip, MacAddr(self.mac)), requester)?, self.is_router)
+        with_router_flag(
+            reply(MacAddr(self.mac), (vip, MacAddr(self.mac)), requester)?,
+            self.is_router,
+        )
     }
 }
 
@@ -114,7 +128,9 @@ fn serve(socket: &PacketSocket, answers: &Weak<Mutex<Answers>>) {
     loop {
         let received = socket.receive(&mut buffer, IDLE);
         // Copy the state, so that the event loop does not wait for this thread while it builds the reply.
-        let Some(answers) = answers.upgrade().map(|answers| answers.lock().clone()) else { return };
+        let Some(answers) = answers.upgrade().map(|answers| answers.lock().clone()) else {
+            return;
+        };
         match received {
             Ok(Some(length)) => {
                 let frame = answers.reply_to(clock::now(), &buffer[..length.min(LENGTH)]);
@@ -134,9 +150,10 @@ mod tests {
     #[test]
     fn answers_only_its_vips_and_only_during_the_lease() {
         let (own, requester) = (MacAddr([2, 0, 0, 0, 0, 1]), MacAddr([2, 0, 0, 0, 0, 7]));
-        for addresses in
-            [["192.0.2.7", "192.0.2.53", "192.0.2.54"], ["2001:db8::7", "2001:db8::53", "2001:db8::54"]]
-        {
+        for addresses in [
+            ["192.0.2.7", "192.0.2.53", "192.0.2.54"],
+            ["2001:db8::7", "2001:db8::53", "2001:db8::54"],
+        ] {
             let [client, vip, other] = addresses.map(|address| address.parse::<IpAddr>().unwrap());
             let answers = Answers {
                 vips: vec![vip],
@@ -150,7 +167,11 @@ mod tests {
             };
             assert_eq!(send_request(799, client, vip), Some((vip, own)));
             assert_eq!(
-                [send_request(800, client, vip), send_request(0, client, other), send_request(0, vip, vip)],
+                [
+                    send_request(800, client, vip),
+                    send_request(0, client, other),
+                    send_request(0, vip, vip)
+                ],
                 [None; 3]
             );
         }

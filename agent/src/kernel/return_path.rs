@@ -36,12 +36,21 @@ impl ReturnPath {
         warnings: &Warnings,
     ) {
         for (version, is_ipv6) in [(IpVersion::V4, false), (IpVersion::V6, true)] {
-            let missing = baseline.check(clock::now(), version, *current.get(version), &self.next_hops());
-            let is_ignored =
-                missing == Some(Missing::DefaultRoute) && self.ignores_default_route.load(Ordering::Relaxed);
+            let missing = baseline.check(
+                clock::now(),
+                version,
+                *current.get(version),
+                &self.next_hops(),
+            );
+            let is_ignored = missing == Some(Missing::DefaultRoute)
+                && self.ignores_default_route.load(Ordering::Relaxed);
             let lost = missing.filter(|_| !is_ignored && versions(vips).contains(&version));
             self.lost[place(version)].store(lost.is_some(), Ordering::Relaxed);
-            let fault = |missing| ClientFault::ReturnPathLost { is_ipv6, interface: device.into(), missing };
+            let fault = |missing| ClientFault::ReturnPathLost {
+                is_ipv6,
+                interface: device.into(),
+                missing,
+            };
             warnings.set(Slot::return_path(is_ipv6), lost.map(fault));
         }
     }
@@ -49,7 +58,8 @@ impl ReturnPath {
     /// Sets whether the default route may disappear. A route that needs one of a service's `addresses` exists only on the
     /// active host, and a standby must remain able to take over.
     pub(super) fn ignore_default_route(&self, is_ignored: bool) {
-        self.ignores_default_route.store(is_ignored, Ordering::Relaxed);
+        self.ignores_default_route
+            .store(is_ignored, Ordering::Relaxed);
     }
 
     /// Sets the next hops of this host's routes through the service interface.
@@ -81,9 +91,25 @@ mod tests {
         let (path, warnings) = (ReturnPath::default(), Warnings::default());
         let (mut baseline, vips) = (Baseline::new(clock::now()), ["192.0.2.53".parse().unwrap()]);
         for default_route in [true, false, true] {
-            let state = Connectivity { default_route, network: true, can_resolve_neighbours: true };
-            path.check(&mut baseline, PerVersion { v4: state, v6: state }, "eth0", &vips, &warnings);
-            assert_eq!(IpVersion::BOTH.map(|version| path.is_broken(version)), [!default_route, false]);
+            let state = Connectivity {
+                default_route,
+                network: true,
+                can_resolve_neighbours: true,
+            };
+            path.check(
+                &mut baseline,
+                PerVersion {
+                    v4: state,
+                    v6: state,
+                },
+                "eth0",
+                &vips,
+                &warnings,
+            );
+            assert_eq!(
+                IpVersion::BOTH.map(|version| path.is_broken(version)),
+                [!default_route, false]
+            );
             assert_eq!(warnings.list().len(), usize::from(!default_route));
         }
     }

@@ -34,13 +34,22 @@ pub(super) struct ReturnRoute {
 /// addresses that it accepts. The filter performs the same lookup, so this respects policy routing.
 pub(super) async fn interfaces_to_clients(handle: &Handle, sources: Vec<IpAddr>) -> Vec<u32> {
     for source in sources {
-        let Ok(mut query) = rtnl::route_to(DISTANT_CLIENT.into()) else { break };
+        let Ok(mut query) = rtnl::route_to(DISTANT_CLIENT.into()) else {
+            break;
+        };
         (query.header.flags, query.header.source_prefix_length) = (RouteFlags::FibMatch, 32);
         query.attributes.push(RouteAttribute::Source(source.into()));
-        let found: Vec<RouteMessage> =
-            handle.route().get(query).execute().try_collect().await.unwrap_or_default();
+        let found: Vec<RouteMessage> = handle
+            .route()
+            .get(query)
+            .execute()
+            .try_collect()
+            .await
+            .unwrap_or_default();
         if let Some(route) = found.first() {
-            let hops = attribute!(route.attributes, RouteAttribute::MultiPath).into_iter().flatten();
+            let hops = attribute!(route.attributes, RouteAttribute::MultiPath)
+                .into_iter()
+                .flatten();
             let single = attribute!(route.attributes, RouteAttribute::Oif).copied();
             return hops.map(|hop| hop.interface_index).chain(single).collect();
         }
@@ -58,7 +67,12 @@ pub struct ReversePath {
 
 impl ReversePath {
     /// Records the current route and checks the sysctls.
-    pub(super) fn update_route(&self, service: &str, route: Option<ReturnRoute>, warnings: &Warnings) {
+    pub(super) fn update_route(
+        &self,
+        service: &str,
+        route: Option<ReturnRoute>,
+        warnings: &Warnings,
+    ) {
         *self.routes.lock() = (service.to_owned(), route);
         self.check(warnings);
     }
@@ -67,10 +81,13 @@ impl ReversePath {
     /// they change.
     pub(super) fn check(&self, warnings: &Warnings) {
         let (service, route) = self.routes.lock().clone();
-        let value = |device: &str| sysctl::read(&format!("net/ipv4/conf/{device}/rp_filter")).unwrap_or(0);
+        let value =
+            |device: &str| sysctl::read(&format!("net/ipv4/conf/{device}/rp_filter")).unwrap_or(0);
         // The kernel uses the larger of the two values.
         let route = route.filter(|_| value("all").max(value(&service)) == 1);
-        let dropped = route.as_ref().and_then(|_| dropped(&fs::read_to_string("/proc/net/netstat").ok()?));
+        let dropped = route
+            .as_ref()
+            .and_then(|_| dropped(&fs::read_to_string("/proc/net/netstat").ok()?));
         self.drops.lock().record(crate::util::clock::now(), dropped);
         let route = route.filter(|route| !route.has_routed_clients || self.drops_clients());
         let fault = route.map(|route| ClientFault::ReversePathFilter {
@@ -92,7 +109,12 @@ impl ReversePath {
 fn dropped(netstat: &str) -> Option<u64> {
     let mut lines = netstat.lines().filter(|line| line.starts_with("TcpExt:"));
     let [names, numbers] = [lines.next()?, lines.next()?].map(str::split_whitespace);
-    names.zip(numbers).find(|(name, _)| *name == "IPReversePathFilter")?.1.parse().ok()
+    names
+        .zip(numbers)
+        .find(|(name, _)| *name == "IPReversePathFilter")?
+        .1
+        .parse()
+        .ok()
 }
 
 #[cfg(test)]

@@ -17,10 +17,15 @@ pub struct Route {
 }
 
 pub async fn lookup_route(handle: &Handle, to: IpAddr) -> Option<Route> {
-    let found =
-        std::pin::pin!(handle.route().get(rtnl::route_to(to).ok()?).execute()).try_next().await.ok()??;
+    let found = std::pin::pin!(handle.route().get(rtnl::route_to(to).ok()?).execute())
+        .try_next()
+        .await
+        .ok()??;
     let device = *attribute!(found.attributes, RouteAttribute::Oif)?;
-    Some(Route { device, by_gateway: rtnl::has_gateway(&found.attributes) })
+    Some(Route {
+        device,
+        by_gateway: rtnl::has_gateway(&found.attributes),
+    })
 }
 
 /// Returns the interfaces through which these servers are reached.

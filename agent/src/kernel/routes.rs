@@ -12,7 +12,8 @@ use futures_util::TryStreamExt;
 use ipnet::IpNet;
 use netlink_packet_route::RouteNetlinkMessage::{DelRoute, NewRoute};
 use netlink_packet_route::route::{
-    RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
+    RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
+    RouteType,
 };
 use nix::errno::Errno;
 use onemac_rules::{CHECKS_GROUP, LOCAL_PRIORITY, placeholder_network};
@@ -27,7 +28,8 @@ use crate::observe::conditions::codes::host::LOCAL_CLIENTS_NOT_ROUTED;
 use crate::util::error::Result;
 
 const _: () = assert!(
-    LOCAL_PRIORITY == onemac_checks::LOCAL_SOCKET_PRIORITY && CHECKS_GROUP == onemac_checks::LOCAL_CHECK_GID
+    LOCAL_PRIORITY == onemac_checks::LOCAL_SOCKET_PRIORITY
+        && CHECKS_GROUP == onemac_checks::LOCAL_CHECK_GID
 );
 
 /// Protocol number that identifies the agent's routes. List them with `ip route show table all proto 147`.
@@ -72,11 +74,26 @@ pub(super) fn desired_routes(
         routes.extend(vip.is_ipv6().then_some(local));
         if let Some(own) = own.iter().find(|own| own.is_ipv4() == vip.is_ipv4()) {
             let (interface, metric) = (service.index, u32::from(vip.is_ipv6()));
-            routes.insert(Route { interface, metric, source: Some(*own), mtu: Some(service.mtu), ..local });
+            routes.insert(Route {
+                interface,
+                metric,
+                source: Some(*own),
+                mtu: Some(service.mtu),
+                ..local
+            });
         }
-        if let Some(subnet) = prefixes.get(vip).and_then(|length| IpNet::new(*vip, *length).ok()) {
+        if let Some(subnet) = prefixes
+            .get(vip)
+            .and_then(|length| IpNet::new(*vip, *length).ok())
+        {
             let (to, interface) = (subnet.trunc(), service.index);
-            routes.insert(Route { is_local: false, to, interface, metric: SUBNET_METRIC, ..local });
+            routes.insert(Route {
+                is_local: false,
+                to,
+                interface,
+                metric: SUBNET_METRIC,
+                ..local
+            });
         }
     }
     routes
@@ -103,7 +120,15 @@ pub(super) fn placeholders(interface: u32) -> IpNet {
 /// Returns a request that deletes the preferred local route of a VIP.
 pub(super) fn deletion(vip: IpAddr) -> RouteMessage {
     let metric = u32::from(vip.is_ipv6());
-    Route { is_local: true, to: vip.into(), interface: 0, metric, source: None, mtu: None }.message()
+    Route {
+        is_local: true,
+        to: vip.into(),
+        interface: 0,
+        metric,
+        source: None,
+        mtu: None,
+    }
+    .message()
 }
 
 impl Kernel {
@@ -118,7 +143,9 @@ impl Kernel {
         }
         let failure = self.links.set_routes(&wanted).await.err();
         *installed = failure.is_none().then_some(wanted);
-        let fault = failure.map(|error| KernelFault::RoutesNotInstalled { error: error.to_string() });
+        let fault = failure.map(|error| KernelFault::RoutesNotInstalled {
+            error: error.to_string(),
+        });
         self.warnings.set(&LOCAL_CLIENTS_NOT_ROUTED, fault);
     }
 }
@@ -128,13 +155,17 @@ impl Links {
     pub(super) async fn has_routes(&self, routes: &BTreeSet<Route>) -> bool {
         for route in routes {
             let is_there = match route.is_local {
-                true if route.source.is_none() => {
-                    self.route_used_for(route.to.addr()).await.is_some_and(|used| used.is_local)
-                }
+                true if route.source.is_none() => self
+                    .route_used_for(route.to.addr())
+                    .await
+                    .is_some_and(|used| used.is_local),
                 true => self.route_used_for(route.to.addr()).await == Some(*route),
                 // Try to add the route instead of looking it up, because a lookup could match a better route on the
                 // host.
-                false => self.request(NewRoute(route.message()), NLM_F_CREATE).await == Err(Errno::EEXIST),
+                false => {
+                    self.request(NewRoute(route.message()), NLM_F_CREATE).await
+                        == Err(Errno::EEXIST)
+                }
             };
             if !is_there {
                 return false;
@@ -153,11 +184,24 @@ impl Links {
             // Without `NLM_F_APPEND`, an IPv4 route is inserted before others with the same metric.
             match self.request(NewRoute(route.message()), NLM_F_CREATE).await {
                 Ok(()) | Err(Errno::EEXIST) => {}
-                Err(errno) => return Err(failed!("cannot add the route to {}: {}", route.to, errno.desc())),
+                Err(errno) => {
+                    return Err(failed!(
+                        "cannot add the route to {}: {}",
+                        route.to,
+                        errno.desc()
+                    ));
+                }
             }
         }
-        for replacement in wanted.iter().filter(|route| route.is_local && route.source.is_none()) {
-            let mut kernels = Route { metric: 0, ..*replacement }.message();
+        for replacement in wanted
+            .iter()
+            .filter(|route| route.is_local && route.source.is_none())
+        {
+            let mut kernels = Route {
+                metric: 0,
+                ..*replacement
+            }
+            .message();
             kernels.header.protocol = RouteProtocol::Kernel;
             // Ignore errors, since the route has usually been removed already.
             let _ = self.request(DelRoute(kernels), 0).await;
@@ -184,10 +228,15 @@ impl Links {
         let mut all = RouteMessage::default();
         all.header.address_family = family(is_ipv4);
         // A kernel without IPv6 returns the routes of all other families instead.
-        let keep = |route: &RouteMessage| route.header.address_family == family(is_ipv4) && keep(route);
+        let keep =
+            |route: &RouteMessage| route.header.address_family == family(is_ipv4) && keep(route);
         let _alone = self.lock_for_dump().await;
-        let routes =
-            self.handle().route().get(all).execute().try_filter(|route| std::future::ready(keep(route)));
+        let routes = self
+            .handle()
+            .route()
+            .get(all)
+            .execute()
+            .try_filter(|route| std::future::ready(keep(route)));
         routes
             .try_collect()
             .await
@@ -195,15 +244,25 @@ impl Links {
     }
 
     async fn routes_of_instance(&self) -> Result<BTreeSet<Route>> {
-        let others =
-            self.all().await?.into_iter().filter(|link| names().belongs_to_other_instance(&link.name));
-        let others: Vec<u32> =
-            others.flat_map(|link| [Some(link.index), link.macvlan_on]).flatten().collect();
+        let others = self
+            .all()
+            .await?
+            .into_iter()
+            .filter(|link| names().belongs_to_other_instance(&link.name));
+        let others: Vec<u32> = others
+            .flat_map(|link| [Some(link.index), link.macvlan_on])
+            .flatten()
+            .collect();
         let mut found = BTreeSet::new();
         for is_ipv4 in [true, false] {
-            let routes = self.list_routes(is_ipv4, |route| route.header.protocol == PROTOCOL).await?;
+            let routes = self
+                .list_routes(is_ipv4, |route| route.header.protocol == PROTOCOL)
+                .await?;
             found.extend(
-                routes.iter().filter_map(Route::parse).filter(|route| !others.contains(&route.interface)),
+                routes
+                    .iter()
+                    .filter_map(Route::parse)
+                    .filter(|route| !others.contains(&route.interface)),
             );
         }
         Ok(found)
@@ -212,16 +271,39 @@ impl Links {
     async fn route_used_for(&self, address: IpAddr) -> Option<Route> {
         let mut query = rtnl::route_to(address).ok()?;
         query.header.flags = RouteFlags::FibMatch;
-        let found: Vec<RouteMessage> = self.handle().route().get(query).execute().try_collect().await.ok()?;
+        let found: Vec<RouteMessage> = self
+            .handle()
+            .route()
+            .get(query)
+            .execute()
+            .try_collect()
+            .await
+            .ok()?;
         Route::parse(found.first()?)
     }
 
     async fn delete_route(&self, route: &Route) -> Result<()> {
         // Omit the MTU. The kernel reports metrics that were never set, and rejects a deletion whose metrics do not
         // match.
-        match self.request(DelRoute(Route { mtu: None, ..*route }.message()), 0).await {
+        match self
+            .request(
+                DelRoute(
+                    Route {
+                        mtu: None,
+                        ..*route
+                    }
+                    .message(),
+                ),
+                0,
+            )
+            .await
+        {
             Ok(()) | Err(Errno::ESRCH | Errno::ENODEV) => Ok(()),
-            Err(errno) => Err(failed!("cannot delete the route to {}: {}", route.to, errno.desc())),
+            Err(errno) => Err(failed!(
+                "cannot delete the route to {}: {}",
+                route.to,
+                errno.desc()
+            )),
         }
     }
 }
@@ -235,15 +317,25 @@ impl Route {
         header.protocol = PROTOCOL;
         (header.table, header.kind, header.scope) = match self.is_local {
             true => (LOCAL_TABLE, RouteType::Local, RouteScope::Host),
-            false => (RouteHeader::RT_TABLE_MAIN, RouteType::Unicast, RouteScope::Link),
+            false => (
+                RouteHeader::RT_TABLE_MAIN,
+                RouteType::Unicast,
+                RouteScope::Link,
+            ),
         };
         route.attributes.extend([
             RouteAttribute::Destination(self.to.addr().into()),
             RouteAttribute::Oif(self.interface),
             RouteAttribute::Priority(self.metric),
         ]);
-        route.attributes.extend(self.source.map(|source| RouteAttribute::PrefSource(source.into())));
-        route.attributes.extend(self.mtu.map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])));
+        route.attributes.extend(
+            self.source
+                .map(|source| RouteAttribute::PrefSource(source.into())),
+        );
+        route.attributes.extend(
+            self.mtu
+                .map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])),
+        );
         route
     }
 
@@ -252,11 +344,19 @@ impl Route {
         let metrics = attribute!(attributes, RouteAttribute::Metrics);
         Some(Route {
             is_local: route.header.kind == RouteType::Local,
-            to: IpNet::new(rtnl::destination(route)?, route.header.destination_prefix_length).ok()?,
+            to: IpNet::new(
+                rtnl::destination(route)?,
+                route.header.destination_prefix_length,
+            )
+            .ok()?,
             interface: *attribute!(attributes, RouteAttribute::Oif)?,
-            metric: attribute!(attributes, RouteAttribute::Priority).copied().unwrap_or(0),
+            metric: attribute!(attributes, RouteAttribute::Priority)
+                .copied()
+                .unwrap_or(0),
             source: attribute!(attributes, RouteAttribute::PrefSource).and_then(rtnl::ip),
-            mtu: metrics.and_then(|metrics| attribute!(metrics, RouteMetric::Mtu)).copied(),
+            mtu: metrics
+                .and_then(|metrics| attribute!(metrics, RouteMetric::Mtu))
+                .copied(),
         })
     }
 }

@@ -17,20 +17,31 @@ pub const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Kernel;
 /// Returns the value of the first attribute of this kind in a list.
 macro_rules! attribute {
     ($list:expr, $kind:path) => {
-        $list.iter().find_map(|attribute| if let $kind(value) = attribute { Some(value) } else { None })
+        $list.iter().find_map(|attribute| {
+            if let $kind(value) = attribute {
+                Some(value)
+            } else {
+                None
+            }
+        })
     };
 }
 pub(crate) use attribute;
 
 /// Opens an rtnetlink connection and spawns it on the current runtime.
 pub fn connect() -> Result<Handle> {
-    let (connection, handle, _) = rtnetlink::new_connection().map_err(cannot!("open a netlink socket"))?;
+    let (connection, handle, _) =
+        rtnetlink::new_connection().map_err(cannot!("open a netlink socket"))?;
     tokio::spawn(connection);
     Ok(handle)
 }
 
 pub fn family(is_ipv4: bool) -> AddressFamily {
-    if is_ipv4 { AddressFamily::Inet } else { AddressFamily::Inet6 }
+    if is_ipv4 {
+        AddressFamily::Inet
+    } else {
+        AddressFamily::Inet6
+    }
 }
 
 /// Converts a route address to an IP address.
@@ -44,7 +55,8 @@ pub fn ip(address: &RouteAddress) -> Option<IpAddr> {
 
 /// Returns a minimal message for a host route to this address.
 pub fn route_to(address: IpAddr) -> Result<RouteMessage> {
-    let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, host_prefix(&address));
+    let route =
+        RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, host_prefix(&address));
     Ok(route.map_err(Failure::failed)?.build())
 }
 
@@ -59,11 +71,16 @@ pub fn destination(route: &RouteMessage) -> Option<IpAddr> {
 
 /// Returns whether the attributes of a route or next hop include a gateway.
 pub fn has_gateway(attributes: &[RouteAttribute]) -> bool {
-    attributes.iter().any(|a| matches!(a, RouteAttribute::Gateway(_) | RouteAttribute::Via(_)))
+    attributes
+        .iter()
+        .any(|a| matches!(a, RouteAttribute::Gateway(_) | RouteAttribute::Via(_)))
 }
 
 pub fn mac(neighbour: &NeighbourMessage) -> Option<MacAddr> {
-    attribute!(neighbour.attributes, NeighbourAttribute::LinkLayerAddress)?[..].try_into().ok().map(MacAddr)
+    attribute!(neighbour.attributes, NeighbourAttribute::LinkLayerAddress)?[..]
+        .try_into()
+        .ok()
+        .map(MacAddr)
 }
 
 pub fn errno(error: &rtnetlink::Error) -> Errno {

@@ -91,15 +91,25 @@ impl SavedSysctls {
             if !ethtool::lro(&device).unwrap_or(false) {
                 continue;
             }
-            let saved = self.remember(&lro_path(&device), 1, 0).map_err(|error| error.to_string());
-            match saved.and_then(|()| ethtool::set_lro(&device, false).map_err(|error| error.to_string())) {
+            let saved = self
+                .remember(&lro_path(&device), 1, 0)
+                .map_err(|error| error.to_string());
+            match saved
+                .and_then(|()| ethtool::set_lro(&device, false).map_err(|error| error.to_string()))
+            {
                 Ok(()) => {
                     tracing::info!(
-                        "turned off large receive offload (LRO) on {device}, so that packets can be relayed"
+                        "turned off large receive offload (LRO) on {device}, so that packets can \
+                         be relayed"
                     );
                     changed.push(format!("{device} had LRO on"));
                 }
-                Err(error) => fault = fault.or(Some(KernelFault::LroEnabled { interface: device, error })),
+                Err(error) => {
+                    fault = fault.or(Some(KernelFault::LroEnabled {
+                        interface: device,
+                        error,
+                    }))
+                }
             }
         }
         (changed, fault)
@@ -112,12 +122,17 @@ impl SavedSysctls {
                 && !wanted.iter().any(|setting| setting.path == former.path)
         };
         let released: Vec<SavedValue> = self.former.extract_if(.., goes).collect();
-        for former in
-            released.iter().filter(|former| read(&former.path).is_ok_and(|value| value == former.now))
+        for former in released
+            .iter()
+            .filter(|former| read(&former.path).is_ok_and(|value| value == former.now))
         {
             write(&former.path, former.was)?;
         }
-        if released.is_empty() { Ok(()) } else { self.save() }
+        if released.is_empty() {
+            Ok(())
+        } else {
+            self.save()
+        }
     }
 
     /// Updates the saved sysctl paths after an interface is renamed.
@@ -126,7 +141,9 @@ impl SavedSysctls {
         for former in &mut self.former {
             let path = match former.path == lro_path(from) {
                 true => lro_path(to),
-                false => former.path.replace(&format!("/conf/{from}/"), &format!("/conf/{to}/")),
+                false => former
+                    .path
+                    .replace(&format!("/conf/{from}/"), &format!("/conf/{to}/")),
             };
             is_changed |= std::mem::replace(&mut former.path, path) != former.path;
         }
@@ -141,15 +158,17 @@ impl SavedSysctls {
     pub fn clear_global_overrides(&mut self, settings: &[Sysctl]) -> Result<Vec<String>> {
         let mut changed = Vec::new();
         for setting in settings {
-            let Some(all) = &setting.combined_with else { continue };
+            let Some(all) = &setting.combined_with else {
+                continue;
+            };
             let value = read(all)?;
             if setting.is_met(setting.value, Some(value)) {
                 continue;
             }
             let dotted = |path: &str| path.replace('/', ".");
             tracing::info!(
-                "{} is {value}, which would also apply to onemac's interface; setting it on each of the \
-                 other interfaces instead",
+                "{} is {value}, which would also apply to onemac's interface; setting it on each \
+                 of the other interfaces instead",
                 dotted(all)
             );
             for path in per_interface_paths(all)? {
@@ -178,7 +197,12 @@ impl SavedSysctls {
             Some(former) => former.now = now,
             None => {
                 let forwarded = forwards_on_all(path);
-                self.former.push(SavedValue { path: path.into(), was, now, forwarded });
+                self.former.push(SavedValue {
+                    path: path.into(),
+                    was,
+                    now,
+                    forwarded,
+                });
             }
         }
         self.save().inspect_err(|_| self.former = before)
@@ -195,7 +219,9 @@ impl SavedSysctls {
             left.save()?;
         } else if instance::agent_interfaces().is_empty() {
             self.take_from(&mut left);
-            return self.write_original_values().and(left.write_original_values());
+            return self
+                .write_original_values()
+                .and(left.write_original_values());
         }
         self.write_original_values()
     }
@@ -225,7 +251,9 @@ impl SavedSysctls {
                         former.path
                     );
                 }
-                Ok(value) if value == former.now => failure = failure.and(write(&former.path, former.was)),
+                Ok(value) if value == former.now => {
+                    failure = failure.and(write(&former.path, former.was))
+                }
                 // The change was never made, or has been undone.
                 Ok(value) if value == former.was => {}
                 Ok(value) => {
@@ -248,7 +276,10 @@ impl SavedSysctls {
     }
 
     fn save(&self) -> Result<()> {
-        let record = Record { origin: Origin::current(), former: self.former.clone() };
+        let record = Record {
+            origin: Origin::current(),
+            former: self.former.clone(),
+        };
         files::write(&self.file, &record).map_err(cannot!("write {}", self.file.display()))
     }
 }
@@ -268,14 +299,15 @@ fn rename_corrupt_file(file: &Path, error: &serde_json::Error, warnings: &Warnin
 /// Fails if IP forwarding is disabled on this interface for the address family of any VIP. The agent leaves enabling it
 /// to the operator, because it does not know where the host is allowed to forward traffic.
 pub fn require_forwarding(device: &str, vips: &[IpAddr]) -> Result<()> {
-    for (is_v4, version, all) in
-        [(true, "ipv4", "ipv4.ip_forward"), (false, "ipv6", "ipv6.conf.all.forwarding")]
-    {
+    for (is_v4, version, all) in [
+        (true, "ipv4", "ipv4.ip_forward"),
+        (false, "ipv6", "ipv6.conf.all.forwarding"),
+    ] {
         let is_needed = vips.iter().any(|vip| vip.is_ipv4() == is_v4);
         if is_needed && read(&format!("net/{version}/conf/{device}/forwarding"))? == 0 {
             return Err(failed!(
-                "`router: true` is set, but IP forwarding is disabled on this host; run `sysctl -w \
-                 net.{all}=1` and add the setting to /etc/sysctl.d"
+                "`router: true` is set, but IP forwarding is disabled on this host; run `sysctl \
+                 -w net.{all}=1` and add the setting to /etc/sysctl.d"
             ));
         }
     }
@@ -289,17 +321,30 @@ pub fn forward_all() -> Result<()> {
 
 /// Returns whether this path is a per-interface forwarding sysctl and forwarding is enabled globally.
 fn forwards_on_all(path: &str) -> bool {
-    let one = path.split_once("/conf/").filter(|(_, rest)| rest.ends_with("/forwarding"));
-    one.is_some_and(|(version, _)| read(&format!("{version}/conf/all/forwarding")).is_ok_and(|all| all == 1))
+    let one = path
+        .split_once("/conf/")
+        .filter(|(_, rest)| rest.ends_with("/forwarding"));
+    one.is_some_and(|(version, _)| {
+        read(&format!("{version}/conf/all/forwarding")).is_ok_and(|all| all == 1)
+    })
 }
 
 /// Returns the path of this sysctl for every interface, starting with the default for new interfaces.
 fn per_interface_paths(all: &str) -> Result<Vec<String>> {
-    let Some((conf, name)) = all.split_once("/all/") else { return Ok(Vec::new()) };
-    let listed = fs::read_dir(Path::new("/proc/sys").join(conf)).map_err(cannot!("list /proc/sys/{conf}"))?;
-    let devices = listed.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
+    let Some((conf, name)) = all.split_once("/all/") else {
+        return Ok(Vec::new());
+    };
+    let listed = fs::read_dir(Path::new("/proc/sys").join(conf))
+        .map_err(cannot!("list /proc/sys/{conf}"))?;
+    let devices = listed
+        .flatten()
+        .map(|entry| entry.file_name().to_string_lossy().into_owned());
     let devices = devices.filter(|device| device != "all" && device != "default");
-    Ok(["default".into()].into_iter().chain(devices).map(|d: String| format!("{conf}/{d}/{name}")).collect())
+    Ok(["default".into()]
+        .into_iter()
+        .chain(devices)
+        .map(|d: String| format!("{conf}/{d}/{name}"))
+        .collect())
 }
 
 /// Sets sysctls that are removed with their interface and therefore need no restoring. Returns a description of each
@@ -339,7 +384,11 @@ fn write_checked(setting: &Sysctl) -> Result<()> {
     if setting.is_met(read(&setting.path)?, all(setting)?) {
         return Ok(());
     }
-    let in_the_way = setting.combined_with.as_deref().unwrap_or(&setting.path).replace('/', ".");
+    let in_the_way = setting
+        .combined_with
+        .as_deref()
+        .unwrap_or(&setting.path)
+        .replace('/', ".");
     Err(failed!(
         "{in_the_way} overrides {}, which must be {} ({}); change it with `sysctl -w`",
         setting.path.replace('/', "."),
@@ -360,11 +409,17 @@ fn lro_device(path: &str) -> Option<&str> {
 /// Reads the current value of a sysctl.
 pub fn read(path: &str) -> Result<u32> {
     if let Some(device) = lro_device(path) {
-        return ethtool::lro(device).map(u32::from).map_err(cannot!("read the LRO setting of {device}"));
+        return ethtool::lro(device)
+            .map(u32::from)
+            .map_err(cannot!("read the LRO setting of {device}"));
     }
     let full = Path::new("/proc/sys").join(path);
     let read = || fs::File::open(&full).and_then(|file| read_value(&file));
-    let value = if is_addr_gen_mode(path) { without_realtime(read) } else { read() };
+    let value = if is_addr_gen_mode(path) {
+        without_realtime(read)
+    } else {
+        read()
+    };
     value.map_err(cannot!("read {}", full.display()))
 }
 
@@ -377,11 +432,15 @@ pub(super) fn is_addr_gen_mode(path: &str) -> bool {
 /// recognise such frames by the cluster MAC, which relay mode does not use.
 pub fn require_no_bridge_netfilter(interface: &str, vips: &[std::net::IpAddr]) -> Result<()> {
     for vip in vips {
-        let setting = format!("net/bridge/bridge-nf-call-{}tables", if vip.is_ipv4() { "ip" } else { "ip6" });
+        let setting = format!(
+            "net/bridge/bridge-nf-call-{}tables",
+            if vip.is_ipv4() { "ip" } else { "ip6" }
+        );
         if read(&setting).is_ok_and(|value| value != 0) {
             return Err(failed!(
-                "`link: relay` cannot be used on the bridge {interface} while {setting} is on; run `sysctl -w \
-                 {setting}=0` if no other software needs it, or use another interface or link mode"
+                "`link: relay` cannot be used on the bridge {interface} while {setting} is on; \
+                 run `sysctl -w {setting}=0` if no other software needs it, or use another \
+                 interface or link mode"
             ));
         }
     }
@@ -394,7 +453,9 @@ pub(super) fn read_value(file: &fs::File) -> io::Result<u32> {
     let mut bytes = [0; 32];
     let length = file.read_at(&mut bytes, 0)?;
     let text = String::from_utf8_lossy(&bytes[..length]);
-    text.trim().parse().map_err(|_| io::Error::other(format!("expected a number, found `{}`", text.trim())))
+    text.trim()
+        .parse()
+        .map_err(|_| io::Error::other(format!("expected a number, found `{}`", text.trim())))
 }
 
 pub(super) fn write(path: &str, value: u32) -> Result<()> {
@@ -408,7 +469,10 @@ pub(super) fn write(path: &str, value: u32) -> Result<()> {
     let full = Path::new("/proc/sys").join(path);
     without_realtime(|| fs::write(&full, value.to_string())).map_err(|error| match error.kind() {
         ErrorKind::ReadOnlyFilesystem => {
-            failed!("cannot write {}: {error}; {WRITABLE_SYSCTLS}", full.display())
+            failed!(
+                "cannot write {}: {error}; {WRITABLE_SYSCTLS}",
+                full.display()
+            )
         }
         _ => failed!("cannot write {value} to {}: {error}", full.display()),
     })

@@ -16,8 +16,13 @@ pub(super) struct SysctlCache(BTreeMap<String, File>);
 impl SysctlCache {
     /// Returns whether all of these settings are known to be in effect. If not, closes the cached files, because those
     /// of a removed or renamed interface can no longer be read.
-    pub(super) fn all_satisfied<'a>(&mut self, settings: impl IntoIterator<Item = &'a Sysctl>) -> bool {
-        let are_met = settings.into_iter().all(|setting| self.is_met(setting) == Some(true));
+    pub(super) fn all_satisfied<'a>(
+        &mut self,
+        settings: impl IntoIterator<Item = &'a Sysctl>,
+    ) -> bool {
+        let are_met = settings
+            .into_iter()
+            .all(|setting| self.is_met(setting) == Some(true));
         if !are_met {
             self.0.clear();
         }
@@ -37,7 +42,10 @@ impl SysctlCache {
 
     fn read(&mut self, path: &str) -> Option<u32> {
         if !self.0.contains_key(path) {
-            self.0.insert(path.into(), File::open(Path::new("/proc/sys").join(path)).ok()?);
+            self.0.insert(
+                path.into(),
+                File::open(Path::new("/proc/sys").join(path)).ok()?,
+            );
         }
         read_value(self.0.get(path)?).ok()
     }
@@ -64,7 +72,8 @@ mod tests {
 
     fn follow_settings() {
         let path = |device: &str| format!("net/ipv4/conf/{device}/arp_ignore");
-        let set = |device, value| fs::write(Path::new("/proc/sys").join(path(device)), value).unwrap();
+        let set =
+            |device, value| fs::write(Path::new("/proc/sys").join(path(device)), value).unwrap();
         let ip = |words: &str| run("ip", &words.split(' ').collect::<Vec<_>>()).unwrap();
         let wanted = Sysctl {
             path: path("a"),
@@ -76,11 +85,22 @@ mod tests {
             reason: "",
         };
         let mut open = SysctlCache::default();
-        assert!(!open.all_satisfied([&wanted]), "the interface does not exist yet");
-        assert!(open.all_satisfied([&Sysctl { optional: true, ..wanted.clone() }]));
+        assert!(
+            !open.all_satisfied([&wanted]),
+            "the interface does not exist yet"
+        );
+        assert!(open.all_satisfied([&Sysctl {
+            optional: true,
+            ..wanted.clone()
+        }]));
         set("default", "0");
         ip("link add name a type veth peer name b");
-        for (own, all, is_met) in [("1", "0", true), ("0", "0", false), ("1", "0", true), ("1", "2", false)] {
+        for (own, all, is_met) in [
+            ("1", "0", true),
+            ("0", "0", false),
+            ("1", "0", true),
+            ("1", "2", false),
+        ] {
             set("a", own);
             set("all", all);
             assert_eq!(open.all_satisfied([&wanted]), is_met, "{own}, {all}");
@@ -89,7 +109,10 @@ mod tests {
         assert!(open.all_satisfied([&wanted]));
         ip("link set dev a name c");
         ip("link set dev b name a");
-        assert!(!open.all_satisfied([&wanted]), "the open file is another device's");
+        assert!(
+            !open.all_satisfied([&wanted]),
+            "the open file is another device's"
+        );
         set("a", "1");
         assert!(open.all_satisfied([&wanted]));
     }

@@ -36,7 +36,9 @@ pub fn run(wanted: DesiredState, hosts: Vec<IpAddr>) -> Trial {
         Err(Errno::EPERM) => Trial::Skipped("the test needs root, with CAP_SYS_ADMIN".into()),
         Err(error) => Trial::Skipped(format!("cannot create a network namespace: {error}")),
     });
-    tried.join().unwrap_or_else(|_| Trial::Skipped("the test itself failed".into()))
+    tried
+        .join()
+        .unwrap_or_else(|_| Trial::Skipped("the test itself failed".into()))
 }
 
 fn within(wanted: DesiredState, hosts: &[IpAddr]) -> Trial {
@@ -48,17 +50,39 @@ fn within(wanted: DesiredState, hosts: &[IpAddr]) -> Trial {
     if let Err(error) = std::fs::create_dir(&run_dir) {
         return Trial::Skipped(format!("cannot create {}: {error}", run_dir.display()));
     }
-    if let Some(error) = wanted.router.then(sysctl::forward_all).and_then(Result::err) {
+    if let Some(error) = wanted
+        .router
+        .then(sysctl::forward_all)
+        .and_then(Result::err)
+    {
         return Trial::Skipped(error.to_string());
     }
     let tried = runtime.block_on(async {
-        let below = wanted.gateway.as_ref().map(|gateway| gateway.interface.as_str());
-        for (n, device) in [wanted.interface.as_str()].into_iter().chain(below).enumerate() {
+        let below = wanted
+            .gateway
+            .as_ref()
+            .map(|gateway| gateway.interface.as_str());
+        for (n, device) in [wanted.interface.as_str()]
+            .into_iter()
+            .chain(below)
+            .enumerate()
+        {
             if let Err(error) = create_veth(device, &format!("far-end{n}")).await {
-                return Trial::Skipped(format!("cannot create a veth interface for the test: {error}"));
+                return Trial::Skipped(format!(
+                    "cannot create a veth interface for the test: {error}"
+                ));
             }
         }
-        match Kernel::bring_up(wanted, Xdp::Off, &run_dir, false, hosts, Warnings::default()).await {
+        match Kernel::bring_up(
+            wanted,
+            Xdp::Off,
+            &run_dir,
+            false,
+            hosts,
+            Warnings::default(),
+        )
+        .await
+        {
             Ok((kernel, ..)) => match kernel.tear_down().await.into_iter().next() {
                 None => Trial::Passed,
                 Some(failure) => Trial::Failed(failure),
@@ -73,11 +97,20 @@ fn within(wanted: DesiredState, hosts: &[IpAddr]) -> Trial {
 /// Creates an unconnected veth pair that stands in for the service interface.
 async fn create_veth(name: &str, far: &str) -> std::result::Result<(), String> {
     let handle = super::rtnl::connect().map_err(|e| e.to_string())?;
-    let made = handle.link().add(LinkVeth::new(name, far).build()).execute().await;
+    let made = handle
+        .link()
+        .add(LinkVeth::new(name, far).build())
+        .execute()
+        .await;
     made.map_err(|e| e.to_string())?;
     for end in [name, far] {
         let up = LinkUnspec::new_with_name(end).up().build();
-        handle.link().set(up).execute().await.map_err(|e| e.to_string())?;
+        handle
+            .link()
+            .set(up)
+            .execute()
+            .await
+            .map_err(|e| e.to_string())?;
     }
     Ok(())
 }

@@ -52,10 +52,20 @@ impl XdpProgram {
     /// rules.
     pub fn load(mode: Mode, warnings: Warnings) -> (Self, XdpFilter) {
         let warn = |error| warnings.raise(KernelFault::XdpNotLoaded { error });
-        let load = || onemac_xdp::XdpFilter::load().map_err(|error| warn(error.to_string())).ok();
+        let load = || {
+            onemac_xdp::XdpFilter::load()
+                .map_err(|error| warn(error.to_string()))
+                .ok()
+        };
         let (reject, program) = (mode != Mode::Off).then(load).flatten().unzip();
         (
-            XdpProgram { mode, program, attached_mode: OFF.into(), refused_by: 0.into(), warnings },
+            XdpProgram {
+                mode,
+                program,
+                attached_mode: OFF.into(),
+                refused_by: 0.into(),
+                warnings,
+            },
             XdpFilter(reject),
         )
     }
@@ -67,8 +77,14 @@ impl XdpProgram {
 
     /// Returns the XDP state for `onemac status`.
     pub fn status(&self) -> XdpStatus {
-        let dropped = self.program.as_ref().and_then(|program| program.dropped().ok());
-        XdpStatus { mode: *self.attached_mode.lock(), dropped }
+        let dropped = self
+            .program
+            .as_ref()
+            .and_then(|program| program.dropped().ok());
+        XdpStatus {
+            mode: *self.attached_mode.lock(),
+            dropped,
+        }
     }
 
     /// Attaches the program to the service interface, or detaches one left by a previous agent.
@@ -78,17 +94,22 @@ impl XdpProgram {
     }
 
     async fn attach(&self, links: &Links, device: &Interface) -> &'static str {
-        let ours =
-            device.xdp.is_some_and(|there| self.program.as_ref().is_some_and(|p| p.id == there.program));
+        let ours = device
+            .xdp
+            .is_some_and(|there| self.program.as_ref().is_some_and(|p| p.id == there.program));
         let name = |native: bool| if native { Mode::Native } else { Mode::Generic }.as_str();
         match device.xdp {
             Some(there) if ours => return name(there.native),
-            None if self.program.is_none() || self.refused_by.load(Relaxed) == device.index => return OFF,
+            None if self.program.is_none() || self.refused_by.load(Relaxed) == device.index => {
+                return OFF;
+            }
             _ => {}
         }
         if device.xdp.is_some_and(|there| !is_ours(there.program)) {
             if self.program.is_some() {
-                self.warnings.raise(KernelFault::XdpInUse { interface: device.name.clone() });
+                self.warnings.raise(KernelFault::XdpInUse {
+                    interface: device.name.clone(),
+                });
             }
             return OFF;
         }
@@ -96,12 +117,22 @@ impl XdpProgram {
             detach(links, device).await;
             return OFF;
         };
-        let mode = if self.mode == Mode::Generic { GENERIC } else { NATIVE };
+        let mode = if self.mode == Mode::Generic {
+            GENERIC
+        } else {
+            NATIVE
+        };
         // A program attached in the other mode must be detached first.
-        if device.xdp.is_some_and(|there| there.native != (mode == NATIVE)) {
+        if device
+            .xdp
+            .is_some_and(|there| there.native != (mode == NATIVE))
+        {
             detach(links, device).await;
         }
-        match links.set_xdp(device.index, program.fd.as_raw_fd(), mode).await {
+        match links
+            .set_xdp(device.index, program.fd.as_raw_fd(), mode)
+            .await
+        {
             Ok(()) => {
                 self.warnings.clear(&XDP_UNAVAILABLE);
                 name(mode == NATIVE)
@@ -109,11 +140,19 @@ impl XdpProgram {
             Err(errno) => {
                 self.refused_by.store(device.index, Relaxed);
                 if self.mode == Mode::Auto {
-                    tracing::info!("the driver of {} does not support XDP: {}", device.name, errno.desc());
+                    tracing::info!(
+                        "the driver of {} does not support XDP: {}",
+                        device.name,
+                        errno.desc()
+                    );
                     return OFF;
                 }
                 let (interface, error) = (device.name.clone(), errno.desc().into());
-                self.warnings.raise(KernelFault::XdpNotAttached { interface, mode: self.mode, error });
+                self.warnings.raise(KernelFault::XdpNotAttached {
+                    interface,
+                    mode: self.mode,
+                    error,
+                });
                 OFF
             }
         }
@@ -122,10 +161,16 @@ impl XdpProgram {
 
 /// Detaches our program from an interface. Programs attached by other software are left alone.
 pub async fn detach(links: &Links, device: &Interface) {
-    let Some(there) = device.xdp.filter(|there| is_ours(there.program)) else { return };
+    let Some(there) = device.xdp.filter(|there| is_ours(there.program)) else {
+        return;
+    };
     let mode = if there.native { NATIVE } else { GENERIC };
     if let Err(errno) = links.set_xdp(device.index, -1, mode).await {
-        tracing::warn!("cannot detach the XDP program from {}: {}", device.name, errno.desc());
+        tracing::warn!(
+            "cannot detach the XDP program from {}: {}",
+            device.name,
+            errno.desc()
+        );
     }
 }
 
@@ -161,7 +206,10 @@ impl XdpFilter {
 
     /// Runs an update. After a failure the program receives no more updates, so it starts passing everything two lease
     /// periods later.
-    fn attempt(&mut self, act: impl FnOnce(&mut onemac_xdp::XdpFilter) -> Result<(), onemac_xdp::Error>) {
+    fn attempt(
+        &mut self,
+        act: impl FnOnce(&mut onemac_xdp::XdpFilter) -> Result<(), onemac_xdp::Error>,
+    ) {
         if let Some(reject) = &mut self.0
             && let Err(error) = act(reject)
         {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use chitchat::transport::{ChannelTransport, Socket, Transport};
 use chitchat::{
-    ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, Deserializable, FailureDetectorConfig,
-    Serializable, spawn_chitchat,
+    ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, Deserializable,
+    FailureDetectorConfig, Serializable, spawn_chitchat,
 };
 use onemac_testkit::fuzz::{self, Samples};
 use tokio::sync::{Mutex, mpsc};
@@ -26,7 +26,10 @@ struct Recorded {
 #[async_trait]
 impl Transport for Recorded {
     async fn open(&self, listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        Ok(Box::new(RecordedSocket { socket: self.network.open(listen).await?, sent: self.sent.clone() }))
+        Ok(Box::new(RecordedSocket {
+            socket: self.network.open(listen).await?,
+            sent: self.sent.clone(),
+        }))
     }
 }
 
@@ -54,7 +57,9 @@ struct ReplayTransport(Mutex<Option<mpsc::Receiver<ChitchatMessage>>>);
 impl Transport for ReplayTransport {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let messages = self.0.lock().await.take();
-        Ok(Box::new(ReplaySocket(messages.ok_or_else(|| anyhow::anyhow!("open already"))?)))
+        Ok(Box::new(ReplaySocket(
+            messages.ok_or_else(|| anyhow::anyhow!("open already"))?,
+        )))
     }
 }
 
@@ -76,7 +81,12 @@ impl Socket for ReplaySocket {
     }
 }
 
-async fn start(number: u8, seeds: Vec<String>, interval: Duration, by: &dyn Transport) -> ChitchatHandle {
+async fn start(
+    number: u8,
+    seeds: Vec<String>,
+    interval: Duration,
+    by: &dyn Transport,
+) -> ChitchatHandle {
     let config = ChitchatConfig {
         chitchat_id: ChitchatId::new(format!("h{number}"), number.into(), address(number)),
         cluster_id: "c".into(),
@@ -88,19 +98,37 @@ async fn start(number: u8, seeds: Vec<String>, interval: Duration, by: &dyn Tran
         catchup_callback: None,
         extra_liveness_predicate: None,
     };
-    spawn_chitchat(config, vec![("body".into(), "x".repeat(300))], by).await.unwrap()
+    spawn_chitchat(config, vec![("body".into(), "x".repeat(300))], by)
+        .await
+        .unwrap()
 }
 
 /// Runs three nodes until each has all report bodies, and returns the messages they exchanged.
 async fn conversation() -> Vec<Vec<u8>> {
-    let recorded = Recorded { network: ChannelTransport::default(), sent: MessageLog::default() };
+    let recorded = Recorded {
+        network: ChannelTransport::default(),
+        sent: MessageLog::default(),
+    };
     let mut all = Vec::new();
     for number in 1..=3 {
-        all.push(start(number, vec![address(1).to_string()], Duration::from_millis(5), &recorded).await);
+        all.push(
+            start(
+                number,
+                vec![address(1).to_string()],
+                Duration::from_millis(5),
+                &recorded,
+            )
+            .await,
+        );
     }
     let knows_all = async |one: &ChitchatHandle| {
-        one.with_chitchat(|one| one.node_states().values().filter(|of| of.get("body").is_some()).count())
-            .await
+        one.with_chitchat(|one| {
+            one.node_states()
+                .values()
+                .filter(|of| of.get("body").is_some())
+                .count()
+        })
+        .await
             == 3
     };
     for one in &all {
@@ -122,7 +150,10 @@ async fn conversation() -> Vec<Vec<u8>> {
 fn damaged_chitchat_messages_do_not_panic() {
     /// Number of messages to feed to one node before replacing it, since it remembers every host it hears about.
     const MESSAGES: u64 = 500;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     let samples = Samples::new(runtime.block_on(conversation()));
     fuzz::run_rounds("anti-entropy", |rng| {
         runtime.block_on(async {
@@ -130,7 +161,9 @@ fn damaged_chitchat_messages_do_not_panic() {
             let transport = ReplayTransport(Mutex::new(Some(messages)));
             let one = start(2, Vec::new(), Duration::from_secs(3600), &transport).await;
             for _ in 0..MESSAGES {
-                if let Ok(message) = ChitchatMessage::deserialize(&mut samples.mutated(rng).as_slice()) {
+                if let Ok(message) =
+                    ChitchatMessage::deserialize(&mut samples.mutated(rng).as_slice())
+                {
                     assert!(feed.send(message).await.is_ok(), "chitchat has ended");
                 }
             }

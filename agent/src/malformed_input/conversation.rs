@@ -39,7 +39,13 @@ pub fn secrets() -> Secrets {
 
 pub fn configs(host: &str) -> Configs {
     let (key, me) = (*secrets().hash_key(), config().host(host).unwrap().clone());
-    Configs::new(HashedConfig::new(config().clone(), &key), key, me, String::new(), SavedState::default())
+    Configs::new(
+        HashedConfig::new(config().clone(), &key),
+        key,
+        me,
+        String::new(),
+        SavedState::default(),
+    )
 }
 
 /// An agent with a fake kernel that accepts every change.
@@ -51,12 +57,21 @@ pub struct Host {
 impl Host {
     pub fn new(name: &str, run: u8) -> Self {
         let now = Time::from_millis(1000);
-        let start = StartParams { incarnation: 1000 + u64::from(run), ..configs(name).start_params() };
+        let start = StartParams {
+            incarnation: 1000 + u64::from(run),
+            ..configs(name).start_params()
+        };
         Self::from_node(Node::start(start, now), name, run, now)
     }
 
     pub fn from_node(node: Node, name: &str, run: u8, now: Time) -> Self {
-        let mut agent = Agent::new(now, node, configs(name), Frames::new("c", &[], [0; 6]), [run; 8]);
+        let mut agent = Agent::new(
+            now,
+            node,
+            configs(name),
+            Frames::new("c", &[], [0; 6]),
+            [run; 8],
+        );
         agent.exchange.set_dedicated_network(false);
         Host { agent, now }
     }
@@ -75,8 +90,13 @@ impl Host {
                     sent.extend(outgoing.messages);
                     Input::Sent { at: self.now }
                 }
-                Output::Action(Action::Apply(change)) => Input::Committed { change: change.id, ok: true },
-                Output::Action(Action::Renew { lease_until }) => Input::Renewed { until: lease_until },
+                Output::Action(Action::Apply(change)) => Input::Committed {
+                    change: change.id,
+                    ok: true,
+                },
+                Output::Action(Action::Renew { lease_until }) => {
+                    Input::Renewed { until: lease_until }
+                }
                 _ => continue,
             };
             self.agent.handle(self.now, input);
@@ -104,7 +124,9 @@ pub fn conversation() -> Vec<Vec<u8>> {
     for round in 0..80 {
         let mut from_a = a.wait(Duration::from_millis(50));
         if round == 60 {
-            from_a.extend(a.handle(Input::Drain { service: Some("dns".into()) }));
+            from_a.extend(a.handle(Input::Drain {
+                service: Some("dns".into()),
+            }));
         }
         let mut from_b = b.wait(Duration::from_millis(50));
         for message in &from_a {
@@ -116,7 +138,10 @@ pub fn conversation() -> Vec<Vec<u8>> {
         all.extend(from_a);
         all.extend(from_b);
     }
-    assert!(b.agent.agreed() && !b.agent.own_claims().is_empty(), "the samples hold no claims");
+    assert!(
+        b.agent.agreed() && !b.agent.own_claims().is_empty(),
+        "the samples hold no claims"
+    );
     all.sort_unstable();
     all.dedup();
     all

@@ -116,7 +116,9 @@ pub enum Kind {
 impl Kind {
     /// Returns the name used in JSON.
     fn name(self) -> String {
-        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+        self.to_possible_value()
+            .map(|value| value.get_name().to_owned())
+            .unwrap_or_default()
     }
 }
 
@@ -154,7 +156,8 @@ impl Event {
     /// Returns the time since the event, or zero if the clock has gone backwards.
     fn age(&self, now: SystemTime) -> Duration {
         let time = humantime::parse_rfc3339(&self.time).ok();
-        time.and_then(|time| now.duration_since(time).ok()).unwrap_or_default()
+        time.and_then(|time| now.duration_since(time).ok())
+            .unwrap_or_default()
     }
 }
 
@@ -173,7 +176,14 @@ pub struct NewEvent {
 impl NewEvent {
     /// Creates an event about this host as a whole.
     pub fn new(kind: Kind, level: Level, text: impl Into<String>) -> Self {
-        NewEvent { kind, level, host: None, service: None, servers: Vec::new(), text: text.into() }
+        NewEvent {
+            kind,
+            level,
+            host: None,
+            service: None,
+            servers: Vec::new(),
+            text: text.into(),
+        }
     }
 
     /// Creates a warning-level event about this host.
@@ -183,12 +193,18 @@ impl NewEvent {
 
     #[cfg(test)]
     pub fn host(self, host: impl Into<String>) -> Self {
-        NewEvent { host: Some(host.into()), ..self }
+        NewEvent {
+            host: Some(host.into()),
+            ..self
+        }
     }
 
     /// Sets the service that the event concerns.
     pub fn service(self, service: impl Into<String>) -> Self {
-        NewEvent { service: Some(service.into()), ..self }
+        NewEvent {
+            service: Some(service.into()),
+            ..self
+        }
     }
 
     /// Sets the real servers that the event concerns.
@@ -235,11 +251,23 @@ impl Events {
     fn with_history(cluster: &str, reporter: &str, events: VecDeque<Event>) -> Self {
         // Start IDs at the current time in milliseconds. No previous agent can have produced enough events for its IDs
         // to exceed that.
-        let last = events.back().map_or(0, |event| event.id).max(clock::unix_ns() / 1_000_000);
-        let (cluster, reporter, kept) =
-            (cluster.into(), reporter.into(), Mutex::new(History { last, events }));
+        let last = events
+            .back()
+            .map_or(0, |event| event.id)
+            .max(clock::unix_ns() / 1_000_000);
+        let (cluster, reporter, kept) = (
+            cluster.into(),
+            reporter.into(),
+            Mutex::new(History { last, events }),
+        );
         let waiting = watch::Sender::new(last);
-        Events(Arc::new(Shared { cluster, reporter, before: last, kept, last: waiting }))
+        Events(Arc::new(Shared {
+            cluster,
+            reporter,
+            before: last,
+            kept,
+            last: waiting,
+        }))
     }
 
     /// Saves the events for the process that will replace this one, or deletes the saved events if `whether` is
@@ -247,8 +275,11 @@ impl Events {
     pub fn hand_over(&self, run_dir: &Path, whether: bool) {
         let file = path(run_dir);
         // Ignore errors. Without the file, the new agent only misses the earlier events.
-        let _ =
-            if whether { files::write(&file, &self.0.kept.lock().events) } else { fs::remove_file(&file) };
+        let _ = if whether {
+            files::write(&file, &self.0.kept.lock().events)
+        } else {
+            fs::remove_file(&file)
+        };
     }
 
     /// Returns the ID immediately preceding this agent's first event.
@@ -283,16 +314,29 @@ impl Events {
 
     /// Appends an event to the list. Returns `None` if it duplicates the previous one.
     fn push(&self, news: NewEvent) -> Option<Event> {
-        let NewEvent { kind, level, host, service, servers, mut text } = news;
-        let end = (0..=MAX_TEXT_LEN.min(text.len())).rev().find(|&end| text.is_char_boundary(end));
+        let NewEvent {
+            kind,
+            level,
+            host,
+            service,
+            servers,
+            mut text,
+        } = news;
+        let end = (0..=MAX_TEXT_LEN.min(text.len()))
+            .rev()
+            .find(|&end| text.is_char_boundary(end));
         text.truncate(end.unwrap_or(0));
         let host = host.unwrap_or_else(|| self.0.reporter.clone());
         let now = SystemTime::UNIX_EPOCH + Duration::from_nanos(clock::unix_ns());
         let mut kept = self.0.kept.lock();
-        let before = kept.events.iter().rev().find(|event| event.host == host && event.service == service);
-        if before
-            .is_some_and(|event| (event.kind, &event.text) == (kind, &text) && event.age(now) < DEDUP_WINDOW)
-        {
+        let before = kept
+            .events
+            .iter()
+            .rev()
+            .find(|event| event.host == host && event.service == service);
+        if before.is_some_and(|event| {
+            (event.kind, &event.text) == (kind, &text) && event.age(now) < DEDUP_WINDOW
+        }) {
             return None;
         }
         kept.last += 1;
@@ -318,7 +362,14 @@ impl Events {
 
     /// Returns the events with an ID greater than `id`, oldest first.
     pub fn after(&self, id: u64) -> Vec<Event> {
-        self.0.kept.lock().events.iter().filter(|event| event.id > id).cloned().collect()
+        self.0
+            .kept
+            .lock()
+            .events
+            .iter()
+            .filter(|event| event.id > id)
+            .cloned()
+            .collect()
     }
 
     /// Waits until there is an event with an ID greater than `after`.
@@ -331,7 +382,13 @@ impl Events {
 
 /// Writes an event to the journal with fields that `journalctl` can filter on.
 fn log_fields(event: &Event, text: &str) {
-    let Event { kind, cluster, host, service, .. } = event;
+    let Event {
+        kind,
+        cluster,
+        host,
+        service,
+        ..
+    } = event;
     let (kind, service) = (kind.name(), service.as_deref());
     macro_rules! log_at {
         ($level:ident) => {
@@ -368,7 +425,8 @@ mod tests {
     #[test]
     fn retains_most_recent_events_with_ids() {
         let events = Events::new("c", "a");
-        (0..MAX_EVENTS + 3).for_each(|n| events.record(news(&n.to_string()).host("b").service("dns")));
+        (0..MAX_EVENTS + 3)
+            .for_each(|n| events.record(news(&n.to_string()).host("b").service("dns")));
         let kept = events.after(0);
         assert_eq!((kept.len(), kept[0].text.as_str()), (MAX_EVENTS, "3"));
         assert_eq!(kept[MAX_EVENTS - 1].id, events.last_id());
@@ -388,7 +446,11 @@ mod tests {
         let events = Events::new("c", "a");
         events.record(news(&"ö".repeat(MAX_TEXT_LEN)));
         events.record(news(&format!("x{}", "ö".repeat(MAX_TEXT_LEN))));
-        let lengths: Vec<usize> = events.after(0).iter().map(|event| event.text.len()).collect();
+        let lengths: Vec<usize> = events
+            .after(0)
+            .iter()
+            .map(|event| event.text.len())
+            .collect();
         assert_eq!(lengths, [MAX_TEXT_LEN, MAX_TEXT_LEN - 1]);
     }
 
@@ -414,7 +476,13 @@ mod tests {
         let second = Events::open(dir, "c", "a");
         second.record(news("two"));
         let events = second.after(0);
-        assert_eq!(events.iter().map(|event| event.text.as_str()).collect::<Vec<_>>(), ["one", "two"]);
+        assert_eq!(
+            events
+                .iter()
+                .map(|event| event.text.as_str())
+                .collect::<Vec<_>>(),
+            ["one", "two"]
+        );
         assert!(events[0].id < events[1].id);
         // An agent that starts later, for example after a crash, does not inherit the events.
         assert!(Events::open(dir, "c", "a").after(0).is_empty());
@@ -427,10 +495,17 @@ mod tests {
     #[test]
     fn documentation_lists_every_kind() {
         let page = include_str!("../../../docs/reference/events.md");
-        let (_, table) = page.split_once("\n| Kind | Meaning |\n|---|---|\n").unwrap();
-        let rows = table.lines().map_while(|line| line.strip_prefix("| `")?.split_once("` | "));
+        let (_, table) = page
+            .split_once("\n| Kind | Meaning |\n|---|---|\n")
+            .unwrap();
+        let rows = table
+            .lines()
+            .map_while(|line| line.strip_prefix("| `")?.split_once("` | "));
         let listed: Vec<&str> = rows.map(|(kind, _)| kind).collect();
-        let kinds: Vec<String> = Kind::value_variants().iter().map(|kind| kind.name()).collect();
+        let kinds: Vec<String> = Kind::value_variants()
+            .iter()
+            .map(|kind| kind.name())
+            .collect();
         assert_eq!(listed, kinds);
         for kind in Kind::value_variants() {
             assert_eq!(serde_json::to_value(kind).unwrap(), kind.name().as_str());
@@ -441,12 +516,21 @@ mod tests {
     #[test]
     fn damaged_events_do_not_panic() {
         let events = Events::new("c", "h1");
-        for (kind, text) in [(Kind::HostDown, "h2 is gone"), (Kind::Operator, "h3 is drained")] {
-            events.emit(NewEvent::new(kind, Level::Info, text).host("h2").service("dns"));
+        for (kind, text) in [
+            (Kind::HostDown, "h2 is gone"),
+            (Kind::Operator, "h3 is drained"),
+        ] {
+            events.emit(
+                NewEvent::new(kind, Level::Info, text)
+                    .host("h2")
+                    .service("dns"),
+            );
         }
         let left = serde_json::to_vec(&events.0.kept.lock().events).unwrap();
         fuzz::fuzz_bytes("events", &Samples::new([left]), |bytes| {
-            let Ok(left) = serde_json::from_slice(bytes) else { return };
+            let Ok(left) = serde_json::from_slice(bytes) else {
+                return;
+            };
             let events = Events::with_history("c", "h1", left);
             events.push(NewEvent::new(Kind::HostDown, Level::Info, "h2 is gone"));
             drop(events.after(0));

@@ -38,7 +38,10 @@ impl Journal {
     }
 
     fn at(path: &Path) -> io::Result<Self> {
-        Ok(Journal { socket: UnixDatagram::unbound()?, path: path.to_owned() })
+        Ok(Journal {
+            socket: UnixDatagram::unbound()?,
+            path: path.to_owned(),
+        })
     }
 }
 
@@ -78,7 +81,9 @@ impl Entry {
             Level::INFO => "6",
             _ => "7",
         };
-        let end = (0..=TEXT.min(self.text.len())).rev().find(|&end| self.text.is_char_boundary(end));
+        let end = (0..=TEXT.min(self.text.len()))
+            .rev()
+            .find(|&end| self.text.is_char_boundary(end));
         self.text.truncate(end.unwrap_or(0));
         let text = std::mem::take(&mut self.text);
         self.add("MESSAGE", &text);
@@ -159,7 +164,9 @@ mod tests {
         let log = Log::to_writer(Journal::at(&path).unwrap()).unwrap();
         let subscriber = tracing_subscriber::registry().with(JournalLayer(log.clone()));
         // Write more lines than the socket and the queue can hold.
-        tracing::subscriber::with_default(subscriber, || (0..20_000).for_each(|n| tracing::info!("{n}")));
+        tracing::subscriber::with_default(subscriber, || {
+            (0..20_000).for_each(|n| tracing::info!("{n}"))
+        });
         assert!(log.losses().lines > 0 && log.losses().ongoing);
         assert!(!log.finish(Duration::from_millis(50)));
         drop(journal);
@@ -172,7 +179,9 @@ mod tests {
         let path = tempfile::tempdir().unwrap();
         let path = path.path().join("file");
         let journal = UnixDatagram::bind(&path).unwrap();
-        journal.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        journal
+            .set_read_timeout(Some(Duration::from_secs(30)))
+            .unwrap();
         let log = Log::to_writer(Journal::at(&path).unwrap()).unwrap();
         let subscriber = tracing_subscriber::registry().with(JournalLayer(log));
         tracing::subscriber::with_default(subscriber, || {
@@ -190,16 +199,34 @@ mod tests {
         let first = entry(&journal);
         let field = |name: &str| first.get(name).map(String::as_str);
         assert_eq!(field("MESSAGE"), Some("it says \\u{1b}[2J\nand more"));
-        assert_eq!((field("PRIORITY"), field("SYSLOG_IDENTIFIER")), (Some("4"), Some("onemac")));
-        assert_eq!((field("ONEMAC_EVENT"), field("ONEMAC_CLUSTER")), (Some("service_ill"), Some("c")));
-        assert_eq!((field("ONEMAC_HOST"), field("ONEMAC_SERVICE")), (Some("b"), Some("dns")));
+        assert_eq!(
+            (field("PRIORITY"), field("SYSLOG_IDENTIFIER")),
+            (Some("4"), Some("onemac"))
+        );
+        assert_eq!(
+            (field("ONEMAC_EVENT"), field("ONEMAC_CLUSTER")),
+            (Some("service_ill"), Some("c"))
+        );
+        assert_eq!(
+            (field("ONEMAC_HOST"), field("ONEMAC_SERVICE")),
+            (Some("b"), Some("dns"))
+        );
         // A duplicate is still logged, but is not recorded as an event.
         let again = entry(&journal);
-        assert!(again["MESSAGE"].starts_with("it says") && !again.contains_key("ONEMAC_EVENT"), "{again:?}");
+        assert!(
+            again["MESSAGE"].starts_with("it says") && !again.contains_key("ONEMAC_EVENT"),
+            "{again:?}"
+        );
         let kept = entry(&journal);
-        assert_eq!((kept["ONEMAC_EVENT"].as_str(), kept["ONEMAC_HOST"].as_str()), ("holds_back", "a"));
+        assert_eq!(
+            (kept["ONEMAC_EVENT"].as_str(), kept["ONEMAC_HOST"].as_str()),
+            ("holds_back", "a")
+        );
         assert!(!kept.contains_key("ONEMAC_SERVICE"));
         let long = entry(&journal);
-        assert_eq!((long["MESSAGE"].len(), long["PRIORITY"].as_str()), (TEXT, "6"));
+        assert_eq!(
+            (long["MESSAGE"].len(), long["PRIORITY"].as_str()),
+            (TEXT, "6")
+        );
     }
 }

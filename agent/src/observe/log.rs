@@ -64,9 +64,14 @@ impl Log {
 
     /// Creates a log that writes each line to `reader` immediately, from a dedicated thread.
     pub fn to_writer(mut reader: impl Write + Send + 'static) -> io::Result<Self> {
-        let log = Log(Arc::new(Shared { queue: Mutex::default(), changed: Condvar::new() }));
+        let log = Log(Arc::new(Shared {
+            queue: Mutex::default(),
+            changed: Condvar::new(),
+        }));
         let shared = log.clone();
-        thread::Builder::new().name("log".into()).spawn(move || shared.run_writer(&mut reader))?;
+        thread::Builder::new()
+            .name("log".into())
+            .spawn(move || shared.run_writer(&mut reader))?;
         Ok(log)
     }
 
@@ -84,7 +89,10 @@ impl Log {
 
     pub fn losses(&self) -> Losses {
         let queue = self.0.queue.lock();
-        Losses { lines: queue.lost, ongoing: queue.full || queue.failed }
+        Losses {
+            lines: queue.lost,
+            ongoing: queue.full || queue.failed,
+        }
     }
 
     /// Raises a warning while lines are being dropped and for some time afterwards. Returns the value to pass as
@@ -94,7 +102,12 @@ impl Log {
         if losses.ongoing {
             warnings.raise_for(WARNING_DURATION, LocalFault::LogBlocked);
         } else if losses != before {
-            warnings.raise_for(WARNING_DURATION, LocalFault::LogLinesDropped { count: losses.lines });
+            warnings.raise_for(
+                WARNING_DURATION,
+                LocalFault::LogLinesDropped {
+                    count: losses.lines,
+                },
+            );
         }
         losses
     }
@@ -102,14 +115,22 @@ impl Log {
     /// Waits up to `limit` for the queue to drain. Returns whether it did.
     pub fn finish(&self, limit: Duration) -> bool {
         let busy = |queue: &mut Queue| queue.writing || !queue.lines.is_empty();
-        !self.0.changed.wait_while_for(&mut self.0.queue.lock(), busy, limit).timed_out()
+        !self
+            .0
+            .changed
+            .wait_while_for(&mut self.0.queue.lock(), busy, limit)
+            .timed_out()
     }
 
     fn run_writer(&self, reader: &mut impl Write) {
         loop {
             let mut queue = self.0.queue.lock();
-            self.0.changed.wait_while(&mut queue, |queue| queue.lines.is_empty());
-            let Some(line) = queue.lines.pop_front() else { continue };
+            self.0
+                .changed
+                .wait_while(&mut queue, |queue| queue.lines.is_empty());
+            let Some(line) = queue.lines.pop_front() else {
+                continue;
+            };
             // Resume only once the queue is half empty. Resuming at the first free slot would cause many small gaps.
             queue.full &= queue.lines.len() > QUEUE / 2;
             queue.writing = true;
@@ -164,8 +185,17 @@ mod tests {
         }
         log.push_line(b"after\n");
         let lines = reading.join().unwrap();
-        assert_eq!(lines.iter().filter(|line| line.len() == 99).count() as u64, sent - lost);
-        assert_eq!(log.losses(), Losses { lines: lost, ongoing: false });
+        assert_eq!(
+            lines.iter().filter(|line| line.len() == 99).count() as u64,
+            sent - lost
+        );
+        assert_eq!(
+            log.losses(),
+            Losses {
+                lines: lost,
+                ongoing: false
+            }
+        );
     }
 
     #[test]
@@ -175,6 +205,12 @@ mod tests {
         let log = Log::to_writer(writer).unwrap();
         log.push_line(b"to nobody\n");
         assert!(log.finish(Duration::from_secs(10)));
-        assert_eq!(log.losses(), Losses { lines: 1, ongoing: true });
+        assert_eq!(
+            log.losses(),
+            Losses {
+                lines: 1,
+                ongoing: true
+            }
+        );
     }
 }

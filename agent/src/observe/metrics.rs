@@ -168,7 +168,9 @@ fn some<T, const N: usize>(
     sample: impl Fn(T) -> Option<([(&'static str, String); N], f64)>,
 ) -> Samples {
     let samples = items.into_iter().filter_map(sample);
-    samples.map(|(labels, value)| (labels.into(), value)).collect()
+    samples
+        .map(|(labels, value)| (labels.into(), value))
+        .collect()
 }
 
 /// Returns any number of samples per item.
@@ -180,10 +182,22 @@ fn all<T>(items: impl IntoIterator<Item = T>, samples: impl Fn(T) -> Samples) ->
 fn count_warnings(status: &Status, label: &'static str, value: fn(&Warning) -> &str) -> Samples {
     let mut counts: BTreeMap<(&str, bool), u32> = BTreeMap::new();
     for it in &status.warnings {
-        *counts.entry((if value(it).is_empty() { "other" } else { value(it) }, it.urgent)).or_default() += 1;
+        *counts
+            .entry((
+                if value(it).is_empty() {
+                    "other"
+                } else {
+                    value(it)
+                },
+                it.urgent,
+            ))
+            .or_default() += 1;
     }
     each(counts, |((value, urgent), n)| {
-        ([(label, value.to_owned()), ("urgent", urgent.to_string())], f64::from(n))
+        (
+            [(label, value.to_owned()), ("urgent", urgent.to_string())],
+            f64::from(n),
+        )
     })
 }
 
@@ -191,36 +205,53 @@ fn count_warnings(status: &Status, label: &'static str, value: fn(&Warning) -> &
 fn backends(status: &Status, value: fn(&Backend) -> Option<f64>) -> Samples {
     all(&status.services, |service| {
         some(&service.backends, |it| {
-            Some(([("service", service.name.clone()), ("server", server(it))], value(it)?))
+            Some((
+                [("service", service.name.clone()), ("server", server(it))],
+                value(it)?,
+            ))
         })
     })
 }
 
 fn server(backend: &Backend) -> String {
-    backend.port.map_or(backend.address.clone(), |port| format!("{} port {port}", backend.address))
+    backend.port.map_or(backend.address.clone(), |port| {
+        format!("{} port {port}", backend.address)
+    })
 }
 
 /// Returns an inbound and an outbound sample for each real server.
 fn backend_traffic(status: &Status, values: fn(&Traffic) -> [Option<u64>; 2]) -> Samples {
     all(&status.services, |service| {
         all(&service.backends, |it| {
-            some(["in", "out"].into_iter().zip(values(&it.traffic)), |(direction, value)| {
-                let labels = [
-                    ("service", service.name.clone()),
-                    ("server", server(it)),
-                    ("direction", direction.to_owned()),
-                ];
-                Some((labels, value? as f64))
-            })
+            some(
+                ["in", "out"].into_iter().zip(values(&it.traffic)),
+                |(direction, value)| {
+                    let labels = [
+                        ("service", service.name.clone()),
+                        ("server", server(it)),
+                        ("direction", direction.to_owned()),
+                    ];
+                    Some((labels, value? as f64))
+                },
+            )
         })
     })
 }
 
 fn service_traffic(status: &Status, values: fn(&Traffic) -> [Option<u64>; 2]) -> Samples {
     all(&status.services, |service| {
-        some(["in", "out"].into_iter().zip(values(&service.traffic)), |(direction, value)| {
-            Some(([("service", service.name.clone()), ("direction", direction.to_owned())], value? as f64))
-        })
+        some(
+            ["in", "out"].into_iter().zip(values(&service.traffic)),
+            |(direction, value)| {
+                Some((
+                    [
+                        ("service", service.name.clone()),
+                        ("direction", direction.to_owned()),
+                    ],
+                    value? as f64,
+                ))
+            },
+        )
     })
 }
 
@@ -248,7 +279,10 @@ pub fn text(status: Arc<Status>) -> Result<String, fmt::Error> {
     registry.register_collector(Box::new(Snapshot(status)));
     let mut text = String::new();
     text::encode_registry(&mut text, &registry)?;
-    Ok(text.lines().map(|line| add_total_suffix(line) + "\n").collect())
+    Ok(text
+        .lines()
+        .map(|line| add_total_suffix(line) + "\n")
+        .collect())
 }
 
 /// Converts a line from OpenMetrics, which the library writes, to the older and more widely supported text format.
@@ -258,7 +292,9 @@ fn add_total_suffix(line: &str) -> String {
     let mut words = line.splitn(4, ' ');
     if let (Some("#"), Some(what), Some(name), Some(rest)) =
         (words.next(), words.next(), words.next(), words.next())
-        && let Some(metric) = METRICS.iter().find(|m| m.name.strip_suffix("_total") == Some(name))
+        && let Some(metric) = METRICS
+            .iter()
+            .find(|m| m.name.strip_suffix("_total") == Some(name))
     {
         return format!("# {what} {} {rest}", metric.name);
     }
@@ -276,8 +312,13 @@ impl Collector for Snapshot {
                 continue;
             }
             let counter = name.strip_suffix("_total");
-            let kind = if counter.is_some() { MetricType::Counter } else { MetricType::Gauge };
-            let mut family = encoder.encode_descriptor(counter.unwrap_or(name), help, None, kind)?;
+            let kind = if counter.is_some() {
+                MetricType::Counter
+            } else {
+                MetricType::Gauge
+            };
+            let mut family =
+                encoder.encode_descriptor(counter.unwrap_or(name), help, None, kind)?;
             for (mut labels, value) in samples {
                 labels.insert(0, ("cluster", self.0.cluster.clone()));
                 write(family.encode_family(&labels)?, kind, value)?;
@@ -309,22 +350,37 @@ mod tests {
             };
             assert_eq!(page.lines().filter(row).count(), 1, "{name}: {help}");
         }
-        assert_eq!(page.lines().filter(|line| line.starts_with("| `onemac_")).count(), METRICS.len());
+        assert_eq!(
+            page.lines()
+                .filter(|line| line.starts_with("| `onemac_"))
+                .count(),
+            METRICS.len()
+        );
     }
 
     #[test]
     fn example_alerts_name_known_codes() {
         let rules = include_str!("../../../examples/prometheus/onemac.rules.yml");
-        let named = rules.split("`onemac explain ").skip(1).filter_map(|rest| rest.split('`').next());
+        let named = rules
+            .split("`onemac explain ")
+            .skip(1)
+            .filter_map(|rest| rest.split('`').next());
         let codes: Vec<&str> = named.filter(|code| !code.starts_with("{{")).collect();
-        assert!(codes.len() > 5 && codes.iter().all(|code| Code::find(code).is_some()), "{codes:?}");
+        assert!(
+            codes.len() > 5 && codes.iter().all(|code| Code::find(code).is_some()),
+            "{codes:?}"
+        );
     }
 
     #[test]
     fn counter_names_are_consistent_and_labels_are_escaped() {
         let mut status = example();
         status.counters.leases_expired = 3;
-        let packets = crate::observe::status::Packets { accepted: 5, rejected: 15, relayed: 0 };
+        let packets = crate::observe::status::Packets {
+            accepted: 5,
+            rejected: 15,
+            relayed: 0,
+        };
         status.counters.packets = Some([("dns".into(), packets)].into());
         status.hosts[0].name = "a\"b".into();
         status.warnings.push(Warning {
@@ -334,7 +390,8 @@ mod tests {
         });
         let text = text(Arc::new(status)).unwrap();
         for line in [
-            "# HELP onemac_lease_lapses_total Number of times the lease expired while the agent was running",
+            "# HELP onemac_lease_lapses_total Number of times the lease expired while the agent \
+             was running",
             "# TYPE onemac_lease_lapses_total counter",
             "# TYPE onemac_host_alive gauge",
             "onemac_faults{cluster=\"c\",kind=\"gone\",urgent=\"false\"} 1.0",
@@ -343,10 +400,14 @@ mod tests {
             "onemac_slices{cluster=\"c\",service=\"dns\",state=\"accepted\"} 512.0",
             "onemac_packets_total{cluster=\"c\",service=\"dns\",outcome=\"rejected\"} 15.0",
         ] {
-            assert!(text.lines().any(|it| it == line), "{line} is missing in\n{text}");
+            assert!(
+                text.lines().any(|it| it == line),
+                "{line} is missing in\n{text}"
+            );
         }
         assert!(
-            text.lines().any(|it| it.starts_with("onemac_lease_lapses_total{cluster=\"c\"} 3")),
+            text.lines()
+                .any(|it| it.starts_with("onemac_lease_lapses_total{cluster=\"c\"} 3")),
             "{text}"
         );
     }

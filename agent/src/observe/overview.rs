@@ -77,13 +77,17 @@ impl Standing {
     pub fn of(status: &Status, service: &Service, host: &Host) -> Option<Self> {
         let state = host.services.get(&service.name);
         let excluded = state.and_then(|state| state.excluded);
-        if service.mode == ServiceMode::Off || matches!(excluded, Some(Exclusion::NotListed | Exclusion::Off))
+        if service.mode == ServiceMode::Off
+            || matches!(excluded, Some(Exclusion::NotListed | Exclusion::Off))
         {
             return None;
         }
         // An older agent does not say whether a healthy service has a check.
-        let fallback =
-            if state.is_none_or(|it| it.healthy) { CheckState::Unchecked } else { CheckState::Failing };
+        let fallback = if state.is_none_or(|it| it.healthy) {
+            CheckState::Unchecked
+        } else {
+            CheckState::Failing
+        };
         let check = state.and_then(|state| state.check).unwrap_or(fallback);
         let slices = host.slices.get(&service.name).copied().unwrap_or(0);
         let role = match (presence(status, host), excluded, check) {
@@ -102,15 +106,21 @@ impl Standing {
         };
         let needs_reason = match excluded {
             Some(Exclusion::Check) => !matches!(check, CheckState::Failing | CheckState::Pending),
-            _ => matches!(role, Role::OutOfService | Role::HeldDown) && check != CheckState::Failing,
+            _ => {
+                matches!(role, Role::OutOfService | Role::HeldDown) && check != CheckState::Failing
+            }
         };
-        let held_down = service.held_down_s.filter(|_| host.name == status.host && slices == 0);
+        let held_down = service
+            .held_down_s
+            .filter(|_| host.name == status.host && slices == 0);
         let remark = match held_down {
             Some(seconds) if check == CheckState::Failing => {
                 Some(format!("held down for another {seconds} s"))
             }
             Some(seconds) => Some(format!("`preempt_delay` expires in {seconds} s")),
-            None => state.and_then(|state| state.why.clone()).filter(|_| needs_reason && host.alive),
+            None => state
+                .and_then(|state| state.why.clone())
+                .filter(|_| needs_reason && host.alive),
         };
         Some(Standing {
             role,
@@ -122,13 +132,18 @@ impl Standing {
 
     /// Describes the role, share, traffic and health in one phrase. `rate` comes from [`packet_rate`].
     pub fn describe(&self, rate: &str) -> String {
-        let share =
-            if self.percent > 0 { format!(", {} % ({rate} packets/s)", self.percent) } else { String::new() };
+        let share = if self.percent > 0 {
+            format!(", {} % ({rate} packets/s)", self.percent)
+        } else {
+            String::new()
+        };
         format!("{}{share}, {}", self.role, self.health_with_remark())
     }
 
     pub fn health_with_remark(&self) -> String {
-        self.remark.as_ref().map_or(self.health().into(), |remark| format!("{}; {remark}", self.health()))
+        self.remark.as_ref().map_or(self.health().into(), |remark| {
+            format!("{}; {remark}", self.health())
+        })
     }
 
     pub fn health(&self) -> &'static str {
@@ -145,10 +160,13 @@ impl Standing {
 
 /// Returns the role of a host that is not a serving member of the cluster.
 fn presence(status: &Status, host: &Host) -> Option<Role> {
-    let is_local_fault =
-        |code: &Code| host.name == status.host && status.warnings.iter().any(|it| it.code == code.id);
+    let is_local_fault = |code: &Code| {
+        host.name == status.host && status.warnings.iter().any(|it| it.code == code.id)
+    };
     match host.state {
-        State::Down if host.heard_ms.is_some_and(|ms| ms < status.expiry_ms) => Some(Role::Isolated),
+        State::Down if host.heard_ms.is_some_and(|ms| ms < status.expiry_ms) => {
+            Some(Role::Isolated)
+        }
         State::Down if sees_no_active_host(status) => Some(Role::Unreachable),
         State::Down => Some(Role::Down),
         State::Unknown => Some(Role::NeverSeen),
@@ -165,24 +183,43 @@ fn presence(status: &Status, host: &Host) -> Option<Role> {
 /// silent host has failed.
 fn sees_no_active_host(status: &Status) -> bool {
     status.state == State::Joining
-        && status.services.iter().all(|service| active_hosts(status, service).is_empty())
+        && status
+            .services
+            .iter()
+            .all(|service| active_hosts(status, service).is_empty())
 }
 
 /// Returns the role that describes a host across all services.
 pub fn host_role(status: &Status, host: &Host) -> Role {
-    let roles = main_services(status).filter_map(|service| Some(Standing::of(status, service, host)?.role));
-    roles.min().or(presence(status, host)).unwrap_or(Role::Unused)
+    let roles =
+        main_services(status).filter_map(|service| Some(Standing::of(status, service, host)?.role));
+    roles
+        .min()
+        .or(presence(status, host))
+        .unwrap_or(Role::Unused)
 }
 
 /// Returns the services that are meant to have clients.
 pub fn main_services(status: &Status) -> impl Iterator<Item = &Service> {
-    status.services.iter().filter(|service| service.mode != ServiceMode::Off && !service.incidental)
+    status
+        .services
+        .iter()
+        .filter(|service| service.mode != ServiceMode::Off && !service.incidental)
 }
 
 /// Returns the names of the hosts that accept new clients of a service.
 pub fn active_hosts<'a>(status: &'a Status, service: &Service) -> Vec<&'a str> {
-    let is_active = |host: &&Host| host.slices.get(&service.name).is_some_and(|slices| *slices > 0);
-    status.hosts.iter().filter(is_active).map(|host| host.name.as_str()).collect()
+    let is_active = |host: &&Host| {
+        host.slices
+            .get(&service.name)
+            .is_some_and(|slices| *slices > 0)
+    };
+    status
+        .hosts
+        .iter()
+        .filter(is_active)
+        .map(|host| host.name.as_str())
+        .collect()
 }
 
 /// Returns whether a service is a `default` that merely takes what the other services leave. It is not if the operator
@@ -194,7 +231,10 @@ pub fn is_incidental(config: &ClusterConfig, service: &str) -> bool {
     service == DEFAULT_SERVICE
         && !config.router
         && !config.service(service).is_some_and(is_watched)
-        && config.services.iter().any(|other| other.name != service && other.mode != Mode::Off)
+        && config
+            .services
+            .iter()
+            .any(|other| other.name != service && other.mode != Mode::Off)
 }
 
 /// Converts a number of slices to a percentage, which is 0 or 100 only if that is exact.
@@ -210,9 +250,16 @@ pub fn percent(slices: u32, total: u32) -> u32 {
 pub fn packet_rate(hosts: &[&Host], services: &[&Service]) -> String {
     let of_host = |host: &&Host| {
         let rates = host.packets_per_second.as_ref()?;
-        services.iter().try_fold(0.0, |sum, service| Some(sum + rates.get(&service.name)?))
+        services
+            .iter()
+            .try_fold(0.0, |sum, service| Some(sum + rates.get(&service.name)?))
     };
-    match hosts.iter().map(of_host).sum::<Option<f64>>().map(|sum| sum / hosts.len() as f64) {
+    match hosts
+        .iter()
+        .map(of_host)
+        .sum::<Option<f64>>()
+        .map(|sum| sum / hosts.len() as f64)
+    {
         None => "unknown".into(),
         Some(rate) if rate > 0.0 && rate < 10.0 => format!("{rate:.1}"),
         Some(rate) => format!("{rate:.0}"),
@@ -249,21 +296,23 @@ pub fn local_activity(status: &Status) -> String {
             State::Joining => {
                 format!(
                     "not serving clients ({})",
-                    me.and_then(|me| presence(status, me)).unwrap_or(Role::Joining)
+                    me.and_then(|me| presence(status, me))
+                        .unwrap_or(Role::Joining)
                 )
             }
             State::Serving => "serving (removed from the configuration)".into(),
             state => state.to_string(),
         };
     };
-    let standings =
-        main_services(status).filter_map(|service| Some((service, Standing::of(status, service, me)?)));
+    let standings = main_services(status)
+        .filter_map(|service| Some((service, Standing::of(status, service, me)?)));
     let (mut active, mut standby) = (Vec::new(), Vec::new());
     for (service, standing) in standings {
         match standing.role {
-            Role::Active => {
-                active.push(((service.mode == ServiceMode::Single, standing.percent), &*service.name))
-            }
+            Role::Active => active.push((
+                (service.mode == ServiceMode::Single, standing.percent),
+                &*service.name,
+            )),
             Role::Standby => standby.push(&*service.name),
             _ => {}
         }
@@ -274,7 +323,10 @@ pub fn local_activity(status: &Status) -> String {
     };
     let phrase = |((is_single, percent), services): &((bool, u32), Vec<&str>)| match is_single {
         true => format!("as the active host{}", for_services(services)),
-        false => format!("{percent} % of {}", clients_of(services, status.services.len())),
+        false => format!(
+            "{percent} % of {}",
+            clients_of(services, status.services.len())
+        ),
     };
     let count = active.len();
     let duties = group_by(active);
@@ -309,8 +361,10 @@ pub fn infos(status: &Status) -> Vec<Info> {
     let info = |host: &Host| {
         let name = &host.name;
         if host.drained.is_empty() {
-            let what =
-                format!("{name} still has {} of clients that have moved to other hosts", connections(host));
+            let what = format!(
+                "{name} still has {} of clients that have moved to other hosts",
+                connections(host)
+            );
             return (host.connections > 0).then_some(Info { what, advice: None });
         }
         let mut what = format!("{name} is drained");
@@ -318,18 +372,31 @@ pub fn infos(status: &Status) -> Vec<Info> {
             what += &format!(" for {}", join_with_and(&host.drained));
         }
         if *name == status.host {
-            let persists = status.services.iter().filter(|it| it.drained).all(|it| it.persistent_drain);
-            what += if persists { ", even after a reboot," } else { " until it is resumed or rebooted," };
+            let persists = status
+                .services
+                .iter()
+                .filter(|it| it.drained)
+                .all(|it| it.persistent_drain);
+            what += if persists {
+                ", even after a reboot,"
+            } else {
+                " until it is resumed or rebooted,"
+            };
         }
         what += &match host.connections {
             _ if !host.alive => " and its agent is not running".into(),
-            0 if host.still_relaying => " but still relays traffic that the router sends to it".into(),
+            0 if host.still_relaying => {
+                " but still relays traffic that the router sends to it".into()
+            }
             0 => " and has no connections left".into(),
             _ => format!(" and still has {}", connections(host)),
         };
         let first = if host.alive { "" } else { "start it and " };
         let advice = format!("to put it back in service, {first}run `onemac resume --host {name}`");
-        Some(Info { what, advice: Some(advice) })
+        Some(Info {
+            what,
+            advice: Some(advice),
+        })
     };
     status.hosts.iter().filter_map(info).collect()
 }

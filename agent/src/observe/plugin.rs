@@ -28,8 +28,16 @@ impl PluginOutput {
             text += &format!(" [{}]", Vec::from_iter(codes).join(", "));
         }
         let up = status.hosts.iter().filter(|host| host.alive).count();
-        let data = format!("hosts_up={up};;;0;{} warnings={};;;0", status.hosts.len(), status.warnings.len());
-        PluginOutput { level, text, performance_data: Some(data) }
+        let data = format!(
+            "hosts_up={up};;;0;{} warnings={};;;0",
+            status.hosts.len(),
+            status.warnings.len()
+        );
+        PluginOutput {
+            level,
+            text,
+            performance_data: Some(data),
+        }
     }
 
     /// Returns the output for each service, in order, as if the cluster had no other service.
@@ -37,9 +45,16 @@ impl PluginOutput {
         let mut narrowed = status.clone();
         status.services.iter().map(move |service| {
             let applies = |warning: &&Warning| {
-                warning.about.as_ref().and_then(|it| it.service.as_ref()).is_none_or(|it| *it == service.name)
+                warning
+                    .about
+                    .as_ref()
+                    .and_then(|it| it.service.as_ref())
+                    .is_none_or(|it| *it == service.name)
             };
-            narrowed.services = vec![Service { incidental: false, ..service.clone() }];
+            narrowed.services = vec![Service {
+                incidental: false,
+                ..service.clone()
+            }];
             narrowed.warnings = status.warnings.iter().filter(applies).cloned().collect();
             Self::of(&narrowed)
         })
@@ -47,7 +62,11 @@ impl PluginOutput {
 
     /// Returns the output for a status that could not be read.
     pub fn error(level: Level, why: impl fmt::Display) -> Self {
-        PluginOutput { level, text: why.to_string(), performance_data: None }
+        PluginOutput {
+            level,
+            text: why.to_string(),
+            performance_data: None,
+        }
     }
 
     pub fn exit_code(&self) -> u8 {
@@ -63,7 +82,14 @@ impl PluginOutput {
 impl fmt::Display for PluginOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // A vertical bar would start the performance data.
-        write!(f, "ONEMAC {}: {}", self.level, self.text.replace(|c: char| c.is_control() || c == '|', " "))?;
-        self.performance_data.as_ref().map_or(Ok(()), |data| write!(f, " | {data}"))
+        write!(
+            f,
+            "ONEMAC {}: {}",
+            self.level,
+            self.text.replace(|c: char| c.is_control() || c == '|', " ")
+        )?;
+        self.performance_data
+            .as_ref()
+            .map_or(Ok(()), |data| write!(f, " | {data}"))
     }
 }

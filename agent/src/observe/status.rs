@@ -25,7 +25,11 @@ pub use onemac_director::status::{Backend, Traffic};
 impl Status {
     /// Returns each VIP as text, in relay mode together with the host that receives its traffic.
     pub fn describe_vips(&self) -> Vec<String> {
-        let describe = |vip| match self.receivers.as_ref().and_then(|receivers| receivers.get(vip)) {
+        let describe = |vip| match self
+            .receivers
+            .as_ref()
+            .and_then(|receivers| receivers.get(vip))
+        {
             Some(host) => format!("{vip} via {host}"),
             None => vip.to_string(),
         };
@@ -34,19 +38,28 @@ impl Status {
 
     /// Returns the cluster MAC as text, or the link mode if that address is not used on the network.
     pub fn describe_link(&self) -> String {
-        if self.receivers.is_some() { "link relay".into() } else { format!("MAC {}", self.mac) }
+        if self.receivers.is_some() {
+            "link relay".into()
+        } else {
+            format!("MAC {}", self.mac)
+        }
     }
 
     /// Returns whether a heartbeat has arrived from any other host since the agent started.
     pub fn has_seen_a_peer(&self) -> bool {
-        self.hosts.iter().any(|host| host.name != self.host && host.heard_ms.is_some())
+        self.hosts
+            .iter()
+            .any(|host| host.name != self.host && host.heard_ms.is_some())
     }
 
     /// Returns a host's share of the clients from 0 to 1, averaged over the services that are meant to have clients.
     pub fn share(&self, host: &Host) -> f64 {
         let services = crate::observe::overview::main_services(self);
-        let slices: Vec<u32> = services.map(|it| host.slices.get(&it.name).copied().unwrap_or(0)).collect();
-        f64::from(slices.iter().sum::<u32>()) / f64::from((self.slices * slices.len() as u32).max(1))
+        let slices: Vec<u32> = services
+            .map(|it| host.slices.get(&it.name).copied().unwrap_or(0))
+            .collect();
+        f64::from(slices.iter().sum::<u32>())
+            / f64::from((self.slices * slices.len() as u32).max(1))
     }
 }
 
@@ -416,12 +429,12 @@ mod tests {
     fn has(found: &Value, wanted: &Value) -> bool {
         match (found, wanted) {
             (_, Value::Null) => true,
-            (Value::Object(found), Value::Object(wanted)) => {
-                wanted.iter().all(|(key, wanted)| found.get(key).is_some_and(|found| has(found, wanted)))
-            }
-            (Value::Array(found), Value::Array(wanted)) => {
-                found.iter().all(|found| wanted.iter().all(|wanted| has(found, wanted)))
-            }
+            (Value::Object(found), Value::Object(wanted)) => wanted
+                .iter()
+                .all(|(key, wanted)| found.get(key).is_some_and(|found| has(found, wanted))),
+            (Value::Array(found), Value::Array(wanted)) => found
+                .iter()
+                .all(|found| wanted.iter().all(|wanted| has(found, wanted))),
             _ => std::mem::discriminant(found) == std::mem::discriminant(wanted),
         }
     }
@@ -434,14 +447,15 @@ mod tests {
             "services": { "dns": { "eligible": true, "healthy": true, "why": null } },
             "seen_ms": { "v4": null, "v6": null },
         });
-        let service =
-            json!({ "name": "", "mode": "", "owned": 0, "moving": 0, "healthy": true, "backends": [] });
+        let service = json!({ "name": "", "mode": "", "owned": 0, "moving": 0, "healthy": true, "backends": [] });
         let wanted = json!({
             "cluster": "", "host": "", "state": "", "view": { "id": "", "agreed": true }, "lease_ms": 0,
             "hosts": [host], "services": [service], "xdp": "", "conntrack": null, "warnings": [],
         });
         let status = serde_json::to_value(super::example()).unwrap();
         assert!(has(&status, &wanted), "{status:#}");
-        assert!(!has(&json!({}), &wanted) && !has(&json!({ "cluster": 1 }), &json!({ "cluster": "" })));
+        assert!(
+            !has(&json!({}), &wanted) && !has(&json!({ "cluster": 1 }), &json!({ "cluster": "" }))
+        );
     }
 }

@@ -34,7 +34,11 @@ impl WarningGroup {
 }
 
 pub fn with_code(what: &str, code: &str) -> String {
-    if code.is_empty() { what.into() } else { format!("{what} [{code}]") }
+    if code.is_empty() {
+        what.into()
+    } else {
+        format!("{what} [{code}]")
+    }
 }
 
 /// The state of some services or hosts, and the part of the reason that they have in common.
@@ -43,8 +47,11 @@ type Cause = (String, Option<String>);
 /// Groups the warnings of a status.
 pub fn group_warnings(status: &Status) -> Vec<WarningGroup> {
     let mut groups: Vec<Vec<&Warning>> = Vec::new();
-    let mut warnings: Vec<&Warning> =
-        status.warnings.iter().filter(|it| !is_caused_by_firewall(it, status)).collect();
+    let mut warnings: Vec<&Warning> = status
+        .warnings
+        .iter()
+        .filter(|it| !is_caused_by_firewall(it, status))
+        .collect();
     // The sort is stable, so the agent's order is kept otherwise.
     warnings.sort_by_key(|warning| !warning.urgent);
     for warning in warnings {
@@ -56,7 +63,12 @@ pub fn group_warnings(status: &Status) -> Vec<WarningGroup> {
             None => groups.push(vec![warning]),
         }
     }
-    let alive = status.hosts.iter().filter(|host| host.alive).map(|host| host.name.as_str()).collect();
+    let alive = status
+        .hosts
+        .iter()
+        .filter(|host| host.alive)
+        .map(|host| host.name.as_str())
+        .collect();
     let to_group = |group: Vec<&Warning>| WarningGroup {
         code: group[0].code.clone(),
         what: sentences(&group, &alive),
@@ -69,8 +81,19 @@ pub fn group_warnings(status: &Status) -> Vec<WarningGroup> {
 /// Whether a service is unhealthy on this host while the local firewall blocks it. The firewall's warning then has the better
 /// advice.
 fn is_caused_by_firewall(warning: &Warning, status: &Status) -> bool {
-    let Some(Subject { service: Some(service), on: Some(host), .. }) = &warning.about else { return false };
-    *host == status.host && status.warnings.iter().any(|other| other.blocked_services.contains(service))
+    let Some(Subject {
+        service: Some(service),
+        on: Some(host),
+        ..
+    }) = &warning.about
+    else {
+        return false;
+    };
+    *host == status.host
+        && status
+            .warnings
+            .iter()
+            .any(|other| other.blocked_services.contains(service))
 }
 
 /// A group of faults that share a cause.
@@ -100,32 +123,54 @@ fn sentences(warnings: &[&Warning], alive: &BTreeSet<&str>) -> Vec<String> {
             Some(about) => {
                 let group = groups.entry(cause(about)).or_default();
                 let service = about.service.as_deref().unwrap_or_default();
-                group.services.entry(service).or_default().extend(about.on.as_deref());
+                group
+                    .services
+                    .entry(service)
+                    .or_default()
+                    .extend(about.on.as_deref());
                 group.errors.extend(about.why.as_deref());
                 group.warnings.push(&warning.what);
             }
         }
     }
     let mut summary: Vec<Sentence<'_>> = Vec::new();
-    for ((state, why), Group { services, errors, warnings }) in groups {
+    for (
+        (state, why),
+        Group {
+            services,
+            errors,
+            warnings,
+        },
+    ) in groups
+    {
         if let ([one], true) = (&warnings[..], errors.is_empty()) {
             what.push((*one).to_owned());
             continue;
         }
         let why = match errors.len() {
-            1 => errors.first().map(|error| brief(&Unhealthy::decode(error).to_string())),
+            1 => errors
+                .first()
+                .map(|error| brief(&Unhealthy::decode(error).to_string())),
             _ => why,
         };
         let mut by_places: BTreeMap<BTreeSet<&str>, Vec<&str>> = BTreeMap::new();
         for (service, places) in services {
             by_places.entry(places).or_default().push(service);
         }
-        let sentence =
-            |(places, services)| Sentence { services, places, state: state.clone(), why: why.clone() };
+        let sentence = |(places, services)| Sentence {
+            services,
+            places,
+            state: state.clone(),
+            why: why.clone(),
+        };
         summary.extend(by_places.into_iter().map(sentence));
     }
     summary.sort_by_key(|it| Reverse(it.services.len() * it.places.len().max(1)));
-    let rest = if summary.len() > SENTENCES { summary.split_off(SENTENCES - 1) } else { Vec::new() };
+    let rest = if summary.len() > SENTENCES {
+        summary.split_off(SENTENCES - 1)
+    } else {
+        Vec::new()
+    };
     what.extend(summary.into_iter().map(|it| it.text(alive)));
     if let Some(first) = rest.first() {
         let services: BTreeSet<&str> = rest.iter().flat_map(|it| &it.services).copied().collect();
@@ -143,15 +188,23 @@ fn sentences(warnings: &[&Warning], alive: &BTreeSet<&str>) -> Vec<String> {
 
 impl Sentence<'_> {
     fn text(mut self, alive: &BTreeSet<&str>) -> String {
-        self.services.sort_by_cached_key(|service| natural_sort_key(service));
+        self.services
+            .sort_by_cached_key(|service| natural_sort_key(service));
         let mut places: Vec<&str> = self.places.iter().copied().collect();
         places.sort_by_cached_key(|place| natural_sort_key(place));
         let is_host = self.services == [""];
         let subjects = if is_host { &places } else { &self.services };
         let noun = if is_host { "host" } else { "service" };
-        let (plural, is) = if subjects.len() == 1 { ("", "is") } else { ("s", "are") };
-        let mut text =
-            format!("{noun}{plural} {} {is} {}", join_abbreviated(subjects), subject_state(&self.state));
+        let (plural, is) = if subjects.len() == 1 {
+            ("", "is")
+        } else {
+            ("s", "are")
+        };
+        let mut text = format!(
+            "{noun}{plural} {} {is} {}",
+            join_abbreviated(subjects),
+            subject_state(&self.state)
+        );
         if !is_host && !places.is_empty() {
             text += &match places.len() > 2 && self.places == *alive {
                 true => format!(" on all {} hosts", places.len()),
@@ -171,7 +224,9 @@ fn cause(about: &Subject) -> Cause {
     let short = |why: &String| {
         let why = &Unhealthy::decode(why).to_string();
         let why = match why.split_once(": ") {
-            Some((place, rest)) if place.rsplit_once('/').is_some_and(|(it, _)| is_address(it)) => rest,
+            Some((place, rest)) if place.rsplit_once('/').is_some_and(|(it, _)| is_address(it)) => {
+                rest
+            }
             _ => why,
         };
         let why = why.split(" (").next().unwrap_or(why);
@@ -203,7 +258,13 @@ mod tests {
 
     fn unhealthy(service: &str, host: &str, reason: &str) -> Warning {
         let (service, host, reason) = (service.into(), host.into(), reason.into());
-        Problem::from(Condition::ServiceUnhealthy { service, host, reason, failover: Failover::Moved }).into()
+        Problem::from(Condition::ServiceUnhealthy {
+            service,
+            host,
+            reason,
+            failover: Failover::Moved,
+        })
+        .into()
     }
 
     fn down(host: &str) -> Warning {
@@ -227,7 +288,10 @@ mod tests {
         }
         let groups = group_warnings(&status);
         assert_eq!(groups.len(), 1, "{groups:?}");
-        groups.into_iter().flat_map(|to_group| to_group.what).collect()
+        groups
+            .into_iter()
+            .flat_map(|to_group| to_group.what)
+            .collect()
     }
 
     #[test]
@@ -238,9 +302,18 @@ mod tests {
             [format!("service mail is unhealthy on b: {refused}")]
         );
         let everywhere = ["a", "b", "c"].map(|host| ("mail", host, refused));
-        assert_eq!(summarize(&everywhere), [format!("service mail is unhealthy on all 3 hosts: {refused}")]);
+        assert_eq!(
+            summarize(&everywhere),
+            [format!(
+                "service mail is unhealthy on all 3 hosts: {refused}"
+            )]
+        );
         let other = "[2001:db8::53]:80/tcp: connection refused";
-        let both = [("mail", "a", refused), ("web", "a", other), ("dns", "b", "SERVFAIL")];
+        let both = [
+            ("mail", "a", refused),
+            ("web", "a", other),
+            ("dns", "b", "SERVFAIL"),
+        ];
         assert_eq!(
             summarize(&both),
             [
@@ -252,9 +325,13 @@ mod tests {
 
     #[test]
     fn advice_at_the_end_of_an_error_is_kept() {
-        let error = "/usr/bin/killall exited with status 1: haproxy(7): Operation not permitted haproxy: no process found \
-                     (the check runs as nobody; set `user: root` if it needs privileges)";
-        assert_eq!(summarize(&[("web", "a", error)]), [format!("service web is unhealthy on a: {error}")]);
+        let error = "/usr/bin/killall exited with status 1: haproxy(7): Operation not permitted \
+                     haproxy: no process found (the check runs as nobody; set `user: root` if it \
+                     needs privileges)";
+        assert_eq!(
+            summarize(&[("web", "a", error)]),
+            [format!("service web is unhealthy on a: {error}")]
+        );
     }
 
     #[test]
@@ -266,7 +343,10 @@ mod tests {
             ("c", "a", "1"),
             ("d", "a", "2"),
         ]);
-        assert!(lines.iter().all(|line| line.len() < ERROR_CHARS + 40), "{lines:?}");
+        assert!(
+            lines.iter().all(|line| line.len() < ERROR_CHARS + 40),
+            "{lines:?}"
+        );
         assert_eq!(lines.len(), SENTENCES);
         let binary = summarize(&[("b", "a", "\u{fffd}ELF\u{fffd}\u{fffd} \n x")]);
         assert_eq!(binary, ["service b is unhealthy on a: ELF x"]);
@@ -275,16 +355,26 @@ mod tests {
     #[test]
     fn firewall_warning_replaces_the_health_warning_that_it_explains() {
         let mut status = example();
-        let firewall =
-            Warning { blocked_services: vec!["web".into()], ..Warning::example("blocked", "accept") };
+        let firewall = Warning {
+            blocked_services: vec!["web".into()],
+            ..Warning::example("blocked", "accept")
+        };
         let failing = [("web", "a"), ("web", "b"), ("dns", "a")];
-        status.warnings = failing.map(|(service, host)| unhealthy(service, host, "timeout")).into();
+        status.warnings = failing
+            .map(|(service, host)| unhealthy(service, host, "timeout"))
+            .into();
         status.warnings.push(firewall);
-        let shown: Vec<String> =
-            group_warnings(&status).into_iter().flat_map(|to_group| to_group.what).collect();
+        let shown: Vec<String> = group_warnings(&status)
+            .into_iter()
+            .flat_map(|to_group| to_group.what)
+            .collect();
         assert_eq!(
             shown,
-            ["service dns is unhealthy on a: timeout", "service web is unhealthy on b: timeout", "blocked"]
+            [
+                "service dns is unhealthy on a: timeout",
+                "service web is unhealthy on b: timeout",
+                "blocked"
+            ]
         );
     }
 
@@ -294,12 +384,25 @@ mod tests {
         status.warnings = vec![
             Warning::example("log lines are lost", "look"),
             down("b"),
-            Warning { urgent: true, ..Warning::example("outage", "resume") },
+            Warning {
+                urgent: true,
+                ..Warning::example("outage", "resume")
+            },
         ];
         let first = |status: &Status| {
-            group_warnings(status).into_iter().map(|it| it.what[0].clone()).collect::<Vec<_>>()
+            group_warnings(status)
+                .into_iter()
+                .map(|it| it.what[0].clone())
+                .collect::<Vec<_>>()
         };
-        assert_eq!(first(&status), ["outage", "log lines are lost", "host b is down: no heartbeat for 9 s"]);
+        assert_eq!(
+            first(&status),
+            [
+                "outage",
+                "log lines are lost",
+                "host b is down: no heartbeat for 9 s"
+            ]
+        );
         status.warnings.push(down("a"));
         assert_eq!(first(&status)[2], "hosts a, b are down");
     }

@@ -24,21 +24,43 @@ impl Counters {
     /// Reads the counters for each service. Returns `None` if the rules are missing or the process lacks permission to
     /// read them.
     pub fn read(&mut self) -> Option<BTreeMap<String, Packets>> {
-        let counted =
-            crate::config::instance::open_netfilter().and_then(|mut rules| rules.packet_counts()).ok()?;
+        let counted = crate::config::instance::open_netfilter()
+            .and_then(|mut rules| rules.packet_counts())
+            .ok()?;
         (!counted.is_empty()).then(|| self.derive_rejected(counted))
     }
 
     /// Derives the number of rejected packets by subtracting the other counters from the total. The counters are not
     /// read atomically, so the result may be slightly low. It is kept from decreasing, because a metrics collector
     /// would treat that as a counter reset.
-    fn derive_rejected(&mut self, counted: BTreeMap<String, PacketCounts>) -> BTreeMap<String, Packets> {
-        let to_packets = |(service, PacketCounts { all, accepted, relayed }): (String, _)| {
-            let (all_before, before) = self.last_reported.get(&service).copied().unwrap_or_default();
+    fn derive_rejected(
+        &mut self,
+        counted: BTreeMap<String, PacketCounts>,
+    ) -> BTreeMap<String, Packets> {
+        let to_packets = |(
+            service,
+            PacketCounts {
+                all,
+                accepted,
+                relayed,
+            },
+        ): (String, _)| {
+            let (all_before, before) = self
+                .last_reported
+                .get(&service)
+                .copied()
+                .unwrap_or_default();
             let least = if all < all_before { 0 } else { before };
             let rejected = all.saturating_sub(accepted + relayed).max(least);
             self.last_reported.insert(service.clone(), (all, rejected));
-            (service, Packets { accepted, rejected, relayed })
+            (
+                service,
+                Packets {
+                    accepted,
+                    rejected,
+                    relayed,
+                },
+            )
         };
         counted.into_iter().map(to_packets).collect()
     }
@@ -96,14 +118,19 @@ impl Traffic {
             return self.rates;
         }
         let count = |what| {
-            let text = fs::read_to_string(format!("/sys/class/net/{device}/statistics/{what}_packets"));
+            let text =
+                fs::read_to_string(format!("/sys/class/net/{device}/statistics/{what}_packets"));
             text.ok()?.trim().parse::<u64>().ok()
         };
         let now = Reading {
             at: Instant::now(),
             device: device.clone(),
             received: count("rx")?,
-            accepted: status.counters.packets.as_ref().map(|of| of.values().map(|it| it.accepted).sum()),
+            accepted: status
+                .counters
+                .packets
+                .as_ref()
+                .map(|of| of.values().map(|it| it.accepted).sum()),
             sent: count("tx")?,
             dropped: status.xdp_dropped,
         };
@@ -120,9 +147,15 @@ impl Reading {
         let rate = |now: u64, before: u64| now.saturating_sub(before) as f64 / seconds;
         Rates {
             received: rate(self.received, before.received),
-            accepted: self.accepted.zip(before.accepted).map(|(now, before)| rate(now, before)),
+            accepted: self
+                .accepted
+                .zip(before.accepted)
+                .map(|(now, before)| rate(now, before)),
             sent: rate(self.sent, before.sent),
-            dropped: self.dropped.zip(before.dropped).map(|(now, before)| rate(now, before)),
+            dropped: self
+                .dropped
+                .zip(before.dropped)
+                .map(|(now, before)| rate(now, before)),
         }
     }
 }
@@ -135,7 +168,17 @@ mod tests {
     fn rejected_count_is_monotonic_until_rules_are_reinstalled() {
         let mut counters = Counters::default();
         let mut rejected = |all, accepted, relayed| {
-            counters.derive_rejected([("dns".into(), PacketCounts { all, accepted, relayed })].into())["dns"]
+            counters.derive_rejected(
+                [(
+                    "dns".into(),
+                    PacketCounts {
+                        all,
+                        accepted,
+                        relayed,
+                    },
+                )]
+                .into(),
+            )["dns"]
                 .rejected
         };
         assert_eq!(rejected(100, 30, 10), 60);
@@ -159,8 +202,14 @@ mod tests {
         };
         let before = reading(0, 1000, Some(5));
         let rates = reading(2, 4000, Some(1005)).since(&before);
-        assert_eq!(rates.to_string(), "1500 packets/s in, 1000 accepted, 0 out, 500 dropped by XDP");
+        assert_eq!(
+            rates.to_string(),
+            "1500 packets/s in, 1000 accepted, 0 out, 500 dropped by XDP"
+        );
         // The interface was replaced by one with the same name and no XDP program.
-        assert_eq!(reading(2, 0, None).since(&before).to_string(), "0 packets/s in, 0 out");
+        assert_eq!(
+            reading(2, 0, None).since(&before).to_string(),
+            "0 packets/s in, 0 out"
+        );
     }
 }

@@ -27,7 +27,10 @@ pub struct Warnings {
 impl Warnings {
     /// Creates an empty set. Raising or clearing a warning emits an event.
     pub fn new(events: Events) -> Self {
-        Warnings { events, ..Warnings::default() }
+        Warnings {
+            events,
+            ..Warnings::default()
+        }
     }
 
     /// Returns the event list, for subsystems that report one-off occurrences.
@@ -38,7 +41,10 @@ impl Warnings {
     /// Raises a warning. It stays active until its slot is cleared or another condition replaces it.
     pub fn raise(&self, condition: impl Into<Condition>) {
         let condition = condition.into();
-        let before = self.active.lock().insert(condition.slot(), condition.clone());
+        let before = self
+            .active
+            .lock()
+            .insert(condition.slot(), condition.clone());
         if before.as_ref() == Some(&condition) {
             return;
         }
@@ -54,22 +60,33 @@ impl Warnings {
     /// Raises a warning that expires after the given duration.
     pub fn raise_for(&self, lasts: Duration, condition: impl Into<Condition>) {
         let condition = condition.into();
-        self.ends.lock().insert(condition.slot(), clock::now() + lasts);
+        self.ends
+            .lock()
+            .insert(condition.slot(), clock::now() + lasts);
         self.raise(condition);
     }
 
     /// Raises a condition that belongs to this slot, or clears the slot if there is none.
     pub fn set(&self, slot: impl Into<Slot>, condition: Option<impl Into<Condition>>) {
-        let Some(condition) = condition.map(Into::<Condition>::into) else { return self.clear(slot) };
-        debug_assert_eq!(condition.slot(), slot.into(), "this warning would never be cleared");
+        let Some(condition) = condition.map(Into::<Condition>::into) else {
+            return self.clear(slot);
+        };
+        debug_assert_eq!(
+            condition.slot(),
+            slot.into(),
+            "this warning would never be cleared"
+        );
         self.raise(condition);
     }
 
     pub fn clear(&self, slot: impl Into<Slot>) {
-        let Some(condition) = self.active.lock().remove(&slot.into()) else { return };
+        let Some(condition) = self.active.lock().remove(&slot.into()) else {
+            return;
+        };
         let line = format!("resolved: {}", condition.text().what);
         if emits_events(&condition) {
-            self.events.emit(NewEvent::new(Kind::WarningResolved, Level::Info, line));
+            self.events
+                .emit(NewEvent::new(Kind::WarningResolved, Level::Info, line));
         } else {
             tracing::info!("{line}");
         }
@@ -93,7 +110,12 @@ impl Warnings {
 
     /// Returns the active warnings as the status shows them, sorted by kind.
     pub fn list(&self) -> Vec<Warning> {
-        self.active.lock().values().cloned().map(Warning::from).collect()
+        self.active
+            .lock()
+            .values()
+            .cloned()
+            .map(Warning::from)
+            .collect()
     }
 
     /// Returns the active faults that affect this host's clients.
@@ -101,7 +123,10 @@ impl Warnings {
         let fault = |condition: &Condition| match condition {
             Condition::Client(fault) => Some(fault.clone()),
             Condition::Local(LocalFault::RoleHookFailed { service, role, .. }) => {
-                Some(ClientFault::RoleHookFailed { service: service.clone(), role: role.to_string() })
+                Some(ClientFault::RoleHookFailed {
+                    service: service.clone(),
+                    role: role.to_string(),
+                })
             }
             _ => None,
         };
@@ -111,7 +136,10 @@ impl Warnings {
 
 /// A failure of the `on_event` command is only logged, because an event would send that command its own failure.
 fn emits_events(condition: &Condition) -> bool {
-    !matches!(condition, Condition::Local(LocalFault::EventHookFailed { .. }))
+    !matches!(
+        condition,
+        Condition::Local(LocalFault::EventHookFailed { .. })
+    )
 }
 
 #[cfg(test)]
@@ -123,20 +151,36 @@ mod tests {
     fn warning_is_listed_until_cleared() {
         let warnings = Warnings::default();
         warnings.raise(ClientFault::ConntrackNearlyFull { max: 10 });
-        warnings.clone().raise(ClientFault::ConntrackFull { max: 10 });
-        assert_eq!(warnings.client_affecting(), [ClientFault::ConntrackFull { max: 10 }]);
+        warnings
+            .clone()
+            .raise(ClientFault::ConntrackFull { max: 10 });
+        assert_eq!(
+            warnings.client_affecting(),
+            [ClientFault::ConntrackFull { max: 10 }]
+        );
         assert_eq!(warnings.list().len(), 1);
         warnings.clear(&CONNTRACK_FULL);
         warnings.set(&CONNTRACK_FULL, None::<ClientFault>);
         assert!(warnings.list().is_empty());
-        let events: Vec<Kind> = warnings.events().after(0).iter().map(|event| event.kind).collect();
-        assert_eq!(events, [Kind::Warning, Kind::WarningResolved], "a change is only logged");
+        let events: Vec<Kind> = warnings
+            .events()
+            .after(0)
+            .iter()
+            .map(|event| event.kind)
+            .collect();
+        assert_eq!(
+            events,
+            [Kind::Warning, Kind::WarningResolved],
+            "a change is only logged"
+        );
     }
 
     #[test]
     fn slots_of_one_code_are_independent() {
         let warnings = Warnings::default();
-        warnings.raise(LocalFault::OverridesNotSaved { error: "disk full".into() });
+        warnings.raise(LocalFault::OverridesNotSaved {
+            error: "disk full".into(),
+        });
         warnings.clear(&STATE_NOT_SAVED);
         assert_eq!(warnings.list()[0].kind, "decisions");
         assert_eq!(warnings.client_affecting(), []);

@@ -47,9 +47,15 @@ pub async fn deliver(mut hook: Hook, run_dir: &Path, mut after: u64, report: imp
         }
         after = last.id;
         for event in events.iter().filter(|event| event.id >= first) {
-            let Ok(mut json) = serde_json::to_vec(event) else { continue };
+            let Ok(mut json) = serde_json::to_vec(event) else {
+                continue;
+            };
             json.push(b'\n');
-            report(hook.run(&json, LIMIT).await.map_or_else(Delivery::Failed, |()| Delivery::Done));
+            report(
+                hook.run(&json, LIMIT)
+                    .await
+                    .map_or_else(Delivery::Failed, |()| Delivery::Done),
+            );
         }
     }
 }
@@ -80,7 +86,10 @@ impl Deliveries {
 
     /// Raises a warning while the command is failing, and clears it otherwise.
     pub fn update_warning(&self, warnings: &Warnings) {
-        let fault = |error| LocalFault::EventHookFailed { error, undelivered: self.undelivered };
+        let fault = |error| LocalFault::EventHookFailed {
+            error,
+            undelivered: self.undelivered,
+        };
         warnings.set(&EVENT_HOOK_FAILED, self.failure.clone().map(fault));
     }
 

@@ -68,7 +68,10 @@ pub async fn serve(
             continue;
         };
         // A wildcard listener also matches the VIPs, but VIP clients must not reach this endpoint.
-        if stream.local_addr().is_ok_and(|own| vips.contains(&own.ip().to_canonical())) {
+        if stream
+            .local_addr()
+            .is_ok_and(|own| vips.contains(&own.ip().to_canonical()))
+        {
             continue;
         }
         while connections.try_join_next().is_some() {}
@@ -104,15 +107,21 @@ async fn respond(request: &Request<Incoming>, source: &AgentCache) -> Response<F
             StatusCode::METHOD_NOT_ALLOWED,
             "this endpoint is read-only; use the `onemac` command to make changes\n",
         );
-        refusal.headers_mut().insert(ALLOW, hyper::header::HeaderValue::from_static("GET, HEAD"));
+        refusal
+            .headers_mut()
+            .insert(ALLOW, hyper::header::HeaderValue::from_static("GET, HEAD"));
         return refusal;
     }
     let answered = match request.uri().path() {
-        "/" => page(source).await.map(|page| ("text/html; charset=utf-8", page)),
+        "/" => page(source)
+            .await
+            .map(|page| ("text/html; charset=utf-8", page)),
         "/page.css" => Ok(("text/css; charset=utf-8", page::STYLE.into())),
         "/page.js" => Ok(("text/javascript; charset=utf-8", page::SCRIPT.into())),
         "/metrics" => source.status().await.and_then(|status| {
-            metrics::text(status).map(|text| (metrics::MEDIA_TYPE, text)).map_err(|error| error.to_string())
+            metrics::text(status)
+                .map(|text| (metrics::MEDIA_TYPE, text))
+                .map_err(|error| error.to_string())
         }),
         "/status.json" => source.status().await.and_then(|status| json(&*status)),
         "/events.json" => source.events().await.and_then(|events| json(&*events)),
@@ -123,7 +132,10 @@ async fn respond(request: &Request<Incoming>, source: &AgentCache) -> Response<F
     };
     match answered {
         Ok((media_type, body)) => response(StatusCode::OK, media_type, body),
-        Err(why) => plain(StatusCode::SERVICE_UNAVAILABLE, format!("the agent is not responding: {why}\n")),
+        Err(why) => plain(
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("the agent is not responding: {why}\n"),
+        ),
     }
 }
 
@@ -151,8 +163,8 @@ fn response(status: StatusCode, media_type: &'static str, body: String) -> Respo
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (
             CONTENT_SECURITY_POLICY,
-            "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src data:; \
-            base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+            "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src \
+             data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
         ),
     ];
     for (name, value) in fixed {

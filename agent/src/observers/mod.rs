@@ -52,7 +52,11 @@ impl Observers {
     /// Starts serving with this configuration. The command receives the events with an ID greater than `after`.
     pub fn start(&mut self, config: &ClusterConfig, run_dir: PathBuf, after: u64) {
         let of = |d: &ClusterConfig| (d.on_event.clone(), d.metrics, d.vips.clone());
-        if self.running.as_ref().is_some_and(|running| of(&running.by) == of(config)) {
+        if self
+            .running
+            .as_ref()
+            .is_some_and(|running| of(&running.by) == of(config))
+        {
             return;
         }
         self.running = None;
@@ -74,15 +78,21 @@ impl Observers {
             Ok(())
         };
         let failed = sender.clone();
-        let started = thread::Builder::new().name("observers".into()).spawn(move || {
-            if let Err(why) = run() {
-                let _ = failed.try_send(ObserverMessage::Listening(Err(why)));
-            }
-        });
+        let started = thread::Builder::new()
+            .name("observers".into())
+            .spawn(move || {
+                if let Err(why) = run() {
+                    let _ = failed.try_send(ObserverMessage::Listening(Err(why)));
+                }
+            });
         if let Err(why) = started {
             let _ = sender.try_send(ObserverMessage::Listening(Err(why.to_string())));
         }
-        self.running = Some(Running { by: config.clone(), messages, _end: end });
+        self.running = Some(Running {
+            by: config.clone(),
+            messages,
+            _end: end,
+        });
     }
 
     /// Processes the thread's messages. Call this about once a second.
@@ -95,7 +105,9 @@ impl Observers {
             match message {
                 ObserverMessage::Event(delivery) => self.deliveries.count(delivery),
                 ObserverMessage::Listening(listens) => {
-                    let fault = listens.err().map(|error| LocalFault::MetricsUnavailable { error });
+                    let fault = listens
+                        .err()
+                        .map(|error| LocalFault::MetricsUnavailable { error });
                     warnings.set(&METRICS_UNAVAILABLE, fault);
                 }
             }
@@ -105,12 +117,25 @@ impl Observers {
 }
 
 /// Serves the configured observers forever.
-async fn serve(config: ClusterConfig, run_dir: PathBuf, after: u64, sender: mpsc::Sender<ObserverMessage>) {
+async fn serve(
+    config: ClusterConfig,
+    run_dir: PathBuf,
+    after: u64,
+    sender: mpsc::Sender<ObserverMessage>,
+) {
     // Use `try_send` so that this thread never waits for the event loop.
     let listen = async {
-        let Some(metrics) = &config.metrics else { return };
+        let Some(metrics) = &config.metrics else {
+            return;
+        };
         let report = |listening| drop(sender.try_send(ObserverMessage::Listening(listening)));
-        http::serve(metrics.listen, &config.vips, AgentCache::new(run_dir.clone()), report).await;
+        http::serve(
+            metrics.listen,
+            &config.vips,
+            AgentCache::new(run_dir.clone()),
+            report,
+        )
+        .await;
     };
     let deliver = async {
         if config.on_event.is_empty() {

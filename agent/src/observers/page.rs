@@ -108,8 +108,15 @@ pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
         verdict = Text(verdict),
         notes = notes(s),
         problems = warnings.iter().map(problem).collect::<String>(),
-        rings = overview::main_services(s).map(|service| ring(s, service)).collect::<String>(),
-        hosts = s.hosts.iter().enumerate().map(|(i, h)| row(s, i, h)).collect::<String>(),
+        rings = overview::main_services(s)
+            .map(|service| ring(s, service))
+            .collect::<String>(),
+        hosts = s
+            .hosts
+            .iter()
+            .enumerate()
+            .map(|(i, h)| row(s, i, h))
+            .collect::<String>(),
         here = local_details(s, rates),
         events = list(events),
     )
@@ -117,18 +124,33 @@ pub fn html(status: &Status, rates: Option<Rates>, events: &[Event]) -> String {
 
 /// Renders what is worth knowing but is not a fault.
 fn notes(s: &Status) -> String {
-    let infos = overview::infos(s).into_iter().map(|info| (info.what, info.advice.unwrap_or_default()));
-    let notes = s.notes.iter().map(|note| (with_code(&note.what, &note.code), note.advice.clone()));
+    let infos = overview::infos(s)
+        .into_iter()
+        .map(|info| (info.what, info.advice.unwrap_or_default()));
+    let notes = s
+        .notes
+        .iter()
+        .map(|note| (with_code(&note.what, &note.code), note.advice.clone()));
     let note = |(what, advice)| {
-        format!(r#"<div class="problem note"><b>{}</b><p>{}</p></div>"#, Text(what), Text(advice))
+        format!(
+            r#"<div class="problem note"><b>{}</b><p>{}</p></div>"#,
+            Text(what),
+            Text(advice)
+        )
     };
     infos.chain(notes).map(note).collect()
 }
 
 fn problem(group: &WarningGroup) -> String {
-    let what: String = group.lines().map(|what| format!("<b>{}</b>", Text(what))).collect();
+    let what: String = group
+        .lines()
+        .map(|what| format!("<b>{}</b>", Text(what)))
+        .collect();
     let class = if group.urgent { " urgent" } else { "" };
-    format!(r#"<div class="problem{class}">{what}<p>{}</p></div>"#, Text(&group.remedy))
+    format!(
+        r#"<div class="problem{class}">{what}<p>{}</p></div>"#,
+        Text(&group.remedy)
+    )
 }
 
 /// Renders a ring chart of each host's current share of a service.
@@ -137,16 +159,28 @@ fn ring(s: &Status, service: &Service) -> String {
     let (mut arcs, mut legend, mut shares) = (String::new(), String::new(), Vec::new());
     let (mut from, mut has_healthy_host) = (0.0, false);
     for (i, host) in s.hosts.iter().enumerate() {
-        let slices = f64::from(host.slices.get(&service.name).copied().unwrap_or(0)).min(all - from);
+        let slices =
+            f64::from(host.slices.get(&service.name).copied().unwrap_or(0)).min(all - from);
         if slices <= 0.0 {
             continue;
         }
         let share = slices * 100.0 / all;
-        let is_healthy = host.services.get(&service.name).is_none_or(|standing| standing.healthy);
+        let is_healthy = host
+            .services
+            .get(&service.name)
+            .is_none_or(|standing| standing.healthy);
         has_healthy_host |= is_healthy;
-        let colour = if is_healthy { format!("c{}", i % COLOURS) } else { "bad".into() };
+        let colour = if is_healthy {
+            format!("c{}", i % COLOURS)
+        } else {
+            "bad".into()
+        };
         // Leave a gap between neighbouring arcs, unless one host has all the slices.
-        let arc = if slices < all { (slices - all / 250.0).max(all / 500.0) } else { all };
+        let arc = if slices < all {
+            (slices - all / 250.0).max(all / 500.0)
+        } else {
+            all
+        };
         let _ = write!(
             arcs,
             r#"<circle class="{colour}" r="{BAND}" pathLength="{all}" stroke-dasharray="{arc:.1} {:.1}" stroke-dashoffset="{:.1}"/>"#,
@@ -215,12 +249,27 @@ fn row(s: &Status, i: usize, h: &Host) -> String {
     let standings = standings.filter_map(|service| Some((Standing::of(s, service, h)?, service)));
     // Health check errors are omitted here because they are shown above the table.
     let describe = |(standing, services): (Standing, Vec<&Service>)| {
-        let class = if standing.check == Some(CheckState::Failing) { r#" class="bad""# } else { "" };
-        let names = join_abbreviated(&services.iter().map(|service| &service.name).collect::<Vec<_>>());
-        let text = format!("{names}: {}", standing.describe(&overview::packet_rate(&[h], &services)));
+        let class = if standing.check == Some(CheckState::Failing) {
+            r#" class="bad""#
+        } else {
+            ""
+        };
+        let names = join_abbreviated(
+            &services
+                .iter()
+                .map(|service| &service.name)
+                .collect::<Vec<_>>(),
+        );
+        let text = format!(
+            "{names}: {}",
+            standing.describe(&overview::packet_rate(&[h], &services))
+        );
         format!("<span{class}>{}</span>", Text(text))
     };
-    let services: Vec<String> = overview::group_by(standings).into_iter().map(describe).collect();
+    let services: Vec<String> = overview::group_by(standings)
+        .into_iter()
+        .map(describe)
+        .collect();
     format!(
         r#"<tr class="{}"><th scope="row"><i class="c{}"></i>{}<td>{mark} {}<td>{heard}<td><meter max="100" value="{share:.1}">{share:.0} %</meter> {share:.1} %<td class="rate">{rate}<td>{}
 "#,
@@ -237,25 +286,44 @@ fn local_details(s: &Status, rates: Option<Rates>) -> String {
     let view = match (&s.view.id, s.view.agreed) {
         (None, _) => "none yet".into(),
         (Some(id), true) => format!("{id}, agreed"),
-        (Some(id), false) => format!("{id}, not agreed for {:.1} s", s.view.disagreed_ms as f64 / 1000.0),
+        (Some(id), false) => format!(
+            "{id}, not agreed for {:.1} s",
+            s.view.disagreed_ms as f64 / 1000.0
+        ),
     };
     let expiries = s.counters.leases_expired;
     let mut items = vec![
-        ("Lease", format!("{} ms remaining; expired {expiries} times since the agent started", s.lease_ms)),
+        (
+            "Lease",
+            format!(
+                "{} ms remaining; expired {expiries} times since the agent started",
+                s.lease_ms
+            ),
+        ),
         ("Membership view", view),
     ];
     if let Some(rates) = rates {
         items.push(("Traffic", format!("{}: {rates}", s.interface)));
     }
     if let Some(table) = s.conntrack {
-        items.push(("Connections", format!("{} of {} conntrack entries in use", table.count, table.max)));
+        items.push((
+            "Connections",
+            format!("{} of {} conntrack entries in use", table.count, table.max),
+        ));
     }
     let up = crate::util::clock::unix_ns() / 1_000_000_000;
     items.push((
         "Agent",
-        format!("{}, up {}", env!("CARGO_PKG_VERSION"), format_age(up.saturating_sub(s.counters.started_s))),
+        format!(
+            "{}, up {}",
+            env!("CARGO_PKG_VERSION"),
+            format_age(up.saturating_sub(s.counters.started_s))
+        ),
     ));
-    items.iter().map(|(what, is)| format!("<dt>{what}<dd>{}\n", Text(is))).collect()
+    items
+        .iter()
+        .map(|(what, is)| format!("<dt>{what}<dd>{}\n", Text(is)))
+        .collect()
 }
 
 /// Renders the list of events, newest first.
@@ -265,7 +333,11 @@ fn list(events: &[Event]) -> String {
             Level::Warning => ("warning", "!"),
             Level::Info => ("", ""),
         };
-        let short = event.time.get(5..19).unwrap_or(&event.time).replace('T', " ");
+        let short = event
+            .time
+            .get(5..19)
+            .unwrap_or(&event.time)
+            .replace('T', " ");
         format!(
             r#"<li class="{class}"><time datetime="{}">{}</time><b>{mark}</b><span>{}{}</span>
 "#,
@@ -320,10 +392,18 @@ mod tests {
         events.record(NewEvent::warning(Kind::Warning, "x").host(evil));
         let page = html(
             &status,
-            Some(Rates { received: 1.0, accepted: None, sent: 2.0, dropped: None }),
+            Some(Rates {
+                received: 1.0,
+                accepted: None,
+                sent: 2.0,
+                dropped: None,
+            }),
             &events.after(0),
         );
-        assert!(!page.contains("<script>") && !page.contains("alert('"), "{page}");
+        assert!(
+            !page.contains("<script>") && !page.contains("alert('"),
+            "{page}"
+        );
         assert!(page.contains("&lt;script&gt;alert(&#39;1&#39;)&lt;/script&gt;&quot;&amp;"));
     }
 
@@ -333,7 +413,11 @@ mod tests {
         assert!(html(&status, None, &[]).contains(r#"<main class="ok">"#));
         status.warnings.push(Warning::example("a fault", "a fix"));
         assert!(html(&status, None, &[]).contains(r#"<main class="warning">"#));
-        for standing in status.hosts.iter_mut().flat_map(|host| host.services.values_mut()) {
+        for standing in status
+            .hosts
+            .iter_mut()
+            .flat_map(|host| host.services.values_mut())
+        {
             (standing.healthy, standing.check) = (false, Some(CheckState::Failing));
         }
         let page = html(&status, None, &[]);

@@ -38,7 +38,13 @@ impl AgentCache {
     /// Creates a cache for the agent that uses this run directory.
     pub fn new(run_dir: PathBuf) -> Self {
         let (status, events, traffic, counters) = Default::default();
-        AgentCache(Arc::new(CacheState { run_dir, status, events, traffic, counters }))
+        AgentCache(Arc::new(CacheState {
+            run_dir,
+            status,
+            events,
+            traffic,
+            counters,
+        }))
     }
 
     pub async fn status(&self) -> QueryResult<Status> {
@@ -48,7 +54,10 @@ impl AgentCache {
             let complete = |status: &mut Status| {
                 status.counters.packets = counters.read();
                 // Anyone who can reach the metrics port can read this status.
-                status.moving.iter_mut().for_each(|slice| slice.clients.clear());
+                status
+                    .moving
+                    .iter_mut()
+                    .for_each(|slice| slice.clients.clear());
             };
             cached_query(&copies.run_dir, &copies.status, "/status", complete).await
         })
@@ -57,7 +66,10 @@ impl AgentCache {
 
     pub async fn events(&self) -> QueryResult<Vec<Event>> {
         let copies = Arc::clone(&self.0);
-        finish(async move { cached_query(&copies.run_dir, &copies.events, "/events", |_| ()).await }).await
+        finish(
+            async move { cached_query(&copies.run_dir, &copies.events, "/events", |_| ()).await },
+        )
+        .await
     }
 
     /// Returns the packet rates, or `None` until there have been two readings.
@@ -70,7 +82,9 @@ impl AgentCache {
 async fn finish<T: Send + Sync + 'static>(
     request: impl Future<Output = QueryResult<T>> + Send + 'static,
 ) -> QueryResult<T> {
-    tokio::spawn(request).await.map_err(|error| error.to_string())?
+    tokio::spawn(request)
+        .await
+        .map_err(|error| error.to_string())?
 }
 
 /// Returns the cached response, or queries the agent if it is stale. `complete` fills in values that the agent does not

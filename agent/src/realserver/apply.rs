@@ -18,7 +18,11 @@ const FILE: &str = "steps.json";
 /// Returns the directory that records the applied steps. It is separate from an agent's files in the same run
 /// directory, and is specific to the network namespace because several real servers may share one file system.
 fn directory(run_dir: &Path) -> PathBuf {
-    let number: String = Origin::current().namespace.chars().filter(char::is_ascii_digit).collect();
+    let number: String = Origin::current()
+        .namespace
+        .chars()
+        .filter(char::is_ascii_digit)
+        .collect();
     run_dir.join("realserver").join(number)
 }
 
@@ -44,8 +48,9 @@ async fn apply_plan(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<St
     let links = Links::open()?;
     if let Some(device) = crate::config::instance::agent_interfaces().first() {
         return Err(failed!(
-            "interface {device} exists, so an onemac agent is running or has run on this machine; cluster hosts do not \
-             need `onemac realserver` (use `onemac clean` to remove what a crashed agent left behind)"
+            "interface {device} exists, so an onemac agent is running or has run on this machine; \
+             cluster hosts do not need `onemac realserver` (use `onemac clean` to remove what a \
+             crashed agent left behind)"
         ));
     }
     ensure_no_vip_conflict(&links, plan).await?;
@@ -79,12 +84,16 @@ async fn apply_plan(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<St
 /// Fails if a VIP is configured on another interface, where it would respond to ARP.
 async fn ensure_no_vip_conflict(links: &Links, plan: &Plan) -> Result<()> {
     for (address, device) in links.all_addresses().await? {
-        let is_wanted = |step: &&Step| matches!(step, Step::Address { address: vip, .. } if *vip == address);
+        let is_wanted =
+            |step: &&Step| matches!(step, Step::Address { address: vip, .. } if *vip == address);
         // Allow both loopback and our own interfaces, since another service may need the address on the other one.
-        if device != LOOPBACK && !device.starts_with("onemac-") && plan.steps.iter().any(|s| is_wanted(&s)) {
+        if device != LOOPBACK
+            && !device.starts_with("onemac-")
+            && plan.steps.iter().any(|s| is_wanted(&s))
+        {
             return Err(failed!(
-                "VIP {address} is configured on {device}, so this machine would answer ARP for it; remove it with `ip \
-                 address del {address} dev {device}`"
+                "VIP {address} is configured on {device}, so this machine would answer ARP for \
+                 it; remove it with `ip address del {address} dev {device}`"
             ));
         }
     }
@@ -101,9 +110,14 @@ async fn apply_step(
 ) -> Result<()> {
     if let Step::Tunnel { name, local, .. } = step {
         let is_other = |made: &Step| matches!(made, Step::Tunnel { name: its, local: at, .. } if its == name && at != local);
-        if let Some((other, _)) = record.value.iter().find(|(_, steps)| steps.iter().any(is_other)) {
+        if let Some((other, _)) = record
+            .value
+            .iter()
+            .find(|(_, steps)| steps.iter().any(is_other))
+        {
             return Err(failed!(
-                "tunnel {name} already has a different local address for service {other}; apply or clean that service first"
+                "tunnel {name} already has a different local address for service {other}; apply \
+                 or clean that service first"
             ));
         }
     }
@@ -152,7 +166,14 @@ async fn revert(service: &str, run_dir: &Path) -> Result<Vec<String>> {
     let dir = directory(run_dir);
     let mut record = Record::load(&dir, FILE)?;
     let mut removed = Vec::new();
-    for step in record.value.get(service).cloned().unwrap_or_default().iter().rev() {
+    for step in record
+        .value
+        .get(service)
+        .cloned()
+        .unwrap_or_default()
+        .iter()
+        .rev()
+    {
         forget(&mut record, service, step)?;
         if !record.has(step) && links.undo(step).await? {
             removed.push(format!("undone: {step}"));
@@ -162,7 +183,12 @@ async fn revert(service: &str, run_dir: &Path) -> Result<Vec<String>> {
     record.save()?;
     if record.value.is_empty() {
         let mut sysctls = sysctl::SavedSysctls::load(&dir, &Warnings::default())?;
-        removed.extend(sysctls.paths().iter().map(|path| format!("restored {path}")));
+        removed.extend(
+            sysctls
+                .paths()
+                .iter()
+                .map(|path| format!("restored {path}")),
+        );
         sysctls.restore()?;
     }
     Ok(removed)

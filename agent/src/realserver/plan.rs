@@ -35,7 +35,11 @@ pub struct Plan {
 #[serde(rename_all = "lowercase")]
 pub enum Step {
     /// A tunnel endpoint on one of this machine's addresses.
-    Tunnel { name: String, kind: Kind, local: IpAddr },
+    Tunnel {
+        name: String,
+        kind: Kind,
+        local: IpAddr,
+    },
     /// A VIP on the loopback or tunnel interface.
     Address { address: IpAddr, device: String },
     /// The default route for replies in [`TABLE`].
@@ -45,7 +49,12 @@ pub enum Step {
     Network { of: IpAddr },
     /// A routing rule that sends a service's replies to [`TABLE`].
     #[serde(rename = "answers")]
-    ReplyRule { from: IpAddr, protocol: Transport, first: u16, last: u16 },
+    ReplyRule {
+        from: IpAddr,
+        protocol: Transport,
+        first: u16,
+        last: u16,
+    },
 }
 
 /// The interface on which a real server holds the VIPs without advertising them.
@@ -53,7 +62,10 @@ pub const LOOPBACK: &str = "lo";
 
 impl Step {
     fn address(address: IpAddr, device: &str) -> Self {
-        Step::Address { address, device: device.into() }
+        Step::Address {
+            address,
+            device: device.into(),
+        }
     }
 }
 
@@ -95,30 +107,49 @@ pub fn plan(
             names.join(", ")
         ));
     }
-    let forwarded = config.service(name).and_then(|service| Some((service, service.backends.as_ref()?)));
+    let forwarded = config
+        .service(name)
+        .and_then(|service| Some((service, service.backends.as_ref()?)));
     let Some((service, backends)) = forwarded else {
-        return Err(usage!("service `{name}` has no `backends`; the cluster hosts serve it directly"));
+        return Err(usage!(
+            "service `{name}` has no `backends`; the cluster hosts serve it directly"
+        ));
     };
-    let vips = if service.vips.is_empty() { &config.vips } else { &service.vips };
-    let is_here =
-        |address: &IpAddr| named.map_or(own.iter().any(|(own, _)| own == address), |named| named == *address);
-    let here: Vec<(IpAddr, Option<u16>)> =
-        machines(backends).filter(|(address, _)| is_here(address)).collect();
+    let vips = if service.vips.is_empty() {
+        &config.vips
+    } else {
+        &service.vips
+    };
+    let is_here = |address: &IpAddr| {
+        named.map_or(own.iter().any(|(own, _)| own == address), |named| {
+            named == *address
+        })
+    };
+    let here: Vec<(IpAddr, Option<u16>)> = machines(backends)
+        .filter(|(address, _)| is_here(address))
+        .collect();
     if here.is_empty() {
         let all = machines(backends).map(|(address, _)| address.to_string());
-        let who =
-            named.map_or("none of this machine's addresses is".into(), |named| format!("{named} is not"));
+        let who = named.map_or("none of this machine's addresses is".into(), |named| {
+            format!("{named} is not")
+        });
         return Err(usage!(
-            "{who} among the real servers of `{name}`: {} (use `onemac realserver plan --server` to see the setup for one \
-             of them)",
+            "{who} among the real servers of `{name}`: {} (use `onemac realserver plan --server` \
+             to see the setup for one of them)",
             all.collect::<Vec<_>>().join(", ")
         ));
     }
     // Tunnel endpoints are shared between services.
-    let tunnelled = config.services.iter().filter_map(|service| service.backends.as_ref());
+    let tunnelled = config
+        .services
+        .iter()
+        .filter_map(|service| service.backends.as_ref());
     let tunnelled = tunnelled.filter(|backends| backends.method == Method::Tunnel);
-    let ends: BTreeSet<IpAddr> =
-        tunnelled.flat_map(machines).map(|(address, _)| address).filter(is_here).collect();
+    let ends: BTreeSet<IpAddr> = tunnelled
+        .flat_map(machines)
+        .map(|(address, _)| address)
+        .filter(is_here)
+        .collect();
     match backends.method {
         Method::Direct | Method::Tunnel => {
             let mut plan = match backends.method {
@@ -126,7 +157,9 @@ pub fn plan(
                 _ => tunnel(name, backends.tunnel, vips, &here, &ends),
             };
             if config.link != Link::Unicast {
-                let devices = own.iter().filter(|(address, _)| here.iter().any(|(here, _)| here == address));
+                let devices = own
+                    .iter()
+                    .filter(|(address, _)| here.iter().any(|(here, _)| here == address));
                 let devices: BTreeSet<&str> = devices.map(|(_, device)| device.as_str()).collect();
                 plan.settings.extend(drop_l2_multicast(vips, &devices));
             }
@@ -134,12 +167,13 @@ pub fn plan(
         }
         Method::Nat => match &backends.gateway {
             _ if backends.snat => Ok(empty_plan(format!(
-                "{name}: nothing to do; with `snat`, replies return to the director without special routing"
+                "{name}: nothing to do; with `snat`, replies return to the director without \
+                 special routing"
             ))),
             Some(gateway) => nat_return_path(service, gateway.address, &here),
             None => Ok(empty_plan(format!(
-                "{name}: nothing to do on this machine, but replies must return through a director; set `gateway` or \
-                 `snat: true` in the configuration"
+                "{name}: nothing to do on this machine, but replies must return through a \
+                 director; set `gateway` or `snat: true` in the configuration"
             ))),
         },
     }
@@ -147,7 +181,11 @@ pub fn plan(
 
 /// Picks a real server to show an example plan for, if this machine is not one itself (the operator's workstation, for
 /// example).
-pub fn example_server(config: &ClusterConfig, service: &str, own: &[(IpAddr, String)]) -> Option<IpAddr> {
+pub fn example_server(
+    config: &ClusterConfig,
+    service: &str,
+    own: &[(IpAddr, String)],
+) -> Option<IpAddr> {
     let backends = config.service(service)?.backends.as_ref()?;
     let addresses: Vec<IpAddr> = machines(backends).map(|(address, _)| address).collect();
     let is_one = own.iter().any(|(own, _)| addresses.contains(own));
@@ -156,25 +194,43 @@ pub fn example_server(config: &ClusterConfig, service: &str, own: &[(IpAddr, Str
 
 /// Returns the address and port of each machine that may receive clients, with the sorry server last.
 fn machines(backends: &Backends) -> impl Iterator<Item = (IpAddr, Option<u16>)> {
-    let servers = backends.servers.iter().map(|server| (server.address, server.port));
-    let sorry = backends.sorry.iter().map(|sorry| (sorry.address, sorry.port));
-    servers.chain(sorry).filter_map(|(address, port)| match address {
-        ServerAddress::Ip(address) => Some((address, port)),
-        ServerAddress::Local => None,
-    })
+    let servers = backends
+        .servers
+        .iter()
+        .map(|server| (server.address, server.port));
+    let sorry = backends
+        .sorry
+        .iter()
+        .map(|sorry| (sorry.address, sorry.port));
+    servers
+        .chain(sorry)
+        .filter_map(|(address, port)| match address {
+            ServerAddress::Ip(address) => Some((address, port)),
+            ServerAddress::Local => None,
+        })
 }
 
 fn empty_plan(about: String) -> Plan {
-    Plan { about, tunnels: Vec::new(), settings: Vec::new(), steps: Vec::new() }
+    Plan {
+        about,
+        tunnels: Vec::new(),
+        settings: Vec::new(),
+        steps: Vec::new(),
+    }
 }
 
 /// Builds the plan for the `direct` method. Directors reach the server by its MAC address, so the IP version of its own
 /// addresses does not matter.
 fn direct(name: &str, vips: &[IpAddr]) -> Plan {
     Plan {
-        about: format!("{name}: this machine accepts packets for the VIPs and replies directly to clients"),
+        about: format!(
+            "{name}: this machine accepts packets for the VIPs and replies directly to clients"
+        ),
         settings: arp_suppression(vips),
-        steps: vips.iter().map(|vip| Step::address(*vip, LOOPBACK)).collect(),
+        steps: vips
+            .iter()
+            .map(|vip| Step::address(*vip, LOOPBACK))
+            .collect(),
         tunnels: Vec::new(),
     }
 }
@@ -203,8 +259,15 @@ fn tunnel(
                 None | Some(0) => device.to_owned(),
                 Some(nth) => format!("{device}{}", nth + 1),
             };
-            if !tunnels.iter().any(|other| matches!(other, Step::Tunnel { name, .. } if *name == device)) {
-                tunnels.push(Step::Tunnel { name: device, kind, local: *local });
+            if !tunnels
+                .iter()
+                .any(|other| matches!(other, Step::Tunnel { name, .. } if *name == device))
+            {
+                tunnels.push(Step::Tunnel {
+                    name: device,
+                    kind,
+                    local: *local,
+                });
             }
         }
     }
@@ -220,26 +283,39 @@ fn tunnel(
                 "rp_filter",
                 2,
                 &[2],
-                "strict reverse path filtering would drop packets that arrive through the tunnel; 2 (loose) also \
-                 overrides a strict `all` setting",
+                "strict reverse path filtering would drop packets that arrive through the tunnel; \
+                 2 (loose) also overrides a strict `all` setting",
             )
         }));
     }
     // The kernel drops IPv4 packets from an interface that has no IPv4 address, unless reverse path filtering is
     // disabled entirely.
-    let on = |vip: &IpAddr| if vip.is_ipv4() { for_ipv4.clone() } else { vec![LOOPBACK] };
+    let on = |vip: &IpAddr| {
+        if vip.is_ipv4() {
+            for_ipv4.clone()
+        } else {
+            vec![LOOPBACK]
+        }
+    };
     let steps = vips
         .iter()
-        .flat_map(|vip| on(vip).into_iter().map(move |device| Step::address(*vip, device)))
+        .flat_map(|vip| {
+            on(vip)
+                .into_iter()
+                .map(move |device| Step::address(*vip, device))
+        })
         .collect();
     let by_hand = match wrapped {
         // GUE packets are decapsulated into IP-in-IP.
-        Tunnel::Gue { port } => format!("; also run manually: modprobe fou && ip fou add port {port} gue"),
+        Tunnel::Gue { port } => {
+            format!("; also run manually: modprobe fou && ip fou add port {port} gue")
+        }
         Tunnel::Ipip | Tunnel::Gre => String::new(),
     };
     Plan {
         about: format!(
-            "{name}: this machine decapsulates packets for the VIPs and replies directly to clients{by_hand}"
+            "{name}: this machine decapsulates packets for the VIPs and replies directly to \
+             clients{by_hand}"
         ),
         tunnels,
         settings,
@@ -259,14 +335,16 @@ fn arp_suppression(vips: &[IpAddr]) -> Vec<Sysctl> {
             "arp_ignore",
             1,
             &[1, 2, 8],
-            "only the directors may answer ARP for a VIP, so reply only for addresses of the receiving interface",
+            "only the directors may answer ARP for a VIP, so reply only for addresses of the \
+             receiving interface",
         ),
         setting(
             "all",
             "arp_announce",
             2,
             &[2],
-            "never use a VIP as the source of an ARP request, or the router would learn this machine's MAC address for it",
+            "never use a VIP as the source of an ARP request, or the router would learn this \
+             machine's MAC address for it",
         ),
     ]
 }
@@ -275,7 +353,10 @@ fn arp_suppression(vips: &[IpAddr]) -> Vec<Sysctl> {
 /// too, and would otherwise respond to them in addition to the packets that a director forwards. IPv6 has no `all`
 /// setting for this, so it is set per interface.
 fn drop_l2_multicast(vips: &[IpAddr], devices: &BTreeSet<&str>) -> Vec<Sysctl> {
-    let v4 = vips.iter().any(IpAddr::is_ipv4).then(|| "net/ipv4/conf/all".to_owned());
+    let v4 = vips
+        .iter()
+        .any(IpAddr::is_ipv4)
+        .then(|| "net/ipv4/conf/all".to_owned());
     let v6 = devices.iter().filter(|_| vips.iter().any(IpAddr::is_ipv6));
     let v6 = v6.map(|device| format!("net/ipv6/conf/{device}"));
     let sysctl_for = |conf: String| Sysctl {
@@ -285,31 +366,59 @@ fn drop_l2_multicast(vips: &[IpAddr], devices: &BTreeSet<&str>) -> Vec<Sysctl> {
         or_more: false,
         combined_with: None,
         optional: false,
-        reason: "client traffic is sent to a multicast MAC and may also arrive here; accept only what a director forwards",
+        reason: "client traffic is sent to a multicast MAC and may also arrive here; accept only \
+                 what a director forwards",
     };
     v4.into_iter().chain(v6).map(sysctl_for).collect()
 }
 
-fn setting(device: &str, name: &str, value: u32, accepted: &'static [u32], reason: &'static str) -> Sysctl {
+fn setting(
+    device: &str,
+    name: &str,
+    value: u32,
+    accepted: &'static [u32],
+    reason: &'static str,
+) -> Sysctl {
     let path = format!("net/ipv4/conf/{device}/{name}");
-    Sysctl { path, value, accepted, or_more: false, combined_with: None, optional: false, reason }
+    Sysctl {
+        path,
+        value,
+        accepted,
+        or_more: false,
+        combined_with: None,
+        optional: false,
+        reason,
+    }
 }
 
 /// The highest port that a routing rule accepts. See `fib_rule_port_range_valid` in include/net/fib_rules.h.
 const PORT_MAX: u16 = 65534;
 
-fn nat_return_path(service: &Service, gateway: IpAddr, here: &[(IpAddr, Option<u16>)]) -> Result<Plan> {
+fn nat_return_path(
+    service: &Service,
+    gateway: IpAddr,
+    here: &[(IpAddr, Option<u16>)],
+) -> Result<Plan> {
     let mut steps = vec![Step::Network { of: gateway }, Step::Gateway(gateway)];
-    for (from, port) in here.iter().filter(|(from, _)| from.is_ipv4() == gateway.is_ipv4()) {
+    for (from, port) in here
+        .iter()
+        .filter(|(from, _)| from.is_ipv4() == gateway.is_ipv4())
+    {
         let ranges = match port {
             Some(port) => vec![PortRange::single(*port)],
-            None if service.ports.is_empty() => vec![PortRange { first: 1, last: PORT_MAX }],
+            None if service.ports.is_empty() => vec![PortRange {
+                first: 1,
+                last: PORT_MAX,
+            }],
             None => service.ports.clone(),
         };
         let ranges: Vec<PortRange> = ranges
             .into_iter()
             .filter(|range| range.first <= PORT_MAX)
-            .map(|range| PortRange { last: range.last.min(PORT_MAX), ..range })
+            .map(|range| PortRange {
+                last: range.last.min(PORT_MAX),
+                ..range
+            })
             .collect();
         let protocols = if service.protocols.is_empty() {
             vec![Protocol::Tcp, Protocol::Udp]
@@ -338,7 +447,8 @@ fn nat_return_path(service: &Service, gateway: IpAddr, here: &[(IpAddr, Option<u
     }
     Ok(Plan {
         about: format!(
-            "{}: replies are routed through the directors' shared gateway; other traffic is not affected",
+            "{}: replies are routed through the directors' shared gateway; other traffic is not \
+             affected",
             service.name
         ),
         steps,
@@ -356,7 +466,11 @@ impl fmt::Display for Plan {
         }
         for setting in &self.settings {
             // Use slashes, which sysctl(8) accepts as is, so that interface names may contain dots.
-            writeln!(f, "# {}\nsysctl -w {}={}", setting.reason, setting.path, setting.value)?;
+            writeln!(
+                f,
+                "# {}\nsysctl -w {}={}",
+                setting.reason, setting.path, setting.value
+            )?;
         }
         for step in &self.steps {
             writeln!(f, "{step}")?;
@@ -376,30 +490,58 @@ impl fmt::Display for Step {
                     Kind::Gre => ("gre", ""),
                     Kind::Ip6gre => ("ip6gre", ""),
                 };
-                write!(f, "ip link add {name} type {kind} local {local}{mode} && ip link set {name} up")
+                write!(
+                    f,
+                    "ip link add {name} type {kind} local {local}{mode} && ip link set {name} up"
+                )
             }
             Step::Address { address, device } => {
-                let never_a_source =
-                    if address.is_ipv6() { " nodad noprefixroute preferred_lft 0" } else { "" };
-                write!(f, "ip address add {address}/{} dev {device}{never_a_source}", host_prefix(address))
+                let never_a_source = if address.is_ipv6() {
+                    " nodad noprefixroute preferred_lft 0"
+                } else {
+                    ""
+                };
+                write!(
+                    f,
+                    "ip address add {address}/{} dev {device}{never_a_source}",
+                    host_prefix(address)
+                )
             }
             Step::Network { of } => {
                 // `show match` also lists the default route, so filter it out.
                 let ip = format!("ip {}route", family(*of));
-                write!(f, "{ip} replace $({ip} show match {of} | grep -v default | tail -1) table {TABLE}")
+                write!(
+                    f,
+                    "{ip} replace $({ip} show match {of} | grep -v default | tail -1) table \
+                     {TABLE}"
+                )
             }
             Step::Gateway(gateway) => {
-                write!(f, "ip {}route add default via {gateway} table {TABLE} proto kernel", family(*gateway))
+                write!(
+                    f,
+                    "ip {}route add default via {gateway} table {TABLE} proto kernel",
+                    family(*gateway)
+                )
             }
-            Step::ReplyRule { from, protocol, first, last } => {
+            Step::ReplyRule {
+                from,
+                protocol,
+                first,
+                last,
+            } => {
                 let protocol = match protocol {
                     Transport::Tcp => "tcp",
                     Transport::Udp => "udp",
                 };
-                let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
+                let ports = if first == last {
+                    first.to_string()
+                } else {
+                    format!("{first}-{last}")
+                };
                 write!(
                     f,
-                    "ip {}rule add from {from} ipproto {protocol} sport {ports} lookup {TABLE} priority {TABLE} protocol kernel",
+                    "ip {}rule add from {from} ipproto {protocol} sport {ports} lookup {TABLE} \
+                     priority {TABLE} protocol kernel",
                     family(*from)
                 )
             }
@@ -426,16 +568,27 @@ mod tests {
              services:\n- {{ name: mail, ports: [25, 587], backends: {{ {backends} }} }}\n"
         );
         let config = onemac_config::parse("a", &text).unwrap();
-        let own: Vec<(IpAddr, String)> =
-            own.split(' ').map(|own| (own.parse().unwrap(), "eth0".into())).collect();
+        let own: Vec<(IpAddr, String)> = own
+            .split(' ')
+            .map(|own| (own.parse().unwrap(), "eth0".into()))
+            .collect();
         let plan = plan(&config, "mail", &own, None).map_err(|e| e.to_string())?;
-        Ok(plan.to_string().lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>().join("\n"))
+        Ok(plan
+            .to_string()
+            .lines()
+            .filter(|line| !line.starts_with('#'))
+            .collect::<Vec<_>>()
+            .join("\n"))
     }
 
     #[test]
     fn direct_adds_vips_to_loopback_and_suppresses_arp() {
         assert_eq!(
-            planned("method: direct, servers: [{ address: 192.0.2.21 }]", "192.0.2.21").unwrap(),
+            planned(
+                "method: direct, servers: [{ address: 192.0.2.21 }]",
+                "192.0.2.21"
+            )
+            .unwrap(),
             "sysctl -w net/ipv4/conf/all/arp_ignore=1\n\
              sysctl -w net/ipv4/conf/all/arp_announce=2\n\
              ip address add 192.0.2.25/32 dev lo\n\
@@ -445,8 +598,12 @@ mod tests {
 
     #[test]
     fn sorry_server_gets_the_same_plan() {
-        let servers = "method: direct, sorry: { address: 192.0.2.29 }, servers: [{ address: 192.0.2.21 }]";
-        assert_eq!(planned(servers, "192.0.2.29"), planned(servers, "192.0.2.21"));
+        let servers =
+            "method: direct, sorry: { address: 192.0.2.29 }, servers: [{ address: 192.0.2.21 }]";
+        assert_eq!(
+            planned(servers, "192.0.2.29"),
+            planned(servers, "192.0.2.21")
+        );
         assert!(planned(servers, "192.0.2.29").is_ok());
     }
 
@@ -464,7 +621,11 @@ mod tests {
 
     #[test]
     fn tunnel_has_endpoint_per_ip_version() {
-        let text = planned("method: tunnel, servers: [{ address: 10.0.0.21 }]", "10.0.0.21").unwrap();
+        let text = planned(
+            "method: tunnel, servers: [{ address: 10.0.0.21 }]",
+            "10.0.0.21",
+        )
+        .unwrap();
         for line in [
             "ip link add onemac-ipip type ipip local 10.0.0.21 && ip link set onemac-ipip up",
             "ip link add onemac-sit type sit local 10.0.0.21 && ip link set onemac-sit up",
@@ -485,9 +646,16 @@ mod tests {
             )
         };
         let gre = text("{ type: gre }").unwrap();
-        assert!(gre.starts_with("ip link add onemac-gre type gre local 10.0.0.21 &&"), "{gre}");
+        assert!(
+            gre.starts_with("ip link add onemac-gre type gre local 10.0.0.21 &&"),
+            "{gre}"
+        );
         assert_eq!(gre.matches("ip link add").count(), 1, "{gre}");
-        assert!(text("{ type: gue, port: 6080 }").unwrap().starts_with("ip link add onemac-ipip type ipip "));
+        assert!(
+            text("{ type: gue, port: 6080 }")
+                .unwrap()
+                .starts_with("ip link add onemac-ipip type ipip ")
+        );
     }
 
     #[test]
@@ -501,16 +669,25 @@ mod tests {
              ip rule add from 10.0.0.21 ipproto tcp sport 2525 lookup 7946 priority 7946 protocol kernel"
         );
         assert_eq!(
-            planned(&format!("method: nat, {gateway}, {servers}"), "10.0.0.22").unwrap().lines().count(),
+            planned(&format!("method: nat, {gateway}, {servers}"), "10.0.0.22")
+                .unwrap()
+                .lines()
+                .count(),
             4
         );
-        assert_eq!(planned(&format!("method: nat, snat: true, {servers}"), "10.0.0.21").unwrap(), "");
+        assert_eq!(
+            planned(&format!("method: nat, snat: true, {servers}"), "10.0.0.21").unwrap(),
+            ""
+        );
     }
 
     #[test]
     fn error_on_unlisted_machine_names_real_servers() {
-        let message =
-            planned("method: direct, servers: [{ address: 192.0.2.21 }]", "192.0.2.99").unwrap_err();
+        let message = planned(
+            "method: direct, servers: [{ address: 192.0.2.21 }]",
+            "192.0.2.99",
+        )
+        .unwrap_err();
         assert!(message.contains("`mail`: 192.0.2.21"), "{message}");
     }
 
@@ -533,7 +710,17 @@ mod tests {
     fn rp_filter_is_loose_regardless_of_vip_order() {
         let vips: [IpAddr; 2] = ["2001:db8::25", "192.0.2.25"].map(|vip| vip.parse().unwrap());
         let local: IpAddr = "10.0.0.21".parse().unwrap();
-        let plan = tunnel("mail", Tunnel::Gre, &vips, &[(local, None)], &BTreeSet::new());
-        assert!(plan.settings.iter().any(|setting| setting.path.ends_with("onemac-gre/rp_filter")));
+        let plan = tunnel(
+            "mail",
+            Tunnel::Gre,
+            &vips,
+            &[(local, None)],
+            &BTreeSet::new(),
+        );
+        assert!(
+            plan.settings
+                .iter()
+                .any(|setting| setting.path.ends_with("onemac-gre/rp_filter"))
+        );
     }
 }

@@ -21,14 +21,17 @@ impl Links {
     pub(super) async fn is_done(&self, step: &Step) -> Result<bool> {
         match step {
             Step::Tunnel { name, .. } => self.exists(name).await,
-            Step::Address { address, device } => {
-                Ok(self.all_addresses().await?.iter().any(|(held, on)| held == address && on == device))
-            }
+            Step::Address { address, device } => Ok(self
+                .all_addresses()
+                .await?
+                .iter()
+                .any(|(held, on)| held == address && on == device)),
             Step::Gateway(gateway) => {
                 let routes = self.routes(step, *gateway).await?;
                 let via = RouteAttribute::Gateway((*gateway).into());
                 Ok(routes.iter().any(|r| {
-                    r.attributes.contains(&RouteAttribute::Table(TABLE)) && r.attributes.contains(&via)
+                    r.attributes.contains(&RouteAttribute::Table(TABLE))
+                        && r.attributes.contains(&via)
                 }))
             }
             Step::Network { of } => {
@@ -36,10 +39,25 @@ impl Links {
                 Ok(routes.iter().any(|route| is_network(route, *of, TABLE)))
             }
             Step::ReplyRule { from, .. } => {
-                let ip = if from.is_ipv4() { rtnetlink::IpVersion::V4 } else { rtnetlink::IpVersion::V6 };
-                let rules = self.handle().rule().get(ip).execute().try_collect::<Vec<RuleMessage>>().await;
+                let ip = if from.is_ipv4() {
+                    rtnetlink::IpVersion::V4
+                } else {
+                    rtnetlink::IpVersion::V6
+                };
+                let rules = self
+                    .handle()
+                    .rule()
+                    .get(ip)
+                    .execute()
+                    .try_collect::<Vec<RuleMessage>>()
+                    .await;
                 let wanted = reply_rule(step);
-                let same = |rule: &RuleMessage| wanted.attributes.iter().all(|a| rule.attributes.contains(a));
+                let same = |rule: &RuleMessage| {
+                    wanted
+                        .attributes
+                        .iter()
+                        .all(|a| rule.attributes.contains(a))
+                };
                 Ok(rules.map_err(|e| failure(step, &e))?.iter().any(same))
             }
         }
@@ -58,22 +76,38 @@ impl Links {
             }
             Step::Address { address, device } => {
                 let there = self.by_name(device).await?;
-                let there = there.ok_or_else(|| failed!("this machine has no interface {device}"))?;
+                let there =
+                    there.ok_or_else(|| failed!("this machine has no interface {device}"))?;
                 return self.add_address(device, there.index, *address).await;
             }
             Step::Gateway(gateway) => {
-                self.handle().route().add(return_route(*gateway)).replace().execute().await
+                self.handle()
+                    .route()
+                    .add(return_route(*gateway))
+                    .replace()
+                    .execute()
+                    .await
             }
             Step::Network { of } => {
                 let main = RouteHeader::RT_TABLE_MAIN.into();
                 let routes = self.routes(step, *of).await?;
                 // Use the most specific route, since a broader one may lead elsewhere.
-                let networks = routes.into_iter().filter(|route| is_network(route, *of, main));
-                let Some(network) = networks.max_by_key(|route| route.header.destination_prefix_length)
+                let networks = routes
+                    .into_iter()
+                    .filter(|route| is_network(route, *of, main));
+                let Some(network) =
+                    networks.max_by_key(|route| route.header.destination_prefix_length)
                 else {
-                    return Err(failed!("{of} is not on a directly connected network; check `ip route`"));
+                    return Err(failed!(
+                        "{of} is not on a directly connected network; check `ip route`"
+                    ));
                 };
-                self.handle().route().add(in_our_table(network)).replace().execute().await
+                self.handle()
+                    .route()
+                    .add(in_our_table(network))
+                    .replace()
+                    .execute()
+                    .await
             }
             Step::ReplyRule { .. } => {
                 let mut request = self.handle().rule().add();
@@ -94,11 +128,22 @@ impl Links {
                 Some(device) => self.handle().link().del(device.index).execute().await,
                 None => return Ok(false),
             },
-            Step::Address { address, device } => return self.remove_address(device, *address).await,
-            Step::Gateway(gateway) => self.handle().route().del(return_route(*gateway)).execute().await,
+            Step::Address { address, device } => {
+                return self.remove_address(device, *address).await;
+            }
+            Step::Gateway(gateway) => {
+                self.handle()
+                    .route()
+                    .del(return_route(*gateway))
+                    .execute()
+                    .await
+            }
             Step::Network { of } => {
                 let routes = self.routes(step, *of).await?;
-                let Some(network) = routes.into_iter().find(|route| is_network(route, *of, TABLE)) else {
+                let Some(network) = routes
+                    .into_iter()
+                    .find(|route| is_network(route, *of, TABLE))
+                else {
                     return Ok(false);
                 };
                 self.handle().route().del(network).execute().await
@@ -119,8 +164,8 @@ impl Links {
 
 /// Returns whether the route is in the given table and reaches the address without a gateway.
 fn is_network(route: &RouteMessage, address: IpAddr, table: u32) -> bool {
-    let net =
-        rtnl::destination(route).and_then(|to| IpNet::new(to, route.header.destination_prefix_length).ok());
+    let net = rtnl::destination(route)
+        .and_then(|to| IpNet::new(to, route.header.destination_prefix_length).ok());
     route.attributes.contains(&RouteAttribute::Table(table))
         && !rtnl::has_gateway(&route.attributes)
         && route.header.kind == RouteType::Unicast
@@ -132,7 +177,10 @@ fn in_our_table(mut route: RouteMessage) -> RouteMessage {
     route.header.table = RouteHeader::RT_TABLE_UNSPEC;
     route.header.protocol = ROUTE_PROTOCOL;
     route.attributes.retain(|a| {
-        matches!(a, RouteAttribute::Destination(_) | RouteAttribute::Oif(_) | RouteAttribute::PrefSource(_))
+        matches!(
+            a,
+            RouteAttribute::Destination(_) | RouteAttribute::Oif(_) | RouteAttribute::PrefSource(_)
+        )
     });
     route.attributes.push(RouteAttribute::Table(TABLE));
     route
@@ -140,32 +188,51 @@ fn in_our_table(mut route: RouteMessage) -> RouteMessage {
 
 /// Returns the netlink link type and parameters for a tunnel endpoint.
 fn tunnel(kind: Kind, local: IpAddr) -> (InfoKind, InfoData) {
-    let ip = |more: &[InfoIpTunnel]| InfoData::IpTunnel([&[InfoIpTunnel::Local(local)], more].concat());
+    let ip =
+        |more: &[InfoIpTunnel]| InfoData::IpTunnel([&[InfoIpTunnel::Local(local)], more].concat());
     match (kind, local) {
         (Kind::Ipip, _) => (InfoKind::IpIp, ip(&[])),
         (Kind::Sit, _) => (InfoKind::SitTun, ip(&[])),
         // Protocol 0 allows both IPv4 and IPv6 as the inner protocol.
-        (Kind::Ip6tnl, _) => (InfoKind::Ip6Tnl, ip(&[InfoIpTunnel::Protocol(IpProtocol::from(0))])),
-        (Kind::Gre | Kind::Ip6gre, IpAddr::V4(local)) => {
-            (InfoKind::GreTun, InfoData::GreTun(vec![InfoGre::Local(local)]))
-        }
-        (Kind::Gre | Kind::Ip6gre, IpAddr::V6(local)) => {
-            (InfoKind::GreTun6, InfoData::GreTun6(vec![InfoGre6::Local(local)]))
-        }
+        (Kind::Ip6tnl, _) => (
+            InfoKind::Ip6Tnl,
+            ip(&[InfoIpTunnel::Protocol(IpProtocol::from(0))]),
+        ),
+        (Kind::Gre | Kind::Ip6gre, IpAddr::V4(local)) => (
+            InfoKind::GreTun,
+            InfoData::GreTun(vec![InfoGre::Local(local)]),
+        ),
+        (Kind::Gre | Kind::Ip6gre, IpAddr::V6(local)) => (
+            InfoKind::GreTun6,
+            InfoData::GreTun6(vec![InfoGre6::Local(local)]),
+        ),
     }
 }
 
 fn return_route(gateway: IpAddr) -> RouteMessage {
-    let mut route = RouteMessageBuilder::<IpAddr>::new().table_id(TABLE).protocol(ROUTE_PROTOCOL).build();
+    let mut route = RouteMessageBuilder::<IpAddr>::new()
+        .table_id(TABLE)
+        .protocol(ROUTE_PROTOCOL)
+        .build();
     route.header.address_family = family(gateway.is_ipv4());
-    route.attributes.push(RouteAttribute::Gateway(gateway.into()));
+    route
+        .attributes
+        .push(RouteAttribute::Gateway(gateway.into()));
     route
 }
 
 /// Builds the routing rule for a service's replies. Returns an empty message for any other kind of step.
 fn reply_rule(step: &Step) -> RuleMessage {
     let mut rule = RuleMessage::default();
-    let Step::ReplyRule { from, protocol, first, last } = step else { return rule };
+    let Step::ReplyRule {
+        from,
+        protocol,
+        first,
+        last,
+    } = step
+    else {
+        return rule;
+    };
     rule.header.family = family(from.is_ipv4());
     rule.header.src_len = host_prefix(from);
     rule.header.action = RuleAction::ToTable;
@@ -176,7 +243,10 @@ fn reply_rule(step: &Step) -> RuleMessage {
     rule.attributes = vec![
         RuleAttribute::Source(*from),
         RuleAttribute::IpProtocol(protocol),
-        RuleAttribute::SourcePortRange(RulePortRange { start: *first, end: *last }),
+        RuleAttribute::SourcePortRange(RulePortRange {
+            start: *first,
+            end: *last,
+        }),
         RuleAttribute::Table(TABLE),
         RuleAttribute::Priority(TABLE),
         RuleAttribute::Protocol(ROUTE_PROTOCOL),
@@ -186,9 +256,12 @@ fn reply_rule(step: &Step) -> RuleMessage {
 
 fn failure(step: &Step, error: &rtnetlink::Error) -> Failure {
     let advice = match (step, errno(error)) {
-        (Step::Tunnel { kind: Kind::Ipip, .. }, Errno::EOPNOTSUPP) => {
-            "load the ipip kernel module (`modprobe ipip`)"
-        }
+        (
+            Step::Tunnel {
+                kind: Kind::Ipip, ..
+            },
+            Errno::EOPNOTSUPP,
+        ) => "load the ipip kernel module (`modprobe ipip`)",
         (Step::Tunnel { .. }, Errno::EOPNOTSUPP) => {
             "load the kernel module for this tunnel type (sit, ip6_tunnel, ip_gre or ip6_gre)"
         }

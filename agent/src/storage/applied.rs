@@ -22,13 +22,19 @@ pub enum Previous {
 
 /// Replaces the config file and keeps a backup. Returns what the file was before, and warnings for the operator.
 /// `loaded` is the configuration that the agent loaded last.
-pub fn replace(file: &Path, text: &str, loaded: &ClusterConfig) -> Result<(Previous, Vec<String>), Refusal> {
+pub fn replace(
+    file: &Path,
+    text: &str,
+    loaded: &ClusterConfig,
+) -> Result<(Previous, Vec<String>), Refusal> {
     let failed = |path: &Path, error: io::Error| Refusal::Failed(describe_error(path, &error));
     let mut warnings = Vec::new();
     let previous = match setup::read_bytes(file) {
         // The operator has edited this file, or the command has arrived twice.
         Ok(bytes) if bytes == text.as_bytes() => {
-            return durable::sync(file).map(|()| (Previous::Same, warnings)).map_err(|e| failed(file, e));
+            return durable::sync(file)
+                .map(|()| (Previous::Same, warnings))
+                .map_err(|e| failed(file, e));
         }
         Ok(bytes) => {
             let backup = backup_path(file);
@@ -44,7 +50,10 @@ pub fn replace(file: &Path, text: &str, loaded: &ClusterConfig) -> Result<(Previ
         }
         Err(error) if error.kind() == ErrorKind::NotFound => Previous::Missing,
         Err(error) => {
-            return Err(Refusal::Failed(format!("cannot read {} to back it up: {error}", file.display())));
+            return Err(Refusal::Failed(format!(
+                "cannot read {} to back it up: {error}",
+                file.display()
+            )));
         }
     };
     match durable::replace(file, text.as_bytes()) {
@@ -70,7 +79,9 @@ pub fn restore(file: &Path, text: &str, previous: &Previous) -> Result<(), Strin
 pub fn undo(file: &Path, text: &str, previous: &Previous, why: String) -> Refusal {
     match restore(file, text, previous) {
         Ok(()) => Refusal::Failed(why),
-        Err(error) => Refusal::Unconfirmed(format!("{why}; the previous file was not restored: {error}")),
+        Err(error) => Refusal::Unconfirmed(format!(
+            "{why}; the previous file was not restored: {error}"
+        )),
     }
 }
 
@@ -91,9 +102,10 @@ fn describe_error(file: &Path, error: &io::Error) -> String {
     let advice = match error.kind() {
         // A file that is itself a mount point cannot be replaced.
         ErrorKind::ReadOnlyFilesystem | ErrorKind::ResourceBusy => {
-            "; the config file is mounted read-only or on its own, so `onemac apply` cannot replace it. Edit it at its \
-             source on every host and run `onemac reload` on each, or make its directory writable (a read-write \
-             volume in a container, or ReadWritePaths= in a systemd unit)"
+            "; the config file is mounted read-only or on its own, so `onemac apply` cannot \
+             replace it. Edit it at its source on every host and run `onemac reload` on each, or \
+             make its directory writable (a read-write volume in a container, or ReadWritePaths= \
+             in a systemd unit)"
         }
         _ => "",
     };
@@ -107,7 +119,12 @@ mod tests {
     const LOADED: &str = include_str!("../../../examples/first.yaml");
 
     fn apply(file: &Path, text: &str) -> (Previous, Vec<String>) {
-        replace(file, text, &onemac_config::parse("first.yaml", LOADED).unwrap()).unwrap()
+        replace(
+            file,
+            text,
+            &onemac_config::parse("first.yaml", LOADED).unwrap(),
+        )
+        .unwrap()
     }
 
     fn read(file: &Path) -> String {
@@ -124,7 +141,11 @@ mod tests {
         assert_eq!(apply(&file, "two").0, Previous::Same);
         assert_eq!([read(&file), read(&backup_path(&file))], ["two", LOADED]);
         restore(&file, "three", &previous).unwrap();
-        assert_eq!(read(&file), "two", "the file has other contents than the ones to roll back");
+        assert_eq!(
+            read(&file),
+            "two",
+            "the file has other contents than the ones to roll back"
+        );
         restore(&file, "two", &previous).unwrap();
         assert_eq!(read(&file), LOADED);
     }

@@ -58,8 +58,20 @@ impl CheckpointFile {
     /// Creates the handle without writing anything, so the previous agent's checkpoint is preserved.
     pub fn new(run_dir: &Path, host: &str, config: ConfigId, warnings: Warnings) -> Self {
         let (boot, host) = (files::boot_id(), host.into());
-        let content = FileContent { form: FORMAT_VERSION, boot, host, config, protocol: VERSION, core: None };
-        CheckpointFile { path: run_dir.join(FILE), content, warnings, unwritten: false }
+        let content = FileContent {
+            form: FORMAT_VERSION,
+            boot,
+            host,
+            config,
+            protocol: VERSION,
+            core: None,
+        };
+        CheckpointFile {
+            path: run_dir.join(FILE),
+            content,
+            warnings,
+            unwritten: false,
+        }
     }
 
     /// Returns the previous agent's checkpoint if it matches this boot, host and configuration. If that agent used a
@@ -75,8 +87,11 @@ impl CheckpointFile {
 
     fn read(&self) -> Option<FileContent> {
         let mut last: FileContent = files::read(&self.path)?;
-        let FileContent { boot, host, config, .. } = &self.content;
-        let same = (last.form, &last.boot, &last.host, last.config) == (FORMAT_VERSION, boot, host, *config);
+        let FileContent {
+            boot, host, config, ..
+        } = &self.content;
+        let same = (last.form, &last.boot, &last.host, last.config)
+            == (FORMAT_VERSION, boot, host, *config);
         if last.protocol != VERSION {
             last.core = None;
         }
@@ -96,7 +111,8 @@ impl CheckpointFile {
         self.save(core);
         let took = clock::now().since(began);
         if took > heartbeat {
-            self.warnings.raise_for(SLOW_WARNING_DURATION, LocalFault::RunDirectorySlow { took });
+            self.warnings
+                .raise_for(SLOW_WARNING_DURATION, LocalFault::RunDirectorySlow { took });
         }
     }
 
@@ -124,9 +140,11 @@ impl CheckpointFile {
         };
         let (file, error) = (self.path.clone(), why.to_string());
         self.warnings.raise(match fs::remove_file(&self.path) {
-            Err(removal) if removal.kind() != ErrorKind::NotFound => {
-                LocalFault::CheckpointStale { file, error, removal_error: removal.to_string() }
-            }
+            Err(removal) if removal.kind() != ErrorKind::NotFound => LocalFault::CheckpointStale {
+                file,
+                error,
+                removal_error: removal.to_string(),
+            },
             _ => LocalFault::CheckpointNotSaved { file, error },
         });
         false
@@ -160,7 +178,15 @@ mod tests {
     }
 
     fn mount(arguments: &[&str], on: &Path) {
-        assert!(Command::new("mount").args(arguments).arg(on).status().unwrap().success(), "{arguments:?}");
+        assert!(
+            Command::new("mount")
+                .args(arguments)
+                .arg(on)
+                .status()
+                .unwrap()
+                .success(),
+            "{arguments:?}"
+        );
     }
 
     /// A checkpoint older than the last report is worse than none.
@@ -176,15 +202,24 @@ mod tests {
         let id = ConfigId([1; 16]);
         let warnings = Warnings::default();
         let mut file = CheckpointFile::new(dir, "a", id, warnings.clone());
-        let warning_text =
-            || warnings.list().into_iter().map(|w| w.what + "; " + &w.advice).collect::<String>();
+        let warning_text = || {
+            warnings
+                .list()
+                .into_iter()
+                .map(|w| w.what + "; " + &w.advice)
+                .collect::<String>()
+        };
         assert!(file.save(Some(checkpoint(id))));
 
         // Fill the disk completely, so that not even a partial file fits.
         let _ = fs::write(dir.join("large"), vec![0; 1 << 20]);
         assert!(!file.save(Some(checkpoint(id))));
         assert_eq!(file.read(), None);
-        assert_eq!(fs::read_dir(dir).unwrap().count(), 1, "the large file alone");
+        assert_eq!(
+            fs::read_dir(dir).unwrap().count(),
+            1,
+            "the large file alone"
+        );
         assert!(
             warning_text().contains("life.json") && warning_text().contains("as a new incarnation"),
             "{}",
@@ -207,7 +242,10 @@ mod tests {
         assert!(next.read().is_some() && next.take_over().is_none());
         mount(&["-o", "remount,rw"], dir);
         file.retry_write();
-        assert_eq!((warning_text().as_str(), next.take_over().unwrap().core), ("", None));
+        assert_eq!(
+            (warning_text().as_str(), next.take_over().unwrap().core),
+            ("", None)
+        );
         assert!(Command::new("umount").arg(dir).status().unwrap().success());
     }
 
@@ -222,7 +260,11 @@ mod tests {
         assert_eq!(warnings.list(), []);
         file.save_and_warn_if_slow(Duration::ZERO, Some(checkpoint(id)));
         warnings.expire(clock::now());
-        assert!(warnings.list()[0].what.contains("a write to the run directory took"));
+        assert!(
+            warnings.list()[0]
+                .what
+                .contains("a write to the run directory took")
+        );
         warnings.expire(clock::now() + SLOW_WARNING_DURATION + Duration::from_secs(1));
         assert_eq!(warnings.list(), []);
     }

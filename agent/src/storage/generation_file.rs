@@ -36,35 +36,49 @@ impl GenerationFile {
     pub fn open(config: &Path, in_force: &HashedConfig, kept: &mut SavedState) -> Self {
         let path = path_of(config);
         let stored: Contents = files::read(&path).unwrap_or_default();
-        let is_writable = path.parent().is_some_and(|dir| access(dir, AccessFlags::W_OK).is_ok());
+        let is_writable = path
+            .parent()
+            .is_some_and(|dir| access(dir, AccessFlags::W_OK).is_ok());
         kept.history = is_writable.then_some(stored.history);
         if kept.applied == Applied::default() {
             let text = setup::read_text(config).unwrap_or_default();
-            let is_in_force = onemac_config::parse("", &text).is_ok_and(|it| it == *in_force.config);
+            let is_in_force =
+                onemac_config::parse("", &text).is_ok_and(|it| it == *in_force.config);
             if is_in_force {
                 kept.applied = stored.applied.clone().with_text(text, in_force);
             }
         }
-        GenerationFile { path, wanted: Arc::new(Mutex::new(stored)), writing: Arc::default() }
+        GenerationFile {
+            path,
+            wanted: Arc::new(Mutex::new(stored)),
+            writing: Arc::default(),
+        }
     }
 
     /// Stores the generation if it has changed. The write runs on another thread so that a slow disk cannot delay lease
     /// renewal.
     pub fn store(&self, kept: &SavedState) {
         let Some(history) = kept.history else { return };
-        let contents = Contents { history, applied: kept.applied.without_text() };
+        let contents = Contents {
+            history,
+            applied: kept.applied.without_text(),
+        };
         if std::mem::replace(&mut *self.wanted.lock(), contents.clone()) == contents {
             return;
         }
-        let (path, wanted, writing) =
-            (self.path.clone(), Arc::clone(&self.wanted), Arc::clone(&self.writing));
+        let (path, wanted, writing) = (
+            self.path.clone(),
+            Arc::clone(&self.wanted),
+            Arc::clone(&self.writing),
+        );
         tokio::task::spawn_blocking(move || {
             let _writing = writing.lock();
             let contents = wanted.lock().clone();
             let json = serde_json::to_vec(&contents).map_err(io::Error::from);
             if let Err(error) = json.and_then(|json| durable::replace(&path, &json)) {
                 tracing::warn!(
-                    "cannot write {}: {error}; after a reboot, a host with an older config may be preferred to this one",
+                    "cannot write {}: {error}; after a reboot, a host with an older config may be \
+                     preferred to this one",
                     path.display()
                 );
             }

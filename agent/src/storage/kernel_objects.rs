@@ -32,7 +32,12 @@ impl<T: Default + Serialize + DeserializeOwned> Persisted<T> {
     /// Loads the value saved during the current boot, or the default if there is none.
     pub fn load(dir: &Path, name: &str) -> Result<Self> {
         let file = dir.join(name);
-        let Ok(text) = fs::read(&file) else { return Ok(Persisted { file, value: T::default() }) };
+        let Ok(text) = fs::read(&file) else {
+            return Ok(Persisted {
+                file,
+                value: T::default(),
+            });
+        };
         let written: Written<T> = serde_json::from_slice(&text).map_err(|e| {
             failed!(
                 "{} is corrupt ({e}); undo the changes that it lists by hand, then delete it",
@@ -40,12 +45,18 @@ impl<T: Default + Serialize + DeserializeOwned> Persisted<T> {
             )
         })?;
         let valid = written.origin.is_valid(&file)?;
-        Ok(Persisted { file, value: if valid { written.value } else { T::default() } })
+        Ok(Persisted {
+            file,
+            value: if valid { written.value } else { T::default() },
+        })
     }
 
     pub fn save(&self) -> Result<()> {
         self.file.parent().map_or(Ok(()), create_directory)?;
-        let written = Written { origin: Origin::current(), value: &self.value };
+        let written = Written {
+            origin: Origin::current(),
+            value: &self.value,
+        };
         files::write(&self.file, &written).map_err(cannot!("write {}", self.file.display()))
     }
 }

@@ -57,40 +57,61 @@ pub struct Recorder {
 
 impl Recorder {
     pub fn disabled() -> Self {
-        Recorder { entries: None, ended: mpsc::channel().1, path: PathBuf::new() }
+        Recorder {
+            entries: None,
+            ended: mpsc::channel().1,
+            path: PathBuf::new(),
+        }
     }
 
     /// Opens `path` for appending. The file is readable only by its owner, because it contains the hosts' messages.
     pub fn open(path: &Path) -> io::Result<Self> {
         use std::os::unix::fs::OpenOptionsExt;
-        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
+        let file = OpenOptions::new()
+            .append(true)
+            .create(true)
+            .mode(0o600)
+            .open(path)?;
         Self::to_writer(file, path)
     }
 
     fn to_writer(file: impl Write + Send + 'static, path: &Path) -> io::Result<Self> {
         let (entries, queue) = mpsc::sync_channel(QUEUE);
         let (failed, ended) = mpsc::channel();
-        thread::Builder::new().name("recorder".into()).spawn(move || {
-            if let Err(error) = write_all(file, &queue) {
-                let _ = failed.send(error);
-            }
-        })?;
-        Ok(Recorder { entries: Some(entries), ended, path: path.into() })
+        thread::Builder::new()
+            .name("recorder".into())
+            .spawn(move || {
+                if let Err(error) = write_all(file, &queue) {
+                    let _ = failed.send(error);
+                }
+            })?;
+        Ok(Recorder {
+            entries: Some(entries),
+            ended,
+            path: path.into(),
+        })
     }
 
     /// Appends an entry. Returns the fault if the recording had to stop.
     pub fn record(&mut self, entry: Entry) -> Result<(), LocalFault> {
-        let Some(entries) = &self.entries else { return Ok(()) };
+        let Some(entries) = &self.entries else {
+            return Ok(());
+        };
         let cause = match entries.try_send(entry) {
             Ok(()) => return Ok(()),
             Err(TrySendError::Full(_)) => RecordingFailure::SlowDisk,
             Err(TrySendError::Disconnected(_)) => self
                 .ended
                 .try_recv()
-                .map_or(RecordingFailure::WriterExited, |error| RecordingFailure::Io(error.to_string())),
+                .map_or(RecordingFailure::WriterExited, |error| {
+                    RecordingFailure::Io(error.to_string())
+                }),
         };
         self.entries = None;
-        Err(LocalFault::RecordingStopped { file: self.path.clone(), cause })
+        Err(LocalFault::RecordingStopped {
+            file: self.path.clone(),
+            cause,
+        })
     }
 
     /// Returns whether a recording is in progress.
@@ -103,7 +124,10 @@ impl Recorder {
     pub fn finish(&mut self, limit: Duration) -> bool {
         self.entries = None;
         // The thread drops its end of the channel when everything is written.
-        !matches!(self.ended.recv_timeout(limit), Err(RecvTimeoutError::Timeout))
+        !matches!(
+            self.ended.recv_timeout(limit),
+            Err(RecvTimeoutError::Timeout)
+        )
     }
 }
 
@@ -115,7 +139,10 @@ fn write_all(file: impl Write, entries: &Receiver<Entry>) -> io::Result<()> {
             entry,
             Entry::Input(
                 _,
-                Input::ReportsReceived(_) | Input::Sent { .. } | Input::Frame | Input::Renewed { .. }
+                Input::ReportsReceived(_)
+                    | Input::Sent { .. }
+                    | Input::Frame
+                    | Input::Renewed { .. }
             )
         );
         write(&mut file, &entry, flush)?;
@@ -140,18 +167,24 @@ pub fn read(path: &Path) -> io::Result<impl Iterator<Item = io::Result<Entry>>> 
 fn next(file: &mut impl Read) -> io::Result<Option<Entry>> {
     let mut read = |length| {
         let mut bytes = Vec::new();
-        file.take(length).read_to_end(&mut bytes).map(|read| (read as u64 == length).then_some(bytes))
+        file.take(length)
+            .read_to_end(&mut bytes)
+            .map(|read| (read as u64 == length).then_some(bytes))
     };
-    let Some(&[a, b, c, d]) = read(4)?.as_deref() else { return Ok(None) };
+    let Some(&[a, b, c, d]) = read(4)?.as_deref() else {
+        return Ok(None);
+    };
     let len = u32::from_le_bytes([a, b, c, d]);
     if len > ENTRY_MAX {
         return Err(io::Error::other("the file is not a onemac recording"));
     }
-    let Some(bytes) = read(len.into())? else { return Ok(None) };
+    let Some(bytes) = read(len.into())? else {
+        return Ok(None);
+    };
     let entry = postcard::from_bytes(&bytes);
-    entry
-        .map(Some)
-        .map_err(|_| io::Error::other("an entry is corrupt or was written by another version of onemac"))
+    entry.map(Some).map_err(|_| {
+        io::Error::other("an entry is corrupt or was written by another version of onemac")
+    })
 }
 
 #[cfg(test)]
@@ -173,7 +206,10 @@ mod tests {
                 hosts: [("a".into(), 1), ("b".into(), 1)].into(),
                 services: vec![onemac_core::service::Service::shared("default")],
             },
-            timing: Timing { heartbeat: Duration::from_millis(100), lease: Duration::from_millis(800) },
+            timing: Timing {
+                heartbeat: Duration::from_millis(100),
+                lease: Duration::from_millis(800),
+            },
             partition: Partition::Serve,
             follow: ConnectionTracking {
                 services: ["default".into(), "vpn".into()].into(),
@@ -186,7 +222,10 @@ mod tests {
             lease_until: None,
             checkpoint: None,
         };
-        RunHeader { start, at: Time::from_millis(5) }
+        RunHeader {
+            start,
+            at: Time::from_millis(5),
+        }
     }
 
     #[test]
@@ -196,12 +235,19 @@ mod tests {
         let entries = [
             Entry::Header(Box::new(header())),
             Entry::Input(Time(6), Input::Tick),
-            Entry::Input(Time(7), Input::Committed { change: 1, ok: true }),
+            Entry::Input(
+                Time(7),
+                Input::Committed {
+                    change: 1,
+                    ok: true,
+                },
+            ),
             Entry::Input(Time(8), Input::Unauthenticated { host: "b".into() }),
         ];
         for half in entries.chunks(2) {
             let mut recorder = Recorder::open(&path).unwrap();
-            half.iter().for_each(|e| recorder.record(e.clone()).unwrap());
+            half.iter()
+                .for_each(|e| recorder.record(e.clone()).unwrap());
             assert!(recorder.finish(Duration::from_secs(10)));
         }
         let read_all = || read(&path).unwrap().collect::<io::Result<Vec<_>>>();
@@ -221,13 +267,24 @@ mod tests {
         stalled.write_all(&[0; 60 * 1024]).unwrap();
         let mut recorder = Recorder::to_writer(stalled, Path::new("recording")).unwrap();
         // Write more entries than the pipe and the queue can hold.
-        let why =
-            (0..100_000).find_map(|i| recorder.record(Entry::Input(Time(i), Input::Tick)).err()).unwrap();
+        let why = (0..100_000)
+            .find_map(|i| recorder.record(Entry::Input(Time(i), Input::Tick)).err())
+            .unwrap();
         assert!(
-            matches!(why, LocalFault::RecordingStopped { cause: RecordingFailure::SlowDisk, .. }),
+            matches!(
+                why,
+                LocalFault::RecordingStopped {
+                    cause: RecordingFailure::SlowDisk,
+                    ..
+                }
+            ),
             "{why:?}"
         );
-        assert_eq!(recorder.record(Entry::Input(Time(0), Input::Tick)), Ok(()), "told once");
+        assert_eq!(
+            recorder.record(Entry::Input(Time(0), Input::Tick)),
+            Ok(()),
+            "told once"
+        );
         assert!(!recorder.finish(Duration::from_millis(1)), "still at it");
         drop(reader);
         assert!(recorder.finish(Duration::from_secs(10)));
@@ -239,7 +296,13 @@ mod tests {
             for ms in (5..3000).step_by(50) {
                 node.handle(Time::from_millis(ms), Input::Tick);
                 if ms == 55 {
-                    node.handle(Time::from_millis(ms), Input::Committed { change: 1, ok: true });
+                    node.handle(
+                        Time::from_millis(ms),
+                        Input::Committed {
+                            change: 1,
+                            ok: true,
+                        },
+                    );
                 }
             }
             std::iter::from_fn(|| node.poll_action()).collect::<Vec<_>>()

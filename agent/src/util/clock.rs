@@ -5,7 +5,9 @@ use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::time::Duration;
 
 use nix::sys::time::TimeSpec;
-use nix::sys::timerfd::{ClockId as TimerClock, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
+use nix::sys::timerfd::{
+    ClockId as TimerClock, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags,
+};
 use nix::time::{ClockId, clock_gettime};
 use onemac_core::time::Time;
 use tokio::io::Interest;
@@ -36,7 +38,10 @@ impl Alarm {
         // SAFETY: `Timer` owns the descriptor and never replaces it, so it stays open and unchanged for as long as it
         // is registered.
         let timer = unsafe { AsyncFd::register_with_interest(Timer(timer), Interest::READABLE) };
-        Ok(Alarm { timer: timer.map_err(io::Error::from)?, set: None })
+        Ok(Alarm {
+            timer: timer.map_err(io::Error::from)?,
+            set: None,
+        })
     }
 
     /// Waits until the given time.
@@ -46,7 +51,9 @@ impl Alarm {
                 // This is only a fallback. Arming should not fail, since the kernel has already accepted this timer.
                 return tokio::time::sleep(until.since(now())).await;
             }
-            let Ok(mut rung) = self.timer.readable().await else { return };
+            let Ok(mut rung) = self.timer.readable().await else {
+                return;
+            };
             rung.clear_ready();
         }
     }
@@ -54,7 +61,10 @@ impl Alarm {
     /// Rearms the timer, which also clears any earlier expiry.
     fn set(&mut self, until: Time) -> nix::Result<()> {
         let at = Expiration::OneShot(TimeSpec::from(Duration::from_nanos(until.0)));
-        self.timer.get_ref().0.set(at, TimerSetTimeFlags::TFD_TIMER_ABSTIME)?;
+        self.timer
+            .get_ref()
+            .0
+            .set(at, TimerSetTimeFlags::TFD_TIMER_ABSTIME)?;
         self.set = Some(until);
         Ok(())
     }
@@ -77,5 +87,7 @@ pub fn thread_cpu_time() -> Duration {
 
 fn nanoseconds(clock: ClockId) -> u64 {
     // Every supported kernel has these clocks, so a failure would indicate a broken libc.
-    clock_gettime(clock).map_or(0, |t| t.tv_sec() as u64 * 1_000_000_000 + t.tv_nsec() as u64)
+    clock_gettime(clock).map_or(0, |t| {
+        t.tv_sec() as u64 * 1_000_000_000 + t.tv_nsec() as u64
+    })
 }

@@ -7,8 +7,8 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 
 /// How to make the network sysctls writable.
 pub const WRITABLE_SYSCTLS: &str = "make /proc/sys/net writable: use `--security-opt unmask=/proc/sys` with Podman, \
-     `--security-opt systempaths=unconfined` with Docker, a privileged container on Kubernetes, or \
-     ReadWritePaths=/proc/sys/net in a systemd unit";
+     `--security-opt systempaths=unconfined` with Docker, a privileged container on Kubernetes, \
+     or ReadWritePaths=/proc/sys/net in a systemd unit";
 
 /// What the process runs in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,11 +33,13 @@ impl Environment {
     pub fn memory_lock_advice(self) -> &'static str {
         match self {
             Self::Host => {
-                "run the agent as root, or set LimitMEMLOCK=infinity in its systemd unit (`ulimit -l unlimited` in a shell)"
+                "run the agent as root, or set LimitMEMLOCK=infinity in its systemd unit (`ulimit \
+                 -l unlimited` in a shell)"
             }
             Self::Container => "start the container with `--cap-add IPC_LOCK`",
             Self::Unprivileged => {
-                "raise the container's limit on its host; for LXC, set `lxc.prlimit.memlock` to `unlimited`"
+                "raise the container's limit on its host; for LXC, set `lxc.prlimit.memlock` to \
+                 `unlimited`"
             }
         }
     }
@@ -50,8 +52,8 @@ impl Environment {
                 "start the container with `--cap-add SYS_NICE`, or use a longer `timing.lease`"
             }
             Self::Unprivileged => {
-                "raise the container's limit on its host (for LXC, set `lxc.prlimit.rtprio` to 2), or use a longer \
-                 `timing.lease`"
+                "raise the container's limit on its host (for LXC, set `lxc.prlimit.rtprio` to 2), \
+                 or use a longer `timing.lease`"
             }
         }
     }
@@ -59,15 +61,20 @@ impl Environment {
 
 /// Returns whether this is a container that runs one application, as opposed to one that boots systemd.
 pub fn is_application_container() -> bool {
-    let is_marked = ["/.dockerenv", "/run/.containerenv"].iter().any(|file| Path::new(file).exists())
-        || ["container", "KUBERNETES_SERVICE_HOST"].iter().any(|name| env::var_os(name).is_some());
+    let is_marked = ["/.dockerenv", "/run/.containerenv"]
+        .iter()
+        .any(|file| Path::new(file).exists())
+        || ["container", "KUBERNETES_SERVICE_HOST"]
+            .iter()
+            .any(|name| env::var_os(name).is_some());
     is_marked && !Path::new("/run/systemd/system").exists()
 }
 
 /// Returns whether this process is a container's main process, whose children are killed when it exits. With `--init`,
 /// it is the child of process 1.
 pub fn is_main_process() -> bool {
-    (std::process::id() == 1 || std::os::unix::process::parent_id() == 1) && is_application_container()
+    (std::process::id() == 1 || std::os::unix::process::parent_id() == 1)
+        && is_application_container()
 }
 
 /// Returns whether the network sysctls are mounted read-only, which is the default in containers.

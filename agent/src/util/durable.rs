@@ -29,7 +29,8 @@ impl fmt::Display for OwnerNotKept {
         let (file, Self { uid, gid, .. }) = (self.file.display(), self);
         write!(
             f,
-            "onemac is not allowed to keep the owner and group of {file}; run `chown {uid}:{gid} {file}`"
+            "onemac is not allowed to keep the owner and group of {file}; run `chown {uid}:{gid} \
+             {file}`"
         )
     }
 }
@@ -48,7 +49,9 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
     let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
     let missing: Vec<&Path> = path.ancestors().take_while(is_missing).collect();
     fs::create_dir_all(path)?;
-    missing.into_iter().try_for_each(|dir| sync_directory(parent(dir)))
+    missing
+        .into_iter()
+        .try_for_each(|dir| sync_directory(parent(dir)))
 }
 
 /// Replaces a file, or the target of a symlink, and keeps its mode, owner and group. A missing file is created with mode
@@ -59,12 +62,20 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<Option<OwnerNotKept>> {
 }
 
 /// Replaces or creates a file, and gives it the mode, owner and group of `original`.
-pub fn replace_like(path: &Path, bytes: &[u8], original: &Path) -> io::Result<Option<OwnerNotKept>> {
+pub fn replace_like(
+    path: &Path,
+    bytes: &[u8],
+    original: &Path,
+) -> io::Result<Option<OwnerNotKept>> {
     let mut new = temporary_file(path, PRIVATE)?;
     new.as_file_mut().write_all(bytes)?;
     let warning = match fs::metadata(original) {
         Ok(original) if copy_access(new.as_file(), &original)? => None,
-        Ok(original) => Some(OwnerNotKept { file: path.into(), uid: original.uid(), gid: original.gid() }),
+        Ok(original) => Some(OwnerNotKept {
+            file: path.into(),
+            uid: original.uid(),
+            gid: original.gid(),
+        }),
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         Err(error) => return Err(error),
     };
@@ -84,7 +95,11 @@ pub fn sync(path: &Path) -> io::Result<()> {
     let target = fs::canonicalize(path)?;
     sync_if_supported(&File::open(&target)?)?;
     sync_directory(parent(&target))?;
-    if path.is_symlink() { sync_directory(parent(path)) } else { Ok(()) }
+    if path.is_symlink() {
+        sync_directory(parent(path))
+    } else {
+        Ok(())
+    }
 }
 
 /// Creates a file such as `.cluster.yaml.Xa31bQ.tmp` next to `path`. It is deleted unless it is persisted.
@@ -95,7 +110,13 @@ fn temporary_file(path: &Path, mode: u32) -> io::Result<NamedTempFile> {
     let mut builder = tempfile::Builder::new();
     builder.prefix(&prefix).suffix(".tmp");
     // Unlike `tempfile_in`, this leaves the temporary name out of error messages.
-    builder.make_in(parent(path), |name| File::options().write(true).create_new(true).mode(mode).open(name))
+    builder.make_in(parent(path), |name| {
+        File::options()
+            .write(true)
+            .create_new(true)
+            .mode(mode)
+            .open(name)
+    })
 }
 
 /// Returns whether the owner and group could be copied too. The group is set before the mode opens the file to it, and
@@ -109,7 +130,9 @@ fn copy_access(file: &File, original: &Metadata) -> io::Result<bool> {
 }
 
 fn parent(path: &Path) -> &Path {
-    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent()
+        .filter(|dir| !dir.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
 }
 
 fn sync_directory(path: &Path) -> io::Result<()> {
@@ -119,7 +142,12 @@ fn sync_directory(path: &Path) -> io::Result<()> {
 /// Some file systems cannot sync a directory, and read-only ones have nothing to sync.
 fn sync_if_supported(file: &File) -> io::Result<()> {
     match file.sync_all() {
-        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::ReadOnlyFilesystem) => {
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::InvalidInput | ErrorKind::ReadOnlyFilesystem
+            ) =>
+        {
             Ok(())
         }
         result => result,
@@ -135,7 +163,10 @@ mod tests {
     }
 
     fn names(dir: &Path) -> Vec<OsString> {
-        let mut names: Vec<_> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        let mut names: Vec<_> = fs::read_dir(dir)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name())
+            .collect();
         names.sort();
         names
     }
@@ -146,8 +177,14 @@ mod tests {
         let file = dir.path().join("etc/onemac/secret.key");
         create_directory(parent(&file)).unwrap();
         create(&file, b"one", 0o600).unwrap();
-        assert_eq!(create(&file, b"two", 0o644).unwrap_err().kind(), ErrorKind::AlreadyExists);
-        assert_eq!((fs::read(&file).unwrap(), mode(&file)), (b"one".to_vec(), 0o600));
+        assert_eq!(
+            create(&file, b"two", 0o644).unwrap_err().kind(),
+            ErrorKind::AlreadyExists
+        );
+        assert_eq!(
+            (fs::read(&file).unwrap(), mode(&file)),
+            (b"one".to_vec(), 0o600)
+        );
         assert_eq!(names(parent(&file)), ["secret.key"]);
     }
 
@@ -161,7 +198,10 @@ mod tests {
         std::os::unix::fs::symlink("a.yaml", &link).unwrap();
         assert_eq!(replace(&link, b"new").unwrap(), None);
         assert!(link.is_symlink());
-        assert_eq!((fs::read(&file).unwrap(), mode(&file)), (b"new".to_vec(), 0o460));
+        assert_eq!(
+            (fs::read(&file).unwrap(), mode(&file)),
+            (b"new".to_vec(), 0o460)
+        );
         assert_eq!(fs::read(&draft).unwrap(), b"draft");
         assert_eq!(names(dir.path()), ["a.new", "a.yaml", "link"]);
     }

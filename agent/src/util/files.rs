@@ -15,10 +15,17 @@ use crate::util::error::Result;
 /// outlast a boot.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
-    let opened = fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&new);
+    let opened = fs::File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&new);
     let written = opened.and_then(|mut file| file.write_all(bytes));
     // Remove the temporary file on failure, since a partial file would keep a full disk full.
-    written.and_then(|()| fs::rename(&new, path)).inspect_err(|_| drop(fs::remove_file(&new)))
+    written
+        .and_then(|()| fs::rename(&new, path))
+        .inspect_err(|_| drop(fs::remove_file(&new)))
 }
 
 /// Atomically writes a value to a file as JSON.
@@ -33,7 +40,10 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
 
 /// Returns the kernel's boot ID.
 pub fn boot_id() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().into()
+    fs::read_to_string("/proc/sys/kernel/random/boot_id")
+        .unwrap_or_default()
+        .trim()
+        .into()
 }
 
 /// Identifies the boot and network namespace whose kernel state a file describes.
@@ -46,18 +56,27 @@ pub struct Origin {
 impl Origin {
     pub fn current() -> Self {
         let namespace = fs::read_link("/proc/self/ns/net").unwrap_or_default();
-        Origin { boot: boot_id(), namespace: namespace.display().to_string() }
+        Origin {
+            boot: boot_id(),
+            namespace: namespace.display().to_string(),
+        }
     }
 
     /// Returns whether a file with this origin is still valid. Returns an error if it belongs to another network
     /// namespace that still exists.
     pub fn is_valid(&self, file: &Path) -> Result<bool> {
-        let (Origin { boot, namespace: here }, namespace) = (Origin::current(), &self.namespace);
+        let (
+            Origin {
+                boot,
+                namespace: here,
+            },
+            namespace,
+        ) = (Origin::current(), &self.namespace);
         if self.boot == boot && *namespace != here && namespace_exists(namespace) {
             let file = file.display();
             return Err(failed!(
-                "{file} belongs to an agent in another network namespace ({namespace}; this one is {here}); run the \
-                 command in that namespace, or use a different --run-dir"
+                "{file} belongs to an agent in another network namespace ({namespace}; this one \
+                 is {here}); run the command in that namespace, or use a different --run-dir"
             ));
         }
         Ok(self.boot == boot && *namespace == here)
@@ -67,13 +86,20 @@ impl Origin {
 /// Returns whether a network namespace still exists, meaning that it has a process or a name. Its settings disappear
 /// with it, for example when a container is killed and restarted.
 fn namespace_exists(namespace: &str) -> bool {
-    let entries = |dir: &str| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let entries = |dir: &str| {
+        fs::read_dir(dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+    };
     // Assume that a process whose namespace cannot be read might be in it.
     let has_it = |process: PathBuf| match fs::read_link(process.join("ns/net")) {
         Ok(its) => its.display().to_string() == namespace,
         Err(error) => error.kind() == ErrorKind::PermissionDenied,
     };
-    let is_it =
-        |name: PathBuf| fs::metadata(name).is_ok_and(|its| format!("net:[{}]", its.ino()) == namespace);
+    let is_it = |name: PathBuf| {
+        fs::metadata(name).is_ok_and(|its| format!("net:[{}]", its.ino()) == namespace)
+    };
     entries("/proc").any(has_it) || entries("/run/netns").any(is_it)
 }

@@ -8,7 +8,11 @@ pub fn join_abbreviated(names: &[impl AsRef<str>]) -> String {
     let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
     match names.len() {
         0..=MAX_NAMES => names.join(", "),
-        many => format!("{} and {} others", names[..MAX_NAMES - 1].join(", "), many + 1 - MAX_NAMES),
+        many => format!(
+            "{} and {} others",
+            names[..MAX_NAMES - 1].join(", "),
+            many + 1 - MAX_NAMES
+        ),
     }
 }
 
@@ -59,7 +63,10 @@ pub fn natural_sort_key(name: &str) -> Vec<(u64, String)> {
         let last = parts.len() - 1;
         match letter.to_digit(10) {
             Some(digit) if parts[last].1.is_empty() => {
-                parts[last].0 = parts[last].0.saturating_mul(10).saturating_add(digit.into());
+                parts[last].0 = parts[last]
+                    .0
+                    .saturating_mul(10)
+                    .saturating_add(digit.into());
             }
             Some(digit) => parts.push((digit.into(), String::new())),
             None => parts[last].1.push(letter),
@@ -69,7 +76,11 @@ pub fn natural_sort_key(name: &str) -> Vec<(u64, String)> {
 }
 
 /// Wraps words into lines of at most `width` characters, indenting every line except the first.
-pub fn wrap_words<'a>(mut words: impl Iterator<Item = &'a str>, width: usize, indent: usize) -> Vec<String> {
+pub fn wrap_words<'a>(
+    mut words: impl Iterator<Item = &'a str>,
+    width: usize,
+    indent: usize,
+) -> Vec<String> {
     let (mut rows, mut row) = (Vec::new(), words.next().unwrap_or_default().to_owned());
     for word in words {
         if row.chars().count() + word.chars().count() >= width {
@@ -89,8 +100,15 @@ mod tests {
 
     #[test]
     fn sorts_names_in_natural_order() {
-        let mut names = ["h10", "web-2", "h2", "h2b", "h02a", "a", "web-10", "1a", "h1", "web"];
+        let mut names = [
+            "h10", "web-2", "h2", "h2b", "h02a", "a", "web-10", "1a", "h1", "web",
+        ];
         names.sort_by_key(|name| natural_sort_key(name));
-        assert_eq!(names, ["a", "h1", "h2", "h02a", "h2b", "h10", "web", "web-2", "web-10", "1a"]);
+        assert_eq!(
+            names,
+            [
+                "a", "h1", "h2", "h02a", "h2b", "h10", "web", "web-2", "web-10", "1a"
+            ]
+        );
     }
 }

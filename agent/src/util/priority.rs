@@ -32,19 +32,25 @@ pub fn raise_above_other_threads() {
 pub fn without_realtime<T: Send>(work: impl Fn() -> T + Sync) -> T {
     std::thread::scope(|scope| {
         // The stack is small because the agent locks its memory.
-        let spawned = std::thread::Builder::new().stack_size(128 << 10).spawn_scoped(scope, || {
-            let _ = onemac_checks::drop_realtime_priority();
-            work()
-        });
+        let spawned = std::thread::Builder::new()
+            .stack_size(128 << 10)
+            .spawn_scoped(scope, || {
+                let _ = onemac_checks::drop_realtime_priority();
+                work()
+            });
         match spawned {
-            Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+            Ok(thread) => thread
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
             Err(_) => work(),
         }
     })
 }
 
 fn schedule(priority: i32) -> std::io::Result<()> {
-    let parameters = libc::sched_param { sched_priority: priority };
+    let parameters = libc::sched_param {
+        sched_priority: priority,
+    };
     // SAFETY: `parameters` is initialised and outlives the call, which does not retain the pointer.
     match unsafe { libc::sched_setscheduler(0, libc::SCHED_RR, &raw const parameters) } {
         0 => Ok(()),
@@ -62,6 +68,9 @@ mod tests {
         // SAFETY: the call has no pointer arguments.
         let policy = || unsafe { libc::sched_getscheduler(0) };
         schedule(PRIORITY).unwrap();
-        assert_eq!((without_realtime(policy), policy()), (libc::SCHED_OTHER, libc::SCHED_RR));
+        assert_eq!(
+            (without_realtime(policy), policy()),
+            (libc::SCHED_OTHER, libc::SCHED_RR)
+        );
     }
 }

@@ -24,6 +24,9 @@ pub fn write(text: fmt::Arguments<'_>) {
 
 /// Prints a value as JSON.
 pub fn print_json(value: &impl serde::Serialize) -> Result<()> {
-    println!("{}", serde_json::to_string_pretty(value).map_err(Failure::failed)?);
+    println!(
+        "{}",
+        serde_json::to_string_pretty(value).map_err(Failure::failed)?
+    );
     Ok(())
 }

@@ -24,7 +24,11 @@ pub(super) fn load(bytes: RawField, register: u32) -> Bytecode {
 /// used if the position is aligned to one.
 pub(super) fn next_register(register: u32, bytes: RawField) -> u32 {
     let words = bytes.len.div_ceil(4);
-    if words.is_multiple_of(4) { register + words / 4 } else { REG_WORDS + (register - REG) * 4 + words }
+    if words.is_multiple_of(4) {
+        register + words / 4
+    } else {
+        REG_WORDS + (register - REG) * 4 + words
+    }
 }
 
 pub(super) fn meta(key: i32) -> Bytecode {
@@ -44,14 +48,20 @@ pub(super) fn meta_into(key: i32, register: u32) -> Bytecode {
 pub(super) fn conntrack(key: i32) -> Bytecode {
     Bytecode {
         name: c"ct",
-        attributes: vec![(sys::NFTNL_EXPR_CT_DREG, U32(REG)), (sys::NFTNL_EXPR_CT_KEY, U32(key as u32))],
+        attributes: vec![
+            (sys::NFTNL_EXPR_CT_DREG, U32(REG)),
+            (sys::NFTNL_EXPR_CT_KEY, U32(key as u32)),
+        ],
     }
 }
 
 pub(super) fn set_meta(key: i32) -> Bytecode {
     Bytecode {
         name: c"meta",
-        attributes: vec![(sys::NFTNL_EXPR_META_KEY, U32(key as u32)), (sys::NFTNL_EXPR_META_SREG, U32(REG))],
+        attributes: vec![
+            (sys::NFTNL_EXPR_META_KEY, U32(key as u32)),
+            (sys::NFTNL_EXPR_META_SREG, U32(REG)),
+        ],
     }
 }
 
@@ -95,16 +105,25 @@ pub(super) fn dynset(op: i32, set: &str, register: u32) -> Bytecode {
 }
 
 /// Adds the loaded value to a map with `number` as its data, or removes it. The kernel requires the data in both cases.
-pub(super) fn dynset_with_data(op: i32, map: &str, number: u32, time: Option<Duration>) -> [Bytecode; 2] {
+pub(super) fn dynset_with_data(
+    op: i32,
+    map: &str,
+    number: u32,
+    time: Option<Duration>,
+) -> [Bytecode; 2] {
     let data = Bytecode {
         name: c"immediate",
         attributes: vec![
             (sys::NFTNL_EXPR_IMM_DREG, U32(REG_DATA)),
-            (sys::NFTNL_EXPR_IMM_DATA, Bytes(number.to_ne_bytes().to_vec())),
+            (
+                sys::NFTNL_EXPR_IMM_DATA,
+                Bytes(number.to_ne_bytes().to_vec()),
+            ),
         ],
     };
     let mut code = dynset(op, map, REG);
-    code.attributes.push((sys::NFTNL_EXPR_DYNSET_SREG_DATA, U32(REG_DATA)));
+    code.attributes
+        .push((sys::NFTNL_EXPR_DYNSET_SREG_DATA, U32(REG_DATA)));
     let time = time.map(|time| (sys::NFTNL_EXPR_DYNSET_TIMEOUT, U64(time.as_millis() as u64)));
     code.attributes.extend(time);
     [data, code]
@@ -118,8 +137,10 @@ pub(super) fn translate(kind: u32, address: Option<IpAddr>, port: Option<u16>) -
         None => (libc::NFPROTO_INET, None),
     };
     let mut code = Vec::new();
-    let mut attributes =
-        vec![(sys::NFTNL_EXPR_NAT_TYPE, U32(kind)), (sys::NFTNL_EXPR_NAT_FAMILY, U32(family as u32))];
+    let mut attributes = vec![
+        (sys::NFTNL_EXPR_NAT_TYPE, U32(kind)),
+        (sys::NFTNL_EXPR_NAT_FAMILY, U32(family as u32)),
+    ];
     let mut flags = 0;
     if let Some(bytes) = bytes {
         code.push(immediate(Bytes(bytes)));
@@ -142,13 +163,20 @@ pub(super) fn translate(kind: u32, address: Option<IpAddr>, port: Option<u16>) -
         flags |= NF_NAT_RANGE_PROTO_SPECIFIED;
     }
     attributes.push((sys::NFTNL_EXPR_NAT_FLAGS, U32(flags)));
-    code.push(Bytecode { name: c"nat", attributes });
+    code.push(Bytecode {
+        name: c"nat",
+        attributes,
+    });
     code
 }
 
 /// Applies destination NAT, with the loaded value as the address.
 pub(super) fn translate_to_loaded(is_v4: bool) -> Bytecode {
-    let family = if is_v4 { libc::NFPROTO_IPV4 } else { libc::NFPROTO_IPV6 };
+    let family = if is_v4 {
+        libc::NFPROTO_IPV4
+    } else {
+        libc::NFPROTO_IPV6
+    };
     Bytecode {
         name: c"nat",
         attributes: vec![
@@ -218,7 +246,10 @@ pub(super) fn reverse_path_check() -> Bytecode {
         attributes: vec![
             (sys::NFTNL_EXPR_FIB_DREG, U32(REG)),
             (sys::NFTNL_EXPR_FIB_RESULT, U32(NFT_FIB_RESULT_OIF)),
-            (sys::NFTNL_EXPR_FIB_FLAGS, U32(NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF | NFTA_FIB_F_PRESENT)),
+            (
+                sys::NFTNL_EXPR_FIB_FLAGS,
+                U32(NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF | NFTA_FIB_F_PRESENT),
+            ),
         ],
     }
 }
@@ -251,13 +282,19 @@ pub(super) fn constant(number: u32) -> Bytecode {
 
 /// Sends the frame out through the interface whose index is the loaded value.
 pub(super) fn forward() -> Bytecode {
-    Bytecode { name: c"fwd", attributes: vec![(sys::NFTNL_EXPR_FWD_SREG_DEV, U32(REG))] }
+    Bytecode {
+        name: c"fwd",
+        attributes: vec![(sys::NFTNL_EXPR_FWD_SREG_DEV, U32(REG))],
+    }
 }
 
 pub(super) fn immediate(data: Attribute) -> Bytecode {
     Bytecode {
         name: c"immediate",
-        attributes: vec![(sys::NFTNL_EXPR_IMM_DREG, U32(REG)), (sys::NFTNL_EXPR_IMM_DATA, data)],
+        attributes: vec![
+            (sys::NFTNL_EXPR_IMM_DREG, U32(REG)),
+            (sys::NFTNL_EXPR_IMM_DATA, data),
+        ],
     }
 }
 
@@ -268,7 +305,11 @@ pub(super) fn store(bytes: RawField) -> Bytecode {
 
 /// Writes a field, and updates the Internet checksum at `checksum_offset` in the same header. The kernel leaves a checksum
 /// alone if the NIC has yet to compute it.
-pub(super) fn store_with_checksum(bytes: RawField, checksum_offset: Option<u32>, flags: u32) -> Bytecode {
+pub(super) fn store_with_checksum(
+    bytes: RawField,
+    checksum_offset: Option<u32>,
+    flags: u32,
+) -> Bytecode {
     Bytecode {
         name: c"payload",
         attributes: vec![
@@ -276,8 +317,14 @@ pub(super) fn store_with_checksum(bytes: RawField, checksum_offset: Option<u32>,
             (sys::NFTNL_EXPR_PAYLOAD_BASE, U32(bytes.base.number())),
             (sys::NFTNL_EXPR_PAYLOAD_OFFSET, U32(bytes.offset)),
             (sys::NFTNL_EXPR_PAYLOAD_LEN, U32(bytes.len)),
-            (sys::NFTNL_EXPR_PAYLOAD_CSUM_TYPE, U32(checksum_offset.is_some().into())),
-            (sys::NFTNL_EXPR_PAYLOAD_CSUM_OFFSET, U32(checksum_offset.unwrap_or(0))),
+            (
+                sys::NFTNL_EXPR_PAYLOAD_CSUM_TYPE,
+                U32(checksum_offset.is_some().into()),
+            ),
+            (
+                sys::NFTNL_EXPR_PAYLOAD_CSUM_OFFSET,
+                U32(checksum_offset.unwrap_or(0)),
+            ),
             (sys::NFTNL_EXPR_PAYLOAD_FLAGS, U32(flags)),
         ],
     }

@@ -50,7 +50,11 @@ impl KeyType {
     /// Length of a key in bytes.
     pub(crate) fn len(self) -> u32 {
         match self {
-            Self::Ipv4 | Self::InterfaceIndex | Self::Mark | Self::Priority | Self::Slice { .. } => 4,
+            Self::Ipv4
+            | Self::InterfaceIndex
+            | Self::Mark
+            | Self::Priority
+            | Self::Slice { .. } => 4,
             Self::Ipv6 => 16,
             Self::Mac => 6,
             Self::IcmpType | Self::Icmpv6Type | Self::Protocol => 1,
@@ -65,9 +69,21 @@ impl KeyType {
 impl Set {
     /// Returns the kernel flags for this set.
     pub(crate) fn flags(&self) -> u32 {
-        let timeout = if self.timeout == Timeout::Never { 0 } else { libc::NFT_SET_TIMEOUT };
-        let map = if self.data.is_some() { libc::NFT_SET_MAP } else { 0 };
-        let dynamic = if self.filled == ElementSource::ByCommits { 0 } else { libc::NFT_SET_EVAL };
+        let timeout = if self.timeout == Timeout::Never {
+            0
+        } else {
+            libc::NFT_SET_TIMEOUT
+        };
+        let map = if self.data.is_some() {
+            libc::NFT_SET_MAP
+        } else {
+            0
+        };
+        let dynamic = if self.filled == ElementSource::ByCommits {
+            0
+        } else {
+            libc::NFT_SET_EVAL
+        };
         (timeout | map | dynamic) as u32
     }
 }

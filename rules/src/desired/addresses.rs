@@ -25,7 +25,9 @@ impl Plan<'_> {
         let mut rules = Vec::new();
         for service in self.whole_addresses() {
             for (is_ip4, protocol) in [(true, IP), (false, IP6)] {
-                let Some(is_for) = self.match_service_vip(service, is_ip4) else { continue };
+                let Some(is_for) = self.match_service_vip(service, is_ip4) else {
+                    continue;
+                };
                 let is_this = Statement::Compare(Expr::Protocol, Op::Eq, protocol);
                 rules.push(rule(
                     "A service that has all ports of its VIPs.",
@@ -38,16 +40,26 @@ impl Plan<'_> {
     }
 
     pub(super) fn address_chains(&self) -> Vec<Chain> {
-        let versions =
-            [(self.vips4.is_empty(), UNFRAGMENTED4), (self.vips6.is_empty(), UNFRAGMENTED6)].into_iter();
-        let whole = versions.filter(|(is_absent, _)| !is_absent).map(|(_, whole)| whole);
-        let errors: Vec<_> =
-            self.icmp_errors().into_iter().zip(whole).map(|(error, whole)| vec![error, whole]).collect();
+        let versions = [
+            (self.vips4.is_empty(), UNFRAGMENTED4),
+            (self.vips6.is_empty(), UNFRAGMENTED6),
+        ]
+        .into_iter();
+        let whole = versions
+            .filter(|(is_absent, _)| !is_absent)
+            .map(|(_, whole)| whole);
+        let errors: Vec<_> = self
+            .icmp_errors()
+            .into_iter()
+            .zip(whole)
+            .map(|(error, whole)| vec![error, whole])
+            .collect();
         let chain = |service: &Service| {
             let error = |error: &Vec<Statement>| {
                 let to = [error.clone(), vec![goto(&service.errors_chain())]].concat();
                 rule(
-                    "An ICMP error can come from any router, so the quoted packet identifies the client.",
+                    "An ICMP error can come from any router, so the quoted packet identifies the \
+                     client.",
                     "",
                     to,
                 )

@@ -33,9 +33,15 @@ impl Plan<'_> {
     /// Builds the inet table's chain for the early pass.
     pub(super) fn early_pass(&self) -> Option<Chain> {
         self.wanted.indexes.macvlan_on_bridge?;
-        let destination = |op, mac| Statement::Compare(Expr::Field(Field::EtherDaddr), op, Value::Mac(mac));
-        let not_macvlan =
-            || Statement::Compare(Expr::InputName, Op::Ne, Value::Name(self.wanted.macvlan.clone()));
+        let destination =
+            |op, mac| Statement::Compare(Expr::Field(Field::EtherDaddr), op, Value::Mac(mac));
+        let not_macvlan = || {
+            Statement::Compare(
+                Expr::InputName,
+                Op::Ne,
+                Value::Name(self.wanted.macvlan.clone()),
+            )
+        };
         let mut rules = vec![rule(
             "Only the bridge shows a frame here that still has the cluster MAC.",
             "",
@@ -47,9 +53,14 @@ impl Plan<'_> {
             ],
         )];
         rules.extend(self.versions().map(|version| {
-            let (source, vips) = if version.is_v4 { (Field::IpSaddr, VIPS4) } else { (Field::Ip6Saddr, VIPS6) };
+            let (source, vips) = if version.is_v4 {
+                (Field::IpSaddr, VIPS4)
+            } else {
+                (Field::Ip6Saddr, VIPS6)
+            };
             rule(
-                "Another host's reply to a guest on the bridge would be invalid, because the request was not tracked.",
+                "Another host's reply to a guest on the bridge would be invalid, because the \
+                 request was not tracked.",
                 "",
                 vec![
                     Statement::In(Expr::Field(source), vips.into()),
@@ -61,7 +72,8 @@ impl Plan<'_> {
         }));
         if self.forwards_guests() {
             rules.push(rule(
-                "The bridge would undo the masquerading of a reply to a container, and then refuse to route it.",
+                "The bridge would undo the masquerading of a reply to a container, and then \
+                 refuse to route it.",
                 "",
                 vec![
                     Statement::In(Expr::Field(Field::IpSaddr), VIPS4.into()),
@@ -73,7 +85,10 @@ impl Plan<'_> {
         }
         Some(hooked(
             "bridge_early_pass",
-            Hook { place: HookPoint::Prerouting, priority: BEFORE_DEFRAGMENTATION },
+            Hook {
+                place: HookPoint::Prerouting,
+                priority: BEFORE_DEFRAGMENTATION,
+            },
             "keeps conntrack and NAT away from frames before the slice lookup",
             "With bridge-nf-call-iptables=1, frames come here before they reach the ingress chain.",
             rules,
@@ -82,17 +97,29 @@ impl Plan<'_> {
 
     /// Returns the rules that loop an accepted frame through the macvlan interface.
     pub(super) fn reenter(&self) -> Vec<Rule> {
-        let Some(macvlan) = self.wanted.indexes.macvlan_on_bridge else { return Vec::new() };
-        let had_early_pass = || Statement::Compare(Expr::Priority, Op::Eq, Value::Number(EARLY_PASS));
-        let is_unmarked = Statement::Compare(Expr::Mark, Op::Ne, Value::Number(self.conntrack_check_mark()));
+        let Some(macvlan) = self.wanted.indexes.macvlan_on_bridge else {
+            return Vec::new();
+        };
+        let had_early_pass =
+            || Statement::Compare(Expr::Priority, Op::Eq, Value::Number(EARLY_PASS));
+        let is_unmarked = Statement::Compare(
+            Expr::Mark,
+            Op::Ne,
+            Value::Number(self.conntrack_check_mark()),
+        );
         vec![
             rule(
                 "The mark identifies the frame when it comes back.",
                 "",
-                vec![had_early_pass(), is_unmarked, Statement::SetMark(self.reentry_mark())],
+                vec![
+                    had_early_pass(),
+                    is_unmarked,
+                    Statement::SetMark(self.reentry_mark()),
+                ],
             ),
             rule(
-                "A frame that the macvlan interface sends to itself arrives at the bridge interface as a new one.",
+                "A frame that the macvlan interface sends to itself arrives at the bridge \
+                 interface as a new one.",
                 "bridge-nf-call: enter again",
                 vec![
                     had_early_pass(),
@@ -105,22 +132,35 @@ impl Plan<'_> {
 
     /// Returns the rule that loops another host's reply through the macvlan interface.
     pub(super) fn reenter_reply(&self) -> Option<Rule> {
-        let macvlan = self.wanted.indexes.macvlan_on_bridge.filter(|_| self.forwards_guests())?;
+        let macvlan = self
+            .wanted
+            .indexes
+            .macvlan_on_bridge
+            .filter(|_| self.forwards_guests())?;
         let statements = vec![
             Statement::Compare(Expr::Priority, Op::Eq, Value::Number(EARLY_PASS)),
             Statement::SetMark(self.reply_mark()),
             Statement::SetMac(Field::EtherDaddr, self.shared_mac()),
             Statement::ForwardTo(macvlan),
         ];
-        Some(rule("Conntrack has yet to see it.", "bridge-nf-call: enter again", statements))
+        Some(rule(
+            "Conntrack has yet to see it.",
+            "bridge-nf-call: enter again",
+            statements,
+        ))
     }
 
     /// Returns the ingress rule for such a reply when it comes back.
     pub(super) fn reply_back_from_reentry(&self) -> Option<Rule> {
         let is_back = Statement::Compare(Expr::Mark, Op::Eq, Value::Number(self.reply_mark()));
-        let statements =
-            vec![is_back, Statement::SetMark(0), Statement::SetPacketTypeHost, goto(FROM_CLUSTER)];
-        self.reenter_reply().map(|_| rule("The same reply, on its second arrival.", "", statements))
+        let statements = vec![
+            is_back,
+            Statement::SetMark(0),
+            Statement::SetPacketTypeHost,
+            goto(FROM_CLUSTER),
+        ];
+        self.reenter_reply()
+            .map(|_| rule("The same reply, on its second arrival.", "", statements))
     }
 
     /// Returns the first rules of the ingress chain, which handle frames returning from the macvlan interface.
@@ -133,7 +173,11 @@ impl Plan<'_> {
             rule(
                 "Already accepted.",
                 "",
-                vec![has(self.reentry_mark()), Statement::SetMark(0), goto(REENTERED)],
+                vec![
+                    has(self.reentry_mark()),
+                    Statement::SetMark(0),
+                    goto(REENTERED),
+                ],
             ),
             rule(
                 "Already accepted, provided that conntrack knows the connection.",
@@ -154,7 +198,11 @@ impl Plan<'_> {
             REENTERED,
             "accepted frames that have entered a second time",
             "Frames that are back from their turn through the macvlan interface.",
-            vec![rule("Deliver it as if it had been sent to this host alone.", "", deliver)],
+            vec![rule(
+                "Deliver it as if it had been sent to this host alone.",
+                "",
+                deliver,
+            )],
         ))
     }
 
@@ -164,10 +212,15 @@ impl Plan<'_> {
     pub(super) fn on_other_bridge(&self) -> Option<Rule> {
         (!self.wanted.cluster_mac.is_multicast()).then(|| {
             rule(
-                "With bridge-nf-call-iptables=1, another bridge shows the frames here that it only forwards.",
+                "With bridge-nf-call-iptables=1, another bridge shows the frames here that it \
+                 only forwards.",
                 "forwarded by another bridge",
                 vec![
-                    Statement::Compare(Expr::InputName, Op::Ne, Value::Name(self.wanted.macvlan.clone())),
+                    Statement::Compare(
+                        Expr::InputName,
+                        Op::Ne,
+                        Value::Name(self.wanted.macvlan.clone()),
+                    ),
                     Statement::Compare(
                         Expr::Field(Field::EtherDaddr),
                         Op::Eq,

@@ -9,11 +9,23 @@ pub(super) const EGRESS_PRIORITY: i32 = 500;
 
 /// Link-layer address in the first option of a neighbour advertisement (RFC 4861, 4.6.1), after 2 bytes of type and
 /// length.
-pub(super) const ND_LINK_ADDRESS: RawField = RawField { base: Base::Network, offset: 66, len: 6 };
+pub(super) const ND_LINK_ADDRESS: RawField = RawField {
+    base: Base::Network,
+    offset: 66,
+    len: 6,
+};
 
 // The kernel compares these bytes inline, so testing them first lets most frames skip a guard's slower matches.
-const ARP_HARDWARE_TYPE_HIGH: RawField = RawField { base: Base::Network, offset: 0, len: 1 };
-const IP6_HOP_LIMIT: RawField = RawField { base: Base::Network, offset: 7, len: 1 };
+const ARP_HARDWARE_TYPE_HIGH: RawField = RawField {
+    base: Base::Network,
+    offset: 0,
+    len: 1,
+};
+const IP6_HOP_LIMIT: RawField = RawField {
+    base: Base::Network,
+    offset: 7,
+    len: 1,
+};
 
 impl Plan<'_> {
     pub(super) fn egress(&self) -> Chain {
@@ -30,7 +42,11 @@ impl Plan<'_> {
                 vec![
                     has(ARP_HARDWARE_TYPE_HIGH, &[0]),
                     Statement::In(Expr::Field(Field::ArpSaddrIp), VIPS4.into()),
-                    Statement::Compare(Expr::Field(Field::ArpSaddrEther), Op::Ne, Value::Mac(advertised)),
+                    Statement::Compare(
+                        Expr::Field(Field::ArpSaddrEther),
+                        Op::Ne,
+                        Value::Mac(advertised),
+                    ),
                     Statement::Counter,
                     drop(),
                 ],
@@ -38,15 +54,19 @@ impl Plan<'_> {
         }
         if !self.vips6.is_empty() {
             rules.push(rule(
-                "The same guard for neighbour discovery, which has the link-layer address in its first \
-                 option.",
+                "The same guard for neighbour discovery, which has the link-layer address in its \
+                 first option.",
                 "guard: VIP advertised with the wrong MAC",
                 vec![
                     // Receivers ignore neighbour discovery with any other hop limit (RFC 4861, 7.1).
                     has(IP6_HOP_LIMIT, &[255]),
                     Statement::In(Expr::Field(Field::Icmpv6Type), ND_ANNOUNCING.into()),
                     Statement::In(Expr::Field(Field::Ip6Saddr), VIPS6.into()),
-                    Statement::Compare(Expr::Raw(ND_LINK_ADDRESS), Op::Ne, Value::Raw(advertised.0.to_vec())),
+                    Statement::Compare(
+                        Expr::Raw(ND_LINK_ADDRESS),
+                        Op::Ne,
+                        Value::Raw(advertised.0.to_vec()),
+                    ),
                     Statement::Counter,
                     drop(),
                 ],
@@ -54,7 +74,8 @@ impl Plan<'_> {
         }
         rules.extend(self.relay_guest_packets());
         rules.push(self.mask_rule(
-            "Rewrite the source: a frame from the cluster MAC would teach the switch a port for it.",
+            "Rewrite the source: a frame from the cluster MAC would teach the switch a port for \
+             it.",
         ));
         Chain {
             name: EGRESS.into(),
@@ -78,16 +99,18 @@ impl Plan<'_> {
                 place: HookPoint::Egress(self.wanted.macvlan.clone()),
                 priority: EGRESS_PRIORITY,
             }),
-            comment: "every frame out of the shared device: masked whatever the service device is called"
+            comment: "every frame out of the shared device: masked whatever the service device is \
+                      called"
                 .into(),
-            why: "Every frame that the macvlan interface sends, before it reaches the service interface."
+            why: "Every frame that the macvlan interface sends, before it reaches the service \
+                  interface."
                 .into(),
             rules: self
                 .advertise_multicast_mac()
                 .into_iter()
-                .chain([
-                    self.mask_rule("Rewrite the source here too, in case the service interface is renamed.")
-                ])
+                .chain([self.mask_rule(
+                    "Rewrite the source here too, in case the service interface is renamed.",
+                )])
                 .collect(),
         })
     }
@@ -97,7 +120,11 @@ impl Plan<'_> {
             why,
             "replace the cluster MAC with this host's MAC",
             vec![
-                Statement::Compare(Expr::Field(Field::EtherSaddr), Op::Eq, Value::Mac(self.shared_mac())),
+                Statement::Compare(
+                    Expr::Field(Field::EtherSaddr),
+                    Op::Eq,
+                    Value::Mac(self.shared_mac()),
+                ),
                 Statement::SetMac(Field::EtherSaddr, self.wanted.interface_mac),
             ],
         )

@@ -8,37 +8,79 @@ pub(super) const ARP: Value = Value::Named2(0x0806, "arp");
 pub(super) const IP6: Value = Value::Named2(0x86dd, "ip6");
 
 /// The first byte of an IPv4 header without options: version 4, 5 words.
-pub(super) const IP4_FIRST: RawField = RawField { base: Base::Network, offset: 0, len: 1 };
+pub(super) const IP4_FIRST: RawField = RawField {
+    base: Base::Network,
+    offset: 0,
+    len: 1,
+};
 pub(super) const IP4_PLAIN: u8 = 0x45;
 /// The fields that the fast path needs, as raw bytes. Using their names would make nft check the frame's protocol
 /// first, which costs more than checking the first byte of the header.
-pub(super) const IP4_PROTOCOL: RawField = RawField { base: Base::Network, offset: 9, len: 1 };
-pub(super) const IP4_SADDR: RawField = RawField { base: Base::Network, offset: 12, len: 4 };
-pub(super) const IP4_DADDR: RawField = RawField { base: Base::Network, offset: 16, len: 4 };
+pub(super) const IP4_PROTOCOL: RawField = RawField {
+    base: Base::Network,
+    offset: 9,
+    len: 1,
+};
+pub(super) const IP4_SADDR: RawField = RawField {
+    base: Base::Network,
+    offset: 12,
+    len: 4,
+};
+pub(super) const IP4_DADDR: RawField = RawField {
+    base: Base::Network,
+    offset: 16,
+    len: 4,
+};
 
 /// Last four bytes of the source and destination addresses of an IPv6 packet.
-pub(super) const IP6_SADDR_END: RawField = RawField { base: Base::Network, offset: 20, len: 4 };
-pub(super) const IP6_DADDR_END: RawField = RawField { base: Base::Network, offset: 36, len: 4 };
+pub(super) const IP6_SADDR_END: RawField = RawField {
+    base: Base::Network,
+    offset: 20,
+    len: 4,
+};
+pub(super) const IP6_DADDR_END: RawField = RawField {
+    base: Base::Network,
+    offset: 36,
+    len: 4,
+};
 /// Next Header field of an IPv6 packet. In IPv4, this byte holds the flags and the start of the fragment offset.
-pub(super) const IP6_NEXT: RawField = RawField { base: Base::Network, offset: 6, len: 1 };
+pub(super) const IP6_NEXT: RawField = RawField {
+    base: Base::Network,
+    offset: 6,
+    len: 1,
+};
 /// RFC 8200, 4.6.
 pub(super) const DESTINATION_OPTIONS: u8 = 60;
 
 /// Match unfragmented packets, whose ports (if the protocol has any) are therefore present.
-pub(super) const UNFRAGMENTED4: Statement = Statement::Compare(Expr::Ip4Fragment, Op::Eq, Value::Zero);
-pub(super) const UNFRAGMENTED6: Statement = Statement::Compare(Expr::Ip6Fragment, Op::Eq, Value::Missing);
+pub(super) const UNFRAGMENTED4: Statement =
+    Statement::Compare(Expr::Ip4Fragment, Op::Eq, Value::Zero);
+pub(super) const UNFRAGMENTED6: Statement =
+    Statement::Compare(Expr::Ip6Fragment, Op::Eq, Value::Missing);
 
 /// The target address in a neighbour solicitation or advertisement, after 40 bytes of IPv6 header and 8 of ICMPv6 (RFC
 /// 4861, 4.3). The offset is relative to the network header. If it were relative to the transport header, newer
 /// versions of nft would convert it to a typed field and then refuse to look it up in a set of raw bytes.
-pub(super) const ND_TARGET: RawField = RawField { base: Base::Network, offset: 48, len: 16 };
+pub(super) const ND_TARGET: RawField = RawField {
+    base: Base::Network,
+    offset: 48,
+    len: 16,
+};
 
 /// Destination address of the packet quoted in an ICMP error, after 8 bytes of ICMP header and 16 of the quoted IPv4
 /// header. Options in the quoted header come later and do not affect the offset (RFC 792).
-pub(super) const QUOTED_DADDR: RawField = RawField { base: Base::Transport, offset: 24, len: 4 };
+pub(super) const QUOTED_DADDR: RawField = RawField {
+    base: Base::Transport,
+    offset: 24,
+    len: 4,
+};
 /// Destination address of the packet quoted in an ICMPv6 error, after 8 bytes of ICMPv6 header and 24 of the quoted
 /// header (RFC 4443, RFC 8200).
-pub(super) const QUOTED_DADDR6: RawField = RawField { base: Base::Transport, offset: 32, len: 16 };
+pub(super) const QUOTED_DADDR6: RawField = RawField {
+    base: Base::Transport,
+    offset: 32,
+    len: 16,
+};
 
 /// Offsets of the protocol and source port of the packet quoted in an ICMP error, assuming 8 bytes of ICMP header and
 /// an IP header without options.
@@ -53,15 +95,31 @@ pub(super) struct QuotedPort {
 
 pub(super) const QUOTED_PORT4: QuotedPort = QuotedPort {
     map: QUOTED4,
-    protocol: RawField { base: Base::Transport, offset: 17, len: 1 },
-    port: RawField { base: Base::Transport, offset: 28, len: 2 },
+    protocol: RawField {
+        base: Base::Transport,
+        offset: 17,
+        len: 1,
+    },
+    port: RawField {
+        base: Base::Transport,
+        offset: 28,
+        len: 2,
+    },
     is_ip4: true,
 };
 
 pub(super) const QUOTED_PORT6: QuotedPort = QuotedPort {
     map: QUOTED6,
-    protocol: RawField { base: Base::Transport, offset: 14, len: 1 },
-    port: RawField { base: Base::Transport, offset: 48, len: 2 },
+    protocol: RawField {
+        base: Base::Transport,
+        offset: 14,
+        len: 1,
+    },
+    port: RawField {
+        base: Base::Transport,
+        offset: 48,
+        len: 2,
+    },
     is_ip4: false,
 };
 
@@ -92,18 +150,38 @@ impl Client {
 }
 
 const fn client4(address: Part, port: Part) -> Client {
-    Client { address, network: HashInput::Masked(address), port }
+    Client {
+        address,
+        network: HashInput::Masked(address),
+        port,
+    }
 }
 
 /// The subnet of an IPv6 client is the first 64 bits of its address.
 const fn client6(address: Part, at: RawField, port: Part) -> Client {
-    Client { address, network: HashInput::One(Part::Raw(RawField { len: 8, ..at })), port }
+    Client {
+        address,
+        network: HashInput::One(Part::Raw(RawField { len: 8, ..at })),
+        port,
+    }
 }
 
 const SPORT: Part = Part::Field(Field::ThSport);
-const DPORT: Part = Part::Raw(RawField { base: Base::Transport, offset: 2, len: 2 });
-pub(super) const IP6_SADDR: RawField = RawField { base: Base::Network, offset: 8, len: 16 };
-const IP6_DADDR: RawField = RawField { base: Base::Network, offset: 24, len: 16 };
+const DPORT: Part = Part::Raw(RawField {
+    base: Base::Transport,
+    offset: 2,
+    len: 2,
+});
+pub(super) const IP6_SADDR: RawField = RawField {
+    base: Base::Network,
+    offset: 8,
+    len: 16,
+};
+const IP6_DADDR: RawField = RawField {
+    base: Base::Network,
+    offset: 24,
+    len: 16,
+};
 
 /// The source of an IPv4 packet without options.
 pub(super) const PLAIN4: Client = client4(Part::Raw(IP4_SADDR), SPORT);
@@ -115,10 +193,20 @@ pub(super) const DESTINATION6: Client = client6(Part::Field(Field::Ip6Daddr), IP
 /// Sender of an ARP request. ARP has no ports, so the port given here is never read.
 pub(super) const ARP_SENDER4: Client = client4(Part::Field(Field::ArpSaddrIp), SPORT);
 /// The destination address and port of the packet quoted in an ICMP error, assuming a header without options.
-pub(super) const QUOTED4_CLIENT: Client =
-    client4(Part::Raw(QUOTED_DADDR), Part::Raw(RawField { base: Base::Transport, offset: 30, len: 2 }));
+pub(super) const QUOTED4_CLIENT: Client = client4(
+    Part::Raw(QUOTED_DADDR),
+    Part::Raw(RawField {
+        base: Base::Transport,
+        offset: 30,
+        len: 2,
+    }),
+);
 pub(super) const QUOTED6_CLIENT: Client = client6(
     Part::Raw(QUOTED_DADDR6),
     QUOTED_DADDR6,
-    Part::Raw(RawField { base: Base::Transport, offset: 50, len: 2 }),
+    Part::Raw(RawField {
+        base: Base::Transport,
+        offset: 50,
+        len: 2,
+    }),
 );

@@ -10,8 +10,8 @@
 use std::{net::IpAddr, time::Duration};
 
 use super::{
-    Affinity, DesiredState, Persistence, Plan, Service, VIPS4, VIPS6, drop, fields::*, goto, ports::verdicts,
-    rule, sets::fixed,
+    Affinity, DesiredState, Persistence, Plan, Service, VIPS4, VIPS6, drop, fields::*, goto,
+    ports::verdicts, rule, sets::fixed,
 };
 use crate::model::*;
 
@@ -38,13 +38,25 @@ const MASQUERADED6: &str = "masqueraded6";
 pub(super) const TCP: Value = Value::Named(6, "tcp");
 pub(super) const UDP: Value = Value::Named(17, "udp");
 /// Source and destination port.
-const PORTS: RawField = RawField { base: Base::Transport, offset: 0, len: 4 };
+const PORTS: RawField = RawField {
+    base: Base::Transport,
+    offset: 0,
+    len: 4,
+};
 /// The client's address and the VIP. A range that covers exactly one field would be listed under that field's name, and
 /// the listing could not be loaded again.
-const ENDPOINTS4: RawField = RawField { base: Base::Network, offset: 12, len: 8 };
+const ENDPOINTS4: RawField = RawField {
+    base: Base::Network,
+    offset: 12,
+    len: 8,
+};
 /// The last 12 bytes of the client's address, because nft 1.0.6 has no room for a longer key alongside a map's data. It
 /// is very unlikely that two clients use the same port and have addresses that differ only in the first four bytes.
-const ENDPOINTS6: RawField = RawField { base: Base::Network, offset: 12, len: 12 };
+const ENDPOINTS6: RawField = RawField {
+    base: Base::Network,
+    offset: 12,
+    len: 12,
+};
 
 /// A service that is forwarded to real servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -134,7 +146,9 @@ pub struct ServerTraffic {
 impl DesiredState {
     /// Returns the forwarding settings of a service, or `None` if it is not forwarded.
     pub(super) fn forward_of(&self, service: &Service) -> Option<&Forward> {
-        self.forwards.iter().find(|forward| forward.service == service.name)
+        self.forwards
+            .iter()
+            .find(|forward| forward.service == service.name)
     }
 }
 
@@ -149,7 +163,11 @@ impl Forward {
     }
 
     /// Returns the traffic sent to one of the servers, given the counters of that table.
-    pub(crate) fn traffic_to(&self, server: &RealServer, counters: &Counters) -> Option<ServerTraffic> {
+    pub(crate) fn traffic_to(
+        &self,
+        server: &RealServer,
+        counters: &Counters,
+    ) -> Option<ServerTraffic> {
         match self.method {
             Forwarding::Direct => self.direct_traffic(server, counters),
             Forwarding::Nat => self.nat_traffic(server, counters),
@@ -170,7 +188,11 @@ impl Forward {
         let element = |(slot, server): (u32, &u16)| {
             let server = self.servers.get(usize::from(*server))?;
             let data = Some(Data::Verdict(Verdict::Goto(self.server_chain(server))));
-            Some(Element { key: Key::Slice(slot), timeout: None, data })
+            Some(Element {
+                key: Key::Slice(slot),
+                timeout: None,
+                data,
+            })
         };
         Set {
             name: self.object_name(of.slots),
@@ -257,19 +279,34 @@ impl IpVersion {
 impl Plan<'_> {
     pub(super) fn versions(&self) -> impl Iterator<Item = IpVersion> {
         let there = [(!self.vips4.is_empty(), V4), (!self.vips6.is_empty(), V6)];
-        there.into_iter().filter_map(|(there, version)| there.then_some(version))
+        there
+            .into_iter()
+            .filter_map(|(there, version)| there.then_some(version))
     }
 
     pub(super) fn forwards(&self, method: Forwarding) -> impl Iterator<Item = &Forward> {
-        self.wanted.forwards.iter().filter(move |forward| forward.method == method)
+        self.wanted
+            .forwards
+            .iter()
+            .filter(move |forward| forward.method == method)
     }
 
     /// Builds the statement that hashes a client to a slot and jumps to that slot's server.
     pub(super) fn by_slot(&self, forward: &Forward, of: &IpVersion, client: Client) -> Statement {
-        let by_port = self.by_port().any(|service| service.name == forward.service);
-        let client = if by_port { client.with_port(forward.by) } else { client.by_address(forward.by) };
+        let by_port = self
+            .by_port()
+            .any(|service| service.name == forward.service);
+        let client = if by_port {
+            client.with_port(forward.by)
+        } else {
+            client.by_address(forward.by)
+        };
         // Use a different seed than for the slices. Otherwise all clients in a slice would get the same server.
-        let slot = Expr::Jhash { of: client, modulus: FORWARD_SLOTS, seed: !self.wanted.seed };
+        let slot = Expr::Jhash {
+            of: client,
+            modulus: FORWARD_SLOTS,
+            seed: !self.wanted.seed,
+        };
         Statement::Vmap(slot, forward.object_name(of.slots))
     }
 
@@ -281,12 +318,17 @@ impl Plan<'_> {
         what: &str,
         here: &Verdict,
     ) -> Vec<(&Service, Verdict)> {
-        let rest = self.forwards(method).any(|forward| forward.service == self.rest.name);
-        let to = |service: &Service| match self.forwards(method).find(|f| f.service == service.name) {
+        let rest = self
+            .forwards(method)
+            .any(|forward| forward.service == self.rest.name);
+        let to = |service: &Service| match self.forwards(method).find(|f| f.service == service.name)
+        {
             Some(forward) => Some(Verdict::Goto(forward.object_name(what))),
             None => rest.then(|| here.clone()),
         };
-        self.by_port().filter_map(|service| Some((service, to(service)?))).collect()
+        self.by_port()
+            .filter_map(|service| Some((service, to(service)?)))
+            .collect()
     }
 
     /// Like `leads`, but by protocol and port, and only for services that use all VIPs.
@@ -297,11 +339,17 @@ impl Plan<'_> {
         here: &Verdict,
     ) -> Vec<(Protocol, u16, Verdict)> {
         let mut ports = Vec::new();
-        for (service, to) in
-            self.service_verdicts(method, what, here).into_iter().filter(|(s, _)| s.vips.is_empty())
+        for (service, to) in self
+            .service_verdicts(method, what, here)
+            .into_iter()
+            .filter(|(s, _)| s.vips.is_empty())
         {
             ports.extend(
-                service.ports.iter().flatten().map(|(protocol, port)| (*protocol, *port, to.clone())),
+                service
+                    .ports
+                    .iter()
+                    .flatten()
+                    .map(|(protocol, port)| (*protocol, *port, to.clone())),
             );
         }
         ports.sort_by_key(|(protocol, port, _)| (*protocol, *port));
@@ -318,7 +366,13 @@ impl Plan<'_> {
         let set = |(service, _): (&Service, Verdict)| {
             let keys = service.port_keys().collect();
             let why = "The ports of a service that uses only some of the VIPs.";
-            fixed(&ports_set(service), KeyType::ProtocolPort, keys, "ports of a service", why)
+            fixed(
+                &ports_set(service),
+                KeyType::ProtocolPort,
+                keys,
+                "ports of a service",
+                why,
+            )
         };
         chosen.map(set).collect()
     }
@@ -332,13 +386,20 @@ impl Plan<'_> {
         set: impl Fn(&Service, &IpVersion) -> String,
     ) -> Vec<Rule> {
         let mut rules = Vec::new();
-        for (service, to) in
-            self.service_verdicts(method, what, here).into_iter().filter(|(s, _)| !s.vips.is_empty())
+        for (service, to) in self
+            .service_verdicts(method, what, here)
+            .into_iter()
+            .filter(|(s, _)| !s.vips.is_empty())
         {
             for of in self.versions() {
-                let Some(is_for) = self.match_service_vip(service, of.is_v4) else { continue };
-                let last =
-                    [is_for, Statement::In(port(&of), set(service, &of)), Statement::Verdict(to.clone())];
+                let Some(is_for) = self.match_service_vip(service, of.is_v4) else {
+                    continue;
+                };
+                let last = [
+                    is_for,
+                    Statement::In(port(&of), set(service, &of)),
+                    Statement::Verdict(to.clone()),
+                ];
                 let why = "A service that uses only some of the VIPs.";
                 rules.push(rule(why, "", before(&of).into_iter().chain(last).collect()));
             }
@@ -346,11 +407,24 @@ impl Plan<'_> {
         rules
     }
 
-    pub(super) fn ports_map(&self, name: &str, method: Forwarding, what: &str, here: &Verdict) -> Set {
+    pub(super) fn ports_map(
+        &self,
+        name: &str,
+        method: Forwarding,
+        what: &str,
+        here: &Verdict,
+    ) -> Set {
         let ports = self.port_verdicts(method, what, here);
-        let elements = ports.into_iter().map(|(protocol, port, to)| (Key::ProtocolPort(protocol, port), to));
+        let elements = ports
+            .into_iter()
+            .map(|(protocol, port, to)| (Key::ProtocolPort(protocol, port), to));
         let why = "Services with real servers, by protocol and port.";
-        verdicts(name, KeyType::ProtocolPort, ("services with real servers", why), elements.collect())
+        verdicts(
+            name,
+            KeyType::ProtocolPort,
+            ("services with real servers", why),
+            elements.collect(),
+        )
     }
 
     /// Returns the rules that dispatch a packet to the chain of its service.
@@ -362,17 +436,31 @@ impl Plan<'_> {
         before: impl Fn(&IpVersion) -> Vec<Statement>,
     ) -> Vec<Rule> {
         let port = |_: &IpVersion| Expr::ProtocolPort;
-        let mut rules = self.by_address((method, what, here), &before, port, |service, _| ports_set(service));
-        let rest = self.forwards(method).find(|forward| forward.service == self.rest.name);
+        let mut rules = self.by_address((method, what, here), &before, port, |service, _| {
+            ports_set(service)
+        });
+        let rest = self
+            .forwards(method)
+            .find(|forward| forward.service == self.rest.name);
         for version in self.versions() {
             let mut add = |why, last: Vec<Statement>| {
-                rules.push(rule(why, "", before(&version).into_iter().chain(last).collect()));
+                rules.push(rule(
+                    why,
+                    "",
+                    before(&version).into_iter().chain(last).collect(),
+                ));
             };
-            add("A service with real servers.", vec![Statement::Vmap(Expr::ProtocolPort, map.into())]);
+            add(
+                "A service with real servers.",
+                vec![Statement::Vmap(Expr::ProtocolPort, map.into())],
+            );
             for protocol in [TCP, UDP].into_iter().filter(|_| rest.is_some()) {
                 let last = rest.map(|forward| goto(&forward.object_name(what)));
                 let is_this = Statement::Compare(Expr::L4Proto, Op::Eq, protocol);
-                add("All other ports.", [is_this].into_iter().chain(last).collect());
+                add(
+                    "All other ports.",
+                    [is_this].into_iter().chain(last).collect(),
+                );
             }
         }
         rules
@@ -399,13 +487,17 @@ pub(super) fn inherited_map(of: IpVersion) -> Set {
         data: Some(DataType::Mark),
         filled: ElementSource::ByPackets,
         comment: "TCP connections that other hosts have".into(),
-        why: "Other hosts' TCP connections for which the slots would choose the wrong server. The agent \
-             fills it."
+        why: "Other hosts' TCP connections for which the slots would choose the wrong server. The \
+              agent fills it."
             .into(),
         elements: Vec::new(),
     }
 }
 
 pub(super) fn no_server() -> Rule {
-    rule("No real server is available.", "no real server", vec![Statement::Counter, drop()])
+    rule(
+        "No real server is available.",
+        "no real server",
+        vec![Statement::Counter, drop()],
+    )
 }

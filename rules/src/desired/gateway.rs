@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::{
-    DesiredState, FENCE, Forwarding, PACKET_HOST, Plan, REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6, Service,
-    SliceState, accept, chain, drop, drop_unmapped_slice,
+    DesiredState, FENCE, Forwarding, PACKET_HOST, Plan, REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6,
+    Service, SliceState, accept, chain, drop, drop_unmapped_slice,
     egress::EGRESS_PRIORITY,
     fields::*,
     forward::{IpVersion, SERVERS, ports_set},
@@ -67,7 +67,14 @@ pub fn gateway_mac(cluster_mac: MacAddr) -> MacAddr {
     let MacAddr([first, rest @ ..]) = cluster_mac;
     let [a, b, c, d, e] = rest;
     // A locally administered unicast address.
-    MacAddr([(first & 0xf8) | if first & 4 == 0 { 6 } else { 2 }, a, b, c, d, e])
+    MacAddr([
+        (first & 0xf8) | if first & 4 == 0 { 6 } else { 2 },
+        a,
+        b,
+        c,
+        d,
+        e,
+    ])
 }
 
 /// Returns the edit to a service's gateway map when its slices change.
@@ -75,21 +82,34 @@ pub(super) fn edit(wanted: &DesiredState, old: &Service, new: &Service) -> Optio
     wanted.gateway.as_ref()?;
     let (set, to_where): (String, VerdictFn) = match new.ports {
         None => (OUTGOING.into(), outgoing),
-        Some(_) if replies_via_gateway(wanted, new) => {
-            (service_object_name(REPLIES, new), reply_verdict_fn(wanted, new))
-        }
+        Some(_) if replies_via_gateway(wanted, new) => (
+            service_object_name(REPLIES, new),
+            reply_verdict_fn(wanted, new),
+        ),
         Some(_) => return None,
     };
     let changed = (0..wanted.slices).filter(|n| to_where(old.state(*n)) != to_where(new.state(*n)));
-    let (out, into) = changed.map(|n| (element(to_where, old, n), element(to_where, new, n))).unzip();
-    Some(Edit { set, key: KeyType::Slice { of: 0 }, flush: false, out, into })
+    let (out, into) = changed
+        .map(|n| (element(to_where, old, n), element(to_where, new, n)))
+        .unzip();
+    Some(Edit {
+        set,
+        key: KeyType::Slice { of: 0 },
+        flush: false,
+        out,
+        into,
+    })
 }
 
 /// Maps a slice state to the verdict for a frame sent to the gateway.
 type VerdictFn = fn(SliceState) -> Verdict;
 
 fn element(leads: VerdictFn, service: &Service, slice: u32) -> Element {
-    Element { key: Key::Slice(slice), timeout: None, data: Some(Data::Verdict(leads(service.state(slice)))) }
+    Element {
+        key: Key::Slice(slice),
+        timeout: None,
+        data: Some(Data::Verdict(leads(service.state(slice)))),
+    }
 }
 
 /// Selects the verdicts for a service's replies. If the client's address and port are known for certain, connections of
@@ -133,9 +153,10 @@ fn outgoing(state: SliceState) -> Verdict {
         SliceState::Own | SliceState::Shared | SliceState::Successor | SliceState::Taking => {
             Verdict::Goto(OPENING.into())
         }
-        SliceState::Foreign | SliceState::Moving | SliceState::Relaying(_) | SliceState::Incoming => {
-            Verdict::Goto(OPENED.into())
-        }
+        SliceState::Foreign
+        | SliceState::Moving
+        | SliceState::Relaying(_)
+        | SliceState::Incoming => Verdict::Goto(OPENED.into()),
     }
 }
 
@@ -147,38 +168,63 @@ fn destination(of: &IpVersion) -> Client {
 impl Plan<'_> {
     /// Builds the gateway's sets in the netdev table.
     pub(super) fn gateway_sets(&self) -> Vec<Set> {
-        let Some(gateway) = &self.wanted.gateway else { return Vec::new() };
+        let Some(gateway) = &self.wanted.gateway else {
+            return Vec::new();
+        };
         let mut sets = Vec::new();
-        for (name, key, is_v4) in [(GATEWAYS4, KeyType::Ipv4, true), (GATEWAYS6, KeyType::Ipv6, false)] {
-            let addresses: BTreeSet<IpAddr> =
-                gateway.addresses.iter().copied().filter(|address| address.is_ipv4() == is_v4).collect();
+        for (name, key, is_v4) in [
+            (GATEWAYS4, KeyType::Ipv4, true),
+            (GATEWAYS6, KeyType::Ipv6, false),
+        ] {
+            let addresses: BTreeSet<IpAddr> = gateway
+                .addresses
+                .iter()
+                .copied()
+                .filter(|address| address.is_ipv4() == is_v4)
+                .collect();
             let keys = addresses.into_iter().map(|address| match address {
                 IpAddr::V4(address) => Key::Ipv4(address),
                 IpAddr::V6(address) => Key::Ipv6(address),
             });
             let why = "The addresses that real servers use as their gateway.";
-            sets.push(fixed(name, key, keys.collect(), "the servers' gateway", why));
+            sets.push(fixed(
+                name,
+                key,
+                keys.collect(),
+                "the servers' gateway",
+                why,
+            ));
         }
         let ports = self.reply_ports().into_iter();
-        let elements = ports.map(|((protocol, port), to)| (Key::ProtocolPort(protocol, port), to)).collect();
+        let elements = ports
+            .map(|((protocol, port), to)| (Key::ProtocolPort(protocol, port), to))
+            .collect();
         let why = "Services, by the ports from which their real servers reply.";
         let about = ("services by their servers' ports", why);
         let answering = verdicts(REPLY_PORTS, KeyType::ProtocolPort, about, elements);
-        sets.push(Set { size: Some(SERVERS), ..answering });
+        sets.push(Set {
+            size: Some(SERVERS),
+            ..answering
+        });
         sets.extend(self.reply_server_maps());
         let slices = |name: String, leads: VerdictFn, service: &Service, why: &str| Set {
             name,
-            key: KeyType::Slice { of: self.wanted.slices },
+            key: KeyType::Slice {
+                of: self.wanted.slices,
+            },
             size: Some(self.wanted.slices),
             timeout: Timeout::Never,
             data: Some(DataType::Verdict),
             filled: ElementSource::ByCommits,
             comment: "slices of the destination, for what servers send".into(),
             why: why.into(),
-            elements: (0..self.wanted.slices).map(|n| element(leads, service, n)).collect(),
+            elements: (0..self.wanted.slices)
+                .map(|n| element(leads, service, n))
+                .collect(),
         };
         for service in self.gateway_services() {
-            let why = "Replies, by the client's slice. This host has no connections in another host's slice.";
+            let why = "Replies, by the client's slice. This host has no connections in another \
+                       host's slice.";
             sets.push(slices(
                 service_object_name(REPLIES, service),
                 reply_verdict_fn(self.wanted, service),
@@ -193,10 +239,15 @@ impl Plan<'_> {
 
     /// Builds the gateway's chains in the netdev table.
     pub(super) fn gateway_chains(&self) -> Vec<Chain> {
-        let Some(gateway) = &self.wanted.gateway else { return Vec::new() };
+        let Some(gateway) = &self.wanted.gateway else {
+            return Vec::new();
+        };
         let mut chains = vec![hooked(
             "gateway",
-            Hook { place: HookPoint::Ingress(gateway.interface.clone()), priority: INGRESS_PRIORITY },
+            Hook {
+                place: HookPoint::Ingress(gateway.interface.clone()),
+                priority: INGRESS_PRIORITY,
+            },
             "every frame of the real servers: drop what is another host's",
             "Every frame that arrives on the real servers' interface.",
             self.for_gateway(gateway),
@@ -207,10 +258,17 @@ impl Plan<'_> {
                 rule(
                     "Hash the client's address.",
                     "",
-                    vec![of.match_protocol(), Statement::Vmap(client, service_object_name(REPLIES, service))],
+                    vec![
+                        of.match_protocol(),
+                        Statement::Vmap(client, service_object_name(REPLIES, service)),
+                    ],
                 )
             };
-            let rules = self.versions().map(by_client).chain([drop_unmapped_slice()]).collect();
+            let rules = self
+                .versions()
+                .map(by_client)
+                .chain([drop_unmapped_slice()])
+                .collect();
             let why = "Replies from a service's real servers.";
             chains.push(chain(
                 &service_object_name(REPLIES, service),
@@ -238,30 +296,43 @@ impl Plan<'_> {
                 false => (Field::Ip6Daddr, REMOTE_CONNECTIONS6),
             };
             let is_listed = Statement::In(Expr::FieldPair(client, Field::TcpDport), set.into());
-            rule("Connections that are known to be on another host.", "", vec![is_listed, goto(REPLY)])
+            rule(
+                "Connections that are known to be on another host.",
+                "",
+                vec![is_listed, goto(REPLY)],
+            )
         };
         let listed = self.versions().filter(|_| self.tracked).map(is_remote);
         chains.extend([
             chain(
                 INHERITED,
                 "as own, but what is known to live elsewhere is left in peace",
-                "Replies to the clients of a failed host, while another host still has connections in the \
-                 same slice.",
+                "Replies to the clients of a failed host, while another host still has \
+                 connections in the same slice.",
                 listed
-                    .chain([rule("This host accepts everything else.", "", vec![goto(FROM_SERVER)])])
+                    .chain([rule(
+                        "This host accepts everything else.",
+                        "",
+                        vec![goto(FROM_SERVER)],
+                    )])
                     .collect(),
             ),
             chain(
                 OPENING,
                 "may be new",
-                "Traffic that real servers originate, to a destination in one of this host's slices.",
+                "Traffic that real servers originate, to a destination in one of this host's \
+                 slices.",
                 vec![
                     rule(
                         "It may belong to a TCP connection on another host.",
                         "",
                         vec![Statement::TcpNotSyn, goto(REPLY)],
                     ),
-                    rule("This host accepts everything else.", "", vec![goto(FROM_SERVER)]),
+                    rule(
+                        "This host accepts everything else.",
+                        "",
+                        vec![goto(FROM_SERVER)],
+                    ),
                 ],
             ),
             chain(
@@ -274,14 +345,22 @@ impl Plan<'_> {
                         "",
                         vec![Statement::TcpNotSyn, goto(REPLY)],
                     ),
-                    rule("The owner of the slice handles everything else.", "", vec![drop()]),
+                    rule(
+                        "The owner of the slice handles everything else.",
+                        "",
+                        vec![drop()],
+                    ),
                 ],
             ),
             chain(
                 REPLY,
                 "must belong to a connection that lives here",
                 "Packets that table inet accepts only if conntrack knows their connection.",
-                vec![rule("Conntrack decides.", "", vec![Statement::SetMark(MARK), goto(FROM_SERVER)])],
+                vec![rule(
+                    "Conntrack decides.",
+                    "",
+                    vec![Statement::SetMark(MARK), goto(FROM_SERVER)],
+                )],
             ),
             chain(
                 FROM_SERVER,
@@ -291,15 +370,22 @@ impl Plan<'_> {
             ),
             hooked(
                 "gateway_mask",
-                Hook { place: HookPoint::Egress(gateway.macvlan.clone()), priority: EGRESS_PRIORITY },
+                Hook {
+                    place: HookPoint::Egress(gateway.macvlan.clone()),
+                    priority: EGRESS_PRIORITY,
+                },
                 "no switch must learn the gateway's MAC",
-                "Every frame that the gateway's macvlan interface sends: ARP replies and neighbour \
-                 advertisements.",
+                "Every frame that the gateway's macvlan interface sends: ARP replies and \
+                 neighbour advertisements.",
                 vec![rule(
                     "Rewrite the source, as for the cluster MAC.",
                     "replace the gateway's MAC with this host's MAC",
                     vec![
-                        Statement::Compare(Expr::Field(Field::EtherSaddr), Op::Eq, Value::Mac(gateway.mac)),
+                        Statement::Compare(
+                            Expr::Field(Field::EtherSaddr),
+                            Op::Eq,
+                            Value::Mac(gateway.mac),
+                        ),
                         Statement::SetMac(Field::EtherSaddr, gateway.interface_mac),
                     ],
                 )],
@@ -313,13 +399,20 @@ impl Plan<'_> {
             rule(
                 "Frames for this host's own MAC address.",
                 "",
-                vec![Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST), accept()],
+                vec![
+                    Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST),
+                    accept(),
+                ],
             ),
             rule(
                 "Broadcasts, and frames for other machines.",
                 "",
                 vec![
-                    Statement::Compare(Expr::Field(Field::EtherDaddr), Op::Ne, Value::Mac(gateway.mac)),
+                    Statement::Compare(
+                        Expr::Field(Field::EtherDaddr),
+                        Op::Ne,
+                        Value::Mac(gateway.mac),
+                    ),
                     accept(),
                 ],
             ),
@@ -332,9 +425,17 @@ impl Plan<'_> {
         if !self.vips6.is_empty() {
             let is_solicitation =
                 Statement::Compare(Expr::Field(Field::Icmpv6Type), Op::Eq, super::ND_SOLICIT);
-            rules.push(rule("The same for IPv6.", "", vec![is_solicitation, accept()]));
+            rules.push(rule(
+                "The same for IPv6.",
+                "",
+                vec![is_solicitation, accept()],
+            ));
         }
-        rules.push(rule("Only while the lease is valid.", "", vec![jump(FENCE)]));
+        rules.push(rule(
+            "Only while the lease is valid.",
+            "",
+            vec![jump(FENCE)],
+        ));
         for of in self.versions() {
             let (field, set, client) = match of.is_v4 {
                 true => (Field::IpDaddr, GATEWAYS4, SOURCE4),
@@ -358,7 +459,11 @@ impl Plan<'_> {
             ));
         }
         for of in self.versions() {
-            let whole = if of.is_v4 { UNFRAGMENTED4 } else { UNFRAGMENTED6 };
+            let whole = if of.is_v4 {
+                UNFRAGMENTED4
+            } else {
+                UNFRAGMENTED6
+            };
             let to = self.slice_of(destination(&of).by_address(self.rest.affinity));
             rules.extend([
                 rule(
@@ -373,7 +478,11 @@ impl Plan<'_> {
                 rule(
                     "Hash all other packets by their destination.",
                     "",
-                    vec![of.match_protocol(), whole, Statement::Vmap(to, OUTGOING.into())],
+                    vec![
+                        of.match_protocol(),
+                        whole,
+                        Statement::Vmap(to, OUTGOING.into()),
+                    ],
                 ),
             ]);
         }
@@ -391,14 +500,22 @@ impl Plan<'_> {
         let marked = || Statement::Compare(Expr::Mark, Op::Eq, Value::Number(MARK));
         Some(hooked(
             "answers",
-            Hook { place: HookPoint::Prerouting, priority: AFTER_CONNTRACK },
+            Hook {
+                place: HookPoint::Prerouting,
+                priority: AFTER_CONNTRACK,
+            },
             "accepts only replies of connections on this host",
             "Directly after conntrack, which has looked up the connection.",
             vec![
                 rule(
                     "The connection is known, so remove the mark.",
                     "",
-                    vec![marked(), Statement::CtEstablished, Statement::SetMark(0), accept()],
+                    vec![
+                        marked(),
+                        Statement::CtEstablished,
+                        Statement::SetMark(0),
+                        accept(),
+                    ],
                 ),
                 rule(
                     "If the connection exists, it is on another host.",
@@ -413,7 +530,9 @@ impl Plan<'_> {
     /// only some of the VIPs. The replying server's packets pass through the host that owns the VIP's slice.
     pub(super) fn server_accessible_set(&self) -> Option<Set> {
         self.wanted.gateway.as_ref()?;
-        let services = self.gateway_services().filter(|service| service.vips.is_empty());
+        let services = self
+            .gateway_services()
+            .filter(|service| service.vips.is_empty());
         let keys: BTreeSet<Key> = services.flat_map(Service::port_keys).collect();
         let why = "Services that real servers may use as clients.";
         let keys = keys.into_iter().collect();
@@ -429,15 +548,27 @@ impl Plan<'_> {
     /// Returns the rules that let real servers use those services, although their packets do not arrive on the service
     /// interface.
     pub(super) fn server_access_rules(&self) -> Vec<Rule> {
-        let Some(gateway) = &self.wanted.gateway else { return Vec::new() };
-        let by_device =
-            || Statement::Compare(Expr::InputName, Op::Eq, Value::Name(gateway.interface.clone()));
+        let Some(gateway) = &self.wanted.gateway else {
+            return Vec::new();
+        };
+        let by_device = || {
+            Statement::Compare(
+                Expr::InputName,
+                Op::Eq,
+                Value::Name(gateway.interface.clone()),
+            )
+        };
         let allow = |is_for: Vec<Statement>, ports: String| {
             let is_port = Statement::In(Expr::ProtocolPort, ports);
             rule(
-                "A real server acts as a client. The gateway's chain has already looked up its slice.",
+                "A real server acts as a client. The gateway's chain has already looked up its \
+                 slice.",
                 "real servers as clients",
-                [by_device()].into_iter().chain(is_for).chain([is_port, accept()]).collect(),
+                [by_device()]
+                    .into_iter()
+                    .chain(is_for)
+                    .chain([is_port, accept()])
+                    .collect(),
             )
         };
         // IPVS would not rewrite the server's address, so the reply would not come back through this host.
@@ -446,12 +577,17 @@ impl Plan<'_> {
         if self.gateway_services().any(|service| by_nft(&service)) {
             rules.push(allow(Vec::new(), SERVER_ACCESSIBLE.into()));
         }
-        for service in self.gateway_services().filter(by_nft).filter(|service| !service.vips.is_empty()) {
+        for service in self
+            .gateway_services()
+            .filter(by_nft)
+            .filter(|service| !service.vips.is_empty())
+        {
             for of in self.versions() {
                 let is_for = self.match_service_vip(service, of.is_v4);
-                rules.extend(
-                    is_for.map(|is_for| allow(vec![of.match_protocol(), is_for], ports_set(service))),
-                );
+                rules
+                    .extend(is_for.map(|is_for| {
+                        allow(vec![of.match_protocol(), is_for], ports_set(service))
+                    }));
             }
         }
         rules.push(rule(
@@ -464,12 +600,20 @@ impl Plan<'_> {
 
     /// Returns the outbound rules for connections whose first packet comes from a real server.
     pub(super) fn server_originated_rules(&self) -> Vec<Rule> {
-        let Some(gateway) = &self.wanted.gateway else { return Vec::new() };
-        let by_device =
-            || Statement::Compare(Expr::InputName, Op::Eq, Value::Name(gateway.interface.clone()));
+        let Some(gateway) = &self.wanted.gateway else {
+            return Vec::new();
+        };
+        let by_device = || {
+            Statement::Compare(
+                Expr::InputName,
+                Op::Eq,
+                Value::Name(gateway.interface.clone()),
+            )
+        };
         let mut rules = self.resumption_rules(by_device());
         rules.push(rule(
-            "Masquerade traffic that real servers originate, so that the replies come to this host.",
+            "Masquerade traffic that real servers originate, so that the replies come to this \
+             host.",
             "",
             vec![by_device(), Statement::Masquerade],
         ));
@@ -486,8 +630,14 @@ mod tests {
         for first in [0x02, 0x03, 0x01, 0x06, 0x0a] {
             let cluster = MacAddr([first, 0xbf, 192, 0, 2, 53]);
             let gateway = gateway_mac(cluster);
-            assert!(!gateway.is_multicast() && gateway.0[0] & 2 != 0, "{gateway}");
-            assert!(gateway != cluster && gateway != super::super::macvlan_mac(cluster), "{gateway}");
+            assert!(
+                !gateway.is_multicast() && gateway.0[0] & 2 != 0,
+                "{gateway}"
+            );
+            assert!(
+                gateway != cluster && gateway != super::super::macvlan_mac(cluster),
+                "{gateway}"
+            );
         }
     }
 }

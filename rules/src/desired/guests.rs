@@ -40,7 +40,10 @@ const REPLY: &str = "guest_reply";
 pub fn placeholder_network(interface: u32) -> (Ipv4Addr, u8) {
     // The first network contains 0.0.0.0, which cannot be routed.
     let networks = (1 << (24 - VIP_BITS)) - 1;
-    (Ipv4Addr::from_bits((interface % networks + 1) << VIP_BITS), 32 - VIP_BITS)
+    (
+        Ipv4Addr::from_bits((interface % networks + 1) << VIP_BITS),
+        32 - VIP_BITS,
+    )
 }
 
 impl Plan<'_> {
@@ -53,7 +56,10 @@ impl Plan<'_> {
         if !self.forwards_guests() {
             return Vec::new();
         }
-        let request = from_guest().into_iter().chain([to_vip(), jump(REQUEST)]).collect();
+        let request = from_guest()
+            .into_iter()
+            .chain([to_vip(), jump(REQUEST)])
+            .collect();
         vec![
             rule("A guest is served like a local client.", "", request),
             rule(
@@ -66,8 +72,11 @@ impl Plan<'_> {
 
     /// Returns the egress rule for relay mode, where no host listens for the cluster MAC.
     pub(super) fn relay_guest_packets(&self) -> Option<Rule> {
-        let statements =
-            self.prefilter_to_vip4().into_iter().chain([is_remote()]).chain(self.send_to_cluster());
+        let statements = self
+            .prefilter_to_vip4()
+            .into_iter()
+            .chain([is_remote()])
+            .chain(self.send_to_cluster());
         (self.forwards_guests() && self.wanted.is_relay_mode()).then(|| {
             rule(
                 "A guest's packet is relayed like that of a local client.",
@@ -83,7 +92,11 @@ impl Plan<'_> {
         }
         let by_protocol = [TCP, UDP, ICMP].map(|protocol| {
             let is_it = Statement::Compare(Expr::L4Proto, Op::Eq, protocol);
-            rule("Other protocols stay on this host.", "", vec![is_it, goto(CHOOSE_HOST)])
+            rule(
+                "Other protocols stay on this host.",
+                "",
+                vec![is_it, goto(CHOOSE_HOST)],
+            )
         });
         let mut chains = vec![chain(
             REQUEST,
@@ -99,7 +112,11 @@ impl Plan<'_> {
     /// Returns each VIP with its placeholder.
     fn placeholders(&self) -> impl Iterator<Item = (Ipv4Addr, Ipv4Addr)> {
         let (first, _) = placeholder_network(self.wanted.indexes.interface);
-        self.vips4.iter().copied().zip((first.to_bits()..).take(1 << VIP_BITS).map(Ipv4Addr::from_bits))
+        self.vips4.iter().copied().zip(
+            (first.to_bits()..)
+                .take(1 << VIP_BITS)
+                .map(Ipv4Addr::from_bits),
+        )
     }
 
     fn chains_before_routing(&self) -> Vec<Chain> {
@@ -109,23 +126,39 @@ impl Plan<'_> {
         if connections.is_some() {
             hide.insert(
                 0,
-                rule("A connection stays on the host where it began.", "", vec![jump(CONNECTION)]),
+                rule(
+                    "A connection stays on the host where it began.",
+                    "",
+                    vec![jump(CONNECTION)],
+                ),
             );
-            hide.push(rule("Conntrack remembers it.", "", vec![Statement::SetLabel(Label::ServedElsewhere)]));
+            hide.push(rule(
+                "Conntrack remembers it.",
+                "",
+                vec![Statement::SetLabel(Label::ServedElsewhere)],
+            ));
         }
         hide.extend(self.placeholders().map(|(vip, placeholder)| {
             let why = "The placeholder has a route through the service interface.";
             rule(
                 why,
                 "",
-                vec![is_for(vip), Statement::SetDestination(placeholder), Statement::Counter, accept()],
+                vec![
+                    is_for(vip),
+                    Statement::SetDestination(placeholder),
+                    Statement::Counter,
+                    accept(),
+                ],
             )
         }));
         let entry = [is_internal(Expr::InputInterface), to_vip(), goto(HIDE_VIP)];
         let mut chains = vec![
             hooked(
                 "guests",
-                Hook { place: HookPoint::Prerouting, priority: BEFORE_DNAT },
+                Hook {
+                    place: HookPoint::Prerouting,
+                    priority: BEFORE_DNAT,
+                },
                 "sends containers, VMs and VPN clients to a host that is serving",
                 "After conntrack, and before DNAT and routing.",
                 vec![rule(
@@ -147,18 +180,39 @@ impl Plan<'_> {
 
     /// Builds the chain that corrects the tag for existing connections, unless it would activate conntrack.
     fn guest_connection_chain(&self) -> Option<Chain> {
-        let stay = |why, matching, verdict| rule(why, "", vec![matching, Statement::SetPriority(0), verdict]);
-        let elsewhere = vec![Statement::HasLabel(Label::ServedElsewhere), goto(CHOOSE_HOST)];
+        let stay = |why, matching, verdict| {
+            rule(why, "", vec![matching, Statement::SetPriority(0), verdict])
+        };
+        let elsewhere = vec![
+            Statement::HasLabel(Label::ServedElsewhere),
+            goto(CHOOSE_HOST),
+        ];
         let rules = vec![
-            stay("A container replies to a health check.", Statement::CtReply, accept()),
+            stay(
+                "A container replies to a health check.",
+                Statement::CtReply,
+                accept(),
+            ),
             stay(
                 "This host has taken the connection over.",
                 Statement::HasLabel(Label::ServedHere),
                 accept(),
             ),
-            rule("A connection to another host stays there while that host may have it.", "", elsewhere),
-            stay("A connection to this host.", Statement::CtEstablished, self.serve_here()),
-            stay("Datagrams to a published port on this host.", Statement::Translated, self.serve_here()),
+            rule(
+                "A connection to another host stays there while that host may have it.",
+                "",
+                elsewhere,
+            ),
+            stay(
+                "A connection to this host.",
+                Statement::CtEstablished,
+                self.serve_here(),
+            ),
+            stay(
+                "Datagrams to a published port on this host.",
+                Statement::Translated,
+                self.serve_here(),
+            ),
         ];
         (self.tracked || self.wanted.has_local_dnat).then(|| {
             chain(
@@ -171,27 +225,54 @@ impl Plan<'_> {
     }
 
     fn chains_after_routing(&self) -> [Chain; 3] {
-        let from_macvlan = [Statement::Compare(Expr::InputName, Op::Eq, self.macvlan_name()), goto(REPLY)];
+        let from_macvlan = [
+            Statement::Compare(Expr::InputName, Op::Eq, self.macvlan_name()),
+            goto(REPLY),
+        ];
         let entry = vec![
             rule(
                 "Placeholders start with 0.",
                 "",
-                vec![has(RawField { len: 1, ..IP4_DADDR }, &[0]), goto(RESTORE_VIP)],
+                vec![
+                    has(
+                        RawField {
+                            len: 1,
+                            ..IP4_DADDR
+                        },
+                        &[0],
+                    ),
+                    goto(RESTORE_VIP),
+                ],
             ),
             rule(
                 "Another host replies.",
                 "",
-                self.prefilter_from_vip4().into_iter().chain(from_macvlan).collect(),
+                self.prefilter_from_vip4()
+                    .into_iter()
+                    .chain(from_macvlan)
+                    .collect(),
             ),
         ];
         let restore = self.placeholders().map(|(vip, placeholder)| {
             let mut statements = vec![is_for(placeholder), Statement::SetDestination(vip)];
             // Forwarding has reset the tag.
-            statements.extend(self.wanted.is_relay_mode().then_some(Statement::SetPriority(REMOTE)));
-            rule("The VIP has a neighbour entry with the cluster MAC.", "", statements)
+            statements.extend(
+                self.wanted
+                    .is_relay_mode()
+                    .then_some(Statement::SetPriority(REMOTE)),
+            );
+            rule(
+                "The VIP has a neighbour entry with the cluster MAC.",
+                "",
+                statements,
+            )
         });
         let reply = vec![
-            rule("For a guest.", "", vec![is_internal(Expr::OutputInterface), accept()]),
+            rule(
+                "For a guest.",
+                "",
+                vec![is_internal(Expr::OutputInterface), accept()],
+            ),
             rule(
                 "The macvlan interface forwards nothing else.",
                 "guard: not for a guest",
@@ -201,7 +282,10 @@ impl Plan<'_> {
         [
             hooked(
                 "guests_forwarded",
-                Hook { place: HookPoint::Forward, priority: FIRST },
+                Hook {
+                    place: HookPoint::Forward,
+                    priority: FIRST,
+                },
                 "packets between guests and other hosts",
                 "After routing, and before the host's firewall.",
                 entry,
@@ -212,7 +296,12 @@ impl Plan<'_> {
                 "Packets for a placeholder.",
                 restore.collect(),
             ),
-            chain(REPLY, "forwards replies only to guests", "Packets from the macvlan interface.", reply),
+            chain(
+                REPLY,
+                "forwards replies only to guests",
+                "Packets from the macvlan interface.",
+                reply,
+            ),
         ]
     }
 }

@@ -35,8 +35,16 @@ const CLIENT_PORTS_MAX: u32 = 65_536;
 const CLIENT_PORTS_KEPT: Duration = Duration::from_secs(600);
 
 /// Raw fields, because nft's named fields imply a check for an Ethernet interface, which `lo` fails.
-const DESTINATION_MAC: RawField = RawField { base: Base::Link, offset: 0, len: 6 };
-const SOURCE_MAC: RawField = RawField { base: Base::Link, offset: 6, len: 6 };
+const DESTINATION_MAC: RawField = RawField {
+    base: Base::Link,
+    offset: 0,
+    len: 6,
+};
+const SOURCE_MAC: RawField = RawField {
+    base: Base::Link,
+    offset: 6,
+    len: 6,
+};
 
 /// Builds a set in which rules record the source ports that expect a reply.
 pub(super) fn port_set(name: &str, comment: &str, why: &str) -> Set {
@@ -56,7 +64,11 @@ pub(super) fn port_set(name: &str, comment: &str, why: &str) -> Set {
 impl Plan<'_> {
     pub(super) fn hairpin_set(&self) -> Set {
         let why = "Ports on which local clients expect replies from other hosts.";
-        port_set(CLIENT_PORTS, "source ports of local clients that other hosts serve", why)
+        port_set(
+            CLIENT_PORTS,
+            "source ports of local clients that other hosts serve",
+            why,
+        )
     }
 
     /// Returns the ingress rule for packets of one IP version that another host sends from a VIP to this host.
@@ -70,13 +82,21 @@ impl Plan<'_> {
             Statement::In(Expr::Field(source), vips.into()),
             jump(FROM_CLUSTER),
         ];
-        rule("Another host replies to a local client.", "", prefilter.into_iter().chain(is_reply).collect())
+        rule(
+            "Another host replies to a local client.",
+            "",
+            prefilter.into_iter().chain(is_reply).collect(),
+        )
     }
 
     pub(super) fn hairpin_chains(&self) -> Vec<Chain> {
         let divert = self.versions().map(|version| {
             let why = "Table inet has decided that another host serves this packet.";
-            rule(why, "", vec![is_remote(), version.match_vip(), goto(TO_CLUSTER)])
+            rule(
+                why,
+                "",
+                vec![is_remote(), version.match_vip(), goto(TO_CLUSTER)],
+            )
         });
         let to_loopback = vec![
             Statement::SetRaw(DESTINATION_MAC, vec![0; 6]),
@@ -86,7 +106,10 @@ impl Plan<'_> {
         vec![
             hooked(
                 "loopback",
-                Hook { place: HookPoint::Egress(LOOPBACK.into()), priority: EGRESS_PRIORITY },
+                Hook {
+                    place: HookPoint::Egress(LOOPBACK.into()),
+                    priority: EGRESS_PRIORITY,
+                },
                 "diverts packets of local clients that another host serves",
                 "Every packet that this host sends to itself.",
                 divert.collect(),
@@ -115,12 +138,20 @@ impl Plan<'_> {
     fn requests(&self) -> Vec<Rule> {
         let remember = |protocol| {
             let update = Statement::Update(CLIENT_PORTS.into(), Expr::ProtocolSourcePort);
-            rule("Expect a reply.", "", vec![Statement::Compare(Expr::L4Proto, Op::Eq, protocol), update])
+            rule(
+                "Expect a reply.",
+                "",
+                vec![Statement::Compare(Expr::L4Proto, Op::Eq, protocol), update],
+            )
         };
         vec![
             remember(TCP),
             remember(UDP),
-            rule("Send it through the service interface.", "", self.send_to_cluster()),
+            rule(
+                "Send it through the service interface.",
+                "",
+                self.send_to_cluster(),
+            ),
         ]
     }
 
@@ -128,13 +159,19 @@ impl Plan<'_> {
     pub(super) fn send_to_cluster(&self) -> Vec<Statement> {
         // In relay mode, a frame that the macvlan interface sends to itself arrives at this host's ingress chain, which
         // relays it.
-        let Indexes { interface, macvlan, .. } = self.wanted.indexes;
+        let Indexes {
+            interface, macvlan, ..
+        } = self.wanted.indexes;
         vec![
             Statement::SetRaw(DESTINATION_MAC, self.wanted.cluster_mac.0.to_vec()),
             Statement::SetRaw(SOURCE_MAC, self.wanted.interface_mac.0.to_vec()),
             Statement::SetPriority(0),
             Statement::Counter,
-            Statement::ForwardTo(if self.wanted.is_relay_mode() { macvlan } else { interface }),
+            Statement::ForwardTo(if self.wanted.is_relay_mode() {
+                macvlan
+            } else {
+                interface
+            }),
         ]
     }
 
@@ -145,11 +182,18 @@ impl Plan<'_> {
                 true => (UNFRAGMENTED4, Field::IcmpType, 0),
                 false => (UNFRAGMENTED6, Field::Icmpv6Type, 129),
             };
-            let is_echo_reply =
-                Statement::Compare(Expr::Field(icmp_type), Op::Eq, Value::Named(echo_reply, "echo-reply"));
-            for is_expected in [Statement::In(Expr::ProtocolPort, CLIENT_PORTS.into()), is_echo_reply] {
+            let is_echo_reply = Statement::Compare(
+                Expr::Field(icmp_type),
+                Op::Eq,
+                Value::Named(echo_reply, "echo-reply"),
+            );
+            for is_expected in [
+                Statement::In(Expr::ProtocolPort, CLIENT_PORTS.into()),
+                is_echo_reply,
+            ] {
                 rules.push(rule(
-                    "An expected reply. Fragments are excluded, because one of them could take a whole packet past the firewall.",
+                    "An expected reply. Fragments are excluded, because one of them could take a \
+                     whole packet past the firewall.",
                     "",
                     vec![whole.clone(), is_expected, goto(TO_LOOPBACK)],
                 ));
@@ -157,7 +201,8 @@ impl Plan<'_> {
         }
         if !self.vips4.is_empty() {
             rules.push(rule(
-                "Any other IPv4 packet enters through the macvlan interface. Its tc filter passes this source MAC address.",
+                "Any other IPv4 packet enters through the macvlan interface. Its tc filter passes \
+                 this source MAC address.",
                 "",
                 vec![
                     Statement::Compare(Expr::Protocol, Op::Eq, super::fields::IP),

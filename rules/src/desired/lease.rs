@@ -65,7 +65,9 @@ impl Quantum {
     /// Returns the largest power-of-two quantum that fits at least [`QUANTA`] times into a lease of this length.
     pub(crate) fn for_lease(longest: Duration) -> Self {
         // nft's syntax cannot express less than 2^9 ns.
-        Self { bits: (longest.as_nanos() / QUANTA).max(1 << 9).ilog2() }
+        Self {
+            bits: (longest.as_nanos() / QUANTA).max(1 << 9).ilog2(),
+        }
     }
 
     /// Returns the mask that rounds a time down to the start of its quantum.
@@ -85,10 +87,17 @@ impl Quantum {
     /// The range starts with the quantum in which the lease was granted. It ends with the last quantum that is within
     /// the lease and whose element is certain to outlive it. Later renewals do not extend an element, so if it expired
     /// a tick too early, no packets would be accepted until the next quantum.
-    pub(crate) fn range_for_timeout(self, lease: Lease, timeout: Duration, tick: Duration) -> Range<u64> {
+    pub(crate) fn range_for_timeout(
+        self,
+        lease: Lease,
+        timeout: Duration,
+        tick: Duration,
+    ) -> Range<u64> {
         let nanos = |time: Duration| time.as_nanos() as u64;
         // The lease's timeout was rounded down to whole milliseconds.
-        let given = lease.deadline_unix_ns.saturating_sub(nanos(lease.timeout + Duration::from_millis(1)));
+        let given = lease
+            .deadline_unix_ns
+            .saturating_sub(nanos(lease.timeout + Duration::from_millis(1)));
         // The kernel rounds the timeout down to whole ticks, and counts it from the start of the current tick.
         let earliest_expiry = (given + nanos(timeout)).saturating_sub(nanos(tick * 2));
         (given >> self.bits)..(earliest_expiry.min(lease.deadline_unix_ns) >> self.bits)
@@ -96,7 +105,11 @@ impl Quantum {
 
     /// Returns how long before its deadline a lease ends if it covers these quanta.
     pub(crate) fn early_expiry(self, lease: Lease, quanta: &Range<u64>) -> Duration {
-        Duration::from_nanos(lease.deadline_unix_ns.saturating_sub(self.start(quanta.end)))
+        Duration::from_nanos(
+            lease
+                .deadline_unix_ns
+                .saturating_sub(self.start(quanta.end)),
+        )
     }
 
     /// Returns the capacity of the lease set.
@@ -117,9 +130,15 @@ impl Quantum {
 
     /// Returns the set elements for this lease.
     pub(crate) fn elements(self, lease: Option<Lease>) -> Vec<Element> {
-        let Some(lease) = lease else { return Vec::new() };
+        let Some(lease) = lease else {
+            return Vec::new();
+        };
         let timeout = Duration::from_millis(lease.timeout.as_millis() as u64);
-        let element = |n| Element { key: Key::UnixNs(self.start(n)), timeout: Some(timeout), data: None };
+        let element = |n| Element {
+            key: Key::UnixNs(self.start(n)),
+            timeout: Some(timeout),
+            data: None,
+        };
         self.range(lease).map(element).collect()
     }
 }
@@ -128,7 +147,13 @@ impl Quantum {
 /// the transaction and updating one in place requires Linux 6.12.
 pub(crate) fn edit(lease: Option<Lease>, longest: Duration) -> Edit {
     let into = Quantum::for_lease(longest).elements(lease);
-    Edit { set: LEASE.into(), key: KeyType::Time, flush: true, out: Vec::new(), into }
+    Edit {
+        set: LEASE.into(),
+        key: KeyType::Time,
+        flush: true,
+        out: Vec::new(),
+        into,
+    }
 }
 
 impl Plan<'_> {
@@ -143,7 +168,8 @@ impl Plan<'_> {
             data: None,
             filled: ElementSource::ByBoth,
             comment: "empty: this host answers nobody; the agent renews it".into(),
-            why: "The times at which this host accepts packets. The agent keeps adding to them.".into(),
+            why: "The times at which this host accepts packets. The agent keeps adding to them."
+                .into(),
             elements: Quantum::for_lease(longest).elements(self.wanted.lease),
         }
     }
@@ -155,14 +181,21 @@ impl Plan<'_> {
                 "The lease is valid if the current time, without its lowest bits, is in the set.",
                 "accept while the lease is valid",
             ),
-            _ => ("Return to the calling chain if the lease is valid.", "the lease is valid"),
+            _ => (
+                "Return to the calling chain if the lease is valid.",
+                "the lease is valid",
+            ),
         };
         let now = Expr::TimeBits(Quantum::for_lease(self.wanted.longest_lease).mask());
         vec![
-            rule(why, comment, [vec![Statement::In(now, LEASE.into())], then].concat()),
             rule(
-                "An agent that has crashed, hangs or has stopped does not renew the lease, so the host \
-                 stops serving.",
+                why,
+                comment,
+                [vec![Statement::In(now, LEASE.into())], then].concat(),
+            ),
+            rule(
+                "An agent that has crashed, hangs or has stopped does not renew the lease, so the \
+                 host stops serving.",
                 "the lease has expired",
                 vec![drop()],
             ),
@@ -173,7 +206,8 @@ impl Plan<'_> {
     pub(super) fn renewal(&self) -> Rule {
         let token = RawField { len: 8, ..RENEWAL };
         rule(
-            "A lease renewal from the agent, identified by its token. Store its time and drop the frame.",
+            "A lease renewal from the agent, identified by its token. Store its time and drop the \
+             frame.",
             "lease renewal from the agent; the time is taken from the frame",
             vec![
                 // The kernel tests the first bit inline, which spares other frames the slower comparison of the token.
@@ -182,7 +216,11 @@ impl Plan<'_> {
                     Op::Ne,
                     Value::Zero4,
                 ),
-                Statement::Compare(Expr::Raw(token), Op::Eq, Value::Raw(self.wanted.token.0.to_vec())),
+                Statement::Compare(
+                    Expr::Raw(token),
+                    Op::Eq,
+                    Value::Raw(self.wanted.token.0.to_vec()),
+                ),
                 Statement::Add(LEASE.into(), Expr::TimeAtEndOf(RENEWAL)),
                 drop(),
             ],
@@ -191,7 +229,11 @@ impl Plan<'_> {
 }
 
 /// The token and the time in a renewal frame.
-const RENEWAL: RawField = RawField { base: Base::Network, offset: 0, len: 16 };
+const RENEWAL: RawField = RawField {
+    base: Base::Network,
+    offset: 0,
+    len: 16,
+};
 
 /// Builds the payload of the renewal frame for this quantum, excluding the Ethernet header.
 pub(crate) fn frame(token: Token, start: u64) -> [u8; 16] {
@@ -214,10 +256,16 @@ mod tests {
         let expires_early = Duration::from_millis(10 + 1);
         for longest in [250, 800, 3_000].map(Duration::from_millis) {
             for end in (0..100).map(|n| (1 << 50) + n * 7_777_777) {
-                let lease = Lease { timeout: longest, deadline_unix_ns: end };
+                let lease = Lease {
+                    timeout: longest,
+                    deadline_unix_ns: end,
+                };
                 let quantum = Quantum::for_lease(longest);
                 let early = quantum.early_expiry(lease, &quantum.range(lease));
-                assert!(early < longest / 16 + Duration::from_millis(21), "{early:?} of {longest:?}");
+                assert!(
+                    early < longest / 16 + Duration::from_millis(21),
+                    "{early:?} of {longest:?}"
+                );
                 assert!(early > expires_early, "{early:?} of {longest:?}");
             }
         }
@@ -231,9 +279,16 @@ mod tests {
         let quantum = Quantum::for_lease(longest);
         for tick in [1, 4, 10].map(Duration::from_millis) {
             for heard in (0..100).map(|n| (1 << 50) + n * 7_777_777) {
-                let lease = Lease { timeout: longest - heartbeat, deadline_unix_ns: heard + 40 * MS };
+                let lease = Lease {
+                    timeout: longest - heartbeat,
+                    deadline_unix_ns: heard + 40 * MS,
+                };
                 let end = quantum.start(quantum.range_for_timeout(lease, longest, tick).end);
-                assert!(end > heard + 25 * MS, "{} ns with ticks of {tick:?}", end - heard);
+                assert!(
+                    end > heard + 25 * MS,
+                    "{} ns with ticks of {tick:?}",
+                    end - heard
+                );
                 assert!(end <= lease.deadline_unix_ns);
                 assert!(Duration::from_nanos(end - heard) <= longest - tick * 2);
             }
@@ -255,12 +310,24 @@ mod tests {
         let length = 1u64 << 25;
         for end in [1_000 * length, 1_000 * length + 1, 1_001 * length - 1] {
             let end = end + 21 * MS;
-            let lease = Lease { timeout: Duration::from_millis(800), deadline_unix_ns: end };
+            let lease = Lease {
+                timeout: Duration::from_millis(800),
+                deadline_unix_ns: end,
+            };
             let all = quantum.range(lease);
-            assert_eq!(all.end, 1_000, "no quantum that ends after the lease, or hardly before it");
+            assert_eq!(
+                all.end, 1_000,
+                "no quantum that ends after the lease, or hardly before it"
+            );
             let given = end - 800 * MS;
-            assert!(quantum.start(all.start) <= given, "the moment at which it is given is part of it");
-            assert!(quantum.start(all.start + 1) > given - 2 * MS, "and hardly what was before");
+            assert!(
+                quantum.start(all.start) <= given,
+                "the moment at which it is given is part of it"
+            );
+            assert!(
+                quantum.start(all.start + 1) > given - 2 * MS,
+                "and hardly what was before"
+            );
         }
     }
 
@@ -269,8 +336,14 @@ mod tests {
         // The kernel would treat an element with a zero timeout as never expiring.
         for timeout in [Duration::ZERO, Duration::from_micros(999)] {
             for end in (0..100).map(|n| (1 << 50) + n * 7_777_777) {
-                let lease = Lease { timeout, deadline_unix_ns: end };
-                assert_eq!(Quantum::for_lease(Duration::from_millis(250)).elements(Some(lease)), []);
+                let lease = Lease {
+                    timeout,
+                    deadline_unix_ns: end,
+                };
+                assert_eq!(
+                    Quantum::for_lease(Duration::from_millis(250)).elements(Some(lease)),
+                    []
+                );
             }
         }
     }
@@ -279,7 +352,10 @@ mod tests {
     fn expired_lease_has_no_elements() {
         let quantum = Quantum::for_lease(Duration::from_millis(800));
         assert_eq!(quantum.elements(None), []);
-        let over = Lease { timeout: Duration::from_millis(800), deadline_unix_ns: 1 };
+        let over = Lease {
+            timeout: Duration::from_millis(800),
+            deadline_unix_ns: 1,
+        };
         assert_eq!(quantum.elements(Some(over)), []);
     }
 

@@ -5,8 +5,8 @@
 //! are packet priorities and not marks, so the host's routing, NAT and CONNMARK rules neither see nor change them.
 
 use super::{
-    DesiredState, Plan, Service, SliceState, VIPS4, VIPS6, accept, chain, goto, hairpin::LOOPBACK, hooked,
-    ports::verdicts, relay::back, rule, sets::fixed, single_writer::SERVED_WHILE_ALIVE,
+    DesiredState, Plan, Service, SliceState, VIPS4, VIPS6, accept, chain, goto, hairpin::LOOPBACK,
+    hooked, ports::verdicts, relay::back, rule, sets::fixed, single_writer::SERVED_WHILE_ALIVE,
 };
 use crate::model::*;
 
@@ -33,8 +33,11 @@ const OPENED_LOCALLY: &str = "begun_here";
 const NEW_HERE: &str = "new_here";
 
 const TCP: Key = Key::Named(6, "tcp");
-const WITHOUT_CONNECTION: [Key; 3] =
-    [Key::Named(17, "udp"), Key::Named(1, "icmp"), Key::Named(58, "ipv6-icmp")];
+const WITHOUT_CONNECTION: [Key; 3] = [
+    Key::Named(17, "udp"),
+    Key::Named(1, "icmp"),
+    Key::Named(58, "ipv6-icmp"),
+];
 
 impl Service {
     fn local_map(&self) -> String {
@@ -59,21 +62,35 @@ fn local_verdicts(wanted: &DesiredState, service: &Service) -> Vec<(Key, Verdict
     if !is_forwarded && !service.accepts() {
         return Vec::new();
     }
-    let answered = if service.cut { SERVED_WHILE_ALIVE } else { SERVED_LOCALLY };
+    let answered = if service.cut {
+        SERVED_WHILE_ALIVE
+    } else {
+        SERVED_LOCALLY
+    };
     let of_tcp = match (service.tracked && !is_forwarded, owns_all) {
         (false, _) => answered,
         (true, true) => OPENED_LOCALLY,
         (true, false) => NEW_HERE,
     };
     let others = WITHOUT_CONNECTION.map(|protocol| (protocol, Verdict::Goto(answered.into())));
-    [(TCP, Verdict::Goto(of_tcp.into()))].into_iter().chain(others).collect()
+    [(TCP, Verdict::Goto(of_tcp.into()))]
+        .into_iter()
+        .chain(others)
+        .collect()
 }
 
 /// Returns the edits to the inet table needed to get from `from` to `to`.
 pub(crate) fn edits(from: &DesiredState, to: &DesiredState) -> Vec<Edit> {
     let elements = |wanted: &DesiredState, service: &Service| {
-        let map = |(key, verdict)| Element { key, timeout: None, data: Some(Data::Verdict(verdict)) };
-        local_verdicts(wanted, service).into_iter().map(map).collect::<Vec<_>>()
+        let map = |(key, verdict)| Element {
+            key,
+            timeout: None,
+            data: Some(Data::Verdict(verdict)),
+        };
+        local_verdicts(wanted, service)
+            .into_iter()
+            .map(map)
+            .collect::<Vec<_>>()
     };
     let both = from
         .services
@@ -86,7 +103,9 @@ pub(crate) fn edits(from: &DesiredState, to: &DesiredState) -> Vec<Edit> {
         out: elements(from, old),
         into: elements(to, new),
     };
-    both.map(edit).filter(|edit| edit.out != edit.into).collect()
+    both.map(edit)
+        .filter(|edit| edit.out != edit.into)
+        .collect()
 }
 
 impl Plan<'_> {
@@ -105,7 +124,8 @@ impl Plan<'_> {
                 ));
             }
             let about = (
-                "protocols for which this host serves its local clients; empty while another host does",
+                "protocols for which this host serves its local clients; empty while another host \
+                 does",
                 "Whether this host answers its own programs.",
             );
             sets.push(verdicts(
@@ -122,29 +142,52 @@ impl Plan<'_> {
     pub(super) fn service_matches(&self, service: &Service) -> Vec<Vec<Statement>> {
         let is_port = Statement::In(Expr::ProtocolPort, service.local_ports_set());
         let is_port = Some(is_port).filter(|_| !service.matches_all_ports());
-        let is_for = [true, false].into_iter().filter_map(|is_ip4| self.match_service_vip(service, is_ip4));
-        is_for.map(|is_for| [is_for].into_iter().chain(is_port.clone()).collect()).collect()
+        let is_for = [true, false]
+            .into_iter()
+            .filter_map(|is_ip4| self.match_service_vip(service, is_ip4));
+        is_for
+            .map(|is_for| [is_for].into_iter().chain(is_port.clone()).collect())
+            .collect()
     }
 
     pub(super) fn local_client_chains(&self) -> Vec<Chain> {
         let versions = [
-            (!self.vips4.is_empty(), self.prefilter_to_vip4(), Field::IpDaddr, VIPS4),
-            (!self.vips6.is_empty(), self.prefilter_to_vip6(), Field::Ip6Daddr, VIPS6),
+            (
+                !self.vips4.is_empty(),
+                self.prefilter_to_vip4(),
+                Field::IpDaddr,
+                VIPS4,
+            ),
+            (
+                !self.vips6.is_empty(),
+                self.prefilter_to_vip6(),
+                Field::Ip6Daddr,
+                VIPS6,
+            ),
         ];
-        let entry =
-            versions.into_iter().filter(|(there, ..)| *there).map(|(_, prefilter, destination, vips)| {
+        let entry = versions.into_iter().filter(|(there, ..)| *there).map(
+            |(_, prefilter, destination, vips)| {
                 let is_local_client = [
                     Statement::In(Expr::Field(destination), vips.into()),
                     Statement::Compare(Expr::OutputName, Op::Eq, Value::Name(LOOPBACK.into())),
                     goto(LOCAL_REQUEST),
                 ];
-                let why = "For a VIP. Packets that IPVS forwards pass here too, but are not routed to lo.";
-                rule(why, "", prefilter.into_iter().chain(is_local_client).collect())
-            });
+                let why = "For a VIP. Packets that IPVS forwards pass here too, but are not \
+                           routed to lo.";
+                rule(
+                    why,
+                    "",
+                    prefilter.into_iter().chain(is_local_client).collect(),
+                )
+            },
+        );
         let mut chains = vec![
             hooked(
                 "local_clients",
-                Hook { place: HookPoint::Output, priority: MANGLE },
+                Hook {
+                    place: HookPoint::Output,
+                    priority: MANGLE,
+                },
                 "sends local clients to a host that is serving",
                 "Packets that programs on this host send to a VIP.",
                 entry.collect(),
@@ -179,19 +222,26 @@ impl Plan<'_> {
     fn local_request_rules(&self) -> Vec<Rule> {
         let mut rules = Vec::from_iter(self.alive_signal_rule());
         for version in self.versions() {
-            let (source, vips) =
-                if version.is_v4 { (Field::IpSaddr, VIPS4) } else { (Field::Ip6Saddr, VIPS6) };
-            let why = "From a VIP, as most health checks are. Another host's reply could not come back.";
+            let (source, vips) = if version.is_v4 {
+                (Field::IpSaddr, VIPS4)
+            } else {
+                (Field::Ip6Saddr, VIPS6)
+            };
+            let why =
+                "From a VIP, as most health checks are. Another host's reply could not come back.";
             rules.push(rule(
                 why,
                 "",
-                vec![Statement::In(Expr::Field(source), vips.into()), self.vip_source_verdict()],
+                vec![
+                    Statement::In(Expr::Field(source), vips.into()),
+                    self.vip_source_verdict(),
+                ],
             ));
         }
-        rules.extend(
-            health_checks()
-                .map(|is_check| rule("A health check.", "health checks", vec![is_check, accept()])),
-        );
+        rules
+            .extend(health_checks().map(|is_check| {
+                rule("A health check.", "health checks", vec![is_check, accept()])
+            }));
         if self.tracked {
             rules.push(rule(
                 "A connection stays on the host where it began.",
@@ -201,9 +251,17 @@ impl Plan<'_> {
         }
         if self.wanted.has_local_dnat {
             let why = "A connection to a published port on this host cannot move.";
-            rules.push(rule(why, "", vec![Statement::Translated, self.serve_here()]));
+            rules.push(rule(
+                why,
+                "",
+                vec![Statement::Translated, self.serve_here()],
+            ));
         }
-        rules.push(rule("All other packets go to a host that serves.", "", vec![goto(CHOOSE_HOST)]));
+        rules.push(rule(
+            "All other packets go to a host that serves.",
+            "",
+            vec![goto(CHOOSE_HOST)],
+        ));
         rules
     }
 
@@ -212,8 +270,16 @@ impl Plan<'_> {
         let mut rules = Vec::new();
         for service in self.by_port() {
             for mut statements in self.service_matches(service) {
-                statements.push(if is_selected(service) { goto(&service.local_chain()) } else { back() });
-                rules.push(rule("A service, by its ports or its address.", &service.name, statements));
+                statements.push(if is_selected(service) {
+                    goto(&service.local_chain())
+                } else {
+                    back()
+                });
+                rules.push(rule(
+                    "A service, by its ports or its address.",
+                    &service.name,
+                    statements,
+                ));
             }
         }
         if is_selected(&self.rest) {
@@ -224,15 +290,27 @@ impl Plan<'_> {
 
     fn published_ports_chain(&self) -> Option<Chain> {
         let rules = self.versions().map(|version| {
-            let keep = vec![is_remote(), version.match_vip(), Statement::KeepDestination(version.vips.0)];
-            rule("Only the first translation of a connection counts.", "", keep)
+            let keep = vec![
+                is_remote(),
+                version.match_vip(),
+                Statement::KeepDestination(version.vips.0),
+            ];
+            rule(
+                "Only the first translation of a connection counts.",
+                "",
+                keep,
+            )
         });
         self.wanted.has_local_dnat.then(|| {
             hooked(
                 "published_ports",
-                Hook { place: HookPoint::OutputDnat, priority: BEFORE_DNAT },
+                Hook {
+                    place: HookPoint::OutputDnat,
+                    priority: BEFORE_DNAT,
+                },
                 "skips this host's published ports while another host is serving",
-                "A container runtime's DNAT rules match every local address, and every host has the VIPs.",
+                "A container runtime's DNAT rules match every local address, and every host has \
+                 the VIPs.",
                 rules.collect(),
             )
         })
@@ -241,11 +319,23 @@ impl Plan<'_> {
     /// Builds the chains that the maps jump to while this host is serving.
     fn local_delivery_chains(&self) -> Vec<Chain> {
         let stay = vec![rule("The local route delivers it.", "", vec![back()])];
-        let mut chains = vec![chain(SERVED_LOCALLY, "served by this host", "This host serves.", stay)];
+        let mut chains = vec![chain(
+            SERVED_LOCALLY,
+            "served by this host",
+            "This host serves.",
+            stay,
+        )];
         if self.tracked {
-            let begun =
-                vec![rule("Conntrack remembers it.", "", vec![Statement::SetLabel(Label::ServedHere)])];
-            let elsewhere = vec![Statement::CtEstablished, Statement::SetPriority(REMOTE), back()];
+            let begun = vec![rule(
+                "Conntrack remembers it.",
+                "",
+                vec![Statement::SetLabel(Label::ServedHere)],
+            )];
+            let elsewhere = vec![
+                Statement::CtEstablished,
+                Statement::SetPriority(REMOTE),
+                back(),
+            ];
             let new = vec![
                 rule("Connections with other hosts stay there.", "", elsewhere),
                 rule("All others begin here.", "", vec![goto(OPENED_LOCALLY)]),
@@ -256,7 +346,12 @@ impl Plan<'_> {
                 "This host owns all slices.",
                 begun,
             ));
-            chains.push(chain(NEW_HERE, "new connections stay here", "Other hosts serve too.", new));
+            chains.push(chain(
+                NEW_HERE,
+                "new connections stay here",
+                "Other hosts serve too.",
+                new,
+            ));
         }
         chains
     }
@@ -264,7 +359,14 @@ impl Plan<'_> {
 
 fn by_map(service: &Service) -> [Rule; 2] {
     let lookup = vec![Statement::Vmap(Expr::L4Proto, service.local_map())];
-    [rule("The map has the protocols that this host serves.", "", lookup), remote()]
+    [
+        rule(
+            "The map has the protocols that this host serves.",
+            "",
+            lookup,
+        ),
+        remote(),
+    ]
 }
 
 /// Matches the packets of the agent itself.
@@ -274,7 +376,10 @@ pub(super) fn is_agent() -> Statement {
 
 /// Returns the matches for the agent's own health checks and for the commands of exec checks.
 pub(super) fn health_checks() -> [Statement; 2] {
-    [is_agent(), Statement::Compare(Expr::SocketGroup, Op::Eq, Value::Number(CHECKS_GROUP))]
+    [
+        is_agent(),
+        Statement::Compare(Expr::SocketGroup, Op::Eq, Value::Number(CHECKS_GROUP)),
+    ]
 }
 
 /// Matches the packets that are tagged for another host.
@@ -283,7 +388,11 @@ pub(super) fn is_remote() -> Statement {
 }
 
 pub(super) fn remote() -> Rule {
-    rule("Another host serves.", "", vec![Statement::SetPriority(REMOTE)])
+    rule(
+        "Another host serves.",
+        "",
+        vec![Statement::SetPriority(REMOTE)],
+    )
 }
 
 #[cfg(test)]
@@ -295,9 +404,17 @@ mod tests {
     fn serving_host_keeps_its_local_clients() {
         let of = |tracked: bool, states: [SliceState; 2]| {
             let slices = (0..).zip(states).collect();
-            let service = Service { slices, ..Service::catch_all("default", tracked) };
-            let wanted = DesiredState { slices: 2, ..super::super::tests::wanted() };
-            let tcp = local_verdicts(&wanted, &service).into_iter().find(|(protocol, _)| *protocol == TCP);
+            let service = Service {
+                slices,
+                ..Service::catch_all("default", tracked)
+            };
+            let wanted = DesiredState {
+                slices: 2,
+                ..super::super::tests::wanted()
+            };
+            let tcp = local_verdicts(&wanted, &service)
+                .into_iter()
+                .find(|(protocol, _)| *protocol == TCP);
             tcp.map(|(_, verdict)| verdict.to_nft()).unwrap_or_default()
         };
         assert_eq!(of(true, [Own, Own]), "goto begun_here");

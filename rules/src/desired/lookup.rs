@@ -1,8 +1,8 @@
 //! The slice lookup, which hashes an incoming frame to its slice and gets the verdict from the slice map.
 
 use super::{
-    FIRST_ICMPV6_INFORMATIONAL, ICMP_ERRORS, IPPROTO_ICMPV6, ND_SOLICIT, PACKET_HOST, Plan, TARGETS6, VIPS4,
-    accept, chain, drop, drop_unmapped_slice, fields::*, goto, rule,
+    FIRST_ICMPV6_INFORMATIONAL, ICMP_ERRORS, IPPROTO_ICMPV6, ND_SOLICIT, PACKET_HOST, Plan,
+    TARGETS6, VIPS4, accept, chain, drop, drop_unmapped_slice, fields::*, goto, rule,
 };
 use crate::model::*;
 
@@ -21,14 +21,22 @@ impl Plan<'_> {
         rules.extend(self.ports_first());
         if !self.vips4.is_empty() {
             rules.push(rule(
-                "Fast path for most packets: IPv4 without options (0x45), for a VIP (daddr), not ICMP \
-                 (protocol), hashed by the client (saddr).",
+                "Fast path for most packets: IPv4 without options (0x45), for a VIP (daddr), not \
+                 ICMP (protocol), hashed by the client (saddr).",
                 "IPv4 fast path (to a VIP, no IP options, not ICMP): look up the slice by source",
                 self.slice_lookup(
                     vec![
-                        Statement::Compare(Expr::Raw(IP4_FIRST), Op::Eq, Value::Raw(vec![IP4_PLAIN])),
+                        Statement::Compare(
+                            Expr::Raw(IP4_FIRST),
+                            Op::Eq,
+                            Value::Raw(vec![IP4_PLAIN]),
+                        ),
                         self.match_vip4(),
-                        Statement::Compare(Expr::Raw(IP4_PROTOCOL), Op::Ne, Value::Raw(vec![IPPROTO_ICMP])),
+                        Statement::Compare(
+                            Expr::Raw(IP4_PROTOCOL),
+                            Op::Ne,
+                            Value::Raw(vec![IPPROTO_ICMP]),
+                        ),
                     ],
                     PLAIN4,
                 ),
@@ -38,7 +46,10 @@ impl Plan<'_> {
                 "",
                 self.prefilter_to_vip4()
                     .into_iter()
-                    .chain([Statement::In(Expr::Field(Field::IpDaddr), VIPS4.into()), goto("vip4")])
+                    .chain([
+                        Statement::In(Expr::Field(Field::IpDaddr), VIPS4.into()),
+                        goto("vip4"),
+                    ])
                     .collect(),
             ));
             rules.push(self.replies_to_local_clients(true));
@@ -56,8 +67,8 @@ impl Plan<'_> {
         }
         if !self.vips6.is_empty() {
             rules.push(rule(
-                "Fast path for IPv6. l4proto skips extension headers. Delivery probes have a destination \
-                 options header (0x3c).",
+                "Fast path for IPv6. l4proto skips extension headers. Delivery probes have a \
+                 destination options header (0x3c).",
                 "IPv6 fast path: look up the slice by source",
                 self.slice_lookup(
                     vec![
@@ -73,15 +84,16 @@ impl Plan<'_> {
                 ),
             ));
             rules.push(rule(
-                "Other packets for a VIP take the slow path: ICMPv6, and packets with destination options.",
+                "Other packets for a VIP take the slow path: ICMPv6, and packets with destination \
+                 options.",
                 "",
                 vec![self.match_vip6(), goto("vip6")],
             ));
             rules.push(self.replies_to_local_clients(false));
             rules.extend(self.for_relaying_router(IP6));
             rules.push(rule(
-                "The host's own IPv6 traffic. ICMPv6 is excluded, because any solicitation may be for a \
-                 VIP.",
+                "The host's own IPv6 traffic. ICMPv6 is excluded, because any solicitation may be \
+                 for a VIP.",
                 "traffic for this host's own addresses",
                 vec![
                     Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST),
@@ -94,15 +106,19 @@ impl Plan<'_> {
         rules.extend(self.subnet_arp_replies());
         if !self.vips4.is_empty() {
             rules.push(rule(
-                "One host answers an ARP request for a VIP, whether it is broadcast or sent to the cluster \
-                 MAC.",
+                "One host answers an ARP request for a VIP, whether it is broadcast or sent to \
+                 the cluster MAC.",
                 "",
-                vec![Statement::In(Expr::Field(Field::ArpDaddrIp), VIPS4.into()), goto("vip_arp")],
+                vec![
+                    Statement::In(Expr::Field(Field::ArpDaddrIp), VIPS4.into()),
+                    goto("vip_arp"),
+                ],
             ));
         }
         if !self.vips6.is_empty() && !self.wanted.is_relay_mode() {
             rules.push(rule(
-                "The same for IPv6 neighbour solicitations that are sent to a VIP's multicast group.",
+                "The same for IPv6 neighbour solicitations that are sent to a VIP's multicast \
+                 group.",
                 "",
                 vec![
                     Statement::Compare(Expr::Field(Field::Icmpv6Type), Op::Eq, ND_SOLICIT),
@@ -115,8 +131,8 @@ impl Plan<'_> {
         rules.extend(self.for_router());
         rules.extend(self.note_transit());
         rules.push(rule(
-            "Drop everything else for the cluster MAC, or every host with forwarding enabled would forward \
-             a copy.",
+            "Drop everything else for the cluster MAC, or every host with forwarding enabled \
+             would forward a copy.",
             "sent to the cluster MAC, but not to a VIP",
             vec![
                 // This is cheaper than comparing the MAC address, and excludes all frames sent to this host's own MAC
@@ -138,7 +154,8 @@ impl Plan<'_> {
                 priority: INGRESS_PRIORITY,
             }),
             comment: "every frame in: drop what is another host's".into(),
-            why: "Every frame that the service interface receives, before routing and conntrack.".into(),
+            why: "Every frame that the service interface receives, before routing and conntrack."
+                .into(),
             rules,
         }
     }
@@ -160,7 +177,11 @@ impl Plan<'_> {
 
     pub(super) fn vip6(&self) -> Chain {
         let error = vec![
-            Statement::Compare(Expr::Field(Field::Icmpv6Type), Op::Lt, FIRST_ICMPV6_INFORMATIONAL),
+            Statement::Compare(
+                Expr::Field(Field::Icmpv6Type),
+                Op::Lt,
+                FIRST_ICMPV6_INFORMATIONAL,
+            ),
             UNFRAGMENTED6,
         ];
         Chain {
@@ -168,7 +189,13 @@ impl Plan<'_> {
             hook: None,
             comment: "second look at packets for a shared IPv6 address".into(),
             why: "Slow path for packets to an IPv6 VIP, including neighbour solicitations.".into(),
-            rules: self.slow_path(Field::Ip6Saddr, error, QUOTED_PORT6, QUOTED6_CLIENT, SOURCE6),
+            rules: self.slow_path(
+                Field::Ip6Saddr,
+                error,
+                QUOTED_PORT6,
+                QUOTED6_CLIENT,
+                SOURCE6,
+            ),
         }
     }
 
@@ -191,8 +218,8 @@ impl Plan<'_> {
         ));
         rules.extend([
             rule(
-                "Hash the source of everything else: echo requests, fragments, and errors without a \
-                 readable quoted packet.",
+                "Hash the source of everything else: echo requests, fragments, and errors without \
+                 a readable quoted packet.",
                 "look up the slice by source",
                 self.slice_lookup(Vec::new(), source),
             ),
@@ -204,13 +231,20 @@ impl Plan<'_> {
     pub(super) fn arp_request_chain(&self) -> Chain {
         if self.wanted.is_relay_mode() {
             let rules = vec![self.leave_to_agent(Vec::new())];
-            return chain("vip_arp", "ARP for a VIP: the agent replies", "ARP requests for a VIP.", rules);
+            return chain(
+                "vip_arp",
+                "ARP for a VIP: the agent replies",
+                "ARP requests for a VIP.",
+                rules,
+            );
         }
         Chain {
             name: "vip_arp".into(),
             hook: None,
             comment: "ARP for a VIP: only the owner of the sender's slice replies".into(),
-            why: "ARP for a VIP. The owner of the sender's slice answers, while its lease is valid.".into(),
+            why: "ARP for a VIP. The owner of the sender's slice answers, while its lease is \
+                  valid."
+                .into(),
             rules: vec![
                 rule(
                     "Hash the sender's address.",

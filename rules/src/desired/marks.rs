@@ -22,7 +22,9 @@ impl Plan<'_> {
     /// this is all of them.
     fn services_to_mark(&self) -> impl Iterator<Item = (&Service, Option<u32>)> {
         let all = self.mark_of(&self.rest).is_some();
-        let marks = self.by_port().map(|service| (service, self.mark_of(service)));
+        let marks = self
+            .by_port()
+            .map(|service| (service, self.mark_of(service)));
         marks.filter(move |(_, mark)| all || mark.is_some())
     }
 
@@ -31,19 +33,28 @@ impl Plan<'_> {
         let mut sets = Vec::new();
         for (service, _) in self.services_to_mark() {
             let keys = service.port_keys().collect();
-            let why =
-                "The ports of a service that IPVS identifies by a firewall mark, or that must not get one.";
-            sets.push(fixed(&ports_set(service), KeyType::ProtocolPort, keys, "ports of a service", why));
+            let why = "The ports of a service that IPVS identifies by a firewall mark, or that \
+                       must not get one.";
+            sets.push(fixed(
+                &ports_set(service),
+                KeyType::ProtocolPort,
+                keys,
+                "ports of a service",
+                why,
+            ));
         }
         sets
     }
 
     /// Builds the inet chain that sets the marks.
     pub(super) fn marking(&self) -> Option<Chain> {
-        let mut rules = self.keep_probes_local(|by| matches!(by, Forwarding::Ipvs { mark: Some(_) }));
+        let mut rules =
+            self.keep_probes_local(|by| matches!(by, Forwarding::Ipvs { mark: Some(_) }));
         for (service, mark) in self.services_to_mark() {
             for is_ip4 in [true, false] {
-                let Some(is_for) = self.match_service_vip(service, is_ip4) else { continue };
+                let Some(is_for) = self.match_service_vip(service, is_ip4) else {
+                    continue;
+                };
                 let mut statements = vec![match_any_vip(is_ip4)];
                 statements.extend(Some(is_for).filter(|_| !service.vips.is_empty()));
                 statements.push(Statement::In(Expr::ProtocolPort, ports_set(service)));
@@ -60,7 +71,10 @@ impl Plan<'_> {
                 rules.extend(all.map(|statements| rule("All other ports.", "", statements)));
             }
         }
-        let hook = Hook { place: HookPoint::Input, priority: MANGLE };
+        let hook = Hook {
+            place: HookPoint::Input,
+            priority: MANGLE,
+        };
         let comment = "sets the firewall marks of IPVS services";
         let why = "Sets the firewall marks of IPVS virtual services (ipvsadm -f).";
         (!rules.is_empty()).then(|| hooked("marking", hook, comment, why, rules))
@@ -69,7 +83,11 @@ impl Plan<'_> {
 
 /// Matches packets addressed to a VIP of the given IP version.
 fn match_any_vip(is_ip4: bool) -> Statement {
-    let (field, vips) = if is_ip4 { (Field::IpDaddr, VIPS4) } else { (Field::Ip6Daddr, VIPS6) };
+    let (field, vips) = if is_ip4 {
+        (Field::IpDaddr, VIPS4)
+    } else {
+        (Field::Ip6Daddr, VIPS6)
+    };
     Statement::In(Expr::Field(field), vips.into())
 }
 

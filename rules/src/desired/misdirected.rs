@@ -26,7 +26,11 @@ pub(crate) const RELAYING_HOSTS: &str = "relaying_hosts";
 const OTHER_MAC: &str = "other_mac";
 const RELAY: &str = "relay_misdirected";
 /// The last four bytes of the destination MAC address, which the kernel compares faster than all six.
-const DESTINATION_END: RawField = RawField { base: Base::Link, offset: 2, len: 4 };
+const DESTINATION_END: RawField = RawField {
+    base: Base::Link,
+    offset: 2,
+    len: 4,
+};
 
 impl Plan<'_> {
     pub(super) fn misdirected_set(&self) -> Set {
@@ -46,8 +50,10 @@ impl Plan<'_> {
     /// Returns the ingress rule that runs before the slice lookup.
     pub(super) fn misdirected_rule(&self) -> Option<Rule> {
         let cluster = Value::Raw(self.wanted.cluster_mac.0[2..].to_vec());
-        let statements =
-            vec![Statement::Compare(Expr::Raw(DESTINATION_END), Op::Ne, cluster), jump(OTHER_MAC)];
+        let statements = vec![
+            Statement::Compare(Expr::Raw(DESTINATION_END), Op::Ne, cluster),
+            jump(OTHER_MAC),
+        ];
         (!self.wanted.is_relay_mode()).then(|| rule("Not sent to the cluster MAC.", "", statements))
     }
 
@@ -56,17 +62,40 @@ impl Plan<'_> {
             return Vec::new();
         }
         let for_vip = self.versions().map(|of| {
-            let prefilter = if of.is_v4 { self.prefilter_to_vip4() } else { self.prefilter_to_vip6() };
-            rule("For a VIP.", "", prefilter.into_iter().chain([of.match_vip(), goto(RELAY)]).collect())
+            let prefilter = if of.is_v4 {
+                self.prefilter_to_vip4()
+            } else {
+                self.prefilter_to_vip6()
+            };
+            rule(
+                "For a VIP.",
+                "",
+                prefilter
+                    .into_iter()
+                    .chain([of.match_vip(), goto(RELAY)])
+                    .collect(),
+            )
         });
-        let why = "Frames that are not addressed to the cluster MAC. Most are the host's own traffic.";
-        let relay = self.wanted.probes.iter().flat_map(|_| self.relay_misdirected()).collect();
+        let why =
+            "Frames that are not addressed to the cluster MAC. Most are the host's own traffic.";
+        let relay = self
+            .wanted
+            .probes
+            .iter()
+            .flat_map(|_| self.relay_misdirected())
+            .collect();
         vec![
-            chain(OTHER_MAC, "finds misdirected VIP traffic", why, for_vip.collect()),
+            chain(
+                OTHER_MAC,
+                "finds misdirected VIP traffic",
+                why,
+                for_vip.collect(),
+            ),
             chain(
                 RELAY,
                 "sends misdirected packets on to the cluster MAC",
-                "Packets for a VIP that are not addressed to the cluster MAC. The slice lookup follows.",
+                "Packets for a VIP that are not addressed to the cluster MAC. The slice lookup \
+                 follows.",
                 relay,
             ),
         ]
@@ -74,12 +103,22 @@ impl Plan<'_> {
 
     fn relay_misdirected(&self) -> Vec<Rule> {
         let is_type = |kind| Statement::Compare(Expr::PacketType, Op::Eq, kind);
-        let to_relaying_host = || Statement::In(Expr::Field(Field::EtherDaddr), RELAYING_HOSTS.into());
+        let to_relaying_host =
+            || Statement::In(Expr::Field(Field::EtherDaddr), RELAYING_HOSTS.into());
         vec![
-            rule("Another host has relayed it during a handover.", "", vec![from_peer(), back()]),
-            rule("Another director has forwarded it.", "", vec![from_director(), back()]),
             rule(
-                "The switch has flooded a frame for another host, which will send it to the cluster MAC.",
+                "Another host has relayed it during a handover.",
+                "",
+                vec![from_peer(), back()],
+            ),
+            rule(
+                "Another director has forwarded it.",
+                "",
+                vec![from_director(), back()],
+            ),
+            rule(
+                "The switch has flooded a frame for another host, which will send it to the \
+                 cluster MAC.",
                 "the host that it is addressed to will relay it",
                 vec![is_type(PACKET_OTHER), to_relaying_host(), drop()],
             ),

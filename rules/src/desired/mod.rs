@@ -62,7 +62,9 @@ use self::fields::Client;
 pub(crate) use self::forward::{
     CONNECTIONS4, CONNECTIONS6, INHERITED4, INHERITED6, MORE_CONNECTIONS4, MORE_CONNECTIONS6,
 };
-pub use self::forward::{FORWARD_SLOTS, Forward, Forwarding, RealServer, ServerLocation, ServerTraffic};
+pub use self::forward::{
+    FORWARD_SLOTS, Forward, Forwarding, RealServer, ServerLocation, ServerTraffic,
+};
 pub use self::gateway::{Gateway, gateway_mac};
 pub use self::guests::placeholder_network;
 pub use self::lease::{Lease, Token};
@@ -220,7 +222,9 @@ impl DesiredState {
     /// Whether any slice of a service with connection tracking is moving.
     pub fn moves_connections(&self) -> bool {
         let rests = |state: &SliceState| matches!(state, SliceState::Own | SliceState::Foreign);
-        self.services.iter().any(|service| service.tracked && !service.slices.values().all(rests))
+        self.services
+            .iter()
+            .any(|service| service.tracked && !service.slices.values().all(rests))
     }
 }
 
@@ -230,9 +234,9 @@ pub fn ruleset(wanted: &DesiredState) -> Ruleset {
     let mut tables = vec![Table {
         family: Family::Netdev,
         name: wanted.table.into(),
-        comment:
-            "onemac: one MAC address, one IP address, many hosts. Made by the agent; see docs/ruleset.md"
-                .into(),
+        comment: "onemac: one MAC address, one IP address, many hosts. Made by the agent; see \
+                  docs/ruleset.md"
+            .into(),
         sets: plan.sets(),
         chains: plan.chains(),
     }];
@@ -247,29 +251,51 @@ pub fn ruleset(wanted: &DesiredState) -> Ruleset {
 /// If a service exists in only one of the states, its name is returned as the error, because different services need
 /// different tables.
 pub(crate) fn edits(from: &DesiredState, to: &DesiredState) -> Result<Vec<Vec<Edit>>, String> {
-    if let Some(missing) =
-        from.services.iter().find(|old| !to.services.iter().any(|new| old.has_same_rules(new)))
+    if let Some(missing) = from
+        .services
+        .iter()
+        .find(|old| !to.services.iter().any(|new| old.has_same_rules(new)))
     {
         return Err(missing.name.clone());
     }
-    let lease = to.lease.map(|lease| lease::edit(Some(lease), to.longest_lease));
-    let mut edits: Vec<Vec<Edit>> =
-        vec![remote_connections::edits(from, to).chain(probes::edits(from, to)).chain(lease).collect()];
+    let lease = to
+        .lease
+        .map(|lease| lease::edit(Some(lease), to.longest_lease));
+    let mut edits: Vec<Vec<Edit>> = vec![
+        remote_connections::edits(from, to)
+            .chain(probes::edits(from, to))
+            .chain(lease)
+            .collect(),
+    ];
     for new in &to.services {
-        let old = from.services.iter().find(|old| old.has_same_rules(new)).ok_or_else(|| new.name.clone())?;
+        let old = from
+            .services
+            .iter()
+            .find(|old| old.has_same_rules(new))
+            .ok_or_else(|| new.name.clone())?;
         if old.slices != new.slices || old.routes != new.routes {
-            let slices = service::edits(old, new).into_iter().chain(gateway::edit(to, old, new));
-            edits.push(slices.chain(service_addresses::edits(to, old, new)).collect());
+            let slices = service::edits(old, new)
+                .into_iter()
+                .chain(gateway::edit(to, old, new));
+            edits.push(
+                slices
+                    .chain(service_addresses::edits(to, old, new))
+                    .collect(),
+            );
         }
     }
-    edits.iter_mut().for_each(|edits| edits.retain(|edit| !edit.is_empty()));
+    edits
+        .iter_mut()
+        .for_each(|edits| edits.retain(|edit| !edit.is_empty()));
     Ok(edits)
 }
 
 /// Returns the temporary inet chains to add or remove to get from `from` to `to`. They exist only while needed, because
 /// each chain adds a cost to every packet on the host.
 pub(crate) fn chain_edits(from: &DesiredState, to: &DesiredState) -> Vec<ChainEdit> {
-    let [from, to] = [from, to].map(Plan::new).map(|plan| [plan.probe_trace_chain(), plan.connections()]);
+    let [from, to] = [from, to]
+        .map(Plan::new)
+        .map(|plan| [plan.probe_trace_chain(), plan.connections()]);
     let edit = |chains| match chains {
         (None, Some(new)) => Some(ChainEdit::Add(new)),
         (Some(Chain { name, .. }), None) => Some(ChainEdit::Remove(name)),
@@ -294,8 +320,16 @@ impl<'a> Plan<'a> {
         let tracked = wanted.services.iter().any(|s| s.tracked);
         let rest = wanted.services.iter().find(|s| s.ports.is_none());
         // Without a catch-all service, packets that match no service are treated as foreign.
-        let rest = rest.cloned().unwrap_or_else(|| Service::catch_all("default", false));
-        let mut plan = Self { wanted, vips4: BTreeSet::new(), vips6: BTreeSet::new(), tracked, rest };
+        let rest = rest
+            .cloned()
+            .unwrap_or_else(|| Service::catch_all("default", false));
+        let mut plan = Self {
+            wanted,
+            vips4: BTreeSet::new(),
+            vips6: BTreeSet::new(),
+            tracked,
+            rest,
+        };
         for vip in &wanted.vips {
             match vip {
                 IpAddr::V4(v4) => plan.vips4.insert(*v4),
@@ -337,12 +371,19 @@ impl<'a> Plan<'a> {
 
     /// Returns the services that are limited to specific ports.
     fn by_port(&self) -> impl Iterator<Item = &Service> {
-        self.wanted.services.iter().filter(|service| service.ports.is_some())
+        self.wanted
+            .services
+            .iter()
+            .filter(|service| service.ports.is_some())
     }
 
     /// Builds the expression that hashes a client to its slice.
     fn slice_of(&self, client: HashInput) -> Expr {
-        Expr::Jhash { of: client, modulus: self.wanted.slices, seed: self.wanted.seed }
+        Expr::Jhash {
+            of: client,
+            modulus: self.wanted.slices,
+            seed: self.wanted.seed,
+        }
     }
 
     /// Builds the statements that hash the client address of matching packets and look up the slice's verdict in the
@@ -359,7 +400,10 @@ impl<'a> Plan<'a> {
         mut matching: Vec<Statement>,
         of: HashInput,
     ) -> Vec<Statement> {
-        matching.extend([Statement::Counter, Statement::Vmap(self.slice_of(of), service.slices_map())]);
+        matching.extend([
+            Statement::Counter,
+            Statement::Vmap(self.slice_of(of), service.slices_map()),
+        ]);
         matching
     }
 }
@@ -374,16 +418,29 @@ pub(super) fn drop_unmapped_slice() -> Rule {
 }
 
 fn chain(name: &str, comment: &str, why: &str, rules: Vec<Rule>) -> Chain {
-    Chain { name: name.into(), hook: None, comment: comment.into(), why: why.into(), rules }
+    Chain {
+        name: name.into(),
+        hook: None,
+        comment: comment.into(),
+        why: why.into(),
+        rules,
+    }
 }
 
 fn hooked(name: &str, hook: Hook, comment: &str, why: &str, rules: Vec<Rule>) -> Chain {
-    Chain { hook: Some(hook), ..chain(name, comment, why, rules) }
+    Chain {
+        hook: Some(hook),
+        ..chain(name, comment, why, rules)
+    }
 }
 
 fn rule(why: &str, comment: &str, statements: Vec<Statement>) -> Rule {
     let comment = (!comment.is_empty()).then(|| comment.to_owned());
-    Rule { why: why.into(), comment, statements }
+    Rule {
+        why: why.into(),
+        comment,
+        statements,
+    }
 }
 
 fn accept() -> Statement {
@@ -448,8 +505,14 @@ mod tests {
     #[test]
     fn ignores_vip_order_and_duplicates() {
         let vips = |text: &str| text.split(' ').map(|a| a.parse().unwrap()).collect();
-        let one = DesiredState { vips: vips("192.0.2.2 2001:db8::1 192.0.2.1"), ..wanted() };
-        let other = DesiredState { vips: vips("192.0.2.1 192.0.2.2 192.0.2.1 2001:db8::1"), ..wanted() };
+        let one = DesiredState {
+            vips: vips("192.0.2.2 2001:db8::1 192.0.2.1"),
+            ..wanted()
+        };
+        let other = DesiredState {
+            vips: vips("192.0.2.1 192.0.2.2 192.0.2.1 2001:db8::1"),
+            ..wanted()
+        };
         assert_eq!(ruleset(&one), ruleset(&other));
     }
 
@@ -461,7 +524,13 @@ mod tests {
             let comments = std::iter::once(&table.comment)
                 .chain(table.sets.iter().map(|s| &s.comment))
                 .chain(table.chains.iter().map(|c| &c.comment))
-                .chain(table.chains.iter().flat_map(|c| &c.rules).filter_map(|r| r.comment.as_ref()));
+                .chain(
+                    table
+                        .chains
+                        .iter()
+                        .flat_map(|c| &c.rules)
+                        .filter_map(|r| r.comment.as_ref()),
+                );
             for comment in comments {
                 assert!(comment.len() < 128 && !comment.contains('"'), "{comment}");
             }
@@ -474,8 +543,15 @@ mod tests {
             for tracked in [true, false] {
                 for routes in [None, Some(BTreeMap::new())] {
                     let vips = vips.split(' ').map(|a| a.parse().unwrap()).collect();
-                    let services = vec![Service { routes, ..Service::catch_all("default", tracked) }];
-                    let rules = ruleset(&DesiredState { vips, services, ..wanted() });
+                    let services = vec![Service {
+                        routes,
+                        ..Service::catch_all("default", tracked)
+                    }];
+                    let rules = ruleset(&DesiredState {
+                        vips,
+                        services,
+                        ..wanted()
+                    });
                     rules.tables.iter().for_each(names_exist);
                 }
             }
@@ -483,15 +559,28 @@ mod tests {
     }
 
     fn names_exist(table: &Table) {
-        let verdicts = table.sets.iter().flat_map(|s| &s.elements).filter_map(|e| match &e.data {
-            Some(Data::Verdict(verdict)) => Some(Statement::Verdict(verdict.clone())),
-            _ => None,
-        });
-        let rules = table.chains.iter().flat_map(|c| &c.rules).flat_map(|r| r.statements.clone());
+        let verdicts = table
+            .sets
+            .iter()
+            .flat_map(|s| &s.elements)
+            .filter_map(|e| match &e.data {
+                Some(Data::Verdict(verdict)) => Some(Statement::Verdict(verdict.clone())),
+                _ => None,
+            });
+        let rules = table
+            .chains
+            .iter()
+            .flat_map(|c| &c.rules)
+            .flat_map(|r| r.statements.clone());
         for statement in verdicts.chain(rules) {
-            assert!(statement.set().is_none_or(|set| table.set(set).is_some()), "no set for {statement:?}");
+            assert!(
+                statement.set().is_none_or(|set| table.set(set).is_some()),
+                "no set for {statement:?}"
+            );
             if let Statement::Verdict(verdict) = &statement {
-                let there = verdict.chain().is_none_or(|chain| table.chain(chain).is_some());
+                let there = verdict
+                    .chain()
+                    .is_none_or(|chain| table.chain(chain).is_some());
                 assert!(there, "no chain for {verdict:?}");
             }
         }
@@ -502,7 +591,11 @@ mod tests {
     fn delivery_probes_do_not_change_the_fast_path() {
         let vips: Vec<IpAddr> = vec!["192.0.2.1".parse().unwrap(), "2001:db8::1".parse().unwrap()];
         let ingress = |probes| {
-            let rules = ruleset(&DesiredState { probes, vips: vips.clone(), ..wanted() });
+            let rules = ruleset(&DesiredState {
+                probes,
+                vips: vips.clone(),
+                ..wanted()
+            });
             rules.tables[0].chain("ingress").unwrap().rules.clone()
         };
         assert_eq!(ingress(None), ingress(wanted().probes));
@@ -512,16 +605,31 @@ mod tests {
     #[test]
     fn untracked_services_do_not_use_conntrack() {
         let services = vec![Service::catch_all("default", false)];
-        let rules = ruleset(&DesiredState { services, ..wanted() });
+        let rules = ruleset(&DesiredState {
+            services,
+            ..wanted()
+        });
         let families: Vec<Family> = rules.tables.iter().map(|t| t.family).collect();
         assert_eq!(families, [Family::Netdev, Family::Inet, Family::Arp]);
         let chains = rules.tables.iter().flat_map(|t| &t.chains);
-        let statements: Vec<&Statement> = chains.flat_map(|c| &c.rules).flat_map(|r| &r.statements).collect();
+        let statements: Vec<&Statement> = chains
+            .flat_map(|c| &c.rules)
+            .flat_map(|r| &r.statements)
+            .collect();
         let uses_conntrack = |s: &&Statement| {
-            matches!(s, Statement::CtEstablished | Statement::Assured | Statement::TcpNotSyn)
+            matches!(
+                s,
+                Statement::CtEstablished | Statement::Assured | Statement::TcpNotSyn
+            )
         };
         assert!(!statements.iter().any(uses_conntrack), "{statements:#?}");
         // The only frames exempted from the host's own connection tracking are those that another bridge forwards.
-        assert_eq!(statements.iter().filter(|s| ***s == Statement::NoTrack).count(), 1);
+        assert_eq!(
+            statements
+                .iter()
+                .filter(|s| ***s == Statement::NoTrack)
+                .count(),
+            1
+        );
     }
 }

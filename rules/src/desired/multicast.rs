@@ -22,12 +22,27 @@ const FIRST: u16 = 0x02bf;
 const IPV4_MULTICAST_PREFIX: [u8; 3] = [0x01, 0x00, 0x5e];
 
 /// The first four bits of an IPv4 multicast address.
-const MULTICAST: Expr = Expr::Bits(RawField { base: Base::Network, offset: 16, len: 2 }, 0xf000);
+const MULTICAST: Expr = Expr::Bits(
+    RawField {
+        base: Base::Network,
+        offset: 16,
+        len: 2,
+    },
+    0xf000,
+);
 /// [`ND_LINK_ADDRESS`] relative to the transport header, for writing. Linux 7.3 skips writes that are relative to the
 /// network header and extend past its end.
-const ND_LINK_ADDRESS_IN_MESSAGE: RawField = RawField { base: Base::Transport, offset: 26, len: 6 };
+const ND_LINK_ADDRESS_IN_MESSAGE: RawField = RawField {
+    base: Base::Transport,
+    offset: 26,
+    len: 6,
+};
 const IGMP: Value = Value::Named(2, "igmp");
-const IGMP_TYPE: RawField = RawField { base: Base::Transport, offset: 0, len: 1 };
+const IGMP_TYPE: RawField = RawField {
+    base: Base::Transport,
+    offset: 0,
+    len: 1,
+};
 /// IGMP type of both general and group-specific queries (RFC 3376, 4).
 const IGMP_QUERY: u8 = 0x11;
 
@@ -91,7 +106,11 @@ impl Plan<'_> {
                 "advertise the cluster MAC",
                 vec![
                     Statement::In(Expr::Field(Field::Icmpv6Type), ND_ANNOUNCING.into()),
-                    Statement::Compare(Expr::Raw(ND_LINK_ADDRESS), Op::Eq, Value::Raw(own.0.to_vec())),
+                    Statement::Compare(
+                        Expr::Raw(ND_LINK_ADDRESS),
+                        Op::Eq,
+                        Value::Raw(own.0.to_vec()),
+                    ),
                     Statement::SetRaw(ND_LINK_ADDRESS_IN_MESSAGE, group.0.to_vec()),
                 ],
             ));
@@ -102,9 +121,17 @@ impl Plan<'_> {
     /// Returns the ingress rules for packets that have the cluster MAC but are addressed to an IPv4 multicast group
     /// instead of a VIP.
     pub(super) fn multicast_ingress_rules(&self) -> Vec<Rule> {
-        let Some(group) = joined_group(self.wanted.cluster_mac) else { return Vec::new() };
+        let Some(group) = joined_group(self.wanted.cluster_mac) else {
+            return Vec::new();
+        };
         let is_ip = || Statement::Compare(Expr::Protocol, Op::Eq, IP);
-        let to = |op| Statement::Compare(Expr::Raw(IP4_DADDR), op, Value::Raw(group.octets().to_vec()));
+        let to = |op| {
+            Statement::Compare(
+                Expr::Raw(IP4_DADDR),
+                op,
+                Value::Raw(group.octets().to_vec()),
+            )
+        };
         vec![
             rule(
                 "The kernel answers IGMP queries.",
@@ -118,15 +145,19 @@ impl Plan<'_> {
                 ],
             ),
             rule(
-                "Drop other hosts' IGMP reports. They would suppress this host's report, and its port would \
-                 get no traffic.",
+                "Drop other hosts' IGMP reports. They would suppress this host's report, and its \
+                 port would get no traffic.",
                 "IGMP reports of other hosts",
                 vec![is_ip(), to(Op::Eq), drop()],
             ),
             rule(
                 "Other groups have the same MAC address, and this host may be in one of them.",
                 "another multicast group",
-                vec![is_ip(), Statement::Compare(MULTICAST, Op::Eq, Value::Number2(0xe000)), accept()],
+                vec![
+                    is_ip(),
+                    Statement::Compare(MULTICAST, Op::Eq, Value::Number2(0xe000)),
+                    accept(),
+                ],
             ),
         ]
     }
@@ -138,7 +169,10 @@ mod tests {
 
     /// Computes the RFC 1071 checksum.
     fn sum(mac: MacAddr) -> u32 {
-        let words = mac.0.chunks(2).map(|word| u32::from(word[0]) << 8 | u32::from(word[1]));
+        let words = mac
+            .0
+            .chunks(2)
+            .map(|word| u32::from(word[0]) << 8 | u32::from(word[1]));
         words.sum::<u32>() % 0xffff
     }
 

@@ -6,8 +6,8 @@ use std::{collections::BTreeSet, net::IpAddr};
 use super::{
     Plan, accept, chain,
     forward::{
-        Forward, Forwarding, IpVersion, RealServer, SERVERS, ServerLocation, ServerTraffic, TCP, UDP,
-        inherited_map, no_server,
+        Forward, Forwarding, IpVersion, RealServer, SERVERS, ServerLocation, ServerTraffic, TCP,
+        UDP, inherited_map, no_server,
     },
     hooked, jump,
     ports::verdicts,
@@ -55,12 +55,22 @@ impl Plan<'_> {
             let set = |name: &str, kind, keys: BTreeSet<Key>| {
                 let size = SERVERS.max((keys.len() as u32).next_power_of_two());
                 let about = "real servers that see this host as the client";
-                Set { size: Some(size), ..fixed(name, kind, keys.into_iter().collect(), about, why) }
+                Set {
+                    size: Some(size),
+                    ..fixed(name, kind, keys.into_iter().collect(), about, why)
+                }
             };
             sets.push(set(version.masqueraded, of_ends, ends));
-            sets.extend(self.masquerades_catch_all().then(|| set(&whole_set(&version), of_whole, whole)));
+            sets.extend(
+                self.masquerades_catch_all()
+                    .then(|| set(&whole_set(&version), of_whole, whole)),
+            );
         }
-        sets.extend(self.resumption_sets().into_iter().chain(self.server_accessible_set()));
+        sets.extend(
+            self.resumption_sets()
+                .into_iter()
+                .chain(self.server_accessible_set()),
+        );
         sets
     }
 
@@ -70,9 +80,18 @@ impl Plan<'_> {
     fn masqueraded(&self, of: &IpVersion) -> BTreeSet<Key> {
         let mut keys = BTreeSet::new();
         for forward in self.forwards(Forwarding::Nat) {
-            let service = self.by_port().find(|service| service.name == forward.service);
+            let service = self
+                .by_port()
+                .find(|service| service.name == forward.service);
             for server in &forward.servers {
-                let ServerLocation::Address { address, port, masquerade: true } = server.at else { continue };
+                let ServerLocation::Address {
+                    address,
+                    port,
+                    masquerade: true,
+                } = server.at
+                else {
+                    continue;
+                };
                 if address.is_ipv4() != of.is_v4 {
                     continue;
                 }
@@ -83,9 +102,14 @@ impl Plan<'_> {
                     });
                     continue;
                 };
-                let virtual_port = service.ports.iter().flatten().map(|(_, virtual_port)| *virtual_port);
+                let virtual_port = service
+                    .ports
+                    .iter()
+                    .flatten()
+                    .map(|(_, virtual_port)| *virtual_port);
                 keys.extend(
-                    virtual_port.map(|virtual_port| endpoint_key(address, port.unwrap_or(virtual_port))),
+                    virtual_port
+                        .map(|virtual_port| endpoint_key(address, port.unwrap_or(virtual_port))),
                 );
             }
         }
@@ -94,9 +118,18 @@ impl Plan<'_> {
 
     /// Whether the catch-all service has masqueraded servers.
     fn masquerades_catch_all(&self) -> bool {
-        let mut rest = self.forwards(Forwarding::Nat).filter(|forward| forward.service == self.rest.name);
-        let is_it =
-            |server: &RealServer| matches!(server.at, ServerLocation::Address { masquerade: true, .. });
+        let mut rest = self
+            .forwards(Forwarding::Nat)
+            .filter(|forward| forward.service == self.rest.name);
+        let is_it = |server: &RealServer| {
+            matches!(
+                server.at,
+                ServerLocation::Address {
+                    masquerade: true,
+                    ..
+                }
+            )
+        };
         rest.any(|forward| forward.servers.iter().any(is_it))
     }
 
@@ -107,19 +140,36 @@ impl Plan<'_> {
             return Vec::new();
         }
         let servers = |forward: &Forward| {
-            let element =
-                |server: &RealServer| (Key::Mark(server.id), Verdict::Goto(forward.server_chain(server)));
+            let element = |server: &RealServer| {
+                (
+                    Key::Mark(server.id),
+                    Verdict::Goto(forward.server_chain(server)),
+                )
+            };
             // Clients of a server that is down fall back to the slots, and the new server sends them a reset.
-            let there = forward.servers.iter().filter(|server| server.at != ServerLocation::Unknown);
+            let there = forward
+                .servers
+                .iter()
+                .filter(|server| server.at != ServerLocation::Unknown);
             let elements = there.map(element).collect();
-            let about =
-                ("real servers by number", "Real servers, by the numbers that are stored for connections.");
+            let about = (
+                "real servers by number",
+                "Real servers, by the numbers that are stored for connections.",
+            );
             Set {
                 size: Some(SERVERS),
-                ..verdicts(&forward.object_name("servers"), KeyType::Mark, about, elements)
+                ..verdicts(
+                    &forward.object_name("servers"),
+                    KeyType::Mark,
+                    about,
+                    elements,
+                )
             }
         };
-        self.versions().map(inherited_map).chain(self.forwards(Forwarding::Nat).map(servers)).collect()
+        self.versions()
+            .map(inherited_map)
+            .chain(self.forwards(Forwarding::Nat).map(servers))
+            .collect()
     }
 
     /// Builds the rule and chain that look up connections inherited from another host.
@@ -131,10 +181,18 @@ impl Plan<'_> {
         let one = |of: IpVersion| {
             let known = Statement::SetMarkFromMap(of.endpoints(), of.inherited.into());
             let to = Statement::Vmap(Expr::Mark, forward.object_name("servers"));
-            rule("Use the connection's server, if it still exists.", "", vec![of.match_protocol(), known, to])
+            rule(
+                "Use the connection's server, if it still exists.",
+                "",
+                vec![of.match_protocol(), known, to],
+            )
         };
         let mut rules: Vec<Rule> = self.versions().map(one).collect();
-        rules.push(rule("Otherwise the slots choose the server.", "", vec![Statement::SetMark(0)]));
+        rules.push(rule(
+            "Otherwise the slots choose the server.",
+            "",
+            vec![Statement::SetMark(0)],
+        ));
         let why = "Connections that another host has translated until now.";
         Some((
             rule("The connection began on another host.", "", look),
@@ -145,7 +203,10 @@ impl Plan<'_> {
     pub(super) fn masquerading(&self, rules: Vec<Rule>) -> Chain {
         hooked(
             "masquerading",
-            Hook { place: HookPoint::Snat, priority: SRCNAT },
+            Hook {
+                place: HookPoint::Snat,
+                priority: SRCNAT,
+            },
             "real servers that see this host as the client",
             "Packets on their way to a real server.",
             rules,
@@ -162,32 +223,55 @@ impl Plan<'_> {
             let rule_for = |server: Expr, set: String| {
                 let is_it = Statement::In(server, set);
                 let why = "Without source NAT, the server's reply would bypass this host.";
-                rule(why, "", vec![Statement::Translated, is_it, Statement::Masquerade])
+                rule(
+                    why,
+                    "",
+                    vec![Statement::Translated, is_it, Statement::Masquerade],
+                )
             };
             let daddr = version.vips.0;
-            let whole =
-                self.masquerades_catch_all().then(|| rule_for(Expr::Field(daddr), whole_set(&version)));
-            let ends = rule_for(Expr::FieldPair(daddr, Field::ThDport), version.masqueraded.into());
+            let whole = self
+                .masquerades_catch_all()
+                .then(|| rule_for(Expr::Field(daddr), whole_set(&version)));
+            let ends = rule_for(
+                Expr::FieldPair(daddr, Field::ThDport),
+                version.masqueraded.into(),
+            );
             [ends].into_iter().chain(whole)
         };
         let mut chains = vec![
             hooked(
                 "translation",
-                Hook { place: HookPoint::Dnat, priority: DSTNAT },
+                Hook {
+                    place: HookPoint::Dnat,
+                    priority: DSTNAT,
+                },
                 "services with real servers",
                 "Chooses the real server for the first packet of each connection.",
                 [
                     self.keep_probes_local(|by| by == Forwarding::Nat),
-                    self.dispatch(Forwarding::Nat, TRANSLATED, ("nat", &Verdict::Accept), for_vip),
+                    self.dispatch(
+                        Forwarding::Nat,
+                        TRANSLATED,
+                        ("nat", &Verdict::Accept),
+                        for_vip,
+                    ),
                 ]
                 .concat(),
             ),
             self.masquerading(
-                self.versions().flat_map(masquerade).chain(self.server_originated_rules()).collect(),
+                self.versions()
+                    .flat_map(masquerade)
+                    .chain(self.server_originated_rules())
+                    .collect(),
             ),
         ];
         for forward in self.forwards(Forwarding::Nat) {
-            let mut rules: Vec<Rule> = self.inherited(forward).into_iter().map(|(rule, _)| rule).collect();
+            let mut rules: Vec<Rule> = self
+                .inherited(forward)
+                .into_iter()
+                .map(|(rule, _)| rule)
+                .collect();
             rules.extend(forward.remembered_client());
             for version in self.versions() {
                 rules.push(rule(
@@ -198,7 +282,12 @@ impl Plan<'_> {
             }
             rules.push(no_server());
             let why = "A service that reaches its real servers through destination NAT.";
-            chains.push(chain(&forward.object_name("nat"), "to the real servers", why, rules));
+            chains.push(chain(
+                &forward.object_name("nat"),
+                "to the real servers",
+                why,
+                rules,
+            ));
             chains.extend(self.persistent(forward));
             chains.extend(self.inherited(forward).map(|(_, chain)| chain));
             chains.extend(forward.servers.iter().map(|server| {
@@ -222,15 +311,25 @@ impl Plan<'_> {
 
 impl Forward {
     /// Returns the number of connections to a server. Its chain sees only the first packet of each.
-    pub(super) fn nat_traffic(&self, server: &RealServer, counters: &Counters) -> Option<ServerTraffic> {
+    pub(super) fn nat_traffic(
+        &self,
+        server: &RealServer,
+        counters: &Counters,
+    ) -> Option<ServerTraffic> {
         let counters = counters.get(&self.server_chain(server))?;
         let connections = counters.iter().map(|counter| counter.packets).sum();
-        Some(ServerTraffic { connections, packets: None, bytes: None, overflowed: 0 })
+        Some(ServerTraffic {
+            connections,
+            packets: None,
+            bytes: None,
+            overflowed: 0,
+        })
     }
 }
 
 fn nat_server(forward: &Forward, server: &RealServer) -> Chain {
-    let why = "Conntrack translates the following packets in the same way, and the replies in reverse.";
+    let why =
+        "Conntrack translates the following packets in the same way, and the replies in reverse.";
     // Only TCP and UDP have ports.
     let with_port = |to: Statement| {
         let rule_for = |protocol| {
@@ -240,15 +339,29 @@ fn nat_server(forward: &Forward, server: &RealServer) -> Chain {
         vec![rule_for(TCP), rule_for(UDP)]
     };
     let rules = match server.at {
-        ServerLocation::Address { address, port: Some(port), .. } => {
-            with_port(Statement::Translate(address, Some(port)))
-        }
+        ServerLocation::Address {
+            address,
+            port: Some(port),
+            ..
+        } => with_port(Statement::Translate(address, Some(port))),
         ServerLocation::LocalPort(port) => with_port(Statement::TranslatePort(port)),
-        ServerLocation::Address { address, port: None, .. } => {
-            vec![rule(why, "", vec![Statement::Counter, Statement::Translate(address, None)])]
+        ServerLocation::Address {
+            address,
+            port: None,
+            ..
+        } => {
+            vec![rule(
+                why,
+                "",
+                vec![Statement::Counter, Statement::Translate(address, None)],
+            )]
         }
         ServerLocation::Local => {
-            vec![rule("The real server is this host.", "", vec![Statement::Counter, accept()])]
+            vec![rule(
+                "The real server is this host.",
+                "",
+                vec![Statement::Counter, accept()],
+            )]
         }
         ServerLocation::Mac(_)
         | ServerLocation::Director(_)
@@ -257,5 +370,10 @@ fn nat_server(forward: &Forward, server: &RealServer) -> Chain {
             vec![no_server()]
         }
     };
-    chain(&forward.server_chain(server), "a real server", "One real server.", rules)
+    chain(
+        &forward.server_chain(server),
+        "a real server",
+        "One real server.",
+        rules,
+    )
 }

@@ -4,8 +4,8 @@
 use std::net::IpAddr;
 
 use super::{
-    ND_SOLICIT, Plan, VIPS4, VIPS6, accept, chain, drop, goto, hairpin::LOOPBACK, hooked, rule, sets::fixed,
-    tracking::RAW,
+    ND_SOLICIT, Plan, VIPS4, VIPS6, accept, chain, drop, goto, hairpin::LOOPBACK, hooked, rule,
+    sets::fixed, tracking::RAW,
 };
 use crate::model::*;
 
@@ -29,8 +29,8 @@ impl Plan<'_> {
             data: None,
             filled: ElementSource::ByCommits,
             comment: "interfaces of local containers, VMs and VPN clients".into(),
-            why: "Interfaces of local containers, VMs and VPN peers, which cannot reach other hosts \
-                 directly."
+            why: "Interfaces of local containers, VMs and VPN peers, which cannot reach other \
+                  hosts directly."
                 .into(),
             elements: self.internal_interfaces(),
         });
@@ -45,7 +45,10 @@ impl Plan<'_> {
         let mut chains = vec![
             hooked(
                 "arrival",
-                Hook { place: HookPoint::Prerouting, priority: RAW },
+                Hook {
+                    place: HookPoint::Prerouting,
+                    priority: RAW,
+                },
                 "checks the input interface of VIP traffic, and exempts packets from conntrack",
                 "Before conntrack: check the input interface, and exempt packets from tracking.",
                 [self.input_interface_checks(), self.untracked_in()].concat(),
@@ -53,8 +56,8 @@ impl Plan<'_> {
             chain(
                 OTHER_INTERFACE,
                 "VIP traffic that has bypassed the slice and lease checks",
-                "Packets for a VIP that arrive on another interface, where other hosts may receive them \
-                 too.",
+                "Packets for a VIP that arrive on another interface, where other hosts may \
+                 receive them too.",
                 self.other_interface_rules(),
             ),
         ];
@@ -75,7 +78,8 @@ impl Plan<'_> {
         Table {
             family: Family::Inet,
             name: self.wanted.table.into(),
-            comment: "onemac: other interfaces, local clients and connection tracking; see docs/internals/ruleset.md"
+            comment: "onemac: other interfaces, local clients and connection tracking; see \
+                      docs/internals/ruleset.md"
                 .into(),
             sets,
             chains,
@@ -96,7 +100,8 @@ impl Plan<'_> {
         if !self.vips6.is_empty() {
             rules.extend([ND_SOLICIT, ND_ADVERT].map(|kind| {
                 rule(
-                    "Neighbour discovery has passed the ingress chain on its way to the macvlan interface.",
+                    "Neighbour discovery has passed the ingress chain on its way to the macvlan \
+                     interface.",
                     "",
                     vec![
                         is(Expr::InputName, self.macvlan_name()),
@@ -112,10 +117,14 @@ impl Plan<'_> {
             rule(
                 "Local containers, if the reply is routed through the same interface.",
                 "local containers and VMs",
-                from_guest().into_iter().chain([self.serve_here()]).collect(),
+                from_guest()
+                    .into_iter()
+                    .chain([self.serve_here()])
+                    .collect(),
             ),
             rule(
-                "Any other interface may lead to a network on which several hosts receive the packet.",
+                "Any other interface may lead to a network on which several hosts receive the \
+                 packet.",
                 "arrived on another interface",
                 vec![Statement::Counter, drop()],
             ),
@@ -133,7 +142,11 @@ impl Plan<'_> {
             rule(
                 "Only the macvlan interface answers ARP requests for a VIP.",
                 "",
-                vec![is(Expr::InputName, Value::Name(self.wanted.interface.clone())), about_vips(), drop()],
+                vec![
+                    is(Expr::InputName, Value::Name(self.wanted.interface.clone())),
+                    about_vips(),
+                    drop(),
+                ],
             ),
             rule(
                 "No other interface may answer for a VIP.",
@@ -151,7 +164,11 @@ impl Plan<'_> {
             "guard: VIP advertised with the wrong MAC",
             vec![
                 Statement::In(Expr::Field(Field::ArpSaddrIp), VIPS4.into()),
-                Statement::Compare(Expr::Field(Field::ArpSaddrEther), Op::Ne, Value::Mac(self.shared_mac())),
+                Statement::Compare(
+                    Expr::Field(Field::ArpSaddrEther),
+                    Op::Ne,
+                    Value::Mac(self.shared_mac()),
+                ),
                 Statement::Counter,
                 drop(),
             ],
@@ -159,20 +176,31 @@ impl Plan<'_> {
         Some(Table {
             family: Family::Arp,
             name: self.wanted.table.into(),
-            comment: "onemac: only one interface answers ARP for the VIPs; see docs/internals/ruleset.md"
+            comment: "onemac: only one interface answers ARP for the VIPs; see \
+                      docs/internals/ruleset.md"
                 .into(),
-            sets: self.vip_set_copies().into_iter().filter(|set| set.name == VIPS4).collect(),
+            sets: self
+                .vip_set_copies()
+                .into_iter()
+                .filter(|set| set.name == VIPS4)
+                .collect(),
             chains: vec![
                 hooked(
                     "arp_in",
-                    Hook { place: HookPoint::ArpInput, priority: 0 },
+                    Hook {
+                        place: HookPoint::ArpInput,
+                        priority: 0,
+                    },
                     "only the macvlan interface answers ARP for a VIP",
                     "Every incoming ARP packet, on all interfaces.",
                     incoming,
                 ),
                 hooked(
                     "arp_out",
-                    Hook { place: HookPoint::ArpOutput, priority: 0 },
+                    Hook {
+                        place: HookPoint::ArpOutput,
+                        priority: 0,
+                    },
                     "a VIP is advertised only with the cluster MAC",
                     "Every ARP packet that the kernel sends, on all interfaces.",
                     [self.subnet_arp_requests(), outgoing].concat(),
@@ -206,8 +234,18 @@ impl Plan<'_> {
     }
 
     fn internal_interfaces(&self) -> Vec<Element> {
-        let element = |index| Element { key: Key::InterfaceIndex(index), timeout: None, data: None };
-        self.wanted.internal_interfaces.iter().copied().take(MAX_INTERNAL_INTERFACES).map(element).collect()
+        let element = |index| Element {
+            key: Key::InterfaceIndex(index),
+            timeout: None,
+            data: None,
+        };
+        self.wanted
+            .internal_interfaces
+            .iter()
+            .copied()
+            .take(MAX_INTERNAL_INTERFACES)
+            .map(element)
+            .collect()
     }
 
     /// Builds copies of the VIP sets, because a set cannot be shared between tables.
@@ -229,7 +267,10 @@ impl Plan<'_> {
 
 /// Matches packets from an internal interface through which their source is routed.
 pub(super) fn from_guest() -> [Statement; 2] {
-    [Statement::In(Expr::InputInterface, INTERNAL_INTERFACES.into()), is(Expr::ReversePath, Value::Exists)]
+    [
+        Statement::In(Expr::InputInterface, INTERNAL_INTERFACES.into()),
+        is(Expr::ReversePath, Value::Exists),
+    ]
 }
 
 fn is(left: Expr, right: Value) -> Statement {
@@ -242,7 +283,8 @@ fn to_test_client(client: &IpAddr) -> Rule {
         IpAddr::V6(v6) => is(Expr::Field(Field::Ip6Daddr), Value::Ipv6(*v6)),
     };
     rule(
-        "Replies to the agent's probes of real servers, which it has already read from the interface.",
+        "Replies to the agent's probes of real servers, which it has already read from the \
+         interface.",
         "replies to the agent's forwarding checks",
         vec![is_this, drop()],
     )

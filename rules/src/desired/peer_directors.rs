@@ -11,7 +11,11 @@ use crate::model::*;
 /// Prefix of the second MAC addresses. It is locally administered and differs from the prefix of the shared MAC
 /// addresses.
 const FIRST: [u8; 2] = [0x0a, 0xbf];
-const SOURCE: RawField = RawField { base: Base::Link, offset: 6, len: 2 };
+const SOURCE: RawField = RawField {
+    base: Base::Link,
+    offset: 6,
+    len: 2,
+};
 
 /// Returns the source MAC address that the host with MAC address `own` uses when forwarding to other directors.
 pub fn director_source_mac(own: MacAddr) -> MacAddr {
@@ -27,11 +31,12 @@ pub(super) fn from_director() -> Statement {
 impl Plan<'_> {
     /// Returns the rule that runs before the fast path if other directors may forward their clients to this host.
     pub(super) fn peer_director_rule(&self) -> Option<Rule> {
-        let is_one = self.wanted.serves_directors && self.forwards(Forwarding::Direct).next().is_some();
+        let is_one =
+            self.wanted.serves_directors && self.forwards(Forwarding::Direct).next().is_some();
         is_one.then(|| {
             rule(
-                "Another director uses this host as a real server. Serve the packet and do not forward it \
-                 again.",
+                "Another director uses this host as a real server. Serve the packet and do not \
+                 forward it again.",
                 "for this host as a real server",
                 vec![
                     // This is cheaper than comparing the MAC address, and no client frame has this packet type.

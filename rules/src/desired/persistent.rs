@@ -80,12 +80,15 @@ impl Forward {
 
     /// Returns the rules that store a client's server and refresh the entry's timeout.
     pub(super) fn remember_client(&self, server: &RealServer, plan: &Plan) -> Vec<Rule> {
-        let Some(persistence) = &self.persistence else { return Vec::new() };
+        let Some(persistence) = &self.persistence else {
+            return Vec::new();
+        };
         let keep = |of: IpVersion| {
             let (_, client) = self.client(&of);
-            let keep = Statement::UpdateMap(self.clients(&of), client, server.id, Some(persistence.time));
-            let why = "Store the server for the client's next connections. If the map is full, the slots choose \
-                 it.";
+            let keep =
+                Statement::UpdateMap(self.clients(&of), client, server.id, Some(persistence.time));
+            let why = "Store the server for the client's next connections. If the map is full, \
+                       the slots choose it.";
             self.client_rule(&of, why, vec![keep])
         };
         plan.versions().map(keep).collect()
@@ -107,7 +110,9 @@ impl Forward {
 impl Plan<'_> {
     /// Builds the maps of a service with client persistence.
     pub(super) fn persistent_sets(&self, forward: &Forward) -> Vec<Set> {
-        let Some(persistence) = &forward.persistence else { return Vec::new() };
+        let Some(persistence) = &forward.persistence else {
+            return Vec::new();
+        };
         let clients = |of: IpVersion| Set {
             name: forward.clients(&of),
             key: forward.client(&of).0,
@@ -119,14 +124,33 @@ impl Plan<'_> {
             why: "Persistent clients, and the numbers of their real servers.".into(),
             elements: Vec::new(),
         };
-        let servers = persistence.keeping.iter().filter_map(|place| forward.servers.get(usize::from(*place)));
-        let element =
-            |server: &RealServer| (Key::Mark(server.id), Verdict::Goto(forward.server_chain(server)));
-        let about =
-            ("real servers that keep their clients", "The real servers that keep their clients, by number.");
-        let keeping =
-            verdicts(&forward.object_name("keeping"), KeyType::Mark, about, servers.map(element).collect());
-        self.versions().map(clients).chain([Set { size: Some(SERVERS), ..keeping }]).collect()
+        let servers = persistence
+            .keeping
+            .iter()
+            .filter_map(|place| forward.servers.get(usize::from(*place)));
+        let element = |server: &RealServer| {
+            (
+                Key::Mark(server.id),
+                Verdict::Goto(forward.server_chain(server)),
+            )
+        };
+        let about = (
+            "real servers that keep their clients",
+            "The real servers that keep their clients, by number.",
+        );
+        let keeping = verdicts(
+            &forward.object_name("keeping"),
+            KeyType::Mark,
+            about,
+            servers.map(element).collect(),
+        );
+        self.versions()
+            .map(clients)
+            .chain([Set {
+                size: Some(SERVERS),
+                ..keeping
+            }])
+            .collect()
     }
 
     /// Builds the chain that looks up a client's server. If there is none, the chain returns with the mark cleared.
@@ -145,12 +169,21 @@ impl Plan<'_> {
         for of in self.versions() {
             let is_known = Statement::Compare(Expr::Mark, Op::Ne, Value::Number(0));
             let forget = Statement::DeleteFromMap(forward.clients(&of), forward.client(&of).1, 0);
-            let why =
-                "Delete the entry, because it cannot be updated in place. The client gets another server.";
+            let why = "Delete the entry, because it cannot be updated in place. The client gets \
+                       another server.";
             rules.push(forward.client_rule(&of, why, vec![is_known, forget]));
         }
-        rules.push(rule("Otherwise the slots choose the server.", "", vec![Statement::SetMark(0)]));
+        rules.push(rule(
+            "Otherwise the slots choose the server.",
+            "",
+            vec![Statement::SetMark(0)],
+        ));
         let why = "Clients that stay with their server.";
-        Some(chain(&forward.object_name("persistent"), "clients that stay with their server", why, rules))
+        Some(chain(
+            &forward.object_name("persistent"),
+            "clients that stay with their server",
+            why,
+            rules,
+        ))
     }
 }

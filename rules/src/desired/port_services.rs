@@ -29,8 +29,11 @@ impl<'a> PortServices<'a> {
 
     /// Returns all services with their protocols.
     pub fn all_services(&self) -> Vec<(Protocol, &'a Service)> {
-        let all = [Protocol::Udp, Protocol::Tcp].map(|protocol| (protocol, self.for_protocol(protocol)));
-        all.iter().flat_map(|(protocol, of)| of.iter().map(|service| (*protocol, *service))).collect()
+        let all =
+            [Protocol::Udp, Protocol::Tcp].map(|protocol| (protocol, self.for_protocol(protocol)));
+        all.iter()
+            .flat_map(|(protocol, of)| of.iter().map(|service| (*protocol, *service)))
+            .collect()
     }
 
     /// Returns the name of the chain shared by all ports that have these services.
@@ -71,7 +74,11 @@ impl Plan<'_> {
         for service in self.by_port() {
             for (protocol, port) in service.ports.iter().flatten() {
                 let of = having.entry(*port).or_default();
-                let of = if *protocol == Protocol::Udp { &mut of.udp } else { &mut of.tcp };
+                let of = if *protocol == Protocol::Udp {
+                    &mut of.udp
+                } else {
+                    &mut of.tcp
+                };
                 if !of.iter().any(|other| other.shares_address(service)) {
                     of.push(service);
                 }
@@ -88,12 +95,18 @@ impl Plan<'_> {
     /// has no VIP of that version. A service that lists no VIPs uses all of them.
     pub(super) fn match_service_vip(&self, service: &Service, is_ip4: bool) -> Option<Statement> {
         let mine = self.addresses(service, is_ip4);
-        let (field, vips) = if is_ip4 { (Field::IpDaddr, VIPS4) } else { (Field::Ip6Daddr, VIPS6) };
+        let (field, vips) = if is_ip4 {
+            (Field::IpDaddr, VIPS4)
+        } else {
+            (Field::Ip6Daddr, VIPS6)
+        };
         Some(match mine.first()? {
             _ if service.vips.is_empty() => Statement::In(Expr::Field(field), vips.into()),
-            IpAddr::V4(vip) if mine.len() == 1 => {
-                Statement::Compare(Expr::Raw(IP4_DADDR), Op::Eq, Value::Raw(vip.octets().to_vec()))
-            }
+            IpAddr::V4(vip) if mine.len() == 1 => Statement::Compare(
+                Expr::Raw(IP4_DADDR),
+                Op::Eq,
+                Value::Raw(vip.octets().to_vec()),
+            ),
             IpAddr::V6(vip) if mine.len() == 1 => {
                 Statement::Compare(Expr::Field(field), Op::Eq, Value::Ipv6(*vip))
             }
@@ -102,8 +115,14 @@ impl Plan<'_> {
     }
 
     fn addresses(&self, service: &Service, is_ip4: bool) -> BTreeSet<IpAddr> {
-        let all = self.wanted.vips.iter().filter(|vip| vip.is_ipv4() == is_ip4);
-        all.filter(|vip| service.vips.is_empty() || service.vips.contains(vip)).copied().collect()
+        let all = self
+            .wanted
+            .vips
+            .iter()
+            .filter(|vip| vip.is_ipv4() == is_ip4);
+        all.filter(|vip| service.vips.is_empty() || service.vips.contains(vip))
+            .copied()
+            .collect()
     }
 
     /// Builds the VIP sets of services that list their own VIPs and have more than one of an IP version.
@@ -119,7 +138,13 @@ impl Plan<'_> {
                     });
                     let name = service.vips_set(is_ip4);
                     let why = "The VIPs of this service.";
-                    sets.push(fixed(&name, key, keys.collect(), "addresses of a service", why));
+                    sets.push(fixed(
+                        &name,
+                        key,
+                        keys.collect(),
+                        "addresses of a service",
+                        why,
+                    ));
                 }
             }
         }
@@ -128,14 +153,22 @@ impl Plan<'_> {
 
     /// Returns the rules that dispatch ICMP errors about packets from a port to the service whose VIP the error is
     /// addressed to.
-    pub(super) fn errors_by_address(&self, having: &PortServices<'_>, protocol: Protocol) -> Vec<Rule> {
+    pub(super) fn errors_by_address(
+        &self,
+        having: &PortServices<'_>,
+        protocol: Protocol,
+    ) -> Vec<Rule> {
         let mut rules = Vec::new();
         for service in having.for_protocol(protocol) {
             for (is_ip4, whole) in [(true, UNFRAGMENTED4), (false, UNFRAGMENTED6)] {
                 let goto = super::goto(&service.errors_chain());
-                let is_mine = self.match_service_vip(service, is_ip4).map(|is_for| vec![is_for, whole, goto]);
+                let is_mine = self
+                    .match_service_vip(service, is_ip4)
+                    .map(|is_for| vec![is_for, whole, goto]);
                 rules.extend(
-                    is_mine.map(|statements| super::rule("Find the service by the VIP.", "", statements)),
+                    is_mine.map(|statements| {
+                        super::rule("Find the service by the VIP.", "", statements)
+                    }),
                 );
             }
         }

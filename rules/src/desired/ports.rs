@@ -17,14 +17,36 @@ use super::{
 use crate::model::*;
 
 /// The source and destination ports together. The kernel loads and compares four-byte fields fastest.
-const BOTH_PORTS: RawField = RawField { base: Base::Transport, offset: 0, len: 4 };
+const BOTH_PORTS: RawField = RawField {
+    base: Base::Transport,
+    offset: 0,
+    len: 4,
+};
 /// The destination port, masked out of the pair.
 const DESTINATION: Expr = Expr::Bits4(BOTH_PORTS, 0xffff);
 /// The IPv4 identification and fragment fields, masked to the More Fragments flag and the offset.
-const IP4_FRAGMENT: Expr = Expr::Bits4(RawField { base: Base::Network, offset: 4, len: 4 }, 0x3fff);
+const IP4_FRAGMENT: Expr = Expr::Bits4(
+    RawField {
+        base: Base::Network,
+        offset: 4,
+        len: 4,
+    },
+    0x3fff,
+);
 
-const QUOTED_FIRST: RawField = RawField { base: Base::Transport, offset: 8, len: 1 };
-const QUOTED_OFFSET: Expr = Expr::Bits(RawField { base: Base::Transport, offset: 14, len: 2 }, 0x1fff);
+const QUOTED_FIRST: RawField = RawField {
+    base: Base::Transport,
+    offset: 8,
+    len: 1,
+};
+const QUOTED_OFFSET: Expr = Expr::Bits(
+    RawField {
+        base: Base::Transport,
+        offset: 14,
+        len: 2,
+    },
+    0x1fff,
+);
 
 /// The protocols that a rule applies to.
 #[derive(Clone, Copy)]
@@ -88,17 +110,20 @@ impl Plan<'_> {
 
     /// Returns a pre-filter for IPv6 packets to the only VIP, which compares the last bytes of the address.
     pub(super) fn prefilter_to_vip6(&self) -> Option<Statement> {
-        self.only_vip(&self.vips6).map(|vip| has(IP6_DADDR_END, &vip.octets()[12..]))
+        self.only_vip(&self.vips6)
+            .map(|vip| has(IP6_DADDR_END, &vip.octets()[12..]))
     }
 
     /// Returns a pre-filter for IPv4 packets from the only VIP.
     pub(super) fn prefilter_from_vip4(&self) -> Option<Statement> {
-        self.only_vip(&self.vips4).map(|vip| has(IP4_SADDR, &vip.octets()))
+        self.only_vip(&self.vips4)
+            .map(|vip| has(IP4_SADDR, &vip.octets()))
     }
 
     /// Returns a pre-filter for IPv6 packets from the only VIP.
     pub(super) fn prefilter_from_vip6(&self) -> Option<Statement> {
-        self.only_vip(&self.vips6).map(|vip| has(IP6_SADDR_END, &vip.octets()[12..]))
+        self.only_vip(&self.vips6)
+            .map(|vip| has(IP6_SADDR_END, &vip.octets()[12..]))
     }
 
     /// Matches IPv6 packets addressed to a VIP.
@@ -124,8 +149,8 @@ impl Plan<'_> {
         let mut rules = Vec::new();
         if self.by_port().any(|service| !service.matches_all_ports()) {
             rules.push(rule(
-                "Find the service by the port, for any protocol. Packets that do not match return from its \
-                 chain.",
+                "Find the service by the port, for any protocol. Packets that do not match return \
+                 from its chain.",
                 "select the service by port",
                 vec![Statement::Vmap(DESTINATION, PORTS.into())],
             ));
@@ -164,14 +189,17 @@ impl Plan<'_> {
 
     /// Returns the rules that look up the client's slice for packets with ports. The common case, packets without
     /// options or extension headers, comes first.
-    fn slice_lookups<'s>(&self, of: impl Iterator<Item = (ProtocolMatch, &'s Service)> + Clone) -> Vec<Rule> {
+    fn slice_lookups<'s>(
+        &self,
+        of: impl Iterator<Item = (ProtocolMatch, &'s Service)> + Clone,
+    ) -> Vec<Rule> {
         let mut rules = Vec::new();
         if !self.vips4.is_empty() {
             rules.extend(of.clone().filter_map(|(which, service)| {
                 let is_for = self.is_plain_for(service, true)?;
                 Some(rule(
-                    "IPv4 without options (0x45), for a VIP (daddr), not a fragment, hashed by the client \
-                     (saddr).",
+                    "IPv4 without options (0x45), for a VIP (daddr), not a fragment, hashed by \
+                     the client (saddr).",
                     "fast path: look up the slice by source",
                     self.slice_lookup_for(
                         service,
@@ -206,7 +234,12 @@ impl Plan<'_> {
                 Some(rule(
                     "With options or extension headers.",
                     "not fragmented",
-                    vec![is_for, which.matches(Expr::L4Proto), whole.clone(), goto(&service.chain())],
+                    vec![
+                        is_for,
+                        which.matches(Expr::L4Proto),
+                        whole.clone(),
+                        goto(&service.chain()),
+                    ],
                 ))
             }));
         }
@@ -227,15 +260,21 @@ impl Plan<'_> {
         };
         let mut rules = Vec::new();
         if self.by_port().any(|service| !service.matches_all_ports()) {
-            let quoted = Statement::Vmap(Expr::RawPair(quoted.protocol, quoted.port), quoted.map.into());
+            let quoted = Statement::Vmap(
+                Expr::RawPair(quoted.protocol, quoted.port),
+                quoted.map.into(),
+            );
             rules.push(rule(
-                "An ICMP error belongs to the service that has the source port of the quoted packet.",
+                "An ICMP error belongs to the service that has the source port of the quoted \
+                 packet.",
                 "ICMP error: select the service by the quoted port",
                 readable().into_iter().chain([quoted]).collect(),
             ));
         }
         for service in self.by_port() {
-            let Some(is_for) = self.match_service_vip(service, quoted.is_ip4) else { continue };
+            let Some(is_for) = self.match_service_vip(service, quoted.is_ip4) else {
+                continue;
+            };
             rules.extend(service.portless.iter().map(|(number, _)| {
                 let is_this = has(quoted.protocol, &[*number]);
                 let errors = [is_this, is_for.clone(), goto(&service.errors_chain())];
@@ -248,7 +287,10 @@ impl Plan<'_> {
         }
         if self.rest.hashes_port() {
             rules.extend([Protocol::Udp, Protocol::Tcp].map(|protocol| {
-                let errors = [is_raw(quoted.protocol, protocol), goto(&self.rest.errors_chain())];
+                let errors = [
+                    is_raw(quoted.protocol, protocol),
+                    goto(&self.rest.errors_chain()),
+                ];
                 rule(
                     "An error about a packet with ports.",
                     "",
@@ -266,18 +308,25 @@ impl Plan<'_> {
         if !having.is_empty() {
             let jump = |(port, having): (&u16, &PortServices<'_>)| {
                 let [high, low] = port.to_be_bytes();
-                (Key::Raw(vec![0, 0, high, low]), Verdict::Jump(having.chain()))
+                (
+                    Key::Raw(vec![0, 0, high, low]),
+                    Verdict::Jump(having.chain()),
+                )
             };
             sets.push(verdicts(
                 PORTS,
                 KeyType::Raw(BOTH_PORTS),
-                ("ports of services, in hexadecimal", "The services of each port."),
+                (
+                    "ports of services, in hexadecimal",
+                    "The services of each port.",
+                ),
                 having.iter().map(jump).collect(),
             ));
         }
-        for (quoted, there) in
-            [(QUOTED_PORT4, !self.vips4.is_empty()), (QUOTED_PORT6, !self.vips6.is_empty())]
-        {
+        for (quoted, there) in [
+            (QUOTED_PORT4, !self.vips4.is_empty()),
+            (QUOTED_PORT6, !self.vips6.is_empty()),
+        ] {
             let mut elements = Vec::new();
             for (port, having) in having.iter().filter(|_| there) {
                 for protocol in [Protocol::Udp, Protocol::Tcp] {
@@ -291,38 +340,57 @@ impl Plan<'_> {
                 }
             }
             if !elements.is_empty() {
-                let why =
-                    "The same for packets that ICMP errors quote: protocol and source port as raw bytes.";
+                let why = "The same for packets that ICMP errors quote: protocol and source port \
+                           as raw bytes.";
                 let comment = "the same for quoted packets, as raw bytes";
                 let key = KeyType::RawPair(quoted.protocol, quoted.port);
                 sets.push(verdicts(quoted.map, key, (comment, why), elements));
             }
         }
         if self.rest.hashes_port() {
-            let protocols = [Protocol::Tcp, Protocol::Udp].map(|p| Key::Named(p.number(), p.name()));
+            let protocols =
+                [Protocol::Tcp, Protocol::Udp].map(|p| Key::Named(p.number(), p.name()));
             let why = "Protocols that have ports.";
-            sets.push(fixed(WITH_PORTS, KeyType::Protocol, protocols.to_vec(), "protocols with ports", why));
+            sets.push(fixed(
+                WITH_PORTS,
+                KeyType::Protocol,
+                protocols.to_vec(),
+                "protocols with ports",
+                why,
+            ));
         }
         sets
     }
 
     /// Builds the chains that the port map jumps to.
     pub(super) fn port_chains(&self) -> Vec<Chain> {
-        let having: BTreeMap<String, PortServices<'_>> =
-            self.port_services().into_values().map(|having| (having.chain(), having)).collect();
+        let having: BTreeMap<String, PortServices<'_>> = self
+            .port_services()
+            .into_values()
+            .map(|having| (having.chain(), having))
+            .collect();
         let mut chains = Vec::new();
         for (name, having) in &having {
-            let why = "Packets for the ports of these services. Fragments, other protocols and other addresses \
-                 return.";
-            let each =
-                having.all_services().into_iter().map(|(protocol, s)| (ProtocolMatch::Protocol(protocol), s));
-            chains.push(chain(name, "by a port of a service", why, self.slice_lookups(each)));
+            let why = "Packets for the ports of these services. Fragments, other protocols and \
+                       other addresses return.";
+            let each = having
+                .all_services()
+                .into_iter()
+                .map(|(protocol, s)| (ProtocolMatch::Protocol(protocol), s));
+            chains.push(chain(
+                name,
+                "by a port of a service",
+                why,
+                self.slice_lookups(each),
+            ));
         }
         for having in having.values() {
             for protocol in [Protocol::Udp, Protocol::Tcp] {
-                if having.sole_service(protocol).is_none() && !having.for_protocol(protocol).is_empty() {
-                    let why = "ICMP errors about a port that several services use, or that a service uses on only \
-                         some VIPs.";
+                if having.sole_service(protocol).is_none()
+                    && !having.for_protocol(protocol).is_empty()
+                {
+                    let why = "ICMP errors about a port that several services use, or that a \
+                               service uses on only some VIPs.";
                     let rules = self.errors_by_address(having, protocol);
                     chains.push(chain(
                         &having.errors_chain(protocol),
@@ -338,36 +406,59 @@ impl Plan<'_> {
 
     /// Builds the chains that look up the slice of packets whose service is already known.
     pub(super) fn services(&self) -> Vec<Chain> {
-        let looks = |service: &Service, of4: Client, of6: Client, comment: &str, probes: Vec<Rule>| {
-            let mut rules = probes;
-            for (there, protocol, of) in
-                [(!self.vips4.is_empty(), IP, of4), (!self.vips6.is_empty(), IP6, of6)]
-            {
-                if there {
-                    let is_this = Statement::Compare(Expr::Protocol, Op::Eq, protocol);
-                    let lookup =
-                        self.slice_lookup_for(service, vec![is_this], of.with_port(service.affinity));
-                    rules.push(rule("Hash the client's address.", comment, lookup));
+        let looks =
+            |service: &Service, of4: Client, of6: Client, comment: &str, probes: Vec<Rule>| {
+                let mut rules = probes;
+                for (there, protocol, of) in [
+                    (!self.vips4.is_empty(), IP, of4),
+                    (!self.vips6.is_empty(), IP6, of6),
+                ] {
+                    if there {
+                        let is_this = Statement::Compare(Expr::Protocol, Op::Eq, protocol);
+                        let lookup = self.slice_lookup_for(
+                            service,
+                            vec![is_this],
+                            of.with_port(service.affinity),
+                        );
+                        rules.push(rule("Hash the client's address.", comment, lookup));
+                    }
                 }
-            }
-            rules.push(drop_unmapped_slice());
-            rules
-        };
+                rules.push(drop_unmapped_slice());
+                rules
+            };
         let chains = |service: &Service| {
             // Delivery probes traverse this chain if the service covers all ports of a VIP, or is a catch-all service
             // that hashes ports.
             let all = service.ports.is_none() || service.matches_all_ports();
-            let sources = self.versions().map(|of| if of.is_v4 { Field::IpSaddr } else { Field::Ip6Saddr });
+            let sources = self.versions().map(|of| {
+                if of.is_v4 {
+                    Field::IpSaddr
+                } else {
+                    Field::Ip6Saddr
+                }
+            });
             // The relay test also uses the ports of services.
             let probes = sources
-                .flat_map(|from| if all { self.probe_rules(from) } else { self.relay_test_rules(from) })
+                .flat_map(|from| {
+                    if all {
+                        self.probe_rules(from)
+                    } else {
+                        self.relay_test_rules(from)
+                    }
+                })
                 .collect();
             [
                 chain(
                     &service.chain(),
                     "slices of a service",
                     "Slow path for this service.",
-                    looks(service, SOURCE4, SOURCE6, "look up the slice by source", probes),
+                    looks(
+                        service,
+                        SOURCE4,
+                        SOURCE6,
+                        "look up the slice by source",
+                        probes,
+                    ),
                 ),
                 chain(
                     &service.errors_chain(),
@@ -395,7 +486,11 @@ pub(super) fn verdicts(
     (comment, why): (&str, &str),
     of: Vec<(Key, Verdict)>,
 ) -> Set {
-    let element = |(key, verdict)| Element { key, timeout: None, data: Some(Data::Verdict(verdict)) };
+    let element = |(key, verdict)| Element {
+        key,
+        timeout: None,
+        data: Some(Data::Verdict(verdict)),
+    };
     Set {
         name: name.into(),
         key,

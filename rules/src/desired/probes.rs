@@ -48,35 +48,61 @@ pub struct Probes {
 }
 
 fn elements(hosts: &BTreeSet<MacAddr>) -> Vec<Element> {
-    let element = |mac: &MacAddr| Element { key: Key::Mac(*mac), timeout: None, data: None };
+    let element = |mac: &MacAddr| Element {
+        key: Key::Mac(*mac),
+        timeout: None,
+        data: None,
+    };
     hosts.iter().take(HOSTS_MAX).map(element).collect()
 }
 
 /// Returns the edits that update the sets of hosts.
 pub(super) fn edits(from: &DesiredState, to: &DesiredState) -> Vec<Edit> {
-    let Some((from, to)) = from.probes.as_ref().zip(to.probes.as_ref()) else { return Vec::new() };
+    let Some((from, to)) = from.probes.as_ref().zip(to.probes.as_ref()) else {
+        return Vec::new();
+    };
     let edit = |set: &str, from: &BTreeSet<MacAddr>, to: &BTreeSet<MacAddr>| {
         let (out, into) = (elements(&(from - to)), elements(&(to - from)));
-        Edit { set: set.into(), key: KeyType::Mac, flush: false, out, into }
+        Edit {
+            set: set.into(),
+            key: KeyType::Mac,
+            flush: false,
+            out,
+            into,
+        }
     };
-    vec![edit(HOSTS, &from.hosts, &to.hosts), edit(RELAYING_HOSTS, &from.relaying, &to.relaying)]
+    vec![
+        edit(HOSTS, &from.hosts, &to.hosts),
+        edit(RELAYING_HOSTS, &from.relaying, &to.relaying),
+    ]
 }
 
 impl Plan<'_> {
     /// Returns the rules for probes at the start of the slow path. `from` is the source address field, which selects the
     /// IP version.
     pub(super) fn probe_rules(&self, from: Field) -> Vec<Rule> {
-        self.relay_test_rules(from).into_iter().chain(self.accept_probes_rule(from)).collect()
+        self.relay_test_rules(from)
+            .into_iter()
+            .chain(self.accept_probes_rule(from))
+            .collect()
     }
 
     fn accept_probes_rule(&self, from: Field) -> Option<Rule> {
         let port = self.wanted.probes.as_ref()?.port;
-        let (protocol, set) = if from == Field::IpSaddr { (IP, PROBE_SETS[0]) } else { (IP6, PROBE_SETS[1]) };
+        let (protocol, set) = if from == Field::IpSaddr {
+            (IP, PROBE_SETS[0])
+        } else {
+            (IP6, PROBE_SETS[1])
+        };
         // Probes must not be forwarded to the real servers of a service that covers their port.
-        let to = if self.forwards(Forwarding::Direct).next().is_some() { LOCAL } else { DELIVERED };
+        let to = if self.forwards(Forwarding::Direct).next().is_some() {
+            LOCAL
+        } else {
+            DELIVERED
+        };
         Some(rule(
-            "Accept delivery probes from other hosts in any slice. They test whether VIP traffic reaches \
-             this host.",
+            "Accept delivery probes from other hosts in any slice. They test whether VIP traffic \
+             reaches this host.",
             "delivery probes of other hosts",
             vec![
                 Statement::Compare(Expr::Protocol, Op::Eq, protocol),
@@ -91,7 +117,9 @@ impl Plan<'_> {
 
     /// Builds the sets of the hosts' MAC addresses.
     pub(super) fn host_sets(&self) -> Vec<Set> {
-        let Some(probes) = &self.wanted.probes else { return Vec::new() };
+        let Some(probes) = &self.wanted.probes else {
+            return Vec::new();
+        };
         let set = |name: &str, hosts, comment: &str, why: &str| Set {
             name: name.into(),
             key: KeyType::Mac,
@@ -114,14 +142,18 @@ impl Plan<'_> {
                 RELAYING_HOSTS,
                 &probes.relaying,
                 "hosts that relay misdirected packets",
-                "The MAC addresses of the hosts that relay misdirected packets, including this one.",
+                "The MAC addresses of the hosts that relay misdirected packets, including this \
+                 one.",
             ),
         ]
     }
 
     /// Builds the sets of the addresses whose probes reached `place`.
     pub(super) fn probe_sets(&self, place: &str) -> Vec<Set> {
-        let [v4, v6] = [(PROBE_SETS[0], KeyType::Ipv4), (PROBE_SETS[1], KeyType::Ipv6)];
+        let [v4, v6] = [
+            (PROBE_SETS[0], KeyType::Ipv4),
+            (PROBE_SETS[1], KeyType::Ipv6),
+        ];
         let there = [(!self.vips4.is_empty(), v4), (!self.vips6.is_empty(), v6)];
         let set = |(name, key): (&str, KeyType)| Set {
             name: name.into(),
@@ -134,16 +166,28 @@ impl Plan<'_> {
             why: format!("Hosts whose delivery probes recently came {place}."),
             elements: Vec::new(),
         };
-        let wanted = there.into_iter().filter(|(there, _)| *there && self.wanted.probes.is_some());
+        let wanted = there
+            .into_iter()
+            .filter(|(there, _)| *there && self.wanted.probes.is_some());
         wanted.map(|(_, of)| set(of)).collect()
     }
 
     /// Returns the rules that keep probes local if the catch-all service is forwarded by a method that `forwards`
     /// selects. No other service lists the probe port.
     pub(super) fn keep_probes_local(&self, forwards: impl Fn(Forwarding) -> bool) -> Vec<Rule> {
-        let Some(Probes { port, .. }) = self.wanted.probes else { return Vec::new() };
-        match self.wanted.forward_of(&self.rest).is_some_and(|forward| forwards(forward.method)) {
-            true => self.for_probes(port, "Delivery probes are for this host itself.", [accept(), accept()]),
+        let Some(Probes { port, .. }) = self.wanted.probes else {
+            return Vec::new();
+        };
+        match self
+            .wanted
+            .forward_of(&self.rest)
+            .is_some_and(|forward| forwards(forward.method))
+        {
+            true => self.for_probes(
+                port,
+                "Delivery probes are for this host itself.",
+                [accept(), accept()],
+            ),
             false => Vec::new(),
         }
     }
@@ -162,23 +206,44 @@ impl Plan<'_> {
         };
         let mut rules = Vec::new();
         if !self.vips4.is_empty() {
-            rules.push(probes((IP4_FIRST, IP4_WITH_OPTION), Field::IpDaddr, VIPS4, then4));
+            rules.push(probes(
+                (IP4_FIRST, IP4_WITH_OPTION),
+                Field::IpDaddr,
+                VIPS4,
+                then4,
+            ));
         }
         if !self.vips6.is_empty() {
-            rules.push(probes((IP6_NEXT, DESTINATION_OPTIONS), Field::Ip6Daddr, VIPS6, then6));
+            rules.push(probes(
+                (IP6_NEXT, DESTINATION_OPTIONS),
+                Field::Ip6Daddr,
+                VIPS6,
+                then6,
+            ));
         }
         rules
     }
 
     /// Builds the chain that records probes before the input rules of any firewall.
     pub(super) fn probe_trace_chain(&self) -> Option<Chain> {
-        let port = self.wanted.probes.as_ref().filter(|probes| probes.traced)?.port;
-        let keep = [(Field::IpSaddr, PROBE_SETS[0]), (Field::Ip6Saddr, PROBE_SETS[1])]
-            .map(|(saddr, set)| Statement::Update(set.into(), Expr::Field(saddr)));
+        let port = self
+            .wanted
+            .probes
+            .as_ref()
+            .filter(|probes| probes.traced)?
+            .port;
+        let keep = [
+            (Field::IpSaddr, PROBE_SETS[0]),
+            (Field::Ip6Saddr, PROBE_SETS[1]),
+        ]
+        .map(|(saddr, set)| Statement::Update(set.into(), Expr::Field(saddr)));
         let rules = self.for_probes(port, "Record that a delivery probe got this far.", keep);
         Some(hooked(
             "probes",
-            Hook { place: HookPoint::Input, priority: RAW },
+            Hook {
+                place: HookPoint::Input,
+                priority: RAW,
+            },
             "delivery probes that come to the input rules",
             "Before the input rules of any firewall, which may drop probes but accept clients.",
             rules,

@@ -29,10 +29,15 @@ impl Plan<'_> {
             Statement::Compare(Expr::Field(source), Op::Eq, client),
             Statement::Compare(Expr::L4Proto, Op::Ne, icmp),
         ];
-        let to_agent = vec![from_peer(), Statement::SetMac(Field::EtherDaddr, self.shared_mac()), accept()];
+        let to_agent = vec![
+            from_peer(),
+            Statement::SetMac(Field::EtherDaddr, self.shared_mac()),
+            accept(),
+        ];
         vec![
             rule(
-                "A test packet from another host. The agent reads it on the macvlan interface, where it is then dropped.",
+                "A test packet from another host. The agent reads it on the macvlan interface, \
+                 where it is then dropped.",
                 "relay test",
                 [is_test.clone(), to_agent].concat(),
             ),

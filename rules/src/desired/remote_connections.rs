@@ -40,7 +40,9 @@ const VERSIONS: [Version; 2] = [
 /// Returns the IP versions whose connections are tracked.
 fn tracked_versions(wanted: &DesiredState) -> impl Iterator<Item = &'static Version> {
     let tracked = wanted.services.iter().any(|service| service.tracked);
-    VERSIONS.iter().filter(move |version| tracked && wanted.vips.iter().any(version.is))
+    VERSIONS
+        .iter()
+        .filter(move |version| tracked && wanted.vips.iter().any(version.is))
 }
 
 impl Version {
@@ -52,7 +54,11 @@ impl Version {
         };
         clients
             .filter(|(address, _)| (self.is)(address))
-            .map(|client| Element { key: key(client), timeout: None, data: None })
+            .map(|client| Element {
+                key: key(client),
+                timeout: None,
+                data: None,
+            })
             .collect()
     }
 }
@@ -115,10 +121,17 @@ mod tests {
         let clients = [("198.51.100.7", 4000), ("2001:db8:1::7", 4000)];
         let listed = |vips: &[&str], tracked| {
             let rules = ruleset(&wanted(vips, tracked, &clients));
-            let sets = rules.tables[0].sets.iter().filter(|set| set.name.starts_with("elsewhere"));
-            sets.flat_map(|set| shown(&set.elements)).collect::<Vec<_>>()
+            let sets = rules.tables[0]
+                .sets
+                .iter()
+                .filter(|set| set.name.starts_with("elsewhere"));
+            sets.flat_map(|set| shown(&set.elements))
+                .collect::<Vec<_>>()
         };
-        assert_eq!(listed(&VIPS, true), ["198.51.100.7 . 4000", "2001:db8:1::7 . 4000"]);
+        assert_eq!(
+            listed(&VIPS, true),
+            ["198.51.100.7 . 4000", "2001:db8:1::7 . 4000"]
+        );
         assert_eq!(listed(&VIPS[..1], true), ["198.51.100.7 . 4000"]);
         assert_eq!(listed(&VIPS[1..], true), ["2001:db8:1::7 . 4000"]);
         assert_eq!(listed(&VIPS, false), [""; 0]);
@@ -126,13 +139,34 @@ mod tests {
 
     #[test]
     fn edits_contain_only_differences() {
-        let from = wanted(&VIPS, true, &[("198.51.100.7", 1), ("198.51.100.7", 2), ("2001:db8:1::7", 1)]);
-        let to = wanted(&VIPS, true, &[("198.51.100.7", 2), ("198.51.100.8", 1), ("2001:db8:1::7", 1)]);
-        let [v4, v6] = &edits(&from, &to).collect::<Vec<_>>()[..] else { panic!("one of each version") };
+        let from = wanted(
+            &VIPS,
+            true,
+            &[
+                ("198.51.100.7", 1),
+                ("198.51.100.7", 2),
+                ("2001:db8:1::7", 1),
+            ],
+        );
+        let to = wanted(
+            &VIPS,
+            true,
+            &[
+                ("198.51.100.7", 2),
+                ("198.51.100.8", 1),
+                ("2001:db8:1::7", 1),
+            ],
+        );
+        let [v4, v6] = &edits(&from, &to).collect::<Vec<_>>()[..] else {
+            panic!("one of each version")
+        };
         assert_eq!(v4.set, "elsewhere4");
         assert_eq!(
             (shown(&v4.out), shown(&v4.into)),
-            (vec!["198.51.100.7 . 1".into()], vec!["198.51.100.8 . 1".into()])
+            (
+                vec!["198.51.100.7 . 1".into()],
+                vec!["198.51.100.8 . 1".into()]
+            )
         );
         assert!(v6.is_empty() && edits(&to, &to).all(|edit| edit.is_empty()));
     }
@@ -140,10 +174,17 @@ mod tests {
     /// Matches nft's layout: the port is in the register after the address, and the key is padded to whole registers.
     #[test]
     fn address_and_port_use_adjacent_registers() {
-        let rules = ruleset(&wanted(&VIPS, true, &[("198.51.100.7", 4000), ("2001:db8:1::7", 4000)]));
+        let rules = ruleset(&wanted(
+            &VIPS,
+            true,
+            &[("198.51.100.7", 4000), ("2001:db8:1::7", 4000)],
+        ));
         let table = &rules.tables[0];
         let chain = table.chain("heir").unwrap();
-        let texts = ["ip saddr . tcp sport @elsewhere4", "ip6 saddr . tcp sport @elsewhere6"];
+        let texts = [
+            "ip saddr . tcp sport @elsewhere4",
+            "ip6 saddr . tcp sport @elsewhere6",
+        ];
         // Offset, length and register of each load, first the address and then the port. The port's register is
         // NFT_REG32_01 for IPv4 and NFT_REG_2 for IPv6.
         let loads = [[(12, 4, 1), (0, 2, 9)], [(8, 16, 1), (0, 2, 2)]];
@@ -156,12 +197,19 @@ mod tests {
                 .iter()
                 .filter(|code| code.name == c"payload")
                 .map(|code| {
-                    let number = |wanted| match code.attributes.iter().find(|(number, _)| *number == wanted) {
-                        Some((_, Attribute::U32(value))) => *value,
-                        other => panic!("{other:?}"),
-                    };
-                    let [offset, len] = [sys::NFTNL_EXPR_PAYLOAD_OFFSET, sys::NFTNL_EXPR_PAYLOAD_LEN];
-                    (number(offset), number(len), number(sys::NFTNL_EXPR_PAYLOAD_DREG))
+                    let number =
+                        |wanted| match code.attributes.iter().find(|(number, _)| *number == wanted)
+                        {
+                            Some((_, Attribute::U32(value))) => *value,
+                            other => panic!("{other:?}"),
+                        };
+                    let [offset, len] =
+                        [sys::NFTNL_EXPR_PAYLOAD_OFFSET, sys::NFTNL_EXPR_PAYLOAD_LEN];
+                    (
+                        number(offset),
+                        number(len),
+                        number(sys::NFTNL_EXPR_PAYLOAD_DREG),
+                    )
                 })
                 .collect();
             // Skip the first load, which is the TCP flags.

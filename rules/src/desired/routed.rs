@@ -9,7 +9,11 @@ const ROUTED: &str = "routed";
 /// `RTN_UNICAST` (linux/rtnetlink.h).
 const OTHER_MACHINE: Value = Value::Named4(1, "unicast");
 
-const ETHERTYPE: RawField = RawField { base: Base::Link, offset: 12, len: 2 };
+const ETHERTYPE: RawField = RawField {
+    base: Base::Link,
+    offset: 12,
+    len: 2,
+};
 
 /// Sets of the IPv4 and IPv6 destinations of packets that were dropped because `router` is off.
 pub(crate) const TRANSIT: [&str; 2] = ["not_routed4", "not_routed6"];
@@ -29,13 +33,20 @@ impl Plan<'_> {
             why: "Addresses for which clients have recently used a VIP as their gateway.".into(),
             elements: Vec::new(),
         };
-        self.versions().filter(|_| !self.wanted.router).map(|version| set(version.is_v4)).collect()
+        self.versions()
+            .filter(|_| !self.wanted.router)
+            .map(|version| set(version.is_v4))
+            .collect()
     }
 
     /// Returns the rules that record packets which only a router would accept, so that the agent can warn about them.
     pub(super) fn note_transit(&self) -> Vec<Rule> {
         let note = |is_v4: bool| {
-            let destination = if is_v4 { Field::IpDaddr } else { Field::Ip6Daddr };
+            let destination = if is_v4 {
+                Field::IpDaddr
+            } else {
+                Field::Ip6Daddr
+            };
             rule(
                 "A client uses a VIP as its gateway although `router` is off.",
                 "",
@@ -47,22 +58,35 @@ impl Plan<'_> {
                         Op::Eq,
                         Value::Mac(self.wanted.cluster_mac),
                     ),
-                    Statement::Update(TRANSIT[usize::from(!is_v4)].into(), Expr::Field(destination)),
+                    Statement::Update(
+                        TRANSIT[usize::from(!is_v4)].into(),
+                        Expr::Field(destination),
+                    ),
                 ],
             )
         };
-        self.versions().filter(|_| !self.wanted.router).map(|version| note(version.is_v4)).collect()
+        self.versions()
+            .filter(|_| !self.wanted.router)
+            .map(|version| note(version.is_v4))
+            .collect()
     }
 
     /// Returns the rule that sends the remaining frames for the cluster MAC to the `routed` chain.
     pub(super) fn for_router(&self) -> Option<Rule> {
-        let for_cluster =
-            Statement::Compare(Expr::Field(Field::EtherDaddr), Op::Eq, Value::Mac(self.wanted.cluster_mac));
+        let for_cluster = Statement::Compare(
+            Expr::Field(Field::EtherDaddr),
+            Op::Eq,
+            Value::Mac(self.wanted.cluster_mac),
+        );
         (self.wanted.router && !self.wanted.is_relay_mode()).then(|| {
             rule(
                 "The VIP is a gateway, so one host forwards each packet for another address.",
                 "to other addresses",
-                vec![Statement::Compare(Expr::PacketType, Op::Ne, PACKET_HOST), for_cluster, goto(ROUTED)],
+                vec![
+                    Statement::Compare(Expr::PacketType, Op::Ne, PACKET_HOST),
+                    for_cluster,
+                    goto(ROUTED),
+                ],
             )
         })
     }
@@ -76,11 +100,16 @@ impl Plan<'_> {
         let untagged: u16 = if protocol == IP { 0x0800 } else { 0x86dd };
         (self.wanted.router && self.wanted.is_relay_mode()).then(|| {
             rule(
-                "The VIP is a gateway, so one host forwards each untagged packet that is not for a local address.",
+                "The VIP is a gateway, so one host forwards each untagged packet that is not for \
+                 a local address.",
                 "to other addresses",
                 vec![
                     Statement::Compare(Expr::Protocol, Op::Eq, protocol),
-                    Statement::Compare(Expr::Raw(ETHERTYPE), Op::Eq, Value::Raw(untagged.to_be_bytes().into())),
+                    Statement::Compare(
+                        Expr::Raw(ETHERTYPE),
+                        Op::Eq,
+                        Value::Raw(untagged.to_be_bytes().into()),
+                    ),
                     Statement::Compare(Expr::DestinationType, Op::Eq, OTHER_MACHINE),
                     goto(ROUTED),
                 ],
@@ -110,8 +139,19 @@ impl Plan<'_> {
                 self.slice_lookup(vec![of.match_protocol()], source),
             ));
         }
-        rules.push(rule("Not IP, or an IP version that has no VIP.", "", vec![Statement::Counter, drop()]));
+        rules.push(rule(
+            "Not IP, or an IP version that has no VIP.",
+            "",
+            vec![Statement::Counter, drop()],
+        ));
         let why = "Packets that clients send to their gateway for other addresses.";
-        self.wanted.router.then(|| chain(ROUTED, "for other addresses: one host forwards it", why, rules))
+        self.wanted.router.then(|| {
+            chain(
+                ROUTED,
+                "for other addresses: one host forwards it",
+                why,
+                rules,
+            )
+        })
     }
 }

@@ -24,7 +24,11 @@ impl DesiredState {
 
     /// Returns the MAC address that ARP and neighbour discovery may associate with a VIP.
     pub fn advertised_mac(&self) -> MacAddr {
-        if self.is_relay_mode() { self.interface_mac } else { self.cluster_mac }
+        if self.is_relay_mode() {
+            self.interface_mac
+        } else {
+            self.cluster_mac
+        }
     }
 }
 
@@ -44,22 +48,41 @@ impl Service {
     /// Returns the hosts that get a copy of packets that may belong to an existing connection. If there are more of them
     /// than maps, the copy is broadcast, because leaving one out would break its connections.
     pub(super) fn copy_targets(&self, slice: u32) -> Vec<MacAddr> {
-        let Some(route) = self.route(slice).filter(|_| self.tracked) else { return Vec::new() };
-        let gets_original = self.relay_target(slice).filter(|_| !self.state(slice).accepts());
-        let others: Vec<_> =
-            route.holders.iter().copied().filter(|mac| Some(*mac) != gets_original).collect();
-        if others.len() > HOLDERS.len() { vec![BROADCAST] } else { others }
+        let Some(route) = self.route(slice).filter(|_| self.tracked) else {
+            return Vec::new();
+        };
+        let gets_original = self
+            .relay_target(slice)
+            .filter(|_| !self.state(slice).accepts());
+        let others: Vec<_> = route
+            .holders
+            .iter()
+            .copied()
+            .filter(|mac| Some(*mac) != gets_original)
+            .collect();
+        if others.len() > HOLDERS.len() {
+            vec![BROADCAST]
+        } else {
+            others
+        }
     }
 
     /// Returns the names of the service's holder maps. There are none unless it relays and tracks connections.
     pub(crate) fn holder_maps(&self) -> impl Iterator<Item = String> {
-        HOLDERS.iter().filter(|_| self.tracked && self.routes.is_some()).map(|kind| self.object_name(kind))
+        HOLDERS
+            .iter()
+            .filter(|_| self.tracked && self.routes.is_some())
+            .map(|kind| self.object_name(kind))
     }
 
     /// Returns a slice's element in the holder map with this index.
     pub(super) fn holder_element(&self, map: usize, slice: u32) -> Option<Element> {
         let to = *self.copy_targets(slice).get(map)?;
-        Some(Element { key: Key::Slice(slice), timeout: None, data: Some(Data::Mac(to)) })
+        Some(Element {
+            key: Key::Slice(slice),
+            timeout: None,
+            data: Some(Data::Mac(to)),
+        })
     }
 }
 
@@ -67,13 +90,16 @@ impl Plan<'_> {
     pub(super) fn holder_sets(&self, service: &Service) -> Vec<Set> {
         let set = |(map, name)| Set {
             name,
-            key: KeyType::Slice { of: self.wanted.slices },
+            key: KeyType::Slice {
+                of: self.wanted.slices,
+            },
             size: Some(self.wanted.slices),
             timeout: Timeout::Never,
             data: Some(DataType::Mac),
             filled: ElementSource::ByCommits,
             comment: "previous owners that may still have connections".into(),
-            why: "For each slice, the MAC address of another host that may still have connections in it."
+            why: "For each slice, the MAC address of another host that may still have connections \
+                  in it."
                 .into(),
             elements: (0..self.wanted.slices)
                 .filter_map(|slice| service.holder_element(map, slice))
@@ -92,9 +118,17 @@ mod tests {
     }
 
     fn copies(state: SliceState, holders: &[u8]) -> Vec<MacAddr> {
-        let route = Route { owner: Some(mac(1)), holders: holders.iter().copied().map(mac).collect() };
+        let route = Route {
+            owner: Some(mac(1)),
+            holders: holders.iter().copied().map(mac).collect(),
+        };
         let (slices, routes) = ([(0, state)].into(), Some([(0, route)].into()));
-        Service { slices, routes, ..Service::catch_all("default", true) }.copy_targets(0)
+        Service {
+            slices,
+            routes,
+            ..Service::catch_all("default", true)
+        }
+        .copy_targets(0)
     }
 
     #[test]
@@ -107,6 +141,9 @@ mod tests {
     #[test]
     fn copies_are_broadcast_when_holders_exceed_the_maps() {
         assert_eq!(copies(SliceState::Foreign, &[1, 2, 3, 4, 5]).len(), 4);
-        assert_eq!(copies(SliceState::Foreign, &[1, 2, 3, 4, 5, 6]), [BROADCAST]);
+        assert_eq!(
+            copies(SliceState::Foreign, &[1, 2, 3, 4, 5, 6]),
+            [BROADCAST]
+        );
     }
 }

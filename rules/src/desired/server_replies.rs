@@ -35,34 +35,50 @@ pub(super) fn method(wanted: &DesiredState, service: &Service) -> Option<Forward
 }
 
 pub(super) fn replies_via_gateway(wanted: &DesiredState, service: &Service) -> bool {
-    wanted.forward_of(service).is_some_and(|forward| match forward.method {
-        Forwarding::Nat => true,
-        Forwarding::Ipvs { .. } => !forward.servers.is_empty(),
-        Forwarding::Direct => false,
-    })
+    wanted
+        .forward_of(service)
+        .is_some_and(|forward| match forward.method {
+            Forwarding::Nat => true,
+            Forwarding::Ipvs { .. } => !forward.servers.is_empty(),
+            Forwarding::Direct => false,
+        })
 }
 
 impl Plan<'_> {
     /// Returns the services whose real servers reply through the gateway. Replies for `default` are classified by
     /// destination alone.
     pub(super) fn gateway_services(&self) -> impl Iterator<Item = &Service> {
-        self.by_port().filter(|service| replies_via_gateway(self.wanted, service))
+        self.by_port()
+            .filter(|service| replies_via_gateway(self.wanted, service))
     }
 
     /// Returns the endpoints from which real servers reply, each with the chain of its service.
     fn reply_endpoints(&self) -> impl Iterator<Item = (IpAddr, Protocol, u16, Verdict)> {
         self.gateway_services().flat_map(|service| {
             let to = Verdict::Goto(service_object_name(REPLIES, service));
-            let servers = self.wanted.forward_of(service).into_iter().flat_map(|forward| &forward.servers);
+            let servers = self
+                .wanted
+                .forward_of(service)
+                .into_iter()
+                .flat_map(|forward| &forward.servers);
             // Masqueraded servers reply to this host's own address.
             let seen = servers.filter_map(|server| match server.at {
-                ServerLocation::Address { address, port, masquerade: false } => Some((address, port)),
+                ServerLocation::Address {
+                    address,
+                    port,
+                    masquerade: false,
+                } => Some((address, port)),
                 _ => None,
             });
             seen.flat_map(move |(address, port)| {
                 let (to, virtual_ports) = (to.clone(), service.ports.iter().flatten());
                 virtual_ports.map(move |(protocol, virtual_ports)| {
-                    (address, *protocol, port.unwrap_or(*virtual_ports), to.clone())
+                    (
+                        address,
+                        *protocol,
+                        port.unwrap_or(*virtual_ports),
+                        to.clone(),
+                    )
                 })
             })
         })
@@ -83,7 +99,9 @@ impl Plan<'_> {
 
     /// Whether the real servers of several services reply from the same port.
     fn shares_ports(&self) -> bool {
-        self.reply_ports().values().any(|to| *to == Verdict::Goto(BY_SERVER.into()))
+        self.reply_ports()
+            .values()
+            .any(|to| *to == Verdict::Goto(BY_SERVER.into()))
     }
 
     /// Builds the maps from each real server to the chain of its service. If a server replies for several services,
@@ -94,7 +112,9 @@ impl Plan<'_> {
         }
         let mut servers: BTreeMap<Key, Verdict> = BTreeMap::new();
         for (address, _, port, to) in self.reply_endpoints() {
-            let place = servers.entry(endpoint_key(address, port)).or_insert_with(|| to.clone());
+            let place = servers
+                .entry(endpoint_key(address, port))
+                .or_insert_with(|| to.clone());
             if *place != to {
                 *place = Verdict::Goto(self.unknown_owner_chain().into());
             }
@@ -115,7 +135,10 @@ impl Plan<'_> {
                 "Services by real server address, for ports that several services use.",
             );
             let size = SERVERS.max((elements.len() as u32).next_power_of_two());
-            Set { size: Some(size), ..verdicts(name, key, about, elements) }
+            Set {
+                size: Some(size),
+                ..verdicts(name, key, about, elements)
+            }
         };
         self.versions().map(one).collect()
     }
@@ -123,12 +146,18 @@ impl Plan<'_> {
     /// Builds the chain for replies from a port that is shared by the real servers of several services.
     pub(super) fn by_server_chain(&self) -> Option<Chain> {
         let one = |of: IpVersion| {
-            let (saddr, map) =
-                if of.is_v4 { (Field::IpSaddr, REPLY_SOURCES4) } else { (Field::Ip6Saddr, REPLY_SOURCES6) };
+            let (saddr, map) = if of.is_v4 {
+                (Field::IpSaddr, REPLY_SOURCES4)
+            } else {
+                (Field::Ip6Saddr, REPLY_SOURCES6)
+            };
             rule(
                 "Look up the service by the real server's address.",
                 "",
-                vec![Statement::Vmap(Expr::FieldPair(saddr, Field::ThSport), map.into())],
+                vec![Statement::Vmap(
+                    Expr::FieldPair(saddr, Field::ThSport),
+                    map.into(),
+                )],
             )
         };
         let last = rule(
@@ -138,6 +167,7 @@ impl Plan<'_> {
         );
         let rules = self.versions().map(one).chain([last]).collect();
         let why = "Replies from a port that the real servers of several services use.";
-        self.shares_ports().then(|| chain(BY_SERVER, "answers, by the server", why, rules))
+        self.shares_ports()
+            .then(|| chain(BY_SERVER, "answers, by the server", why, rules))
     }
 }

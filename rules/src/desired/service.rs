@@ -38,7 +38,10 @@ pub enum SliceState {
 impl SliceState {
     /// Whether new flows are accepted without having been relayed by the slice's owner.
     pub(super) fn accepts(self) -> bool {
-        matches!(self, Self::Own | Self::Shared | Self::Successor | Self::Taking)
+        matches!(
+            self,
+            Self::Own | Self::Shared | Self::Successor | Self::Taking
+        )
     }
 }
 
@@ -125,7 +128,10 @@ impl Service {
     /// Returns a copy of the service in which these slices are owned and all others are foreign.
     pub fn owning(&self, slices: impl IntoIterator<Item = u32>) -> Self {
         let slices = slices.into_iter().map(|n| (n, SliceState::Own)).collect();
-        Self { slices, ..self.clone() }
+        Self {
+            slices,
+            ..self.clone()
+        }
     }
 
     /// Whether any slice accepts new flows.
@@ -141,9 +147,21 @@ impl Service {
     /// Whether both services produce the same maps and chains.
     pub(super) fn has_same_rules(&self, other: &Self) -> bool {
         let rules = |service: &Self| {
-            (service.tracked, service.cut, service.datagrams_tracked, service.sessions, service.affinity)
+            (
+                service.tracked,
+                service.cut,
+                service.datagrams_tracked,
+                service.sessions,
+                service.affinity,
+            )
         };
-        let takes = |service: &Self| (service.ports.clone(), service.portless.clone(), service.vips.clone());
+        let takes = |service: &Self| {
+            (
+                service.ports.clone(),
+                service.portless.clone(),
+                service.vips.clone(),
+            )
+        };
         self.name == other.name
             && self.routes.is_some() == other.routes.is_some()
             && rules(self) == rules(other)
@@ -158,7 +176,10 @@ impl Service {
 
     /// Returns the service's ports as set keys.
     pub(super) fn port_keys(&self) -> impl Iterator<Item = Key> {
-        self.ports.iter().flatten().map(|(protocol, port)| Key::ProtocolPort(*protocol, *port))
+        self.ports
+            .iter()
+            .flatten()
+            .map(|(protocol, port)| Key::ProtocolPort(*protocol, *port))
     }
 
     /// Returns the name of the set of the service's IPv4 or IPv6 VIPs, used if it does not cover all VIPs.
@@ -194,7 +215,11 @@ impl Service {
 
     /// Returns the name of this service's object of the given kind, such as the chain for a slice state.
     pub(super) fn object_name(&self, what: &str) -> String {
-        if self.name == DEFAULT { what.into() } else { format!("{what}_{}", self.name) }
+        if self.name == DEFAULT {
+            what.into()
+        } else {
+            format!("{what}_{}", self.name)
+        }
     }
 
     /// Returns a slice's element in the slice map.
@@ -204,7 +229,9 @@ impl Service {
             _ if self.routes.is_some() => self.relay_verdict(slice),
             (SliceState::Foreign, _) | (SliceState::Moving, false) => Verdict::Drop,
             (SliceState::Relaying(_), _) if self.cut => Verdict::Drop,
-            (SliceState::Own, _) | (SliceState::Shared | SliceState::Successor, false) => goto(LEASED),
+            (SliceState::Own, _) | (SliceState::Shared | SliceState::Successor, false) => {
+                goto(LEASED)
+            }
             (SliceState::Shared, true) => goto(SHARED),
             (SliceState::Successor, true) => goto(SUCCESSOR),
             (SliceState::Taking, _) => goto(TAKING),
@@ -212,13 +239,21 @@ impl Service {
             (SliceState::Relaying(_), _) => goto(RELAYING),
             (SliceState::Incoming, _) => goto(INCOMING),
         };
-        Element { key: Key::Slice(slice), timeout: None, data: Some(Data::Verdict(verdict)) }
+        Element {
+            key: Key::Slice(slice),
+            timeout: None,
+            data: Some(Data::Verdict(verdict)),
+        }
     }
 
     /// Returns a slice's element in the relay map, or `None` if the slice is not being relayed.
     pub(crate) fn relay_element(&self, slice: u32) -> Option<Element> {
         let to = self.relay_target(slice)?;
-        Some(Element { key: Key::Slice(slice), timeout: None, data: Some(Data::Mac(to)) })
+        Some(Element {
+            key: Key::Slice(slice),
+            timeout: None,
+            data: Some(Data::Mac(to)),
+        })
     }
 
     /// Returns the slice state that a verdict in the slice map represents. `chain` is empty if the verdict has no
@@ -251,12 +286,27 @@ pub(crate) fn kind_and_service(object: &str) -> (&str, &str) {
 
 /// Returns the edits to a service's slice, relay and holder maps needed to get from `from` to `to`.
 pub(super) fn edits(from: &Service, to: &Service) -> Vec<Edit> {
-    let routed = [from, to].into_iter().flat_map(|service| &service.routes).flat_map(BTreeMap::keys);
-    let slices: BTreeSet<u32> = from.slices.keys().chain(to.slices.keys()).chain(routed).copied().collect();
+    let routed = [from, to]
+        .into_iter()
+        .flat_map(|service| &service.routes)
+        .flat_map(BTreeMap::keys);
+    let slices: BTreeSet<u32> = from
+        .slices
+        .keys()
+        .chain(to.slices.keys())
+        .chain(routed)
+        .copied()
+        .collect();
     let edit = |set, element: &dyn Fn(&Service, u32) -> Option<Element>| {
         // The number of slices is part of the map's declaration, so elements do not need it.
         let key = KeyType::Slice { of: 0 };
-        let mut edit = Edit { set, key, flush: false, out: Vec::new(), into: Vec::new() };
+        let mut edit = Edit {
+            set,
+            key,
+            flush: false,
+            out: Vec::new(),
+            into: Vec::new(),
+        };
         for n in &slices {
             let (old, new) = (element(from, *n), element(to, *n));
             if old != new {
@@ -267,11 +317,15 @@ pub(super) fn edits(from: &Service, to: &Service) -> Vec<Edit> {
         edit
     };
     let mut edits = vec![
-        edit(to.slices_map(), &|service, n| Some(service.slice_element(n))),
+        edit(to.slices_map(), &|service, n| {
+            Some(service.slice_element(n))
+        }),
         edit(to.relays_map(), &Service::relay_element),
     ];
     let holders = to.holder_maps().enumerate();
-    edits.extend(holders.map(|(map, name)| edit(name, &|service, n| service.holder_element(map, n))));
+    edits.extend(
+        holders.map(|(map, name)| edit(name, &|service, n| service.holder_element(map, n))),
+    );
     edits
 }
 
@@ -283,15 +337,31 @@ mod tests {
     const C: MacAddr = MacAddr([2, 0, 0, 0, 0, 0xc]);
 
     fn service(tracked: bool, slices: &[(u32, SliceState)]) -> Service {
-        Service { slices: slices.iter().copied().collect(), ..Service::catch_all("default", tracked) }
+        Service {
+            slices: slices.iter().copied().collect(),
+            ..Service::catch_all("default", tracked)
+        }
     }
 
     #[test]
     fn edits_contain_only_differences() {
         use SliceState::*;
-        let from = service(true, &[(1, Own), (2, Own), (3, Relaying(B)), (4, Relaying(B)), (5, Foreign)]);
-        let to = service(true, &[(1, Own), (2, Relaying(B)), (3, Relaying(C)), (4, Moving)]);
-        let keys = |elements: &[Element]| elements.iter().map(|e| e.key.to_nft()).collect::<Vec<_>>();
+        let from = service(
+            true,
+            &[
+                (1, Own),
+                (2, Own),
+                (3, Relaying(B)),
+                (4, Relaying(B)),
+                (5, Foreign),
+            ],
+        );
+        let to = service(
+            true,
+            &[(1, Own), (2, Relaying(B)), (3, Relaying(C)), (4, Moving)],
+        );
+        let keys =
+            |elements: &[Element]| elements.iter().map(|e| e.key.to_nft()).collect::<Vec<_>>();
         let [slices, relays] = edits(&from, &to).try_into().unwrap();
         assert_eq!(
             (keys(&slices.out), keys(&slices.into)),
@@ -307,15 +377,29 @@ mod tests {
     #[test]
     fn untracked_services_skip_connection_chains() {
         use SliceState::*;
-        let service = service(false, &[(1, Shared), (2, Moving), (3, Taking), (4, Successor)]);
+        let service = service(
+            false,
+            &[(1, Shared), (2, Moving), (3, Taking), (4, Successor)],
+        );
         let verdicts: Vec<String> = (1..5).map(|n| service.slice_element(n).to_nft()).collect();
-        assert_eq!(verdicts, ["1 : goto leased", "2 : drop", "3 : goto taking", "4 : goto leased"]);
+        assert_eq!(
+            verdicts,
+            [
+                "1 : goto leased",
+                "2 : drop",
+                "3 : goto taking",
+                "4 : goto leased"
+            ]
+        );
     }
 
     #[test]
     fn object_names_round_trip_to_service() {
         for name in ["default", "dns", "a-b", "slices"] {
-            assert_eq!(kind_and_service(&Service::catch_all(name, true).slices_map()), (SLICES, name));
+            assert_eq!(
+                kind_and_service(&Service::catch_all(name, true).slices_map()),
+                (SLICES, name)
+            );
         }
     }
 }

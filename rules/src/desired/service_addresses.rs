@@ -13,8 +13,8 @@ use super::fields::{ARP, ND_TARGET};
 use super::lookup::INGRESS_PRIORITY;
 use super::sets::capacity_for;
 use super::{
-    DesiredState, FENCE, ND_SOLICIT, Plan, Service, accept, chain, goto, hooked, other_interfaces::ND_ADVERT,
-    rule,
+    DesiredState, FENCE, ND_SOLICIT, Plan, Service, accept, chain, goto, hooked,
+    other_interfaces::ND_ADVERT, rule,
 };
 use crate::model::*;
 
@@ -40,7 +40,11 @@ pub struct ServiceAddress {
 
 impl fmt::Display for ServiceAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{} on {}", self.address, self.prefix_length, self.interface)
+        write!(
+            f,
+            "{}/{} on {}",
+            self.address, self.prefix_length, self.interface
+        )
     }
 }
 
@@ -54,7 +58,9 @@ impl Service {
 impl DesiredState {
     /// Whether this host may use the address for as long as its lease is valid.
     pub fn is_active_for(&self, address: &ServiceAddress) -> bool {
-        self.services.iter().any(|service| service.name == address.service && service.has_its_addresses())
+        self.services
+            .iter()
+            .any(|service| service.name == address.service && service.has_its_addresses())
     }
 }
 
@@ -64,7 +70,10 @@ pub(super) fn edits(wanted: &DesiredState, from: &Service, to: &Service) -> Vec<
         return Vec::new();
     }
     let [old, new] = [from, to].map(|service| {
-        let own = wanted.addresses.iter().filter(|it| it.service == service.name);
+        let own = wanted
+            .addresses
+            .iter()
+            .filter(|it| it.service == service.name);
         maps(own.map(|it| (it.address, service.has_its_addresses())))
     });
     let edit = |(old, new): (Set, Set)| Edit {
@@ -81,8 +90,16 @@ pub(super) fn edits(wanted: &DesiredState, from: &Service, to: &Service) -> Vec<
 fn maps(addresses: impl Iterator<Item = (IpAddr, bool)>) -> Vec<Set> {
     let (mut v4, mut v6, mut targets) = (Vec::new(), Vec::new(), Vec::new());
     for (address, is_active) in addresses {
-        let verdict = if is_active { Verdict::Jump(FENCE.into()) } else { Verdict::Drop };
-        let element = |key| Element { key, timeout: None, data: Some(Data::Verdict(verdict.clone())) };
+        let verdict = if is_active {
+            Verdict::Jump(FENCE.into())
+        } else {
+            Verdict::Drop
+        };
+        let element = |key| Element {
+            key,
+            timeout: None,
+            data: Some(Data::Verdict(verdict.clone())),
+        };
         match address {
             IpAddr::V4(address) => v4.push(element(Key::Ipv4(address))),
             IpAddr::V6(address) => {
@@ -98,13 +115,24 @@ fn maps(addresses: impl Iterator<Item = (IpAddr, bool)>) -> Vec<Set> {
         timeout: Timeout::Never,
         data: Some(DataType::Verdict),
         filled: ElementSource::ByCommits,
-        comment: "addresses on other interfaces: the active host checks its lease, a standby drops".into(),
+        comment: "addresses on other interfaces: the active host checks its lease, a standby drops"
+            .into(),
         why: why.into(),
         elements,
     };
     let maps = [
-        map(ACTIVE4, KeyType::Ipv4, v4, "The services' IPv4 addresses on other interfaces."),
-        map(ACTIVE6, KeyType::Ipv6, v6, "The services' IPv6 addresses on other interfaces."),
+        map(
+            ACTIVE4,
+            KeyType::Ipv4,
+            v4,
+            "The services' IPv4 addresses on other interfaces.",
+        ),
+        map(
+            ACTIVE6,
+            KeyType::Ipv6,
+            v6,
+            "The services' IPv6 addresses on other interfaces.",
+        ),
         map(
             ACTIVE_TARGETS6,
             KeyType::Raw(ND_TARGET),
@@ -112,12 +140,19 @@ fn maps(addresses: impl Iterator<Item = (IpAddr, bool)>) -> Vec<Set> {
             "The same as raw bytes, for neighbour discovery.",
         ),
     ];
-    maps.into_iter().filter(|map| !map.elements.is_empty()).collect()
+    maps.into_iter()
+        .filter(|map| !map.elements.is_empty())
+        .collect()
 }
 
 impl Plan<'_> {
     pub(super) fn service_address_maps(&self) -> Vec<Set> {
-        maps(self.wanted.addresses.iter().map(|it| (it.address, self.wanted.is_active_for(it))))
+        maps(
+            self.wanted
+                .addresses
+                .iter()
+                .map(|it| (it.address, self.wanted.is_active_for(it))),
+        )
     }
 
     /// Linux accepts a local address on any interface, so each interface gets the rules for all addresses.
@@ -131,21 +166,40 @@ impl Plan<'_> {
         if addresses.iter().any(|it| it.address.is_ipv4()) {
             chains.push(self.service_address_arp_chain());
             incoming.extend([
-                rule("IPv4 packets for an address.", "", vec![look_up(Field::IpDaddr, ACTIVE4)]),
+                rule(
+                    "IPv4 packets for an address.",
+                    "",
+                    vec![look_up(Field::IpDaddr, ACTIVE4)],
+                ),
                 rule(
                     "ARP for any address.",
                     "",
-                    vec![Statement::Compare(Expr::Protocol, Op::Eq, ARP), goto(ARP_CHAIN)],
+                    vec![
+                        Statement::Compare(Expr::Protocol, Op::Eq, ARP),
+                        goto(ARP_CHAIN),
+                    ],
                 ),
             ]);
-            outgoing.push(rule("ARP from an address.", "", vec![look_up(Field::ArpSaddrIp, ACTIVE4)]));
+            outgoing.push(rule(
+                "ARP from an address.",
+                "",
+                vec![look_up(Field::ArpSaddrIp, ACTIVE4)],
+            ));
         }
         if addresses.iter().any(|it| it.address.is_ipv6()) {
             let is = |kind| Statement::Compare(Expr::Field(Field::Icmpv6Type), Op::Eq, kind);
             let target = || Statement::Vmap(Expr::Raw(ND_TARGET), ACTIVE_TARGETS6.into());
             incoming.extend([
-                rule("IPv6 packets for an address.", "", vec![look_up(Field::Ip6Daddr, ACTIVE6)]),
-                rule("Neighbour solicitations for an address.", "", vec![is(ND_SOLICIT), target()]),
+                rule(
+                    "IPv6 packets for an address.",
+                    "",
+                    vec![look_up(Field::Ip6Daddr, ACTIVE6)],
+                ),
+                rule(
+                    "Neighbour solicitations for an address.",
+                    "",
+                    vec![is(ND_SOLICIT), target()],
+                ),
             ]);
             outgoing.extend([
                 rule(
@@ -153,23 +207,40 @@ impl Plan<'_> {
                     "",
                     vec![is(ND_SOLICIT), look_up(Field::Ip6Saddr, ACTIVE6)],
                 ),
-                rule("Neighbour advertisements for an address.", "", vec![is(ND_ADVERT), target()]),
+                rule(
+                    "Neighbour advertisements for an address.",
+                    "",
+                    vec![is(ND_ADVERT), target()],
+                ),
             ]);
         }
-        let existing = addresses.iter().filter(|it| it.index.is_some()).map(|it| &it.interface);
-        for interface in existing.chain([&self.wanted.interface]).collect::<BTreeSet<_>>() {
+        let existing = addresses
+            .iter()
+            .filter(|it| it.index.is_some())
+            .map(|it| &it.interface);
+        for interface in existing
+            .chain([&self.wanted.interface])
+            .collect::<BTreeSet<_>>()
+        {
             chains.push(hooked(
                 &chain_name("in", interface),
-                Hook { place: HookPoint::Ingress(interface.clone()), priority: INGRESS_PRIORITY - 1 },
+                Hook {
+                    place: HookPoint::Ingress(interface.clone()),
+                    priority: INGRESS_PRIORITY - 1,
+                },
                 "only the active host accepts a service's addresses",
                 "Incoming frames for the services' addresses on other interfaces.",
                 incoming.clone(),
             ));
             chains.push(hooked(
                 &chain_name("out", interface),
-                Hook { place: HookPoint::Egress(interface.clone()), priority: EGRESS_PRIORITY + 1 },
+                Hook {
+                    place: HookPoint::Egress(interface.clone()),
+                    priority: EGRESS_PRIORITY + 1,
+                },
                 "only the active host advertises a service's addresses",
-                "Neighbours learn from requests too, so a former active host could draw the traffic back.",
+                "Neighbours learn from requests too, so a former active host could draw the \
+                 traffic back.",
                 outgoing.clone(),
             ));
         }
@@ -178,18 +249,38 @@ impl Plan<'_> {
 
     fn service_address_arp_chain(&self) -> Chain {
         let announcement = |entry: &ServiceAddress| {
-            let IpAddr::V4(address) = entry.address else { return None };
+            let IpAddr::V4(address) = entry.address else {
+                return None;
+            };
             let is = |field| Statement::Compare(Expr::Field(field), Op::Eq, Value::Ipv4(address));
-            let why = "Gratuitous ARP gets no reply, and tells a standby where the address has moved.";
-            Some(rule(why, "", vec![is(Field::ArpSaddrIp), is(Field::ArpDaddrIp), accept()]))
+            let why =
+                "Gratuitous ARP gets no reply, and tells a standby where the address has moved.";
+            Some(rule(
+                why,
+                "",
+                vec![is(Field::ArpSaddrIp), is(Field::ArpDaddrIp), accept()],
+            ))
         };
-        let mut rules: Vec<Rule> = self.wanted.addresses.iter().filter_map(announcement).collect();
+        let mut rules: Vec<Rule> = self
+            .wanted
+            .addresses
+            .iter()
+            .filter_map(announcement)
+            .collect();
         rules.push(rule(
             "ARP for an address.",
             "",
-            vec![Statement::Vmap(Expr::Field(Field::ArpDaddrIp), ACTIVE4.into())],
+            vec![Statement::Vmap(
+                Expr::Field(Field::ArpDaddrIp),
+                ACTIVE4.into(),
+            )],
         ));
-        chain(ARP_CHAIN, "only the active host answers ARP for a service's addresses", "Incoming ARP.", rules)
+        chain(
+            ARP_CHAIN,
+            "only the active host answers ARP for a service's addresses",
+            "Incoming ARP.",
+            rules,
+        )
     }
 }
 
@@ -202,5 +293,8 @@ fn chain_name(direction: &str, interface: &str) -> String {
             format!("/{:02x}", u32::from(c))
         }
     };
-    format!("addresses_{direction}_{}", interface.chars().map(escape).collect::<String>())
+    format!(
+        "addresses_{direction}_{}",
+        interface.chars().map(escape).collect::<String>()
+    )
 }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::{
-    ARRIVED_EARLY, ARRIVED_FLOODED, ARRIVED_RELAYED, ICMP_ERRORS, ND_ANNOUNCING, Plan, Service, TARGETS6,
-    VIPS4, VIPS4_RAW, VIPS6,
+    ARRIVED_EARLY, ARRIVED_FLOODED, ARRIVED_RELAYED, ICMP_ERRORS, ND_ANNOUNCING, Plan, Service,
+    TARGETS6, VIPS4, VIPS4_RAW, VIPS6,
     fields::{IP4_DADDR, ND_TARGET},
 };
 use crate::model::*;
@@ -25,11 +25,27 @@ impl Plan<'_> {
         let mut sets = Vec::new();
         if !self.vips4.is_empty() {
             let vips = self.vips4.iter().map(|a| Key::Ipv4(*a)).collect();
-            sets.push(fixed(VIPS4, KeyType::Ipv4, vips, "shared IPv4 addresses", "The IPv4 VIPs."));
+            sets.push(fixed(
+                VIPS4,
+                KeyType::Ipv4,
+                vips,
+                "shared IPv4 addresses",
+                "The IPv4 VIPs.",
+            ));
             if self.only_vip(&self.vips4).is_none() {
-                let raw = self.vips4.iter().map(|a| Key::Raw(a.octets().to_vec())).collect();
+                let raw = self
+                    .vips4
+                    .iter()
+                    .map(|a| Key::Raw(a.octets().to_vec()))
+                    .collect();
                 let why = "The same as raw bytes, for the fast path.";
-                sets.push(fixed(VIPS4_RAW, KeyType::Raw(IP4_DADDR), raw, "vips4 as raw bytes", why));
+                sets.push(fixed(
+                    VIPS4_RAW,
+                    KeyType::Raw(IP4_DADDR),
+                    raw,
+                    "vips4 as raw bytes",
+                    why,
+                ));
             }
             let errors = vec![
                 Key::Named(3, "destination-unreachable"),
@@ -37,16 +53,41 @@ impl Plan<'_> {
                 Key::Named(12, "parameter-problem"),
             ];
             let why = "ICMP messages that quote the packet they are about.";
-            sets.push(fixed(ICMP_ERRORS, KeyType::IcmpType, errors, "these quote a packet", why));
+            sets.push(fixed(
+                ICMP_ERRORS,
+                KeyType::IcmpType,
+                errors,
+                "these quote a packet",
+                why,
+            ));
         }
         if !self.vips6.is_empty() {
             let vips = self.vips6.iter().map(|a| Key::Ipv6(*a)).collect();
-            sets.push(fixed(VIPS6, KeyType::Ipv6, vips, "shared IPv6 addresses", "The IPv6 VIPs."));
-            let targets = self.vips6.iter().map(|a| Key::Raw(a.octets().to_vec())).collect();
-            let why = "The same as raw bytes: nft 1.0.6 has no name for the target of a solicitation.";
-            sets.push(fixed(TARGETS6, KeyType::Raw(ND_TARGET), targets, "vips6 as raw bytes", why));
-            let announcing =
-                vec![Key::Named(135, "nd-neighbor-solicit"), Key::Named(136, "nd-neighbor-advert")];
+            sets.push(fixed(
+                VIPS6,
+                KeyType::Ipv6,
+                vips,
+                "shared IPv6 addresses",
+                "The IPv6 VIPs.",
+            ));
+            let targets = self
+                .vips6
+                .iter()
+                .map(|a| Key::Raw(a.octets().to_vec()))
+                .collect();
+            let why =
+                "The same as raw bytes: nft 1.0.6 has no name for the target of a solicitation.";
+            sets.push(fixed(
+                TARGETS6,
+                KeyType::Raw(ND_TARGET),
+                targets,
+                "vips6 as raw bytes",
+                why,
+            ));
+            let announcing = vec![
+                Key::Named(135, "nd-neighbor-solicit"),
+                Key::Named(136, "nd-neighbor-advert"),
+            ];
             let why = "Neighbour discovery messages that carry a link-layer address.";
             sets.push(fixed(
                 ND_ANNOUNCING,
@@ -73,7 +114,8 @@ impl Plan<'_> {
                 ARRIVED_FLOODED,
                 FLOODED_RETENTION,
                 "packets that came by themselves",
-                "Fingerprints of packets that arrived directly, while this host was taking their slice.",
+                "Fingerprints of packets that arrived directly, while this host was taking their \
+                 slice.",
             ),
             (
                 ARRIVED_RELAYED,
@@ -112,7 +154,9 @@ impl Plan<'_> {
         let all = 0..self.wanted.slices;
         let map = |name, data, comment: &str, why: &str, elements| Set {
             name,
-            key: KeyType::Slice { of: self.wanted.slices },
+            key: KeyType::Slice {
+                of: self.wanted.slices,
+            },
             size: Some(self.wanted.slices),
             timeout: Timeout::Never,
             data: Some(data),
@@ -125,7 +169,8 @@ impl Plan<'_> {
             map(
                 service.slices_map(),
                 DataType::Verdict,
-                "slices of the client space: goto leased is ours, drop is another host's, the rest is on the move",
+                "slices of the client space: goto leased is ours, drop is another host's, the \
+                 rest is on the move",
                 "The verdict for each slice. Packets of a missing slice are counted and dropped.",
                 all.clone().map(|n| service.slice_element(n)).collect(),
             ),
@@ -151,7 +196,14 @@ pub(super) fn fixed(name: &str, key: KeyType, keys: Vec<Key>, comment: &str, why
         filled: ElementSource::ByCommits,
         comment: comment.into(),
         why: why.into(),
-        elements: keys.into_iter().map(|key| Element { key, timeout: None, data: None }).collect(),
+        elements: keys
+            .into_iter()
+            .map(|key| Element {
+                key,
+                timeout: None,
+                data: None,
+            })
+            .collect(),
     }
 }
 

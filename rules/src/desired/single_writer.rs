@@ -35,12 +35,20 @@ impl Plan<'_> {
 
     /// Returns the verdict for an untagged packet that no other host can serve.
     pub(super) fn serve_here(&self) -> Statement {
-        if self.has_single_writer() { goto(SINGLE_WRITER) } else { accept() }
+        if self.has_single_writer() {
+            goto(SINGLE_WRITER)
+        } else {
+            accept()
+        }
     }
 
     /// Returns the verdict for a packet that this host sends from a VIP to a VIP.
     pub(super) fn vip_source_verdict(&self) -> Statement {
-        if self.has_single_writer() { goto(FROM_VIP) } else { accept() }
+        if self.has_single_writer() {
+            goto(FROM_VIP)
+        } else {
+            accept()
+        }
     }
 
     /// Returns the rule that records the agent's signal. Health checks do not count, because they continue while the agent
@@ -48,7 +56,11 @@ impl Plan<'_> {
     pub(super) fn alive_signal_rule(&self) -> Option<Rule> {
         let record = vec![
             is_agent(),
-            Statement::Compare(Expr::Field(Field::UdpDport), Op::Eq, Value::Number2(ALIVE_PORT)),
+            Statement::Compare(
+                Expr::Field(Field::UdpDport),
+                Op::Eq,
+                Value::Number2(ALIVE_PORT),
+            ),
             Statement::Update(AGENT_ALIVE.into(), Expr::Priority),
             accept(),
         ];
@@ -72,7 +84,10 @@ impl Plan<'_> {
             elements: Vec::new(),
         };
         let why = "Ports of a VIP on which health checks expect replies.";
-        vec![alive, port_set(CHECK_PORTS, "source ports of health checks", why)]
+        vec![
+            alive,
+            port_set(CHECK_PORTS, "source ports of health checks", why),
+        ]
     }
 
     pub(super) fn single_writer_chains(&self) -> Vec<Chain> {
@@ -104,7 +119,11 @@ impl Plan<'_> {
                 "Packets of local clients and guests that cannot be sent to another host.",
                 vec![
                     rule("Find the service.", "", vec![jump(CHOOSE_WRITER)]),
-                    rule("The server here would be a second writer.", "served by another host", unserved),
+                    rule(
+                        "The server here would be a second writer.",
+                        "served by another host",
+                        unserved,
+                    ),
                 ],
             ),
             chain(
@@ -130,13 +149,29 @@ fn vip_source_rules() -> Vec<Rule> {
     }
     for is_check in health_checks() {
         let remember = Statement::Update(CHECK_PORTS.into(), Expr::ProtocolSourcePort);
-        rules.push(rule("A health check.", "health checks", vec![is_check, remember, accept()]));
+        rules.push(rule(
+            "A health check.",
+            "health checks",
+            vec![is_check, remember, accept()],
+        ));
     }
-    let is_closing = vec![Statement::TcpNotSyn, is_checks(Expr::ProtocolSourcePort), accept()];
+    let is_closing = vec![
+        Statement::TcpNotSyn,
+        is_checks(Expr::ProtocolSourcePort),
+        accept(),
+    ];
     rules.extend([
-        rule("A reply to a health check.", "", vec![is_checks(Expr::ProtocolPort), accept()]),
+        rule(
+            "A reply to a health check.",
+            "",
+            vec![is_checks(Expr::ProtocolPort), accept()],
+        ),
         rule("A health check that has closed its socket.", "", is_closing),
-        rule("Any other program is a client.", "", vec![goto(SINGLE_WRITER)]),
+        rule(
+            "Any other program is a client.",
+            "",
+            vec![goto(SINGLE_WRITER)],
+        ),
     ]);
     rules
 }

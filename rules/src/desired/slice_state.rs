@@ -2,9 +2,9 @@
 
 use super::{
     ARRIVED_EARLY, ARRIVED_FLOODED, ARRIVED_RELAYED, DELIVERED, FENCE, FIRST_ICMPV6_INFORMATIONAL,
-    Forwarding, ICMP_ERRORS, INCOMING, LEASED, MOVING, ND_ANNOUNCING, ND_SOLICIT, PACKET_HOST, Plan,
-    RELAYING, REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6, SHARED, SUCCESSOR, Service, TAKING, WITH_PORTS,
-    accept, chain,
+    Forwarding, ICMP_ERRORS, INCOMING, LEASED, MOVING, ND_ANNOUNCING, ND_SOLICIT, PACKET_HOST,
+    Plan, RELAYING, REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6, SHARED, SUCCESSOR, Service, TAKING,
+    WITH_PORTS, accept, chain,
     direct::LOCAL,
     drop,
     fields::{ARP, IP, IP6, SOURCE4, SOURCE6, UNFRAGMENTED4, UNFRAGMENTED6},
@@ -52,11 +52,19 @@ impl Plan<'_> {
             self.under_lease(vec![Statement::Counter, goto(DELIVERED)]),
         )];
         if service.tracked {
-            chains.extend([self.shared(service), self.successor(service), self.moving(service)]);
+            chains.extend([
+                self.shared(service),
+                self.successor(service),
+                self.moving(service),
+            ]);
         }
         // Without flooding, no packet arrives twice.
         if !self.wanted.is_relay_mode() {
-            chains.extend([self.taking(service), self.incoming(service), self.relayed(service)]);
+            chains.extend([
+                self.taking(service),
+                self.incoming(service),
+                self.relayed(service),
+            ]);
         }
         chains.push(self.relaying(service));
         chains
@@ -75,21 +83,37 @@ impl Plan<'_> {
 
     /// Returns the matches for packets that may belong to an existing connection or session on another host.
     fn match_mid_flow(service: &Service) -> impl Iterator<Item = Statement> + use<> {
-        let datagram = service.sessions.then_some(Statement::Compare(Expr::L4Proto, Op::Eq, UDP));
+        let datagram = service
+            .sessions
+            .then_some(Statement::Compare(Expr::L4Proto, Op::Eq, UDP));
         [Statement::TcpNotSyn].into_iter().chain(datagram)
     }
 
     /// Returns the matches for the protocols that have sessions. Protocols without ports need no special handling on
     /// the new owner, which ignores packets for a tunnel that it does not have.
-    pub(super) fn match_session_protocols(service: &Service) -> impl Iterator<Item = Statement> + use<> {
-        let without_ports = service.portless.iter().map(|&(number, name)| Value::Named(number, name));
-        let all: Vec<Value> = [UDP].into_iter().chain(without_ports).filter(|_| service.sessions).collect();
-        all.into_iter().map(|protocol| Statement::Compare(Expr::L4Proto, Op::Eq, protocol))
+    pub(super) fn match_session_protocols(
+        service: &Service,
+    ) -> impl Iterator<Item = Statement> + use<> {
+        let without_ports = service
+            .portless
+            .iter()
+            .map(|&(number, name)| Value::Named(number, name));
+        let all: Vec<Value> = [UDP]
+            .into_iter()
+            .chain(without_ports)
+            .filter(|_| service.sessions)
+            .collect();
+        all.into_iter()
+            .map(|protocol| Statement::Compare(Expr::L4Proto, Op::Eq, protocol))
     }
 
     /// Builds the statement that accepts a packet of a slice that is being taken over.
     fn takeover_verdict(&self, service: &Service) -> Statement {
-        goto(&service.object_name(if self.is_mixed(service) { SHARED } else { LEASED }))
+        goto(&service.object_name(if self.is_mixed(service) {
+            SHARED
+        } else {
+            LEASED
+        }))
     }
 
     /// Builds the delivery chains. Packets are delivered through the service interface, so that firewalls, reverse-path
@@ -98,8 +122,8 @@ impl Plan<'_> {
     fn delivered(&self) -> Vec<Chain> {
         let as_own = |protocol| {
             rule(
-                "Deliver it through the service interface, as if it had been sent to this host's own MAC \
-                 address.",
+                "Deliver it through the service interface, as if it had been sent to this host's \
+                 own MAC address.",
                 "deliver as if sent to this host's MAC",
                 vec![
                     Statement::Compare(Expr::Protocol, Op::Eq, protocol),
@@ -112,10 +136,15 @@ impl Plan<'_> {
         let to_shared = Statement::SetMac(Field::EtherDaddr, self.shared_mac());
         let discovery = (!self.vips6.is_empty()).then(|| {
             rule(
-                "Neighbour discovery goes to the macvlan interface, which has the address. It needs advertisements to resolve a \
-                 neighbour whose solicitation had no link-layer address. Unicast avoids the queue in which broadcasts wait.",
+                "Neighbour discovery goes to the macvlan interface, which has the address. It \
+                 needs advertisements to resolve a neighbour whose solicitation had no link-layer \
+                 address. Unicast avoids the queue in which broadcasts wait.",
                 "",
-                vec![Statement::In(Expr::Field(Field::Icmpv6Type), ND_ANNOUNCING.into()), to_shared.clone(), accept()],
+                vec![
+                    Statement::In(Expr::Field(Field::Icmpv6Type), ND_ANNOUNCING.into()),
+                    to_shared.clone(),
+                    accept(),
+                ],
             )
         });
         let ip4 = (!self.vips4.is_empty()).then(|| as_own(IP));
@@ -124,15 +153,23 @@ impl Plan<'_> {
             reenter => discovery.into_iter().chain(reenter).chain(ip4).collect(),
         };
         rules.extend((!self.vips6.is_empty()).then(|| as_own(IP6)));
-        rules.push(rule("ARP goes to the macvlan interface.", "", vec![to_shared, accept()]));
+        rules.push(rule(
+            "ARP goes to the macvlan interface.",
+            "",
+            vec![to_shared, accept()],
+        ));
         let (comment, why) = ("accepted: in by the service device", "Accepted packets.");
         let guard = Vec::from_iter(self.drop_own_packets());
         if self.forwards(Forwarding::Direct).next().is_none() {
             return vec![chain(DELIVERED, comment, why, [guard, rules].concat())];
         }
         let comment = "accepted: to real servers, or in by the service device";
-        let mut chains =
-            vec![chain(DELIVERED, comment, why, [guard, vec![self.pass_to_dispatch()]].concat())];
+        let mut chains = vec![chain(
+            DELIVERED,
+            comment,
+            why,
+            [guard, vec![self.pass_to_dispatch()]].concat(),
+        )];
         chains.push(self.dispatch_chain());
         chains.extend(self.direct_chains(rules));
         chains
@@ -142,15 +179,24 @@ impl Plan<'_> {
         let known = |midway| {
             accepted(
                 DELIVERED,
-                "Table inet accepts it only if conntrack knows the connection. A reset would break one on \
-                 another host.",
+                "Table inet accepts it only if conntrack knows the connection. A reset would \
+                 break one on another host.",
                 "not a SYN: conntrack must know the connection",
                 vec![midway, Statement::SetMark(self.conntrack_check_mark())],
             )
         };
-        let mut rules = vec![rule("Only while the lease is valid.", "", vec![jump(FENCE)])];
+        let mut rules = vec![rule(
+            "Only while the lease is valid.",
+            "",
+            vec![jump(FENCE)],
+        )];
         rules.extend(Self::match_mid_flow(service).map(known));
-        rules.push(accepted(DELIVERED, "This host accepts everything else.", "", Vec::new()));
+        rules.push(accepted(
+            DELIVERED,
+            "This host accepts everything else.",
+            "",
+            Vec::new(),
+        ));
         chain(
             &service.object_name(SHARED),
             "shared: as own, but other hosts' connections are left in peace",
@@ -165,17 +211,19 @@ impl Plan<'_> {
         let lives_elsewhere = |client, set: &str| {
             let set = set.to_owned();
             let ports = [Field::TcpSport, Field::UdpSport];
-            Self::match_mid_flow(service).zip(ports).map(move |(midway, port)| {
-                rule(
-                    "Connections that are known to be on another host.",
-                    "not a SYN, and another host has the connection",
-                    vec![
-                        midway,
-                        Statement::In(Expr::FieldPair(client, port), set.clone()),
-                        goto(&service.object_name(SHARED)),
-                    ],
-                )
-            })
+            Self::match_mid_flow(service)
+                .zip(ports)
+                .map(move |(midway, port)| {
+                    rule(
+                        "Connections that are known to be on another host.",
+                        "not a SYN, and another host has the connection",
+                        vec![
+                            midway,
+                            Statement::In(Expr::FieldPair(client, port), set.clone()),
+                            goto(&service.object_name(SHARED)),
+                        ],
+                    )
+                })
         };
         let mut rules = Vec::new();
         if !self.vips4.is_empty() {
@@ -199,13 +247,17 @@ impl Plan<'_> {
 
     fn moving(&self, service: &Service) -> Chain {
         // Connections to real servers are forwarded by the new owner.
-        let to = if self.is_mixed(service) { LOCAL } else { DELIVERED };
+        let to = if self.is_mixed(service) {
+            LOCAL
+        } else {
+            DELIVERED
+        };
         let mut rules = vec![
             rule("Only while the lease is valid.", "", vec![jump(FENCE)]),
             accepted(
                 to,
-                "Accepted only if conntrack knows the connection. A SYN belongs to the new owner, but \
-                 conntrack must see it to forget a closed connection from the same port.",
+                "Accepted only if conntrack knows the connection. A SYN belongs to the new owner, \
+                 but conntrack must see it to forget a closed connection from the same port.",
                 "conntrack must know the connection",
                 vec![
                     Statement::Compare(Expr::L4Proto, Op::Eq, TCP),
@@ -224,7 +276,8 @@ impl Plan<'_> {
         if !self.vips4.is_empty() {
             rules.push(accepted(
                 to,
-                "Later fragments have no ports or flags. The first fragment decides for the whole packet.",
+                "Later fragments have no ports or flags. The first fragment decides for the whole \
+                 packet.",
                 "",
                 later_fragment().into(),
             ));
@@ -237,7 +290,11 @@ impl Plan<'_> {
                 vec![error, Statement::SetMark(self.conntrack_check_mark())],
             ));
         }
-        rules.push(rule("The new owner handles everything else.", "", vec![drop()]));
+        rules.push(rule(
+            "The new owner handles everything else.",
+            "",
+            vec![drop()],
+        ));
         chain(
             &service.object_name(MOVING),
             "moving: the connections that live here stay",
@@ -270,10 +327,18 @@ impl Plan<'_> {
             rule(
                 "The relayed copy arrived first.",
                 "duplicate packet",
-                vec![Statement::In(Expr::Mark, ARRIVED_RELAYED.into()), Statement::Counter, drop()],
+                vec![
+                    Statement::In(Expr::Mark, ARRIVED_RELAYED.into()),
+                    Statement::Counter,
+                    drop(),
+                ],
             ),
             remember(Statement::Update(ARRIVED_FLOODED.into(), Expr::Mark)),
-            rule("Accept.", "", vec![Statement::SetMark(0), self.takeover_verdict(service)]),
+            rule(
+                "Accept.",
+                "",
+                vec![Statement::SetMark(0), self.takeover_verdict(service)],
+            ),
         ]);
         chain(
             &service.object_name(TAKING),
@@ -285,7 +350,11 @@ impl Plan<'_> {
 
     fn incoming(&self, service: &Service) -> Chain {
         let mut rules = Vec::new();
-        let otherwise = if service.tracked { goto(&service.object_name(MOVING)) } else { drop() };
+        let otherwise = if service.tracked {
+            goto(&service.object_name(MOVING))
+        } else {
+            drop()
+        };
         if self.keeps_all(service) {
             rules.extend(Self::match_mid_flow(service).map(|midway| {
                 rule(
@@ -300,7 +369,11 @@ impl Plan<'_> {
             }));
         }
         rules.extend([
-            rule("The packet arrives twice: directly and relayed.", "", vec![jump(FINGERPRINT)]),
+            rule(
+                "The packet arrives twice: directly and relayed.",
+                "",
+                vec![jump(FINGERPRINT)],
+            ),
             rule(
                 "Sent to this host's own MAC address.",
                 "",
@@ -319,7 +392,8 @@ impl Plan<'_> {
         chain(
             &service.object_name(INCOMING),
             "incoming: what another host relays",
-            "Slices that this host is about to take over. New flows arrive through the current owner.",
+            "Slices that this host is about to take over. New flows arrive through the current \
+             owner.",
             rules,
         )
     }
@@ -333,12 +407,20 @@ impl Plan<'_> {
                 rule(
                     "The direct copy arrived first.",
                     "duplicate packet",
-                    vec![Statement::In(Expr::Mark, ARRIVED_FLOODED.into()), Statement::Counter, drop()],
+                    vec![
+                        Statement::In(Expr::Mark, ARRIVED_FLOODED.into()),
+                        Statement::Counter,
+                        drop(),
+                    ],
                 ),
                 rule(
-                    "The direct copy arrived too early and was dropped, so no other copy will come.",
+                    "The direct copy arrived too early and was dropped, so no other copy will \
+                     come.",
                     "",
-                    vec![Statement::In(Expr::Mark, ARRIVED_EARLY.into()), Statement::SetMark(0)],
+                    vec![
+                        Statement::In(Expr::Mark, ARRIVED_EARLY.into()),
+                        Statement::SetMark(0),
+                    ],
                 ),
                 remember(Statement::Add(ARRIVED_RELAYED.into(), Expr::Mark)),
                 rule(
@@ -353,12 +435,28 @@ impl Plan<'_> {
     fn fingerprint(&self) -> Chain {
         let mut rules = Vec::new();
         // Hash from the IPv4 identification field onwards.
-        let bytes4 =
-            |of| HashInput::One(RawField { base: Base::Network, offset: 4, len: 16 + u32::from(of) }.into());
+        let bytes4 = |of| {
+            HashInput::One(
+                RawField {
+                    base: Base::Network,
+                    offset: 4,
+                    len: 16 + u32::from(of),
+                }
+                .into(),
+            )
+        };
         // There is no room for both addresses. If there is no payload, hash the length and protocol instead.
         let bytes6 = |of| {
             let (offset, len) = if of == 0 { (4, 4) } else { (40, u32::from(of)) };
-            HashInput::Both(Field::Ip6Saddr.into(), RawField { base: Base::Network, offset, len }.into())
+            HashInput::Both(
+                Field::Ip6Saddr.into(),
+                RawField {
+                    base: Base::Network,
+                    offset,
+                    len,
+                }
+                .into(),
+            )
         };
         if !self.vips4.is_empty() {
             rules.extend(self.fingerprints(IP, (Field::IpLength, 20), bytes4));
@@ -388,27 +486,48 @@ impl Plan<'_> {
         bytes: impl Fn(u16) -> HashInput,
     ) -> impl Iterator<Item = Rule> {
         let longer = FINGERPRINTS.into_iter().skip(1);
-        let shorter = longer
-            .map(move |next| Statement::Compare(Expr::Field(length), Op::Lt, Value::Number2(header + next)));
+        let shorter = longer.map(move |next| {
+            Statement::Compare(Expr::Field(length), Op::Lt, Value::Number2(header + next))
+        });
         let which = shorter.chain([Statement::Compare(Expr::Protocol, Op::Eq, protocol)]);
         FINGERPRINTS.into_iter().zip(which).map(move |(of, which)| {
-            let digest = Expr::Jhash { of: bytes(of), modulus: u32::MAX, seed: self.wanted.seed };
+            let digest = Expr::Jhash {
+                of: bytes(of),
+                modulus: u32::MAX,
+                seed: self.wanted.seed,
+            };
             rule(
                 "The flooded and the relayed copy are identical from the IP header onwards.",
                 "",
-                vec![which, Statement::SetMarkFrom(digest), Statement::Verdict(Verdict::Return)],
+                vec![
+                    which,
+                    Statement::SetMarkFrom(digest),
+                    Statement::Verdict(Verdict::Return),
+                ],
             )
         })
     }
 
     fn relaying(&self, service: &Service) -> Chain {
         let mut rules = self.neighbour_request_rules(service);
-        let stay = goto(&service.object_name(if self.keeps_all(service) { MOVING } else { LEASED }));
+        let stay = goto(&service.object_name(if self.keeps_all(service) {
+            MOVING
+        } else {
+            LEASED
+        }));
         if self.is_mixed(service) {
             rules.extend(self.local_connection_rules(service));
         } else if service.tracked {
-            let midway = [Statement::TcpNotSyn].into_iter().chain(Self::match_session_protocols(service));
-            let stays = |midway| rule("Connections on this host stay here.", "", vec![midway, stay.clone()]);
+            let midway = [Statement::TcpNotSyn]
+                .into_iter()
+                .chain(Self::match_session_protocols(service));
+            let stays = |midway| {
+                rule(
+                    "Connections on this host stay here.",
+                    "",
+                    vec![midway, stay.clone()],
+                )
+            };
             rules.extend(midway.map(stays));
             if !self.vips4.is_empty() {
                 let [is_tcp, is_later] = later_fragment();
@@ -420,20 +539,36 @@ impl Plan<'_> {
             }
         }
         for error in self.icmp_errors() {
-            rules.push(rule("ICMP errors about packets from this host.", "", vec![error, stay.clone()]));
+            rules.push(rule(
+                "ICMP errors about packets from this host.",
+                "",
+                vec![error, stay.clone()],
+            ));
         }
         // In relay mode, every packet is sent to this host's own MAC address. A routed network would return all of them.
         if !self.wanted.is_relay_mode() || self.wanted.is_network_routed {
             rules.push(rule(
                 "Never relay a packet twice, because it could loop.",
                 "guard: relayed twice",
-                vec![Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST), Statement::Counter, drop()],
+                vec![
+                    Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST),
+                    Statement::Counter,
+                    drop(),
+                ],
             ));
         }
-        rules.push(rule("Only while the lease is valid.", "", vec![jump(FENCE)]));
+        rules.push(rule(
+            "Only while the lease is valid.",
+            "",
+            vec![jump(FENCE)],
+        ));
         let mut send = |mut which: Vec<Statement>, client: HashInput| {
             which.extend([
-                Statement::SetMacFrom(Field::EtherDaddr, self.slice_of(client), service.relays_map()),
+                Statement::SetMacFrom(
+                    Field::EtherDaddr,
+                    self.slice_of(client),
+                    service.relays_map(),
+                ),
                 Statement::SetMac(Field::EtherSaddr, self.wanted.interface_mac),
                 Statement::Counter,
                 Statement::ForwardToIngress,
@@ -485,7 +620,10 @@ impl Plan<'_> {
             rules.push(rule(
                 "Answer ARP requests and neighbour solicitations.",
                 "",
-                vec![Statement::Compare(Expr::Protocol, Op::Eq, ARP), goto(&service.object_name(LEASED))],
+                vec![
+                    Statement::Compare(Expr::Protocol, Op::Eq, ARP),
+                    goto(&service.object_name(LEASED)),
+                ],
             ));
         }
         if !self.vips6.is_empty() {
@@ -505,7 +643,10 @@ impl Plan<'_> {
     pub(super) fn icmp_errors(&self) -> Vec<Statement> {
         let mut errors = Vec::new();
         if !self.vips4.is_empty() {
-            errors.push(Statement::In(Expr::Field(Field::IcmpType), ICMP_ERRORS.into()));
+            errors.push(Statement::In(
+                Expr::Field(Field::IcmpType),
+                ICMP_ERRORS.into(),
+            ));
         }
         if !self.vips6.is_empty() {
             let kind = Expr::Field(Field::Icmpv6Type);
@@ -520,7 +661,10 @@ fn remember(how: Statement) -> Rule {
     rule(
         "Another copy may arrive. If the set is full, that copy is treated as a new packet.",
         "",
-        vec![Statement::Compare(Expr::Mark, Op::Ne, Value::Number(0)), how],
+        vec![
+            Statement::Compare(Expr::Mark, Op::Ne, Value::Number(0)),
+            how,
+        ],
     )
 }
 

@@ -9,9 +9,21 @@ use super::{Plan, VIPS4, accept, rule};
 use crate::model::*;
 
 /// Fields of an ARP packet for Ethernet and IPv4 (RFC 826).
-const OPERATION: RawField = RawField { base: Base::Network, offset: 6, len: 2 };
-const SENDER: RawField = RawField { base: Base::Network, offset: 14, len: 4 };
-const TARGET: RawField = RawField { base: Base::Network, offset: 24, len: 4 };
+const OPERATION: RawField = RawField {
+    base: Base::Network,
+    offset: 6,
+    len: 2,
+};
+const SENDER: RawField = RawField {
+    base: Base::Network,
+    offset: 14,
+    len: 4,
+};
+const TARGET: RawField = RawField {
+    base: Base::Network,
+    offset: 24,
+    len: 4,
+};
 const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
 
@@ -23,7 +35,11 @@ struct Subnet {
 
 impl Subnet {
     fn compare(self, field: RawField, op: Op) -> Statement {
-        Statement::Compare(Expr::Bits4(field, self.mask), op, Value::Raw(self.network.to_be_bytes().into()))
+        Statement::Compare(
+            Expr::Bits4(field, self.mask),
+            op,
+            Value::Raw(self.network.to_be_bytes().into()),
+        )
     }
 }
 
@@ -37,9 +53,21 @@ impl Plan<'_> {
         let subnet = |(vip, length): (&IpAddr, &u8)| {
             let IpAddr::V4(vip) = vip else { return None };
             let mask = !u32::MAX.checked_shr((*length).into()).unwrap_or(0);
-            Some((Subnet { mask, network: vip.to_bits() & mask }, vip.octets()))
+            Some((
+                Subnet {
+                    mask,
+                    network: vip.to_bits() & mask,
+                },
+                vip.octets(),
+            ))
         };
-        self.wanted.prefixes.iter().filter_map(subnet).collect::<BTreeMap<_, _>>().into_iter().rev()
+        self.wanted
+            .prefixes
+            .iter()
+            .filter_map(subnet)
+            .collect::<BTreeMap<_, _>>()
+            .into_iter()
+            .rev()
     }
 
     /// Returns the rules for the ARP table's output chain that rewrite the sender of the kernel's requests.
@@ -47,7 +75,11 @@ impl Plan<'_> {
         let rules = |(subnet, vip): (Subnet, [u8; 4])| {
             let rewrite = |why, sender| {
                 let statements = vec![
-                    Statement::Compare(Expr::OutputName, Op::Eq, Value::Name(self.wanted.interface.clone())),
+                    Statement::Compare(
+                        Expr::OutputName,
+                        Op::Eq,
+                        Value::Name(self.wanted.interface.clone()),
+                    ),
                     is_operation(REQUEST),
                     subnet.compare(TARGET, Op::Eq),
                     sender,
@@ -63,7 +95,8 @@ impl Plan<'_> {
                     subnet.compare(SENDER, Op::Ne),
                 ),
                 rewrite(
-                    "The kernel has chosen a VIP as the sender, but with this host's own MAC address.",
+                    "The kernel has chosen a VIP as the sender, but with this host's own MAC \
+                     address.",
                     Statement::In(Expr::Field(Field::ArpSaddrIp), VIPS4.into()),
                 ),
             ]
@@ -75,7 +108,8 @@ impl Plan<'_> {
     pub(super) fn subnet_arp_replies(&self) -> Vec<Rule> {
         let deliver = |(subnet, _): (Subnet, _)| {
             rule(
-                "Every host learns from an ARP reply to a VIP. The target is cleared so that table arp accepts it.",
+                "Every host learns from an ARP reply to a VIP. The target is cleared so that \
+                 table arp accepts it.",
                 "ARP reply to a VIP",
                 vec![
                     Statement::In(Expr::Field(Field::ArpDaddrIp), VIPS4.into()),

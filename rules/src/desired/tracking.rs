@@ -34,7 +34,11 @@ impl Plan<'_> {
     /// Returns [`MARK`], or a mark unique to this instance, because the rules of all agents on a host see every marked
     /// packet.
     pub(super) fn conntrack_check_mark(&self) -> u32 {
-        if self.wanted.table == TABLE { MARK } else { jhash(self.wanted.table.as_bytes(), MARK) }
+        if self.wanted.table == TABLE {
+            MARK
+        } else {
+            jhash(self.wanted.table.as_bytes(), MARK)
+        }
     }
 
     /// Whether conntrack tracks the packets of any service.
@@ -46,17 +50,31 @@ impl Plan<'_> {
     pub(super) fn untracked_set(&self) -> Option<Set> {
         let ports = self.untracked_ports();
         let why = "Ports of services whose packets are not tracked.";
-        (self.uses_conntrack() && !ports.is_empty())
-            .then(|| fixed(UNTRACKED, KeyType::ProtocolPort, ports, "ports that are not tracked", why))
+        (self.uses_conntrack() && !ports.is_empty()).then(|| {
+            fixed(
+                UNTRACKED,
+                KeyType::ProtocolPort,
+                ports,
+                "ports that are not tracked",
+                why,
+            )
+        })
     }
 
     /// Builds the chain that runs after conntrack. It exists only while slices are moving.
     pub(super) fn connections(&self) -> Option<Chain> {
-        let is_marked = Statement::Compare(Expr::Mark, Op::Eq, Value::Number(self.conntrack_check_mark()));
+        let is_marked = Statement::Compare(
+            Expr::Mark,
+            Op::Eq,
+            Value::Number(self.conntrack_check_mark()),
+        );
         (self.tracked && self.wanted.just_moved || self.wanted.moves_connections()).then(|| {
             hooked(
                 "connections",
-                Hook { place: HookPoint::Prerouting, priority: AFTER_CONNTRACK },
+                Hook {
+                    place: HookPoint::Prerouting,
+                    priority: AFTER_CONNTRACK,
+                },
                 "checks the packets that were marked during a handover",
                 "Directly after conntrack, which has looked up the connection.",
                 vec![rule(
@@ -82,33 +100,48 @@ impl Plan<'_> {
             rule(
                 "A session to which this host has replied.",
                 "session on this host",
-                vec![protocol, Statement::CtEstablished, Statement::SetMark(0), accept()],
+                vec![
+                    protocol,
+                    Statement::CtEstablished,
+                    Statement::SetMark(0),
+                    accept(),
+                ],
             )
         };
         let mut known = vec![
             rule(
-                "A SYN belongs to the new owner. Conntrack has now forgotten any closed connection from the \
-                 same port.",
+                "A SYN belongs to the new owner. Conntrack has now forgotten any closed \
+                 connection from the same port.",
                 "opened on the new owner",
                 vec![Statement::TcpSyn, Statement::Counter, drop()],
             ),
             rule(
-                "An established connection, or an ICMP error about one. A connection that is only half open \
-                 here may be established on another host, and this host would reset it.",
+                "An established connection, or an ICMP error about one. A connection that is only \
+                 half open here may be established on another host, and this host would reset it.",
                 "connection on this host",
-                vec![Statement::CtEstablished, Statement::Assured, Statement::SetMark(0), accept()],
+                vec![
+                    Statement::CtEstablished,
+                    Statement::Assured,
+                    Statement::SetMark(0),
+                    accept(),
+                ],
             ),
             rule(
-                "This host opened the connection, as an FTP server does for a transfer, so no other host \
-                 can have it.",
+                "This host opened the connection, as an FTP server does for a transfer, so no \
+                 other host can have it.",
                 "connection opened on this host",
-                vec![Statement::CtEstablished, Statement::CtReply, Statement::SetMark(0), accept()],
+                vec![
+                    Statement::CtEstablished,
+                    Statement::CtReply,
+                    Statement::SetMark(0),
+                    accept(),
+                ],
             ),
         ];
         known.extend(sessions.into_iter().map(session));
         known.push(rule(
-            "The connection may be on another host. A packet that is dropped here leaves no conntrack \
-             entry.",
+            "The connection may be on another host. A packet that is dropped here leaves no \
+             conntrack entry.",
             "connection unknown on this host",
             vec![Statement::Counter, drop()],
         ));
@@ -125,13 +158,15 @@ impl Plan<'_> {
     pub(super) fn untracked_in(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         if self.uses_conntrack() {
-            let addresses =
-                [(self.prefilter_to_vip4(), Field::IpDaddr), (self.prefilter_to_vip6(), Field::Ip6Daddr)];
+            let addresses = [
+                (self.prefilter_to_vip4(), Field::IpDaddr),
+                (self.prefilter_to_vip6(), Field::Ip6Daddr),
+            ];
             rules = self.untracked(addresses, Expr::ProtocolPort, Field::ThDport);
         } else if self.has_ipvs_replies() {
             rules.extend(self.versions().map(|of| {
-                let why = "Conntrack is only needed for the real servers' own connections. IPVS tracks those of \
-                     clients.";
+                let why = "Conntrack is only needed for the real servers' own connections. IPVS \
+                           tracks those of clients.";
                 rule(why, "", vec![of.match_vip(), Statement::NoTrack])
             }));
         }
@@ -140,17 +175,31 @@ impl Plan<'_> {
     }
 
     pub(super) fn untracked_out(&self) -> Option<Chain> {
-        let addresses =
-            [(self.prefilter_from_vip4(), Field::IpSaddr), (self.prefilter_from_vip6(), Field::Ip6Saddr)];
-        let to_loopback = Statement::Compare(Expr::OutputName, Op::Eq, Value::Name(LOOPBACK.into()));
-        let local =
-            rule("Health checks, local clients and their replies.", "", vec![to_loopback, goto(LOCAL)]);
-        let rules =
-            || [vec![local], self.untracked(addresses, Expr::ProtocolSourcePort, Field::ThSport)].concat();
+        let addresses = [
+            (self.prefilter_from_vip4(), Field::IpSaddr),
+            (self.prefilter_from_vip6(), Field::Ip6Saddr),
+        ];
+        let to_loopback =
+            Statement::Compare(Expr::OutputName, Op::Eq, Value::Name(LOOPBACK.into()));
+        let local = rule(
+            "Health checks, local clients and their replies.",
+            "",
+            vec![to_loopback, goto(LOCAL)],
+        );
+        let rules = || {
+            [
+                vec![local],
+                self.untracked(addresses, Expr::ProtocolSourcePort, Field::ThSport),
+            ]
+            .concat()
+        };
         self.uses_conntrack().then(|| {
             hooked(
                 "untracked_out",
-                Hook { place: HookPoint::Output, priority: RAW },
+                Hook {
+                    place: HookPoint::Output,
+                    priority: RAW,
+                },
                 "exempts outgoing packets from conntrack",
                 "Exempts outgoing packets from connection tracking.",
                 rules(),
@@ -162,19 +211,37 @@ impl Plan<'_> {
     /// the host's NAT rules would translate only one. A request from the host's own address is tracked, so its reply
     /// must be too.
     pub(super) fn untracked_local(&self) -> Option<Chain> {
-        let between_vips = self.versions().filter(|_| !self.datagrams_tracked()).map(|version| {
-            let (source, vips) =
-                if version.is_v4 { (Field::IpSaddr, VIPS4) } else { (Field::Ip6Saddr, VIPS6) };
-            let statements = vec![
-                Statement::In(Expr::Field(source), vips.into()),
-                version.match_vip(),
-                Statement::Compare(Expr::L4Proto, Op::Eq, UDP),
-                Statement::NoTrack,
-            ];
-            rule("A UDP health check from a VIP is untracked, like the packets of clients.", "", statements)
-        });
-        let why = "Packets that this host sends to itself. All others stay tracked, in both directions.";
-        self.uses_conntrack().then(|| chain(LOCAL, "tracking of local packets", why, between_vips.collect()))
+        let between_vips = self
+            .versions()
+            .filter(|_| !self.datagrams_tracked())
+            .map(|version| {
+                let (source, vips) = if version.is_v4 {
+                    (Field::IpSaddr, VIPS4)
+                } else {
+                    (Field::Ip6Saddr, VIPS6)
+                };
+                let statements = vec![
+                    Statement::In(Expr::Field(source), vips.into()),
+                    version.match_vip(),
+                    Statement::Compare(Expr::L4Proto, Op::Eq, UDP),
+                    Statement::NoTrack,
+                ];
+                rule(
+                    "A UDP health check from a VIP is untracked, like the packets of clients.",
+                    "",
+                    statements,
+                )
+            });
+        let why =
+            "Packets that this host sends to itself. All others stay tracked, in both directions.";
+        self.uses_conntrack().then(|| {
+            chain(
+                LOCAL,
+                "tracking of local packets",
+                why,
+                between_vips.collect(),
+            )
+        })
     }
 
     /// Whether the datagrams of any service are tracked. If so, all datagrams are tracked except those on the other
@@ -190,11 +257,19 @@ impl Plan<'_> {
             Protocol::Udp => self.datagrams_tracked() && !service.datagrams_tracked,
         };
         let of = |service: &'_ Service, named: &dyn Fn(Protocol) -> bool| {
-            let ports = service.ports.iter().flatten().filter(|(protocol, _)| named(*protocol));
-            ports.map(|(protocol, port)| Key::ProtocolPort(*protocol, *port)).collect::<Vec<_>>()
+            let ports = service
+                .ports
+                .iter()
+                .flatten()
+                .filter(|(protocol, _)| named(*protocol));
+            ports
+                .map(|(protocol, port)| Key::ProtocolPort(*protocol, *port))
+                .collect::<Vec<_>>()
         };
-        let mut ports: BTreeSet<Key> =
-            self.by_port().flat_map(|service| of(service, &|protocol| named(service, protocol))).collect();
+        let mut ports: BTreeSet<Key> = self
+            .by_port()
+            .flat_map(|service| of(service, &|protocol| named(service, protocol)))
+            .collect();
         // If another service uses the same port on a different VIP, all packets for that port stay tracked.
         for service in self.by_port().filter(|service| !service.vips.is_empty()) {
             let elsewhere = |protocol| !named(service, protocol) || !named(&self.rest, protocol);
@@ -217,35 +292,47 @@ impl Plan<'_> {
         let [(prefilter4, address4), (prefilter6, address6)] = addresses;
         let mut rules = Vec::new();
         let ports = !self.untracked_ports().is_empty();
-        let mut untracked = |prefilter: Option<Statement>, address, only: Option<Value>, vips: &str, icmp| {
-            let after_test = |rest: Vec<Statement>| prefilter.iter().cloned().chain(rest).collect();
-            let ours = match only {
-                Some(vip) => Statement::Compare(Expr::Field(address), Op::Eq, vip),
-                None => Statement::In(Expr::Field(address), vips.into()),
+        let mut untracked =
+            |prefilter: Option<Statement>, address, only: Option<Value>, vips: &str, icmp| {
+                let after_test =
+                    |rest: Vec<Statement>| prefilter.iter().cloned().chain(rest).collect();
+                let ours = match only {
+                    Some(vip) => Statement::Compare(Expr::Field(address), Op::Eq, vip),
+                    None => Statement::In(Expr::Field(address), vips.into()),
+                };
+                if ports {
+                    rules.push(rule(
+                        "A service that is not tracked.",
+                        "",
+                        after_test(vec![
+                            ours.clone(),
+                            Statement::In(port, UNTRACKED.into()),
+                            Statement::NoTrack,
+                        ]),
+                    ));
+                }
+                if !self.datagrams_tracked() {
+                    rules.push(rule(
+                        "Neither TCP nor ICMP.",
+                        "",
+                        after_test(vec![
+                            // Check the protocol before the address, so that TCP packets skip the set lookup.
+                            Statement::Compare(Expr::L4Proto, Op::Ne, TCP),
+                            ours,
+                            Statement::Compare(Expr::L4Proto, Op::Ne, icmp),
+                            Statement::NoTrack,
+                        ]),
+                    ));
+                }
             };
-            if ports {
-                rules.push(rule(
-                    "A service that is not tracked.",
-                    "",
-                    after_test(vec![ours.clone(), Statement::In(port, UNTRACKED.into()), Statement::NoTrack]),
-                ));
-            }
-            if !self.datagrams_tracked() {
-                rules.push(rule(
-                    "Neither TCP nor ICMP.",
-                    "",
-                    after_test(vec![
-                        // Check the protocol before the address, so that TCP packets skip the set lookup.
-                        Statement::Compare(Expr::L4Proto, Op::Ne, TCP),
-                        ours,
-                        Statement::Compare(Expr::L4Proto, Op::Ne, icmp),
-                        Statement::NoTrack,
-                    ]),
-                ));
-            }
-        };
         if !self.vips4.is_empty() {
-            untracked(prefilter4, address4, self.only_vip(&self.vips4).map(Value::Ipv4), VIPS4, ICMP);
+            untracked(
+                prefilter4,
+                address4,
+                self.only_vip(&self.vips4).map(Value::Ipv4),
+                VIPS4,
+                ICMP,
+            );
         }
         if !self.vips6.is_empty() {
             untracked(
@@ -262,11 +349,15 @@ impl Plan<'_> {
                 IpAddr::V6(v6) => (address6, Value::Ipv6(v6)),
             };
             rules.push(rule(
-                "Gossip is untracked, so that a full conntrack table does not cut this host off from the \
-                 others.",
+                "Gossip is untracked, so that a full conntrack table does not cut this host off \
+                 from the others.",
                 "gossip",
                 vec![
-                    Statement::Compare(Expr::Field(gossip_port), Op::Eq, Value::Number2(gossip.port())),
+                    Statement::Compare(
+                        Expr::Field(gossip_port),
+                        Op::Eq,
+                        Value::Number2(gossip.port()),
+                    ),
                     Statement::Compare(Expr::L4Proto, Op::Eq, UDP),
                     Statement::Compare(Expr::Field(field), Op::Eq, address),
                     Statement::NoTrack,

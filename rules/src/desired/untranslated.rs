@@ -25,7 +25,11 @@ const AFTER_SRCNAT: i32 = 110;
 /// Returns the addresses and ports of the servers that see the client's address.
 fn unmasqueraded_servers(forward: &Forward) -> impl Iterator<Item = (IpAddr, Option<u16>)> {
     forward.servers.iter().filter_map(|server| match server.at {
-        ServerLocation::Address { address, port, masquerade: false } => Some((address, port)),
+        ServerLocation::Address {
+            address,
+            port,
+            masquerade: false,
+        } => Some((address, port)),
         _ => None,
     })
 }
@@ -33,8 +37,13 @@ fn unmasqueraded_servers(forward: &Forward) -> impl Iterator<Item = (IpAddr, Opt
 impl Plan<'_> {
     /// Returns the IPVS services whose real servers reply through the gateway.
     fn ipvs_gateway_services(&self) -> impl Iterator<Item = &Forward> {
-        let by_ipvs = |f: &&Forward| matches!(f.method, Forwarding::Ipvs { .. }) && !f.servers.is_empty();
-        self.wanted.forwards.iter().filter(|_| self.wanted.gateway.is_some()).filter(by_ipvs)
+        let by_ipvs =
+            |f: &&Forward| matches!(f.method, Forwarding::Ipvs { .. }) && !f.servers.is_empty();
+        self.wanted
+            .forwards
+            .iter()
+            .filter(|_| self.wanted.gateway.is_some())
+            .filter(by_ipvs)
     }
 
     /// Whether IPVS connections would pass through conntrack, which does not need to track them.
@@ -44,7 +53,11 @@ impl Plan<'_> {
 
     /// Returns the chain for packets for which the host that has the connection cannot be determined.
     pub(super) fn unknown_owner_chain(&self) -> &'static str {
-        if self.has_ipvs_replies() { FROM_SERVER } else { REPLY }
+        if self.has_ipvs_replies() {
+            FROM_SERVER
+        } else {
+            REPLY
+        }
     }
 
     /// Builds the inet table's sets of real server addresses and ports.
@@ -52,8 +65,11 @@ impl Plan<'_> {
         if self.ipvs_gateway_services().next().is_none() {
             return Vec::new();
         }
-        let addresses: BTreeSet<IpAddr> =
-            self.ipvs_gateway_services().flat_map(unmasqueraded_servers).map(|(a, _)| a).collect();
+        let addresses: BTreeSet<IpAddr> = self
+            .ipvs_gateway_services()
+            .flat_map(unmasqueraded_servers)
+            .map(|(a, _)| a)
+            .collect();
         let keys = |v4: bool| {
             let those = addresses.iter().filter(|address| address.is_ipv4() == v4);
             let key = |address: &IpAddr| match address {
@@ -64,35 +80,65 @@ impl Plan<'_> {
         };
         let mut ports = BTreeSet::new();
         for forward in self.ipvs_gateway_services() {
-            let service = self.by_port().find(|service| service.name == forward.service);
-            for (protocol, virtual_port) in service.iter().flat_map(|service| service.ports.iter().flatten())
+            let service = self
+                .by_port()
+                .find(|service| service.name == forward.service);
+            for (protocol, virtual_port) in service
+                .iter()
+                .flat_map(|service| service.ports.iter().flatten())
             {
                 ports.extend(
-                    unmasqueraded_servers(forward)
-                        .map(|(_, port)| Key::ProtocolPort(*protocol, port.unwrap_or(*virtual_port))),
+                    unmasqueraded_servers(forward).map(|(_, port)| {
+                        Key::ProtocolPort(*protocol, port.unwrap_or(*virtual_port))
+                    }),
                 );
             }
         }
         let why = "Real servers whose replies IPVS translates.";
         let servers = |name, kind, v4| Set {
             size: Some(SERVERS),
-            ..fixed(name, kind, keys(v4), "real servers whose replies IPVS translates", why)
+            ..fixed(
+                name,
+                kind,
+                keys(v4),
+                "real servers whose replies IPVS translates",
+                why,
+            )
         };
         let from = "The ports from which they reply.";
-        let ports =
-            fixed(REPLY_PORTS, KeyType::ProtocolPort, ports.into_iter().collect(), "their ports", from);
+        let ports = fixed(
+            REPLY_PORTS,
+            KeyType::ProtocolPort,
+            ports.into_iter().collect(),
+            "their ports",
+            from,
+        );
         vec![
             servers(SERVERS4, KeyType::Ipv4, true),
             servers(SERVERS6, KeyType::Ipv6, false),
-            Set { size: ports.size.max(Some(SERVERS)), ..ports },
+            Set {
+                size: ports.size.max(Some(SERVERS)),
+                ..ports
+            },
         ]
     }
 
     fn sent_by_server(&self, of: &IpVersion) -> Vec<Statement> {
-        let (field, set) = if of.is_v4 { (Field::IpSaddr, SERVERS4) } else { (Field::Ip6Saddr, SERVERS6) };
-        let device = self.wanted.gateway.as_ref().map(|gateway| Value::Name(gateway.interface.clone()));
+        let (field, set) = if of.is_v4 {
+            (Field::IpSaddr, SERVERS4)
+        } else {
+            (Field::Ip6Saddr, SERVERS6)
+        };
+        let device = self
+            .wanted
+            .gateway
+            .as_ref()
+            .map(|gateway| Value::Name(gateway.interface.clone()));
         let by_device = device.map(|device| Statement::Compare(Expr::InputName, Op::Eq, device));
-        by_device.into_iter().chain([Statement::In(Expr::Field(field), set.into())]).collect()
+        by_device
+            .into_iter()
+            .chain([Statement::In(Expr::Field(field), set.into())])
+            .collect()
     }
 
     /// Returns the rules that exempt IPVS replies from conntrack, which would otherwise create and discard an entry for
@@ -105,7 +151,11 @@ impl Plan<'_> {
             let mut statements = self.sent_by_server(&of);
             statements.push(Statement::In(Expr::ProtocolSourcePort, REPLY_PORTS.into()));
             statements.push(Statement::NoTrack);
-            rule("IPVS tracks its own connections.", "replies for IPVS", statements)
+            rule(
+                "IPVS tracks its own connections.",
+                "replies for IPVS",
+                statements,
+            )
         };
         self.versions().map(one).collect()
     }
@@ -124,7 +174,10 @@ impl Plan<'_> {
         };
         Some(hooked(
             "untranslated",
-            Hook { place: HookPoint::Postrouting, priority: AFTER_SRCNAT },
+            Hook {
+                place: HookPoint::Postrouting,
+                priority: AFTER_SRCNAT,
+            },
             "drops replies that still have a real server's address",
             "Packets from real servers, after all address translation.",
             self.versions().map(one).collect(),
@@ -134,7 +187,11 @@ impl Plan<'_> {
     /// Builds the chain for connections that real servers open themselves, if no service uses nftables NAT.
     pub(super) fn server_originated_chain(&self) -> Option<Chain> {
         self.ipvs_gateway_services().next()?;
-        let by_nft = self.wanted.forwards.iter().any(|forward| forward.method == Forwarding::Nat);
+        let by_nft = self
+            .wanted
+            .forwards
+            .iter()
+            .any(|forward| forward.method == Forwarding::Nat);
         (!by_nft).then(|| self.masquerading(self.server_originated_rules()))
     }
 }
@@ -148,13 +205,20 @@ mod tests {
     /// Otherwise conntrack would create and discard an entry for each packet.
     #[test]
     fn ipvs_traffic_is_exempt_from_conntrack() {
-        let server =
-            ServerLocation::Address { address: [10, 77, 0, 151].into(), port: None, masquerade: false };
+        let server = ServerLocation::Address {
+            address: [10, 77, 0, 151].into(),
+            port: None,
+            masquerade: false,
+        };
         let forward = Forward {
             service: "web".into(),
             method: Forwarding::Ipvs { mark: None },
             by: Default::default(),
-            servers: vec![RealServer { name: "a".into(), id: 1, at: server }],
+            servers: vec![RealServer {
+                name: "a".into(),
+                id: 1,
+                at: server,
+            }],
             slots4: Vec::new(),
             slots6: Vec::new(),
             persistence: None,
@@ -166,7 +230,10 @@ mod tests {
             mac: MacAddr([6, 0, 0, 0, 0, 1]),
             addresses: vec![[10, 77, 0, 254].into()],
         };
-        let web = Service { ports: Some(vec![(Protocol::Tcp, 80)]), ..Service::catch_all("web", false) };
+        let web = Service {
+            ports: Some(vec![(Protocol::Tcp, 80)]),
+            ..Service::catch_all("web", false)
+        };
         let wanted = super::super::DesiredState {
             services: vec![web, Service::catch_all("default", false)],
             forwards: vec![forward],
@@ -175,10 +242,8 @@ mod tests {
         };
         let text = ruleset(&wanted).to_nft();
         assert!(text.contains("ip daddr @vips4 notrack"), "{text}");
-        assert!(
-            text.contains(
-                "iifname \"eth1\" ip saddr @servers4 meta l4proto . th sport @answered_from notrack"
-            )
-        );
+        assert!(text.contains(
+            "iifname \"eth1\" ip saddr @servers4 meta l4proto . th sport @answered_from notrack"
+        ));
     }
 }

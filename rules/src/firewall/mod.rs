@@ -111,15 +111,24 @@ impl Firewall {
         let sees = |table: &&Table| table.sees[usize::from(packet.to.is_ipv6())];
         let chains = |table| {
             let Table { chains, .. }: &Table = table;
-            chains.iter().filter_map(move |(name, chain)| Some((chain.base?, table, name)))
+            chains
+                .iter()
+                .filter_map(move |(name, chain)| Some((chain.base?, table, name)))
         };
-        self.tables.iter().filter(sees).flat_map(chains).filter(|(base, ..)| base.kind == kind).collect()
+        self.tables
+            .iter()
+            .filter(sees)
+            .flat_map(chains)
+            .filter(|(base, ..)| base.kind == kind)
+            .collect()
     }
 
     /// Whether a rule might redirect a packet addressed to this host, assuming that conntrack tracks it.
     pub fn translates(&self, packet: &Packet) -> bool {
         let bases = self.base_chains(packet, Kind::Translating);
-        bases.iter().any(|(_, table, name)| table.walk(name, packet, DEPTH).translates)
+        bases
+            .iter()
+            .any(|(_, table, name)| table.walk(name, packet, DEPTH).translates)
     }
 
     /// Returns a postrouting chain that sets the priority of this packet whatever its output interface is.
@@ -131,9 +140,13 @@ impl Firewall {
         let mut bases = self.base_chains(packet, Kind::Outgoing).into_iter();
         let (_, table, name) = bases.find(|(base, table, name)| {
             let classifies = |rule: &Vec<Step>| {
-                let Some(at) = rule.iter().position(|step| *step == Step::Classify) else { return false };
+                let Some(at) = rule.iter().position(|step| *step == Step::Classify) else {
+                    return false;
+                };
                 // nft loads the new priority with an expression that is not a condition.
-                let conditions = rule[..at].strip_suffix(&[Step::Unknown]).unwrap_or(&rule[..at]);
+                let conditions = rule[..at]
+                    .strip_suffix(&[Step::Unknown])
+                    .unwrap_or(&rule[..at]);
                 !conditions.iter().any(loads_interface)
                     && table.evaluate_rule(conditions, packet).0 == Match::Yes
             };
@@ -149,12 +162,21 @@ impl Firewall {
             let kinds = table.chains.values().filter_map(|chain| chain.base);
             kinds.into_iter().any(|base| base.kind == Kind::Translating)
         };
-        self.tables.iter().filter(translates).flat_map(Table::numbers).take(NUMBERS_MAX).collect()
+        self.tables
+            .iter()
+            .filter(translates)
+            .flat_map(Table::numbers)
+            .take(NUMBERS_MAX)
+            .collect()
     }
 
     /// Evaluates the rules for a packet addressed to this host, or for its reply.
     pub fn evaluate(&self, packet: &Packet) -> Outcome {
-        let kind = if packet.is_reply { Kind::Outgoing } else { Kind::Incoming };
+        let kind = if packet.is_reply {
+            Kind::Outgoing
+        } else {
+            Kind::Incoming
+        };
         let mut bases = self.base_chains(packet, kind);
         bases.sort_by_key(|(base, ..)| base.order);
         let mut outcome = Outcome::Passes;
@@ -163,7 +185,11 @@ impl Firewall {
             let passes = exits.accepts || exits.falls && !drops;
             let dropped = exits.drops || exits.falls && drops;
             match (passes, dropped) {
-                (false, true) => return Outcome::Dropped { by: format!("{} {name}", table.name) },
+                (false, true) => {
+                    return Outcome::Dropped {
+                        by: format!("{} {name}", table.name),
+                    };
+                }
                 (true, true) => outcome = Outcome::Unknown,
                 _ => {}
             }
@@ -180,26 +206,48 @@ impl Table {
             Step::Range { first, .. } => first.clone(),
             // Extract the first port of the destination range, which is in host byte order.
             Step::Extension(name, of) if ["tcp", "udp"].contains(&name.as_str()) => {
-                let port = of.get(4..6).and_then(|port| port.try_into().ok()).map(u16::from_ne_bytes);
-                port.map(|port| port.to_be_bytes().to_vec()).unwrap_or_default()
+                let port = of
+                    .get(4..6)
+                    .and_then(|port| port.try_into().ok())
+                    .map(u16::from_ne_bytes);
+                port.map(|port| port.to_be_bytes().to_vec())
+                    .unwrap_or_default()
             }
             _ => Vec::new(),
         };
-        let steps = self.chains.values().flat_map(|chain| &chain.rules).flatten().map(of_step);
+        let steps = self
+            .chains
+            .values()
+            .flat_map(|chain| &chain.rules)
+            .flatten()
+            .map(of_step);
         // Each field of a key is aligned to four bytes.
-        let keys = self.sets.values().flat_map(|set| &set.elements).flat_map(|element| element.key.chunks(4));
+        let keys = self
+            .sets
+            .values()
+            .flat_map(|set| &set.elements)
+            .flat_map(|element| element.key.chunks(4));
         let keys = keys.map(|field| field.iter().copied().take(2).collect());
-        steps.chain(keys).filter_map(|bytes| Some(u16::from_be_bytes(bytes.try_into().ok()?)))
+        steps
+            .chain(keys)
+            .filter_map(|bytes| Some(u16::from_be_bytes(bytes.try_into().ok()?)))
     }
 
     fn walk(&self, name: &str, packet: &Packet, depth: u32) -> Exits {
         let mut exits = Exits::default();
         let Some(chain) = self.chains.get(name).filter(|_| depth > 0) else {
-            return Exits { accepts: true, drops: true, translates: false, falls: true };
+            return Exits {
+                accepts: true,
+                drops: true,
+                translates: false,
+                falls: true,
+            };
         };
         for rule in &chain.rules {
             let (matches, verdict) = self.evaluate_rule(rule, packet);
-            let Some(verdict) = verdict.filter(|_| matches != Match::No) else { continue };
+            let Some(verdict) = verdict.filter(|_| matches != Match::No) else {
+                continue;
+            };
             let mut ends = true;
             match verdict {
                 Verdict::Accept => exits.accepts = true,

@@ -54,14 +54,18 @@ impl Packet {
     pub(super) fn load(&self, field: Field) -> Vec<Byte> {
         let known = |bytes: &[u8]| bytes.iter().copied().map(Some).collect();
         match field {
-            Field::Meta(key) => self.meta(key as i32).map_or_else(|| vec![None; 16], |bytes| known(&bytes)),
+            Field::Meta(key) => self
+                .meta(key as i32)
+                .map_or_else(|| vec![None; 16], |bytes| known(&bytes)),
             Field::Payload(base, offset, len) => {
                 let header = match base as i32 {
                     libc::NFT_PAYLOAD_NETWORK_HEADER => self.network_header(),
                     libc::NFT_PAYLOAD_TRANSPORT_HEADER => self.transport_header(),
                     _ => Vec::new(),
                 };
-                (offset..offset + len).map(|at| header.get(at as usize).copied().flatten()).collect()
+                (offset..offset + len)
+                    .map(|at| header.get(at as usize).copied().flatten())
+                    .collect()
             }
             Field::ConntrackState => {
                 let state = match (self.tracked, self.is_reply) {
@@ -74,7 +78,9 @@ impl Packet {
             Field::ConntrackStatus if self.is_reply => vec![None; 4],
             // The first packet of a connection is not yet translated, expected or replied to. On little-endian
             // machines, those bits are in the first byte.
-            Field::ConntrackStatus if cfg!(target_endian = "little") => vec![Some(0), None, None, None],
+            Field::ConntrackStatus if cfg!(target_endian = "little") => {
+                vec![Some(0), None, None, None]
+            }
             Field::ConntrackStatus | Field::Unknown => vec![None; 16],
         }
     }
@@ -82,8 +88,13 @@ impl Packet {
     fn meta(&self, key: i32) -> Option<Vec<u8>> {
         let v6 = self.to.is_ipv6();
         // If a packet has no such interface, the kernel reports index 0 and an empty name.
-        let device =
-            |is_this: bool| if is_this { (self.interface.0, self.interface.1.as_str()) } else { (0, "") };
+        let device = |is_this: bool| {
+            if is_this {
+                (self.interface.0, self.interface.1.as_str())
+            } else {
+                (0, "")
+            }
+        };
         let name = |is_this| {
             let mut name = device(is_this).1.as_bytes().to_vec();
             name.resize(16, 0);
@@ -95,7 +106,9 @@ impl Packet {
             libc::NFT_META_IIFNAME => name(!self.is_reply),
             libc::NFT_META_OIFNAME => name(self.is_reply),
             libc::NFT_META_IIFTYPE if !self.is_reply => ETHERNET.to_ne_bytes().to_vec(),
-            libc::NFT_META_PROTOCOL => (if v6 { 0x86dd_u16 } else { 0x0800 }).to_be_bytes().to_vec(),
+            libc::NFT_META_PROTOCOL => (if v6 { 0x86dd_u16 } else { 0x0800 })
+                .to_be_bytes()
+                .to_vec(),
             libc::NFT_META_NFPROTO => vec![if v6 { 10 } else { 2 }],
             libc::NFT_META_L4PROTO => vec![self.protocol.number()],
             // PACKET_HOST: sent to this host.
@@ -110,18 +123,27 @@ impl Packet {
             IpAddr::V6(address) => address.octets().to_vec(),
         };
         let to = octets(self.to).into_iter().map(Some).collect::<Vec<Byte>>();
-        let from =
-            self.from.map_or(vec![None; to.len()], |from| octets(from).into_iter().map(Some).collect());
+        let from = self.from.map_or(vec![None; to.len()], |from| {
+            octets(from).into_iter().map(Some).collect()
+        });
         // Offsets of the protocol and of the addresses.
         let (protocol, addresses) = if self.to.is_ipv4() { (9, 12) } else { (6, 8) };
         let mut header = vec![None; addresses];
         header[protocol] = Some(self.protocol.number());
-        if self.is_reply { [header, to, from].concat() } else { [header, from, to].concat() }
+        if self.is_reply {
+            [header, to, from].concat()
+        } else {
+            [header, from, to].concat()
+        }
     }
 
     /// Returns the source and destination ports, where known. Some rules accept clients based on their source port.
     pub(super) fn ports(&self) -> [Option<u16>; 2] {
-        if self.is_reply { [Some(self.port), Some(CLIENT)] } else { [None, Some(self.port)] }
+        if self.is_reply {
+            [Some(self.port), Some(CLIENT)]
+        } else {
+            [None, Some(self.port)]
+        }
     }
 
     fn transport_header(&self) -> Vec<Byte> {
@@ -149,15 +171,23 @@ impl Registers {
 
     pub fn read(&self, register: u32, len: usize) -> Vec<Byte> {
         let from = start(register);
-        (from..from + len).map(|at| self.0.get(at).copied().flatten()).collect()
+        (from..from + len)
+            .map(|at| self.0.get(at).copied().flatten())
+            .collect()
     }
 
     pub fn write(&mut self, register: u32, bytes: &[Byte]) {
         let from = start(register);
         // Values are padded with zeros to whole registers of four bytes.
-        let padded =
-            bytes.iter().copied().chain(std::iter::repeat_n(Some(0), bytes.len().wrapping_neg() % 4));
-        self.0.iter_mut().skip(from).zip(padded).for_each(|(to, byte)| *to = byte);
+        let padded = bytes
+            .iter()
+            .copied()
+            .chain(std::iter::repeat_n(Some(0), bytes.len().wrapping_neg() % 4));
+        self.0
+            .iter_mut()
+            .skip(from)
+            .zip(padded)
+            .for_each(|(to, byte)| *to = byte);
     }
 }
 

@@ -23,7 +23,9 @@ fn kind(kind: &str, hook: u32) -> Option<Kind> {
         ("nat", libc::NF_INET_PRE_ROUTING) => Some(Kind::Translating),
         ("filter", libc::NF_INET_PRE_ROUTING | libc::NF_INET_LOCAL_IN) => Some(Kind::Incoming),
         // Chains of the type `route` may drop too.
-        ("filter" | "route", libc::NF_INET_LOCAL_OUT | libc::NF_INET_POST_ROUTING) => Some(Kind::Outgoing),
+        ("filter" | "route", libc::NF_INET_LOCAL_OUT | libc::NF_INET_POST_ROUTING) => {
+            Some(Kind::Outgoing)
+        }
         _ => None,
     }
 }
@@ -38,10 +40,15 @@ impl Netfilter {
     /// Whether other software has a NAT chain for the connections that this host opens.
     pub fn has_local_dnat(&mut self) -> Result<bool, Error> {
         for family in [Family::Ip, Family::Inet, Family::Ip6] {
-            for table in read::tables(&mut self.socket, family)?.iter().filter(|name| !is_agent_table(name)) {
+            for table in read::tables(&mut self.socket, family)?
+                .iter()
+                .filter(|name| !is_agent_table(name))
+            {
                 let chains = read::chains(&mut self.socket, TableId { family, table })?;
                 let mut hooks = chains.into_iter().filter_map(|chain| chain.hook);
-                if hooks.any(|hook| hook.kind == "nat" && hook.number == libc::NF_INET_LOCAL_OUT as u32) {
+                if hooks
+                    .any(|hook| hook.kind == "nat" && hook.number == libc::NF_INET_LOCAL_OUT as u32)
+                {
                     return Ok(true);
                 }
             }
@@ -52,20 +59,42 @@ impl Netfilter {
 
 fn firewall(socket: &mut Socket) -> Result<Firewall, Error> {
     let mut tables = Vec::new();
-    for (family, sees) in
-        [(Family::Inet, [true, true]), (Family::Ip, [true, false]), (Family::Ip6, [false, true])]
-    {
-        for name in read::tables(socket, family)?.iter().filter(|name| !is_agent_table(name)) {
-            let home = TableId { family, table: name };
+    for (family, sees) in [
+        (Family::Inet, [true, true]),
+        (Family::Ip, [true, false]),
+        (Family::Ip6, [false, true]),
+    ] {
+        for name in read::tables(socket, family)?
+            .iter()
+            .filter(|name| !is_agent_table(name))
+        {
+            let home = TableId {
+                family,
+                table: name,
+            };
             let chains = read::chains(socket, home)?;
-            let mut table = Table { name: home.to_string(), sees, ..Table::default() };
+            let mut table = Table {
+                name: home.to_string(),
+                sees,
+                ..Table::default()
+            };
             for chain in chains {
                 let base = chain.hook.and_then(|hook| {
                     let kind = kind(&hook.kind, hook.number)?;
                     let drops = hook.policy == libc::NF_DROP as u32;
-                    Some(Base { kind, order: (hook.number, hook.priority), drops })
+                    Some(Base {
+                        kind,
+                        order: (hook.number, hook.priority),
+                        drops,
+                    })
                 });
-                table.chains.insert(chain.name, Chain { base, rules: Vec::new() });
+                table.chains.insert(
+                    chain.name,
+                    Chain {
+                        base,
+                        rules: Vec::new(),
+                    },
+                );
             }
             if table.chains.values().any(|chain| chain.base.is_some()) {
                 read_rules(socket, home, &mut table.chains)?;
@@ -87,7 +116,13 @@ fn read_rules(
         // copied.
         let (chain, steps) = unsafe {
             let chain = text(sys::nftnl_rule_get_str(rule, sys::NFTNL_RULE_CHAIN as u16));
-            (chain, expressions.iter().map(|expression| step(*expression)).collect())
+            (
+                chain,
+                expressions
+                    .iter()
+                    .map(|expression| step(*expression))
+                    .collect(),
+            )
         };
         if let Some(chain) = chains.get_mut(&chain) {
             chain.rules.push(steps);
@@ -110,10 +145,13 @@ unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
             bytes(data.cast(), len)
         };
         match string(sys::NFTNL_EXPR_NAME).as_str() {
-            "meta" if is_set(sys::NFTNL_EXPR_META_DREG) => {
-                Step::Load(Field::Meta(number(sys::NFTNL_EXPR_META_KEY)), number(sys::NFTNL_EXPR_META_DREG))
+            "meta" if is_set(sys::NFTNL_EXPR_META_DREG) => Step::Load(
+                Field::Meta(number(sys::NFTNL_EXPR_META_KEY)),
+                number(sys::NFTNL_EXPR_META_DREG),
+            ),
+            "meta" if number(sys::NFTNL_EXPR_META_KEY) as i32 == libc::NFT_META_PRIORITY => {
+                Step::Classify
             }
-            "meta" if number(sys::NFTNL_EXPR_META_KEY) as i32 == libc::NFT_META_PRIORITY => Step::Classify,
             "payload" if is_set(sys::NFTNL_EXPR_PAYLOAD_DREG) => Step::Load(
                 Field::Payload(
                     number(sys::NFTNL_EXPR_PAYLOAD_BASE),
@@ -159,11 +197,17 @@ unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
                     true => string(sys::NFTNL_EXPR_IMM_CHAIN),
                     false => String::new(),
                 };
-                Step::Decide(Verdict::from_code(number(sys::NFTNL_EXPR_IMM_VERDICT) as i32, chain))
+                Step::Decide(Verdict::from_code(
+                    number(sys::NFTNL_EXPR_IMM_VERDICT) as i32,
+                    chain,
+                ))
             }
             "reject" => Step::Decide(Verdict::Drop),
             "nat" | "redir" => Step::Decide(Verdict::Translate),
-            "match" => Step::Extension(string(sys::NFTNL_EXPR_MT_NAME), data(sys::NFTNL_EXPR_MT_INFO)),
+            "match" => Step::Extension(
+                string(sys::NFTNL_EXPR_MT_NAME),
+                data(sys::NFTNL_EXPR_MT_INFO),
+            ),
             "target" => match string(sys::NFTNL_EXPR_TG_NAME).as_str() {
                 "REJECT" => Step::Decide(Verdict::Drop),
                 "DNAT" | "REDIRECT" => Step::Decide(Verdict::Translate),
@@ -172,7 +216,9 @@ unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
                 _ => Step::Decide(Verdict::Unknown),
             },
             "queue" | "synproxy" | "tproxy" => Step::Decide(Verdict::Unknown),
-            "counter" | "log" | "notrack" | "last" | "objref" | "meta" | "ct" | "payload" => Step::Neutral,
+            "counter" | "log" | "notrack" | "last" | "objref" | "meta" | "ct" | "payload" => {
+                Step::Neutral
+            }
             _ => Step::Unknown,
         }
     }
@@ -180,10 +226,24 @@ unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
 
 /// Reads the sets that the table's rules refer to.
 fn read_sets(socket: &mut Socket, home: TableId<'_>, table: &mut Table) -> Result<(), Error> {
-    let steps = table.chains.values().flat_map(|chain| &chain.rules).flatten();
-    let referenced: Vec<&String> =
-        steps.filter_map(|step| if let Step::Lookup { set, .. } = step { Some(set) } else { None }).collect();
-    for set in read::sets(socket, home)?.iter().filter(|set| referenced.contains(&&set.name)) {
+    let steps = table
+        .chains
+        .values()
+        .flat_map(|chain| &chain.rules)
+        .flatten();
+    let referenced: Vec<&String> = steps
+        .filter_map(|step| {
+            if let Step::Lookup { set, .. } = step {
+                Some(set)
+            } else {
+                None
+            }
+        })
+        .collect();
+    for set in read::sets(socket, home)?
+        .iter()
+        .filter(|set| referenced.contains(&&set.name))
+    {
         let mut elements = Vec::new();
         read::each_element(socket, home, &set.name, &mut |element| {
             // SAFETY: The element is valid until this closure returns, and any data that we keep is copied.
@@ -191,7 +251,9 @@ fn read_sets(socket: &mut Socket, home: TableId<'_>, table: &mut Table) -> Resul
         })?;
         elements.sort_by(|a, b| a.key.cmp(&b.key).then(b.ends.cmp(&a.ends)));
         let interval = set.flags & libc::NFT_SET_INTERVAL as u32 != 0;
-        table.sets.insert(set.name.clone(), Set { interval, elements });
+        table
+            .sets
+            .insert(set.name.clone(), Set { interval, elements });
     }
     Ok(())
 }
@@ -210,11 +272,19 @@ unsafe fn element(element: *mut sys::nftnl_set_elem) -> Element {
             && number(sys::NFTNL_SET_ELEM_FLAGS) & libc::NFT_SET_ELEM_INTERVAL_END as u32 != 0;
         let verdict = is_set(sys::NFTNL_SET_ELEM_VERDICT).then(|| {
             let chain = match is_set(sys::NFTNL_SET_ELEM_CHAIN) {
-                true => text(sys::nftnl_set_elem_get_str(element, sys::NFTNL_SET_ELEM_CHAIN as u16)),
+                true => text(sys::nftnl_set_elem_get_str(
+                    element,
+                    sys::NFTNL_SET_ELEM_CHAIN as u16,
+                )),
                 false => String::new(),
             };
             Verdict::from_code(number(sys::NFTNL_SET_ELEM_VERDICT) as i32, chain)
         });
-        Element { key, ends, spans: is_set(sys::NFTNL_SET_ELEM_KEY_END), verdict }
+        Element {
+            key,
+            ends,
+            spans: is_set(sys::NFTNL_SET_ELEM_KEY_END),
+            verdict,
+        }
     }
 }

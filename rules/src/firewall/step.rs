@@ -112,7 +112,12 @@ impl Table {
                     registers.write(*to, &packet.load(*field));
                     Match::Yes
                 }
-                Step::Mask { from, to, mask, xor } => {
+                Step::Mask {
+                    from,
+                    to,
+                    mask,
+                    xor,
+                } => {
                     let bytes = registers.read(*from, mask.len());
                     let masked = |((byte, mask), xor): ((&Byte, &u8), &u8)| match (byte, mask) {
                         (_, 0) => Some(*xor),
@@ -122,16 +127,32 @@ impl Table {
                     registers.write(*to, &bytes);
                     Match::Yes
                 }
-                Step::Compare { operator, register, with } => {
-                    compare(&registers.read(*register, with.len()), *operator as i32, with)
-                }
-                Step::Range { inverted, register, first, last } => {
-                    match whole(&registers.read(*register, first.len())) {
-                        Some(value) => Match::from(*first <= value && value <= *last).inverted(*inverted),
-                        None => Match::Maybe,
+                Step::Compare {
+                    operator,
+                    register,
+                    with,
+                } => compare(
+                    &registers.read(*register, with.len()),
+                    *operator as i32,
+                    with,
+                ),
+                Step::Range {
+                    inverted,
+                    register,
+                    first,
+                    last,
+                } => match whole(&registers.read(*register, first.len())) {
+                    Some(value) => {
+                        Match::from(*first <= value && value <= *last).inverted(*inverted)
                     }
-                }
-                Step::Lookup { register, set, inverted, verdict: is_map } => {
+                    None => Match::Maybe,
+                },
+                Step::Lookup {
+                    register,
+                    set,
+                    inverted,
+                    verdict: is_map,
+                } => {
                     let (found, leads) = match self.sets.get(set) {
                         Some(set) => set.find(&registers, *register),
                         None => (Match::Maybe, None),
@@ -166,13 +187,19 @@ impl Set {
         let Some(len) = self.elements.first().map(|element| element.key.len()) else {
             return (Match::No, None);
         };
-        let Some(key) = whole(&registers.read(register, len)) else { return (Match::Maybe, None) };
+        let Some(key) = whole(&registers.read(register, len)) else {
+            return (Match::Maybe, None);
+        };
         let found = match self.interval {
             false => self.elements.iter().find(|element| element.key == key),
-            true if self.elements.iter().any(|element| element.spans) => return (Match::Maybe, None),
+            true if self.elements.iter().any(|element| element.spans) => {
+                return (Match::Maybe, None);
+            }
             true => {
                 let before = self.elements.partition_point(|element| element.key <= key);
-                self.elements[..before].last().filter(|element| !element.ends)
+                self.elements[..before]
+                    .last()
+                    .filter(|element| !element.ends)
             }
         };
         let verdict = |element: &Element| element.verdict.clone();
@@ -185,7 +212,10 @@ fn whole(bytes: &[Byte]) -> Option<Vec<u8>> {
 }
 
 fn compare(bytes: &[Byte], operator: i32, with: &[u8]) -> Match {
-    let differs = bytes.iter().zip(with).any(|(byte, with)| byte.is_some_and(|byte| byte != *with));
+    let differs = bytes
+        .iter()
+        .zip(with)
+        .any(|(byte, with)| byte.is_some_and(|byte| byte != *with));
     match (operator, whole(bytes)) {
         (libc::NFT_CMP_EQ, _) if differs => Match::No,
         (libc::NFT_CMP_NEQ, _) if differs => Match::Yes,
@@ -237,7 +267,11 @@ fn ports(
         });
     }
     // TCP flags and options are not evaluated, so a rule that tests them is only a possible match.
-    Some(if tcp && byte(9)? != 0 { all.min(Match::Maybe) } else { all })
+    Some(if tcp && byte(9)? != 0 {
+        all.min(Match::Maybe)
+    } else {
+        all
+    })
 }
 
 /// Evaluates revision 1 of `multiport`, which lists single ports and pairs of ports that form ranges.

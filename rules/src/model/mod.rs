@@ -371,7 +371,9 @@ impl Family {
 impl Ruleset {
     /// Returns the table with this family and name.
     pub fn table(&self, family: Family, name: &str) -> Option<&Table> {
-        self.tables.iter().find(|t| t.family == family && t.name == name)
+        self.tables
+            .iter()
+            .find(|t| t.family == family && t.name == name)
     }
 }
 

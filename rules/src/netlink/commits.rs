@@ -34,20 +34,26 @@ impl Commits {
         let mut count = self.lock();
         commit()?;
         count.ours = count.ours.wrapping_add(1);
-        count.expected = count.expected.map(|expected| advance_generation(expected, 1));
+        count.expected = count
+            .expected
+            .map(|expected| advance_generation(expected, 1));
         Ok(())
     }
 
     /// Takes a snapshot of the kernel's current generation and our own count.
     pub(super) fn now(&self, socket: &mut Socket) -> Result<Snapshot, Error> {
         let count = self.lock();
-        Ok(Snapshot { generation: read::generation(socket)?, ours: count.ours })
+        Ok(Snapshot {
+            generation: read::generation(socket)?,
+            ours: count.ours,
+        })
     }
 
     /// Records that the kernel's state was known as of the given snapshot. `None` marks the state as unknown.
     pub(crate) fn mark_known(&self, at: Option<Snapshot>) {
         let mut count = self.lock();
-        count.expected = at.map(|at| advance_generation(at.generation, count.ours.wrapping_sub(at.ours)));
+        count.expected =
+            at.map(|at| advance_generation(at.generation, count.ours.wrapping_sub(at.ours)));
     }
 
     /// Whether another process has committed since the state was last known.
@@ -63,7 +69,9 @@ impl Commits {
 
 /// Advances a generation number, skipping zero as the kernel does.
 fn advance_generation(generation: u32, by: u32) -> u32 {
-    generation.checked_add(by).unwrap_or_else(|| generation.wrapping_add(by) + 1)
+    generation
+        .checked_add(by)
+        .unwrap_or_else(|| generation.wrapping_add(by) + 1)
 }
 
 #[cfg(test)]
@@ -73,13 +81,22 @@ mod tests {
     #[test]
     fn own_commits_during_verification_are_not_external_changes() {
         let commits = Commits::default();
-        let begun = Snapshot { generation: 10, ours: commits.lock().ours };
+        let begun = Snapshot {
+            generation: 10,
+            ours: commits.lock().ours,
+        };
         // Another of our connections commits while the first one is reading.
         commits.commit(|| Ok(())).unwrap();
         commits.mark_known(Some(begun));
         assert_eq!(commits.lock().expected, Some(11));
-        commits.commit(|| Err(Error::NoReply { what: "it".into() })).unwrap_err();
-        assert_eq!(commits.lock().expected, Some(11), "what failed is no transaction");
+        commits
+            .commit(|| Err(Error::NoReply { what: "it".into() }))
+            .unwrap_err();
+        assert_eq!(
+            commits.lock().expected,
+            Some(11),
+            "what failed is no transaction"
+        );
         commits.mark_known(None);
         commits.commit(|| Ok(())).unwrap();
         assert_eq!(commits.lock().expected, None, "still unknown");

@@ -25,13 +25,21 @@ struct Comparison {
 /// Returns the difference for one of our tables that exists but should not.
 pub(super) fn unexpected_table(home: TableId<'_>) -> Difference {
     let table = format!("table {home}");
-    Difference { place: table.clone(), wanted: None, found: Some(table) }
+    Difference {
+        place: table.clone(),
+        wanted: None,
+        found: Some(table),
+    }
 }
 
 /// Returns all differences between the desired table and the one found in the kernel.
 pub(super) fn table(wanted: &Table, found: Option<&FoundTable>) -> Result<Vec<Difference>, Error> {
     let place = format!("table {}", TableId::from(wanted));
-    let mut comparison = Comparison { family: wanted.family, place: place.clone(), differences: Vec::new() };
+    let mut comparison = Comparison {
+        family: wanted.family,
+        place: place.clone(),
+        differences: Vec::new(),
+    };
     match found {
         None => comparison.add("", Some(place), None),
         Some(found) => {
@@ -44,14 +52,32 @@ pub(super) fn table(wanted: &Table, found: Option<&FoundTable>) -> Result<Vec<Di
 
 impl Comparison {
     fn add(&mut self, place: &str, wanted: Option<String>, found: Option<String>) {
-        let place = if place.is_empty() { self.place.clone() } else { format!("{}, {place}", self.place) };
-        self.differences.push(Difference { place, wanted, found });
+        let place = if place.is_empty() {
+            self.place.clone()
+        } else {
+            format!("{}, {place}", self.place)
+        };
+        self.differences.push(Difference {
+            place,
+            wanted,
+            found,
+        });
     }
 
-    fn unequal(&mut self, place: &str, what: &str, wanted: impl fmt::Display, found: impl fmt::Display) {
+    fn unequal(
+        &mut self,
+        place: &str,
+        what: &str,
+        wanted: impl fmt::Display,
+        found: impl fmt::Display,
+    ) {
         let (wanted, found) = (wanted.to_string(), found.to_string());
         if wanted != found {
-            self.add(place, Some(format!("{what} {wanted}")), Some(format!("{what} {found}")));
+            self.add(
+                place,
+                Some(format!("{what} {wanted}")),
+                Some(format!("{what} {found}")),
+            );
         }
     }
 
@@ -67,23 +93,51 @@ impl Comparison {
             }
         }
         for set in found.sets.iter().filter(|f| wanted.set(&f.name).is_none()) {
-            self.add(&format!("set {}", set.name), None, Some(format!("set {}", set.name)));
+            self.add(
+                &format!("set {}", set.name),
+                None,
+                Some(format!("set {}", set.name)),
+            );
         }
         Ok(())
     }
 
     fn set(&mut self, place: &str, wanted: &Set, found: &FoundSet) -> Result<(), Error> {
-        self.unequal(place, "key type number", wanted.key.number(), found.key_type);
+        self.unequal(
+            place,
+            "key type number",
+            wanted.key.number(),
+            found.key_type,
+        );
         self.unequal(place, "key length", wanted.key.len(), found.key_len);
         let data_type = wanted.data.map_or(0, |kind| kind.number_and_len().0);
-        self.unequal(place, "data type number", data_type, found.data_type.unwrap_or(0));
+        self.unequal(
+            place,
+            "data type number",
+            data_type,
+            found.data_type.unwrap_or(0),
+        );
         self.unequal(place, "flags", wanted.flags(), found.flags);
         if !has_timeout(wanted, found.timeout) {
-            self.unequal(place, "timeout in ms", timeout(wanted), found.timeout.unwrap_or(0));
+            self.unequal(
+                place,
+                "timeout in ms",
+                timeout(wanted),
+                found.timeout.unwrap_or(0),
+            );
         }
-        self.unequal(place, "size", wanted.size.unwrap_or(0), found.size.unwrap_or(0));
+        self.unequal(
+            place,
+            "size",
+            wanted.size.unwrap_or(0),
+            found.size.unwrap_or(0),
+        );
         if !wanted.is_declared_by(&found.userdata) {
-            self.add(place, Some(wanted.declaration()), Some("another declaration".into()));
+            self.add(
+                place,
+                Some(wanted.declaration()),
+                Some("another declaration".into()),
+            );
         }
 
         if wanted.filled != ElementSource::ByCommits {
@@ -106,18 +160,27 @@ impl Comparison {
             }
         }
         if !changed_from.is_empty() {
-            let elements = |changed: &[String]| Some(format!("elements {}", format_truncated(changed)));
+            let elements =
+                |changed: &[String]| Some(format!("elements {}", format_truncated(changed)));
             self.add(place, elements(&changed_from), elements(&changed_to));
         }
         if !missing.is_empty() {
-            self.add(place, Some(format!("elements {}", format_truncated(&missing))), None);
+            self.add(
+                place,
+                Some(format!("elements {}", format_truncated(&missing))),
+                None,
+            );
         }
         if !surplus.is_empty() {
             let surplus: Vec<String> = surplus
                 .iter()
                 .map(|(key, element)| show_key(wanted.key, key) + &show_data(element))
                 .collect();
-            self.add(place, None, Some(format!("elements {}", format_truncated(&surplus))));
+            self.add(
+                place,
+                None,
+                Some(format!("elements {}", format_truncated(&surplus))),
+            );
         }
         Ok(())
     }
@@ -129,12 +192,24 @@ impl Comparison {
                 Some(found) => self.chain(&place, chain, found)?,
                 None => {
                     let hook = chain.hook.as_ref().map(Hook::to_nft).unwrap_or_default();
-                    self.add(&place, Some(format!("chain {} {{ {hook} }}", chain.name)), None);
+                    self.add(
+                        &place,
+                        Some(format!("chain {} {{ {hook} }}", chain.name)),
+                        None,
+                    );
                 }
             }
         }
-        for chain in found.chains.iter().filter(|f| wanted.chain(&f.name).is_none()) {
-            self.add(&format!("chain {}", chain.name), None, Some(format!("chain {}", chain.name)));
+        for chain in found
+            .chains
+            .iter()
+            .filter(|f| wanted.chain(&f.name).is_none())
+        {
+            self.add(
+                &format!("chain {}", chain.name),
+                None,
+                Some(format!("chain {}", chain.name)),
+            );
         }
         Ok(())
     }
@@ -143,10 +218,18 @@ impl Comparison {
         self.unequal(place, "", hook(wanted), found_hook(found));
 
         let expected = |rule: &Rule| expected(self.family, rule);
-        let codes: Vec<FoundRule> = wanted.rules.iter().map(expected).collect::<Result<_, _>>()?;
+        let codes: Vec<FoundRule> = wanted
+            .rules
+            .iter()
+            .map(expected)
+            .collect::<Result<_, _>>()?;
         // Skip the common prefix and suffix, so that a single rule missing from the middle is reported as a single
         // difference.
-        let head = codes.iter().zip(&found.rules).take_while(|(a, b)| a == b).count();
+        let head = codes
+            .iter()
+            .zip(&found.rules)
+            .take_while(|(a, b)| a == b)
+            .count();
         let tail = codes[head..]
             .iter()
             .rev()
@@ -158,7 +241,11 @@ impl Comparison {
         for n in 0..wanted_rules.len().max(found_rules.len()) {
             let wanted_text = wanted_rules.get(n).map(Rule::to_nft);
             let found_text = found_rules.get(n).map(|rule| rule.code.join("; "));
-            self.add(&format!("{place}, rule {}", head + n + 1), wanted_text, found_text);
+            self.add(
+                &format!("{place}, rule {}", head + n + 1),
+                wanted_text,
+                found_text,
+            );
         }
         Ok(())
     }
@@ -214,10 +301,19 @@ fn has_timeout(set: &Set, found: Option<u64>) -> bool {
 }
 
 /// Whether a chain already has the desired rules.
-pub(super) fn has_rules(family: Family, wanted: &Chain, found: Option<&FoundChain>) -> Result<bool, Error> {
-    let Some(found) = found else { return Ok(wanted.rules.is_empty()) };
-    let rules: Vec<FoundRule> =
-        wanted.rules.iter().map(|rule| expected(family, rule)).collect::<Result<_, _>>()?;
+pub(super) fn has_rules(
+    family: Family,
+    wanted: &Chain,
+    found: Option<&FoundChain>,
+) -> Result<bool, Error> {
+    let Some(found) = found else {
+        return Ok(wanted.rules.is_empty());
+    };
+    let rules: Vec<FoundRule> = wanted
+        .rules
+        .iter()
+        .map(|rule| expected(family, rule))
+        .collect::<Result<_, _>>()?;
     Ok(rules == found.rules)
 }
 
@@ -232,21 +328,30 @@ fn expected(family: Family, rule: &Rule) -> Result<FoundRule, Error> {
             Ok(unsafe { object::print(expression.as_ptr()) })
         })
         .collect::<Result<_, Error>>()?;
-    Ok(FoundRule { code, userdata: rule.userdata() })
+    Ok(FoundRule {
+        code,
+        userdata: rule.userdata(),
+    })
 }
 
 /// Formats a key read from the kernel according to the set's key type.
 fn show_key(kind: KeyType, bytes: &[u8]) -> String {
     let number32 = || bytes.first_chunk().map(|b| u32::from_ne_bytes(*b));
     match kind {
-        KeyType::Ipv4 => bytes.first_chunk::<4>().map(|b| std::net::Ipv4Addr::from(*b).to_string()),
-        KeyType::Ipv6 => bytes.first_chunk::<16>().map(|b| std::net::Ipv6Addr::from(*b).to_string()),
+        KeyType::Ipv4 => bytes
+            .first_chunk::<4>()
+            .map(|b| std::net::Ipv4Addr::from(*b).to_string()),
+        KeyType::Ipv6 => bytes
+            .first_chunk::<16>()
+            .map(|b| std::net::Ipv6Addr::from(*b).to_string()),
         KeyType::Slice { .. } => number32().map(|n| n.to_string()),
         KeyType::Time => number(bytes).map(crate::text::time),
         KeyType::InterfaceIndex => number32().map(|n| format!("device with index {n}")),
         KeyType::Mac => bytes.first_chunk::<6>().map(|b| MacAddr(*b).to_string()),
         KeyType::Mark | KeyType::Priority => number32().map(|n| format!("{n:#x}")),
-        KeyType::IcmpType | KeyType::Icmpv6Type | KeyType::Protocol => bytes.first().map(u8::to_string),
+        KeyType::IcmpType | KeyType::Icmpv6Type | KeyType::Protocol => {
+            bytes.first().map(u8::to_string)
+        }
         KeyType::Ipv4Port | KeyType::Ipv6Port => {
             keys::client(bytes).map(|(address, port)| format!("{address} . {port}"))
         }
@@ -259,7 +364,10 @@ fn show_key(kind: KeyType, bytes: &[u8]) -> String {
 pub(super) fn has_same_data(wanted: Option<&Data>, found: &FoundElement) -> bool {
     let (verdict, data) = match wanted {
         None => (None, None),
-        Some(Data::Verdict(v)) => (Some((v.number(), v.chain().unwrap_or_default().to_owned())), None),
+        Some(Data::Verdict(v)) => (
+            Some((v.number(), v.chain().unwrap_or_default().to_owned())),
+            None,
+        ),
         Some(Data::Mac(mac)) => (None, Some(mac.0.to_vec())),
         Some(Data::Mark(number)) => (None, Some(number.to_ne_bytes().to_vec())),
     };
@@ -273,7 +381,11 @@ fn number(key: &[u8]) -> Option<u64> {
 
 fn show_data(element: &FoundElement) -> String {
     match &element.verdict {
-        None => element.data.as_deref().map(|d| format!(" : {}", crate::text::hex(d))).unwrap_or_default(),
+        None => element
+            .data
+            .as_deref()
+            .map(|d| format!(" : {}", crate::text::hex(d)))
+            .unwrap_or_default(),
         Some((number, _)) if *number == Verdict::Drop.number() => " : drop".into(),
         Some((number, _)) if *number == Verdict::Accept.number() => " : accept".into(),
         Some((number, chain)) if *number == Verdict::Goto(String::new()).number() => {

@@ -144,17 +144,30 @@ pub(super) fn connections(
     vips: &[IpAddr],
     others: bool,
 ) -> Result<Vec<Connection>, Error> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     let mut found = Vec::new();
     // Dump both IPv4 and IPv6.
     let nfgenmsg = [libc::AF_UNSPEC as u8, 0, 0, 0];
-    socket.dump("list the connections", Object::Conntrack, GET, &nfgenmsg, &mut |payload| {
-        let entry = payload.get(NFGENMSG..).and_then(|attributes| connection(attributes, now));
-        let wanted = |connection: Connection| {
-            connection.clone().oriented_to_vip(vips).or(others.then_some(connection))
-        };
-        found.extend(entry.and_then(wanted));
-    })?;
+    socket.dump(
+        "list the connections",
+        Object::Conntrack,
+        GET,
+        &nfgenmsg,
+        &mut |payload| {
+            let entry = payload
+                .get(NFGENMSG..)
+                .and_then(|attributes| connection(attributes, now));
+            let wanted = |connection: Connection| {
+                connection
+                    .clone()
+                    .oriented_to_vip(vips)
+                    .or(others.then_some(connection))
+            };
+            found.extend(entry.and_then(wanted));
+        },
+    )?;
     Ok(found)
 }
 
@@ -189,35 +202,58 @@ pub(super) fn delete_connections(
     delete_entries(socket, |entry| {
         let found = connection(entry, Duration::ZERO)?;
         let found = found.clone().oriented_to_vip(vips).unwrap_or(found);
-        attribute(entry, CTA_TUPLE_ORIG).filter(|_| is_selected(&found)).map(<[u8]>::to_vec)
+        attribute(entry, CTA_TUPLE_ORIG)
+            .filter(|_| is_selected(&found))
+            .map(<[u8]>::to_vec)
     })
 }
 
 /// Deletes the entries for which `select` returns the original-direction tuple.
-fn delete_entries(socket: &mut Socket, select: impl Fn(&[u8]) -> Option<Vec<u8>>) -> Result<usize, Error> {
+fn delete_entries(
+    socket: &mut Socket,
+    select: impl Fn(&[u8]) -> Option<Vec<u8>>,
+) -> Result<usize, Error> {
     let mut found = Vec::new();
     let nfgenmsg = [libc::AF_UNSPEC as u8, 0, 0, 0];
-    socket.dump("list the connections", Object::Conntrack, GET, &nfgenmsg, &mut |payload| {
-        let original = payload.get(NFGENMSG..).and_then(&select);
-        found.extend(payload.first().copied().zip(original));
-    })?;
+    socket.dump(
+        "list the connections",
+        Object::Conntrack,
+        GET,
+        &nfgenmsg,
+        &mut |payload| {
+            let original = payload.get(NFGENMSG..).and_then(&select);
+            found.extend(payload.first().copied().zip(original));
+        },
+    )?;
     for (family, original) in &found {
         let len = (4 + original.len()) as u16;
         let header = [len.to_ne_bytes(), (CTA_TUPLE_ORIG | NESTED).to_ne_bytes()].concat();
         let message = [&[*family, 0, 0, 0], &header[..], original].concat();
         // It is not an error if the entry has expired in the meantime.
-        socket.send_command("delete a client's conntrack entry", Object::Conntrack, DELETE, &message)?;
+        socket.send_command(
+            "delete a client's conntrack entry",
+            Object::Conntrack,
+            DELETE,
+            &message,
+        )?;
     }
     Ok(found.len())
 }
 
 /// Returns the original-direction tuple of an entry if it maps one of `vips` to one of `servers` and should be deleted.
 fn tuple_to_delete(entry: &[u8], vips: &[IpAddr], servers: &[FailedServer]) -> Option<Vec<u8>> {
-    let (original, reply) = (attribute(entry, CTA_TUPLE_ORIG)?, attribute(entry, CTA_TUPLE_REPLY)?);
+    let (original, reply) = (
+        attribute(entry, CTA_TUPLE_ORIG)?,
+        attribute(entry, CTA_TUPLE_REPLY)?,
+    );
     let to_vip = vips.contains(&address(original, CTA_IP_V4_DST, CTA_IP_V6_DST)?);
     let virtual_port = port(original, CTA_PROTO_DST_PORT)?;
-    let answers = (address(reply, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?, port(reply, CTA_PROTO_SRC_PORT)?);
-    let is_it = |server: &&FailedServer| answers == (server.address, server.port.unwrap_or(virtual_port));
+    let answers = (
+        address(reply, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+        port(reply, CTA_PROTO_SRC_PORT)?,
+    );
+    let is_it =
+        |server: &&FailedServer| answers == (server.address, server.port.unwrap_or(virtual_port));
     let server = servers.iter().find(is_it).filter(|_| to_vip)?;
     let status = u32::from_be_bytes(attribute(entry, CTA_STATUS)?.try_into().ok()?);
     let goes = match attribute(attribute(original, CTA_TUPLE_PROTO)?, CTA_PROTO_NUM)? {
@@ -232,7 +268,11 @@ fn tuple_to_delete(entry: &[u8], vips: &[IpAddr], servers: &[FailedServer]) -> O
 /// to another host is left out too, because a drain must not wait for it.
 fn connection(attributes: &[u8], now: Duration) -> Option<Connection> {
     let labels = attribute(attributes, CTA_LABELS).unwrap_or_default();
-    if labels.iter().zip(Label::ServedElsewhere.mask()).any(|(found, bit)| found & bit != 0) {
+    if labels
+        .iter()
+        .zip(Label::ServedElsewhere.mask())
+        .any(|(found, bit)| found & bit != 0)
+    {
         return None;
     }
     let original = attribute(attributes, CTA_TUPLE_ORIG)?;
@@ -245,10 +285,12 @@ fn connection(attributes: &[u8], now: Duration) -> Option<Connection> {
     let address = |v4, v6| address(original, v4, v6);
     let port = |kind| port(original, kind);
     let reply = attribute(attributes, CTA_TUPLE_REPLY)?;
-    let tcp = attribute(attributes, CTA_PROTOINFO).and_then(|info| attribute(info, CTA_PROTOINFO_TCP));
+    let tcp =
+        attribute(attributes, CTA_PROTOINFO).and_then(|info| attribute(info, CTA_PROTOINFO_TCP));
     let state = tcp.and_then(|tcp| attribute(tcp, CTA_PROTOINFO_TCP_STATE)?.first().copied());
     let status = attribute(attributes, CTA_STATUS)?;
-    let started = attribute(attributes, CTA_TIMESTAMP).and_then(|t| attribute(t, CTA_TIMESTAMP_START));
+    let started =
+        attribute(attributes, CTA_TIMESTAMP).and_then(|t| attribute(t, CTA_TIMESTAMP_START));
     let started = started.and_then(|bytes| Some(u64::from_be_bytes(bytes.try_into().ok()?)));
     Some(Connection {
         protocol,
@@ -256,7 +298,10 @@ fn connection(attributes: &[u8], now: Duration) -> Option<Connection> {
         client_port: port(CTA_PROTO_SRC_PORT)?,
         vip: address(CTA_IP_V4_DST, CTA_IP_V6_DST)?,
         port: port(CTA_PROTO_DST_PORT)?,
-        server: (self::address(reply, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?, self::port(reply, CTA_PROTO_SRC_PORT)?),
+        server: (
+            self::address(reply, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+            self::port(reply, CTA_PROTO_SRC_PORT)?,
+        ),
         reply_dst: (
             self::address(reply, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
             self::port(reply, CTA_PROTO_DST_PORT)?,
@@ -280,7 +325,9 @@ fn address(tuple: &[u8], v4: u16, v6: u16) -> Option<IpAddr> {
 /// Extracts a port from a conntrack tuple.
 fn port(tuple: &[u8], kind: u16) -> Option<u16> {
     let protocol = attribute(tuple, CTA_TUPLE_PROTO)?;
-    Some(u16::from_be_bytes(attribute(protocol, kind)?.try_into().ok()?))
+    Some(u16::from_be_bytes(
+        attribute(protocol, kind)?.try_into().ok()?,
+    ))
 }
 
 /// Returns the value of the first attribute of the given type. Each attribute consists of a length (which includes the
@@ -321,7 +368,10 @@ mod tests {
 
     fn bytes(hex: &str) -> Vec<u8> {
         let digits: Vec<u8> = hex.bytes().filter(u8::is_ascii_hexdigit).collect();
-        digits.chunks(2).map(|d| u8::from_str_radix(str::from_utf8(d).unwrap(), 16).unwrap()).collect()
+        digits
+            .chunks(2)
+            .map(|d| u8::from_str_radix(str::from_utf8(d).unwrap(), 16).unwrap())
+            .collect()
     }
 
     /// Start time of the first captured connection, and the time one minute later.
@@ -345,8 +395,14 @@ mod tests {
         assert!(established.is_live());
         assert_eq!(connection(&bytes(ESTABLISHED4), NOW), Some(established));
         let waiting = connection(&bytes(TIME_WAIT6), NOW).unwrap();
-        assert_eq!((waiting.client, waiting.client_port), ("2001:db8::1:1".parse().unwrap(), 57101));
-        assert_eq!((waiting.vip, waiting.port), ("2001:db8::53".parse().unwrap(), 7));
+        assert_eq!(
+            (waiting.client, waiting.client_port),
+            ("2001:db8::1:1".parse().unwrap(), 57101)
+        );
+        assert_eq!(
+            (waiting.vip, waiting.port),
+            ("2001:db8::53".parse().unwrap(), 7)
+        );
         assert_eq!(waiting.state, TcpState::TimeWait);
         assert!(!waiting.is_live());
     }
@@ -368,16 +424,25 @@ mod tests {
         };
         assert_eq!(seen.clone().oriented_to_vip(&[server]), None);
         let turned = seen.oriented_to_vip(&[vip]).unwrap();
-        assert_eq!((turned.client, turned.client_port, turned.vip, turned.port), (client, 4000, vip, 80));
+        assert_eq!(
+            (turned.client, turned.client_port, turned.vip, turned.port),
+            (client, 4000, vip, 80)
+        );
         assert_eq!(turned.server, (server, 8080));
     }
 
     #[test]
     fn age_handles_missing_timestamp_and_clock_step_back() {
         let entry = bytes(ESTABLISHED4);
-        assert_eq!(connection(&entry, START / 2).unwrap().age, Some(Duration::ZERO));
+        assert_eq!(
+            connection(&entry, START / 2).unwrap().age,
+            Some(Duration::ZERO)
+        );
         // Cut off the last attribute, which is the timestamp.
-        assert_eq!(connection(&entry[..entry.len() - 16], NOW).unwrap().age, None);
+        assert_eq!(
+            connection(&entry[..entry.len() - 16], NOW).unwrap().age,
+            None
+        );
     }
 
     #[test]
@@ -416,7 +481,16 @@ mod tests {
         let mut entry = bytes(ESTABLISHED4);
         let vip: IpAddr = "192.0.2.53".parse().unwrap();
         let goes = |entry: &[u8], address, all| {
-            tuple_to_delete(entry, &[vip], &[FailedServer { address, port: None, all }]).is_some()
+            tuple_to_delete(
+                entry,
+                &[vip],
+                &[FailedServer {
+                    address,
+                    port: None,
+                    all,
+                }],
+            )
+            .is_some()
         };
         assert!(!goes(&entry, vip, false) && goes(&entry, vip, true));
         entry[2 * 52 + 4 + 3] &= !(SEEN_REPLY as u8);

@@ -18,9 +18,15 @@ pub struct Difference {
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.wanted, &self.found) {
-            (Some(wanted), Some(found)) => write!(f, "{}: wanted `{wanted}`, found `{found}`", self.place),
-            (Some(wanted), None) => write!(f, "{}: wanted `{wanted}`, but it is missing", self.place),
-            (None, Some(found)) => write!(f, "{}: found `{found}`, which is not wanted", self.place),
+            (Some(wanted), Some(found)) => {
+                write!(f, "{}: wanted `{wanted}`, found `{found}`", self.place)
+            }
+            (Some(wanted), None) => {
+                write!(f, "{}: wanted `{wanted}`, but it is missing", self.place)
+            }
+            (None, Some(found)) => {
+                write!(f, "{}: found `{found}`, which is not wanted", self.place)
+            }
             (None, None) => f.write_str(&self.place),
         }
     }

@@ -26,8 +26,9 @@ pub enum Error {
     },
     /// The process lacks a required privilege.
     #[error(
-        "cannot {what}: not permitted; run as root or with CAP_NET_ADMIN in this network namespace (some kernels also \
-         forbid rules that rewrite packets in an unprivileged container, such as LXC's; use a privileged one there)"
+        "cannot {what}: not permitted; run as root or with CAP_NET_ADMIN in this network \
+         namespace (some kernels also forbid rules that rewrite packets in an unprivileged \
+         container, such as LXC's; use a privileged one there)"
     )]
     NotPermitted {
         /// The operation that failed.
@@ -40,14 +41,17 @@ pub enum Error {
         device: String,
     },
     /// The service interface is down, so lease renewal frames cannot be sent on it.
-    #[error("cannot renew the lease: interface \"{device}\" is down; run `ip link set {device} up`")]
+    #[error(
+        "cannot renew the lease: interface \"{device}\" is down; run `ip link set {device} up`"
+    )]
     InterfaceDown {
         /// Name of the interface.
         device: String,
     },
     /// The lease written by the last renewal is no longer in the kernel.
     #[error(
-        "another program has removed the lease from the nftables rules, perhaps by loading a saved ruleset"
+        "another program has removed the lease from the nftables rules, perhaps by loading a \
+         saved ruleset"
     )]
     LeaseRemoved,
     /// The kernel does not support the hook, expression or set type.
@@ -100,7 +104,8 @@ pub enum Error {
     },
     /// The replies overflowed the receive buffer.
     #[error(
-        "the kernel's replies to \"{what}\" were lost, so the result is unknown; the rules must be verified"
+        "the kernel's replies to \"{what}\" were lost, so the result is unknown; the rules must \
+         be verified"
     )]
     RepliesLost {
         /// Description of the request.
@@ -113,15 +118,17 @@ pub enum Error {
         what: String,
     },
     /// The kernel's reply could not be parsed.
-    #[error("cannot parse the kernel's reply to \"{what}\"; libnftnl may be too old for this kernel")]
+    #[error(
+        "cannot parse the kernel's reply to \"{what}\"; libnftnl may be too old for this kernel"
+    )]
     MalformedReply {
         /// Description of the request.
         what: String,
     },
     /// Other processes are changing the ruleset faster than it can be read.
     #[error(
-        "the nftables ruleset changed while it was being read, {attempts} times in a row; find the program \
-         that changes it with `nft monitor`"
+        "the nftables ruleset changed while it was being read, {attempts} times in a row; find \
+         the program that changes it with `nft monitor`"
     )]
     ConcurrentModification {
         /// Number of attempts.
@@ -129,8 +136,8 @@ pub enum Error {
     },
     /// The kernel accepted the ruleset, but the rules read back differ from it.
     #[error(
-        "the nftables rules differ from those that were just installed: {}; another program may manage \
-         tables with the same name (`nft monitor` shows which)",
+        "the nftables rules differ from those that were just installed: {}; another program may \
+         manage tables with the same name (`nft monitor` shows which)",
         first(differences)
     )]
     VerificationFailed {
@@ -139,8 +146,8 @@ pub enum Error {
     },
     /// The change refers to a service that is not installed.
     #[error(
-        "cannot change the slices of service \"{service}\", which has no rules installed; the rules must be \
-         reinstalled"
+        "cannot change the slices of service \"{service}\", which has no rules installed; the \
+         rules must be reinstalled"
     )]
     ServiceNotInstalled {
         /// Name of the service.
@@ -180,44 +187,53 @@ pub(crate) enum Object {
 
 /// Builds the error for a step that the kernel rejected.
 pub(crate) fn from_errno(object: Object, what: String, errno: Errno) -> Error {
-    let not_there = matches!(errno, Errno::EOPNOTSUPP | Errno::ENOENT | Errno::EAFNOSUPPORT);
+    let not_there = matches!(
+        errno,
+        Errno::EOPNOTSUPP | Errno::ENOENT | Errno::EAFNOSUPPORT
+    );
     match (object, errno) {
         (_, Errno::EPERM) => Error::NotPermitted { what },
-        (Object::Batch, Errno::EOPNOTSUPP | Errno::EINVAL) => {
-            Error::Unsupported { what, errno, needs: "the kernel needs nf_tables (module nf_tables)" }
-        }
+        (Object::Batch, Errno::EOPNOTSUPP | Errno::EINVAL) => Error::Unsupported {
+            what,
+            errno,
+            needs: "the kernel needs nf_tables (module nf_tables)",
+        },
         (Object::Table, Errno::EOPNOTSUPP | Errno::EAFNOSUPPORT) => Error::Unsupported {
             what,
             errno,
-            needs: "the kernel needs the netdev and inet families of nf_tables (CONFIG_NF_TABLES_NETDEV, \
-                 CONFIG_NF_TABLES_INET)",
+            needs: "the kernel needs the netdev and inet families of nf_tables \
+                    (CONFIG_NF_TABLES_NETDEV, CONFIG_NF_TABLES_INET)",
         },
         (Object::Chain, _) if not_there => Error::Unsupported {
             what,
             errno,
-            needs: "the kernel needs nf_tables on ingress (CONFIG_NF_TABLES_NETDEV, CONFIG_NETFILTER_INGRESS)",
+            needs: "the kernel needs nf_tables on ingress (CONFIG_NF_TABLES_NETDEV, \
+                    CONFIG_NETFILTER_INGRESS)",
         },
         (Object::EgressChain, _) if not_there => Error::Unsupported {
             what,
             errno,
-            needs: "the kernel needs nf_tables on egress (Linux 5.17 or newer, CONFIG_NETFILTER_EGRESS)",
+            needs: "the kernel needs nf_tables on egress (Linux 5.17 or newer, \
+                    CONFIG_NETFILTER_EGRESS)",
         },
         (Object::Conntrack, Errno::EINVAL | Errno::EOPNOTSUPP) => Error::Unsupported {
             what,
             errno,
-            needs: "the kernel needs conntrack with netlink (CONFIG_NF_CT_NETLINK, module nf_conntrack_netlink)",
+            needs: "the kernel needs conntrack with netlink (CONFIG_NF_CT_NETLINK, module \
+                    nf_conntrack_netlink)",
         },
         (Object::InetChain, _) if not_there => Error::Unsupported {
             what,
             errno,
-            needs: "the kernel needs nf_tables for IPv4, IPv6 and ARP (CONFIG_NF_TABLES_INET, CONFIG_NF_TABLES_ARP), \
-                 and the module nft_chain_nat for a NAT chain",
+            needs: "the kernel needs nf_tables for IPv4, IPv6 and ARP (CONFIG_NF_TABLES_INET, \
+                    CONFIG_NF_TABLES_ARP), and the module nft_chain_nat for a NAT chain",
         },
         (Object::InetRules, Errno::EOPNOTSUPP | Errno::ENOENT) => Error::Unsupported {
             what,
             errno,
-            needs: "this rule needs the module nft_fib_inet, nft_ct (conntrack), nft_nat or nft_masq; load it with \
-                 `modprobe`, or reboot if the kernel package was upgraded",
+            needs: "this rule needs the module nft_fib_inet, nft_ct (conntrack), nft_nat or \
+                    nft_masq; load it with `modprobe`, or reboot if the kernel package was \
+                    upgraded",
         },
         (_, Errno::EBUSY) => Error::Rejected {
             what,
@@ -228,21 +244,27 @@ pub(crate) fn from_errno(object: Object, what: String, errno: Errno) -> Error {
         (Object::Rules, Errno::EOPNOTSUPP | Errno::ENOENT) => Error::Unsupported {
             what,
             errno,
-            needs: "this rule needs Linux 5.17 or newer and one of the modules nft_hash, nft_numgen, nft_limit, \
-                 nft_fwd_netdev, nft_dup_netdev or nft_fib_netdev; load it with `modprobe`, or reboot if the \
-                 kernel package was upgraded",
+            needs: "this rule needs Linux 5.17 or newer and one of the modules nft_hash, \
+                    nft_numgen, nft_limit, nft_fwd_netdev, nft_dup_netdev or nft_fib_netdev; load \
+                    it with `modprobe`, or reboot if the kernel package was upgraded",
         },
-        (Object::Elements | Object::ChainContents | Object::Set, Errno::ENOENT) => Error::Rejected {
+        (Object::Elements | Object::ChainContents | Object::Set, Errno::ENOENT) => {
+            Error::Rejected {
+                what,
+                errno,
+                advice: "another program has changed the tables, so they must be reinstalled",
+            }
+        }
+        (_, Errno::ENOMEM) => Error::Rejected {
             what,
             errno,
-            advice: "another program has changed the tables, so they must be reinstalled",
+            advice: "the kernel is out of memory: try again",
         },
-        (_, Errno::ENOMEM) => {
-            Error::Rejected { what, errno, advice: "the kernel is out of memory: try again" }
-        }
-        (Object::Elements, Errno::ENFILE) => {
-            Error::Rejected { what, errno, advice: "the set is full, so the tables must be reinstalled" }
-        }
+        (Object::Elements, Errno::ENFILE) => Error::Rejected {
+            what,
+            errno,
+            advice: "the set is full, so the tables must be reinstalled",
+        },
         _ => Error::Rejected {
             what,
             errno,
@@ -261,11 +283,19 @@ mod tests {
             (Object::Batch, Errno::EPERM, "CAP_NET_ADMIN"),
             (Object::Batch, Errno::EOPNOTSUPP, "module nf_tables"),
             (Object::Table, Errno::EOPNOTSUPP, "CONFIG_NF_TABLES_NETDEV"),
-            (Object::Table, Errno::EAFNOSUPPORT, "CONFIG_NF_TABLES_NETDEV"),
+            (
+                Object::Table,
+                Errno::EAFNOSUPPORT,
+                "CONFIG_NF_TABLES_NETDEV",
+            ),
             (Object::Chain, Errno::ENOENT, "on ingress"),
             (Object::Chain, Errno::EBUSY, "another program"),
             (Object::EgressChain, Errno::EOPNOTSUPP, "Linux 5.17"),
-            (Object::InetChain, Errno::EOPNOTSUPP, "CONFIG_NF_TABLES_INET"),
+            (
+                Object::InetChain,
+                Errno::EOPNOTSUPP,
+                "CONFIG_NF_TABLES_INET",
+            ),
             (Object::InetRules, Errno::ENOENT, "conntrack"),
             (Object::Conntrack, Errno::EINVAL, "nf_conntrack_netlink"),
             (Object::Rules, Errno::EOPNOTSUPP, "Linux 5.17"),

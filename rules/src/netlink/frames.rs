@@ -63,7 +63,11 @@ impl Netfilter {
             match sendto(socket.as_raw_fd(), &frame, &to, MsgFlags::MSG_DONTWAIT) {
                 // The kernel returns this error when an egress rule drops the frame.
                 Err(Errno::ENOBUFS) => {}
-                Err(Errno::ENETDOWN) => return Err(Error::InterfaceDown { device: device.into() }),
+                Err(Errno::ENETDOWN) => {
+                    return Err(Error::InterfaceDown {
+                        device: device.into(),
+                    });
+                }
                 // If the frame was actually sent, no rule matched it.
                 Ok(_) | Err(_) => return Ok(false),
             }

@@ -35,13 +35,23 @@ pub(crate) fn raw_key(key: &Key, kind: KeyType) -> Vec<u8> {
         Key::Mark(number) => number.to_ne_bytes().to_vec(),
         Key::Raw(bytes) => bytes.clone(),
         Key::RawPair(a, b) => [pad_to_register(a), pad_to_register(b)].concat(),
-        Key::ProtocolPort(protocol, port) => {
-            [pad_to_register(&[protocol.number()]), pad_to_register(&port.to_be_bytes())].concat()
+        Key::ProtocolPort(protocol, port) => [
+            pad_to_register(&[protocol.number()]),
+            pad_to_register(&port.to_be_bytes()),
+        ]
+        .concat(),
+        Key::Ipv4Port(a, port) => {
+            [a.octets().to_vec(), pad_to_register(&port.to_be_bytes())].concat()
         }
-        Key::Ipv4Port(a, port) => [a.octets().to_vec(), pad_to_register(&port.to_be_bytes())].concat(),
-        Key::Ipv6Port(a, port) => [a.octets().to_vec(), pad_to_register(&port.to_be_bytes())].concat(),
+        Key::Ipv6Port(a, port) => {
+            [a.octets().to_vec(), pad_to_register(&port.to_be_bytes())].concat()
+        }
     };
-    debug_assert_eq!(bytes.len(), kind.len() as usize, "{key:?} in a set of {kind:?}");
+    debug_assert_eq!(
+        bytes.len(),
+        kind.len() as usize,
+        "{key:?} in a set of {kind:?}"
+    );
     bytes
 }
 

@@ -65,7 +65,12 @@ impl Netfilter {
     /// Opens an additional connection for another thread. The connections share `commits`, so neither treats the
     /// other's commits as external changes.
     pub fn open_shared(commits: Commits) -> Result<Self, Error> {
-        Ok(Self { socket: Socket::open()?, commits, frames: Frames::default(), table: TABLE })
+        Ok(Self {
+            socket: Socket::open()?,
+            commits,
+            frames: Frames::default(),
+            table: TABLE,
+        })
     }
 
     /// Uses `table` as the name of our tables instead of [`TABLE`].
@@ -75,7 +80,10 @@ impl Netfilter {
 
     /// Returns the identifier of our table in the given family.
     pub(crate) fn table_id(&self, family: Family) -> TableId<'static> {
-        TableId { family, table: self.table }
+        TableId {
+            family,
+            table: self.table,
+        }
     }
 
     /// Returns the transaction counter, to be passed to [`open_shared`](Self::open_shared) when opening another connection.
@@ -108,7 +116,11 @@ impl Netfilter {
     /// Like [`install`](Self::install), but does not read the rules back. [`needs_verification`](Self::needs_verification) returns true
     /// until the ruleset is verified.
     pub fn replace(&mut self, ruleset: &Ruleset) -> Result<(), Error> {
-        let hooks = ruleset.tables.iter().flat_map(|t| &t.chains).filter_map(|c| c.hook.as_ref());
+        let hooks = ruleset
+            .tables
+            .iter()
+            .flat_map(|t| &t.chains)
+            .filter_map(|c| c.hook.as_ref());
         for device in hooks.filter_map(Hook::interface) {
             interface_index(device)?;
         }
@@ -116,12 +128,16 @@ impl Netfilter {
         let found = match self.read_consistent(|socket| read_tables(socket, ruleset)) {
             Ok((found, _)) => found,
             // Tables that cannot be read cannot be repaired, so recreate them.
-            Err(Error::ConcurrentModification { .. }) => ruleset.tables.iter().map(|_| None).collect(),
+            Err(Error::ConcurrentModification { .. }) => {
+                ruleset.tables.iter().map(|_| None).collect()
+            }
             Err(error) => return Err(error),
         };
         let mut write = |repair: bool| {
             self.commit("install the ruleset", |transaction| {
-                superfluous.iter().try_for_each(|home| transaction.delete(*home))?;
+                superfluous
+                    .iter()
+                    .try_for_each(|home| transaction.delete(*home))?;
                 for (table, found) in ruleset.tables.iter().zip(&found) {
                     match found {
                         Some(found) if repair && found.is_compatible_with(table) => {
@@ -166,9 +182,14 @@ impl Netfilter {
     pub fn verify(&mut self, ruleset: &Ruleset) -> Result<Vec<Difference>, Error> {
         for _ in 0..READ_ATTEMPTS {
             let before = self.commits.now(&mut self.socket)?;
-            let Some(found) = none_if_interrupted(read_tables(&mut self.socket, ruleset))? else { continue };
-            let mut differences: Vec<_> =
-                self.existing_tables(Some(ruleset))?.into_iter().map(compare::unexpected_table).collect();
+            let Some(found) = none_if_interrupted(read_tables(&mut self.socket, ruleset))? else {
+                continue;
+            };
+            let mut differences: Vec<_> = self
+                .existing_tables(Some(ruleset))?
+                .into_iter()
+                .map(compare::unexpected_table)
+                .collect();
             for (table, found) in ruleset.tables.iter().zip(&found) {
                 differences.extend(compare::table(table, found.as_ref())?);
             }
@@ -179,7 +200,9 @@ impl Netfilter {
                 return Ok(differences);
             }
         }
-        Err(Error::ConcurrentModification { attempts: READ_ATTEMPTS })
+        Err(Error::ConcurrentModification {
+            attempts: READ_ATTEMPTS,
+        })
     }
 
     /// Adds and removes set elements and chains in a single transaction. The transaction fails if anything to be
@@ -190,9 +213,13 @@ impl Netfilter {
         tables: &[(TableId<'_>, &[Edit])],
         chains: &[(TableId<'_>, ChainEdit)],
     ) -> Result<(), Error> {
-        let mut edits = tables.iter().flat_map(|(table, edits)| edits.iter().map(|edit| (*table, edit)));
+        let mut edits = tables
+            .iter()
+            .flat_map(|(table, edits)| edits.iter().map(|edit| (*table, edit)));
         self.commit(what, |transaction| {
-            chains.iter().try_for_each(|(table, edit)| transaction.edit_chain(*table, edit))?;
+            chains
+                .iter()
+                .try_for_each(|(table, edit)| transaction.edit_chain(*table, edit))?;
             edits.try_for_each(|(table, edit)| transaction.edit(table, edit))
         })
     }
@@ -205,7 +232,9 @@ impl Netfilter {
         elements: &[(&String, Vec<RawElement>)],
     ) -> Result<(), Error> {
         self.commit(what, |transaction| {
-            elements.iter().try_for_each(|(map, elements)| transaction.add_raw(home, map, elements))
+            elements
+                .iter()
+                .try_for_each(|(map, elements)| transaction.add_raw(home, map, elements))
         })
     }
 
@@ -257,10 +286,14 @@ impl Netfilter {
     }
 
     /// Returns our tables that exist in the kernel, excluding those in `except`.
-    fn existing_tables(&mut self, except: Option<&Ruleset>) -> Result<Vec<TableId<'static>>, Error> {
+    fn existing_tables(
+        &mut self,
+        except: Option<&Ruleset>,
+    ) -> Result<Vec<TableId<'static>>, Error> {
         let mut there = Vec::new();
         for home in FAMILIES.map(|family| self.table_id(family)) {
-            let is_wanted = except.is_some_and(|ruleset| ruleset.table(home.family, home.table).is_some());
+            let is_wanted =
+                except.is_some_and(|ruleset| ruleset.table(home.family, home.table).is_some());
             if !is_wanted && read::table_userdata(&mut self.socket, home)?.is_some() {
                 there.push(home);
             }
@@ -302,29 +335,44 @@ impl Netfilter {
         for _ in 0..READ_ATTEMPTS {
             let before = self.commits.now(&mut self.socket)?;
             match none_if_interrupted(read(&mut self.socket))? {
-                Some(found) if self.generation()? == before.generation => return Ok((found, before)),
+                Some(found) if self.generation()? == before.generation => {
+                    return Ok((found, before));
+                }
                 _ => {}
             }
         }
-        Err(Error::ConcurrentModification { attempts: READ_ATTEMPTS })
+        Err(Error::ConcurrentModification {
+            attempts: READ_ATTEMPTS,
+        })
     }
 }
 
 /// Returns `None` if another process committed while the kernel was sending its reply.
 pub(crate) fn none_if_interrupted<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
     match read {
-        Err(Error::Receive { source, .. }) if source.kind() == std::io::ErrorKind::Interrupted => Ok(None),
+        Err(Error::Receive { source, .. }) if source.kind() == std::io::ErrorKind::Interrupted => {
+            Ok(None)
+        }
         read => read.map(Some),
     }
 }
 
 /// Reads each table of a ruleset from the kernel. Missing tables are returned as `None`.
-fn read_tables(socket: &mut Socket, ruleset: &Ruleset) -> Result<Vec<Option<read::FoundTable>>, Error> {
-    ruleset.tables.iter().map(|table| read::table(socket, TableId::from(table))).collect()
+fn read_tables(
+    socket: &mut Socket,
+    ruleset: &Ruleset,
+) -> Result<Vec<Option<read::FoundTable>>, Error> {
+    ruleset
+        .tables
+        .iter()
+        .map(|table| read::table(socket, TableId::from(table)))
+        .collect()
 }
 
 fn interface_index(device: &str) -> Result<u32, Error> {
-    if_nametoindex(device).map_err(|_| Error::NoInterface { device: device.into() })
+    if_nametoindex(device).map_err(|_| Error::NoInterface {
+        device: device.into(),
+    })
 }
 
 #[cfg(fuzzing)]

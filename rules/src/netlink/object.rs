@@ -29,8 +29,14 @@ impl<T> Owned<T> {
     /// Takes ownership of an object allocated by libnftnl.
     fn new(pointer: *mut T, free: unsafe extern "C" fn(*const T), build: Option<Build<T>>) -> Self {
         // Like std, abort if an allocation of a few hundred bytes fails.
-        let Some(pointer) = NonNull::new(pointer) else { std::process::abort() };
-        Self { pointer, free, build }
+        let Some(pointer) = NonNull::new(pointer) else {
+            std::process::abort()
+        };
+        Self {
+            pointer,
+            free,
+            build,
+        }
     }
 
     /// Writes the object after the header of a message, which must have room for any object.
@@ -65,16 +71,44 @@ macro_rules! empty {
         pub(crate) fn $name() -> Owned<sys::$kind> {
             // SAFETY: the allocator takes no arguments, and the build function is called with two valid pointers.
             unsafe {
-                Owned::new(sys::$alloc(), sys::$free, Some(|header, object| sys::$build(header, object)))
+                Owned::new(
+                    sys::$alloc(),
+                    sys::$free,
+                    Some(|header, object| sys::$build(header, object)),
+                )
             }
         }
     };
 }
 
-empty!(empty_table, nftnl_table, nftnl_table_alloc, nftnl_table_free, nftnl_table_nlmsg_build_payload);
-empty!(empty_chain, nftnl_chain, nftnl_chain_alloc, nftnl_chain_free, nftnl_chain_nlmsg_build_payload);
-empty!(empty_rule, nftnl_rule, nftnl_rule_alloc, nftnl_rule_free, nftnl_rule_nlmsg_build_payload);
-empty!(empty_set, nftnl_set, nftnl_set_alloc, nftnl_set_free, nftnl_set_nlmsg_build_payload);
+empty!(
+    empty_table,
+    nftnl_table,
+    nftnl_table_alloc,
+    nftnl_table_free,
+    nftnl_table_nlmsg_build_payload
+);
+empty!(
+    empty_chain,
+    nftnl_chain,
+    nftnl_chain_alloc,
+    nftnl_chain_free,
+    nftnl_chain_nlmsg_build_payload
+);
+empty!(
+    empty_rule,
+    nftnl_rule,
+    nftnl_rule_alloc,
+    nftnl_rule_free,
+    nftnl_rule_nlmsg_build_payload
+);
+empty!(
+    empty_set,
+    nftnl_set,
+    nftnl_set_alloc,
+    nftnl_set_free,
+    nftnl_set_nlmsg_build_payload
+);
 
 /// Converts a string to a C string for the kernel.
 pub(crate) fn c_string(text: &str) -> Result<CString, Error> {
@@ -90,7 +124,10 @@ pub(crate) struct TableId<'a> {
 
 impl<'a> From<&'a Table> for TableId<'a> {
     fn from(table: &'a Table) -> Self {
-        Self { family: table.family, table: &table.name }
+        Self {
+            family: table.family,
+            table: &table.name,
+        }
     }
 }
 
@@ -143,7 +180,11 @@ pub(crate) fn chain_named(home: TableId<'_>, name: &str) -> Result<Owned<sys::nf
     let c = object.as_ptr();
     // SAFETY: the object is valid; libnftnl copies strings.
     unsafe {
-        sys::nftnl_chain_set_u32(c, sys::NFTNL_CHAIN_FAMILY as u16, home.family_number().into());
+        sys::nftnl_chain_set_u32(
+            c,
+            sys::NFTNL_CHAIN_FAMILY as u16,
+            home.family_number().into(),
+        );
         sys::nftnl_chain_set_str(c, sys::NFTNL_CHAIN_TABLE as u16, table.as_ptr());
         sys::nftnl_chain_set_str(c, sys::NFTNL_CHAIN_NAME as u16, name.as_ptr());
     }
@@ -152,7 +193,12 @@ pub(crate) fn chain_named(home: TableId<'_>, name: &str) -> Result<Owned<sys::nf
 
 /// Builds a chain object with its hook and comment.
 pub(crate) fn chain(home: TableId<'_>, chain: &Chain) -> Result<Owned<sys::nftnl_chain>, Error> {
-    let device = chain.hook.as_ref().and_then(Hook::interface).map(c_string).transpose()?;
+    let device = chain
+        .hook
+        .as_ref()
+        .and_then(Hook::interface)
+        .map(c_string)
+        .transpose()?;
     let userdata = chain.userdata();
     let object = chain_named(home, &chain.name)?;
     let c = object.as_ptr();
@@ -181,14 +227,21 @@ pub(crate) fn chain(home: TableId<'_>, chain: &Chain) -> Result<Owned<sys::nftnl
 pub(crate) const POLICY_ACCEPT: u32 = libc::NF_ACCEPT as u32;
 
 /// Builds a rule object that only identifies a table and chain, for use in a request.
-pub(crate) fn rule_selector(home: TableId<'_>, chain: Option<&str>) -> Result<Owned<sys::nftnl_rule>, Error> {
+pub(crate) fn rule_selector(
+    home: TableId<'_>,
+    chain: Option<&str>,
+) -> Result<Owned<sys::nftnl_rule>, Error> {
     let table = c_string(home.table)?;
     let chain = chain.map(c_string).transpose()?;
     let object = empty_rule();
     let r = object.as_ptr();
     // SAFETY: the object is valid; libnftnl copies strings.
     unsafe {
-        sys::nftnl_rule_set_u32(r, sys::NFTNL_RULE_FAMILY as u16, home.family_number().into());
+        sys::nftnl_rule_set_u32(
+            r,
+            sys::NFTNL_RULE_FAMILY as u16,
+            home.family_number().into(),
+        );
         sys::nftnl_rule_set_str(r, sys::NFTNL_RULE_TABLE as u16, table.as_ptr());
         if let Some(chain) = &chain {
             sys::nftnl_rule_set_str(r, sys::NFTNL_RULE_CHAIN as u16, chain.as_ptr());
@@ -198,7 +251,11 @@ pub(crate) fn rule_selector(home: TableId<'_>, chain: Option<&str>) -> Result<Ow
 }
 
 /// Builds a rule object with its expressions and comment.
-pub(crate) fn rule(home: TableId<'_>, chain: &str, rule: &Rule) -> Result<Owned<sys::nftnl_rule>, Error> {
+pub(crate) fn rule(
+    home: TableId<'_>,
+    chain: &str,
+    rule: &Rule,
+) -> Result<Owned<sys::nftnl_rule>, Error> {
     let object = rule_selector(home, Some(chain))?;
     let userdata = rule.userdata();
     for code in rule.bytecode(home.family) {
@@ -223,7 +280,11 @@ pub(crate) fn rule(home: TableId<'_>, chain: &str, rule: &Rule) -> Result<Owned<
 /// Builds an expression object.
 pub(crate) fn expression(code: &Bytecode) -> Result<Owned<sys::nftnl_expr>, Error> {
     // SAFETY: the name is NUL-terminated. libnftnl returns null for an unknown expression.
-    let object = Owned::new(unsafe { sys::nftnl_expr_alloc(code.name.as_ptr()) }, sys::nftnl_expr_free, None);
+    let object = Owned::new(
+        unsafe { sys::nftnl_expr_alloc(code.name.as_ptr()) },
+        sys::nftnl_expr_free,
+        None,
+    );
     for (number, value) in &code.attributes {
         let number = *number as u16;
         // SAFETY: the expression is valid; libnftnl copies what it is given.
@@ -267,7 +328,10 @@ pub(crate) unsafe fn print(expression: *const sys::nftnl_expr) -> String {
             sys::NFTNL_OUTPUT_DEFAULT,
             0,
         );
-        (CStr::from_ptr(name), CStr::from_bytes_until_nul(&buffer).unwrap_or_default())
+        (
+            CStr::from_ptr(name),
+            CStr::from_bytes_until_nul(&buffer).unwrap_or_default(),
+        )
     };
     if name == c"counter" {
         return "counter".into();
@@ -276,7 +340,9 @@ pub(crate) unsafe fn print(expression: *const sys::nftnl_expr) -> String {
     words.extend(text.to_string_lossy().split_whitespace().map(str::to_owned));
     let text = words.join(" ");
     // Some kernels add this where no timeout was set.
-    text.strip_suffix(" timeout 0ms").map(str::to_owned).unwrap_or(text)
+    text.strip_suffix(" timeout 0ms")
+        .map(str::to_owned)
+        .unwrap_or(text)
 }
 
 /// Builds a set object that only identifies the set, for use in a request.
@@ -294,7 +360,11 @@ pub(crate) fn set_selector(home: TableId<'_>) -> Result<Owned<sys::nftnl_set>, E
     let object = empty_set();
     // SAFETY: the object is valid; libnftnl copies the string.
     unsafe {
-        sys::nftnl_set_set_u32(object.as_ptr(), sys::NFTNL_SET_FAMILY as u16, home.family_number().into());
+        sys::nftnl_set_set_u32(
+            object.as_ptr(),
+            sys::NFTNL_SET_FAMILY as u16,
+            home.family_number().into(),
+        );
         sys::nftnl_set_set_str(object.as_ptr(), sys::NFTNL_SET_TABLE as u16, table.as_ptr());
     }
     Ok(object)
@@ -348,7 +418,8 @@ pub(crate) fn elements(
 ) -> Result<Owned<sys::nftnl_set>, Error> {
     let mut object = set_named(home, set)?;
     // SAFETY: called with two valid pointers.
-    object.build = Some(|header, set| unsafe { sys::nftnl_set_elems_nlmsg_build_payload(header, set) });
+    object.build =
+        Some(|header, set| unsafe { sys::nftnl_set_elems_nlmsg_build_payload(header, set) });
     for element in elements {
         let verdict = match &element.data {
             Some(Data::Verdict(verdict)) => Some(verdict),
@@ -358,7 +429,9 @@ pub(crate) fn elements(
         // SAFETY: the element is valid after the null check, and the set takes ownership of it. All other data is
         // copied.
         unsafe {
-            let Some(raw) = NonNull::new(sys::nftnl_set_elem_alloc()) else { std::process::abort() };
+            let Some(raw) = NonNull::new(sys::nftnl_set_elem_alloc()) else {
+                std::process::abort()
+            };
             sys::nftnl_set_elem_set(
                 raw.as_ptr(),
                 sys::NFTNL_SET_ELEM_KEY as u16,
@@ -389,7 +462,11 @@ pub(crate) fn elements(
                 );
             }
             if let Some(chain) = &chain {
-                sys::nftnl_set_elem_set_str(raw.as_ptr(), sys::NFTNL_SET_ELEM_CHAIN as u16, chain.as_ptr());
+                sys::nftnl_set_elem_set_str(
+                    raw.as_ptr(),
+                    sys::NFTNL_SET_ELEM_CHAIN as u16,
+                    chain.as_ptr(),
+                );
             }
             sys::nftnl_set_elem_add(object.as_ptr(), raw.as_ptr());
         }

@@ -78,10 +78,17 @@ const DUMP: i32 = libc::NLM_F_DUMP;
 
 /// Reads a table and its contents. Returns `None` if it does not exist.
 pub(crate) fn table(socket: &mut Socket, home: TableId<'_>) -> Result<Option<FoundTable>, Error> {
-    let Some(userdata) = table_userdata(socket, home)? else { return Ok(None) };
-    let mut found = FoundTable { userdata, sets: sets(socket, home)?, chains: chains(socket, home)? };
+    let Some(userdata) = table_userdata(socket, home)? else {
+        return Ok(None);
+    };
+    let mut found = FoundTable {
+        userdata,
+        sets: sets(socket, home)?,
+        chains: chains(socket, home)?,
+    };
     // Skip maps that are populated by packets. Their elements are not compared and may be numerous.
-    let by_packets = |set: &FoundSet| set.data_type.is_some() && set.flags & libc::NFT_SET_EVAL as u32 != 0;
+    let by_packets =
+        |set: &FoundSet| set.data_type.is_some() && set.flags & libc::NFT_SET_EVAL as u32 != 0;
     for set in found.sets.iter_mut().filter(|set| !by_packets(set)) {
         set.elements = elements(socket, home, &set.name)?;
     }
@@ -103,16 +110,29 @@ pub(crate) fn tables(socket: &mut Socket, family: Family) -> Result<Vec<String>,
             if sys::nftnl_table_nlmsg_parse(message, object.as_ptr()) < 0 {
                 return false;
             }
-            names.push(text(sys::nftnl_table_get_str(object.as_ptr(), sys::NFTNL_TABLE_NAME as u16)));
+            names.push(text(sys::nftnl_table_get_str(
+                object.as_ptr(),
+                sys::NFTNL_TABLE_NAME as u16,
+            )));
         }
         true
     };
-    socket.query(&what, libc::NFT_MSG_GETTABLE, TableId { family, table: "" }, DUMP, |_| {}, &mut each)?;
+    socket.query(
+        &what,
+        libc::NFT_MSG_GETTABLE,
+        TableId { family, table: "" },
+        DUMP,
+        |_| {},
+        &mut each,
+    )?;
     Ok(names)
 }
 
 /// Returns the table's user data (its comment), or `None` if the table does not exist.
-pub(crate) fn table_userdata(socket: &mut Socket, home: TableId<'_>) -> Result<Option<Vec<u8>>, Error> {
+pub(crate) fn table_userdata(
+    socket: &mut Socket,
+    home: TableId<'_>,
+) -> Result<Option<Vec<u8>>, Error> {
     let what = format!("read table {home}");
     let named = object::table(home, &[])?;
     let mut userdata = Vec::new();
@@ -130,8 +150,11 @@ pub(crate) fn table_userdata(socket: &mut Socket, home: TableId<'_>) -> Result<O
                     return false;
                 }
                 let mut len = 0;
-                let data =
-                    sys::nftnl_table_get_data(object.as_ptr(), sys::NFTNL_TABLE_USERDATA as u16, &mut len);
+                let data = sys::nftnl_table_get_data(
+                    object.as_ptr(),
+                    sys::NFTNL_TABLE_USERDATA as u16,
+                    &mut len,
+                );
                 userdata = bytes(data.cast(), len);
             }
             true
@@ -145,33 +168,40 @@ pub(crate) fn sets(socket: &mut Socket, home: TableId<'_>) -> Result<Vec<FoundSe
     let what = format!("list the sets of table {home}");
     let named = object::set_selector(home)?;
     let mut found = Vec::new();
-    socket.query(&what, libc::NFT_MSG_GETSET, home, DUMP, |header| named.write(header), &mut |message| {
-        let object = object::empty_set();
-        let s = object.as_ptr();
-        // SAFETY: the message is complete and the object is valid. The data is copied before either is freed.
-        unsafe {
-            if sys::nftnl_set_nlmsg_parse(message, s) < 0 {
-                return false;
+    socket.query(
+        &what,
+        libc::NFT_MSG_GETSET,
+        home,
+        DUMP,
+        |header| named.write(header),
+        &mut |message| {
+            let object = object::empty_set();
+            let s = object.as_ptr();
+            // SAFETY: the message is complete and the object is valid. The data is copied before either is freed.
+            unsafe {
+                if sys::nftnl_set_nlmsg_parse(message, s) < 0 {
+                    return false;
+                }
+                let mut len = 0;
+                let data = sys::nftnl_set_get_data(s, sys::NFTNL_SET_USERDATA as u16, &mut len);
+                found.push(FoundSet {
+                    name: text(sys::nftnl_set_get_str(s, sys::NFTNL_SET_NAME as u16)),
+                    flags: sys::nftnl_set_get_u32(s, sys::NFTNL_SET_FLAGS as u16),
+                    key_type: sys::nftnl_set_get_u32(s, sys::NFTNL_SET_KEY_TYPE as u16),
+                    key_len: sys::nftnl_set_get_u32(s, sys::NFTNL_SET_KEY_LEN as u16),
+                    data_type: sys::nftnl_set_is_set(s, sys::NFTNL_SET_DATA_TYPE as u16)
+                        .then(|| sys::nftnl_set_get_u32(s, sys::NFTNL_SET_DATA_TYPE as u16)),
+                    timeout: sys::nftnl_set_is_set(s, sys::NFTNL_SET_TIMEOUT as u16)
+                        .then(|| sys::nftnl_set_get_u64(s, sys::NFTNL_SET_TIMEOUT as u16)),
+                    size: sys::nftnl_set_is_set(s, sys::NFTNL_SET_DESC_SIZE as u16)
+                        .then(|| sys::nftnl_set_get_u32(s, sys::NFTNL_SET_DESC_SIZE as u16)),
+                    userdata: bytes(data.cast(), len),
+                    elements: BTreeMap::new(),
+                });
             }
-            let mut len = 0;
-            let data = sys::nftnl_set_get_data(s, sys::NFTNL_SET_USERDATA as u16, &mut len);
-            found.push(FoundSet {
-                name: text(sys::nftnl_set_get_str(s, sys::NFTNL_SET_NAME as u16)),
-                flags: sys::nftnl_set_get_u32(s, sys::NFTNL_SET_FLAGS as u16),
-                key_type: sys::nftnl_set_get_u32(s, sys::NFTNL_SET_KEY_TYPE as u16),
-                key_len: sys::nftnl_set_get_u32(s, sys::NFTNL_SET_KEY_LEN as u16),
-                data_type: sys::nftnl_set_is_set(s, sys::NFTNL_SET_DATA_TYPE as u16)
-                    .then(|| sys::nftnl_set_get_u32(s, sys::NFTNL_SET_DATA_TYPE as u16)),
-                timeout: sys::nftnl_set_is_set(s, sys::NFTNL_SET_TIMEOUT as u16)
-                    .then(|| sys::nftnl_set_get_u64(s, sys::NFTNL_SET_TIMEOUT as u16)),
-                size: sys::nftnl_set_is_set(s, sys::NFTNL_SET_DESC_SIZE as u16)
-                    .then(|| sys::nftnl_set_get_u32(s, sys::NFTNL_SET_DESC_SIZE as u16)),
-                userdata: bytes(data.cast(), len),
-                elements: BTreeMap::new(),
-            });
-        }
-        true
-    })?;
+            true
+        },
+    )?;
     Ok(found)
 }
 
@@ -207,7 +237,14 @@ pub(crate) fn elements(
                 let pointer = sys::nftnl_set_elem_get(element, data, &mut len);
                 bytes(pointer.cast(), len)
             });
-            found.insert(key, FoundElement { left_ms, verdict, data });
+            found.insert(
+                key,
+                FoundElement {
+                    left_ms,
+                    verdict,
+                    data,
+                },
+            );
         }
     })?;
     Ok(found)
@@ -288,13 +325,14 @@ pub(crate) fn chains(socket: &mut Socket, home: TableId<'_>) -> Result<Vec<Found
             if text(sys::nftnl_chain_get_str(c, sys::NFTNL_CHAIN_TABLE as u16)) != home.table {
                 return true;
             }
-            let hook = sys::nftnl_chain_is_set(c, sys::NFTNL_CHAIN_HOOKNUM as u16).then(|| FoundHook {
-                kind: text(sys::nftnl_chain_get_str(c, sys::NFTNL_CHAIN_TYPE as u16)),
-                number: sys::nftnl_chain_get_u32(c, sys::NFTNL_CHAIN_HOOKNUM as u16),
-                device: interfaces(c),
-                priority: sys::nftnl_chain_get_s32(c, sys::NFTNL_CHAIN_PRIO as u16),
-                policy: sys::nftnl_chain_get_u32(c, sys::NFTNL_CHAIN_POLICY as u16),
-            });
+            let hook =
+                sys::nftnl_chain_is_set(c, sys::NFTNL_CHAIN_HOOKNUM as u16).then(|| FoundHook {
+                    kind: text(sys::nftnl_chain_get_str(c, sys::NFTNL_CHAIN_TYPE as u16)),
+                    number: sys::nftnl_chain_get_u32(c, sys::NFTNL_CHAIN_HOOKNUM as u16),
+                    device: interfaces(c),
+                    priority: sys::nftnl_chain_get_s32(c, sys::NFTNL_CHAIN_PRIO as u16),
+                    policy: sys::nftnl_chain_get_u32(c, sys::NFTNL_CHAIN_POLICY as u16),
+                });
             found.push(FoundChain {
                 name: text(sys::nftnl_chain_get_str(c, sys::NFTNL_CHAIN_NAME as u16)),
                 hook,
@@ -331,7 +369,10 @@ unsafe fn interfaces(chain: *const sys::nftnl_chain) -> String {
 }
 
 /// Returns the rules of a table in order, grouped by chain.
-fn rules(socket: &mut Socket, home: TableId<'_>) -> Result<BTreeMap<String, Vec<FoundRule>>, Error> {
+fn rules(
+    socket: &mut Socket,
+    home: TableId<'_>,
+) -> Result<BTreeMap<String, Vec<FoundRule>>, Error> {
     let mut found: BTreeMap<String, Vec<FoundRule>> = BTreeMap::new();
     each_rule(socket, home, None, &mut |rule, expressions| {
         let mut len = 0;
@@ -339,9 +380,15 @@ fn rules(socket: &mut Socket, home: TableId<'_>) -> Result<BTreeMap<String, Vec<
         unsafe {
             let data = sys::nftnl_rule_get_data(rule, sys::NFTNL_RULE_USERDATA as u16, &mut len);
             let userdata = bytes(data.cast(), len);
-            let code = expressions.iter().map(|expression| object::print(*expression)).collect();
+            let code = expressions
+                .iter()
+                .map(|expression| object::print(*expression))
+                .collect();
             let chain = text(sys::nftnl_rule_get_str(rule, sys::NFTNL_RULE_CHAIN as u16));
-            found.entry(chain).or_default().push(FoundRule { code, userdata });
+            found
+                .entry(chain)
+                .or_default()
+                .push(FoundRule { code, userdata });
         }
     })?;
     Ok(found)
@@ -359,8 +406,13 @@ pub(crate) fn first_cmp_constant(
             let mut len = 0;
             // SAFETY: the expression is valid until this returns; the data is copied.
             unsafe {
-                if text(sys::nftnl_expr_get_str(*expression, sys::NFTNL_EXPR_NAME as u16)) == "cmp" {
-                    let data = sys::nftnl_expr_get(*expression, sys::NFTNL_EXPR_CMP_DATA as u16, &mut len);
+                if text(sys::nftnl_expr_get_str(
+                    *expression,
+                    sys::NFTNL_EXPR_NAME as u16,
+                )) == "cmp"
+                {
+                    let data =
+                        sys::nftnl_expr_get(*expression, sys::NFTNL_EXPR_CMP_DATA as u16, &mut len);
                     found = found.or(bytes(data.cast(), len).try_into().ok());
                 }
             }
@@ -382,7 +434,8 @@ pub(crate) fn each_counter(
         // null.
         let chain = unsafe {
             for &expression in expressions {
-                let string = |attribute: u32| text(sys::nftnl_expr_get_str(expression, attribute as u16));
+                let string =
+                    |attribute: u32| text(sys::nftnl_expr_get_str(expression, attribute as u16));
                 match string(sys::NFTNL_EXPR_NAME).as_str() {
                     "lookup" => names.push(string(sys::NFTNL_EXPR_LOOKUP_SET)),
                     "immediate" => names.push(string(sys::NFTNL_EXPR_IMM_CHAIN)),
@@ -426,33 +479,43 @@ pub(crate) fn each_rule(
         Some(chain) => format!("list the rules of chain {home} {chain}"),
     };
     let named = object::rule_selector(home, chain)?;
-    socket.query(&what, libc::NFT_MSG_GETRULE, home, DUMP, |header| named.write(header), &mut |message| {
-        let object = object::empty_rule();
-        let mut expressions = Vec::new();
-        // SAFETY: the message is complete and the object is valid. The iterator is freed in this block.
-        unsafe {
-            if sys::nftnl_rule_nlmsg_parse(message, object.as_ptr()) < 0 {
-                return false;
+    socket.query(
+        &what,
+        libc::NFT_MSG_GETRULE,
+        home,
+        DUMP,
+        |header| named.write(header),
+        &mut |message| {
+            let object = object::empty_rule();
+            let mut expressions = Vec::new();
+            // SAFETY: the message is complete and the object is valid. The iterator is freed in this block.
+            unsafe {
+                if sys::nftnl_rule_nlmsg_parse(message, object.as_ptr()) < 0 {
+                    return false;
+                }
+                let iterator = sys::nftnl_expr_iter_create(object.as_ptr());
+                if iterator.is_null() {
+                    return false;
+                }
+                while let Some(expression) = NonNull::new(sys::nftnl_expr_iter_next(iterator)) {
+                    expressions.push(expression.as_ptr().cast_const());
+                }
+                sys::nftnl_expr_iter_destroy(iterator);
             }
-            let iterator = sys::nftnl_expr_iter_create(object.as_ptr());
-            if iterator.is_null() {
-                return false;
-            }
-            while let Some(expression) = NonNull::new(sys::nftnl_expr_iter_next(iterator)) {
-                expressions.push(expression.as_ptr().cast_const());
-            }
-            sys::nftnl_expr_iter_destroy(iterator);
-        }
-        each(object.as_ptr(), &expressions);
-        true
-    })?;
+            each(object.as_ptr(), &expressions);
+            true
+        },
+    )?;
     Ok(())
 }
 
 /// Returns the number of transactions committed in the network namespace.
 pub(crate) fn generation(socket: &mut Socket) -> Result<u32, Error> {
     let mut generation = None;
-    let home = TableId { family: Family::Netdev, table: "" };
+    let home = TableId {
+        family: Family::Netdev,
+        table: "",
+    };
     socket.query(
         "read the generation of the ruleset",
         libc::NFT_MSG_GETGEN,
@@ -475,7 +538,9 @@ pub(crate) fn generation(socket: &mut Socket) -> Result<u32, Error> {
             }
         },
     )?;
-    generation.ok_or_else(|| Error::MalformedReply { what: "read the generation of the ruleset".into() })
+    generation.ok_or_else(|| Error::MalformedReply {
+        what: "read the generation of the ruleset".into(),
+    })
 }
 
 /// # Safety
@@ -485,7 +550,9 @@ pub(crate) unsafe fn text(pointer: *const c_char) -> String {
         return String::new();
     }
     // SAFETY: guaranteed by the caller.
-    unsafe { CStr::from_ptr(pointer) }.to_string_lossy().into_owned()
+    unsafe { CStr::from_ptr(pointer) }
+        .to_string_lossy()
+        .into_owned()
 }
 
 /// # Safety

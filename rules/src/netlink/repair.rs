@@ -32,7 +32,12 @@ pub(super) trait ExistingTable {
     fn has_rules(&self, family: Family, wanted: &Chain) -> Result<bool, Error>;
 
     /// Updates the elements of an existing set.
-    fn repair_elements(&self, to: &mut Transaction, home: TableId<'_>, wanted: &Set) -> Result<(), Error>;
+    fn repair_elements(
+        &self,
+        to: &mut Transaction,
+        home: TableId<'_>,
+        wanted: &Set,
+    ) -> Result<(), Error>;
 }
 
 /// Adds the changes to the transaction in dependency order: rules depend on sets and chains, and elements on chains.
@@ -43,21 +48,39 @@ pub(super) fn repair(
 ) -> Result<(), Error> {
     let home = TableId::from(wanted);
     let chains: BTreeSet<&str> = present.chains().collect();
-    let resized: Vec<&str> =
-        wanted.sets.iter().filter(|set| present.needs_resizing(set)).map(|set| set.name.as_str()).collect();
-    let sets: BTreeSet<&str> = present.sets().filter(|name| !resized.contains(name)).collect();
-    for chain in wanted.chains.iter().filter(|c| !chains.contains(c.name.as_str())) {
+    let resized: Vec<&str> = wanted
+        .sets
+        .iter()
+        .filter(|set| present.needs_resizing(set))
+        .map(|set| set.name.as_str())
+        .collect();
+    let sets: BTreeSet<&str> = present
+        .sets()
+        .filter(|name| !resized.contains(name))
+        .collect();
+    for chain in wanted
+        .chains
+        .iter()
+        .filter(|c| !chains.contains(c.name.as_str()))
+    {
         transaction.chain(home, chain)?;
     }
     let mut changed = Vec::new();
     for chain in &wanted.chains {
-        let mut used = chain.rules.iter().flat_map(|rule| &rule.statements).filter_map(Statement::set);
+        let mut used = chain
+            .rules
+            .iter()
+            .flat_map(|rule| &rule.statements)
+            .filter_map(Statement::set);
         if used.any(|set| resized.contains(&set)) || !present.has_rules(wanted.family, chain)? {
             changed.push(chain);
         }
     }
     let surplus = || present.chains().filter(|name| wanted.chain(name).is_none());
-    let flushed = changed.iter().map(|c| c.name.as_str()).filter(|name| chains.contains(name));
+    let flushed = changed
+        .iter()
+        .map(|c| c.name.as_str())
+        .filter(|name| chains.contains(name));
     for name in flushed.chain(surplus()) {
         transaction.flush_chain(home, name)?;
     }
@@ -103,14 +126,25 @@ impl ExistingTable for FoundTable {
             None => true,
         };
         // A table without any comment was made by another program, and `rules_missing` would keep reporting it.
-        !self.userdata.is_empty() && wanted.sets.iter().all(set_fits) && wanted.chains.iter().all(chain_fits)
+        !self.userdata.is_empty()
+            && wanted.sets.iter().all(set_fits)
+            && wanted.chains.iter().all(chain_fits)
     }
 
     fn has_rules(&self, family: Family, wanted: &Chain) -> Result<bool, Error> {
-        compare::has_rules(family, wanted, self.chains.iter().find(|f| f.name == wanted.name))
+        compare::has_rules(
+            family,
+            wanted,
+            self.chains.iter().find(|f| f.name == wanted.name),
+        )
     }
 
-    fn repair_elements(&self, to: &mut Transaction, home: TableId<'_>, wanted: &Set) -> Result<(), Error> {
+    fn repair_elements(
+        &self,
+        to: &mut Transaction,
+        home: TableId<'_>,
+        wanted: &Set,
+    ) -> Result<(), Error> {
         if wanted.filled == ElementSource::ByPackets {
             return Ok(());
         }
@@ -120,17 +154,27 @@ impl ExistingTable for FoundTable {
             return to.add_elements(home, wanted.key, &wanted.name, &wanted.elements);
         }
         let none = BTreeMap::new();
-        let found = self.sets.iter().find(|f| f.name == wanted.name).map_or(&none, |found| &found.elements);
+        let found = self
+            .sets
+            .iter()
+            .find(|f| f.name == wanted.name)
+            .map_or(&none, |found| &found.elements);
         let raw = raw_elements(&wanted.elements, wanted.key);
         let stays = |element: &RawElement, there: &BTreeMap<Vec<u8>, FoundElement>| {
-            there.get(&element.key).is_some_and(|found| compare::has_same_data(element.data.as_ref(), found))
+            there
+                .get(&element.key)
+                .is_some_and(|found| compare::has_same_data(element.data.as_ref(), found))
         };
         let (staying, into): (Vec<_>, Vec<_>) = raw.into_iter().partition(|e| stays(e, found));
         let staying: BTreeSet<Vec<u8>> = staying.into_iter().map(|element| element.key).collect();
         let out: Vec<RawElement> = found
             .keys()
             .filter(|key| !staying.contains(*key))
-            .map(|key| RawElement { key: key.clone(), timeout_ms: None, data: None })
+            .map(|key| RawElement {
+                key: key.clone(),
+                timeout_ms: None,
+                data: None,
+            })
             .collect();
         to.remove_raw(home, &wanted.name, &out)?;
         to.add_raw(home, &wanted.name, &into)
@@ -150,17 +194,29 @@ impl ExistingTable for Table {
         let declared = |set: &Set| {
             // A set can be resized if all of its elements are known.
             let size = set.size.filter(|_| set.filled != ElementSource::ByCommits);
-            (set.key, size, set.timeout, set.data, set.filled, set.declaration())
+            (
+                set.key,
+                size,
+                set.timeout,
+                set.data,
+                set.filled,
+                set.declaration(),
+            )
         };
-        let set_fits =
-            |set: &Set| self.set(&set.name).is_none_or(|present| declared(present) == declared(set));
-        let chain_fits =
-            |chain: &Chain| self.chain(&chain.name).is_none_or(|present| present.hook == chain.hook);
+        let set_fits = |set: &Set| {
+            self.set(&set.name)
+                .is_none_or(|present| declared(present) == declared(set))
+        };
+        let chain_fits = |chain: &Chain| {
+            self.chain(&chain.name)
+                .is_none_or(|present| present.hook == chain.hook)
+        };
         wanted.sets.iter().all(set_fits) && wanted.chains.iter().all(chain_fits)
     }
 
     fn needs_resizing(&self, wanted: &Set) -> bool {
-        self.set(&wanted.name).is_some_and(|present| present.size != wanted.size)
+        self.set(&wanted.name)
+            .is_some_and(|present| present.size != wanted.size)
     }
 
     fn has_rules(&self, _: Family, wanted: &Chain) -> Result<bool, Error> {
@@ -171,7 +227,12 @@ impl ExistingTable for Table {
     }
 
     /// Leaves sets alone if packets also add to them, because their elements are not known here.
-    fn repair_elements(&self, to: &mut Transaction, home: TableId<'_>, wanted: &Set) -> Result<(), Error> {
+    fn repair_elements(
+        &self,
+        to: &mut Transaction,
+        home: TableId<'_>,
+        wanted: &Set,
+    ) -> Result<(), Error> {
         let Some(present) = self.set(&wanted.name).filter(|present| {
             wanted.filled == ElementSource::ByCommits && present.elements != wanted.elements
         }) else {
@@ -179,7 +240,10 @@ impl ExistingTable for Table {
         };
         let missing = |of: &Set, from: &Set| {
             let known: BTreeMap<_, _> = from.elements.iter().map(|e| (&e.key, &e.data)).collect();
-            let new = of.elements.iter().filter(|e| known.get(&e.key) != Some(&&e.data));
+            let new = of
+                .elements
+                .iter()
+                .filter(|e| known.get(&e.key) != Some(&&e.data));
             new.cloned().collect::<Vec<Element>>()
         };
         to.remove_elements(home, wanted.key, &wanted.name, &missing(present, wanted))?;

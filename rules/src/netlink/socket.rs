@@ -65,7 +65,8 @@ impl Socket {
         // libmnl does not set close-on-exec, so child processes would inherit the socket.
         fcntl(this.fd(), FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC)).map_err(failed("FD_CLOEXEC"))?;
         // By default, error replies include a full copy of the rejected message.
-        this.cap_acknowledgements().map_err(failed("NETLINK_CAP_ACK"))?;
+        this.cap_acknowledgements()
+            .map_err(failed("NETLINK_CAP_ACK"))?;
         this.grow_send_buffer(256 * 1024)?;
         setsockopt(&this.fd(), sockopt::RcvBufForce, &RECEIVE_BUFFER)
             .or_else(|_| setsockopt(&this.fd(), sockopt::RcvBuf, &RECEIVE_BUFFER))
@@ -99,11 +100,15 @@ impl Socket {
         if wanted <= self.send_buffer {
             return Ok(());
         }
-        let failed = |errno| Error::SocketOption { option: "SO_SNDBUF", errno };
+        let failed = |errno| Error::SocketOption {
+            option: "SO_SNDBUF",
+            errno,
+        };
         // Root in an unprivileged container may change nftables, but may not exceed `net.core.wmem_max`.
         let is_limited = setsockopt(&self.fd(), sockopt::SndBufForce, &wanted).is_err();
         if is_limited {
-            setsockopt(&self.fd(), sockopt::SndBuf, &(libc::c_int::MAX as usize)).map_err(failed)?;
+            setsockopt(&self.fd(), sockopt::SndBuf, &(libc::c_int::MAX as usize))
+                .map_err(failed)?;
         }
         self.send_buffer = getsockopt(&self.fd(), sockopt::SndBuf).map_err(failed)?;
         self.send_limit = is_limited.then_some(self.send_buffer);
@@ -120,12 +125,19 @@ impl Socket {
     }
 
     /// Sends a transaction and reads the kernel's replies.
-    pub(super) fn commit(&mut self, transaction: &FinishedTransaction, what: &str) -> Result<(), Error> {
+    pub(super) fn commit(
+        &mut self,
+        transaction: &FinishedTransaction,
+        what: &str,
+    ) -> Result<(), Error> {
         let mut attempt = 1;
         loop {
             match self.commit_once(transaction, what) {
                 // The ruleset changed while the kernel was validating the transaction, so it must be retried.
-                Err(Error::Rejected { errno: Errno::EAGAIN | Errno::EINTR, .. }) if attempt < ATTEMPTS => {
+                Err(Error::Rejected {
+                    errno: Errno::EAGAIN | Errno::EINTR,
+                    ..
+                }) if attempt < ATTEMPTS => {
                     attempt += 1;
                 }
                 result => return result,
@@ -142,8 +154,15 @@ impl Socket {
         let mut lost = false;
         loop {
             let outcome = receive(&self.socket, &mut self.buffer, |message| {
-                let Message { kind, sequence, payload, .. } = message;
-                if i32::from(kind) != libc::NLMSG_ERROR || !transaction.sequences().contains(&sequence) {
+                let Message {
+                    kind,
+                    sequence,
+                    payload,
+                    ..
+                } = message;
+                if i32::from(kind) != libc::NLMSG_ERROR
+                    || !transaction.sequences().contains(&sequence)
+                {
                     return;
                 }
                 match error_in(payload) {
@@ -179,13 +198,21 @@ impl Socket {
         each: &mut dyn FnMut(*const libc::nlmsghdr) -> bool,
     ) -> Result<bool, Error> {
         self.sequence = self.next_sequence();
-        fill(self.scratch.header(kind, home.family_number(), flags, self.sequence));
+        fill(
+            self.scratch
+                .header(kind, home.family_number(), flags, self.sequence),
+        );
         self.send(self.scratch.message(), what)?;
         let dump = flags & libc::NLM_F_DUMP == libc::NLM_F_DUMP;
         let mut readable = true;
-        let there =
-            self.read_replies(what, Object::Batch, dump, &mut |message| readable &= each(message.start))?;
-        if readable { Ok(there) } else { Err(Error::MalformedReply { what: what.into() }) }
+        let there = self.read_replies(what, Object::Batch, dump, &mut |message| {
+            readable &= each(message.start)
+        })?;
+        if readable {
+            Ok(there)
+        } else {
+            Err(Error::MalformedReply { what: what.into() })
+        }
     }
 
     /// Requests a dump from another netfilter subsystem and calls `each` with the payload of each reply. The upper byte
@@ -199,7 +226,8 @@ impl Socket {
         each: &mut dyn FnMut(&[u8]),
     ) -> Result<(), Error> {
         self.send_plain(what, kind, libc::NLM_F_DUMP, payload)?;
-        self.read_replies(what, object, true, &mut |message| each(message.payload)).map(drop)
+        self.read_replies(what, object, true, &mut |message| each(message.payload))
+            .map(drop)
     }
 
     /// Sends a command to the kernel. Returns whether the object it refers to existed.
@@ -214,7 +242,13 @@ impl Socket {
         self.read_replies(what, object, false, &mut |_| {})
     }
 
-    fn send_plain(&mut self, what: &str, kind: u16, flags: i32, payload: &[u8]) -> Result<(), Error> {
+    fn send_plain(
+        &mut self,
+        what: &str,
+        kind: u16,
+        flags: i32,
+        payload: &[u8],
+    ) -> Result<(), Error> {
         self.sequence = self.next_sequence();
         let flags = (libc::NLM_F_REQUEST | flags) as u16;
         let len = (size_of::<libc::nlmsghdr>() + payload.len()) as u32;
@@ -270,7 +304,9 @@ impl Socket {
         }
         match (refused, state) {
             (Some(Errno::ENOENT), _) => Ok(false),
-            (Some(Errno::EINTR), _) | (None, Dump::Interrupted) => Err(receive_error(what, Errno::EINTR)),
+            (Some(Errno::EINTR), _) | (None, Dump::Interrupted) => {
+                Err(receive_error(what, Errno::EINTR))
+            }
             (Some(errno), _) => Err(super::error::from_errno(object, what.into(), errno)),
             (None, Dump::Consistent) => Ok(true),
         }
@@ -282,9 +318,17 @@ impl Socket {
                 Ok(_) => return Ok(()),
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                 Err(e) if e.raw_os_error() == Some(libc::EMSGSIZE) => {
-                    return Err(Error::TooLarge { what: what.into(), bytes: bytes.len() });
+                    return Err(Error::TooLarge {
+                        what: what.into(),
+                        bytes: bytes.len(),
+                    });
                 }
-                Err(source) => return Err(Error::Send { what: what.into(), source }),
+                Err(source) => {
+                    return Err(Error::Send {
+                        what: what.into(),
+                        source,
+                    });
+                }
             }
         }
     }
@@ -304,7 +348,11 @@ struct Message<'a> {
 }
 
 /// Performs one read and calls `each` for every message received.
-fn receive(socket: &mnl::Socket, buffer: &mut [u32], mut each: impl FnMut(Message<'_>)) -> Result<(), Errno> {
+fn receive(
+    socket: &mnl::Socket,
+    buffer: &mut [u32],
+    mut each: impl FnMut(Message<'_>),
+) -> Result<(), Errno> {
     // SAFETY: it is always valid to read and write integers as bytes.
     let (_, bytes, _) = unsafe { buffer.align_to_mut::<u8>() };
     let errno = |e: io::Error| Errno::from_raw(e.raw_os_error().unwrap_or(libc::EIO));
@@ -334,12 +382,17 @@ fn receive(socket: &mnl::Socket, buffer: &mut [u32], mut each: impl FnMut(Messag
 /// Parses the status code at the start of an NLMSG_ERROR or NLMSG_DONE payload. Zero means success, and errors are
 /// negative.
 fn error_in(payload: &[u8]) -> Option<Errno> {
-    let number = payload.first_chunk().map_or(-libc::EBADMSG, |bytes| i32::from_ne_bytes(*bytes));
+    let number = payload
+        .first_chunk()
+        .map_or(-libc::EBADMSG, |bytes| i32::from_ne_bytes(*bytes));
     (number < 0).then(|| Errno::from_raw(-number))
 }
 
 fn receive_error(what: &str, errno: Errno) -> Error {
-    Error::Receive { what: what.into(), source: errno.into() }
+    Error::Receive {
+        what: what.into(),
+        source: errno.into(),
+    }
 }
 
 #[cfg(test)]
@@ -357,7 +410,10 @@ mod tests {
             // The kernel doubles the size.
             let limit = 2 * allowed.trim().parse::<usize>().unwrap();
             assert_eq!(socket.send_limit, Some(limit));
-            let error = socket.send(&vec![0; limit], "install the ruleset").unwrap_err().to_string();
+            let error = socket
+                .send(&vec![0; limit], "install the ruleset")
+                .unwrap_err()
+                .to_string();
             assert!(error.contains("sysctl -w net.core.wmem_max="), "{error}");
         });
         unprivileged.join().unwrap();

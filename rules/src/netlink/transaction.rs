@@ -50,8 +50,20 @@ impl Transaction {
         let home = TableId::from(table);
         let name = format!("table {home}");
         // Add the table first, so that deleting it cannot fail.
-        self.table(home, &[], libc::NFT_MSG_NEWTABLE, libc::NLM_F_CREATE, format!("add {name}"))?;
-        self.table(home, &[], libc::NFT_MSG_DELTABLE, 0, format!("delete {name}"))?;
+        self.table(
+            home,
+            &[],
+            libc::NFT_MSG_NEWTABLE,
+            libc::NLM_F_CREATE,
+            format!("add {name}"),
+        )?;
+        self.table(
+            home,
+            &[],
+            libc::NFT_MSG_DELTABLE,
+            0,
+            format!("delete {name}"),
+        )?;
         self.table(
             home,
             &table.userdata(),
@@ -89,7 +101,14 @@ impl Transaction {
         flags: i32,
         what: String,
     ) -> Result<(), Error> {
-        self.message(Object::Table, what, kind, home, flags, object::table(home, userdata))
+        self.message(
+            Object::Table,
+            what,
+            kind,
+            home,
+            flags,
+            object::table(home, userdata),
+        )
     }
 
     /// Adds a set without its elements.
@@ -109,13 +128,27 @@ impl Transaction {
     /// Deletes a set and its elements.
     pub(crate) fn delete_set(&mut self, home: TableId<'_>, set: &str) -> Result<(), Error> {
         let what = format!("delete set {home} {set}");
-        self.message(Object::Set, what, libc::NFT_MSG_DELSET, home, 0, object::set_named(home, set))
+        self.message(
+            Object::Set,
+            what,
+            libc::NFT_MSG_DELSET,
+            home,
+            0,
+            object::set_named(home, set),
+        )
     }
 
     /// Deletes a chain, which must be empty.
     pub(crate) fn delete_chain(&mut self, home: TableId<'_>, chain: &str) -> Result<(), Error> {
         let what = format!("delete chain {home} {chain}");
-        self.message(Object::Chain, what, libc::NFT_MSG_DELCHAIN, home, 0, object::chain_named(home, chain))
+        self.message(
+            Object::Chain,
+            what,
+            libc::NFT_MSG_DELCHAIN,
+            home,
+            0,
+            object::chain_named(home, chain),
+        )
     }
 
     /// Adds a chain without its rules.
@@ -130,19 +163,41 @@ impl Transaction {
                 _ => Object::InetChain,
             };
         }
-        self.message(kind, what, libc::NFT_MSG_NEWCHAIN, home, libc::NLM_F_CREATE, object::chain(home, chain))
+        self.message(
+            kind,
+            what,
+            libc::NFT_MSG_NEWCHAIN,
+            home,
+            libc::NLM_F_CREATE,
+            object::chain(home, chain),
+        )
     }
 
     /// Appends rules to a chain.
-    pub(crate) fn add_rules(&mut self, home: TableId<'_>, chain: &str, rules: &[Rule]) -> Result<(), Error> {
+    pub(crate) fn add_rules(
+        &mut self,
+        home: TableId<'_>,
+        chain: &str,
+        rules: &[Rule],
+    ) -> Result<(), Error> {
         for (number, rule) in (1..).zip(rules) {
-            let what = format!("add rule {number} of chain {home} {chain}: {}", rule.to_nft());
+            let what = format!(
+                "add rule {number} of chain {home} {chain}: {}",
+                rule.to_nft()
+            );
             let flags = libc::NLM_F_CREATE | libc::NLM_F_APPEND;
             let kind = match home.family {
                 Family::Netdev => Object::Rules,
                 _ => Object::InetRules,
             };
-            self.message(kind, what, libc::NFT_MSG_NEWRULE, home, flags, object::rule(home, chain, rule))?;
+            self.message(
+                kind,
+                what,
+                libc::NFT_MSG_NEWRULE,
+                home,
+                flags,
+                object::rule(home, chain, rule),
+            )?;
         }
         Ok(())
     }
@@ -200,7 +255,12 @@ impl Transaction {
     }
 
     /// Like `add_elements`, but for raw elements.
-    pub(crate) fn add_raw(&mut self, home: TableId<'_>, set: &str, raw: &[RawElement]) -> Result<(), Error> {
+    pub(crate) fn add_raw(
+        &mut self,
+        home: TableId<'_>,
+        set: &str,
+        raw: &[RawElement],
+    ) -> Result<(), Error> {
         for chunk in raw.chunks(ELEMENTS_PER_MESSAGE) {
             let (kind, flags) = (libc::NFT_MSG_NEWSETELEM, libc::NLM_F_CREATE);
             self.element_message(home, set, "add elements to", kind, flags, chunk)?;
@@ -217,7 +277,8 @@ impl Transaction {
         elements: &[Element],
     ) -> Result<(), Error> {
         let mut raw = raw_elements(elements, key);
-        raw.iter_mut().for_each(|element| (element.timeout_ms, element.data) = (None, None));
+        raw.iter_mut()
+            .for_each(|element| (element.timeout_ms, element.data) = (None, None));
         self.remove_raw(home, set, &raw)
     }
 
@@ -245,7 +306,14 @@ impl Transaction {
         elements: &[RawElement],
     ) -> Result<(), Error> {
         let what = format!("{verb} set {home} {set}");
-        self.message(Object::Elements, what, kind, home, flags, object::elements(home, set, elements))
+        self.message(
+            Object::Elements,
+            what,
+            kind,
+            home,
+            flags,
+            object::elements(home, set, elements),
+        )
     }
 
     /// Whether the transaction has no changes.
@@ -275,7 +343,11 @@ impl Transaction {
         self.first_sequence.wrapping_add(self.steps.len() as u32)
     }
 
-    fn frame(&mut self, what: &str, write: unsafe extern "C" fn(*mut c_char, u32) -> *mut libc::nlmsghdr) {
+    fn frame(
+        &mut self,
+        what: &str,
+        write: unsafe extern "C" fn(*mut c_char, u32) -> *mut libc::nlmsghdr,
+    ) {
         let sequence = self.next_sequence();
         // SAFETY: the scratch buffer has room for any message, and this one is only about two dozen bytes.
         unsafe { write(self.scratch.start(), sequence) };
@@ -292,7 +364,10 @@ impl Transaction {
         object: Result<Owned<T>, Error>,
     ) -> Result<(), Error> {
         let sequence = self.next_sequence();
-        object?.write(self.scratch.header(kind, home.family_number(), flags, sequence));
+        object?.write(
+            self.scratch
+                .header(kind, home.family_number(), flags, sequence),
+        );
         self.keep(about, what);
         Ok(())
     }
@@ -322,7 +397,11 @@ impl FinishedTransaction {
     /// Builds the error for the rejected message with the given sequence number.
     pub(crate) fn error_for(&self, sequence: u32, errno: Errno) -> Error {
         let n = sequence.wrapping_sub(self.first_sequence) as usize;
-        let (object, what) = self.steps.get(n).cloned().unwrap_or((Object::Batch, "commit".into()));
+        let (object, what) = self
+            .steps
+            .get(n)
+            .cloned()
+            .unwrap_or((Object::Batch, "commit".into()));
         from_errno(object, what, errno)
     }
 }
@@ -332,7 +411,11 @@ pub(crate) struct Scratch(Vec<u32>);
 
 impl Scratch {
     pub(crate) fn new() -> Self {
-        Self(vec![0; nftnl::nft_nlmsg_maxsize() as usize / size_of::<u32>() + 1])
+        Self(vec![
+            0;
+            nftnl::nft_nlmsg_maxsize() as usize / size_of::<u32>()
+                + 1
+        ])
     }
 
     fn start(&mut self) -> *mut c_char {
@@ -348,13 +431,17 @@ impl Scratch {
         sequence: u32,
     ) -> *mut libc::nlmsghdr {
         // SAFETY: there is room for the largest message, aligned for its header.
-        unsafe { sys::nftnl_nlmsg_build_hdr(self.start(), kind as u16, family, flags as u16, sequence) }
+        unsafe {
+            sys::nftnl_nlmsg_build_hdr(self.start(), kind as u16, family, flags as u16, sequence)
+        }
     }
 
     /// Returns the current message, padded to a multiple of four bytes.
     pub(crate) fn message(&self) -> &[u8] {
         // The first field of a message is its length.
-        let words = (self.0[0] as usize).div_ceil(size_of::<u32>()).min(self.0.len());
+        let words = (self.0[0] as usize)
+            .div_ceil(size_of::<u32>())
+            .min(self.0.len());
         let words = &self.0[..words];
         // SAFETY: it is always valid to read integers as bytes.
         unsafe { std::slice::from_raw_parts(words.as_ptr().cast(), size_of_val(words)) }

@@ -49,13 +49,18 @@ impl Netfilter {
     /// removed from [`DesiredState::remote_connections`] together with that state. To avoid this, remove the connections in a later
     /// update, since nothing else uses them. [`DesiredState::just_moved`] does the same for a packet on its way to conntrack.
     pub fn change(&mut self, from: &DesiredState, to: &DesiredState) -> Result<(), Error> {
-        let edits = desired::edits(from, to).map_err(|service| Error::ServiceNotInstalled { service })?;
+        let edits =
+            desired::edits(from, to).map_err(|service| Error::ServiceNotInstalled { service })?;
         // Connections on other hosts do not count towards the limit. However many there are, they must change together
         // with their slices.
         let mut edits = edits.into_iter();
-        let (mut transactions, mut open, mut elements) = (Vec::new(), edits.next().unwrap_or_default(), 0);
+        let (mut transactions, mut open, mut elements) =
+            (Vec::new(), edits.next().unwrap_or_default(), 0);
         for of_service in edits {
-            let more: usize = of_service.iter().map(|edit| edit.out.len() + edit.into.len()).sum();
+            let more: usize = of_service
+                .iter()
+                .map(|edit| edit.out.len() + edit.into.len())
+                .sum();
             if elements + more > self.batch_elements() {
                 transactions.push(std::mem::take(&mut open));
                 elements = 0;
@@ -71,18 +76,31 @@ impl Netfilter {
         transactions.iter().enumerate().try_for_each(|(n, edits)| {
             let programs = if n == last { programs.as_slice() } else { &[] };
             // Add chains in the first transaction, before any slice needs them, and remove them in the last.
-            let is_due = |edit: &ChainEdit| n == if matches!(edit, ChainEdit::Add(_)) { 0 } else { last };
-            let due: Vec<_> =
-                chains.iter().filter(|edit| is_due(edit)).map(|edit| (inet, edit.clone())).collect();
-            self.edit("change the slices", &[(netdev, edits), (inet, programs)], &due)
+            let is_due = |edit: &ChainEdit| {
+                n == if matches!(edit, ChainEdit::Add(_)) {
+                    0
+                } else {
+                    last
+                }
+            };
+            let due: Vec<_> = chains
+                .iter()
+                .filter(|edit| is_due(edit))
+                .map(|edit| (inet, edit.clone()))
+                .collect();
+            self.edit(
+                "change the slices",
+                &[(netdev, edits), (inet, programs)],
+                &due,
+            )
         })
     }
 
     /// Returns the number of changed elements per transaction, which is lower if the send buffer is limited.
     fn batch_elements(&self) -> usize {
-        self.socket
-            .send_limit
-            .map_or(MAX_BATCH_ELEMENTS, |bytes| MAX_BATCH_ELEMENTS.min(bytes / ELEMENT_BYTES))
+        self.socket.send_limit.map_or(MAX_BATCH_ELEMENTS, |bytes| {
+            MAX_BATCH_ELEMENTS.min(bytes / ELEMENT_BYTES)
+        })
     }
 
     /// Whether the table that contains the mask has been removed or replaced. This is the cheapest check available.

@@ -3,7 +3,9 @@
 use std::{net::IpAddr, time::Duration};
 
 use crate::{
-    desired::{DesiredState, MISDIRECTED, MISDIRECTED_RETENTION, PROBE_RETENTION, PROBE_SETS, TRANSIT},
+    desired::{
+        DesiredState, MISDIRECTED, MISDIRECTED_RETENTION, PROBE_RETENTION, PROBE_SETS, TRANSIT,
+    },
     model::{Family, MacAddr},
     netlink::{Error, Netfilter, read},
 };
@@ -53,14 +55,21 @@ impl Netfilter {
                 true => key.first_chunk::<4>().map(|bytes| IpAddr::from(*bytes)),
                 false => key.first_chunk::<16>().map(|bytes| IpAddr::from(*bytes)),
             };
-            found.extend(read::elements(&mut self.socket, home, set)?.keys().filter_map(address));
+            found.extend(
+                read::elements(&mut self.socket, home, set)?
+                    .keys()
+                    .filter_map(address),
+            );
         }
         Ok(found)
     }
 
     fn newest(&mut self, family: Family, set: &str) -> Result<Option<Duration>, Error> {
         let home = self.table_id(family);
-        if !read::sets(&mut self.socket, home)?.iter().any(|found| found.name == set) {
+        if !read::sets(&mut self.socket, home)?
+            .iter()
+            .any(|found| found.name == set)
+        {
             return Ok(None);
         }
         let elements = read::elements(&mut self.socket, home, set)?;

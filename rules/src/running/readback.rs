@@ -61,25 +61,44 @@ fn read_back(socket: &mut Socket, home: TableId<'_>) -> Result<Option<ReadBack>,
         for (name, macs) in [(HOSTS, &mut hosts), (RELAYING_HOSTS, &mut relaying)] {
             if set.name == name {
                 let found = read::elements(socket, home, name)?;
-                macs.extend(found.keys().filter_map(|key| Some(MacAddr(key.as_slice().try_into().ok()?))));
+                macs.extend(
+                    found
+                        .keys()
+                        .filter_map(|key| Some(MacAddr(key.as_slice().try_into().ok()?))),
+                );
             }
         }
         let (kind, name) = kind_and_service(&set.name);
         if kind == RELAYS || HOLDERS.contains(&kind) {
             for (slice, mac) in macs(socket, home, &set.name)? {
-                let route = routes.entry(name.to_owned()).or_default().entry(slice).or_default();
+                let route = routes
+                    .entry(name.to_owned())
+                    .or_default()
+                    .entry(slice)
+                    .or_default();
                 route.holders.push(mac);
                 route.owner = route.owner.or((kind == RELAYS).then_some(mac));
             }
         }
         if kind == SLICES {
-            services.insert(name.to_owned(), slices(socket, home, &Service::catch_all(name, false))?);
+            services.insert(
+                name.to_owned(),
+                slices(socket, home, &Service::catch_all(name, false))?,
+            );
         }
     }
     let lease = renewal::remaining_lease(&sets, &read::remaining_timeouts(socket, home, LEASE)?);
     // The token is the only 8-byte comparison in that chain.
     let token = read::first_cmp_constant(socket, home, EGRESS)?.map(Token::new);
-    Ok(Some(ReadBack { services, routes, elsewhere, hosts, relaying, lease, token }))
+    Ok(Some(ReadBack {
+        services,
+        routes,
+        elsewhere,
+        hosts,
+        relaying,
+        lease,
+        token,
+    }))
 }
 
 fn number(key: &[u8]) -> Option<u32> {
@@ -87,7 +106,11 @@ fn number(key: &[u8]) -> Option<u32> {
 }
 
 /// Reads a map from slices to MAC addresses.
-fn macs(socket: &mut Socket, home: TableId<'_>, map: &str) -> Result<BTreeMap<u32, MacAddr>, Error> {
+fn macs(
+    socket: &mut Socket,
+    home: TableId<'_>,
+    map: &str,
+) -> Result<BTreeMap<u32, MacAddr>, Error> {
     let elements = read::elements(socket, home, map)?;
     let all = elements.iter();
     Ok(all
@@ -104,7 +127,9 @@ fn slices(
     let relays = macs(socket, home, &service.relays_map())?;
     let mut slices = BTreeMap::new();
     for (key, element) in read::elements(socket, home, &service.slices_map())? {
-        let (Some(n), Some((_, chain))) = (number(&key), element.verdict) else { continue };
+        let (Some(n), Some((_, chain))) = (number(&key), element.verdict) else {
+            continue;
+        };
         match Service::state_of(&chain, relays.get(&n).copied()) {
             SliceState::Foreign => {}
             state => drop(slices.insert(n, state)),

@@ -50,7 +50,13 @@ pub struct Renewal {
 
 impl From<&DesiredState> for Renewal {
     fn from(wanted: &DesiredState) -> Self {
-        let DesiredState { lease, interface_mac, longest_lease, token, .. } = *wanted;
+        let DesiredState {
+            lease,
+            interface_mac,
+            longest_lease,
+            token,
+            ..
+        } = *wanted;
         let cuts = wanted.services.iter().any(|service| service.cut);
         let keepalive_vip = wanted.vips.first().copied().filter(|_| cuts);
         Renewal {
@@ -106,7 +112,10 @@ impl Netfilter {
         }
         self.edit(
             "renew the lease",
-            &[(self.table_id(Family::Netdev), &[edit(to.lease, to.longest_lease)])],
+            &[(
+                self.table_id(Family::Netdev),
+                &[edit(to.lease, to.longest_lease)],
+            )],
             &[],
         )?;
         Ok(Renewed::ByCommit)
@@ -131,7 +140,8 @@ impl Netfilter {
         {
             return Err(Error::LeaseRemoved);
         }
-        let stands = sent && found.is_some_and(|found| is_lease_in_effect(quantum, &all, &found, now_unix()));
+        let stands = sent
+            && found.is_some_and(|found| is_lease_in_effect(quantum, &all, &found, now_unix()));
         if stands {
             self.frames.known_present = all;
         }
@@ -140,7 +150,11 @@ impl Netfilter {
 
     /// Ends the lease, so that the kernel immediately stops accepting traffic.
     pub fn drop_lease(&mut self) -> Result<(), Error> {
-        self.edit("end the lease", &[(self.table_id(Family::Netdev), &[edit(None, Duration::ZERO)])], &[])
+        self.edit(
+            "end the lease",
+            &[(self.table_id(Family::Netdev), &[edit(None, Duration::ZERO)])],
+            &[],
+        )
     }
 
     /// Returns how much longer the kernel will accept traffic by its own clock, or `None` if it is not accepting any.
@@ -154,7 +168,8 @@ impl Netfilter {
         loop {
             match read::remaining_timeouts(&mut self.socket, home, LEASE) {
                 Err(Error::Receive { source, .. })
-                    if source.kind() == std::io::ErrorKind::Interrupted && attempt < READ_ATTEMPTS =>
+                    if source.kind() == std::io::ErrorKind::Interrupted
+                        && attempt < READ_ATTEMPTS =>
                 {
                     attempt += 1;
                 }
@@ -165,7 +180,9 @@ impl Netfilter {
 }
 
 fn now_unix() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
 }
 
 /// Whether the kernel will accept traffic during `all` quanta, and no longer.
@@ -174,9 +191,11 @@ fn is_lease_in_effect(quantum: Quantum, all: &Range<u64>, found: &Found, now: Du
     let long_enough = |number: u64, left_ms: u64| {
         now + Duration::from_millis(left_ms + 1) >= Duration::from_nanos(quantum.start(number + 1))
     };
-    let there = all
-        .clone()
-        .all(|number| found.get(&quantum.start(number)).is_some_and(|left_ms| long_enough(number, *left_ms)));
+    let there = all.clone().all(|number| {
+        found
+            .get(&quantum.start(number))
+            .is_some_and(|left_ms| long_enough(number, *left_ms))
+    });
     let beyond = found.keys().any(|start| quantum.number(*start) >= all.end);
     there && !beyond
 }
@@ -186,11 +205,19 @@ fn is_lease_in_effect(quantum: Quantum, all: &Range<u64>, found: &Found, now: Du
 pub(super) fn remaining_lease(sets: &[FoundSet], found: &Found) -> Option<Lease> {
     let longest = sets.iter().find(|set| set.name == LEASE)?.timeout?;
     let quantum = Quantum::for_lease(Duration::from_millis(longest));
-    let numbers: BTreeMap<u64, u64> =
-        found.iter().map(|(start, left_ms)| (quantum.number(*start), *left_ms)).collect();
+    let numbers: BTreeMap<u64, u64> = found
+        .iter()
+        .map(|(start, left_ms)| (quantum.number(*start), *left_ms))
+        .collect();
     let (&first, _) = numbers.first_key_value()?;
-    let together = numbers.iter().zip(first..).take_while(|((number, _), next)| *number == next);
+    let together = numbers
+        .iter()
+        .zip(first..)
+        .take_while(|((number, _), next)| *number == next);
     let ((last, left_ms), _) = together.last()?;
     let timeout = Duration::from_millis(*left_ms);
-    Some(Lease { timeout, deadline_unix_ns: quantum.start(last + 1) })
+    Some(Lease {
+        timeout,
+        deadline_unix_ns: quantum.start(last + 1),
+    })
 }

@@ -15,7 +15,11 @@ impl Netfilter {
     ) -> Result<Vec<(&'f str, u32, ServerTraffic)>, Error> {
         let mut sent = Vec::new();
         for family in [Family::Netdev, Family::Inet] {
-            let of_family = || forwards.iter().filter(|forward| forward.family() == Some(family));
+            let of_family = || {
+                forwards
+                    .iter()
+                    .filter(|forward| forward.family() == Some(family))
+            };
             if of_family().next().is_none() {
                 continue;
             }
@@ -24,7 +28,11 @@ impl Netfilter {
             for forward in of_family() {
                 let servers = forward.servers.iter();
                 sent.extend(servers.filter_map(|server| {
-                    Some((forward.service.as_str(), server.id, forward.traffic_to(server, &counters)?))
+                    Some((
+                        forward.service.as_str(),
+                        server.id,
+                        forward.traffic_to(server, &counters)?,
+                    ))
                 }));
             }
         }

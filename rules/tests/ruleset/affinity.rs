@@ -28,8 +28,21 @@ struct Case {
 /// Returns test clients with one port each. Some of them share a subnet.
 fn clients() -> Vec<(Ipv4Addr, Ipv6Addr, u16)> {
     let client = |n: u8| {
-        let v6 = Ipv6Addr::new(0x2001, 0xdb8, 1, u16::from(n / 2), 0, 0, 0, u16::from(n) * 77 + 1);
-        (Ipv4Addr::new(198, 51, n / 2, n * 31 + 1), v6, 4000 + u16::from(n) * 101)
+        let v6 = Ipv6Addr::new(
+            0x2001,
+            0xdb8,
+            1,
+            u16::from(n / 2),
+            0,
+            0,
+            0,
+            u16::from(n) * 77 + 1,
+        );
+        (
+            Ipv4Addr::new(198, 51, n / 2, n * 31 + 1),
+            v6,
+            4000 + u16::from(n) * 101,
+        )
     };
     (0..8).map(client).collect()
 }
@@ -39,24 +52,63 @@ fn cases((v4, v6, port): (Ipv4Addr, Ipv6Addr, u16)) -> Vec<Case> {
     let mut cases = Vec::new();
     let mut add = |what, service, client: IpAddr, port, packet: Vec<u8>| {
         let kind = if client.is_ipv4() { ETH_IP } else { ETH_IP6 };
-        cases.push(Case { what, service, client, port, frame: for_cluster(kind, &packet) });
+        cases.push(Case {
+            what,
+            service,
+            client,
+            port,
+            frame: for_cluster(kind, &packet),
+        });
     };
     for (service, to) in [("dns", PORT_OF_SERVICE), ("default", OTHER_PORT)] {
         for protocol in [UDP, TCP] {
             // Twenty arbitrary bytes will do for TCP, because only the rules see them.
             let there = udp(port, to, &[0; 20]);
             let back = udp(to, port, &[0; 20]);
-            add("plain", service, v4.into(), Some(port), ip4(v4, VIP4, protocol, 0, &there));
-            add("plain", service, v6.into(), Some(port), ip6(v6, VIP6, protocol, &there));
+            add(
+                "plain",
+                service,
+                v4.into(),
+                Some(port),
+                ip4(v4, VIP4, protocol, 0, &there),
+            );
+            add(
+                "plain",
+                service,
+                v6.into(),
+                Some(port),
+                ip6(v6, VIP6, protocol, &there),
+            );
             let mut options = ip4(v4, VIP4, protocol, 0, &[&[1, 1, 1, 0][..], &there].concat());
             options[0] = 0x46;
             add("options", service, v4.into(), Some(port), options);
             let behind = [&[protocol, 0, 1, 4, 0, 0, 0, 0], &there[..]].concat();
-            add("another header", service, v6.into(), Some(port), ip6(v6, VIP6, 0, &behind));
+            add(
+                "another header",
+                service,
+                v6.into(),
+                Some(port),
+                ip6(v6, VIP6, 0, &behind),
+            );
 
             for (what, fragment) in [("first fragment", 0x2000), ("later fragment", 3)] {
-                add(what, "default", v4.into(), None, ip4(v4, VIP4, protocol, fragment, &there));
-                let fragment = [protocol, 0, 0, if fragment == 3 { 24 } else { 1 }, 0, 0, 0, 1];
+                add(
+                    what,
+                    "default",
+                    v4.into(),
+                    None,
+                    ip4(v4, VIP4, protocol, fragment, &there),
+                );
+                let fragment = [
+                    protocol,
+                    0,
+                    0,
+                    if fragment == 3 { 24 } else { 1 },
+                    0,
+                    0,
+                    0,
+                    1,
+                ];
                 let piece = [&fragment, &there[..]].concat();
                 add(what, "default", v6.into(), None, ip6(v6, VIP6, 44, &piece));
                 // The fragment header after another extension header.
@@ -66,24 +118,83 @@ fn cases((v4, v6, port): (Ipv4Addr, Ipv6Addr, u16)) -> Vec<Case> {
 
             // A packet from the VIP, as quoted by a router.
             let quoted = ip4(VIP4, v4, protocol, 0, &back[..8]);
-            add("error", service, v4.into(), Some(port), icmp4(ROUTER4, 3, &quoted));
+            add(
+                "error",
+                service,
+                v4.into(),
+                Some(port),
+                icmp4(ROUTER4, 3, &quoted),
+            );
             let quoted = ip6(VIP6, v6, protocol, &back[..8]);
-            add("error", service, v6.into(), Some(port), icmp6(ROUTER6, 2, &quoted));
+            add(
+                "error",
+                service,
+                v6.into(),
+                Some(port),
+                icmp6(ROUTER6, 2, &quoted),
+            );
             let quoted = ip4(VIP4, v4, protocol, 0x2000, &back[..8]);
-            add("error about a first fragment", service, v4.into(), Some(port), icmp4(ROUTER4, 3, &quoted));
+            add(
+                "error about a first fragment",
+                service,
+                v4.into(),
+                Some(port),
+                icmp4(ROUTER4, 3, &quoted),
+            );
             let quoted = ip4(VIP4, v4, protocol, 3, &back[..8]);
-            add("error about a later fragment", "default", v4.into(), None, icmp4(ROUTER4, 3, &quoted));
+            add(
+                "error about a later fragment",
+                "default",
+                v4.into(),
+                None,
+                icmp4(ROUTER4, 3, &quoted),
+            );
         }
     }
     let port_less = udp(port, PORT_OF_SERVICE, &[0; 20]);
-    add("another protocol", "default", v4.into(), None, ip4(v4, VIP4, 47, 0, &port_less));
-    add("another protocol", "default", v6.into(), None, ip6(v6, VIP6, 47, &port_less));
-    add("error about ping", "default", v4.into(), None, icmp4(ROUTER4, 3, &ip4(VIP4, v4, ICMP, 0, &[0; 8])));
-    add("error about ping", "default", v6.into(), None, icmp6(ROUTER6, 2, &ip6(VIP6, v6, ICMP6, &[0; 8])));
+    add(
+        "another protocol",
+        "default",
+        v4.into(),
+        None,
+        ip4(v4, VIP4, 47, 0, &port_less),
+    );
+    add(
+        "another protocol",
+        "default",
+        v6.into(),
+        None,
+        ip6(v6, VIP6, 47, &port_less),
+    );
+    add(
+        "error about ping",
+        "default",
+        v4.into(),
+        None,
+        icmp4(ROUTER4, 3, &ip4(VIP4, v4, ICMP, 0, &[0; 8])),
+    );
+    add(
+        "error about ping",
+        "default",
+        v6.into(),
+        None,
+        icmp6(ROUTER6, 2, &ip6(VIP6, v6, ICMP6, &[0; 8])),
+    );
     add("ping", "default", v4.into(), None, icmp4(v4, 8, &[0; 40]));
     add("ping", "default", v6.into(), None, icmp6(v6, 128, &[0; 40]));
-    let question = ethernet(BROADCAST, PROBE_MAC, ETH_ARP, &arp(1, (PROBE_MAC, v4), VIP4));
-    cases.push(Case { what: "ARP", service: "default", client: v4.into(), port: None, frame: question });
+    let question = ethernet(
+        BROADCAST,
+        PROBE_MAC,
+        ETH_ARP,
+        &arp(1, (PROBE_MAC, v4), VIP4),
+    );
+    cases.push(Case {
+        what: "ARP",
+        service: "default",
+        client: v4.into(),
+        port: None,
+        frame: question,
+    });
     let question = ip6(v6, GROUP, ICMP6, &neighbour(135, VIP6, 1, PROBE_MAC));
     let question = ethernet(GROUP_MAC, PROBE_MAC, ETH_IP6, &question);
     cases.push(Case {
@@ -103,10 +214,19 @@ fn slice_of(affinity: Affinity, case: &Case, wanted: &DesiredState) -> u32 {
 
 /// Returns the catch-all service, preceded by a DNS service if `dns` is set.
 fn services_with(dns: Option<Affinity>, rest: Affinity) -> Vec<Service> {
-    let ports = vec![(Protocol::Udp, PORT_OF_SERVICE), (Protocol::Tcp, PORT_OF_SERVICE)];
-    let service =
-        |affinity| Service { ports: Some(ports.clone()), affinity, ..Service::catch_all("dns", false) };
-    let rest = Service { affinity: rest, ..Service::catch_all("default", false) };
+    let ports = vec![
+        (Protocol::Udp, PORT_OF_SERVICE),
+        (Protocol::Tcp, PORT_OF_SERVICE),
+    ];
+    let service = |affinity| Service {
+        ports: Some(ports.clone()),
+        affinity,
+        ..Service::catch_all("dns", false)
+    };
+    let rest = Service {
+        affinity: rest,
+        ..Service::catch_all("default", false)
+    };
     dns.map(service).into_iter().chain([rest]).collect()
 }
 
@@ -124,7 +244,11 @@ fn host_of(service: &str, slice: u32) -> u32 {
     (slice + u32::from(service == "dns")) % HOSTS
 }
 
-fn assert_exactly_one_host_accepts(dns: Option<Affinity>, rest: Affinity, vips: &'static [&'static str]) {
+fn assert_exactly_one_host_accepts(
+    dns: Option<Affinity>,
+    rest: Affinity,
+    vips: &'static [&'static str],
+) {
     in_namespace(move || {
         let services = services_with(dns, rest);
         let wanted = wanted(vips);
@@ -134,9 +258,16 @@ fn assert_exactly_one_host_accepts(dns: Option<Affinity>, rest: Affinity, vips: 
         let mut takers = vec![Vec::new(); cases.len()];
         for host in 0..HOSTS {
             let own = |service: &str, n| {
-                if host_of(service, n) == host { SliceState::Own } else { SliceState::Foreign }
+                if host_of(service, n) == host {
+                    SliceState::Own
+                } else {
+                    SliceState::Foreign
+                }
             };
-            let wanted = DesiredState { services: with_states(&services, own), ..wanted.clone() };
+            let wanted = DesiredState {
+                services: with_states(&services, own),
+                ..wanted.clone()
+            };
             netfilter.install(&ruleset(&wanted)).unwrap();
             let wire = wire.get_or_insert_with(|| Link::new(&wanted));
             for n in passed(wire, &cases) {
@@ -149,11 +280,18 @@ fn assert_exactly_one_host_accepts(dns: Option<Affinity>, rest: Affinity, vips: 
                 _ => ("default", rest),
             };
             let expected = host_of(service, slice_of(affinity, case, &wanted));
-            let Case { what, client, port, frame, .. } = case;
+            let Case {
+                what,
+                client,
+                port,
+                frame,
+                ..
+            } = case;
             assert_eq!(
                 takers,
                 [expected],
-                "dns {dns:?}, rest {rest:?}: {what} of {client} {port:?} to {service}: {frame:02x?}"
+                "dns {dns:?}, rest {rest:?}: {what} of {client} {port:?} to {service}: \
+                 {frame:02x?}"
             );
         }
     });
@@ -186,7 +324,9 @@ const BOTH: &[&str] = &["192.0.2.53", "2001:db8::53"];
 #[test]
 #[ignore = "needs root"]
 fn exactly_one_host_accepts_with_one_service() {
-    AFFINITIES.into_iter().for_each(|rest| assert_exactly_one_host_accepts(None, rest, BOTH));
+    AFFINITIES
+        .into_iter()
+        .for_each(|rest| assert_exactly_one_host_accepts(None, rest, BOTH));
 }
 
 #[test]
@@ -220,8 +360,14 @@ fn relays_packets_to_new_owner_of_their_slice() {
             let to = |slice| if slice % 2 == 0 { PEER } else { OTHER };
             let services = services_with(Some(affinity), affinity);
             let services = with_states(&services, |_, n| SliceState::Relaying(to(n)));
-            let wanted = DesiredState { services, ..dual_stack() };
-            Netfilter::open().unwrap().install(&ruleset(&wanted)).unwrap();
+            let wanted = DesiredState {
+                services,
+                ..dual_stack()
+            };
+            Netfilter::open()
+                .unwrap()
+                .install(&ruleset(&wanted))
+                .unwrap();
             let mut wire = Link::new(&wanted);
             let counters = format!(
                 "table netdev relayed {{\nchain far {{\ntype filter hook ingress device \"far\" priority 99;\n\
@@ -231,22 +377,37 @@ fn relays_packets_to_new_owner_of_their_slice() {
             let counted = || {
                 let text = run("nft", &["list", "chain", "netdev", "relayed", "far"]);
                 ["even", "odd"].map(|name| -> u64 {
-                    let line = text.lines().find(|l| l.contains(&format!("\"{name}\""))).unwrap();
-                    line.split_once("packets ").unwrap().1.split(' ').next().unwrap().parse().unwrap()
+                    let line = text
+                        .lines()
+                        .find(|l| l.contains(&format!("\"{name}\"")))
+                        .unwrap();
+                    line.split_once("packets ")
+                        .unwrap()
+                        .1
+                        .split(' ')
+                        .next()
+                        .unwrap()
+                        .parse()
+                        .unwrap()
                 })
             };
             // ICMP errors, ARP requests and solicitations are not relayed.
-            let sent_on =
-                |case: &Case| !case.what.contains("error") && !["ARP", "solicitation"].contains(&case.what);
+            let sent_on = |case: &Case| {
+                !case.what.contains("error") && !["ARP", "solicitation"].contains(&case.what)
+            };
             let cases: Vec<Case> = numbered().into_iter().filter(sent_on).collect();
             for odd in [0, 1] {
                 let mut expected = counted();
-                let (ours, _): (Vec<&Case>, Vec<&Case>) =
-                    cases.iter().partition(|case| slice_of(affinity, case, &wanted) % 2 == odd);
+                let (ours, _): (Vec<&Case>, Vec<&Case>) = cases
+                    .iter()
+                    .partition(|case| slice_of(affinity, case, &wanted) % 2 == odd);
                 expected[odd as usize] += ours.len() as u64;
                 send_all(&mut wire, ours);
                 // The relayed frames reach the far end before this sentinel does.
-                wire.send_and_wait(Direction::Out, &ethernet(BROADCAST, SENTINEL_MAC, ETH_TEST, &[0; 46]));
+                wire.send_and_wait(
+                    Direction::Out,
+                    &ethernet(BROADCAST, SENTINEL_MAC, ETH_TEST, &[0; 46]),
+                );
                 assert_eq!(counted(), expected, "{affinity:?}, odd {odd}");
             }
         });
@@ -260,16 +421,27 @@ fn relays_packets_to_new_owner_of_their_slice() {
 fn missing_slice_does_not_fall_back_to_default_service() {
     in_namespace(|| {
         let services = services_with(Some(Affinity::ClientPort), Affinity::Client);
-        let wanted =
-            DesiredState { services: with_states(&services, |_, _| SliceState::Own), ..dual_stack() };
-        Netfilter::open().unwrap().install(&ruleset(&wanted)).unwrap();
+        let wanted = DesiredState {
+            services: with_states(&services, |_, _| SliceState::Own),
+            ..dual_stack()
+        };
+        Netfilter::open()
+            .unwrap()
+            .install(&ruleset(&wanted))
+            .unwrap();
         let mut wire = Link::new(&wanted);
         run("nft", &["flush", "map", "netdev", "onemac", "slices_dns"]);
         let cases = numbered();
         let passed = passed(&mut wire, &cases);
         for (n, case) in cases.iter().enumerate() {
             let expected = case.service == "default";
-            assert_eq!(passed.contains(&n), expected, "{} to {}", case.what, case.service);
+            assert_eq!(
+                passed.contains(&n),
+                expected,
+                "{} to {}",
+                case.what,
+                case.service
+            );
         }
     });
 }

@@ -15,14 +15,21 @@ fn syn_only_connection_has_short_timeout() {
             service: host.wanted.services[0].name.clone(),
             method: Forwarding::Direct,
             by: Affinity::Client,
-            servers: vec![RealServer { name: "server".into(), id: 1, at: ServerLocation::Mac(PEER) }],
+            servers: vec![RealServer {
+                name: "server".into(),
+                id: 1,
+                at: ServerLocation::Mac(PEER),
+            }],
             slots4: vec![0; FORWARD_SLOTS as usize],
             slots6: vec![0; FORWARD_SLOTS as usize],
             persistence: None,
         }];
         host.netfilter.install(&ruleset(&host.wanted)).unwrap();
         let segment = |flags| {
-            let (v4, v6) = (tcp4(CLIENT4, (4000, 80), flags, &[]), tcp6(CLIENT6, (4000, 80), flags, &[]));
+            let (v4, v6) = (
+                tcp4(CLIENT4, (4000, 80), flags, &[]),
+                tcp6(CLIENT6, (4000, 80), flags, &[]),
+            );
             [for_cluster(ETH_IP, &v4), for_cluster(ETH_IP6, &v6)]
         };
         let mut lasts = |flags| {

@@ -12,18 +12,33 @@ fn duplicates_are_accepted_once() {
         let mut host = Host::new(SliceState::Taking, true);
         host.extend_fingerprint_timeouts();
         // All of these have the same IP identification and checksum.
-        let datagram4 = |payload: &[u8]| (ETH_IP, ip4(CLIENT4, VIP4, UDP, 0, &udp(5000, 53, payload)));
-        let datagram6 = |payload: &[u8]| (ETH_IP6, ip6(CLIENT6, VIP6, UDP, &udp(5000, 53, payload)));
+        let datagram4 =
+            |payload: &[u8]| (ETH_IP, ip4(CLIENT4, VIP4, UDP, 0, &udp(5000, 53, payload)));
+        let datagram6 =
+            |payload: &[u8]| (ETH_IP6, ip6(CLIENT6, VIP6, UDP, &udp(5000, 53, payload)));
         let open4 = (ETH_IP, tcp4(CLIENT4, (6000, 80), SYN, &[]));
         let open6 = (ETH_IP6, tcp6(CLIENT6, (6000, 80), SYN, &[]));
         let [short, long] = [&[1, 2, 3, 4, 5, 6][..], &[7; 30]];
-        for (kind, packet) in
-            [datagram4(short), datagram6(short), datagram4(long), datagram6(long), open4, open6]
-        {
+        for (kind, packet) in [
+            datagram4(short),
+            datagram6(short),
+            datagram4(long),
+            datagram6(long),
+            open4,
+            open6,
+        ] {
             let (by_itself, relayed) = (flooded(kind, &packet), direct(kind, &packet));
-            assert_eq!(host.count_accepted(&[&by_itself, &relayed]), 1, "{packet:02x?}");
+            assert_eq!(
+                host.count_accepted(&[&by_itself, &relayed]),
+                1,
+                "{packet:02x?}"
+            );
             flush_state();
-            assert_eq!(host.count_accepted(&[&relayed, &by_itself]), 1, "{packet:02x?}");
+            assert_eq!(
+                host.count_accepted(&[&relayed, &by_itself]),
+                1,
+                "{packet:02x?}"
+            );
             flush_state();
             assert_eq!(
                 host.count_accepted(&[&by_itself, &relayed, &by_itself, &relayed]),
@@ -42,11 +57,22 @@ fn duplicates_are_accepted_once() {
             (datagram6(&[0; 5]), datagram6(&[0, 0, 0, 0, 1])),
             (datagram4(&[]), datagram4(&[0])),
             (datagram6(&[]), datagram6(&[0])),
-            (datagram4(&[0; 16]), datagram4(&[&[0; 15][..], &[1]].concat())),
-            (datagram6(&[0; 16]), datagram6(&[&[0; 15][..], &[1]].concat())),
+            (
+                datagram4(&[0; 16]),
+                datagram4(&[&[0; 15][..], &[1]].concat()),
+            ),
+            (
+                datagram6(&[0; 16]),
+                datagram6(&[&[0; 15][..], &[1]].concat()),
+            ),
         ] {
             let frames = [flooded(one.0, &one.1), direct(other.0, &other.1)];
-            assert_eq!(host.count_accepted(&[&frames[0], &frames[1]]), 2, "{:02x?}", other.1);
+            assert_eq!(
+                host.count_accepted(&[&frames[0], &frames[1]]),
+                2,
+                "{:02x?}",
+                other.1
+            );
             flush_state();
         }
     });
@@ -65,12 +91,17 @@ fn deduplicates_all_sizes_and_protocols() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Taking, true);
         host.extend_fingerprint_timeouts();
-        let (ip4, ip6) =
-            (|p, b: &[u8]| ip4(CLIENT4, VIP4, p, 0x4000, b), |p, b: &[u8]| ip6(CLIENT6, VIP6, p, b));
+        let (ip4, ip6) = (
+            |p, b: &[u8]| ip4(CLIENT4, VIP4, p, 0x4000, b),
+            |p, b: &[u8]| ip6(CLIENT6, VIP6, p, b),
+        );
         let mut packets = Vec::new();
         for size in (0..=16).chain([24, 25, 64]) {
             let mut datagram = udp(5000, 53, &vec![7; size]);
-            packets.extend([(ETH_IP, ip4(UDP, &datagram)), (ETH_IP6, ip6(UDP, &datagram))]);
+            packets.extend([
+                (ETH_IP, ip4(UDP, &datagram)),
+                (ETH_IP6, ip6(UDP, &datagram)),
+            ]);
             // Without a checksum.
             datagram[6..8].fill(0);
             packets.push((ETH_IP, ip4(UDP, &datagram)));
@@ -78,7 +109,15 @@ fn deduplicates_all_sizes_and_protocols() {
             packets.push((ETH_IP6, icmp6(CLIENT6, 128, &vec![7; size])));
         }
         // GRE has a 4-byte header. Protocol 253 is reserved for experiments (RFC 3692).
-        for (protocol, size) in [(47, 4), (47, 8), (50, 12), (50, 16), (253, 0), (253, 1), (253, 7)] {
+        for (protocol, size) in [
+            (47, 4),
+            (47, 8),
+            (50, 12),
+            (50, 16),
+            (253, 0),
+            (253, 1),
+            (253, 7),
+        ] {
             packets.push((ETH_IP, ip4(protocol, &vec![0; size])));
             packets.push((ETH_IP6, ip6(protocol, &vec![0; size])));
         }
@@ -90,7 +129,9 @@ fn deduplicates_all_sizes_and_protocols() {
             |by_itself, relayed| [padded(by_itself, 0xaa), padded(relayed, 0)],
         ];
         for way in ways {
-            let pair = |(kind, packet): &(u16, Vec<u8>)| way(flooded(*kind, packet), direct(*kind, packet));
+            let pair = |(kind, packet): &(u16, Vec<u8>)| {
+                way(flooded(*kind, packet), direct(*kind, packet))
+            };
             let frames: Vec<Vec<u8>> = packets.iter().flat_map(pair).collect();
             let frames: Vec<&[u8]> = frames.iter().map(Vec::as_slice).collect();
             if host.count_accepted(&frames) != packets.len() as u64 {
@@ -151,12 +192,27 @@ fn accepts_packets_when_fingerprint_sets_are_full() {
         let mut host = Host::new(SliceState::Taking, true);
         let full: Vec<String> = (1..=65_536).map(|n| format!("{n:#x} timeout 1h")).collect();
         for set in ["came_flooded", "came_relayed"] {
-            nft_load(&format!("add element netdev onemac {set} {{ {} }}\n", full.join(", ")), &[]).unwrap();
+            nft_load(
+                &format!(
+                    "add element netdev onemac {set} {{ {} }}\n",
+                    full.join(", ")
+                ),
+                &[],
+            )
+            .unwrap();
         }
         for (kind, ethertype, packet) in packets() {
             if ["datagram", "echo", "opening"].contains(&kind) {
-                assert_eq!(host.outcome(&flooded(ethertype, &packet)), Accepted, "{kind}");
-                assert_eq!(host.outcome(&direct(ethertype, &packet)), Accepted, "{kind}");
+                assert_eq!(
+                    host.outcome(&flooded(ethertype, &packet)),
+                    Accepted,
+                    "{kind}"
+                );
+                assert_eq!(
+                    host.outcome(&direct(ethertype, &packet)),
+                    Accepted,
+                    "{kind}"
+                );
             }
         }
     });

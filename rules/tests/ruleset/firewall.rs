@@ -24,7 +24,11 @@ fn packet(protocol: Protocol, port: u16) -> Packet {
 }
 
 fn fate(packet: &Packet) -> Outcome {
-    Netfilter::open().unwrap().firewall().unwrap().evaluate(packet)
+    Netfilter::open()
+        .unwrap()
+        .firewall()
+        .unwrap()
+        .evaluate(packet)
 }
 
 fn dropped_by(chain: &str) -> Outcome {
@@ -35,7 +39,11 @@ fn dropped_by(chain: &str) -> Outcome {
 #[ignore = "needs root"]
 fn evaluates_nft_rules() {
     in_namespace(|| {
-        assert_eq!(fate(&packet(Protocol::Udp, 53)), Outcome::Passes, "no firewall at all");
+        assert_eq!(
+            fate(&packet(Protocol::Udp, 53)),
+            Outcome::Passes,
+            "no firewall at all"
+        );
         nft_load(
             "table inet filter {
                 set admins { type ipv4_addr; flags interval; elements = { 198.51.100.0/29, 203.0.113.9 } }
@@ -64,29 +72,78 @@ fn evaluates_nft_rules() {
         )
         .unwrap();
         let closed = || dropped_by("inet filter input");
-        let (tcp, udp) = (|port| packet(Protocol::Tcp, port), |port| packet(Protocol::Udp, port));
+        let (tcp, udp) = (
+            |port| packet(Protocol::Tcp, port),
+            |port| packet(Protocol::Udp, port),
+        );
         for (packet, expected) in [
             (udp(53), Outcome::Passes),
             (tcp(53), closed()),
-            (Packet { interface: (3, "eth1".into()), ..udp(53) }, closed()),
-            (Packet { interface: (3, "wg0".into()), ..tcp(53) }, Outcome::Passes),
+            (
+                Packet {
+                    interface: (3, "eth1".into()),
+                    ..udp(53)
+                },
+                closed(),
+            ),
+            (
+                Packet {
+                    interface: (3, "wg0".into()),
+                    ..tcp(53)
+                },
+                Outcome::Passes,
+            ),
             (tcp(22), Outcome::Passes),
-            (Packet { from: None, ..tcp(22) }, Outcome::Unknown),
-            (Packet { from: None, ..tcp(23) }, closed()),
-            (Packet { from: from("198.51.100.8"), ..tcp(22) }, closed()),
-            (Packet { from: from("203.0.113.9"), ..tcp(22) }, Outcome::Passes),
+            (
+                Packet {
+                    from: None,
+                    ..tcp(22)
+                },
+                Outcome::Unknown,
+            ),
+            (
+                Packet {
+                    from: None,
+                    ..tcp(23)
+                },
+                closed(),
+            ),
+            (
+                Packet {
+                    from: from("198.51.100.8"),
+                    ..tcp(22)
+                },
+                closed(),
+            ),
+            (
+                Packet {
+                    from: from("203.0.113.9"),
+                    ..tcp(22)
+                },
+                Outcome::Passes,
+            ),
             (tcp(443), Outcome::Passes),
             (tcp(8010), Outcome::Passes),
             (tcp(8011), closed()),
             (udp(7946), Outcome::Passes),
-            (Packet { tracked: false, ..udp(7946) }, closed()),
+            (
+                Packet {
+                    tracked: false,
+                    ..udp(7946)
+                },
+                closed(),
+            ),
             (tcp(9000), Outcome::Unknown),
             (tcp(9001), Outcome::Unknown),
             (tcp(25), closed()),
         ] {
             assert_eq!(fate(&packet), expected, "{packet:?}");
         }
-        let six = Packet { from: from("2001:db8::7"), to: "2001:db8::53".parse().unwrap(), ..udp(53) };
+        let six = Packet {
+            from: from("2001:db8::7"),
+            to: "2001:db8::53".parse().unwrap(),
+            ..udp(53)
+        };
         assert_eq!(fate(&six), dropped_by("ip6 other input"));
     });
 }
@@ -109,7 +166,10 @@ fn evaluates_iptables_rules() {
         run("iptables-restore", &[&file.display().to_string()]);
         std::fs::remove_file(&file).unwrap();
         let closed = || dropped_by("ip filter INPUT");
-        let (tcp, udp) = (|port| packet(Protocol::Tcp, port), |port| packet(Protocol::Udp, port));
+        let (tcp, udp) = (
+            |port| packet(Protocol::Tcp, port),
+            |port| packet(Protocol::Udp, port),
+        );
         for (packet, expected) in [
             (udp(53), Outcome::Passes),
             (tcp(53), closed()),
@@ -117,10 +177,22 @@ fn evaluates_iptables_rules() {
             (tcp(8005), Outcome::Passes),
             (tcp(444), closed()),
             (udp(7946), Outcome::Passes),
-            (Packet { tracked: false, ..udp(7946) }, closed()),
+            (
+                Packet {
+                    tracked: false,
+                    ..udp(7946)
+                },
+                closed(),
+            ),
             (tcp(25), closed()),
             (tcp(22), Outcome::Passes),
-            (Packet { from: from("203.0.113.1"), ..tcp(22) }, closed()),
+            (
+                Packet {
+                    from: from("203.0.113.1"),
+                    ..tcp(22)
+                },
+                closed(),
+            ),
             (tcp(9000), Outcome::Unknown),
         ] {
             assert_eq!(fate(&packet), expected, "{packet:?}");
@@ -145,11 +217,19 @@ fn evaluates_output_rules_for_replies() {
             &[],
         )
         .unwrap();
-        let answer = |tracked, port| Packet { is_reply: true, tracked, ..packet(Protocol::Udp, port) };
+        let answer = |tracked, port| Packet {
+            is_reply: true,
+            tracked,
+            ..packet(Protocol::Udp, port)
+        };
         assert_eq!(fate(&answer(true, 53)), Outcome::Passes);
         assert_eq!(fate(&answer(false, 53)), dropped_by("inet filter output"));
         assert_eq!(fate(&answer(false, 5300)), Outcome::Passes);
-        assert_eq!(fate(&packet(Protocol::Udp, 53)), Outcome::Passes, "the question itself");
+        assert_eq!(
+            fate(&packet(Protocol::Udp, 53)),
+            Outcome::Passes,
+            "the question itself"
+        );
     });
 }
 
@@ -177,12 +257,17 @@ fn detects_dnat_ports() {
         let text = "*nat\n:DOCKER - [0:0]\n-A PREROUTING -m addrtype --dst-type LOCAL -j DOCKER\n\
                     -A DOCKER ! -i docker0 -p udp -m udp --dport 9003 -j DNAT --to-destination 172.17.0.2:9003\nCOMMIT\n";
         std::fs::write(&file, text).unwrap();
-        run("iptables-restore", &["--noflush", &file.display().to_string()]);
+        run(
+            "iptables-restore",
+            &["--noflush", &file.display().to_string()],
+        );
         std::fs::remove_file(&file).unwrap();
         let firewall = Netfilter::open().unwrap().firewall().unwrap();
         let translated = |protocol| {
             let ports = firewall.translated_ports().into_iter();
-            ports.filter(|port| firewall.translates(&packet(protocol, *port))).collect::<Vec<_>>()
+            ports
+                .filter(|port| firewall.translates(&packet(protocol, *port)))
+                .collect::<Vec<_>>()
         };
         assert_eq!(translated(Protocol::Udp), [5353, 9000, 9003]);
         assert_eq!(translated(Protocol::Tcp), []);

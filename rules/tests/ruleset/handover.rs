@@ -102,17 +102,27 @@ impl Connection {
     fn open(from: IpAddr) -> Self {
         let this = Self::open_allowing_retries(from);
         // The kernel answers a SYN itself, so even a busy machine does not delay the reply by a second.
-        assert_eq!(retransmissions(&this.stream), 0, "{from}: the SYN was not answered");
+        assert_eq!(
+            retransmissions(&this.stream),
+            0,
+            "{from}: the SYN was not answered"
+        );
         this
     }
 
     fn open_allowing_retries(from: IpAddr) -> Self {
-        let mut stream = connect(SocketAddr::new(from, 0)).unwrap_or_else(|e| panic!("{from}: {e}"));
+        let mut stream =
+            connect(SocketAddr::new(from, 0)).unwrap_or_else(|e| panic!("{from}: {e}"));
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.set_nodelay(true).unwrap();
         let mut host = [0];
-        stream.read_exact(&mut host).unwrap_or_else(|e| panic!("{from}: {e}"));
-        Self { stream, host: host[0] }
+        stream
+            .read_exact(&mut host)
+            .unwrap_or_else(|e| panic!("{from}: {e}"));
+        Self {
+            stream,
+            host: host[0],
+        }
     }
 
     /// Sends one byte and waits for the echo.
@@ -159,7 +169,9 @@ impl<T: Send + 'static> BackgroundClient<T> {
 
     fn end(self) -> T {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        self.thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 }
 
@@ -168,8 +180,16 @@ const A: u8 = 0xa;
 const B: u8 = 0xb;
 
 fn check_replies(answers: &Replies) {
-    let wrong: Vec<_> = answers.iter().filter(|(_, hosts)| hosts.len() != 1).collect();
-    assert!(wrong.is_empty(), "{} of {}: {wrong:?}", wrong.len(), answers.len());
+    let wrong: Vec<_> = answers
+        .iter()
+        .filter(|(_, hosts)| hosts.len() != 1)
+        .collect();
+    assert!(
+        wrong.is_empty(),
+        "{} of {}: {wrong:?}",
+        wrong.len(),
+        answers.len()
+    );
     let hosts: Vec<u8> = answers.values().map(|hosts| hosts[0]).collect();
     assert_eq!((hosts.first(), hosts.last()), (Some(&A), Some(&B)));
     println!(
@@ -182,7 +202,11 @@ fn check_replies(answers: &Replies) {
 fn check_switch_fdb(lab: &Lab) {
     let learned = lab.learned();
     let of = |mac: MacAddr| -> Vec<&str> {
-        learned.iter().filter(|(m, _)| *m == mac.to_string()).map(|(_, port)| port.as_str()).collect()
+        learned
+            .iter()
+            .filter(|(m, _)| *m == mac.to_string())
+            .map(|(_, port)| port.as_str())
+            .collect()
     };
     assert_eq!(of(CLUSTER_MAC), [""; 0], "the shared address has a place");
     assert_eq!(of(CLIENT_MAC), ["pc"]);
@@ -208,7 +232,10 @@ fn handover_preserves_datagrams_and_connections() {
     });
     let patience = Instant::now() + TIMEOUT;
     while rounds.load(Ordering::Relaxed) == 0 {
-        assert!(Instant::now() < patience && !living.thread.is_finished(), "no connections to A");
+        assert!(
+            Instant::now() < patience && !living.thread.is_finished(),
+            "no connections to A"
+        );
         thread::sleep(Duration::from_millis(1));
     }
     let newcomers = BackgroundClient::start(&lab, open_connections);
@@ -221,10 +248,17 @@ fn handover_preserves_datagrams_and_connections() {
     let hosts = newcomers.end();
     assert_eq!((hosts.first(), hosts.last()), (Some(&A), Some(&B)));
     assert!(hosts.is_sorted(), "from A to B, and not back: {hosts:?}");
-    println!("{} new connections, {} of them by B", hosts.len(), hosts.iter().filter(|h| **h == B).count());
+    println!(
+        "{} new connections, {} of them by B",
+        hosts.len(),
+        hosts.iter().filter(|h| **h == B).count()
+    );
     let patience = Instant::now() + TIMEOUT;
     while rounds.load(Ordering::Relaxed) < before + 10 {
-        assert!(Instant::now() < patience && !living.thread.is_finished(), "they do not go on");
+        assert!(
+            Instant::now() < patience && !living.thread.is_finished(),
+            "they do not go on"
+        );
         thread::sleep(Duration::from_millis(1));
     }
     assert_eq!(living.end(), [A; 16]);
@@ -257,7 +291,9 @@ fn untracked_handover_has_no_loss_or_duplicates() {
     check_switch_fdb(&lab);
     for host in [&lab.a, &lab.b] {
         let path = "/proc/sys/net/netfilter/nf_conntrack_count";
-        let count = host.netns.run(move || std::fs::read_to_string(path).unwrap_or("0".into()));
+        let count = host
+            .netns
+            .run(move || std::fs::read_to_string(path).unwrap_or("0".into()));
         assert_eq!(count.trim(), "0");
     }
 }
@@ -279,9 +315,23 @@ fn reinstalling_rules_loses_no_packets() {
     }
     let answers = datagrams.end();
     let wrong: Vec<_> = answers.iter().filter(|(_, hosts)| **hosts != [A]).collect();
-    assert!(wrong.is_empty(), "{} of {}: {wrong:?}", wrong.len(), answers.len());
-    println!("{} datagrams, {} connections", answers.len(), newcomers.end().len());
-    assert!(!lab.learned().iter().any(|(mac, _)| *mac == CLUSTER_MAC.to_string()), "unmasked");
+    assert!(
+        wrong.is_empty(),
+        "{} of {}: {wrong:?}",
+        wrong.len(),
+        answers.len()
+    );
+    println!(
+        "{} datagrams, {} connections",
+        answers.len(),
+        newcomers.end().len()
+    );
+    assert!(
+        !lab.learned()
+            .iter()
+            .any(|(mac, _)| *mac == CLUSTER_MAC.to_string()),
+        "unmasked"
+    );
 }
 
 /// A connection sends SYNs both before and after the move. The new owner gets the connection, unless the old owner's
@@ -292,7 +342,11 @@ fn half_open_connections_complete_on_either_host() {
     for answers_again in [0, 5] {
         let mut lab = Lab::new(true);
         lab.a.netns.run(move || {
-            std::fs::write("/proc/sys/net/ipv4/tcp_synack_retries", answers_again.to_string()).unwrap();
+            std::fs::write(
+                "/proc/sys/net/ipv4/tcp_synack_retries",
+                answers_again.to_string(),
+            )
+            .unwrap();
         });
         lab.client.run(|| {
             let deaf = "table inet deaf {\nchain in {\ntype filter hook prerouting priority -300;\n\
@@ -309,13 +363,16 @@ fn half_open_connections_complete_on_either_host() {
             };
             [client4(1), client6(1)].map(open)
         });
-        let half_open =
-            |host: &Host| host.netns.run(|| run("ss", &["-Htn", "state", "syn-recv"]).lines().count());
+        let half_open = |host: &Host| {
+            host.netns
+                .run(|| run("ss", &["-Htn", "state", "syn-recv"]).lines().count())
+        };
         wait_until(|| half_open(&lab.a) == 2);
         let b_mac = lab.b.mac;
         lab.b.set_state(SliceState::Incoming);
         lab.a.set_state(SliceState::Relaying(b_mac));
-        lab.client.run(|| run("nft", &["delete", "table", "inet", "deaf"]));
+        lab.client
+            .run(|| run("nft", &["delete", "table", "inet", "deaf"]));
         let hosts = opening.map(|thread| thread.join().unwrap());
         if answers_again == 0 {
             assert_eq!(hosts, [B, B]);
@@ -338,7 +395,8 @@ fn icmp_errors_reach_connection_host_during_move() {
     let heard = |host: &Host| {
         host.netns.run(|| {
             let count = |file: &str, name: &str| -> u64 {
-                let text = std::fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap();
+                let text =
+                    std::fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap();
                 let line = text.lines().find(|l| l.starts_with(name)).unwrap();
                 line.split_whitespace().last().unwrap().parse().unwrap()
             };
@@ -346,12 +404,18 @@ fn icmp_errors_reach_connection_host_during_move() {
             [count("snmp6", "Icmp6InPktTooBigs"), unreachable_received()]
         })
     };
-    let ports: Vec<u16> = connections.iter().map(|c| c.stream.local_addr().unwrap().port()).collect();
+    let ports: Vec<u16> = connections
+        .iter()
+        .map(|c| c.stream.local_addr().unwrap().port())
+        .collect();
     let before = heard(&lab.a);
     lab.client.run(move || {
         let wire = onemac_testkit::Injector::open_in_current_netns(INTERFACE).unwrap();
-        let (IpAddr::V4(client4), IpAddr::V6(client6)) = (clients[0], clients[1]) else { panic!() };
-        let from_vip = |port: u16| [&PORT.to_be_bytes()[..], &port.to_be_bytes(), &[0; 16]].concat();
+        let (IpAddr::V4(client4), IpAddr::V6(client6)) = (clients[0], clients[1]) else {
+            panic!()
+        };
+        let from_vip =
+            |port: u16| [&PORT.to_be_bytes()[..], &port.to_be_bytes(), &[0; 16]].concat();
         let quoted = ip4(VIP4, client4, TCP, 0, &from_vip(ports[0]));
         let error = icmp4("192.0.2.200".parse().unwrap(), 3, &quoted);
         wire.send(&for_cluster(ETH_IP, &error)).unwrap();
@@ -368,6 +432,9 @@ fn unreachable_received() -> u64 {
     let text = std::fs::read_to_string("/proc/thread-self/net/snmp").unwrap();
     let mut lines = text.lines().filter(|l| l.starts_with("Icmp: "));
     let (names, values) = (lines.next().unwrap(), lines.next().unwrap());
-    let at = names.split(' ').position(|name| name == "InDestUnreachs").unwrap();
+    let at = names
+        .split(' ')
+        .position(|name| name == "InDestUnreachs")
+        .unwrap();
     values.split(' ').nth(at).unwrap().parse().unwrap()
 }

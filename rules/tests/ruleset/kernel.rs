@@ -100,7 +100,10 @@ fn any_desired_state() -> impl Strategy<Value = DesiredState> {
         Just(IpAddr::V6(Ipv6Addr::LOCALHOST)),
     ];
     let client = (
-        prop_oneof![any::<[u8; 4]>().prop_map(IpAddr::from), any::<[u8; 16]>().prop_map(IpAddr::from)],
+        prop_oneof![
+            any::<[u8; 4]>().prop_map(IpAddr::from),
+            any::<[u8; 16]>().prop_map(IpAddr::from)
+        ],
         any::<u16>(),
     );
     let lease = (any::<u32>(), any::<u64>()).prop_map(|(ms, deadline_unix_ns)| Lease {
@@ -136,7 +139,11 @@ fn any_desired_state() -> impl Strategy<Value = DesiredState> {
                 has_local_dnat: seed % 5 < 2,
                 is_network_routed: false,
                 serves_directors: which & 32 == 0,
-                test_clients: remote_connections.iter().take(2).map(|(client, _)| *client).collect(),
+                test_clients: remote_connections
+                    .iter()
+                    .take(2)
+                    .map(|(client, _)| *client)
+                    .collect(),
                 probes: (which & 8 == 0).then(|| Probes {
                     port: seed as u16,
                     hosts: [MacAddr(cluster_mac)].into(),
@@ -160,7 +167,12 @@ fn any_desired_state() -> impl Strategy<Value = DesiredState> {
                     .skip(more)
                     .map(|service| Service {
                         slices: (0..slices)
-                            .map(|n| (n, ALL_STATES[which.rotate_left(n) as usize % ALL_STATES.len()]))
+                            .map(|n| {
+                                (
+                                    n,
+                                    ALL_STATES[which.rotate_left(n) as usize % ALL_STATES.len()],
+                                )
+                            })
                             .collect(),
                         tracked: tracked && (which & 1 == 0 || service.name != "web"),
                         datagrams_tracked: which & 6 == 6 && service.name != "web",
@@ -169,7 +181,11 @@ fn any_desired_state() -> impl Strategy<Value = DesiredState> {
                         ..service
                     })
                     .collect(),
-                forwards: if more == 0 && which & 16 == 0 { forwards() } else { Vec::new() },
+                forwards: if more == 0 && which & 16 == 0 {
+                    forwards()
+                } else {
+                    Vec::new()
+                },
                 connections: 0,
                 gateway: None,
                 remote_connections,
@@ -188,8 +204,15 @@ fn assert_text_matches_netlink(name: &str, wanted: &DesiredState) {
     let by_text = listing();
     let differences = netfilter.verify(&rules).unwrap();
     // nft's syntax cannot express the renewal of the lease.
-    let places: Vec<_> = differences.iter().map(|difference| difference.place.as_str()).collect();
-    assert_eq!(places, ["table netdev onemac, chain egress, rule 1"], "{name}: {differences:#?}");
+    let places: Vec<_> = differences
+        .iter()
+        .map(|difference| difference.place.as_str())
+        .collect();
+    assert_eq!(
+        places,
+        ["table netdev onemac, chain egress, rule 1"],
+        "{name}: {differences:#?}"
+    );
 
     run("nft", &["flush", "ruleset"]);
     netfilter.install(&rules).unwrap();
@@ -197,8 +220,13 @@ fn assert_text_matches_netlink(name: &str, wanted: &DesiredState) {
     assert_eq!(by_text, by_netlink, "{name}");
 
     run("nft", &["flush", "ruleset"]);
-    nft_load(&by_netlink, &[]).unwrap_or_else(|e| panic!("{name}: nft refuses its own listing: {e}"));
-    assert_eq!(listing(), by_netlink, "{name}: the listing changes when it is loaded");
+    nft_load(&by_netlink, &[])
+        .unwrap_or_else(|e| panic!("{name}: nft refuses its own listing: {e}"));
+    assert_eq!(
+        listing(),
+        by_netlink,
+        "{name}: the listing changes when it is loaded"
+    );
 }
 
 /// Uses tables with similar names: another table in the same family, and the same name in other families.
@@ -218,8 +246,16 @@ fn foreign_tables_are_untouched() {
         assert!(!netfilter.exists().unwrap());
         assert!(!netfilter.remove().unwrap(), "there was nothing of ours");
         netfilter.install(&ruleset(&dual_stack())).unwrap();
-        netfilter.install(&ruleset(&DesiredState { seed: 1, ..dual_stack() })).unwrap();
-        let other = DesiredState { seed: 1, ..dual_stack() };
+        netfilter
+            .install(&ruleset(&DesiredState {
+                seed: 1,
+                ..dual_stack()
+            }))
+            .unwrap();
+        let other = DesiredState {
+            seed: 1,
+            ..dual_stack()
+        };
         let to = DesiredState {
             services: vec![other.services[0].owning([1])],
             remote_connections: remote_connections(),
@@ -234,7 +270,11 @@ fn foreign_tables_are_untouched() {
         );
         assert!(netfilter.remove().unwrap());
         assert!(!netfilter.exists().unwrap());
-        assert_eq!(run("nft", &["list", "ruleset"]), before, "remove changed foreign tables");
+        assert_eq!(
+            run("nft", &["list", "ruleset"]),
+            before,
+            "remove changed foreign tables"
+        );
     });
 }
 
@@ -247,7 +287,11 @@ fn installs_lease_of_any_length() {
         for ms in [249, 250, 251, 333, 1001, 59_999] {
             let longest_lease = Duration::from_millis(ms);
             netfilter
-                .install(&ruleset(&DesiredState { longest_lease, lease: None, ..dual_stack() }))
+                .install(&ruleset(&DesiredState {
+                    longest_lease,
+                    lease: None,
+                    ..dual_stack()
+                }))
                 .unwrap();
         }
     });
@@ -276,9 +320,15 @@ fn removes_unneeded_tables() {
         let without_v4 = wanted(&["2001:db8::53"]);
         let mut netfilter = Netfilter::open().unwrap();
         for (wanted, tables) in [
-            (dual_stack(), "table netdev onemac\ntable inet onemac\ntable arp onemac\n"),
+            (
+                dual_stack(),
+                "table netdev onemac\ntable inet onemac\ntable arp onemac\n",
+            ),
             (without_v4, "table netdev onemac\ntable inet onemac\n"),
-            (dual_stack(), "table netdev onemac\ntable inet onemac\ntable arp onemac\n"),
+            (
+                dual_stack(),
+                "table netdev onemac\ntable inet onemac\ntable arp onemac\n",
+            ),
         ] {
             let before = netfilter.generation().unwrap();
             netfilter.install(&ruleset(&wanted)).unwrap();
@@ -296,10 +346,20 @@ fn large_ruleset_installs_in_one_transaction() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         let (_, base) = example_states().pop().unwrap();
-        let largest = DesiredState { slices: 4096, services: vec![catch_all().owning(0..4096)], ..base };
+        let largest = DesiredState {
+            slices: 4096,
+            services: vec![catch_all().owning(0..4096)],
+            ..base
+        };
         let relayed = (0..4096).map(|n| (n, SliceState::Relaying(PEER)));
-        let relayed = Service { slices: relayed.collect(), ..catch_all() };
-        let relayed = DesiredState { services: vec![relayed], ..largest.clone() };
+        let relayed = Service {
+            slices: relayed.collect(),
+            ..catch_all()
+        };
+        let relayed = DesiredState {
+            services: vec![relayed],
+            ..largest.clone()
+        };
         let nothing = with_services(&largest, [catch_all()]);
         let held = |netfilter: &mut Netfilter| netfilter.read_back().unwrap().unwrap().services;
         netfilter.install(&ruleset(&largest)).unwrap();
@@ -314,16 +374,30 @@ fn large_ruleset_installs_in_one_transaction() {
 
         let started = Instant::now();
         for _ in 0..100 {
-            netfilter.renew(&DesiredState { lease: Some(lease()), ..largest.clone() }).unwrap();
+            netfilter
+                .renew(&DesiredState {
+                    lease: Some(lease()),
+                    ..largest.clone()
+                })
+                .unwrap();
         }
-        println!("one renewal beside 4,096 slices: {:?} on average", started.elapsed() / 100);
+        println!(
+            "one renewal beside 4,096 slices: {:?} on average",
+            started.elapsed() / 100
+        );
 
         let before = netfilter.generation().unwrap();
-        let vips = (0..20_000u128).map(|n| IpAddr::V6(Ipv6Addr::from((0x2001_0db8 << 96) | n))).collect();
+        let vips = (0..20_000u128)
+            .map(|n| IpAddr::V6(Ipv6Addr::from((0x2001_0db8 << 96) | n)))
+            .collect();
         let beyond = DesiredState { vips, ..largest };
         netfilter.install(&ruleset(&beyond)).unwrap();
         assert_eq!(netfilter.verify(&ruleset(&beyond)).unwrap(), []);
-        assert_eq!(netfilter.generation().unwrap(), before + 1, "more than one transaction");
+        assert_eq!(
+            netfilter.generation().unwrap(),
+            before + 1,
+            "more than one transaction"
+        );
     });
 }
 
@@ -338,10 +412,22 @@ fn large_slice_change_uses_few_transactions() {
             ..Service::catch_all(&format!("s{n}"), true)
         };
         let services: Vec<Service> = (1..=8).map(named).chain([catch_all()]).collect();
-        let nothing = DesiredState { slices: 4096, services, lease: None, ..dual_stack() };
+        let nothing = DesiredState {
+            slices: 4096,
+            services,
+            lease: None,
+            ..dual_stack()
+        };
         let owning = |slices: u32| {
-            let services = nothing.services.iter().map(|service| service.owning(0..slices)).collect();
-            DesiredState { services, ..nothing.clone() }
+            let services = nothing
+                .services
+                .iter()
+                .map(|service| service.owning(0..slices))
+                .collect();
+            DesiredState {
+                services,
+                ..nothing.clone()
+            }
         };
         netfilter.install(&ruleset(&nothing)).unwrap();
         let mut from = nothing.clone();
@@ -350,7 +436,10 @@ fn large_slice_change_uses_few_transactions() {
             let to = owning(slices);
             netfilter.change(&from, &to).unwrap();
             let took = netfilter.generation().unwrap() - before;
-            assert_eq!(took, transactions, "transactions for {slices} slices of each");
+            assert_eq!(
+                took, transactions,
+                "transactions for {slices} slices of each"
+            );
             assert_eq!(netfilter.verify(&ruleset(&to)).unwrap(), []);
             from = to;
         }
@@ -374,20 +463,27 @@ fn changes_succeed_during_concurrent_commits() {
             // A thread inherits the namespace of the thread that spawns it.
             scope.spawn(|| {
                 while !stop.load(Ordering::Relaxed) {
-                    run("nft", &["add table ip foreign; add chain ip foreign c; delete table ip foreign"]);
+                    run(
+                        "nft",
+                        &["add table ip foreign; add chain ip foreign c; delete table ip foreign"],
+                    );
                 }
             });
             let started = Instant::now();
             for n in 0..300u64 {
                 let slice = (n % 64) as u32;
                 let mut to = wanted.clone();
-                to.services[0].slices.insert(slice, ALL_STATES[n as usize % ALL_STATES.len()]);
+                to.services[0]
+                    .slices
+                    .insert(slice, ALL_STATES[n as usize % ALL_STATES.len()]);
                 to.remote_connections = remote_connections()
                     .into_iter()
                     .filter(|(_, port)| u64::from(*port) % 3 == n % 3)
                     .collect();
                 to.lease = Some(lease());
-                netfilter.change(&wanted, &to).unwrap_or_else(|e| panic!("change {n}: {e}"));
+                netfilter
+                    .change(&wanted, &to)
+                    .unwrap_or_else(|e| panic!("change {n}: {e}"));
                 wanted = to;
                 if n % 30 == 0 {
                     // Commits by other processes must never show up as differences, however frequent they are, but they
@@ -397,8 +493,12 @@ fn changes_succeed_during_concurrent_commits() {
                         Err(Error::ConcurrentModification { .. }) => {}
                         Err(error) => panic!("verification {n}: {error}"),
                     }
-                    netfilter.install(&ruleset(&wanted)).unwrap_or_else(|e| panic!("install {n}: {e}"));
-                    netfilter.renew(&wanted).unwrap_or_else(|e| panic!("renewal {n}: {e}"));
+                    netfilter
+                        .install(&ruleset(&wanted))
+                        .unwrap_or_else(|e| panic!("install {n}: {e}"));
+                    netfilter
+                        .renew(&wanted)
+                        .unwrap_or_else(|e| panic!("renewal {n}: {e}"));
                 }
             }
             println!("one change: {:?} on average", started.elapsed() / 300);
@@ -410,9 +510,15 @@ fn changes_succeed_during_concurrent_commits() {
             }
         });
         assert_eq!(netfilter.verify(&ruleset(&wanted)).unwrap(), []);
-        assert!(!netfilter.needs_verification().unwrap(), "verification takes note of what others did");
+        assert!(
+            !netfilter.needs_verification().unwrap(),
+            "verification takes note of what others did"
+        );
         netfilter.renew(&wanted).unwrap();
-        assert!(!netfilter.needs_verification().unwrap(), "our own commits do not disturb");
+        assert!(
+            !netfilter.needs_verification().unwrap(),
+            "our own commits do not disturb"
+        );
         run("nft", &["flush", "ruleset"]);
         assert!(netfilter.needs_verification().unwrap());
     });
@@ -433,15 +539,31 @@ impl<F: Fn()> Drop for OnDrop<F> {
 fn temporary_chains_exist_only_while_needed() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
-        let mut from =
-            DesiredState { services: vec![all(SliceState::Own, true)], lease: None, ..dual_stack() };
+        let mut from = DesiredState {
+            services: vec![all(SliceState::Own, true)],
+            lease: None,
+            ..dual_stack()
+        };
         netfilter.install(&ruleset(&from)).unwrap();
         let mut becomes = |state, just_moved, traced| {
-            let probes = from.probes.clone().map(|probes| Probes { traced, ..probes });
-            let to = DesiredState { services: vec![all(state, true)], just_moved, probes, ..from.clone() };
+            let probes = from
+                .probes
+                .clone()
+                .map(|probes| Probes { traced, ..probes });
+            let to = DesiredState {
+                services: vec![all(state, true)],
+                just_moved,
+                probes,
+                ..from.clone()
+            };
             let before = netfilter.generation().unwrap();
-            netfilter.change(&std::mem::replace(&mut from, to), &from).unwrap();
-            assert!(netfilter.generation().unwrap() - before <= 1, "{state:?}: one transaction");
+            netfilter
+                .change(&std::mem::replace(&mut from, to), &from)
+                .unwrap();
+            assert!(
+                netfilter.generation().unwrap() - before <= 1,
+                "{state:?}: one transaction"
+            );
             assert_eq!(netfilter.verify(&ruleset(&from)).unwrap(), [], "{state:?}");
             let listed = listing();
             ["connections", "probes"].map(|chain| listed.contains(&format!("chain {chain} {{")))
@@ -449,7 +571,11 @@ fn temporary_chains_exist_only_while_needed() {
         for state in ALL_STATES {
             let moves = !matches!(state, SliceState::Own | SliceState::Foreign);
             assert_eq!(becomes(state, false, false), [moves, false], "{state:?}");
-            assert_eq!(becomes(SliceState::Own, false, false), [false, false], "after {state:?}");
+            assert_eq!(
+                becomes(SliceState::Own, false, false),
+                [false, false],
+                "after {state:?}"
+            );
         }
         assert_eq!(becomes(SliceState::Foreign, true, true), [true, true]);
         assert_eq!(becomes(SliceState::Foreign, false, false), [false, false]);
@@ -480,7 +606,11 @@ fn only_large_fresh_installs_are_batched() {
             netfilter.generation().unwrap() - before
         };
         assert_eq!(transactions(1024, 0), 1);
-        assert_eq!(transactions(4096, 3), 1, "packets must not find the maps empty");
+        assert_eq!(
+            transactions(4096, 3),
+            1,
+            "packets must not find the maps empty"
+        );
         run("nft", &["flush", "ruleset"]);
         assert!(transactions(4096, 3) > 2);
     });
@@ -492,7 +622,10 @@ fn only_large_fresh_installs_are_batched() {
 fn rejected_change_is_rolled_back() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
-        let without = DesiredState { lease: None, ..dual_stack() };
+        let without = DesiredState {
+            lease: None,
+            ..dual_stack()
+        };
         netfilter.install(&ruleset(&without)).unwrap();
         let to = DesiredState {
             services: vec![catch_all().owning([1, 64])],
@@ -500,13 +633,30 @@ fn rejected_change_is_rolled_back() {
             ..dual_stack()
         };
         let error = netfilter.change(&without, &to).unwrap_err();
-        let Error::Rejected { what, errno, .. } = &error else { panic!("{error:?}") };
-        assert_eq!((what.as_str(), *errno), ("remove elements from set netdev onemac slices", Errno::ENOENT));
+        let Error::Rejected { what, errno, .. } = &error else {
+            panic!("{error:?}")
+        };
+        assert_eq!(
+            (what.as_str(), *errno),
+            (
+                "remove elements from set netdev onemac slices",
+                Errno::ENOENT
+            )
+        );
         assert_eq!(netfilter.verify(&ruleset(&without)).unwrap(), [], "{error}");
 
         run("nft", &["flush", "ruleset"]);
         let error = netfilter.renew(&dual_stack()).unwrap_err();
-        assert!(matches!(error, Error::Rejected { errno: Errno::ENOENT, .. }), "{error:?}");
+        assert!(
+            matches!(
+                error,
+                Error::Rejected {
+                    errno: Errno::ENOENT,
+                    ..
+                }
+            ),
+            "{error:?}"
+        );
         assert_eq!(run("nft", &["list", "ruleset"]), "");
     });
 }
@@ -517,14 +667,24 @@ fn rejected_change_is_rolled_back() {
 fn lease_expires_and_can_be_renewed() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
-        let without = DesiredState { lease: None, longest_lease: Duration::from_millis(400), ..dual_stack() };
+        let without = DesiredState {
+            lease: None,
+            longest_lease: Duration::from_millis(400),
+            ..dual_stack()
+        };
         netfilter.install(&ruleset(&without)).unwrap();
         assert_eq!(netfilter.lease_left().unwrap(), None);
         for _ in 0..3 {
             netfilter
-                .renew(&DesiredState { lease: Some(lease_for(without.longest_lease)), ..without.clone() })
+                .renew(&DesiredState {
+                    lease: Some(lease_for(without.longest_lease)),
+                    ..without.clone()
+                })
                 .unwrap();
-            let left = netfilter.lease_left().unwrap().expect("a lease that was just renewed");
+            let left = netfilter
+                .lease_left()
+                .unwrap()
+                .expect("a lease that was just renewed");
             assert!(left <= without.longest_lease, "{left:?}");
             let patience = Instant::now() + Duration::from_secs(60);
             while netfilter.lease_left().unwrap().is_some() {
@@ -533,7 +693,10 @@ fn lease_expires_and_can_be_renewed() {
             }
         }
         netfilter
-            .renew(&DesiredState { lease: Some(lease_for(without.longest_lease)), ..without.clone() })
+            .renew(&DesiredState {
+                lease: Some(lease_for(without.longest_lease)),
+                ..without.clone()
+            })
             .unwrap();
         netfilter.drop_lease().unwrap();
         assert_eq!(netfilter.lease_left().unwrap(), None);
@@ -548,9 +711,16 @@ fn error_names_missing_interface() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         // Without a lease, no rule needs the interface's index, so newer kernels would accept the chains.
-        let absent = DesiredState { interface: "eth7".into(), lease: None, ..dual_stack() };
+        let absent = DesiredState {
+            interface: "eth7".into(),
+            lease: None,
+            ..dual_stack()
+        };
         let error = netfilter.install(&ruleset(&absent)).unwrap_err();
-        assert!(matches!(&error, Error::NoInterface { device } if device == "eth7"), "{error:?}");
+        assert!(
+            matches!(&error, Error::NoInterface { device } if device == "eth7"),
+            "{error:?}"
+        );
         assert!(error.to_string().contains("eth7"), "{error}");
         assert_eq!(run("nft", &["list", "ruleset"]), "");
     });
@@ -582,21 +752,33 @@ fn error_names_missing_capability() {
 #[ignore = "needs root"]
 fn all_sysctls_exist() {
     in_namespace(|| {
-        run("ip", &["link", "add", "onemac0", "link", INTERFACE, "type", "macvlan", "mode", "private"]);
+        run(
+            "ip",
+            &[
+                "link", "add", "onemac0", "link", INTERFACE, "type", "macvlan", "mode", "private",
+            ],
+        );
         // Loads conntrack.
-        Netfilter::open().unwrap().install(&ruleset(&dual_stack())).unwrap();
+        Netfilter::open()
+            .unwrap()
+            .install(&ruleset(&dual_stack()))
+            .unwrap();
         let mut seen = BTreeSet::new();
         for (v4, v6) in [(true, false), (false, true), (true, true)] {
             for setting in sysctl::for_interfaces(INTERFACE, "onemac0", v4, v6, true) {
                 let path = format!("/proc/sys/{}", setting.path);
-                std::fs::write(&path, setting.value.to_string()).unwrap_or_else(|e| panic!("{path}: {e}"));
+                std::fs::write(&path, setting.value.to_string())
+                    .unwrap_or_else(|e| panic!("{path}: {e}"));
                 assert_eq!(
                     std::fs::read_to_string(&path).unwrap().trim(),
                     setting.value.to_string(),
                     "{path}"
                 );
                 if let Some(all) = &setting.combined_with {
-                    assert!(std::path::Path::new("/proc/sys").join(all).exists(), "{all}");
+                    assert!(
+                        std::path::Path::new("/proc/sys").join(all).exists(),
+                        "{all}"
+                    );
                 }
                 seen.insert(setting.path);
             }

@@ -28,7 +28,10 @@ fn host(longest_lease: Duration) -> DesiredState {
 }
 
 fn with_lease(wanted: &DesiredState, timeout: Duration) -> DesiredState {
-    DesiredState { lease: Some(lease_for(timeout)), ..wanted.clone() }
+    DesiredState {
+        lease: Some(lease_for(timeout)),
+        ..wanted.clone()
+    }
 }
 
 fn query() -> Vec<u8> {
@@ -36,7 +39,10 @@ fn query() -> Vec<u8> {
 }
 
 fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_nanos() as u64
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap()
+        .as_nanos() as u64
 }
 
 /// Builds a renewal frame like the agent's, but from another sender.
@@ -53,7 +59,8 @@ fn quantum(longest: Duration, time: u64) -> u64 {
 
 fn elements() -> usize {
     let text = run("nft", &["list", "set", "netdev", "onemac", "lease"]);
-    text.split_once("elements = {").map_or(0, |(_, rest)| rest.matches("expires").count())
+    text.split_once("elements = {")
+        .map_or(0, |(_, rest)| rest.matches("expires").count())
 }
 
 /// The interface index is cached, but the name may since have been given to another interface.
@@ -68,7 +75,12 @@ fn renews_after_interface_is_recreated() {
         let _wire = Link::new(&wanted);
         while netfilter.renew(&leased).unwrap() != Renewed::ByPackets {}
         run("ip", &["link", "delete", INTERFACE]);
-        run("ip", &["link", "add", INTERFACE, "type", "veth", "peer", "name", "far"]);
+        run(
+            "ip",
+            &[
+                "link", "add", INTERFACE, "type", "veth", "peer", "name", "far",
+            ],
+        );
         netfilter.install(&ruleset(&wanted)).unwrap();
         let _wire = Link::new(&wanted);
         let leased = with_lease(&wanted, wanted.longest_lease);
@@ -95,27 +107,41 @@ fn renewal_needs_no_transaction() {
         // Run for longer than the kernel takes to remove expired elements.
         while begun.elapsed() < Duration::from_secs(5) {
             let started = Instant::now();
-            let renewed = netfilter.renew(&with_lease(&wanted, wanted.longest_lease)).unwrap();
+            let renewed = netfilter
+                .renew(&with_lease(&wanted, wanted.longest_lease))
+                .unwrap();
             let took = started.elapsed();
             spent += took;
             renewals += 1;
             if renewed == Renewed::ByCommit {
                 // An element that would expire a tick early is recreated. This happens if this thread was delayed by a
                 // tick.
-                assert!(took > Duration::from_millis(20), "renewal {renewals} took {took:?}");
+                assert!(
+                    took > Duration::from_millis(20),
+                    "renewal {renewals} took {took:?}"
+                );
                 commits += 1;
             }
             thread::sleep(Duration::from_millis(50));
         }
-        println!("one renewal: {:?} on average of {renewals}", spent / renewals);
-        assert_eq!(netfilter.generation().unwrap(), before + commits, "somebody has committed");
+        println!(
+            "one renewal: {:?} on average of {renewals}",
+            spent / renewals
+        );
+        assert_eq!(
+            netfilter.generation().unwrap(),
+            before + commits,
+            "somebody has committed"
+        );
         assert!(commits < renewals, "none of {renewals} by packets");
         let lasting = with_lease(&wanted, wanted.longest_lease);
         assert_eq!(netfilter.verify(&ruleset(&lasting)).unwrap(), []);
 
         // Retry, so that at least one renewal is fast enough even on a slow machine.
         let passes = (0..50).any(|_| {
-            netfilter.renew(&with_lease(&wanted, wanted.longest_lease)).unwrap();
+            netfilter
+                .renew(&with_lease(&wanted, wanted.longest_lease))
+                .unwrap();
             wire.passes_in(&query())
         });
         assert!(passes, "under the lease");
@@ -139,14 +165,27 @@ fn only_the_agent_can_renew() {
     with_long_lease(|mut wire, mut netfilter, wanted| {
         let time = quantum(MAX_LEASE, now());
         let foreign = Token::new([0x77; 8]);
-        assert!(!wire.passes_in(&renewal(wanted.token, time)) || netfilter.lease_left().unwrap().is_none());
-        assert!(wire.passes_out(&renewal(foreign, time)), "another's frame of the same kind goes its way");
-        assert_eq!(netfilter.lease_left().unwrap(), None, "by a wrong token, or from outside");
+        assert!(
+            !wire.passes_in(&renewal(wanted.token, time))
+                || netfilter.lease_left().unwrap().is_none()
+        );
+        assert!(
+            wire.passes_out(&renewal(foreign, time)),
+            "another's frame of the same kind goes its way"
+        );
+        assert_eq!(
+            netfilter.lease_left().unwrap(),
+            None,
+            "by a wrong token, or from outside"
+        );
         assert!(!wire.passes_in(&query()));
         // Renew the next quantum too, because the current one may be over when the query arrives.
         let length = 1 << (MAX_LEASE.as_nanos() as u64 / 16).ilog2();
         for time in [time, time + length] {
-            assert!(!wire.passes_out(&renewal(wanted.token, time)), "the agent's own frame leaves");
+            assert!(
+                !wire.passes_out(&renewal(wanted.token, time)),
+                "the agent's own frame leaves"
+            );
         }
         assert!(netfilter.lease_left().unwrap().is_some());
         assert!(wire.passes_in(&query()));
@@ -162,7 +201,10 @@ fn late_renewal_frame_has_no_effect() {
         for time in [present - length, present - 2 * length, 0] {
             assert!(!wire.passes_out(&renewal(wanted.token, time)));
         }
-        assert!(netfilter.lease_left().unwrap().is_some(), "it has reached the set");
+        assert!(
+            netfilter.lease_left().unwrap().is_some(),
+            "it has reached the set"
+        );
         assert!(!wire.passes_in(&query()), "and counts for nothing");
     });
 }
@@ -171,11 +213,18 @@ fn late_renewal_frame_has_no_effect() {
 #[ignore = "needs root"]
 fn lease_can_be_shortened() {
     with_long_lease(|mut wire, mut netfilter, wanted| {
-        assert_eq!(netfilter.renew(&with_lease(&wanted, MAX_LEASE)).unwrap(), Renewed::ByPackets);
+        assert_eq!(
+            netfilter.renew(&with_lease(&wanted, MAX_LEASE)).unwrap(),
+            Renewed::ByPackets
+        );
         let long = elements();
         let half = with_lease(&wanted, MAX_LEASE / 2);
         assert_eq!(netfilter.renew(&half).unwrap(), Renewed::ByCommit);
-        assert!(elements() < long - long / 4, "of {long} quanta {} stand", elements());
+        assert!(
+            elements() < long - long / 4,
+            "of {long} quanta {} stand",
+            elements()
+        );
         assert!(netfilter.lease_left().unwrap().unwrap() <= MAX_LEASE / 2);
         assert_eq!(netfilter.verify(&ruleset(&half)).unwrap(), []);
         assert!(wire.passes_in(&query()));
@@ -197,12 +246,25 @@ fn lease_can_be_shortened() {
 fn recreates_elements_that_would_expire_early() {
     with_long_lease(|_, mut netfilter, wanted| {
         let lease = lease_for(MAX_LEASE);
-        let early = onemac_rules::Lease { timeout: MAX_LEASE / 4, ..lease };
-        netfilter.install(&ruleset(&DesiredState { lease: Some(early), ..wanted.clone() })).unwrap();
+        let early = onemac_rules::Lease {
+            timeout: MAX_LEASE / 4,
+            ..lease
+        };
+        netfilter
+            .install(&ruleset(&DesiredState {
+                lease: Some(early),
+                ..wanted.clone()
+            }))
+            .unwrap();
         for (renewed, count) in [(Renewed::ByCommit, 1), (Renewed::ByPackets, 3)] {
             for _ in 0..count {
                 assert_eq!(
-                    netfilter.renew(&DesiredState { lease: Some(lease), ..wanted.clone() }).unwrap(),
+                    netfilter
+                        .renew(&DesiredState {
+                            lease: Some(lease),
+                            ..wanted.clone()
+                        })
+                        .unwrap(),
                     renewed
                 );
             }
@@ -220,7 +282,11 @@ fn renewal_is_verified() {
         let renewed = |netfilter: &mut Netfilter| netfilter.renew(&with_lease(&wanted, MAX_LEASE));
         assert_eq!(renewed(&mut netfilter).unwrap(), Renewed::ByPackets);
         let obstacles = [
-            (Renewed::ByPackets, "somebody empties the set", "flush set netdev onemac lease"),
+            (
+                Renewed::ByPackets,
+                "somebody empties the set",
+                "flush set netdev onemac lease",
+            ),
             (
                 Renewed::ByCommit,
                 "our rule is gone",
@@ -229,9 +295,9 @@ fn renewal_is_verified() {
             (
                 Renewed::ByCommit,
                 "somebody drops what is not IP",
-                "flush set netdev onemac lease; add table netdev strict; add chain netdev strict out \
-                 { type filter hook egress device eth0 priority 0; }; \
-                 add rule netdev strict out meta protocol != { ip, ip6, arp } drop",
+                "flush set netdev onemac lease; add table netdev strict; add chain netdev strict \
+                 out { type filter hook egress device eth0 priority 0; }; add rule netdev strict \
+                 out meta protocol != { ip, ip6, arp } drop",
             ),
         ];
         for (how, what, command) in obstacles {
@@ -241,26 +307,44 @@ fn renewal_is_verified() {
             assert!(wire.passes_in(&query()), "{what}");
         }
         run("nft", &["delete table netdev strict"]);
-        netfilter.install(&ruleset(&with_lease(&wanted, MAX_LEASE))).unwrap();
+        netfilter
+            .install(&ruleset(&with_lease(&wanted, MAX_LEASE)))
+            .unwrap();
         assert_eq!(renewed(&mut netfilter).unwrap(), Renewed::ByPackets);
 
         // Fill the set, as elements added by another process or expired ones awaiting removal would.
         run("nft", &["flush set netdev onemac lease"]);
-        let many = (0..64).map(|n| format!("{} timeout 1h", n * 1000)).collect::<Vec<_>>().join(", ");
-        run("nft", &[&format!("add element netdev onemac lease {{ {many} }}")]);
-        assert_eq!(renewed(&mut netfilter).unwrap(), Renewed::ByCommit, "the set is full");
+        let many = (0..64)
+            .map(|n| format!("{} timeout 1h", n * 1000))
+            .collect::<Vec<_>>()
+            .join(", ");
+        run(
+            "nft",
+            &[&format!("add element netdev onemac lease {{ {many} }}")],
+        );
+        assert_eq!(
+            renewed(&mut netfilter).unwrap(),
+            Renewed::ByCommit,
+            "the set is full"
+        );
         assert!(wire.passes_in(&query()));
         assert_eq!(renewed(&mut netfilter).unwrap(), Renewed::ByPackets);
 
         netfilter.drop_lease().unwrap();
         run("ip", &["link", "set", INTERFACE, "down"]);
         let error = renewed(&mut netfilter).unwrap_err();
-        assert!(matches!(&error, Error::InterfaceDown { device } if device == INTERFACE), "{error:?}");
+        assert!(
+            matches!(&error, Error::InterfaceDown { device } if device == INTERFACE),
+            "{error:?}"
+        );
         run("ip", &["link", "set", INTERFACE, "up"]);
         assert_eq!(renewed(&mut netfilter).unwrap(), Renewed::ByPackets);
 
         run("nft", &["flush", "ruleset"]);
-        assert!(matches!(renewed(&mut netfilter).unwrap_err(), Error::Rejected { .. }));
+        assert!(matches!(
+            renewed(&mut netfilter).unwrap_err(),
+            Error::Rejected { .. }
+        ));
     });
 }
 
@@ -273,7 +357,10 @@ fn renews_without_carrier_and_on_a_bridge() {
         run("ip", &["link", "set", "br0", "up"]);
         run("ip", &["link", "set", "far", "down"]);
         for device in [INTERFACE, "br0"] {
-            let wanted = DesiredState { interface: device.into(), ..host(MAX_LEASE) };
+            let wanted = DesiredState {
+                interface: device.into(),
+                ..host(MAX_LEASE)
+            };
             let mut netfilter = Netfilter::open().unwrap();
             netfilter.install(&ruleset(&wanted)).unwrap();
             let renewed = netfilter.renew(&with_lease(&wanted, MAX_LEASE)).unwrap();
@@ -288,7 +375,9 @@ fn renews_without_carrier_and_on_a_bridge() {
 #[ignore = "needs root"]
 fn renewal_is_not_blocked_by_other_transactions() {
     with_long_lease(|_, mut netfilter, wanted| {
-        let elements: Vec<String> = (0..100_000u32).map(|n| Ipv4Addr::from(n).to_string()).collect();
+        let elements: Vec<String> = (0..100_000u32)
+            .map(|n| Ipv4Addr::from(n).to_string())
+            .collect();
         let text = format!(
             "table ip big\ndelete table ip big\ntable ip big {{ set s {{ type ipv4_addr; elements = {{ {} }}; }}; }}\n",
             elements.join(", ")
@@ -297,7 +386,10 @@ fn renewal_is_not_blocked_by_other_transactions() {
         let loading = thread::spawn(move || nft_load(&text, &[]).unwrap());
         let mut renewals = 0;
         while !loading.is_finished() {
-            assert_eq!(netfilter.renew(&with_lease(&wanted, MAX_LEASE)).unwrap(), Renewed::ByPackets);
+            assert_eq!(
+                netfilter.renew(&with_lease(&wanted, MAX_LEASE)).unwrap(),
+                Renewed::ByPackets
+            );
             renewals += 1;
         }
         loading.join().unwrap();

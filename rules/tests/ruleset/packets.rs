@@ -9,7 +9,9 @@ use std::{
 };
 
 use crate::common::{frame::*, link::*, *};
-use onemac_rules::{Affinity, DesiredState, Lease, PacketCounts, SliceState, netlink::Netfilter, ruleset};
+use onemac_rules::{
+    Affinity, DesiredState, Lease, PacketCounts, SliceState, netlink::Netfilter, ruleset,
+};
 
 const OTHER4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 99);
 const OTHER6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x99);
@@ -22,7 +24,9 @@ fn host() -> DesiredState {
 
 /// Returns client addresses whose slices the host owns or, if `owned` is false, does not own.
 fn clients4(owned: bool) -> impl Iterator<Item = Ipv4Addr> {
-    (1..=254).map(|n| Ipv4Addr::new(198, 51, 100, n)).filter(move |a| is_owned(IpAddr::V4(*a)) == owned)
+    (1..=254)
+        .map(|n| Ipv4Addr::new(198, 51, 100, n))
+        .filter(move |a| is_owned(IpAddr::V4(*a)) == owned)
 }
 
 fn clients6(owned: bool) -> impl Iterator<Item = Ipv6Addr> {
@@ -70,15 +74,30 @@ fn accepts_and_counts_clients_of_owned_slices() {
         for owned in [true, false] {
             for client in clients4(owned).take(12) {
                 let packet = ip4(client, VIP4, UDP, 0, &[0; 20]);
-                assert_eq!(wire.passes_in(&for_cluster(ETH_IP, &packet)), owned, "{client}");
+                assert_eq!(
+                    wire.passes_in(&for_cluster(ETH_IP, &packet)),
+                    owned,
+                    "{client}"
+                );
             }
             for client in clients6(owned).take(12) {
                 let packet = ip6(client, VIP6, UDP, &[0; 20]);
-                assert_eq!(wire.passes_in(&for_cluster(ETH_IP6, &packet)), owned, "{client}");
+                assert_eq!(
+                    wire.passes_in(&for_cluster(ETH_IP6, &packet)),
+                    owned,
+                    "{client}"
+                );
             }
         }
         let counted = netfilter.packet_counts().unwrap();
-        assert_eq!(counted["default"], PacketCounts { all: 48, accepted: 24, relayed: 0 });
+        assert_eq!(
+            counted["default"],
+            PacketCounts {
+                all: 48,
+                accepted: 24,
+                relayed: 0
+            }
+        );
         netfilter.remove().unwrap();
         assert!(netfilter.packet_counts().unwrap().is_empty());
     });
@@ -103,7 +122,10 @@ fn fragments_and_echo_requests_hash_by_source() {
             ] {
                 let packet = ip4(client, VIP4, protocol, fragment, &payload);
                 let passed = wire.passes_in(&for_cluster(ETH_IP, &packet));
-                assert_eq!(passed, owned, "protocol {protocol}, fragment {fragment:#x}, {payload:02x?}");
+                assert_eq!(
+                    passed, owned,
+                    "protocol {protocol}, fragment {fragment:#x}, {payload:02x?}"
+                );
             }
         }
         for (client, owned) in [(mine6(), true), (theirs6(), false)] {
@@ -111,11 +133,17 @@ fn fragments_and_echo_requests_hash_by_source() {
             let quoting = icmp(2, &ip6(VIP6, router, UDP, &[0; 8]));
             // Fragment header: next header, offset 3 * 8.
             let middle = [&[ICMP6, 0, 0, 24, 0, 0, 0, 1], &quoting[..]].concat();
-            for (next, payload) in
-                [(ICMP6, icmp(128, &[0; 40])), (44, middle), (ICMP6, quoting[..20].to_vec())]
-            {
+            for (next, payload) in [
+                (ICMP6, icmp(128, &[0; 40])),
+                (44, middle),
+                (ICMP6, quoting[..20].to_vec()),
+            ] {
                 let packet = ip6(client, VIP6, next, &payload);
-                assert_eq!(wire.passes_in(&for_cluster(ETH_IP6, &packet)), owned, "{payload:02x?}");
+                assert_eq!(
+                    wire.passes_in(&for_cluster(ETH_IP6, &packet)),
+                    owned,
+                    "{payload:02x?}"
+                );
             }
         }
     });
@@ -130,7 +158,11 @@ fn icmp_errors_go_to_the_host_of_the_connection() {
                 for kind in [3, 11, 12] {
                     let quoted = ip4(VIP4, client, 6, 0, &[0; 8]);
                     let packet = ip4(router, VIP4, ICMP, 0, &icmp(kind, &quoted));
-                    assert_eq!(wire.passes_in(&for_cluster(ETH_IP, &packet)), owned, "{router} {kind}");
+                    assert_eq!(
+                        wire.passes_in(&for_cluster(ETH_IP, &packet)),
+                        owned,
+                        "{router} {kind}"
+                    );
                 }
             }
         }
@@ -140,11 +172,19 @@ fn icmp_errors_go_to_the_host_of_the_connection() {
                     let quoted = ip6(VIP6, client, 6, &[0; 8]);
                     let error = icmp(kind, &quoted);
                     let packet = ip6(router, VIP6, ICMP6, &error);
-                    assert_eq!(wire.passes_in(&for_cluster(ETH_IP6, &packet)), owned, "{router} {kind}");
+                    assert_eq!(
+                        wire.passes_in(&for_cluster(ETH_IP6, &packet)),
+                        owned,
+                        "{router} {kind}"
+                    );
                     // After an 8-byte hop-by-hop header that holds a 6-byte padding option (RFC 8200).
                     let behind = [&[ICMP6, 0, 1, 4, 0, 0, 0, 0], &error[..]].concat();
                     let packet = ip6(router, VIP6, 0, &behind);
-                    assert_eq!(wire.passes_in(&for_cluster(ETH_IP6, &packet)), owned, "{router} {kind}");
+                    assert_eq!(
+                        wire.passes_in(&for_cluster(ETH_IP6, &packet)),
+                        owned,
+                        "{router} {kind}"
+                    );
                 }
             }
         }
@@ -155,11 +195,20 @@ fn icmp_errors_go_to_the_host_of_the_connection() {
 #[ignore = "needs root"]
 fn only_slice_owner_answers_arp_and_nd() {
     with_rules(|mut wire, _| {
-        let ask =
-            |asker, target| ethernet(BROADCAST, PROBE_MAC, ETH_ARP, &arp(1, (PROBE_MAC, asker), target));
+        let ask = |asker, target| {
+            ethernet(
+                BROADCAST,
+                PROBE_MAC,
+                ETH_ARP,
+                &arp(1, (PROBE_MAC, asker), target),
+            )
+        };
         assert!(wire.passes_in(&ask(mine4(), VIP4)));
         assert!(!wire.passes_in(&ask(theirs4(), VIP4)));
-        assert!(wire.passes_in(&ask(theirs4(), OTHER4)), "the host's own addresses are not concerned");
+        assert!(
+            wire.passes_in(&ask(theirs4(), OTHER4)),
+            "the host's own addresses are not concerned"
+        );
 
         let solicit = |asker, to: (Ipv6Addr, [u8; 6]), target| {
             let packet = ip6(asker, to.0, ICMP6, &neighbour(135, target, 1, PROBE_MAC));
@@ -194,9 +243,15 @@ fn drops_non_vip_traffic_to_cluster_mac() {
             (ETH_ARP, arp(1, (PROBE_MAC, mine4()), OTHER4)),
             (ETH_TEST, vec![0; 46]),
         ] {
-            assert!(!wire.passes_in(&for_cluster(kind, &payload)), "ethertype {kind:#x}");
+            assert!(
+                !wire.passes_in(&for_cluster(kind, &payload)),
+                "ethertype {kind:#x}"
+            );
             let own = ethernet(host().interface_mac.0, PROBE_MAC, kind, &payload);
-            assert!(wire.passes_in(&own), "the host's own traffic, ethertype {kind:#x}");
+            assert!(
+                wire.passes_in(&own),
+                "the host's own traffic, ethertype {kind:#x}"
+            );
         }
     });
 }
@@ -209,7 +264,12 @@ fn drops_vip_traffic_without_a_lease() {
             for_cluster(ETH_IP, &ip4(mine4(), VIP4, UDP, 0, &[0; 20])),
             for_cluster(ETH_IP, &ip4(mine4(), VIP4, ICMP, 0, &icmp(8, &[0; 40]))),
             for_cluster(ETH_IP6, &ip6(mine6(), VIP6, UDP, &[0; 20])),
-            ethernet(BROADCAST, PROBE_MAC, ETH_ARP, &arp(1, (PROBE_MAC, mine4()), VIP4)),
+            ethernet(
+                BROADCAST,
+                PROBE_MAC,
+                ETH_ARP,
+                &arp(1, (PROBE_MAC, mine4()), VIP4),
+            ),
             ethernet(
                 GROUP_MAC,
                 PROBE_MAC,
@@ -227,12 +287,31 @@ fn drops_vip_traffic_without_a_lease() {
         expect(false, "after the lease was dropped");
         netfilter.renew(&host()).unwrap();
         expect(true, "under a new lease");
-        let over = Lease { deadline_unix_ns: 1, ..lease() };
-        netfilter.renew(&DesiredState { lease: Some(over), ..host() }).unwrap();
+        let over = Lease {
+            deadline_unix_ns: 1,
+            ..lease()
+        };
+        netfilter
+            .renew(&DesiredState {
+                lease: Some(over),
+                ..host()
+            })
+            .unwrap();
         expect(false, "with a lease whose deadline is over by the clock");
-        let short = Lease { timeout: Duration::from_millis(50), ..lease() };
+        let short = Lease {
+            timeout: Duration::from_millis(50),
+            ..lease()
+        };
         // Use a transaction, because a renewal frame would give an element the set's timeout of an hour.
-        netfilter.change(&host(), &DesiredState { lease: Some(short), ..host() }).unwrap();
+        netfilter
+            .change(
+                &host(),
+                &DesiredState {
+                    lease: Some(short),
+                    ..host()
+                },
+            )
+            .unwrap();
         let patience = Instant::now() + Duration::from_secs(60);
         while netfilter.lease_left().unwrap().is_some() {
             assert!(Instant::now() < patience, "the lease does not end");
@@ -248,7 +327,9 @@ fn slice_ownership_changes_immediately() {
     with_rules(|mut wire, mut netfilter| {
         let mine = &host().services[0];
         let others = (0..host().slices).filter(|n| !mine.slices.contains_key(n));
-        netfilter.change(&host(), &with_services(&host(), [mine.owning(others)])).unwrap();
+        netfilter
+            .change(&host(), &with_services(&host(), [mine.owning(others)]))
+            .unwrap();
         let udp = |client| for_cluster(ETH_IP, &ip4(client, VIP4, UDP, 0, &[0; 20]));
         assert!(!wire.passes_in(&udp(mine4())));
         assert!(wire.passes_in(&udp(theirs4())));
@@ -266,7 +347,12 @@ fn drops_slices_missing_from_the_map() {
             for_cluster(ETH_IP, &ip4(mine4(), VIP4, UDP, 0, &[0; 20])),
             for_cluster(ETH_IP, &ip4(mine4(), VIP4, ICMP, 0, &icmp(8, &[0; 40]))),
             for_cluster(ETH_IP6, &ip6(mine6(), VIP6, UDP, &[0; 20])),
-            ethernet(BROADCAST, PROBE_MAC, ETH_ARP, &arp(1, (PROBE_MAC, mine4()), VIP4)),
+            ethernet(
+                BROADCAST,
+                PROBE_MAC,
+                ETH_ARP,
+                &arp(1, (PROBE_MAC, mine4()), VIP4),
+            ),
             ethernet(GROUP_MAC, PROBE_MAC, ETH_IP6, &question),
         ] {
             assert!(!wire.passes_in(&frame), "{frame:02x?}");
@@ -282,7 +368,11 @@ fn ip_options_do_not_change_the_owner() {
         for (client, owned) in [(mine4(), true), (theirs4(), false)] {
             let mut packet = ip4(client, VIP4, UDP, 0, &[1, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
             packet[0] = 0x46;
-            assert_eq!(wire.passes_in(&for_cluster(ETH_IP, &packet)), owned, "{client}");
+            assert_eq!(
+                wire.passes_in(&for_cluster(ETH_IP, &packet)),
+                owned,
+                "{client}"
+            );
         }
     });
 }
@@ -294,10 +384,19 @@ fn egress_masks_cluster_mac_and_guards_vips() {
         let wanted = host();
         let (own, cluster) = (wanted.interface_mac.0, wanted.cluster_mac.0);
         let arp_by = |mac| ethernet(PROBE_MAC, cluster, ETH_ARP, &arp(2, (mac, VIP4), mine4()));
-        assert!(wire.passes_out(&arp_by(cluster)), "an answer with the cluster MAC in it goes out, masked");
-        assert!(!wire.passes_out(&arp_by(own)), "never a VIP with the host's own MAC");
+        assert!(
+            wire.passes_out(&arp_by(cluster)),
+            "an answer with the cluster MAC in it goes out, masked"
+        );
+        assert!(
+            !wire.passes_out(&arp_by(own)),
+            "never a VIP with the host's own MAC"
+        );
         let own_address = ethernet(PROBE_MAC, own, ETH_ARP, &arp(2, (own, OTHER4), mine4()));
-        assert!(wire.passes_out(&own_address), "the host's own address is not concerned");
+        assert!(
+            wire.passes_out(&own_address),
+            "the host's own address is not concerned"
+        );
 
         for (kind, option) in [(135, 1), (136, 2)] {
             let by = |mac, from| {

@@ -15,7 +15,12 @@ fn probes(port: u16) -> [Vec<u8>; 2] {
     v4[10..12].fill(0);
     let sum = checksum(&v4[..24]);
     v4[10..12].copy_from_slice(&sum.to_be_bytes());
-    let v6 = ip6(CLIENT6, VIP6, 60, &[&[UDP, 0, 1, 4, 0, 0, 0, 0][..], &datagram].concat());
+    let v6 = ip6(
+        CLIENT6,
+        VIP6,
+        60,
+        &[&[UDP, 0, 1, 4, 0, 0, 0, 0][..], &datagram].concat(),
+    );
     [for_cluster(ETH_IP, &v4), for_cluster(ETH_IP6, &v6)]
 }
 
@@ -35,7 +40,11 @@ fn accepts_peer_probes_in_any_slice() {
                 });
                 host.netfilter.install(&ruleset(&host.wanted)).unwrap();
                 for frame in probes(PORT) {
-                    assert_eq!(host.outcome(&frame), fate, "{affinity:?}, from {from:02x?}: {frame:02x?}");
+                    assert_eq!(
+                        host.outcome(&frame),
+                        fate,
+                        "{affinity:?}, from {from:02x?}: {frame:02x?}"
+                    );
                 }
                 for frame in probes(PORT + 1) {
                     assert_eq!(host.outcome(&frame), Dropped, "{affinity:?}, another port");
@@ -43,7 +52,10 @@ fn accepts_peer_probes_in_any_slice() {
             }
         }
         let probed = host.netfilter.probe_arrivals().unwrap();
-        assert!(probed.iter().all(|probed| probed.interface.is_some()), "{probed:?}");
+        assert!(
+            probed.iter().all(|probed| probed.interface.is_some()),
+            "{probed:?}"
+        );
     });
 }
 
@@ -62,7 +74,10 @@ fn probe_senders_update_without_reinstall() {
         };
         host.wanted.probes = probes_of(&[SENTINEL_MAC]);
         host.netfilter.install(&ruleset(&host.wanted)).unwrap();
-        for (hosts, fate) in [(&[SENTINEL_MAC, PROBE_MAC][..], Accepted), (&[SENTINEL_MAC], Dropped)] {
+        for (hosts, fate) in [
+            (&[SENTINEL_MAC, PROBE_MAC][..], Accepted),
+            (&[SENTINEL_MAC], Dropped),
+        ] {
             let from = host.wanted.clone();
             host.wanted.probes = probes_of(hosts);
             host.netfilter.change(&from, &host.wanted).unwrap();
@@ -83,13 +98,20 @@ fn probes_stay_local_when_all_ports_are_forwarded() {
     };
     let methods = [
         (Forwarding::Direct, [ServerLocation::Mac(PEER); 2]),
-        (Forwarding::Nat, [address("10.0.0.1"), address("2001:db8:1::1")]),
+        (
+            Forwarding::Nat,
+            [address("10.0.0.1"), address("2001:db8:1::1")],
+        ),
     ];
     for (method, at) in methods {
         in_namespace(|| {
             let mut host = Host::new(SliceState::Own, true);
             host.wanted.services[0].datagrams_tracked = method == Forwarding::Nat;
-            let server = |(id, at)| RealServer { name: format!("server{id}"), id, at };
+            let server = |(id, at)| RealServer {
+                name: format!("server{id}"),
+                id,
+                at,
+            };
             host.wanted.forwards = vec![Forward {
                 service: host.wanted.services[0].name.clone(),
                 method,
@@ -112,7 +134,10 @@ fn probes_stay_local_when_all_ports_are_forwarded() {
                 assert_eq!(host.outcome(&frame), Accepted, "{method:?}: {frame:02x?}");
             }
             let probed = host.netfilter.probe_arrivals().unwrap();
-            assert!(probed.iter().all(|probed| probed.input.is_some()), "{method:?}: {probed:?}");
+            assert!(
+                probed.iter().all(|probed| probed.input.is_some()),
+                "{method:?}: {probed:?}"
+            );
         });
     }
 }

@@ -5,31 +5,48 @@
 use crate::common::{frame::*, link::*, outcome::CLIENT4, *};
 use onemac_rules::{DesiredState, Lease, netlink::Netfilter, ruleset};
 
-const FIREWALL: &str =
-    "table inet host {\n\tchain in {\n\t\ttype filter hook input priority filter; policy drop;\n\t}\n}\n";
+const FIREWALL: &str = "table inet host {\n\tchain in {\n\t\ttype filter hook input priority filter; policy drop;\n\t}\n}\n";
 
 /// Returns the ruleset listing of a host that is relaying and has its own firewall.
 fn saved(lease: Option<Lease>) -> String {
     in_namespace(move || {
-        let all = ALL_STATES.iter().enumerate().map(|(n, state)| (n as u32, *state)).collect();
-        let services = vec![onemac_rules::Service { slices: all, ..catch_all() }];
-        let wanted =
-            DesiredState { services, remote_connections: remote_connections(), lease, ..dual_stack() };
-        Netfilter::open().unwrap().install(&ruleset(&wanted)).unwrap();
+        let all = ALL_STATES
+            .iter()
+            .enumerate()
+            .map(|(n, state)| (n as u32, *state))
+            .collect();
+        let services = vec![onemac_rules::Service {
+            slices: all,
+            ..catch_all()
+        }];
+        let wanted = DesiredState {
+            services,
+            remote_connections: remote_connections(),
+            lease,
+            ..dual_stack()
+        };
+        Netfilter::open()
+            .unwrap()
+            .install(&ruleset(&wanted))
+            .unwrap();
         nft_load(FIREWALL, &[]).unwrap();
         run("nft", &["list", "ruleset"])
     })
 }
 
 fn is_loaded(name: &str) -> bool {
-    run("nft", &["list", "tables"]).lines().any(|line| line.ends_with(name))
+    run("nft", &["list", "tables"])
+        .lines()
+        .any(|line| line.ends_with(name))
 }
 
 /// Whether chains can be attached to interfaces that do not exist yet. Linux 6.18 allows this, while 6.1 and 6.12 do
 /// not. It was added upstream in 6.16.
 fn kernel_allows_missing_interfaces() -> bool {
     let release = run("uname", &["-r"]);
-    let mut numbers = release.split(['.', '-']).map(|n| n.trim().parse::<u32>().unwrap_or(0));
+    let mut numbers = release
+        .split(['.', '-'])
+        .map(|n| n.trim().parse::<u32>().unwrap_or(0));
     (numbers.next(), numbers.next()) >= (Some(6), Some(16))
 }
 
@@ -37,7 +54,10 @@ fn kernel_allows_missing_interfaces() -> bool {
 #[ignore = "needs root"]
 fn saved_ruleset_loads_and_accepts_no_vip_traffic() {
     // By the next boot, both the timeout and the deadline of the lease have passed.
-    let over = Lease { timeout: std::time::Duration::from_millis(1), deadline_unix_ns: 1 };
+    let over = Lease {
+        timeout: std::time::Duration::from_millis(1),
+        deadline_unix_ns: 1,
+    };
     let text = saved(Some(over));
     in_namespace(move || {
         nft_load(&text, &[]).unwrap();
@@ -50,7 +70,13 @@ fn saved_ruleset_loads_and_accepts_no_vip_traffic() {
             let packet = ip4(client, VIP4, UDP, 0, &udp(5000, 53, &[]));
             assert!(!wire.passes_in(&for_cluster(ETH_IP, &packet)), "{client}");
         }
-        let other = ip4(CLIENT4, "192.0.2.200".parse().unwrap(), UDP, 0, &udp(5000, 53, &[]));
+        let other = ip4(
+            CLIENT4,
+            "192.0.2.200".parse().unwrap(),
+            UDP,
+            0,
+            &udp(5000, 53, &[]),
+        );
         let own = ethernet(INTERFACE_MAC.0, PROBE_MAC, ETH_IP, &other);
         assert!(wire.passes_in(&own), "the host's own traffic");
     });
@@ -62,14 +88,17 @@ fn saved_ruleset_loads_and_accepts_no_vip_traffic() {
 #[ignore = "needs root"]
 fn saved_ruleset_loads_without_the_interface() {
     let text = saved(None);
-    onemac_testkit::Netns::new().unwrap().run(|| match nft_load(&text, &[]) {
-        Ok(_) => assert!(is_loaded("inet host") && is_loaded("netdev onemac")),
-        Err(error) => {
-            assert!(!kernel_allows_missing_interfaces(), "{error}");
-            let at_fault = error.lines().filter(|line| line.contains("Error: "));
-            at_fault.for_each(|line| assert!(line.contains("Could not process rule"), "{line}"));
-        }
-    });
+    onemac_testkit::Netns::new()
+        .unwrap()
+        .run(|| match nft_load(&text, &[]) {
+            Ok(_) => assert!(is_loaded("inet host") && is_loaded("netdev onemac")),
+            Err(error) => {
+                assert!(!kernel_allows_missing_interfaces(), "{error}");
+                let at_fault = error.lines().filter(|line| line.contains("Error: "));
+                at_fault
+                    .for_each(|line| assert!(line.contains("Could not process rule"), "{line}"));
+            }
+        });
 }
 
 /// nft lists some expressions differently from how we write them, and their types must still match the sets and maps
@@ -79,9 +108,16 @@ fn saved_ruleset_loads_without_the_interface() {
 fn nft_listing_round_trips() {
     for (name, wanted) in example_states() {
         in_namespace(move || {
-            let wanted = DesiredState { lease: None, second_mask: false, ..wanted };
+            let wanted = DesiredState {
+                lease: None,
+                second_mask: false,
+                ..wanted
+            };
             create_interfaces(&wanted);
-            Netfilter::open().unwrap().install(&ruleset(&wanted)).unwrap();
+            Netfilter::open()
+                .unwrap()
+                .install(&ruleset(&wanted))
+                .unwrap();
             let listed = listing();
             run("nft", &["flush", "ruleset"]);
             nft_load(&listed, &[]).unwrap_or_else(|error| panic!("{name}: {error}"));
@@ -95,5 +131,8 @@ fn nft_listing_round_trips() {
 #[ignore = "needs root"]
 fn lease_renewal_is_listed_with_the_type_of_its_set() {
     let text = saved(None);
-    assert!(text.contains("typeof meta time") && text.contains("add @lease { meta time }"), "{text}");
+    assert!(
+        text.contains("typeof meta time") && text.contains("add @lease { meta time }"),
+        "{text}"
+    );
 }

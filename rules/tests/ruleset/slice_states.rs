@@ -8,8 +8,11 @@ fn expect(state: SliceState, tracked: bool, expected: &'static [(&str, Outcome, 
     in_namespace(move || {
         let mut host = Host::new(state, tracked);
         for (kind, by_itself, relayed) in expected {
-            let of_kind: Vec<_> =
-                packets().into_iter().chain(unlisted()).filter(|(name, ..)| name == kind).collect();
+            let of_kind: Vec<_> = packets()
+                .into_iter()
+                .chain(unlisted())
+                .filter(|(name, ..)| name == kind)
+                .collect();
             assert_eq!(of_kind.len(), 2, "{kind}");
             for (_, ethertype, packet) in of_kind {
                 for (frame, expected, how) in [
@@ -22,12 +25,16 @@ fn expect(state: SliceState, tracked: bool, expected: &'static [(&str, Outcome, 
                     }
                     let fate = host.outcome(&frame);
                     assert_eq!(fate, *expected, "{state:?}, {kind} {how}, {ethertype:#x}");
-                    assert!(!host.misdirected, "{state:?}, {kind} {how}, {ethertype:#x}: by another device");
+                    assert!(
+                        !host.misdirected,
+                        "{state:?}, {kind} {how}, {ethertype:#x}: by another device"
+                    );
                 }
             }
         }
         if !tracked {
-            let count = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count").unwrap();
+            let count =
+                std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count").unwrap();
             assert_eq!(count.trim(), "0", "{state:?}: conntrack is at work");
         }
     });
@@ -244,7 +251,12 @@ fn handles_arp_nd_and_fragments_in_each_state() {
     for (state, answered, fragment) in cases {
         in_namespace(move || {
             let mut host = Host::new(state, true);
-            let who_has = ethernet(BROADCAST, PROBE_MAC, ETH_ARP, &arp(1, (PROBE_MAC, CLIENT4), VIP4));
+            let who_has = ethernet(
+                BROADCAST,
+                PROBE_MAC,
+                ETH_ARP,
+                &arp(1, (PROBE_MAC, CLIENT4), VIP4),
+            );
             assert_eq!(host.passes(&who_has), answered, "{state:?}");
             // Some clients repeat the request immediately. It must not be treated as a duplicate.
             assert_eq!(host.passes(&who_has), answered, "{state:?}");
@@ -255,7 +267,11 @@ fn handles_arp_nd_and_fragments_in_each_state() {
             // The byte where the flags would be must not matter.
             for byte in [0, SYN, ACK] {
                 let piece = ip4(CLIENT4, VIP4, TCP, 0x0004, &[byte; 24]);
-                assert_eq!(host.passes(&flooded(ETH_IP, &piece)), fragment, "{state:?} {byte:#x}");
+                assert_eq!(
+                    host.passes(&flooded(ETH_IP, &piece)),
+                    fragment,
+                    "{state:?} {byte:#x}"
+                );
             }
         });
     }
@@ -298,7 +314,13 @@ fn arp_and_nd_reach_macvlan_as_unicast() {
 #[test]
 #[ignore = "needs root"]
 fn fragments_of_a_segment_stay_together() {
-    let orphaned = |state| if state == SliceState::Successor { Accepted } else { Dropped };
+    let orphaned = |state| {
+        if state == SliceState::Successor {
+            Accepted
+        } else {
+            Dropped
+        }
+    };
     for state in [
         SliceState::Moving,
         SliceState::Shared,
@@ -310,7 +332,11 @@ fn fragments_of_a_segment_stay_together() {
             let mut host = Host::new(state, true);
             add_known_connections();
             let mut number = 0;
-            for (ports, fate) in [(KNOWN, Accepted), (UNKNOWN, Dropped), (ORPHANED, orphaned(state))] {
+            for (ports, fate) in [
+                (KNOWN, Accepted),
+                (UNKNOWN, Dropped),
+                (ORPHANED, orphaned(state)),
+            ] {
                 for (port, flags) in [(0x0202, SYN), (UNKNOWN.0, ACK), (ORPHANED.0, ACK)] {
                     let payload = [&[0; 4][..], &u16::to_be_bytes(port), &[flags; 22]].concat();
                     let segment = tcp4(CLIENT4, ports, ACK, &payload)[20..].to_vec();
@@ -328,7 +354,9 @@ fn fragments_of_a_segment_stay_together() {
                         if turned {
                             pieces.reverse();
                         }
-                        let what = format!("{state:?}, {ports:?}, then {port} {flags:#x}, turned {turned}");
+                        let what = format!(
+                            "{state:?}, {ports:?}, then {port} {flags:#x}, turned {turned}"
+                        );
                         assert_eq!(
                             host.outcome(&pieces[0]),
                             Dropped,
@@ -353,20 +381,29 @@ fn all_slice_states_drop_without_a_lease() {
                 if tracked {
                     add_known_connections();
                 }
-                let short = Lease { deadline_unix_ns: 1, ..lease() };
+                let short = Lease {
+                    deadline_unix_ns: 1,
+                    ..lease()
+                };
                 for over in ["no lease", "a deadline that is over"] {
                     match over {
                         "no lease" => host.netfilter.drop_lease().unwrap(),
                         _ => drop(
                             host.netfilter
-                                .renew(&DesiredState { lease: Some(short), ..dual_stack() })
+                                .renew(&DesiredState {
+                                    lease: Some(short),
+                                    ..dual_stack()
+                                })
                                 .unwrap(),
                         ),
                     }
                     for (kind, ethertype, packet) in packets() {
                         for frame in [flooded(ethertype, &packet), direct(ethertype, &packet)] {
                             let fate = host.outcome(&frame);
-                            assert_eq!(fate, Dropped, "{over}: {state:?}, tracked {tracked}, {kind}");
+                            assert_eq!(
+                                fate, Dropped,
+                                "{over}: {state:?}, tracked {tracked}, {kind}"
+                            );
                         }
                     }
                     let who_has = arp(1, (PROBE_MAC, CLIENT4), VIP4);
@@ -385,7 +422,8 @@ fn datagrams_are_not_tracked() {
     in_namespace(|| {
         let mut host = Host::new(SliceState::Own, true);
         let count = || {
-            let text = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count").unwrap();
+            let text =
+                std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count").unwrap();
             text.trim().parse::<u32>().unwrap()
         };
         for (kind, ethertype, packet) in packets() {
@@ -396,7 +434,11 @@ fn datagrams_are_not_tracked() {
         }
         for vip in ["192.0.2.53:53", "[2001:db8::53]:53"] {
             let socket = std::net::UdpSocket::bind(vip).unwrap();
-            let client = if vip.starts_with('[') { "[2001:db8::53]:9" } else { "192.0.2.53:9" };
+            let client = if vip.starts_with('[') {
+                "[2001:db8::53]:9"
+            } else {
+                "192.0.2.53:9"
+            };
             socket.send_to(&[1; 20], client).unwrap();
             assert_eq!(count(), 0, "{vip}");
         }
@@ -413,7 +455,10 @@ fn slice_states_are_read_back() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         assert_eq!(netfilter.read_back().unwrap(), None);
-        let service = Service { slices: (0..).zip(ALL_STATES).collect(), ..catch_all() };
+        let service = Service {
+            slices: (0..).zip(ALL_STATES).collect(),
+            ..catch_all()
+        };
         let wanted = DesiredState {
             services: vec![service.clone()],
             remote_connections: remote_connections(),
@@ -432,7 +477,10 @@ fn slice_states_are_read_back() {
             left.deadline_unix_ns + MAX_LEASE.as_nanos() as u64 / 16 > given.deadline_unix_ns,
             "{left:?}"
         );
-        assert!(left.timeout <= MAX_LEASE && left.timeout > MAX_LEASE / 2, "{left:?}");
+        assert!(
+            left.timeout <= MAX_LEASE && left.timeout > MAX_LEASE / 2,
+            "{left:?}"
+        );
         assert_eq!(found.token, Some(token()));
         netfilter.drop_lease().unwrap();
         assert_eq!(netfilter.read_back().unwrap().unwrap().lease, None);

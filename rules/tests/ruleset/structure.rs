@@ -7,10 +7,12 @@ use onemac_rules::model::{Data, Set, Statement, Table, Verdict};
 use onemac_rules::ruleset;
 
 fn verdicts(map: &Set) -> impl Iterator<Item = &Verdict> {
-    map.elements.iter().filter_map(|element| match &element.data {
-        Some(Data::Verdict(verdict)) => Some(verdict),
-        _ => None,
-    })
+    map.elements
+        .iter()
+        .filter_map(|element| match &element.data {
+            Some(Data::Verdict(verdict)) => Some(verdict),
+            _ => None,
+        })
 }
 
 /// Returns the names of the verdict maps that a packet can reach from a chain.
@@ -20,7 +22,13 @@ fn maps_reachable_from<'a>(table: &'a Table, chain: &'a str) -> BTreeSet<&'a str
         if !seen.insert(name) {
             continue;
         }
-        for statement in table.chain(name).unwrap().rules.iter().flat_map(|rule| &rule.statements) {
+        for statement in table
+            .chain(name)
+            .unwrap()
+            .rules
+            .iter()
+            .flat_map(|rule| &rule.statements)
+        {
             let next = match statement {
                 Statement::Verdict(verdict) => vec![verdict],
                 Statement::Vmap(_, map) if maps.insert(map.as_str()) => {
@@ -40,11 +48,24 @@ fn maps_reachable_from<'a>(table: &'a Table, chain: &'a str) -> BTreeSet<&'a str
 /// Linux 6.1 validates everything that a slice can reach once for each slice, and a slot map has 1,021 elements.
 #[test]
 fn slices_do_not_lead_to_slot_maps() {
-    let (_, director) = example_states().into_iter().find(|(name, _)| *name == "director").unwrap();
+    let (_, director) = example_states()
+        .into_iter()
+        .find(|(name, _)| *name == "director")
+        .unwrap();
     let table = &ruleset(&director).tables[0];
-    let has_slots = |chain| maps_reachable_from(table, chain).iter().any(|map| map.starts_with("slots"));
+    let has_slots = |chain| {
+        maps_reachable_from(table, chain)
+            .iter()
+            .any(|map| map.starts_with("slots"))
+    };
     assert!(has_slots("dispatch"));
-    for chain in ["leased", "leased_dns", "taking_dns", "incoming_dns", "relaying_dns"] {
+    for chain in [
+        "leased",
+        "leased_dns",
+        "taking_dns",
+        "incoming_dns",
+        "relaying_dns",
+    ] {
         assert!(!has_slots(chain), "{chain}");
     }
 }

@@ -28,7 +28,9 @@ fn open(lab: &Lab, from: SocketAddr) -> (TcpStream, u8) {
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.set_nodelay(true).unwrap();
         let mut host = [0];
-        stream.read_exact(&mut host).unwrap_or_else(|e| panic!("{from}: {e}"));
+        stream
+            .read_exact(&mut host)
+            .unwrap_or_else(|e| panic!("{from}: {e}"));
         (stream, host[0])
     })
 }
@@ -45,9 +47,21 @@ fn ping(stream: &mut TcpStream) {
 
 /// Returns the number of segments that a host has dropped because their connections are on another host.
 fn ignored_segments(host: &Host) -> u64 {
-    let text = host.netns.run(|| run("nft", &["list", "chain", "inet", "onemac", "known"]));
-    let line = text.lines().find(|line| line.contains("connection unknown on this host")).unwrap();
-    line.split_once("packets ").unwrap().1.split(' ').next().unwrap().parse().unwrap()
+    let text = host
+        .netns
+        .run(|| run("nft", &["list", "chain", "inet", "onemac", "known"]));
+    let line = text
+        .lines()
+        .find(|line| line.contains("connection unknown on this host"))
+        .unwrap();
+    line.split_once("packets ")
+        .unwrap()
+        .1
+        .split(' ')
+        .next()
+        .unwrap()
+        .parse()
+        .unwrap()
 }
 
 /// A has several connections, some of which are on B's list. B ignores the listed ones, which continue on A, and resets
@@ -63,14 +77,20 @@ fn successor_resets_only_unlisted_connections() {
         let (mut orphaned, at) = open(&lab, any_port(client(1)));
         assert_eq!(at, 0xa);
         // Same port, different address.
-        let (mut namesake, at) = open(&lab, SocketAddr::new(client(2), listed.local_addr().unwrap().port()));
+        let (mut namesake, at) = open(
+            &lab,
+            SocketAddr::new(client(2), listed.local_addr().unwrap().port()),
+        );
         assert_eq!(at, 0xa);
         lab.a.set_state(SliceState::Foreign);
-        lab.b.set_state_with_remote(SliceState::Successor, &[listed.local_addr().unwrap()]);
+        lab.b
+            .set_state_with_remote(SliceState::Successor, &[listed.local_addr().unwrap()]);
 
         for stream in [&mut orphaned, &mut namesake] {
             stream.write_all(&[1]).unwrap();
-            let error = stream.read(&mut [0]).expect_err("nobody is there to answer");
+            let error = stream
+                .read(&mut [0])
+                .expect_err("nobody is there to answer");
             assert_eq!(error.kind(), ErrorKind::ConnectionReset, "{error}");
         }
         assert_eq!(ignored_segments(&lab.b), 0);
@@ -97,7 +117,9 @@ fn serves_new_connection_from_listed_port() {
         lab.a.set_state(SliceState::Foreign);
         lab.b.set_state_with_remote(SliceState::Successor, &[port]);
         // Abort the old connection on the client.
-        SockRef::from(&old).set_linger(Some(Duration::ZERO)).unwrap();
+        SockRef::from(&old)
+            .set_linger(Some(Duration::ZERO))
+            .unwrap();
         drop(old);
         wait_until(|| ignored_segments(&lab.b) > 0);
 
@@ -113,7 +135,11 @@ fn serves_new_connection_from_listed_port() {
             lab.b.set_state_with_remote(state, elsewhere);
             ping(&mut new);
         }
-        assert_eq!(ignored_segments(&lab.b), before, "segments of its own connection");
+        assert_eq!(
+            ignored_segments(&lab.b),
+            before,
+            "segments of its own connection"
+        );
     }
 }
 
@@ -123,11 +149,18 @@ fn dual_stack() -> DesiredState {
 
 /// Returns the state of a host with all slices in `state` and these connections listed as being on other hosts.
 fn with(state: SliceState, remote_connections: BTreeSet<(IpAddr, u16)>) -> DesiredState {
-    DesiredState { services: vec![all(state, true)], remote_connections, lease: None, ..dual_stack() }
+    DesiredState {
+        services: vec![all(state, true)],
+        remote_connections,
+        lease: None,
+        ..dual_stack()
+    }
 }
 
 fn many4(range: std::ops::Range<u32>) -> BTreeSet<(IpAddr, u16)> {
-    range.map(|n| (Ipv4Addr::from(0x0a00_0000 | n).into(), n as u16)).collect()
+    range
+        .map(|n| (Ipv4Addr::from(0x0a00_0000 | n).into(), n as u16))
+        .collect()
 }
 
 fn many6(range: std::ops::Range<u32>) -> BTreeSet<(IpAddr, u16)> {
@@ -142,7 +175,12 @@ fn slice_state_and_connections_change_atomically() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
         let shared = with(SliceState::Shared, BTreeSet::new());
-        netfilter.install(&ruleset(&DesiredState { lease: dual_stack().lease, ..shared.clone() })).unwrap();
+        netfilter
+            .install(&ruleset(&DesiredState {
+                lease: dual_stack().lease,
+                ..shared.clone()
+            }))
+            .unwrap();
         let max = MAX_REMOTE_CONNECTIONS as u32;
         let full = |first: u32| &many4(first..first + max) | &many6(first..first + max);
         let steps = [
@@ -159,17 +197,40 @@ fn slice_state_and_connections_change_atomically() {
         for to in steps {
             let before = netfilter.generation().unwrap();
             netfilter.change(&from, &to).unwrap();
-            assert_eq!(netfilter.generation().unwrap(), before + 1, "not one transaction");
+            assert_eq!(
+                netfilter.generation().unwrap(),
+                before + 1,
+                "not one transaction"
+            );
             let found = netfilter.read_back().unwrap().unwrap();
             assert_eq!(found.services["default"], to.services[0].slices);
-            assert!(found.elsewhere == to.remote_connections, "{} others", found.elsewhere.len());
-            let to = DesiredState { lease: dual_stack().lease, ..to };
+            assert!(
+                found.elsewhere == to.remote_connections,
+                "{} others",
+                found.elsewhere.len()
+            );
+            let to = DesiredState {
+                lease: dual_stack().lease,
+                ..to
+            };
             assert_eq!(netfilter.verify(&ruleset(&to)).unwrap(), []);
             from = to;
         }
         let before = netfilter.generation().unwrap();
-        netfilter.change(&from, &DesiredState { lease: None, ..from.clone() }).unwrap();
-        assert_eq!(netfilter.generation().unwrap(), before, "there was nothing to do");
+        netfilter
+            .change(
+                &from,
+                &DesiredState {
+                    lease: None,
+                    ..from.clone()
+                },
+            )
+            .unwrap();
+        assert_eq!(
+            netfilter.generation().unwrap(),
+            before,
+            "there was nothing to do"
+        );
     });
 }
 
@@ -179,9 +240,15 @@ fn slice_state_and_connections_change_atomically() {
 fn rejected_list_update_changes_nothing() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
-        let from = DesiredState { lease: dual_stack().lease, ..with(SliceState::Shared, many4(0..1)) };
+        let from = DesiredState {
+            lease: dual_stack().lease,
+            ..with(SliceState::Shared, many4(0..1))
+        };
         netfilter.install(&ruleset(&from)).unwrap();
-        run("nft", &["delete element netdev onemac elsewhere4 { 10.0.0.0 . 0 }"]);
+        run(
+            "nft",
+            &["delete element netdev onemac elsewhere4 { 10.0.0.0 . 0 }"],
+        );
         for (elsewhere, errno, verb) in [
             (
                 &many6(0..MAX_REMOTE_CONNECTIONS as u32 + 1) | &from.remote_connections,
@@ -190,11 +257,24 @@ fn rejected_list_update_changes_nothing() {
             ),
             (BTreeSet::new(), Errno::ENOENT, "remove elements from"),
         ] {
-            let error = netfilter.change(&from, &with(SliceState::Successor, elsewhere)).unwrap_err();
-            let Error::Rejected { what, errno: found, .. } = &error else { panic!("{error:?}") };
-            assert!(what.starts_with(&format!("{verb} set netdev onemac elsewhere")), "{what}");
+            let error = netfilter
+                .change(&from, &with(SliceState::Successor, elsewhere))
+                .unwrap_err();
+            let Error::Rejected {
+                what, errno: found, ..
+            } = &error
+            else {
+                panic!("{error:?}")
+            };
+            assert!(
+                what.starts_with(&format!("{verb} set netdev onemac elsewhere")),
+                "{what}"
+            );
             assert_eq!(*found, errno, "{what}");
-            let before = DesiredState { remote_connections: BTreeSet::new(), ..from.clone() };
+            let before = DesiredState {
+                remote_connections: BTreeSet::new(),
+                ..from.clone()
+            };
             assert_eq!(netfilter.verify(&ruleset(&before)).unwrap(), []);
         }
     });
@@ -248,13 +328,21 @@ fn list_is_verified_and_repaired_in_place() {
         });
         let handles = || {
             let text = run("nft", &["-a", "-t", "list", "table", "netdev", "onemac"]);
-            let of_successor = |line: &&str| line.contains("elsewhere") || line.contains("chain heir");
-            let handles = text.lines().filter(|line| line.contains("# handle")).filter(of_successor);
+            let of_successor =
+                |line: &&str| line.contains("elsewhere") || line.contains("chain heir");
+            let handles = text
+                .lines()
+                .filter(|line| line.contains("# handle"))
+                .filter(of_successor);
             handles.map(str::to_owned).collect::<Vec<_>>()
         };
         netfilter.install(&rules).unwrap();
         let as_made = handles();
-        assert_eq!(as_made.len(), 5, "two sets, a chain, two rules: {as_made:?}");
+        assert_eq!(
+            as_made.len(),
+            5,
+            "two sets, a chain, two rules: {as_made:?}"
+        );
         let set = |name: &str| format!("table netdev onemac, set {name}");
         for (command, place, wanted, found) in [
             (
@@ -283,9 +371,16 @@ fn list_is_verified_and_repaired_in_place() {
             ),
         ] {
             run("nft", &[command]);
-            let expected =
-                Difference { place, wanted: wanted.map(str::to_owned), found: found.map(str::to_owned) };
-            assert_eq!(netfilter.verify(&rules).unwrap(), [expected], "after `nft {command}`");
+            let expected = Difference {
+                place,
+                wanted: wanted.map(str::to_owned),
+                found: found.map(str::to_owned),
+            };
+            assert_eq!(
+                netfilter.verify(&rules).unwrap(),
+                [expected],
+                "after `nft {command}`"
+            );
             let before = netfilter.generation().unwrap();
             netfilter.install(&rules).unwrap();
             assert_eq!(netfilter.generation().unwrap(), before + 1);

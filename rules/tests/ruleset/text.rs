@@ -6,7 +6,9 @@ use crate::common::*;
 use onemac_rules::ruleset;
 
 fn golden(name: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(format!("{name}.nft"))
+    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/golden")
+        .join(format!("{name}.nft"))
 }
 
 /// docs/reference/sysctls.md explains every setting.
@@ -16,8 +18,15 @@ fn every_sysctl_is_documented() {
     let page = fs::read_to_string(path).unwrap();
     for (v4, v6) in [(true, true), (true, false)] {
         for setting in onemac_rules::sysctl::for_interfaces("DEVICE", "onemac0", v4, v6, true) {
-            let row = format!("`{}` | {} |", setting.path.replace("DEVICE", "*device*"), setting.value);
-            assert!(page.contains(&row), "docs/reference/sysctls.md has no row {row}");
+            let row = format!(
+                "`{}` | {} |",
+                setting.path.replace("DEVICE", "*device*"),
+                setting.value
+            );
+            assert!(
+                page.contains(&row),
+                "docs/reference/sysctls.md has no row {row}"
+            );
         }
     }
 }
@@ -36,6 +45,11 @@ fn text_matches_golden_files() {
             fs::write(&path, &text).unwrap();
         }
         let kept = fs::read_to_string(&path).unwrap_or_default();
-        assert_eq!(text, kept, "{} is not what `ruleset` prints now", path.display());
+        assert_eq!(
+            text,
+            kept,
+            "{} is not what `ruleset` prints now",
+            path.display()
+        );
     }
 }

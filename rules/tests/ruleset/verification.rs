@@ -13,12 +13,20 @@ use onemac_rules::{
 #[ignore = "needs root"]
 fn verification_detects_each_kind_of_tampering() {
     in_namespace(|| {
-        let rules = ruleset(&onemac_rules::DesiredState { just_moved: true, ..dual_stack() });
+        let rules = ruleset(&onemac_rules::DesiredState {
+            just_moved: true,
+            ..dual_stack()
+        });
         let mut netfilter = Netfilter::open().unwrap();
         let table = "table netdev onemac";
         let rule_3 = rules.tables[0].chain("ingress").unwrap().rules[2].to_nft();
         let cases: Vec<(String, String, Option<&str>, Option<&str>)> = vec![
-            (delete_rule(2), format!("{table}, chain ingress, rule 3"), Some(&rule_3), None),
+            (
+                delete_rule(2),
+                format!("{table}, chain ingress, rule 3"),
+                Some(&rule_3),
+                None,
+            ),
             (
                 "insert rule netdev onemac leased accept".into(),
                 format!("{table}, chain leased, rule 1"),
@@ -32,15 +40,17 @@ fn verification_detects_each_kind_of_tampering() {
                 Some("counter"),
             ),
             (
-                "delete element netdev onemac slices { 4 }; add element netdev onemac slices { 4 : goto leased }"
+                "delete element netdev onemac slices { 4 }; add element netdev onemac slices { 4 \
+                 : goto leased }"
                     .into(),
                 format!("{table}, set slices"),
                 Some("elements { 4 : drop }"),
                 Some("elements { 4 : goto leased }"),
             ),
             (
-                "delete element netdev onemac slices { 4 }; add element netdev onemac slices { 64 : drop }; \
-                 delete element netdev onemac slices { 64 }; add element netdev onemac slices { 4 : accept }"
+                "delete element netdev onemac slices { 4 }; add element netdev onemac slices { 64 \
+                 : drop }; delete element netdev onemac slices { 64 }; add element netdev onemac \
+                 slices { 4 : accept }"
                     .into(),
                 format!("{table}, set slices"),
                 Some("elements { 4 : drop }"),
@@ -70,7 +80,12 @@ fn verification_detects_each_kind_of_tampering() {
                 None,
                 Some("set other"),
             ),
-            ("delete table netdev onemac".into(), table.into(), Some("table netdev onemac"), None),
+            (
+                "delete table netdev onemac".into(),
+                table.into(),
+                Some("table netdev onemac"),
+                None,
+            ),
             (
                 "delete table inet onemac".into(),
                 "table inet onemac".into(),
@@ -84,7 +99,8 @@ fn verification_detects_each_kind_of_tampering() {
                 None,
             ),
             (
-                "delete element netdev onemac slices { 5 }; add element netdev onemac slices { 5 : goto moving }"
+                "delete element netdev onemac slices { 5 }; add element netdev onemac slices { 5 \
+                 : goto moving }"
                     .into(),
                 format!("{table}, set slices"),
                 Some("elements { 5 : drop }"),
@@ -109,9 +125,16 @@ fn verification_detects_each_kind_of_tampering() {
                 None => command,
             };
             run("nft", &[&command]);
-            let expected =
-                Difference { place, wanted: wanted.map(str::to_owned), found: found.map(str::to_owned) };
-            assert_eq!(netfilter.verify(&rules).unwrap(), [expected], "after `nft {command}`");
+            let expected = Difference {
+                place,
+                wanted: wanted.map(str::to_owned),
+                found: found.map(str::to_owned),
+            };
+            assert_eq!(
+                netfilter.verify(&rules).unwrap(),
+                [expected],
+                "after `nft {command}`"
+            );
         }
     });
 }
@@ -122,11 +145,17 @@ fn delete_rule(number: usize) -> String {
 
 /// Returns the handle of the ingress chain's rule with this zero-based index.
 fn rule_handle(number: usize) -> String {
-    let text = run("nft", &["-a", "list", "chain", "netdev", "onemac", "ingress"]);
+    let text = run(
+        "nft",
+        &["-a", "list", "chain", "netdev", "onemac", "ingress"],
+    );
     let handles: Vec<&str> = text
         .lines()
         .filter(|line| !line.contains("chain ingress"))
-        .filter_map(|line| line.split_once("# handle ").map(|(_, handle)| handle.trim()))
+        .filter_map(|line| {
+            line.split_once("# handle ")
+                .map(|(_, handle)| handle.trim())
+        })
         .collect();
     handles[number].to_owned()
 }
@@ -144,7 +173,10 @@ fn verification_names_every_rule_of_a_flushed_chain() {
         let chain = rules.tables[0].chain("vip4").unwrap();
         assert_eq!(differences.len(), chain.rules.len());
         for (number, (difference, rule)) in (1..).zip(differences.iter().zip(&chain.rules)) {
-            assert_eq!(difference.place, format!("table netdev onemac, chain vip4, rule {number}"));
+            assert_eq!(
+                difference.place,
+                format!("table netdev onemac, chain vip4, rule {number}")
+            );
             assert_eq!(difference.wanted, Some(rule.to_nft()));
         }
     });
@@ -161,28 +193,70 @@ fn verification_detects_any_parameter_change() {
         let with = |n, state| {
             let mut service = dual_stack().services[0].clone();
             service.slices.insert(n, state);
-            DesiredState { services: vec![service], ..dual_stack() }
+            DesiredState {
+                services: vec![service],
+                ..dual_stack()
+            }
         };
         for other in [
-            DesiredState { seed: 1, ..dual_stack() },
-            DesiredState { interface: "far".into(), ..dual_stack() },
-            DesiredState { slices: 128, ..dual_stack() },
-            DesiredState { interface_mac: [2, 0, 0, 0, 0, 9].into(), ..dual_stack() },
-            DesiredState { cluster_mac: [2, 0, 0, 0, 0, 9].into(), ..dual_stack() },
-            DesiredState { vips: wanted(&["192.0.2.54", "2001:db8::53"]).vips, ..dual_stack() },
-            DesiredState { vips: wanted(&["192.0.2.53"]).vips, ..dual_stack() },
+            DesiredState {
+                seed: 1,
+                ..dual_stack()
+            },
+            DesiredState {
+                interface: "far".into(),
+                ..dual_stack()
+            },
+            DesiredState {
+                slices: 128,
+                ..dual_stack()
+            },
+            DesiredState {
+                interface_mac: [2, 0, 0, 0, 0, 9].into(),
+                ..dual_stack()
+            },
+            DesiredState {
+                cluster_mac: [2, 0, 0, 0, 0, 9].into(),
+                ..dual_stack()
+            },
+            DesiredState {
+                vips: wanted(&["192.0.2.54", "2001:db8::53"]).vips,
+                ..dual_stack()
+            },
+            DesiredState {
+                vips: wanted(&["192.0.2.53"]).vips,
+                ..dual_stack()
+            },
             with(0, SliceState::Foreign),
             with(0, SliceState::Shared),
             with(1, SliceState::Relaying(PEER)),
             DesiredState {
-                services: vec![Service { tracked: false, ..dual_stack().services[0].clone() }],
+                services: vec![Service {
+                    tracked: false,
+                    ..dual_stack().services[0].clone()
+                }],
                 ..dual_stack()
             },
-            DesiredState { gossip: None, ..dual_stack() },
-            DesiredState { gossip: Some("192.0.2.11:7947".parse().unwrap()), ..dual_stack() },
-            DesiredState { gossip: Some("[2001:db8::11]:7946".parse().unwrap()), ..dual_stack() },
-            DesiredState { longest_lease: MAX_LEASE / 2, ..dual_stack() },
-            DesiredState { token: Token::new([1; 8]), ..dual_stack() },
+            DesiredState {
+                gossip: None,
+                ..dual_stack()
+            },
+            DesiredState {
+                gossip: Some("192.0.2.11:7947".parse().unwrap()),
+                ..dual_stack()
+            },
+            DesiredState {
+                gossip: Some("[2001:db8::11]:7946".parse().unwrap()),
+                ..dual_stack()
+            },
+            DesiredState {
+                longest_lease: MAX_LEASE / 2,
+                ..dual_stack()
+            },
+            DesiredState {
+                token: Token::new([1; 8]),
+                ..dual_stack()
+            },
         ] {
             let differences = netfilter.verify(&ruleset(&other)).unwrap();
             assert_ne!(differences, [], "not seen: {other:?}");

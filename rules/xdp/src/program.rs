@@ -13,7 +13,10 @@ use crate::table::{Address, Port, Settings, Slices, Table};
 use crate::{Error, NAME, Result};
 
 #[cfg(has_program)]
-static OBJECT: Option<&[u8]> = Some(aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/reject.o")));
+static OBJECT: Option<&[u8]> = Some(aya::include_bytes_aligned!(concat!(
+    env!("OUT_DIR"),
+    "/reject.o"
+)));
 #[cfg(not(has_program))]
 static OBJECT: Option<&[u8]> = None;
 
@@ -40,7 +43,10 @@ impl Program {
         let sum = of_all
             .map(|counts| counts.map(|counts| counts.iter().sum::<u64>()))
             .sum::<std::result::Result<_, _>>();
-        sum.map_err(|why| Error::Map { what: "read the counters", why: root_cause(&why) })
+        sum.map_err(|why| Error::Map {
+            what: "read the counters",
+            why: root_cause(&why),
+        })
     }
 }
 
@@ -65,7 +71,10 @@ impl XdpFilter {
         let refused = |why: &dyn std::fmt::Display| Error::Load(why.to_string());
         let mut bpf = Ebpf::load(OBJECT.ok_or(Error::NotBuilt)?).map_err(|e| refused(&e))?;
         let (fd, id) = load_one(&mut bpf).map_err(|e| refused(&root_cause(&e)))?;
-        let mut map = |name| bpf.take_map(name).ok_or_else(|| Error::Load(format!("it has no map {name}")));
+        let mut map = |name| {
+            bpf.take_map(name)
+                .ok_or_else(|| Error::Load(format!("it has no map {name}")))
+        };
         let typed = |e: aya::maps::MapError| Error::Load(e.to_string());
         let reject = XdpFilter {
             settings: map("settings")?.try_into().map_err(typed)?,
@@ -75,7 +84,14 @@ impl XdpFilter {
             held: Table::default(),
             until_ns: 0,
         };
-        Ok((reject, Program { fd, id, dropped: map("dropped")?.try_into().map_err(typed)? }))
+        Ok((
+            reject,
+            Program {
+                fd,
+                id,
+                dropped: map("dropped")?.try_into().map_err(typed)?,
+            },
+        ))
     }
 
     /// Lets through all packets that the rules for `wanted` may accept. Call this before changing the rules.
@@ -100,7 +116,10 @@ impl XdpFilter {
         if self.held.differs_only_in_slices(&to) {
             return self.write_slices(to.services);
         }
-        let failed = |why| Error::Map { what: "write the addresses and ports", why: root_cause(&why) };
+        let failed = |why| Error::Map {
+            what: "write the addresses and ports",
+            why: root_cause(&why),
+        };
         for removed in self.held.vips.difference(&to.vips) {
             self.vips.remove(removed).map_err(failed)?;
         }
@@ -109,9 +128,15 @@ impl XdpFilter {
         }
         for port in self.held.ports.keys().chain(to.ports.keys()) {
             let having = to.ports.get(port).copied().unwrap_or_default();
-            self.ports.set(u32::from(*port), having, 0).map_err(failed)?;
+            self.ports
+                .set(u32::from(*port), having, 0)
+                .map_err(failed)?;
         }
-        self.held = Table { services: Vec::new(), settings: Settings::default(), ..to.clone() };
+        self.held = Table {
+            services: Vec::new(),
+            settings: Settings::default(),
+            ..to.clone()
+        };
         self.write_slices(to.services)?;
         self.write_settings(to.settings)
     }
@@ -121,20 +146,30 @@ impl XdpFilter {
     /// # Errors
     /// Returns an error if a map cannot be written.
     pub fn renew(&mut self, time: Duration) -> Result<()> {
-        let now = clock_gettime(ClockId::CLOCK_MONOTONIC_COARSE).map(Duration::from).unwrap_or_default();
+        let now = clock_gettime(ClockId::CLOCK_MONOTONIC_COARSE)
+            .map(Duration::from)
+            .unwrap_or_default();
         self.until_ns = u64::try_from((now + time).as_nanos()).unwrap_or(u64::MAX);
         self.write_settings(self.held.settings)
     }
 
     fn write_settings(&mut self, settings: Settings) -> Result<()> {
-        let failed = |why| Error::Map { what: "write the settings", why: root_cause(&why) };
-        self.settings.set(0, settings.with_deadline(self.until_ns), 0).map_err(failed)?;
+        let failed = |why| Error::Map {
+            what: "write the settings",
+            why: root_cause(&why),
+        };
+        self.settings
+            .set(0, settings.with_deadline(self.until_ns), 0)
+            .map_err(failed)?;
         self.held.settings = settings;
         Ok(())
     }
 
     fn write_slices(&mut self, services: Vec<Slices>) -> Result<()> {
-        let failed = |why| Error::Map { what: "write the slices", why: root_cause(&why) };
+        let failed = |why| Error::Map {
+            what: "write the slices",
+            why: root_cause(&why),
+        };
         for (number, slices) in (0..).zip(&services) {
             if self.held.services.get(number as usize) != Some(slices) {
                 self.services.set(number, *slices, 0).map_err(failed)?;
@@ -148,11 +183,17 @@ impl XdpFilter {
 fn load_one(bpf: &mut Ebpf) -> std::result::Result<(OwnedFd, u32), ProgramError> {
     let mut last = None;
     for name in PROGRAMS {
-        let Some(program) = bpf.program_mut(name) else { continue };
+        let Some(program) = bpf.program_mut(name) else {
+            continue;
+        };
         let program: &mut Xdp = program.try_into()?;
         match program.load() {
             Ok(()) => {
-                let fd = program.fd()?.as_fd().try_clone_to_owned().map_err(ProgramError::IOError)?;
+                let fd = program
+                    .fd()?
+                    .as_fd()
+                    .try_clone_to_owned()
+                    .map_err(ProgramError::IOError)?;
                 return Ok((fd, program.info()?.id()));
             }
             Err(error) => last = Some(error),

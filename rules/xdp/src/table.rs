@@ -81,9 +81,15 @@ pub(crate) struct Table {
 impl Table {
     /// Builds the table that drops the same packets as the rules for `wanted`.
     pub fn new(wanted: &DesiredState) -> Self {
-        let rest = wanted.services.iter().find(|service| service.ports.is_none());
-        let by_port: Vec<&Service> =
-            wanted.services.iter().filter(|service| service.ports.is_some()).collect();
+        let rest = wanted
+            .services
+            .iter()
+            .find(|service| service.ports.is_none());
+        let by_port: Vec<&Service> = wanted
+            .services
+            .iter()
+            .filter(|service| service.ports.is_some())
+            .collect();
         let mut ports: BTreeMap<u16, [Option<u8>; 2]> = BTreeMap::new();
         for (number, service) in (1..).zip(&by_port) {
             for (protocol, port) in service.ports.iter().flatten() {
@@ -95,15 +101,26 @@ impl Table {
                 of.get_or_insert(if known { number as u8 } else { UNKNOWN });
             }
         }
-        let port = |[udp, tcp]: [Option<u8>; 2]| Port { udp: udp.unwrap_or(0), tcp: tcp.unwrap_or(0) };
-        let services = rest.into_iter().chain(by_port.iter().copied()).take(MAX_SERVICES);
+        let port = |[udp, tcp]: [Option<u8>; 2]| Port {
+            udp: udp.unwrap_or(0),
+            tcp: tcp.unwrap_or(0),
+        };
+        let services = rest
+            .into_iter()
+            .chain(by_port.iter().copied())
+            .take(MAX_SERVICES);
         Table {
             settings: settings(
                 wanted,
                 !by_port.is_empty() || rest.is_some_and(|r| r.affinity == Affinity::ClientPort),
             ),
-            vips: filtered_vips(wanted).map(|vip| Address(words(vip))).collect(),
-            ports: ports.into_iter().map(|(number, having)| (number, port(having))).collect(),
+            vips: filtered_vips(wanted)
+                .map(|vip| Address(words(vip)))
+                .collect(),
+            ports: ports
+                .into_iter()
+                .map(|(number, having)| (number, port(having)))
+                .collect(),
             // Service 0 must be the catch-all service. Without one, the program gets no services.
             services: if rest.is_none() {
                 Vec::new()
@@ -115,7 +132,13 @@ impl Table {
 
     /// Whether the tables differ only in their slices, so that the maps can be updated while packets are arriving.
     pub fn differs_only_in_slices(&self, other: &Self) -> bool {
-        let affinities = |table: &Self| table.services.iter().map(|s| s.affinity).collect::<Vec<_>>();
+        let affinities = |table: &Self| {
+            table
+                .services
+                .iter()
+                .map(|s| s.affinity)
+                .collect::<Vec<_>>()
+        };
         (&self.settings, &self.vips, &self.ports) == (&other.settings, &other.vips, &other.ports)
             && affinities(self) == affinities(other)
     }
@@ -124,7 +147,11 @@ impl Table {
     pub fn intersection(&self, other: &Self) -> Self {
         let mut both = self.clone();
         for (slices, others) in both.services.iter_mut().zip(&other.services) {
-            slices.foreign.iter_mut().zip(others.foreign).for_each(|(bits, other)| *bits &= other);
+            slices
+                .foreign
+                .iter_mut()
+                .zip(others.foreign)
+                .for_each(|(bits, other)| *bits &= other);
         }
         both
     }
@@ -147,7 +174,9 @@ impl Slices {
 
 fn settings(wanted: &DesiredState, by_port: bool) -> Settings {
     let of = |v4: bool| {
-        let vips: BTreeSet<IpAddr> = filtered_vips(wanted).filter(|vip| vip.is_ipv4() == v4).collect();
+        let vips: BTreeSet<IpAddr> = filtered_vips(wanted)
+            .filter(|vip| vip.is_ipv4() == v4)
+            .collect();
         let first = vips.first().map(|vip| words(*vip)).unwrap_or_default();
         (first, u8::from(!vips.is_empty()), u8::from(vips.len() > 1))
     };
@@ -155,14 +184,29 @@ fn settings(wanted: &DesiredState, by_port: bool) -> Settings {
     let (slices, seed, by_port) = (wanted.slices, wanted.seed, u8::from(by_port));
     let [_, _, mac_end @ ..] = wanted.cluster_mac.0;
     let (vip4, mac_end) = (vip4[0], u32::from_ne_bytes(mac_end));
-    Settings { slices, seed, vip4, vip6, has4, has6, many4, many6, by_port, mac_end, ..Settings::default() }
+    Settings {
+        slices,
+        seed,
+        vip4,
+        vip6,
+        has4,
+        has6,
+        many4,
+        many6,
+        by_port,
+        mac_end,
+        ..Settings::default()
+    }
 }
 
 /// Returns the VIPs whose packets the program filters. VIPs that have a dedicated service for all ports are left to the
 /// rules.
 fn filtered_vips(wanted: &DesiredState) -> impl Iterator<Item = IpAddr> {
     let is_left = |vip: &IpAddr| {
-        let mut whole = wanted.services.iter().filter(|service| service.matches_all_ports());
+        let mut whole = wanted
+            .services
+            .iter()
+            .filter(|service| service.matches_all_ports());
         whole.any(|service| service.vips.is_empty() || service.vips.contains(vip))
     };
     wanted.vips.iter().copied().filter(move |vip| !is_left(vip))

@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use common::{frame::*, link::*, *};
 use nix::libc;
-use onemac_rules::{Affinity, DesiredState, Protocol, Service, SliceState, netlink::Netfilter, ruleset};
+use onemac_rules::{
+    Affinity, DesiredState, Protocol, Service, SliceState, netlink::Netfilter, ruleset,
+};
 use onemac_testkit::Rng;
 use onemac_xdp::{Program, XdpFilter};
 
@@ -38,7 +40,9 @@ fn xdp_drops_only_what_the_rules_drop() {
             netfilter.install(&ruleset(&wanted)).unwrap();
             reject.commit(&wanted).unwrap();
             reject.renew(Duration::from_secs(600)).unwrap();
-            let frames: Vec<Frame> = (0..FRAMES).map(|n| random_frame(&mut rng, &wanted, n)).collect();
+            let frames: Vec<Frame> = (0..FRAMES)
+                .map(|n| random_frame(&mut rng, &wanted, n))
+                .collect();
             let sent: Vec<&[u8]> = frames.iter().map(|frame| &frame.bytes[..]).collect();
             let passed = wire.get_or_insert_with(|| Link::new(&wanted)).passed(&sent);
             for (n, frame) in frames.iter().enumerate() {
@@ -72,11 +76,22 @@ fn passes_old_and_new_slices_during_rule_change() {
             ..dual_stack()
         };
         // Two clients in different slices.
-        let slice = |n: u8| Affinity::Client.slice_of([198, 51, 100, n].into(), None, 64, dual_stack().seed);
+        let slice = |n: u8| {
+            Affinity::Client.slice_of([198, 51, 100, n].into(), None, 64, dual_stack().seed)
+        };
         let (a, b) = (slice(1), slice(2));
         assert_ne!(a, b);
         let frame = |n: u8| {
-            for_cluster(ETH_IP, &ip4([198, 51, 100, n].into(), VIP4, UDP, 0, &udp(4000, 53, &[0; 20])))
+            for_cluster(
+                ETH_IP,
+                &ip4(
+                    [198, 51, 100, n].into(),
+                    VIP4,
+                    UDP,
+                    0,
+                    &udp(4000, 53, &[0; 20]),
+                ),
+            )
         };
         let dropped = || [drops(&program, &frame(1)), drops(&program, &frame(2))];
         reject.commit(&owning(&[a])).unwrap();
@@ -88,7 +103,10 @@ fn passes_old_and_new_slices_during_rule_change() {
         reject.commit(&owning(&[b])).unwrap();
         assert_eq!(dropped(), [true, false]);
         // When the VIP changes, nothing is dropped until the new rules are installed.
-        let moved = DesiredState { vips: vec!["192.0.2.54".parse().unwrap()], ..owning(&[b]) };
+        let moved = DesiredState {
+            vips: vec!["192.0.2.54".parse().unwrap()],
+            ..owning(&[b])
+        };
         reject.prepare(&moved).unwrap();
         assert_eq!(dropped(), [false, false]);
         reject.commit(&owning(&[b])).unwrap();
@@ -99,8 +117,15 @@ fn passes_old_and_new_slices_during_rule_change() {
 }
 
 fn describe(wanted: &DesiredState) -> String {
-    let services = wanted.services.iter().map(|s| format!("{} {:?} {:?}", s.name, s.affinity, s.ports));
-    format!("{:?}: {}", wanted.vips, services.collect::<Vec<_>>().join("; "))
+    let services = wanted
+        .services
+        .iter()
+        .map(|s| format!("{} {:?} {:?}", s.name, s.affinity, s.ports));
+    format!(
+        "{:?}: {}",
+        wanted.vips,
+        services.collect::<Vec<_>>().join("; ")
+    )
 }
 
 #[derive(Debug)]
@@ -120,7 +145,9 @@ fn random_desired_state(rng: &mut Rng, plain_states: bool) -> DesiredState {
         ])
         .unwrap();
     let mut service = |name: &str, ports: Option<Vec<(Protocol, u16)>>| {
-        let affinity = *rng.pick(&[Affinity::Client, Affinity::Network, Affinity::ClientPort]).unwrap();
+        let affinity = *rng
+            .pick(&[Affinity::Client, Affinity::Network, Affinity::ClientPort])
+            .unwrap();
         let tracked = rng.below(2) == 0;
         let slices = (0..64).map(|slice| {
             let state = match rng.below(3) {
@@ -130,17 +157,38 @@ fn random_desired_state(rng: &mut Rng, plain_states: bool) -> DesiredState {
             };
             (slice, state)
         });
-        Service { slices: slices.collect(), affinity, ports, ..Service::catch_all(name, tracked) }
+        Service {
+            slices: slices.collect(),
+            affinity,
+            ports,
+            ..Service::catch_all(name, tracked)
+        }
     };
     let mut services = vec![service("default", None)];
-    services.push(service("one", Some(vec![(Protocol::Udp, 53), (Protocol::Tcp, 53), (Protocol::Tcp, 80)])));
-    services.push(service("two", Some(vec![(Protocol::Udp, 80), (Protocol::Udp, 514)])));
+    services.push(service(
+        "one",
+        Some(vec![
+            (Protocol::Udp, 53),
+            (Protocol::Tcp, 53),
+            (Protocol::Tcp, 80),
+        ]),
+    ));
+    services.push(service(
+        "two",
+        Some(vec![(Protocol::Udp, 80), (Protocol::Udp, 514)]),
+    ));
     services.truncate(1 + rng.below(3));
     if !plain_states && rng.below(2) == 0 {
         // Limit the services to one VIP, so that packets to the other VIPs go to the catch-all service.
-        services.iter_mut().skip(1).for_each(|service| service.vips = vec![vips[0].parse().unwrap()]);
+        services
+            .iter_mut()
+            .skip(1)
+            .for_each(|service| service.vips = vec![vips[0].parse().unwrap()]);
     }
-    DesiredState { services, ..wanted(vips) }
+    DesiredState {
+        services,
+        ..wanted(vips)
+    }
 }
 
 fn random_frame(rng: &mut Rng, wanted: &DesiredState, number: usize) -> Frame {
@@ -154,7 +202,11 @@ fn random_frame(rng: &mut Rng, wanted: &DesiredState, number: usize) -> Frame {
     let (kind, packet) = match vip {
         IpAddr::V4(vip) => {
             let client = Ipv4Addr::new(198, 51, host[0], host[1]);
-            let vip = if other { Ipv4Addr::new(192, 0, 2, 99) } else { vip };
+            let vip = if other {
+                Ipv4Addr::new(192, 0, 2, 99)
+            } else {
+                vip
+            };
             let fragment = match special {
                 0 => 0x2000,
                 1 => 7,
@@ -163,15 +215,33 @@ fn random_frame(rng: &mut Rng, wanted: &DesiredState, number: usize) -> Frame {
             };
             let mut packet = ip4(client, vip, protocol, fragment, &ends);
             if special == 3 {
-                packet = ip4(client, vip, protocol, 0, &[&[1, 1, 1, 0][..], &ends].concat());
+                packet = ip4(
+                    client,
+                    vip,
+                    protocol,
+                    0,
+                    &[&[1, 1, 1, 0][..], &ends].concat(),
+                );
                 packet[0] = 0x46;
             }
             (ETH_IP, packet)
         }
         IpAddr::V6(vip) => {
-            let client =
-                Ipv6Addr::new(0x2001, 0xdb8, 1, host[0].into(), 0, 0, host[1].into(), host[2].into());
-            let vip = if other { Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x99) } else { vip };
+            let client = Ipv6Addr::new(
+                0x2001,
+                0xdb8,
+                1,
+                host[0].into(),
+                0,
+                0,
+                host[1].into(),
+                host[2].into(),
+            );
+            let vip = if other {
+                Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0x99)
+            } else {
+                vip
+            };
             let fragment = [&[protocol, 0, 0, 1, 0, 0, 0, 1][..], &ends].concat();
             match special {
                 0 => (ETH_IP6, ip6(client, vip, 44, &fragment)),
@@ -187,9 +257,17 @@ fn random_frame(rng: &mut Rng, wanted: &DesiredState, number: usize) -> Frame {
         0 => drop(bytes.splice(12..12, [0x81, 0, 0, 20])),
         // Truncate the frame.
         1 => bytes.truncate(14 + rng.below(bytes.len() - 14)),
-        _ => return Frame { bytes, plain: !odd && !other && [UDP, TCP].contains(&protocol) },
+        _ => {
+            return Frame {
+                bytes,
+                plain: !odd && !other && [UDP, TCP].contains(&protocol),
+            };
+        }
     }
-    Frame { bytes, plain: false }
+    Frame {
+        bytes,
+        plain: false,
+    }
 }
 
 /// Runs the program on one frame, and returns whether it was dropped.
@@ -220,7 +298,14 @@ fn drops(program: &Program, frame: &[u8]) -> bool {
         duration: 0,
     };
     // SAFETY: the kernel reads `frame`, which outlives the call, and writes to `run`, whose size is passed in.
-    let done = unsafe { libc::syscall(libc::SYS_bpf, BPF_PROG_TEST_RUN, &raw mut run, size_of::<Run>()) };
+    let done = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            BPF_PROG_TEST_RUN,
+            &raw mut run,
+            size_of::<Run>(),
+        )
+    };
     assert_eq!(done, 0, "{}: {frame:02x?}", std::io::Error::last_os_error());
     match run.returned {
         XDP_DROP => true,

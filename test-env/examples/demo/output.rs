@@ -35,7 +35,11 @@ impl Output {
     }
 
     fn paint(&self, colour: &str, text: &str) -> String {
-        if self.colours { format!("\x1b[{colour}m{text}\x1b[0m") } else { text.to_owned() }
+        if self.colours {
+            format!("\x1b[{colour}m{text}\x1b[0m")
+        } else {
+            text.to_owned()
+        }
     }
 
     fn line(&self, text: &str) {
@@ -65,7 +69,10 @@ impl Output {
 
     /// Prints each host's number of slices and clients.
     pub fn print_shares(&self, lab: &Lab, slices: &[(String, u64)], udp: &Log, tcp: &Log) {
-        self.line(&self.paint(DIM, "  host   slices   UDP v4   UDP v6   TCP v4   TCP v6   clients"));
+        self.line(&self.paint(
+            DIM,
+            "  host   slices   UDP v4   UDP v6   TCP v4   TCP v6   clients",
+        ));
         let (udp, tcp) = (udp.shares(), tcp.shares());
         let clients: usize = udp.values().map(|(v4, v6)| v4 + v6).sum();
         for host in lab.hosts() {
@@ -87,8 +94,15 @@ impl Output {
     pub fn print_checks(&self, promises: &[InvariantCheck]) -> bool {
         self.title("Checks");
         for promise in promises {
-            let mark = if promise.kept { self.paint(GREEN, "ok    ") } else { self.paint(RED, "FAILED") };
-            self.line(&format!("  {mark}  {:<58} {:>13}", promise.promise, promise.seen));
+            let mark = if promise.kept {
+                self.paint(GREEN, "ok    ")
+            } else {
+                self.paint(RED, "FAILED")
+            };
+            self.line(&format!(
+                "  {mark}  {:<58} {:>13}",
+                promise.promise, promise.seen
+            ));
         }
         promises.iter().all(|promise| promise.kept)
     }

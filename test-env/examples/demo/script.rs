@@ -79,17 +79,32 @@ pub fn run(output: &Output) -> Result<(Measurements, Lab)> {
     let lab = Lab::build(&plan)?;
     let mut switch = lab.switch().watch(lab.dir())?;
     lab.start_nameservers()?;
-    output.time("Created a switch, a router, clients and hosts with DNS servers", started.elapsed());
+    output.time(
+        "Created a switch, a router, clients and hosts with DNS servers",
+        started.elapsed(),
+    );
     let agents = Instant::now();
     lab.start_agents()?;
     lab.wait_settled()?;
     let start = agents.elapsed();
-    output.time("Started onemac; the hosts divided the clients among themselves", start);
+    output.time(
+        "Started onemac; the hosts divided the clients among themselves",
+        start,
+    );
 
     let prober = Prober::new(lab.clients(), CLIENTS, CLIENTS);
     let mut promises = Vec::new();
-    output.title(&format!("{CLIENTS} IPv4 and {CLIENTS} IPv6 clients send DNS queries over UDP and TCP"));
-    let before = round(output, &lab, &prober, "before the failure", usize::from(HOSTS), &mut promises)?;
+    output.title(&format!(
+        "{CLIENTS} IPv4 and {CLIENTS} IPv6 clients send DNS queries over UDP and TCP"
+    ));
+    let before = round(
+        output,
+        &lab,
+        &prober,
+        "before the failure",
+        usize::from(HOSTS),
+        &mut promises,
+    )?;
 
     let victim = lab.host(VICTIM);
     output.title(&format!(
@@ -105,8 +120,18 @@ pub fn run(output: &Output) -> Result<(Measurements, Lab)> {
     std::thread::sleep(QUERY_INTERVAL * 10);
     let log = watch.stop()?;
     let power_cut = evaluate_failover(output, &log, cut, &mut promises);
-    output.title(&format!("The other hosts have taken over the clients of {}", victim.name()));
-    let without = round(output, &lab, &prober, "after the failover", usize::from(HOSTS) - 1, &mut promises)?;
+    output.title(&format!(
+        "The other hosts have taken over the clients of {}",
+        victim.name()
+    ));
+    let without = round(
+        output,
+        &lab,
+        &prober,
+        "after the failover",
+        usize::from(HOSTS) - 1,
+        &mut promises,
+    )?;
 
     output.title(&format!("Turning {} back on", victim.name()));
     let watch = prober.watch(QUERY_INTERVAL)?;
@@ -118,7 +143,10 @@ pub fn run(output: &Output) -> Result<(Measurements, Lab)> {
     std::thread::sleep(QUERY_INTERVAL * 10);
     let until = Instant::now();
     let log = watch.stop()?;
-    let silence = log.longest_outage(from, until).map(|(silence, _)| silence).unwrap_or_default();
+    let silence = log
+        .longest_outage(from, until)
+        .map(|(silence, _)| silence)
+        .unwrap_or_default();
     output.time("Time to boot, rejoin and take its clients back", returned);
     output.time("Longest gap between replies for any client", silence);
     promises.push(invariant_check(
@@ -126,7 +154,14 @@ pub fn run(output: &Output) -> Result<(Measurements, Lab)> {
         log.duplicates().is_empty(),
         &format_duplicates(&log),
     ));
-    let after = round(output, &lab, &prober, "after the recovery", usize::from(HOSTS), &mut promises)?;
+    let after = round(
+        output,
+        &lab,
+        &prober,
+        "after the recovery",
+        usize::from(HOSTS),
+        &mut promises,
+    )?;
 
     let sightings = switch.changes_for_mac(addr::CLUSTER_MAC)?;
     promises.push(invariant_check(
@@ -176,8 +211,13 @@ fn round(
             who.unwrap_or("no host")
         ));
     }
-    for error in
-        udp.errors().iter().chain(&tcp.errors()).chain(&udp.duplicates()).chain(&tcp.duplicates()).take(5)
+    for error in udp
+        .errors()
+        .iter()
+        .chain(&tcp.errors())
+        .chain(&udp.duplicates())
+        .chain(&tcp.duplicates())
+        .take(5)
     {
         output.note(error);
     }
@@ -187,7 +227,11 @@ fn round(
         servers == serving,
         &format!("{servers} of {serving}"),
     ));
-    Ok(Round { slices: slices.into_iter().collect(), udp: query_stats(&udp), tcp: query_stats(&tcp) })
+    Ok(Round {
+        slices: slices.into_iter().collect(),
+        udp: query_stats(&udp),
+        tcp: query_stats(&tcp),
+    })
 }
 
 fn evaluate_failover(
@@ -197,15 +241,27 @@ fn evaluate_failover(
     promises: &mut Vec<InvariantCheck>,
 ) -> FailoverStats {
     let healed = log.recovery_time(cut);
-    let hit = log.clients.iter().filter(|client| client.recovered_at(cut).is_some()).count();
-    output.print_value("Clients that lost at least one query", &format!("{hit} of {}", log.clients.len()));
+    let hit = log
+        .clients
+        .iter()
+        .filter(|client| client.recovered_at(cut).is_some())
+        .count();
+    output.print_value(
+        "Clients that lost at least one query",
+        &format!("{hit} of {}", log.clients.len()),
+    );
     if let Some((time, _)) = healed {
-        output.time("Failover time, until the last of them got replies again", time);
+        output.time(
+            "Failover time, until the last of them got replies again",
+            time,
+        );
     }
     promises.push(invariant_check(
         &format!("Failover finished within {} s", FAILOVER_LIMIT.as_secs()),
         healed.is_some_and(|(time, _)| time <= FAILOVER_LIMIT),
-        &healed.map_or("not finished".to_owned(), |(time, _)| format!("{:.2} s", time.as_secs_f64())),
+        &healed.map_or("not finished".to_owned(), |(time, _)| {
+            format!("{:.2} s", time.as_secs_f64())
+        }),
     ));
     promises.push(invariant_check(
         "No duplicate replies during the failover",
@@ -231,11 +287,21 @@ fn query_stats(log: &Log) -> QueryStats {
         answered_once: log.answered_once(),
         answered_twice: log.duplicates().len(),
         unanswered: log.lost(),
-        clients_v4_by_host: shares.iter().map(|(host, (v4, _))| (host.clone(), *v4)).collect(),
-        clients_v6_by_host: shares.iter().map(|(host, (_, v6))| (host.clone(), *v6)).collect(),
+        clients_v4_by_host: shares
+            .iter()
+            .map(|(host, (v4, _))| (host.clone(), *v4))
+            .collect(),
+        clients_v6_by_host: shares
+            .iter()
+            .map(|(host, (_, v6))| (host.clone(), *v6))
+            .collect(),
     }
 }
 
 fn invariant_check(text: &str, kept: bool, seen: &str) -> InvariantCheck {
-    InvariantCheck { promise: text.to_owned(), kept, seen: seen.to_owned() }
+    InvariantCheck {
+        promise: text.to_owned(),
+        kept,
+        seen: seen.to_owned(),
+    }
 }

@@ -61,7 +61,10 @@ impl Default for Config {
         Config {
             hosts: 2,
             schedule: Schedule::Reports,
-            timing: Timing { heartbeat: Duration::from_millis(110), lease: Duration::from_millis(550) },
+            timing: Timing {
+                heartbeat: Duration::from_millis(110),
+                lease: Duration::from_millis(550),
+            },
             partition: Partition::Serve,
             mutation: None,
             faults: 0,

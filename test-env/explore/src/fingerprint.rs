@@ -82,8 +82,15 @@ impl Fingerprinter {
         let flags = [host.knows_kernel, host.paused, host.node.is_some()];
         self.out.push(host.index);
         self.out.extend(flags.map(u8::from));
-        self.out.extend([host.kernel.queue.len() as u8, host.kernel_replies.len() as u8]);
-        self.out.extend(host.kernel_replies.iter().flat_map(|&(id, ok)| [u8::from(id == 0), u8::from(ok)]));
+        self.out.extend([
+            host.kernel.queue.len() as u8,
+            host.kernel_replies.len() as u8,
+        ]);
+        self.out.extend(
+            host.kernel_replies
+                .iter()
+                .flat_map(|&(id, ok)| [u8::from(id == 0), u8::from(ok)]),
+        );
         self.write(&host.kernel.holds);
         // All expired leases are equivalent.
         self.write(&host.kernel.lease_until.max(Time(self.now - 1)));
@@ -98,8 +105,13 @@ impl Fingerprinter {
         self.out.extend(slept.min(longest).to_le_bytes());
         self.now -= slept;
         if let Some(node) = &host.node {
-            let horizon =
-                |is_running, length: Duration| if is_running { length.as_nanos() as i64 } else { 0 };
+            let horizon = |is_running, length: Duration| {
+                if is_running {
+                    length.as_nanos() as i64
+                } else {
+                    0
+                }
+            };
             let steady = config.timing.lease.max(config.timing.heartbeat * 10);
             self.timers = [
                 (LAST_FAULT, horizon(node.is_damper_running(), MAX_HOLD_DOWN)),
@@ -129,7 +141,12 @@ impl Fingerprinter {
         hash
     }
 
-    fn field<T: ?Sized + Serialize>(&mut self, of: &str, name: &str, value: &T) -> Result<(), Never> {
+    fn field<T: ?Sized + Serialize>(
+        &mut self,
+        of: &str,
+        name: &str,
+        value: &T,
+    ) -> Result<(), Never> {
         #[cfg(test)]
         tests::FIELDS.with_borrow_mut(|all| all.insert(name.to_owned()));
         // A report's `heard` field was evaluated on arrival, and its stamp is serialised separately.
@@ -151,7 +168,8 @@ impl Fingerprinter {
 
 /// Returns the distances from a node's last step beyond which no protocol rule distinguishes between two timestamps.
 fn time_horizons(timing: &Timing) -> ([(&'static str, i64); 7], i64) {
-    let (heartbeat, expiry, silence) = (timing.heartbeat, timing.expiry(), timing.silence_timeout());
+    let (heartbeat, expiry, silence) =
+        (timing.heartbeat, timing.expiry(), timing.silence_timeout());
     // A host that is heard from again has half a heartbeat to send a report, and is counted until it has been silent
     // for `silence`. After that, it no longer matters when it came back.
     let back = silence + heartbeat / 2;
@@ -261,7 +279,12 @@ impl<'w> ser::Serializer for &'w mut Fingerprinter {
         Ok(())
     }
 
-    fn serialize_unit_variant(self, _: &'static str, index: u32, _: &'static str) -> Result<(), Never> {
+    fn serialize_unit_variant(
+        self,
+        _: &'static str,
+        index: u32,
+        _: &'static str,
+    ) -> Result<(), Never> {
         self.out.push(index as u8);
         Ok(())
     }
@@ -324,7 +347,10 @@ impl<'w> ser::Serializer for &'w mut Fingerprinter {
     }
 
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Fields<'w>, Never> {
-        Ok(Fields { writer: self, of: name })
+        Ok(Fields {
+            writer: self,
+            of: name,
+        })
     }
 
     fn serialize_struct_variant(
@@ -335,7 +361,10 @@ impl<'w> ser::Serializer for &'w mut Fingerprinter {
         _: usize,
     ) -> Result<Fields<'w>, Never> {
         self.out.push(index as u8);
-        Ok(Fields { writer: self, of: name })
+        Ok(Fields {
+            writer: self,
+            of: name,
+        })
     }
 }
 
@@ -349,7 +378,11 @@ impl ser::SerializeStruct for Fields<'_> {
     type Ok = ();
     type Error = Never;
 
-    fn serialize_field<T: ?Sized + Serialize>(&mut self, key: &'static str, value: &T) -> Result<(), Never> {
+    fn serialize_field<T: ?Sized + Serialize>(
+        &mut self,
+        key: &'static str,
+        value: &T,
+    ) -> Result<(), Never> {
         self.writer.field(self.of, key, value)
     }
 
@@ -362,7 +395,11 @@ impl ser::SerializeStructVariant for Fields<'_> {
     type Ok = ();
     type Error = Never;
 
-    fn serialize_field<T: ?Sized + Serialize>(&mut self, key: &'static str, value: &T) -> Result<(), Never> {
+    fn serialize_field<T: ?Sized + Serialize>(
+        &mut self,
+        key: &'static str,
+        value: &T,
+    ) -> Result<(), Never> {
         self.writer.field(self.of, key, value)
     }
 
@@ -429,9 +466,13 @@ mod tests {
         let timing = config.timing;
         assert!(World::settled(&mut Store::new(config, false)).is_ok());
         let horizons = time_horizons(&timing).0.map(|(field, _)| field);
-        let named = CONSTANT.into_iter().chain(horizons).chain([LAST_FAULT, UNSTEADY_AT]);
-        let missing: Vec<&str> =
-            named.filter(|name| !FIELDS.with_borrow(|all| all.contains(*name))).collect();
+        let named = CONSTANT
+            .into_iter()
+            .chain(horizons)
+            .chain([LAST_FAULT, UNSTEADY_AT]);
+        let missing: Vec<&str> = named
+            .filter(|name| !FIELDS.with_borrow(|all| all.contains(*name)))
+            .collect();
         assert!(missing.is_empty(), "a node has no fields {missing:?}");
     }
 }

@@ -70,7 +70,11 @@ impl Kernel {
 
     /// Whether the lease is valid and the set selected by `set` contains the slice.
     pub fn is_active_in(&self, now: Time, set: impl Fn(&ServiceSlices) -> SliceSet) -> bool {
-        self.is_lease_valid(now) && self.holds.get(SERVICE).is_some_and(|held| !set(held).is_empty())
+        self.is_lease_valid(now)
+            && self
+                .holds
+                .get(SERVICE)
+                .is_some_and(|held| !set(held).is_empty())
     }
 }
 
@@ -189,7 +193,10 @@ impl Host {
         received: Vec<Message>,
         tracing: bool,
     ) -> Result<StepOutput, Violation> {
-        let mut output = StepOutput { trace: tracing.then(Vec::new), ..StepOutput::default() };
+        let mut output = StepOutput {
+            trace: tracing.then(Vec::new),
+            ..StepOutput::default()
+        };
         let frame = |host: &mut Host, output: &mut StepOutput, has_frame: bool| match has_frame {
             true => host.feed(config, Input::Frame, output),
             false => Ok(()),
@@ -199,7 +206,10 @@ impl Host {
                 for message in &received {
                     self.receive_grade(config, message, &mut output)?;
                 }
-                let reports = received.into_iter().map(|message| self.receive(message)).collect();
+                let reports = received
+                    .into_iter()
+                    .map(|message| self.receive(message))
+                    .collect();
                 // Delivering the frame before the report would be a separate step, which would send a heartbeat that
                 // does not acknowledge the report.
                 self.feed(config, Input::ReportsReceived(reports), &mut output)?;
@@ -217,15 +227,20 @@ impl Host {
             }
             HostEvent::Command(drain) => {
                 let service = None;
-                let command = if drain { Input::Drain { service } } else { Input::Resume { service } };
+                let command = if drain {
+                    Input::Drain { service }
+                } else {
+                    Input::Resume { service }
+                };
                 self.feed(config, command, &mut output)?;
             }
             HostEvent::Pause => self.paused = true,
             HostEvent::Continue => self.paused = false,
             HostEvent::Crash(completes) => {
                 let node = self.node.take();
-                (self.checkpoint, self.last_incarnation) =
-                    node.map_or((None, 0), |node| (node.saved_checkpoint(), node.incarnation()));
+                (self.checkpoint, self.last_incarnation) = node.map_or((None, 0), |node| {
+                    (node.saved_checkpoint(), node.incarnation())
+                });
                 self.kernel.queue.truncate(usize::from(completes));
                 self.kernel_replies.clear();
                 self.knows_kernel = false;
@@ -255,19 +270,37 @@ impl Host {
         let mut add = |host: &str, stamp: Stamp| {
             references.push(match (index_of(host), stamp.seq) {
                 (host, 0) => Reference::Incarnation(host, stamp.incarnation),
-                (from, _) => Reference::Report(Link { from, to: self.index }, stamp),
+                (from, _) => Reference::Report(
+                    Link {
+                        from,
+                        to: self.index,
+                    },
+                    stamp,
+                ),
             });
         };
-        self.checkpoint.iter().for_each(|checkpoint| checkpoint.visit_stamps(&mut add));
-        self.node.iter().for_each(|node| node.visit_stamps(&mut add));
+        self.checkpoint
+            .iter()
+            .for_each(|checkpoint| checkpoint.visit_stamps(&mut add));
+        self.node
+            .iter()
+            .for_each(|node| node.visit_stamps(&mut add));
         references
     }
 
     /// Applies new numbers; see [`crate::numbering`].
-    pub fn renumber(&mut self, config: &Config, numbering: &Numbering, view: &dyn Fn(ViewId) -> ViewId) {
+    pub fn renumber(
+        &mut self,
+        config: &Config,
+        numbering: &Numbering,
+        view: &dyn Fn(ViewId) -> ViewId,
+    ) {
         let me = self.index;
         let rename = |host: &str, stamp: Stamp| match (index_of(host), stamp.seq) {
-            (host, 0) => Stamp { incarnation: numbering.incarnation(host, stamp.incarnation), seq: 0 },
+            (host, 0) => Stamp {
+                incarnation: numbering.incarnation(host, stamp.incarnation),
+                seq: 0,
+            },
             (from, _) => numbering.stamp(Link { from, to: me }, stamp),
         };
         for link in Link::outbound(me, config.hosts) {
@@ -276,8 +309,11 @@ impl Host {
         if let Some(node) = self.node.as_mut().map(Arc::make_mut) {
             node.renumber(&rename, view);
             let incarnation = node.incarnation();
-            let by_peer =
-                self.sent.iter_mut().zip(0..).map(|(sent, to)| (name(to), sent.agent_numbers(incarnation)));
+            let by_peer = self
+                .sent
+                .iter_mut()
+                .zip(0..)
+                .map(|(sent, to)| (name(to), sent.agent_numbers(incarnation)));
             node.renumber_own_reports(&mut by_peer.collect::<Vec<_>>());
         }
         if let Some(checkpoint) = &mut self.checkpoint {
@@ -290,8 +326,16 @@ impl Host {
     fn send(&mut self, link: Link, mut report: Report) -> Message {
         report.stamp = self.sent[usize::from(link.to)].send(report.stamp);
         report.heard.retain(|host, _| host == name(link.to));
-        let grade = self.node.as_ref().map(|node| node.grade_of(name(self.index))).unwrap_or_default();
-        Message { link, report: Arc::new(report), grade }
+        let grade = self
+            .node
+            .as_ref()
+            .map(|node| node.grade_of(name(self.index)))
+            .unwrap_or_default();
+        Message {
+            link,
+            report: Arc::new(report),
+            grade,
+        }
     }
 
     /// Passes the sender's grade to the agent if the message is new and changes it.
@@ -303,11 +347,16 @@ impl Host {
     ) -> Result<(), Violation> {
         let Message { report, grade, .. } = message;
         let is_news = self.node.as_ref().is_some_and(|node| {
-            let is_stale =
-                node.peer_reports().any(|(last, stamp)| last.host == report.host && stamp >= report.stamp);
+            let is_stale = node
+                .peer_reports()
+                .any(|(last, stamp)| last.host == report.host && stamp >= report.stamp);
             !is_stale && node.grade_of(&report.host) != *grade
         });
-        if is_news { self.feed(config, details(&report.host, *grade), output) } else { Ok(()) }
+        if is_news {
+            self.feed(config, details(&report.host, *grade), output)
+        } else {
+            Ok(())
+        }
     }
 
     /// Converts a report that has arrived to the form in which the agent receives it.
@@ -335,8 +384,10 @@ impl Host {
         while !self.kernel.queue.is_empty() {
             self.commit(config, true, true, output)?;
         }
-        let (mut checkpoint, incarnation) =
-            (self.checkpoint.take(), std::mem::take(&mut self.last_incarnation));
+        let (mut checkpoint, incarnation) = (
+            self.checkpoint.take(),
+            std::mem::take(&mut self.last_incarnation),
+        );
         if let Some(checkpoint) = &mut checkpoint {
             // Sequence numbers are reserved in blocks of ten thousand, and earlier reports have small numbers.
             checkpoint.seq_limit = 10_000;
@@ -379,7 +430,9 @@ impl Host {
         ok: bool,
         output: &mut StepOutput,
     ) -> Result<(), Violation> {
-        let Some((_, request)) = self.kernel.queue.pop_front() else { return Ok(()) };
+        let Some((_, request)) = self.kernel.queue.pop_front() else {
+            return Ok(());
+        };
         match request {
             KernelRequest::Renew(until) => {
                 self.kernel.lease_until = until;
@@ -387,7 +440,12 @@ impl Host {
                     self.feed(config, Input::Renewed { until }, output)?;
                 }
             }
-            KernelRequest::Apply { wanted, id, slices, lease_until } => {
+            KernelRequest::Apply {
+                wanted,
+                id,
+                slices,
+                lease_until,
+            } => {
                 if applied {
                     self.kernel.holds = slices;
                     self.kernel.lease_until = lease_until.unwrap_or_default();
@@ -404,7 +462,12 @@ impl Host {
     }
 
     /// Passes an input to the agent, and carries out its actions.
-    fn feed(&mut self, config: &Config, input: Input, output: &mut StepOutput) -> Result<(), Violation> {
+    fn feed(
+        &mut self,
+        config: &Config,
+        input: Input,
+        output: &mut StepOutput,
+    ) -> Result<(), Violation> {
         let now = self.now(config);
         self.last_step_tick = self.tick;
         let mut inputs = VecDeque::from([input]);
@@ -418,18 +481,30 @@ impl Host {
     }
 
     /// Carries out the agent's actions and returns the inputs that result from them immediately.
-    fn run_actions(&mut self, config: &Config, output: &mut StepOutput) -> Result<Vec<Input>, Violation> {
+    fn run_actions(
+        &mut self,
+        config: &Config,
+        output: &mut StepOutput,
+    ) -> Result<Vec<Input>, Violation> {
         let now = self.now(config);
         let mut inputs = Vec::new();
-        while let Some(action) = self.node.as_mut().and_then(|node| Arc::make_mut(node).poll_action()) {
+        while let Some(action) = self
+            .node
+            .as_mut()
+            .and_then(|node| Arc::make_mut(node).poll_action())
+        {
             match action {
                 Action::Publish { report, to } => {
                     if !inputs.contains(&Input::Sent { at: now }) {
                         inputs.push(Input::Sent { at: now });
                     }
-                    let claims = report.claims.get(SERVICE).is_some_and(|claims| !claims.is_empty());
+                    let claims = report
+                        .claims
+                        .get(SERVICE)
+                        .is_some_and(|claims| !claims.is_empty());
                     if self.accepts(now) && (!claims || report.state == HostState::Left) {
-                        let text = format!("{} sends a report that does not claim it", name(self.index));
+                        let text =
+                            format!("{} sends a report that does not claim it", name(self.index));
                         return Err(Invariant::ClaimsCoverKernel.violated(text));
                     }
                     for link in Link::outbound(self.index, config.hosts) {
@@ -437,19 +512,34 @@ impl Host {
                             output.sent.push(self.send(link, (*report).clone()));
                         }
                     }
-                    output.views.extend(self.node.as_ref().and_then(|node| node.view().cloned()));
+                    output
+                        .views
+                        .extend(self.node.as_ref().and_then(|node| node.view().cloned()));
                 }
                 Action::Apply(change) => {
-                    output.log(|| format!("requests the slice state: {}", describe_change(&change)));
+                    output
+                        .log(|| format!("requests the slice state: {}", describe_change(&change)));
                     self.supersede_requests();
-                    let Change { id, slices, lease_until } = change;
-                    let request =
-                        KernelRequest::Apply { wanted: true, id, slices: Arc::new(slices), lease_until };
+                    let Change {
+                        id,
+                        slices,
+                        lease_until,
+                    } = change;
+                    let request = KernelRequest::Apply {
+                        wanted: true,
+                        id,
+                        slices: Arc::new(slices),
+                        lease_until,
+                    };
                     self.kernel.queue.push_back((self.tick, request));
                 }
                 Action::Renew { lease_until } => {
                     if lease_until > now + config.timing.lease {
-                        let text = format!("{} renews it for {:?}", name(self.index), lease_until.since(now));
+                        let text = format!(
+                            "{} renews it for {:?}",
+                            name(self.index),
+                            lease_until.since(now)
+                        );
                         return Err(Invariant::BoundedLease.violated(text));
                     }
                     // An idle kernel renews the lease immediately. A delayed renewal could only make it accept less
@@ -459,7 +549,10 @@ impl Host {
                             self.kernel.lease_until = lease_until;
                             inputs.push(Input::Renewed { until: lease_until });
                         }
-                        false => self.kernel.queue.push_back((self.tick, KernelRequest::Renew(lease_until))),
+                        false => self
+                            .kernel
+                            .queue
+                            .push_back((self.tick, KernelRequest::Renew(lease_until))),
                     }
                 }
                 Action::EmitEvent(event) => {
@@ -489,18 +582,30 @@ impl Host {
 
     /// Whether the kernel relays packets of the slice to a host.
     pub fn relays_to(&self, to: HostIndex, now: Time) -> bool {
-        self.kernel.is_active_in(now, |held| held.relaying.get(name(to)).cloned().unwrap_or_default())
+        self.kernel.is_active_in(now, |held| {
+            held.relaying.get(name(to)).cloned().unwrap_or_default()
+        })
     }
 }
 
 /// Returns the requested state of the slice as a single word.
 fn describe_change(change: &Change) -> String {
-    let state = change.slices.get(SERVICE).map(|held| format!("{:?}", held.state(0)));
+    let state = change
+        .slices
+        .get(SERVICE)
+        .map(|held| format!("{:?}", held.state(0)));
     state.unwrap_or_else(|| "none".into()).to_lowercase()
 }
 
 /// Returns the input that describes a peer of this release.
 fn details(peer: &str, grade: Grade) -> Input {
-    let details = Box::new(Details { protocol: PROTOCOL_VERSION, grade, ..Details::UNKNOWN });
-    Input::Details { host: peer.into(), details }
+    let details = Box::new(Details {
+        protocol: PROTOCOL_VERSION,
+        grade,
+        ..Details::UNKNOWN
+    });
+    Input::Details {
+        host: peer.into(),
+        details,
+    }
 }

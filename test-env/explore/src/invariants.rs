@@ -11,7 +11,11 @@ use crate::store::HostProperties;
 const PARTITION_GRACE_TICKS: u8 = 8;
 
 /// All pairs of hosts, each as one of its two links.
-const PAIRS: [Link; MAX_HOSTS] = [Link { from: 0, to: 1 }, Link { from: 0, to: 2 }, Link { from: 1, to: 2 }];
+const PAIRS: [Link; MAX_HOSTS] = [
+    Link { from: 0, to: 1 },
+    Link { from: 0, to: 2 },
+    Link { from: 1, to: 2 },
+];
 
 /// A property that must hold in every state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +38,10 @@ pub enum Invariant {
 impl Invariant {
     /// Returns a violation of this invariant.
     pub fn violated(self, text: impl Into<String>) -> Violation {
-        Violation { invariant: self, text: text.into() }
+        Violation {
+            invariant: self,
+            text: text.into(),
+        }
     }
 }
 
@@ -88,10 +95,18 @@ impl Counters {
     pub fn tick(&mut self, network: Network, hosts: &[HostProperties]) {
         for (grace, link) in self.grace.iter_mut().zip(PAIRS) {
             let partitioned = !network.is_up(link) && !network.is_up(link.reverse());
-            *grace = if partitioned { PARTITION_GRACE_TICKS } else { grace.saturating_sub(1) };
+            *grace = if partitioned {
+                PARTITION_GRACE_TICKS
+            } else {
+                grace.saturating_sub(1)
+            };
         }
         let is_faulty = !network.is_healthy() || hosts.iter().any(|host| !host.awake);
-        self.unsettled = if is_faulty || is_settled(hosts) { 0 } else { self.unsettled + 1 };
+        self.unsettled = if is_faulty || is_settled(hosts) {
+            0
+        } else {
+            self.unsettled + 1
+        };
     }
 
     /// Checks the invariants of a state. `undisturbed` specifies that no fault has occurred so far.
@@ -111,12 +126,22 @@ impl Counters {
         if undisturbed && owners(hosts).next().is_none() {
             return Err(Invariant::NoOutage.violated("no host serves the slice"));
         }
-        if let Some((_, host)) = hosts.iter().zip(0..).find(|(host, _)| host.accepts_unclaimed) {
-            let text = format!("the agent of {} does not know that its kernel accepts it", name(host));
+        if let Some((_, host)) = hosts
+            .iter()
+            .zip(0..)
+            .find(|(host, _)| host.accepts_unclaimed)
+        {
+            let text = format!(
+                "the agent of {} does not know that its kernel accepts it",
+                name(host)
+            );
             return Err(Invariant::ClaimsCoverKernel.violated(text));
         }
         if self.unsettled > config.recovery_bound_ticks() {
-            let text = format!("not settled {} ticks after the last fault or command", self.unsettled);
+            let text = format!(
+                "not settled {} ticks after the last fault or command",
+                self.unsettled
+            );
             return Err(Invariant::Recovery.violated(text));
         }
         Ok(())
@@ -137,5 +162,7 @@ pub fn owners(hosts: &[HostProperties]) -> impl Iterator<Item = HostIndex> {
 fn serves(hosts: &[HostProperties], index: HostIndex) -> bool {
     let index = usize::from(index);
     let is_relay_target = || hosts.iter().any(|other| other.relays_to[index]);
-    hosts.get(index).is_some_and(|host| host.accepts || host.accepts_relayed && is_relay_target())
+    hosts
+        .get(index)
+        .is_some_and(|host| host.accepts || host.accepts_relayed && is_relay_target())
 }

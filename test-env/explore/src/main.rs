@@ -76,7 +76,9 @@ enum Policy {
 /// The `incarnations` rule cannot be disabled. Without it, a host's next report may be ordered before its previous one,
 /// and the search distinguishes states only by the order of reports (see [`onemac_explore::numbering`]).
 fn rules() -> impl TypedValueParser<Value = Mutation> {
-    let rules = RULES.iter().filter(|(_, rule)| *rule != Mutation::NoIncarnations);
+    let rules = RULES
+        .iter()
+        .filter(|(_, rule)| *rule != Mutation::NoIncarnations);
     PossibleValuesParser::new(rules.map(|(name, _)| *name)).try_map(|name| Mutation::without(&name))
 }
 
@@ -86,8 +88,9 @@ fn combinations(kinds: &[FaultKind], count: usize) -> Vec<Vec<FaultKind>> {
         _ if count == 0 => vec![Vec::new()],
         None => Vec::new(),
         Some((&first, rest)) => {
-            let with_first =
-                combinations(kinds, count - 1).into_iter().map(|more| [vec![first], more].concat());
+            let with_first = combinations(kinds, count - 1)
+                .into_iter()
+                .map(|more| [vec![first], more].concat());
             with_first.chain(combinations(rest, count)).collect()
         }
     }
@@ -97,12 +100,20 @@ fn combinations(kinds: &[FaultKind], count: usize) -> Vec<Vec<FaultKind>> {
 fn explore(config: &Config, order: Order, max_states: usize) -> bool {
     let spinner = progress::show();
     let outcome = search(config, order, max_states, |outcome| {
-        progress::set_message(format!("{} states, up to {} steps deep", outcome.states, outcome.depth));
+        progress::set_message(format!(
+            "{} states, up to {} steps deep",
+            outcome.states, outcome.depth
+        ));
     });
     drop(spinner);
     if let Some((violation, path)) = &outcome.violation {
-        describe_path(config, path).iter().for_each(|line| println!("{line}"));
-        println!("\ninvariant violated after {} steps: {violation}", path.len());
+        describe_path(config, path)
+            .iter()
+            .for_each(|line| println!("{line}"));
+        println!(
+            "\ninvariant violated after {} steps: {violation}",
+            path.len()
+        );
     }
     println!(
         "{} states, {} transitions, up to {} steps deep, {:.1} s",
@@ -114,7 +125,9 @@ fn explore(config: &Config, order: Order, max_states: usize) -> bool {
     match (&outcome.violation, outcome.exhausted) {
         (Some(_), _) => {}
         (None, true) => println!("search complete: all invariants hold in every state"),
-        (None, false) => println!("search INCOMPLETE: raise --max-states, or narrow it with --by-kinds"),
+        (None, false) => {
+            println!("search INCOMPLETE: raise --max-states, or narrow it with --by-kinds")
+        }
     }
     outcome.exhausted
 }
@@ -124,21 +137,35 @@ impl Arguments {
         let is_pair = self.hosts == 2;
         let possible = FaultKind::all(self.hosts);
         if let Some(kind) = self.kinds.iter().find(|kind| !possible.contains(kind)) {
-            let message = format!("the fault kind '{kind}' needs --hosts 3; with two hosts, use 'cut'");
-            Arguments::command().error(ErrorKind::ArgumentConflict, message).exit();
+            let message =
+                format!("the fault kind '{kind}' needs --hosts 3; with two hosts, use 'cut'");
+            Arguments::command()
+                .error(ErrorKind::ArgumentConflict, message)
+                .exit();
         }
         let ms = Duration::from_millis;
         Config {
             hosts: self.hosts,
-            schedule: self.schedule.unwrap_or(if is_pair { Schedule::Reports } else { Schedule::Reads }),
-            timing: Timing { heartbeat: ms(self.heartbeat), lease: ms(self.lease) },
+            schedule: self.schedule.unwrap_or(if is_pair {
+                Schedule::Reports
+            } else {
+                Schedule::Reads
+            }),
+            timing: Timing {
+                heartbeat: ms(self.heartbeat),
+                lease: ms(self.lease),
+            },
             partition: match self.policy {
                 Policy::Serve => Partition::Serve,
                 Policy::Majority => Partition::Majority,
             },
             mutation: self.without,
             faults: self.faults.unwrap_or(if is_pair { 2 } else { 1 }),
-            kinds: if self.kinds.is_empty() { possible } else { self.kinds.clone() },
+            kinds: if self.kinds.is_empty() {
+                possible
+            } else {
+                self.kinds.clone()
+            },
             once: self.each_once,
             commands: !self.no_commands,
             max_delay: self.max_delay.map_or(is_pair.into(), u64::from),
@@ -149,15 +176,40 @@ impl Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let config = arguments.config();
-    let order = if arguments.shortest { Order::BreadthFirst } else { Order::DepthFirst };
+    let order = if arguments.shortest {
+        Order::BreadthFirst
+    } else {
+        Order::DepthFirst
+    };
     let passed = match arguments.by_kinds {
         false => explore(&config, order, arguments.max_states),
-        true => combinations(&config.kinds, config.faults.into()).into_iter().all(|kinds| {
-            println!("{}:", kinds.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "));
-            // A kind that is listed twice may happen twice.
-            let once = kinds.iter().collect::<HashSet<_>>().len() == kinds.len();
-            explore(&Config { kinds, once, ..config.clone() }, order, arguments.max_states)
-        }),
+        true => combinations(&config.kinds, config.faults.into())
+            .into_iter()
+            .all(|kinds| {
+                println!(
+                    "{}:",
+                    kinds
+                        .iter()
+                        .map(ToString::to_string)
+                        .collect::<Vec<_>>()
+                        .join(", ")
+                );
+                // A kind that is listed twice may happen twice.
+                let once = kinds.iter().collect::<HashSet<_>>().len() == kinds.len();
+                explore(
+                    &Config {
+                        kinds,
+                        once,
+                        ..config.clone()
+                    },
+                    order,
+                    arguments.max_states,
+                )
+            }),
     };
-    if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if passed {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }

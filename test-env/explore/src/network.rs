@@ -37,7 +37,9 @@ pub struct Link {
 impl Link {
     /// Returns the links from all other hosts to `to`.
     pub fn inbound(to: HostIndex, hosts: u8) -> impl Iterator<Item = Link> {
-        (0..hosts).filter(move |&from| from != to).map(move |from| Link { from, to })
+        (0..hosts)
+            .filter(move |&from| from != to)
+            .map(move |from| Link { from, to })
     }
 
     /// Returns the links from `from` to all other hosts.
@@ -47,12 +49,16 @@ impl Link {
 
     /// Returns the link in the opposite direction.
     pub fn reverse(self) -> Link {
-        Link { from: self.to, to: self.from }
+        Link {
+            from: self.to,
+            to: self.from,
+        }
     }
 
     /// Returns a unique number below [`MAX_LINKS`].
     pub fn index(self) -> usize {
-        usize::from(self.to) * (MAX_HOSTS - 1) + usize::from(self.from - u8::from(self.from > self.to))
+        usize::from(self.to) * (MAX_HOSTS - 1)
+            + usize::from(self.from - u8::from(self.from > self.to))
     }
 }
 
@@ -81,9 +87,14 @@ impl NetworkFault {
     /// Returns all faults in a cluster of this size. With two hosts, a cut already separates a host from all its peers.
     pub fn all(hosts: u8) -> impl Iterator<Item = NetworkFault> {
         (0..hosts).flat_map(move |host| {
-            let both_peers = [Self::Inbound(host), Self::Outbound(host), Self::Partition(host)];
+            let both_peers = [
+                Self::Inbound(host),
+                Self::Outbound(host),
+                Self::Partition(host),
+            ];
             let cuts = Link::inbound(host, hosts).map(Self::Cut);
-            cuts.chain([Self::NoFrames(host)]).chain(both_peers.into_iter().filter(move |_| hosts > 2))
+            cuts.chain([Self::NoFrames(host)])
+                .chain(both_peers.into_iter().filter(move |_| hosts > 2))
         })
     }
 
@@ -128,7 +139,11 @@ pub struct Network(u32);
 impl Network {
     /// Starts or ends a fault.
     pub fn set(&mut self, fault: NetworkFault, active: bool) {
-        self.0 = if active { self.0 | fault.bit() } else { self.0 & !fault.bit() };
+        self.0 = if active {
+            self.0 | fault.bit()
+        } else {
+            self.0 & !fault.bit()
+        };
     }
 
     /// Returns whether a fault is active.
@@ -145,7 +160,14 @@ impl Network {
     pub fn is_up(self, link: Link) -> bool {
         use NetworkFault::{Cut, Inbound, NoFrames, Outbound, Partition};
         let Link { from, to } = link;
-        let causes = [Cut(link), NoFrames(to), Inbound(to), Outbound(from), Partition(from), Partition(to)];
+        let causes = [
+            Cut(link),
+            NoFrames(to),
+            Inbound(to),
+            Outbound(from),
+            Partition(from),
+            Partition(to),
+        ];
         !causes.into_iter().any(|fault| self.has(fault))
     }
 
@@ -166,11 +188,19 @@ mod tests {
 
     #[test]
     fn each_fault_takes_down_exactly_its_links() {
-        assert_eq!((NetworkFault::all(2).count(), NetworkFault::all(3).count()), (4, 18));
+        assert_eq!(
+            (NetworkFault::all(2).count(), NetworkFault::all(3).count()),
+            (4, 18)
+        );
         for fault in NetworkFault::all(3) {
             let mut network = Network::default();
             network.set(fault, true);
-            assert_eq!(NetworkFault::all(3).filter(|&it| network.has(it)).collect::<Vec<_>>(), [fault]);
+            assert_eq!(
+                NetworkFault::all(3)
+                    .filter(|&it| network.has(it))
+                    .collect::<Vec<_>>(),
+                [fault]
+            );
             for link in (0..3).flat_map(|to| Link::inbound(to, 3)) {
                 assert_eq!(network.is_up(link), !fault.cuts(link), "{fault:?} {link:?}");
             }

@@ -40,7 +40,11 @@ pub struct Numbering {
 
 impl Numbering {
     /// Replaces the live incarnations and reports.
-    pub fn reset<'a>(&mut self, live: impl Iterator<Item = &'a Reference>, delivered: [Stamp; MAX_LINKS]) {
+    pub fn reset<'a>(
+        &mut self,
+        live: impl Iterator<Item = &'a Reference>,
+        delivered: [Stamp; MAX_LINKS],
+    ) {
         self.delivered = delivered;
         self.incarnations.iter_mut().for_each(Vec::clear);
         self.reports.iter_mut().for_each(Vec::clear);
@@ -67,13 +71,20 @@ impl Numbering {
 
     /// Returns the new number of a live incarnation. Zero is left unchanged.
     pub fn incarnation(&self, host: HostIndex, incarnation: u64) -> u64 {
-        self.incarnations[usize::from(host)].iter().filter(|&&live| live <= incarnation).count() as u64
+        self.incarnations[usize::from(host)]
+            .iter()
+            .filter(|&&live| live <= incarnation)
+            .count() as u64
     }
 
     /// Returns the new stamp of a live report. Zero is left unchanged.
     pub fn stamp(&self, link: Link, stamp: Stamp) -> Stamp {
         let delivered = self.delivered[link.index()];
-        let live = || self.live_reports(link).iter().filter(|live| live.incarnation == stamp.incarnation);
+        let live = || {
+            self.live_reports(link)
+                .iter()
+                .filter(|live| live.incarnation == stamp.incarnation)
+        };
         let rank = |seq| live().filter(|live| live.seq <= seq).count() as u64;
         let seq = match stamp.seq {
             0 => 0,
@@ -82,12 +93,18 @@ impl Numbering {
             }
             seq => rank(seq),
         };
-        Stamp { incarnation: self.incarnation(link.from, stamp.incarnation), seq }
+        Stamp {
+            incarnation: self.incarnation(link.from, stamp.incarnation),
+            seq,
+        }
     }
 }
 
 fn insert_sorted<T: Ord>(set: &mut Vec<T>, value: T) {
-    let position = set.iter().position(|other| *other >= value).unwrap_or(set.len());
+    let position = set
+        .iter()
+        .position(|other| *other >= value)
+        .unwrap_or(set.len());
     if set.get(position) != Some(&value) {
         set.insert(position, value);
     }
@@ -101,8 +118,14 @@ pub struct SentReports(Vec<(Stamp, u64)>);
 impl SentReports {
     /// Records a report that the agent sends, and returns its stamp on the link.
     pub fn send(&mut self, stamp: Stamp) -> Stamp {
-        let previous = self.0.last().filter(|(last, _)| last.incarnation == stamp.incarnation);
-        let on_link = Stamp { seq: previous.map_or(1, |(last, _)| last.seq + 1), ..stamp };
+        let previous = self
+            .0
+            .last()
+            .filter(|(last, _)| last.incarnation == stamp.incarnation);
+        let on_link = Stamp {
+            seq: previous.map_or(1, |(last, _)| last.seq + 1),
+            ..stamp
+        };
         self.0.push((on_link, stamp.seq));
         on_link
     }
@@ -110,14 +133,23 @@ impl SentReports {
     /// Translates an acknowledgement from the link's numbers to the agent's.
     pub fn translate(&self, ack: Stamp) -> Stamp {
         let sent = self.0.iter().find(|(on_link, _)| *on_link == ack);
-        assert!(sent.is_some() || ack.seq == 0, "{ack:?} acknowledges none of {self:?}");
-        Stamp { seq: sent.map_or(0, |&(_, seq)| seq), ..ack }
+        assert!(
+            sent.is_some() || ack.seq == 0,
+            "{ack:?} acknowledges none of {self:?}"
+        );
+        Stamp {
+            seq: sent.map_or(0, |&(_, seq)| seq),
+            ..ack
+        }
     }
 
     /// Drops the reports that are no longer live, and gives the others their new stamps on the link.
     pub fn renumber(&mut self, link: Link, numbering: &Numbering) {
-        self.0.retain(|(on_link, _)| numbering.live_reports(link).contains(on_link));
-        self.0.iter_mut().for_each(|(on_link, _)| *on_link = numbering.stamp(link, *on_link));
+        self.0
+            .retain(|(on_link, _)| numbering.live_reports(link).contains(on_link));
+        self.0
+            .iter_mut()
+            .for_each(|(on_link, _)| *on_link = numbering.stamp(link, *on_link));
     }
 
     /// Returns the agent's sequence numbers of the reports of one incarnation. Those of earlier incarnations no longer

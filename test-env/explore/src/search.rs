@@ -74,7 +74,10 @@ pub fn search(
     } {
         outcome.depth = outcome.depth.max(depth);
         store.collect_garbage(
-            open.iter_mut().map(|(world, ..)| world).chain([&mut world]).map(World::indices_mut),
+            open.iter_mut()
+                .map(|(world, ..)| world)
+                .chain([&mut world])
+                .map(World::indices_mut),
         );
         world.steps(&store, &mut steps);
         for &step in &steps {
@@ -138,10 +141,16 @@ fn path_to(predecessors: &[(u32, Step)], mut number: u32, last: Step) -> Vec<Ste
 pub fn describe_path(config: &Config, path: &[Step]) -> Vec<String> {
     let (mut lines, mut ms) = (Vec::new(), 0.0);
     let mut store = Store::new(config.clone(), true);
-    let Ok(mut world) = World::settled(&mut store) else { return lines };
+    let Ok(mut world) = World::settled(&mut store) else {
+        return lines;
+    };
     for &step in path {
         lines.push(format!("{ms:>8.0} ms  {step}"));
-        ms += if step == Step::Tick { config.tick_ns() as f64 / 1e6 } else { 0.0 };
+        ms += if step == Step::Tick {
+            config.tick_ns() as f64 / 1e6
+        } else {
+            0.0
+        };
         if let Err(violation) = world.step(&mut store, step, &mut Some(&mut lines)) {
             lines.push(format!("VIOLATION: {violation}"));
         }

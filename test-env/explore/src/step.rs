@@ -76,14 +76,20 @@ pub enum FaultKind {
 impl FaultKind {
     /// Returns the kinds that can occur in a cluster of this size.
     pub fn all(hosts: u8) -> Vec<FaultKind> {
-        let needs_three = |kind: &Self| matches!(kind, Self::Inbound | Self::Outbound | Self::Partition);
-        Self::value_variants().iter().copied().filter(|kind| hosts > 2 || !needs_three(kind)).collect()
+        let needs_three =
+            |kind: &Self| matches!(kind, Self::Inbound | Self::Outbound | Self::Partition);
+        Self::value_variants()
+            .iter()
+            .copied()
+            .filter(|kind| hosts > 2 || !needs_three(kind))
+            .collect()
     }
 }
 
 impl fmt::Display for FaultKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.to_possible_value().map_or(Ok(()), |value| f.write_str(value.get_name()))
+        self.to_possible_value()
+            .map_or(Ok(()), |value| f.write_str(value.get_name()))
     }
 }
 
@@ -125,27 +131,39 @@ impl fmt::Display for Step {
         match *self {
             Step::Tick => write!(f, "half a heartbeat passes"),
             Step::Receive(link, n) => write!(f, "the {} report {link} arrives", position(n)),
-            Step::ReceiveAll(host) => write!(f, "{} reads the reports that have arrived", name(host)),
+            Step::ReceiveAll(host) => {
+                write!(f, "{} reads the reports that have arrived", name(host))
+            }
             Step::Wake(host) => write!(f, "the timer of {} fires", name(host)),
             Step::Commit(host) => write!(f, "the kernel of {} applies a request", name(host)),
             Step::ReadKernelReply(host) => write!(f, "{} reads its kernel's reply", name(host)),
             Step::Drain(host) => write!(f, "the operator drains {}", name(host)),
             Step::Resume(host) => write!(f, "the operator resumes {}", name(host)),
             Step::Lose(link, n) => write!(f, "FAULT: the {} report {link} is lost", position(n)),
-            Step::Duplicate(link, n) => write!(f, "FAULT: the {} report {link} is duplicated", position(n)),
+            Step::Duplicate(link, n) => {
+                write!(f, "FAULT: the {} report {link} is duplicated", position(n))
+            }
             Step::DeliverDuplicate(link) => write!(f, "the duplicate {link} arrives"),
             Step::Disconnect(fault) => write!(f, "FAULT: {fault}"),
             Step::Reconnect(fault) => write!(f, "end of the fault in which {fault}"),
             Step::Pause(host) => write!(f, "FAULT: the agent of {} is paused", name(host)),
             Step::Continue(host) => write!(f, "the agent of {} continues", name(host)),
             Step::Crash(host, completes) => {
-                let kernel = if completes { ", and its kernel completes a pending request" } else { "" };
+                let kernel = if completes {
+                    ", and its kernel completes a pending request"
+                } else {
+                    ""
+                };
                 write!(f, "FAULT: the agent of {} crashes{kernel}", name(host))
             }
             Step::Restart(host) => write!(f, "the agent of {} starts", name(host)),
             Step::Reject(host, applied) => {
                 let applied = if applied { ", but has applied it" } else { "" };
-                write!(f, "FAULT: the kernel of {} rejects a change{applied}", name(host))
+                write!(
+                    f,
+                    "FAULT: the kernel of {} rejects a change{applied}",
+                    name(host)
+                )
             }
         }
     }

@@ -195,7 +195,11 @@ impl Store {
 
     /// Returns the fingerprint of a report.
     pub fn report_fingerprint(&self, report: u32) -> u64 {
-        if report == STALE { 0 } else { self.reports[report as usize].fingerprint }
+        if report == STALE {
+            0
+        } else {
+            self.reports[report as usize].fingerprint
+        }
     }
 
     /// Returns the derived properties of a host.
@@ -213,7 +217,10 @@ impl Store {
         let mut received = [Stamp::default(); MAX_HOSTS];
         if let Some(node) = &host.node {
             if let Some(view) = node.view() {
-                self.views.borrow_mut().entry(view.id).or_insert_with(|| view.clone());
+                self.views
+                    .borrow_mut()
+                    .entry(view.id)
+                    .or_insert_with(|| view.clone());
             }
             for (report, stamp) in node.peer_reports() {
                 received[usize::from(index_of(&report.host))] = stamp;
@@ -242,10 +249,19 @@ impl Store {
         }
         let (link, report) = (message.link, &message.report);
         let mut references = vec![Reference::Report(link, report.stamp)];
-        references.extend(report.heard.values().map(|&ack| Reference::Report(link.reverse(), ack)));
+        references.extend(
+            report
+                .heard
+                .values()
+                .map(|&ack| Reference::Report(link.reverse(), ack)),
+        );
         self.add_view_members(report, &mut references);
         let index = self.reports.len() as u32;
-        self.reports.push(StoredReport { fingerprint: fingerprint as u64, message, references });
+        self.reports.push(StoredReport {
+            fingerprint: fingerprint as u64,
+            message,
+            references,
+        });
         self.report_indices.insert(fingerprint, index);
         index
     }
@@ -264,22 +280,31 @@ impl Store {
         let index = match self.transition_indices.get(&(host, event)) {
             Some(&index) => index,
             None => {
-                let (index, transition) =
-                    (self.transitions.len() as u32, self.compute_transition(host, event));
+                let (index, transition) = (
+                    self.transitions.len() as u32,
+                    self.compute_transition(host, event),
+                );
                 self.transitions.push(transition);
                 self.transition_indices.insert((host, event), index);
                 index
             }
         };
-        self.transitions[index as usize].as_ref().map_err(Clone::clone)
+        self.transitions[index as usize]
+            .as_ref()
+            .map_err(Clone::clone)
     }
 
     fn compute_transition(&mut self, from: u32, event: HostEvent) -> Result<Transition, Violation> {
         let mut host = self.hosts[from as usize].host.clone();
         let received = match event {
             HostEvent::Receive(reports, _) => {
-                let fresh = reports.into_iter().flatten().filter(|&report| report != STALE);
-                fresh.map(|report| self.reports[report as usize].message.clone()).collect()
+                let fresh = reports
+                    .into_iter()
+                    .flatten()
+                    .filter(|&report| report != STALE);
+                fresh
+                    .map(|report| self.reports[report as usize].message.clone())
+                    .collect()
             }
             _ => Vec::new(),
         };
@@ -288,7 +313,10 @@ impl Store {
             self.views.borrow_mut().entry(view.id).or_insert(view);
         }
         let host = self.intern_host(host);
-        let sent = output.sent.into_iter().map(|message| (message.link, self.intern_report(message)));
+        let sent = output
+            .sent
+            .into_iter()
+            .map(|message| (message.link, self.intern_report(message)));
         let sent = sent.collect();
         Ok(Transition {
             host,
@@ -318,16 +346,27 @@ impl Store {
                 delivered[link.index()] = stored.received[usize::from(link.from)];
             }
         }
-        self.numbering.reset(hosts().flat_map(|host| &host.references).chain(in_reports), delivered);
+        self.numbering.reset(
+            hosts().flat_map(|host| &host.references).chain(in_reports),
+            delivered,
+        );
     }
 
     /// Returns the index of a host after renumbering. If `tick` is set, its clock also advances by half a heartbeat.
     pub fn renumber_host(&mut self, index: u32, tick: bool) -> u32 {
         let stored = &self.hosts[index as usize];
-        let live =
-            |link| self.numbering.live_reports(link).iter().map(move |&it| Reference::Report(link, it));
+        let live = |link| {
+            self.numbering
+                .live_reports(link)
+                .iter()
+                .map(move |&it| Reference::Report(link, it))
+        };
         let own = Link::outbound(stored.host.index, self.config.hosts).flat_map(live);
-        let key = (index, tick, self.digest(stored.references.iter().copied().chain(own)));
+        let key = (
+            index,
+            tick,
+            self.digest(stored.references.iter().copied().chain(own)),
+        );
         if let Some(&renumbered) = self.renumbered_hosts.get(&key) {
             return renumbered;
         }
@@ -335,7 +374,9 @@ impl Store {
         if tick {
             host.tick(&self.config);
         }
-        host.renumber(&self.config, &self.numbering, &|view| self.rename_view(view));
+        host.renumber(&self.config, &self.numbering, &|view| {
+            self.rename_view(view)
+        });
         let renumbered = self.intern_host(host);
         self.renumbered_hosts.insert(key, renumbered);
         renumbered
@@ -354,7 +395,10 @@ impl Store {
         let mut message = stored.message.clone();
         let (link, report) = (message.link, Arc::make_mut(&mut message.report));
         report.stamp = self.numbering.stamp(link, report.stamp);
-        report.heard.values_mut().for_each(|ack| *ack = self.numbering.stamp(link.reverse(), *ack));
+        report
+            .heard
+            .values_mut()
+            .for_each(|ack| *ack = self.numbering.stamp(link.reverse(), *ack));
         report.view = report.view.map(|view| self.rename_view(view));
         let renumbered = self.intern_report(message);
         self.renumbered_reports.insert(key, renumbered);
@@ -365,11 +409,23 @@ impl Store {
     fn digest(&self, references: impl Iterator<Item = Reference>) -> u64 {
         let mut hasher = FastHasher::default();
         references.for_each(|reference| match reference {
-            Reference::Incarnation(host, old) => hasher.write_u64(self.numbering.incarnation(host, old) + 1),
+            Reference::Incarnation(host, old) => {
+                hasher.write_u64(self.numbering.incarnation(host, old) + 1)
+            }
             Reference::Report(link, old) => {
                 let new = self.numbering.stamp(link, old);
-                let numbers = [link.index() as u64, old.incarnation, old.seq, new.incarnation, new.seq];
-                hasher.write_u64(numbers.into_iter().fold(1, |packed, number| packed << 12 | number));
+                let numbers = [
+                    link.index() as u64,
+                    old.incarnation,
+                    old.seq,
+                    new.incarnation,
+                    new.seq,
+                ];
+                hasher.write_u64(
+                    numbers
+                        .into_iter()
+                        .fold(1, |packed, number| packed << 12 | number),
+                );
             }
         });
         hasher.finish()
@@ -379,7 +435,9 @@ impl Store {
     fn rename_view(&self, view: ViewId) -> ViewId {
         let mut members = self.views.borrow()[&view].members.clone();
         for (name, member) in &mut members {
-            member.incarnation = self.numbering.incarnation(index_of(name), member.incarnation);
+            member.incarnation = self
+                .numbering
+                .incarnation(index_of(name), member.incarnation);
         }
         let view = View::new(&self.cluster, members);
         let id = view.id;
@@ -392,16 +450,26 @@ fn properties(host: &Host, config: &Config) -> HostProperties {
     let now = host.now(config);
     let node = host.node.as_deref();
     let accepts = host.accepts(now);
-    let claims = |node: &Node| node.own_claims().get(SERVICE).is_some_and(|claims| !claims.is_empty());
+    let claims = |node: &Node| {
+        node.own_claims()
+            .get(SERVICE)
+            .is_some_and(|claims| !claims.is_empty())
+    };
     HostProperties {
         runs: node.is_some(),
         awake: host.active_node().is_some(),
-        due: host.active_node().is_some_and(|node| node.next_deadline() <= now),
+        due: host
+            .active_node()
+            .is_some_and(|node| node.next_deadline() <= now),
         has_kernel_reply: !host.kernel_replies.is_empty(),
-        pending_request: host.kernel.queue.front().map(|(at, request)| PendingRequest {
-            is_change: matches!(request, KernelRequest::Apply { .. }),
-            is_overdue: host.tick - at >= config.max_delay,
-        }),
+        pending_request: host
+            .kernel
+            .queue
+            .front()
+            .map(|(at, request)| PendingRequest {
+                is_change: matches!(request, KernelRequest::Apply { .. }),
+                is_overdue: host.tick - at >= config.max_delay,
+            }),
         accepts,
         relays_to: std::array::from_fn(|to| host.relays_to(to as u8, now)),
         accepts_relayed: host.kernel.is_active_in(now, |held| held.incoming.clone()),

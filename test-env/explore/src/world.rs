@@ -66,8 +66,14 @@ impl World {
             world.apply(store, Step::Tick, &mut None)?;
         }
         let hosts = &world.properties(store)[..usize::from(world.host_count)];
-        match invariants::owners(hosts).next().filter(|_| invariants::is_settled(hosts)) {
-            Some(first_owner) => Ok(World { first_owner, ..world }),
+        match invariants::owners(hosts)
+            .next()
+            .filter(|_| invariants::is_settled(hosts))
+        {
+            Some(first_owner) => Ok(World {
+                first_owner,
+                ..world
+            }),
             None => Err(Invariant::Recovery.violated("no agreement after a common start")),
         }
     }
@@ -88,7 +94,12 @@ impl World {
 
     /// Returns the store indices of the hosts and of all in-flight reports.
     pub(crate) fn indices_mut(&mut self) -> (&mut [u32], impl Iterator<Item = &mut u32>) {
-        let in_flight = self.in_flight.as_flattened_mut().iter_mut().flatten().map(|(report, _)| report);
+        let in_flight = self
+            .in_flight
+            .as_flattened_mut()
+            .iter_mut()
+            .flatten()
+            .map(|(report, _)| report);
         let reports = in_flight.chain(self.duplicates.iter_mut().flatten());
         (&mut self.hosts[..usize::from(self.host_count)], reports)
     }
@@ -104,9 +115,21 @@ impl World {
         write(&self.network.to_bytes());
         write(&self.used_fault_kinds.to_le_bytes());
         write(&[self.faults_left, self.commands]);
-        self.hosts().iter().for_each(|&host| write(&store.host_fingerprint(host).to_le_bytes()));
-        let duplicates = self.duplicates.iter().map(|report| report.map(|report| (report, 0)));
-        for (entry, slot) in self.in_flight.as_flattened().iter().copied().chain(duplicates).zip(0..) {
+        self.hosts()
+            .iter()
+            .for_each(|&host| write(&store.host_fingerprint(host).to_le_bytes()));
+        let duplicates = self
+            .duplicates
+            .iter()
+            .map(|report| report.map(|report| (report, 0)));
+        for (entry, slot) in self
+            .in_flight
+            .as_flattened()
+            .iter()
+            .copied()
+            .chain(duplicates)
+            .zip(0..)
+        {
             if let Some((report, age)) = entry {
                 write(&[slot, age]);
                 write(&store.report_fingerprint(report).to_le_bytes());
@@ -127,7 +150,8 @@ impl World {
             steps.retain(|&step| step.routine_rank().is_none() || Some(step) == first);
         }
         if !self.network.is_healthy() {
-            let active = NetworkFault::all(self.host_count).filter(|&fault| self.network.has(fault));
+            let active =
+                NetworkFault::all(self.host_count).filter(|&fault| self.network.has(fault));
             steps.extend(active.map(Step::Reconnect));
         }
         let owner = self.first_owner;
@@ -135,7 +159,11 @@ impl World {
             && self.commands < 2
             && store.properties(self.hosts[usize::from(owner)]).awake
         {
-            steps.push(if self.commands == 0 { Step::Drain(owner) } else { Step::Resume(owner) });
+            steps.push(if self.commands == 0 {
+                Step::Drain(owner)
+            } else {
+                Step::Resume(owner)
+            });
         }
         if self.faults_left > 0 {
             self.fault_steps(store, steps);
@@ -155,7 +183,11 @@ impl World {
             can_wait &= !request.is_overdue;
         }
         if !host.awake {
-            steps.push(if host.runs { Step::Continue(index) } else { Step::Restart(index) });
+            steps.push(if host.runs {
+                Step::Continue(index)
+            } else {
+                Step::Restart(index)
+            });
             return can_wait;
         }
         if host.has_kernel_reply {
@@ -199,8 +231,13 @@ impl World {
                 }
             }
         }
-        let cuts_more = |fault: &NetworkFault| links().any(|it| fault.cuts(it) && self.network.is_up(it));
-        steps.extend(NetworkFault::all(self.host_count).filter(cuts_more).map(Step::Disconnect));
+        let cuts_more =
+            |fault: &NetworkFault| links().any(|it| fault.cuts(it) && self.network.is_up(it));
+        steps.extend(
+            NetworkFault::all(self.host_count)
+                .filter(cuts_more)
+                .map(Step::Disconnect),
+        );
         for (&host, index) in self.hosts().iter().zip(0..) {
             let host = store.properties(host);
             if host.awake {
@@ -209,7 +246,11 @@ impl World {
                     steps.push(Step::Crash(index, true));
                 }
             }
-            if host.runs && host.pending_request.is_some_and(|request| request.is_change) {
+            if host.runs
+                && host
+                    .pending_request
+                    .is_some_and(|request| request.is_change)
+            {
                 steps.extend([Step::Reject(index, false), Step::Reject(index, true)]);
             }
         }
@@ -223,7 +264,12 @@ impl World {
     }
 
     /// Performs one of the [`World::steps`] and checks the invariants.
-    pub fn step(&mut self, store: &mut Store, step: Step, trace: &mut Trace<'_>) -> Result<(), Violation> {
+    pub fn step(
+        &mut self,
+        store: &mut Store,
+        step: Step,
+        trace: &mut Trace<'_>,
+    ) -> Result<(), Violation> {
         if let Some(kind) = step.fault() {
             self.faults_left -= 1;
             self.used_fault_kinds |= u16::from(store.config.once) << kind as u8;
@@ -236,10 +282,19 @@ impl World {
             self.renumber(store, false);
         }
         let hosts = &self.properties(store)[..usize::from(self.host_count)];
-        self.counters.check(&store.config, hosts, self.faults_left == store.config.faults)
+        self.counters.check(
+            &store.config,
+            hosts,
+            self.faults_left == store.config.faults,
+        )
     }
 
-    fn apply(&mut self, store: &mut Store, step: Step, trace: &mut Trace<'_>) -> Result<(), Violation> {
+    fn apply(
+        &mut self,
+        store: &mut Store,
+        step: Step,
+        trace: &mut Trace<'_>,
+    ) -> Result<(), Violation> {
         let (host, event) = match step {
             Step::Tick => {
                 self.renumber(store, true);
@@ -263,21 +318,36 @@ impl World {
             Step::Receive(link, n) => {
                 // This report overtakes any that were sent before it.
                 let report = (0..=n).filter_map(|_| self.take(link, 0)).last();
-                (link.to, HostEvent::Receive([report, None], self.network.delivers_frames(link.to)))
+                (
+                    link.to,
+                    HostEvent::Receive([report, None], self.network.delivers_frames(link.to)),
+                )
             }
             Step::ReceiveAll(host) => {
                 let mut reports = [None; MAX_HOSTS - 1];
                 for (report, link) in reports.iter_mut().zip(Link::inbound(host, self.host_count)) {
                     *report = self.take(link, 0);
                 }
-                (host, HostEvent::Receive(reports, self.network.delivers_frames(host)))
+                (
+                    host,
+                    HostEvent::Receive(reports, self.network.delivers_frames(host)),
+                )
             }
             Step::DeliverDuplicate(link) => {
                 self.counters.restart_recovery();
-                (link.to, HostEvent::Receive([self.duplicates[link.index()].take(), None], false))
+                (
+                    link.to,
+                    HostEvent::Receive([self.duplicates[link.index()].take(), None], false),
+                )
             }
             Step::Wake(host) => (host, HostEvent::Wake(self.network.delivers_frames(host))),
-            Step::Commit(host) => (host, HostEvent::Commit { applied: true, ok: true }),
+            Step::Commit(host) => (
+                host,
+                HostEvent::Commit {
+                    applied: true,
+                    ok: true,
+                },
+            ),
             Step::Reject(host, applied) => (host, HostEvent::Commit { applied, ok: false }),
             Step::ReadKernelReply(host) => (host, HostEvent::ReadKernelReply),
             Step::Drain(host) | Step::Resume(host) => {
@@ -307,11 +377,19 @@ impl World {
         trace: &mut Trace<'_>,
     ) -> Result<(), Violation> {
         let running = self.properties(store).map(|host| host.runs);
-        let (schedule, undisturbed) = (store.config.schedule, self.faults_left == store.config.faults);
+        let (schedule, undisturbed) = (
+            store.config.schedule,
+            self.faults_left == store.config.faults,
+        );
         let transition = store.transition(self.hosts[usize::from(from)], event)?;
         self.hosts[usize::from(from)] = transition.host;
         if let Some(trace) = trace {
-            trace.extend(transition.trace.iter().map(|line| format!("{:>13}{} {line}", "", name(from))));
+            trace.extend(
+                transition
+                    .trace
+                    .iter()
+                    .map(|line| format!("{:>13}{} {line}", "", name(from))),
+            );
         }
         if let Some(event) = transition.fault_event.as_ref().filter(|_| undisturbed) {
             return Err(Invariant::NoFalseAlarm.violated(event));
@@ -372,5 +450,9 @@ impl World {
 }
 
 fn first_routine_step(steps: &[Step]) -> Option<Step> {
-    steps.iter().copied().filter(|step| step.routine_rank().is_some()).min_by_key(|step| step.routine_rank())
+    steps
+        .iter()
+        .copied()
+        .filter(|step| step.routine_rank().is_some())
+        .min_by_key(|step| step.routine_rank())
 }

@@ -22,8 +22,10 @@ pub fn run<S: AsRef<OsStr>>(program: &str, args: &[S]) -> Result<String> {
 /// # Errors
 /// See [`run`].
 pub fn run_command(command: &mut Command) -> Result<String> {
-    let output =
-        command.stdin(Stdio::null()).output().with_context(|| format!("could not start {command:?}"))?;
+    let output = command
+        .stdin(Stdio::null())
+        .output()
+        .with_context(|| format!("could not start {command:?}"))?;
     check_output(command, &output)
 }
 
@@ -39,14 +41,22 @@ pub fn run_with_input(command: &mut Command, input: &str) -> Result<String> {
         .spawn()
         .with_context(|| format!("could not start {command:?}"))?;
     // The programs used here read all their input before writing much output, so full pipes cannot cause a deadlock.
-    child.stdin.take().context("no standard input")?.write_all(input.as_bytes())?;
+    child
+        .stdin
+        .take()
+        .context("no standard input")?
+        .write_all(input.as_bytes())?;
     let output = child.wait_with_output()?;
     check_output(command, &output).with_context(|| format!("its input was:\n{input}"))
 }
 
 fn check_output(command: &Command, output: &Output) -> Result<String> {
     if !output.status.success() {
-        bail!("{command:?} ended with {}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
+        bail!(
+            "{command:?} ended with {}: {}",
+            output.status,
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

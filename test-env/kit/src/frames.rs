@@ -9,8 +9,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use etherparse::checksum::Sum16BitWords;
 use etherparse::{
-    ArpHardwareId, ArpOperation, ArpPacket, EtherType, Ethernet2Header, IpFragOffset, IpHeaders, IpNumber,
-    Ipv4Header, Ipv6Header, PacketBuilder, PacketBuilderStep, TcpHeader,
+    ArpHardwareId, ArpOperation, ArpPacket, EtherType, Ethernet2Header, IpFragOffset, IpHeaders,
+    IpNumber, Ipv4Header, Ipv6Header, PacketBuilder, PacketBuilderStep, TcpHeader,
 };
 
 /// A MAC address.
@@ -42,21 +42,35 @@ const HOPS: u8 = 255;
 /// Panics if the text is not a valid MAC address. Tests only pass literals.
 #[must_use]
 pub fn mac(text: &str) -> Mac {
-    let bytes: Vec<u8> = text.split(':').filter_map(|byte| u8::from_str_radix(byte, 16).ok()).collect();
-    bytes.try_into().unwrap_or_else(|_| panic!("{text} is no MAC address"))
+    let bytes: Vec<u8> = text
+        .split(':')
+        .filter_map(|byte| u8::from_str_radix(byte, 16).ok())
+        .collect();
+    bytes
+        .try_into()
+        .unwrap_or_else(|_| panic!("{text} is no MAC address"))
 }
 
 /// Builds an Ethernet frame.
 #[must_use]
 pub fn ethernet(to: Mac, from: Mac, kind: u16, payload: &[u8]) -> Vec<u8> {
-    let header = Ethernet2Header { source: from, destination: to, ether_type: EtherType(kind) };
+    let header = Ethernet2Header {
+        source: from,
+        destination: to,
+        ether_type: EtherType(kind),
+    };
     [&header.to_bytes()[..], payload].concat()
 }
 
 /// Builds an Ethernet frame that contains an IPv4 or IPv6 packet.
 #[must_use]
 pub fn ethernet_ip(to: Mac, from: Mac, packet: &[u8]) -> Vec<u8> {
-    ethernet(to, from, if packet[0] >> 4 == 4 { ETH_IP } else { ETH_IP6 }, packet)
+    ethernet(
+        to,
+        from,
+        if packet[0] >> 4 == 4 { ETH_IP } else { ETH_IP6 },
+        packet,
+    )
 }
 
 /// Builds an IPv4 packet. `fragment` is the header field that holds the flags and fragment offset.
@@ -114,8 +128,12 @@ pub fn arp(operation: u8, sender: (Mac, Ipv4Addr), target: Ipv4Addr) -> Vec<u8> 
     let (hardware, protocol) = (ArpHardwareId::ETHERNET, EtherType::IPV4);
     let operation = ArpOperation(operation.into());
     let (ip, target) = (sender.1.octets(), target.octets());
-    let message = ArpPacket::new(hardware, protocol, operation, &sender.0, &ip, &[0; 6], &target);
-    message.map(|message| [&message.to_bytes()[..], &[0; 18]].concat()).unwrap_or_default()
+    let message = ArpPacket::new(
+        hardware, protocol, operation, &sender.0, &ip, &[0; 6], &target,
+    );
+    message
+        .map(|message| [&message.to_bytes()[..], &[0; 18]].concat())
+        .unwrap_or_default()
 }
 
 /// Builds a neighbour solicitation (135) or advertisement (136) with a zero checksum and a source (1) or target (2)
@@ -136,8 +154,22 @@ pub fn arp_request(source: Mac, asker: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
 #[must_use]
 pub fn neighbour_solicitation(source: Mac, asker: Ipv6Addr, target: Ipv6Addr) -> Vec<u8> {
     let [.., a, b, c] = target.octets();
-    let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]));
-    let packet = icmp_packet(asker.into(), group.into(), 135, &neighbour(135, target, 1, source)[8..]);
+    let group = Ipv6Addr::new(
+        0xff02,
+        0,
+        0,
+        0,
+        0,
+        1,
+        0xff00 | u16::from(a),
+        u16::from_be_bytes([b, c]),
+    );
+    let packet = icmp_packet(
+        asker.into(),
+        group.into(),
+        135,
+        &neighbour(135, target, 1, source)[8..],
+    );
     ethernet_ip([0x33, 0x33, 0xff, a, b, c], source, &packet)
 }
 
@@ -165,15 +197,22 @@ pub fn tcp_packet(from: SocketAddr, to: SocketAddr, flags: u8, payload: &[u8]) -
 #[must_use]
 pub fn icmp_packet(from: IpAddr, to: IpAddr, kind: u8, body: &[u8]) -> Vec<u8> {
     match from {
-        IpAddr::V4(_) => write_to_vec(|out| ip(from, to).icmpv4_raw(kind, 0, [0; 4]).write(out, body)),
-        IpAddr::V6(_) => write_to_vec(|out| ip(from, to).icmpv6_raw(kind, 0, [0; 4]).write(out, body)),
+        IpAddr::V4(_) => {
+            write_to_vec(|out| ip(from, to).icmpv4_raw(kind, 0, [0; 4]).write(out, body))
+        }
+        IpAddr::V6(_) => {
+            write_to_vec(|out| ip(from, to).icmpv6_raw(kind, 0, [0; 4]).write(out, body))
+        }
     }
 }
 
 /// Computes the Internet checksum (RFC 1071).
 #[must_use]
 pub fn checksum(bytes: &[u8]) -> u16 {
-    Sum16BitWords::new().add_slice(bytes).ones_complement().to_be()
+    Sum16BitWords::new()
+        .add_slice(bytes)
+        .ones_complement()
+        .to_be()
 }
 
 fn ip(from: IpAddr, to: IpAddr) -> PacketBuilderStep<IpHeaders> {
@@ -199,8 +238,14 @@ mod tests {
     /// Checks the example from RFC 1071, section 3, and that packets with a correct checksum sum to zero.
     #[test]
     fn checksums_are_correct() {
-        assert_eq!(checksum(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]), !0xddf2);
-        for (from, to, header) in [("10.0.0.1", "192.0.2.53", 20), ("2001:db9::1", "2001:db8::53", 40)] {
+        assert_eq!(
+            checksum(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]),
+            !0xddf2
+        );
+        for (from, to, header) in [
+            ("10.0.0.1", "192.0.2.53", 20),
+            ("2001:db9::1", "2001:db8::53", 40),
+        ] {
             let [from, to] = [from, to].map(|address| address.parse::<IpAddr>().unwrap());
             let ends = (SocketAddr::new(from, 1), SocketAddr::new(to, 53));
             let icmp = if from.is_ipv4() { ICMP } else { ICMP6 };
@@ -214,7 +259,11 @@ mod tests {
                 let pseudo = [addresses, &[0, protocol, 0, segment.len() as u8]].concat();
                 // The ICMPv4 checksum has no pseudo-header.
                 let pseudo = if protocol == ICMP { Vec::new() } else { pseudo };
-                assert_eq!(checksum(&[&pseudo, segment].concat()), 0, "{from} {protocol}");
+                assert_eq!(
+                    checksum(&[&pseudo, segment].concat()),
+                    0,
+                    "{from} {protocol}"
+                );
                 if from.is_ipv4() {
                     assert_eq!(checksum(ip), 0);
                 }
@@ -236,10 +285,19 @@ mod tests {
 
     #[test]
     fn solicitation_uses_solicited_node_group() {
-        let (asker, target) = ("2001:db8:0:1::200".parse().unwrap(), "2001:db8:0:1::53".parse().unwrap());
+        let (asker, target) = (
+            "2001:db8:0:1::200".parse().unwrap(),
+            "2001:db8:0:1::53".parse().unwrap(),
+        );
         let frame = neighbour_solicitation(mac("02:00:00:00:00:c8"), asker, target);
-        assert_eq!(frame[..12], [0x33, 0x33, 0xff, 0, 0, 0x53, 2, 0, 0, 0, 0, 0xc8]);
+        assert_eq!(
+            frame[..12],
+            [0x33, 0x33, 0xff, 0, 0, 0x53, 2, 0, 0, 0, 0, 0xc8]
+        );
         let group: Ipv6Addr = "ff02::1:ff00:53".parse().unwrap();
-        assert_eq!((frame[21], &frame[38..54], frame[54]), (255, &group.octets()[..], 135));
+        assert_eq!(
+            (frame[21], &frame[38..54], frame[54]),
+            (255, &group.octets()[..], 135)
+        );
     }
 }

@@ -62,7 +62,11 @@ impl Samples {
             0 => {
                 bytes.splice(at..(at + 1).min(len), [rng.next_u64() as u8]);
             }
-            1 => bytes.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= 1 << rng.below(8)),
+            1 => bytes
+                .iter_mut()
+                .skip(at)
+                .take(1)
+                .for_each(|byte| *byte ^= 1 << rng.below(8)),
             2 => {
                 let size = 1 << rng.below(4);
                 bytes.splice(at..(at + size).min(len), unexpected(size, rng));
@@ -89,7 +93,15 @@ impl Samples {
 
 /// Returns a number of one to eight bytes that a parser may not expect, in either byte order.
 fn unexpected(size: usize, rng: &mut Rng) -> Vec<u8> {
-    let numbers = [0, 1, u64::MAX, u64::MAX >> 1, 1 << 62, 1 << (8 * size - 1), rng.next_u64()];
+    let numbers = [
+        0,
+        1,
+        u64::MAX,
+        u64::MAX >> 1,
+        1 << 62,
+        1 << (8 * size - 1),
+        rng.next_u64(),
+    ];
     let number = numbers[rng.below(numbers.len())];
     let mut bytes = number.to_le_bytes()[..size].to_vec();
     if rng.below(2) == 0 {
@@ -150,13 +162,17 @@ pub fn run_rounds(what: &str, mut round: impl FnMut(&mut Rng) -> u64) {
     }
     let grown = peak_kib().saturating_sub(before_kib);
     println!(
-        "{what}: {inputs} damaged inputs, no panic; {:.0} s of processor time, at most {:.1} ms (round {}); {} MiB more",
+        "{what}: {inputs} damaged inputs, no panic; {:.0} s of processor time, at most {:.1} ms \
+         (round {}); {} MiB more",
         all.as_secs_f64(),
         slowest.0.as_secs_f64() * 1e3,
         slowest.1,
         grown >> 10
     );
-    assert!(grown < MEMORY_MAX_KIB, "{what}: the process grew by {grown} KiB");
+    assert!(
+        grown < MEMORY_MAX_KIB,
+        "{what}: the process grew by {grown} KiB"
+    );
 }
 
 /// Guard that prints the round number if the round panics.
@@ -168,7 +184,11 @@ struct Round<'a> {
 impl Drop for Round<'_> {
     fn drop(&mut self) {
         if thread::panicking() {
-            eprintln!("{}: round {n}; again with DAMAGED_FROM={n}", self.what, n = self.number);
+            eprintln!(
+                "{}: round {n}; again with DAMAGED_FROM={n}",
+                self.what,
+                n = self.number
+            );
         }
     }
 }
@@ -190,14 +210,17 @@ fn env_number(variable: &str) -> Option<u64> {
 
 /// Returns the CPU time used by the calling thread.
 fn cpu_time() -> Duration {
-    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from).unwrap_or_default()
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID)
+        .map(Duration::from)
+        .unwrap_or_default()
 }
 
 /// Returns the peak memory usage of this process. See `status` in proc(5).
 fn peak_kib() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-    line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or_default()
+    line.and_then(|line| line.split_whitespace().next()?.parse().ok())
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -210,11 +233,19 @@ mod tests {
     #[test]
     fn rounds_are_reproducible_and_varied() {
         let samples = Samples::new(["a sample of some length", "another one"]);
-        let made = || -> Vec<Vec<u8>> { (0..1000).map(|n| samples.mutated(&mut Rng::new(n))).collect() };
+        let made = || -> Vec<Vec<u8>> {
+            (0..1000)
+                .map(|n| samples.mutated(&mut Rng::new(n)))
+                .collect()
+        };
         let all = made();
         assert_eq!(all, made());
         let different: BTreeSet<_> = all.iter().collect();
-        assert!((600..1000).contains(&different.len()), "{}", different.len());
+        assert!(
+            (600..1000).contains(&different.len()),
+            "{}",
+            different.len()
+        );
         assert!(all.iter().any(|one| one == b"another one") && all.iter().any(Vec::is_empty));
     }
 
@@ -222,11 +253,15 @@ mod tests {
     fn detects_parser_that_trusts_length_field() {
         let samples = Samples::new([[3, b'a', b'b', b'c']]);
         let read = |bytes: &[u8]| {
-            let _ = bytes.split_first().map(|(len, text)| text[..usize::from(*len)].len());
+            let _ = bytes
+                .split_first()
+                .map(|(len, text)| text[..usize::from(*len)].len());
         };
         assert!(catch_unwind(|| fuzz_bytes("a careless reader", &samples, read)).is_err());
         fuzz_bytes("a careful one", &samples, |bytes| {
-            let _ = bytes.split_first().and_then(|(len, text)| text.get(..usize::from(*len)));
+            let _ = bytes
+                .split_first()
+                .and_then(|(len, text)| text.get(..usize::from(*len)));
         });
     }
 }

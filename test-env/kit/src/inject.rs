@@ -29,7 +29,9 @@ impl Injector {
     /// See [`Self::open`].
     pub fn open_in_current_netns(device: &str) -> Result<Self> {
         // With protocol 0, the socket receives nothing.
-        Ok(Self { socket: packet_socket(device, 0)? })
+        Ok(Self {
+            socket: packet_socket(device, 0)?,
+        })
     }
 
     /// Sends one frame, which must start with the destination MAC address.
@@ -41,7 +43,11 @@ impl Injector {
             .socket
             .send(frame)
             .with_context(|| format!("could not send a frame of {} bytes", frame.len()))?;
-        ensure!(sent == frame.len(), "only {sent} of {} bytes sent", frame.len());
+        ensure!(
+            sent == frame.len(),
+            "only {sent} of {} bytes sent",
+            frame.len()
+        );
         Ok(())
     }
 }
@@ -52,10 +58,15 @@ impl Injector {
 /// # Errors
 /// Returns an error if the interface does not exist or the caller is not root.
 pub fn packet_socket(device: &str, ethertype: libc::c_int) -> Result<Socket> {
-    let index = nix::net::if_::if_nametoindex(device).with_context(|| format!("no device {device}"))?;
+    let index =
+        nix::net::if_::if_nametoindex(device).with_context(|| format!("no device {device}"))?;
     let protocol = u16::try_from(ethertype)?.to_be();
-    let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(i32::from(protocol))))
-        .context("could not open a packet socket")?;
+    let socket = Socket::new(
+        Domain::PACKET,
+        Type::RAW,
+        Some(Protocol::from(i32::from(protocol))),
+    )
+    .context("could not open a packet socket")?;
     // SAFETY: the storage is zeroed, and the closure initialises exactly as many bytes as it reports in `length`.
     let ((), address) = unsafe {
         SockAddr::try_init(|storage, length| {
@@ -73,6 +84,8 @@ pub fn packet_socket(device: &str, ethertype: libc::c_int) -> Result<Socket> {
             Ok(())
         })
     }?;
-    socket.bind(&address).with_context(|| format!("could not bind to {device}"))?;
+    socket
+        .bind(&address)
+        .with_context(|| format!("could not bind to {device}"))?;
     Ok(socket)
 }

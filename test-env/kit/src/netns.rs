@@ -27,18 +27,25 @@ impl Netns {
     /// would look like a pass.
     pub fn new() -> Result<Self> {
         let made = thread::spawn(|| -> Result<File> {
-            unshare(CloneFlags::CLONE_NEWNET).context("cannot make a network namespace: run this as root")?;
+            unshare(CloneFlags::CLONE_NEWNET)
+                .context("cannot make a network namespace: run this as root")?;
             Ok(File::open("/proc/thread-self/ns/net")?)
         });
         let held = made.join().unwrap_or_else(|panic| resume_unwind(panic))?;
         let path = format!("/proc/{}/fd/{}", std::process::id(), held.as_raw_fd()).into();
-        Ok(Self { path, _held: Some(Arc::new(held)) })
+        Ok(Self {
+            path,
+            _held: Some(Arc::new(held)),
+        })
     }
 
     /// Refers to a namespace that `ip netns` has created or will create. It is not removed on drop.
     #[must_use]
     pub fn named(name: &str) -> Self {
-        Self { path: Path::new("/run/netns").join(name), _held: None }
+        Self {
+            path: Path::new("/run/netns").join(name),
+            _held: None,
+        }
     }
 
     /// Returns a path for `ip link … netns PATH`, which is valid as long as this process and this value exist.
@@ -55,7 +62,8 @@ impl Netns {
     pub fn enter(&self) -> Result<()> {
         let path = self.path.display();
         let file = File::open(&self.path).with_context(|| format!("no namespace at {path}"))?;
-        setns(file, CloneFlags::CLONE_NEWNET).with_context(|| format!("could not enter namespace {path}"))
+        setns(file, CloneFlags::CLONE_NEWNET)
+            .with_context(|| format!("could not enter namespace {path}"))
     }
 
     /// Runs a closure on a new thread inside this namespace and returns its result. A panic in the closure is
@@ -79,7 +87,11 @@ impl Netns {
     /// Returns an error at the first setting that the kernel does not know or rejects.
     pub fn sysctl(&self, settings: &[(&str, &str)]) -> Result<()> {
         // /proc/sys/net shows the namespace of the thread that opens it.
-        self.within(|| settings.iter().try_for_each(|(name, value)| sysctl(name, value)))
+        self.within(|| {
+            settings
+                .iter()
+                .try_for_each(|(name, value)| sysctl(name, value))
+        })
     }
 }
 

@@ -57,8 +57,15 @@ pub fn set_stage(what: &str, number: usize, of: usize) {
 /// Sleeps while showing how much of the time has elapsed.
 pub fn sleep_with_progress(what: &str, span: Duration) {
     let began = Instant::now();
-    while let Some(left) = span.checked_sub(began.elapsed()).filter(|left| !left.is_zero()) {
-        set_message(format!("{what}, {} s of {}", began.elapsed().as_secs(), span.as_secs()));
+    while let Some(left) = span
+        .checked_sub(began.elapsed())
+        .filter(|left| !left.is_zero())
+    {
+        set_message(format!(
+            "{what}, {} s of {}",
+            began.elapsed().as_secs(),
+            span.as_secs()
+        ));
         sleep(left.min(SECOND));
     }
 }
@@ -69,7 +76,9 @@ pub fn sleep_with_progress(what: &str, span: Duration) {
 /// Panics if writing fails for any other reason, like `println!`.
 pub fn print(result: &str) {
     let print = || match writeln!(std::io::stdout(), "{result}") {
-        Err(error) if error.kind() != ErrorKind::BrokenPipe => panic!("cannot print the results: {error}"),
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+            panic!("cannot print the results: {error}")
+        }
         _ => {}
     };
     match LINE.get() {

@@ -30,7 +30,11 @@ impl Rng {
 
     /// Returns a random element, or `None` if the slice is empty.
     pub fn pick<'a, T>(&mut self, from: &'a [T]) -> Option<&'a T> {
-        if from.is_empty() { None } else { Some(&from[self.below(from.len())]) }
+        if from.is_empty() {
+            None
+        } else {
+            Some(&from[self.below(from.len())])
+        }
     }
 }
 
@@ -43,7 +47,14 @@ mod tests {
         // The first three outputs of the reference implementation for seed 1234567.
         let mut rng = Rng::new(1_234_567);
         let first = [rng.next_u64(), rng.next_u64(), rng.next_u64()];
-        assert_eq!(first, [6_457_827_717_110_365_317, 3_203_168_211_198_807_973, 9_817_491_932_198_370_423]);
+        assert_eq!(
+            first,
+            [
+                6_457_827_717_110_365_317,
+                3_203_168_211_198_807_973,
+                9_817_491_932_198_370_423
+            ]
+        );
     }
 
     #[test]

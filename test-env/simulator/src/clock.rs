@@ -31,7 +31,8 @@ impl Clock {
     pub fn read(&self, at: SimTime) -> Time {
         Time(
             self.origin
-                + at.saturating_sub(self.stopped) * (1_000_000 + self.fast_ppm).unsigned_abs() / 1_000_000,
+                + at.saturating_sub(self.stopped) * (1_000_000 + self.fast_ppm).unsigned_abs()
+                    / 1_000_000,
         )
     }
 
@@ -43,7 +44,10 @@ impl Clock {
     /// Returns the earliest real time at which the clock reads at least `time`.
     pub fn to_real_time(&self, time: Time) -> SimTime {
         let passed = time.0.saturating_sub(self.origin);
-        self.stopped + passed.saturating_mul(1_000_000).div_ceil((1_000_000 + self.fast_ppm).unsigned_abs())
+        self.stopped
+            + passed
+                .saturating_mul(1_000_000)
+                .div_ceil((1_000_000 + self.fast_ppm).unsigned_abs())
     }
 }
 
@@ -54,7 +58,11 @@ mod tests {
     #[test]
     fn deadline_conversion_matches_clock_reading() {
         for fast_ppm in [-30_000, -1, 0, 17, 30_000] {
-            let clock = Clock { origin: 12_345, fast_ppm, stopped: 0 };
+            let clock = Clock {
+                origin: 12_345,
+                fast_ppm,
+                stopped: 0,
+            };
             for at in [0, 1, MS, 3_333_333_333, 77 * MS + 1] {
                 let shown = clock.read(at);
                 let when = clock.to_real_time(shown);

@@ -130,7 +130,10 @@ impl Config {
     pub fn protocol(&self, host: usize) -> u8 {
         if self.is_earlier_release(host) {
             VERSION
-        } else if self.relay.is_none() && self.seed % 25 == 13 && host as u64 % 2 == self.seed / 25 % 2 {
+        } else if self.relay.is_none()
+            && self.seed % 25 == 13
+            && host as u64 % 2 == self.seed / 25 % 2
+        {
             PROTOCOL_VERSION - 1 - u8::from((self.seed / 50).is_multiple_of(3))
         } else {
             PROTOCOL_VERSION
@@ -141,7 +144,11 @@ impl Config {
     /// which keeps them short.
     pub fn reset_after(&self) -> Duration {
         let waits = matches!(self.kind, RunKind::Pauses(_)) || self.seed % 8 >= 6;
-        if waits { onemac_config::Timing::default().reset_after } else { Duration::ZERO }
+        if waits {
+            onemac_config::Timing::default().reset_after
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// Returns whether any host runs release 0.1. That is not supported, so it only has to be safe.
@@ -169,29 +176,55 @@ impl Config {
         let config = Self::faults_from_seed(seed, hosts, Some(Partition::Serve));
         let kind = RunKind::Pauses(SimRng::new(seed, 18).below(config.hosts as u64) as usize);
         // Without a router or clients, nothing shows a lone host that its link works.
-        let frames_every_ms = if config.router == Router::None { 100 } else { config.frames_every_ms };
-        Config { kind, frames_every_ms, connections_end: 0, fault_phase_ms: 18_000, ..config }.with_warmup()
+        let frames_every_ms = if config.router == Router::None {
+            100
+        } else {
+            config.frames_every_ms
+        };
+        Config {
+            kind,
+            frames_every_ms,
+            connections_end: 0,
+            fault_phase_ms: 18_000,
+            ..config
+        }
+        .with_warmup()
     }
 
     /// Derives a run whose faults never heal from a seed.
-    pub fn persistent_from_seed(seed: u64, hosts: Option<usize>, partition: Option<Partition>) -> Self {
+    pub fn persistent_from_seed(
+        seed: u64,
+        hosts: Option<usize>,
+        partition: Option<Partition>,
+    ) -> Self {
         let config = Self::faults_from_seed(seed, hosts, partition);
-        Config { kind: RunKind::Persistent, frames_every_ms: config.frames_every_ms.max(100), ..config }
-            .with_warmup()
+        Config {
+            kind: RunKind::Persistent,
+            frames_every_ms: config.frames_every_ms.max(100),
+            ..config
+        }
+        .with_warmup()
     }
 
     /// Derives an admin run from a seed. It uses few hosts, because admin mistakes need no more and do the most harm in
     /// small clusters.
     pub fn admin_from_seed(seed: u64, hosts: Option<usize>) -> Self {
         let mut rng = SimRng::new(seed, 13);
-        let mut config =
-            Self::faults_from_seed(seed, hosts.or(Some(rng.between(2, 5) as usize)), Some(Partition::Serve));
+        let mut config = Self::faults_from_seed(
+            seed,
+            hosts.or(Some(rng.between(2, 5) as usize)),
+            Some(Partition::Serve),
+        );
         // The admin's config files omit hosts, so services must not list any. Client traffic is required because a host
         // that starts alone waits for a frame before it serves.
-        config.services.iter_mut().for_each(|service| service.hosts.clear());
+        config
+            .services
+            .iter_mut()
+            .for_each(|service| service.hosts.clear());
         (config.kind, config.frames_every_ms) = (RunKind::Admin, 100);
         Config {
-            fault_phase_ms: config.quiet_ms() + rng.between(3, 9) * config.timing.lease.as_millis() as u64,
+            fault_phase_ms: config.quiet_ms()
+                + rng.between(3, 9) * config.timing.lease.as_millis() as u64,
             ..config
         }
     }
@@ -201,30 +234,51 @@ impl Config {
         let mut rng = SimRng::new(seed, 1);
         let ms = Duration::from_millis;
         // The default timing, a fast one that fails over in under 600 ms, and values that users are likely to choose.
-        let (heartbeat, lease) = rng.pick(&[(100, 800), (100, 800), (50, 250), (100, 500), (200, 3000)]);
+        let (heartbeat, lease) =
+            rng.pick(&[(100, 800), (100, 800), (50, 250), (100, 500), (200, 3000)]);
         // Most real clusters are pairs.
         let mut site = SimRng::new(seed, 14);
         let (is_pair, router) = (
             site.chance(400),
-            site.pick(&[Router::Plain, Router::Plain, Router::LimitsEachSource, Router::Plain]),
+            site.pick(&[
+                Router::Plain,
+                Router::Plain,
+                Router::LimitsEachSource,
+                Router::Plain,
+            ]),
         );
-        let hosts = hosts.unwrap_or(if is_pair { 2 } else { 3 + rng.below(7) as usize });
+        let hosts = hosts.unwrap_or(if is_pair {
+            2
+        } else {
+            3 + rng.below(7) as usize
+        });
         let mut other = SimRng::new(seed, 6);
         let kind = match other.below(20) {
             0..10 => RunKind::AnyFault,
             10..17 => RunKind::SingleHost(other.below(hosts as u64) as usize),
             _ => RunKind::Operator,
         };
-        let by_seed = if seed % 4 == 3 { Partition::Majority } else { Partition::Serve };
+        let by_seed = if seed % 4 == 3 {
+            Partition::Majority
+        } else {
+            Partition::Serve
+        };
         Config {
             seed,
             hosts,
             slices: 16,
             services: services(seed, rng.between(1, 2), hosts),
-            timing: Timing { heartbeat: ms(heartbeat), lease: ms(lease) },
+            timing: Timing {
+                heartbeat: ms(heartbeat),
+                lease: ms(lease),
+            },
             partition: partition.unwrap_or(by_seed),
             drift_ppm: rng.pick(&[0, 500, DRIFT_MAX_PPM]),
-            router: if other.chance(800) { router } else { Router::None },
+            router: if other.chance(800) {
+                router
+            } else {
+                Router::None
+            },
             own_network: rng.chance(300),
             reads_every_ms: 0,
             reads_together: !seed.is_multiple_of(5),
@@ -247,9 +301,15 @@ impl Config {
 
     fn with_warmup(self) -> Self {
         // Runs with fewer kinds of faults need less time.
-        let trouble_ms =
-            if self.kind == RunKind::AnyFault { self.fault_phase_ms } else { self.fault_phase_ms * 2 / 3 };
-        Config { fault_phase_ms: trouble_ms + self.quiet_ms(), ..self }
+        let trouble_ms = if self.kind == RunKind::AnyFault {
+            self.fault_phase_ms
+        } else {
+            self.fault_phase_ms * 2 / 3
+        };
+        Config {
+            fault_phase_ms: trouble_ms + self.quiet_ms(),
+            ..self
+        }
     }
 
     /// Returns the time before the first fault, in milliseconds. It lets the cluster build up the state that it must
@@ -268,7 +328,10 @@ impl Config {
 
     /// Returns the same run with a protocol rule disabled.
     pub fn with_mutation(self, rule: Mutation) -> Self {
-        Config { mutation: Some(rule), ..self }
+        Config {
+            mutation: Some(rule),
+            ..self
+        }
     }
 }
 
@@ -276,7 +339,11 @@ impl Config {
 fn services(seed: u64, count: u64, hosts: usize) -> Vec<Service> {
     let mut rng = SimRng::new(seed, 7);
     let service = |i| {
-        let shared = Service::shared(if i + 1 == count { "default".into() } else { format!("service{i}") });
+        let shared = Service::shared(if i + 1 == count {
+            "default".into()
+        } else {
+            format!("service{i}")
+        });
         if rng.chance(600) {
             return shared;
         }
@@ -291,8 +358,16 @@ fn services(seed: u64, count: u64, hosts: usize) -> Vec<Service> {
         preferred.rotate_left(first);
         preferred.truncate(rng.between(2, hosts as u64) as usize);
         let weight = |rng: &mut SimRng| rng.pick(&[None, None, Some(3)]);
-        let hosts = preferred.into_iter().map(|host| (name(host), weight(&mut rng))).collect();
-        Service { hosts, mode, serve_when_all_unhealthy: rng.chance(700), ..shared }
+        let hosts = preferred
+            .into_iter()
+            .map(|host| (name(host), weight(&mut rng)))
+            .collect();
+        Service {
+            hosts,
+            mode,
+            serve_when_all_unhealthy: rng.chance(700),
+            ..shared
+        }
     };
     (0..count).map(service).collect()
 }

@@ -15,10 +15,18 @@ fn expected_slices(world: &World) -> Rc<[Mask]> {
     let c = &world.cluster;
     let members = world.members(|_| true);
     // A host with zero weight serves as a last resort only if all hosts support that.
-    let all_know = members.keys().filter_map(|host| index(host)).all(|h| !world.config.is_earlier_release(h));
+    let all_know = members
+        .keys()
+        .filter_map(|host| index(host))
+        .all(|h| !world.config.is_earlier_release(h));
     let members = members.into_iter().map(|(name, m)| {
         let weight = c.hosts[&name];
-        let mut member = Member { weight, eligible: true, drained: BTreeSet::new(), ..m };
+        let mut member = Member {
+            weight,
+            eligible: true,
+            drained: BTreeSet::new(),
+            ..m
+        };
         if weight == 0 && all_know {
             member.set_last_resort();
         }
@@ -44,20 +52,29 @@ fn expected_slices(world: &World) -> Rc<[Mask]> {
 
 /// Returns whether all hosts agree and every slice is accepted only by the owner in the slice table.
 pub fn is_converged(world: &World) -> bool {
-    let owned =
-        || expected_slices(world).iter().enumerate().all(|(h, wanted)| world.accepted_slices(h) == *wanted);
+    let owned = || {
+        expected_slices(world)
+            .iter()
+            .enumerate()
+            .all(|(h, wanted)| world.accepted_slices(h) == *wanted)
+    };
     // The hosts that come back might not serve any service, but at least one agent must be running.
     world.hosts.iter().any(|h| h.node.is_some()) && world.hosts.iter().all(is_settled) && owned()
 }
 
 /// Returns whether every slice that can be served is accepted by some host.
 pub fn is_served(world: &World) -> bool {
-    let accepted = (0..world.hosts.len()).fold(Mask::default(), |all, h| all.or(&world.accepted_slices(h)));
-    expected_slices(world).iter().all(|wanted| wanted.minus(&accepted).is_empty())
+    let accepted =
+        (0..world.hosts.len()).fold(Mask::default(), |all, h| all.or(&world.accepted_slices(h)));
+    expected_slices(world)
+        .iter()
+        .all(|wanted| wanted.minus(&accepted).is_empty())
 }
 
 fn is_settled(host: &Host) -> bool {
-    host.node.as_ref().is_none_or(|node| node.state() == HostState::Serving && node.agreed())
+    host.node
+        .as_ref()
+        .is_none_or(|node| node.state() == HostState::Serving && node.agreed())
 }
 
 /// Describes the hosts that accept too few or too many slices, including their own view of their state.

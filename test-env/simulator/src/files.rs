@@ -4,7 +4,9 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use onemac_config::{self as file, AllFailed, ClusterConfig, Host, PortRange, Protocol, ServiceHost, Track};
+use onemac_config::{
+    self as file, AllFailed, ClusterConfig, Host, PortRange, Protocol, ServiceHost, Track,
+};
 use onemac_core::node::Partition;
 use onemac_core::service::{Mode, Service};
 use onemac_decisions::configs::HashedConfig;
@@ -35,7 +37,11 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
     let mut rng = SimRng::new(config.seed, 10);
     let mut other = SimRng::new(config.seed, 100 + u64::from(number));
     let host = |i: usize| {
-        let first = if rng.chance(800) { 1 } else { rng.below(4) as u8 };
+        let first = if rng.chance(800) {
+            1
+        } else {
+            rng.below(4) as u8
+        };
         let differs = ![0, NO_OP_CHANGE].contains(&number) && other.chance(500);
         let weight = if i == 0 {
             first.max(1)
@@ -45,7 +51,12 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
             first
         };
         let gossip = SocketAddr::from(([10, 0, (i / 200) as u8, (i % 200 + 1) as u8], 7946));
-        Host { name: name(i), gossip, weight, ..PLAIN.hosts[0].clone() }
+        Host {
+            name: name(i),
+            gossip,
+            weight,
+            ..PLAIN.hosts[0].clone()
+        }
     };
     let mut hosts: Vec<Host> = (0..config.hosts).map(host).collect();
     if (FEWER_HOSTS..NO_OP_CHANGE).contains(&number) {
@@ -69,13 +80,20 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
             ..file::Timing::default()
         },
         hosts,
-        services: config.services.iter().zip(1..).map(|(it, port)| service(config, it, port)).collect(),
+        services: config
+            .services
+            .iter()
+            .zip(1..)
+            .map(|(it, port)| service(config, it, port))
+            .collect(),
         ..PLAIN.clone()
     };
     if config.relay.is_some() {
         (cluster_config.link, cluster_config.vips) = (file::Link::Relay, VIPS.into());
     }
-    cluster_config.vips.extend(config.is_dual_stack.then_some(IPV6_VIP));
+    cluster_config
+        .vips
+        .extend(config.is_dual_stack.then_some(IPV6_VIP));
     HashedConfig::new(cluster_config, &SECRET)
 }
 
@@ -96,13 +114,32 @@ fn service(config: &Config, service: &Service, port: u16) -> file::Service {
     let has_ports = service.name != "default";
     file::Service {
         name: service.name.clone(),
-        ports: has_ports.then_some(PortRange::single(port)).into_iter().collect(),
-        protocols: [Protocol::Tcp, Protocol::Udp].into_iter().filter(|_| has_ports).collect(),
+        ports: has_ports
+            .then_some(PortRange::single(port))
+            .into_iter()
+            .collect(),
+        protocols: [Protocol::Tcp, Protocol::Udp]
+            .into_iter()
+            .filter(|_| has_ports)
+            .collect(),
         mode,
         preempt,
-        hosts: service.hosts.iter().cloned().map(|(name, weight)| ServiceHost { name, weight }).collect(),
-        track: if has_ports && config.seed.is_multiple_of(3) { Track::Sessions } else { Track::Auto },
-        all_failed: if service.serve_when_all_unhealthy { AllFailed::Serve } else { AllFailed::Silent },
+        hosts: service
+            .hosts
+            .iter()
+            .cloned()
+            .map(|(name, weight)| ServiceHost { name, weight })
+            .collect(),
+        track: if has_ports && config.seed.is_multiple_of(3) {
+            Track::Sessions
+        } else {
+            Track::Auto
+        },
+        all_failed: if service.serve_when_all_unhealthy {
+            AllFailed::Serve
+        } else {
+            AllFailed::Silent
+        },
         ..file::Service::default()
     }
 }

@@ -79,7 +79,11 @@ impl InstalledSlices {
         slices: u32,
     ) -> Self {
         let mask = |set: &dyn Fn(&ServiceSlices) -> SliceSet| {
-            Mask::from_claims(&slice_states::select_per_service(states, set), services, slices)
+            Mask::from_claims(
+                &slice_states::select_per_service(states, set),
+                services,
+                slices,
+            )
         };
         let mut hosts: Vec<&String> = states.values().flat_map(|h| h.relaying.keys()).collect();
         hosts.sort_unstable();
@@ -90,11 +94,17 @@ impl InstalledSlices {
             resets: mask(&|h| h.accepted.difference(&h.shared).difference(&h.taking)),
             successor: mask(&|h| h.accepted.intersection(&h.successor).difference(&h.taking)),
             silent: mask(&|h| {
-                h.accepted.intersection(&h.shared).difference(&h.successor).difference(&h.taking)
+                h.accepted
+                    .intersection(&h.shared)
+                    .difference(&h.successor)
+                    .difference(&h.taking)
             }),
             elsewhere,
             incoming: mask(&|h| h.incoming.clone()),
-            relaying: hosts.into_iter().filter_map(|host| Some((index(host)?, to(host)))).collect(),
+            relaying: hosts
+                .into_iter()
+                .filter_map(|host| Some((index(host)?, to(host))))
+                .collect(),
             connections: mask(&|h| h.connection_only_slices()),
             requested: states.clone(),
         }
@@ -106,9 +116,14 @@ impl InstalledSlices {
         let unsure = alive.and(&self.successor);
         if !unsure.is_empty() {
             let listed = |slice: u32| {
-                self.elsewhere.get(&(i, slice)).is_some_and(|&at| at >= kernel.newest_connection(slice))
+                self.elsewhere
+                    .get(&(i, slice))
+                    .is_some_and(|&at| at >= kernel.newest_connection(slice))
             };
-            unsure.iter().filter(|&slice| !listed(slice)).for_each(|slice| reset.insert(slice));
+            unsure
+                .iter()
+                .filter(|&slice| !listed(slice))
+                .for_each(|slice| reset.insert(slice));
         }
         reset
     }
@@ -161,23 +176,32 @@ impl Kernel {
 
     /// Returns whether any of the agent's changes are still queued.
     pub fn has_pending_changes(&self) -> bool {
-        self.queue.iter().any(|(_, work)| matches!(work, KernelRequest::Apply(..)))
+        self.queue
+            .iter()
+            .any(|(_, work)| matches!(work, KernelRequest::Apply(..)))
     }
 
     /// Returns whether a request that sets the lease is still queued.
     pub fn has_pending_renewal(&self) -> bool {
-        self.queue.iter().any(|(_, request)| request.lease().flatten().is_some())
+        self.queue
+            .iter()
+            .any(|(_, request)| request.lease().flatten().is_some())
     }
 
     /// Returns the installed slice states, followed by those that are still queued.
-    pub fn current_and_queued(&self, config: &Config) -> impl Iterator<Item = Cow<'_, InstalledSlices>> {
+    pub fn current_and_queued(
+        &self,
+        config: &Config,
+    ) -> impl Iterator<Item = Cow<'_, InstalledSlices>> {
         let queued = self.queue.iter().filter_map(|(_, request)| match request {
-            KernelRequest::Apply(change, elsewhere, _) => Some(Cow::Owned(InstalledSlices::from_states(
-                &change.slices,
-                elsewhere.clone(),
-                &config.services,
-                config.slices,
-            ))),
+            KernelRequest::Apply(change, elsewhere, _) => {
+                Some(Cow::Owned(InstalledSlices::from_states(
+                    &change.slices,
+                    elsewhere.clone(),
+                    &config.services,
+                    config.slices,
+                )))
+            }
             _ => None,
         });
         std::iter::once(Cow::Borrowed(&self.holds)).chain(queued)
@@ -207,6 +231,10 @@ impl Kernel {
 
     /// Returns the slices for which the kernel directly accepts new flows when the host's clock reads `now`.
     pub fn accepts(&self, now: Time) -> Mask {
-        if self.is_lease_valid(now) { self.holds.accepted } else { Mask::default() }
+        if self.is_lease_valid(now) {
+            self.holds.accepted
+        } else {
+            Mask::default()
+        }
     }
 }

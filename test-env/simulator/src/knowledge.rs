@@ -100,7 +100,10 @@ pub struct Knowledge {
 
 impl Pair {
     fn ends(&mut self, until: SimTime) {
-        *self = Pair { after: GraceReason::Nothing, until };
+        *self = Pair {
+            after: GraceReason::Nothing,
+            until,
+        };
     }
 
     fn ends_after(&mut self, after: impl Fn(GraceReason) -> bool, until: SimTime) {
@@ -111,7 +114,14 @@ impl Pair {
 
     /// Records that one of the two hosts has received an update from the other. `apart` specifies whether the pair was
     /// partitioned until now.
-    fn record_update(&mut self, receiver: usize, apart: bool, now: SimTime, more: SimTime, takes: SimTime) {
+    fn record_update(
+        &mut self,
+        receiver: usize,
+        apart: bool,
+        now: SimTime,
+        more: SimTime,
+        takes: SimTime,
+    ) {
         let mut first = match self.after {
             GraceReason::First(first) => first,
             GraceReason::Nothing | GraceReason::Stopped if !apart => return,
@@ -126,7 +136,9 @@ impl Pair {
 
     fn record_stop(&mut self, apart: bool, now: SimTime) {
         match self.after {
-            GraceReason::Nothing | GraceReason::First(_) if apart => self.after = GraceReason::NoUpdate,
+            GraceReason::Nothing | GraceReason::First(_) if apart => {
+                self.after = GraceReason::NoUpdate
+            }
             GraceReason::Nothing if now <= self.until => self.after = GraceReason::Stopped,
             _ => {}
         }
@@ -173,7 +185,14 @@ impl Knowledge {
     }
 
     /// Records that an agent has read an update about `of`. Its kernel reacts within `takes`.
-    pub fn record_update(&mut self, to: usize, of: usize, news: PeerUpdate, now: SimTime, takes: SimTime) {
+    pub fn record_update(
+        &mut self,
+        to: usize,
+        of: usize,
+        news: PeerUpdate,
+        now: SimTime,
+        takes: SimTime,
+    ) {
         let i = self.of(to, of);
         let known = self.known[i];
         if to == of || news <= known {
@@ -185,7 +204,11 @@ impl Knowledge {
         }
         // An older version yields once it receives reports that the newer one is serving, and those may be delayed as
         // much as this one.
-        let late = if self.versions[to] == self.versions[of] { 0 } else { now - news.1 };
+        let late = if self.versions[to] == self.versions[of] {
+            0
+        } else {
+            now - news.1
+        };
         let takes = takes + late * 2;
         let (back, apart) = (self.of(of, to), self.are_partitioned(to, of, now));
         for pair in [&mut self.pairs[i.min(back)], &mut self.views[i]] {
@@ -208,7 +231,8 @@ impl Knowledge {
 
     /// Returns how long a host's agents have been running without an update about another host.
     fn silence(&self, host: usize, of: usize, now: SimTime) -> SimTime {
-        self.running_time(host, now).saturating_sub(self.heard[self.of(host, of)])
+        self.running_time(host, now)
+            .saturating_sub(self.heard[self.of(host, of)])
     }
 
     /// Records the start of an agent, which does not yet know the other hosts' incarnations.
@@ -218,7 +242,9 @@ impl Knowledge {
         // The previous agent's lease, which may exclude silent hosts, remains valid until the kernel has been cleared.
         self.record_kernel_hang(host, now, takes);
         let row = host * self.hosts;
-        self.known[row..row + self.hosts].iter_mut().for_each(|news| news.0 = 0);
+        self.known[row..row + self.hosts]
+            .iter_mut()
+            .for_each(|news| news.0 = 0);
         let has_run = self.running_time(host, now);
         self.heard[row..row + self.hosts].fill(has_run);
         for other in 0..self.hosts {
@@ -241,7 +267,9 @@ impl Knowledge {
             self.runs[host] = Some(now);
         }
         for other in 0..self.hosts {
-            self.each(host, other, |p| p.ends_after(|after| after == GraceReason::Stopped, now + takes));
+            self.each(host, other, |p| {
+                p.ends_after(|after| after == GraceReason::Stopped, now + takes)
+            });
         }
     }
 
@@ -297,11 +325,14 @@ impl Knowledge {
         }
         let waits = |host, of| {
             let hangs = now <= self.hangs[self.of(host, of)];
-            self.silence(host, of, now).max(if hangs { self.apart.ack_timeout } else { 0 })
+            self.silence(host, of, now)
+                .max(if hangs { self.apart.ack_timeout } else { 0 })
         };
         let (of_b, of_a) = (waits(a, b), waits(b, a));
         let cannot_agree = self.versions[a] != self.versions[b];
-        a != b && (of_a.min(of_b) >= self.apart.ack_timeout || cannot_agree) && of_a.max(of_b) >= mute
+        a != b
+            && (of_a.min(of_b) >= self.apart.ack_timeout || cannot_agree)
+            && of_a.max(of_b) >= mute
     }
 
     /// Returns whether a conflict between two hosts at time `then` is tolerated because of a partition. `then` must lie

@@ -79,12 +79,15 @@ enum Policy {
 
 /// Returns a parser for the rule names used in docs/internals.
 fn rules() -> impl TypedValueParser<Value = Mutation> {
-    PossibleValuesParser::new(RULES.iter().map(|(name, _)| *name)).try_map(|name| Mutation::without(&name))
+    PossibleValuesParser::new(RULES.iter().map(|(name, _)| *name))
+        .try_map(|name| Mutation::without(&name))
 }
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let threads = arguments.threads.or_else(|| std::thread::available_parallelism().ok().map(usize::from));
+    let threads = arguments
+        .threads
+        .or_else(|| std::thread::available_parallelism().ok().map(usize::from));
     let series = Series {
         from: arguments.from,
         seeds: if arguments.tell { 1 } else { arguments.seeds },
@@ -117,10 +120,16 @@ fn main() -> ExitCode {
     drop(shown);
     let tell = |config: &Config, plan: &[PlannedFault]| {
         if arguments.tell {
-            run_to_end(config, plan, true).trace.iter().for_each(|line| println!("{line}"));
+            run_to_end(config, plan, true)
+                .trace
+                .iter()
+                .for_each(|line| println!("{line}"));
         }
     };
-    let worst = summary.violations.iter().min_by_key(|(_, violation)| violation.severity);
+    let worst = summary
+        .violations
+        .iter()
+        .min_by_key(|(_, violation)| violation.severity);
     if let Some((seed, violation)) = worst.filter(|_| !arguments.no_shrink) {
         let config = series.config(*seed);
         let (short, how) = shorten(&config, &plan(&config), violation);
@@ -133,7 +142,8 @@ fn main() -> ExitCode {
         // bug is fixed.
         let others = violations(REPLAY_SEEDS, config.mutation, &short, &config);
         println!(
-            "with other random schedules the same faults violate an invariant in {} of {REPLAY_SEEDS} runs\n",
+            "with other random schedules the same faults violate an invariant in {} of \
+             {REPLAY_SEEDS} runs\n",
             others.len()
         );
     } else if arguments.tell {
@@ -142,12 +152,17 @@ fn main() -> ExitCode {
         describe(&config);
     }
     print(&summary, begun.elapsed().as_secs_f64());
-    if summary.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if summary.violations.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 fn describe(config: &Config) {
     println!(
-        "seed {}: {} hosts, policy {:?}, heartbeat {:?}, lease {:?}, gossip apart {}, router {:?}, a client every {} ms",
+        "seed {}: {} hosts, policy {:?}, heartbeat {:?}, lease {:?}, gossip apart {}, router \
+         {:?}, a client every {} ms",
         config.seed,
         config.hosts,
         config.partition,
@@ -166,17 +181,31 @@ fn run_relay_series(series: &Series, tell: bool) -> ExitCode {
         violation.inspect(|violation| println!("seed {seed} {violation}"))
     };
     let seeds = series.from..series.from + series.seeds;
-    let count = seeds.filter_map(violation).take(series.max_violations).count();
+    let count = seeds
+        .filter_map(violation)
+        .take(series.max_violations)
+        .count();
     println!("{count} violations");
-    if count == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if count == 0 {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 fn print(summary: &Summary, seconds: f64) {
     let at = |part: usize| {
         let healed = &summary.healed;
-        healed.get((healed.len() * part / 1000).min(healed.len().saturating_sub(1))).copied().unwrap_or(0)
+        healed
+            .get((healed.len() * part / 1000).min(healed.len().saturating_sub(1)))
+            .copied()
+            .unwrap_or(0)
     };
-    println!("{} runs, {:.0} s of cluster time in {seconds:.1} s", summary.runs, summary.lasted as f64 / 1e9);
+    println!(
+        "{} runs, {:.0} s of cluster time in {seconds:.1} s",
+        summary.runs,
+        summary.lasted as f64 / 1e9
+    );
     println!(
         "{} faults, {} datagrams, {} kernel changes, {} lost leases",
         summary.counts.faults.values().sum::<u64>(),
@@ -184,8 +213,12 @@ fn print(summary: &Summary, seconds: f64) {
         summary.counts.commits,
         summary.counts.lost_leases
     );
-    let kinds: Vec<String> =
-        summary.counts.faults.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
+    let kinds: Vec<String> = summary
+        .counts
+        .faults
+        .iter()
+        .map(|(kind, count)| format!("{kind} {count}"))
+        .collect();
     println!("faults by kind: {}", kinds.join(", "));
     println!(
         "{} runs with one host's faults, or an operator's commands, alone",
@@ -214,7 +247,12 @@ fn print(summary: &Summary, seconds: f64) {
         (Severity::Disruption, "disruptions of a healthy host"),
         (Severity::TimeBound, "exceeded time bounds"),
     ] {
-        let runs = || summary.violations.iter().filter(|(_, violation)| violation.severity == severity);
+        let runs = || {
+            summary
+                .violations
+                .iter()
+                .filter(|(_, violation)| violation.severity == severity)
+        };
         println!("{} {title}", runs().count());
         runs().for_each(|(seed, violation)| println!("  seed {seed} {violation}"));
     }

@@ -12,7 +12,11 @@ impl Mask {
     pub fn from_claims(claims: &Claims, services: &[Service], slices: u32) -> Mask {
         let mut mask = Mask::default();
         for (i, service) in services.iter().enumerate() {
-            for slice in claims.get(&service.name).into_iter().flat_map(|set| set.iter()) {
+            for slice in claims
+                .get(&service.name)
+                .into_iter()
+                .flat_map(|set| set.iter())
+            {
                 mask.insert(i as u32 * slices + slice);
             }
         }
@@ -72,7 +76,10 @@ impl Mask {
 
     fn combine(&self, other: &Mask, f: impl Fn(u64, u64) -> u64) -> Mask {
         let mut mask = *self;
-        mask.0.iter_mut().zip(other.0).for_each(|(a, b)| *a = f(*a, b));
+        mask.0
+            .iter_mut()
+            .zip(other.0)
+            .for_each(|(a, b)| *a = f(*a, b));
         mask
     }
 }

@@ -54,7 +54,9 @@ impl Content {
     pub fn size(&self) -> u64 {
         match self {
             Content::Frame(frame) => frame.len() as u64 - FRAME_OVERHEAD,
-            Content::Datagram { bytes: Some(bytes), .. } => bytes.len() as u64,
+            Content::Datagram {
+                bytes: Some(bytes), ..
+            } => bytes.len() as u64,
             _ => 0,
         }
     }
@@ -88,15 +90,30 @@ pub struct Impairment {
 
 impl Impairment {
     /// Returns the delivery time of a packet that would otherwise be delivered at `at`, or `None` if it is lost.
-    pub fn delivery_time(&self, rng: &mut SimRng, at: SimTime, content: &Content) -> Option<SimTime> {
+    pub fn delivery_time(
+        &self,
+        rng: &mut SimRng,
+        at: SimTime,
+        content: &Content,
+    ) -> Option<SimTime> {
         let is_datagram = !matches!(content, Content::Frame(_));
         let is_lost = self.no_datagrams && is_datagram
             || self.largest > 0 && content.size() > self.largest
             || self.loss > 0 && rng.chance(self.loss);
-        let jitter = if self.jitter_ms > 0 { rng.below(self.jitter_ms * 1000) * 1000 } else { 0 };
+        let jitter = if self.jitter_ms > 0 {
+            rng.below(self.jitter_ms * 1000) * 1000
+        } else {
+            0
+        };
         let at = at + self.late_ms * MS + jitter;
         let burst = self.burst_ms * MS;
-        (!is_lost).then(|| if burst > 0 { at.div_ceil(burst) * burst } else { at })
+        (!is_lost).then(|| {
+            if burst > 0 {
+                at.div_ceil(burst) * burst
+            } else {
+                at
+            }
+        })
     }
 }
 
@@ -120,7 +137,14 @@ impl Network {
     /// Creates a healthy network.
     pub fn new(hosts: usize) -> Self {
         let links = vec![Vec::new(); hosts * hosts];
-        Network { hosts, links, loss: 0, duplicates: 0, usual_us: 2_000, slow_us: 8_000 }
+        Network {
+            hosts,
+            links,
+            loss: 0,
+            duplicates: 0,
+            usual_us: 2_000,
+            slow_us: 8_000,
+        }
     }
 
     /// Adds or removes an impairment on a link.
@@ -150,7 +174,11 @@ impl Network {
 
     /// Returns a random delay for a datagram on a healthy link.
     pub fn random_delay(&self, rng: &mut SimRng) -> SimTime {
-        let longest = if rng.chance(100) { self.slow_us } else { self.usual_us };
+        let longest = if rng.chance(100) {
+            self.slow_us
+        } else {
+            self.usual_us
+        };
         rng.between(100, longest) * 1000
     }
 }

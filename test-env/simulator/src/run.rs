@@ -62,14 +62,22 @@ fn execute(config: &Config, plan: &[PlannedFault], tell: bool, goes_on: bool) ->
         lesser: Vec::new(),
     };
     run.world.trace = tell.then(Vec::new);
-    let result = run.fault_phase(plan.last().map_or(0, |last| last.at)).and_then(|()| run.recovery_phase());
-    let Run { mut world, lesser, .. } = run;
+    let result = run
+        .fault_phase(plan.last().map_or(0, |last| last.at))
+        .and_then(|()| run.recovery_phase());
+    let Run {
+        mut world, lesser, ..
+    } = run;
     Outcome {
         counts: world.counts.clone(),
         excused: world.tolerated_overlaps(),
         healed: result.as_ref().ok().copied(),
         lasted: world.now,
-        violation: result.err().or_else(|| lesser.into_iter().min_by_key(|violation| violation.severity)),
+        violation: result.err().or_else(|| {
+            lesser
+                .into_iter()
+                .min_by_key(|violation| violation.severity)
+        }),
         trace: world.trace.take().unwrap_or_default(),
     }
 }
@@ -86,7 +94,9 @@ struct Run {
 impl Run {
     /// Records a violation, or returns it if it ends the run. No time bound applies behind [`Router::RateLimited`].
     fn record(&mut self, violation: Violation) -> Result<(), Violation> {
-        if violation.severity == Severity::TimeBound && self.world.config.router == Router::RateLimited {
+        if violation.severity == Severity::TimeBound
+            && self.world.config.router == Router::RateLimited
+        {
             return Ok(());
         }
         if !self.goes_on || violation.severity <= Severity::PermanentOutage {
@@ -107,18 +117,29 @@ impl Run {
     }
 
     fn violation(&self, severity: Severity, property: &'static str, text: String) -> Violation {
-        Violation { at: self.world.now, severity, property, text }
+        Violation {
+            at: self.world.now,
+            severity,
+            property,
+            text,
+        }
     }
 
     fn fault_phase(&mut self, last_fault: SimTime) -> Result<(), Violation> {
         let config = self.world.config.clone();
         // At least one host must serve in whatever state an admin leaves the cluster. A command for another host may take
         // up to three seconds to arrive.
-        let left_alone =
-            if config.kind == RunKind::Admin { (config.recovery_bound() * 5 / 4).max(3300 * MS) } else { 0 };
+        let left_alone = if config.kind == RunKind::Admin {
+            (config.recovery_bound() * 5 / 4).max(3300 * MS)
+        } else {
+            0
+        };
         self.advance(config.fault_phase_ms * MS + left_alone, |_| false)?;
         if config.kind == RunKind::Persistent {
-            self.advance(last_fault.max(self.world.now) + liveness::bound(&self.world) * 5 / 4, |_| false)?;
+            self.advance(
+                last_fault.max(self.world.now) + liveness::bound(&self.world) * 5 / 4,
+                |_| false,
+            )?;
         }
         // Healing the faults now would hide whether the outage ever ends. No timer is longer than the longest hold-down.
         let end = self.world.now + max_hold_down();
@@ -160,13 +181,25 @@ impl Run {
                 self.advance(held_until, |w| !is_held(w))?;
                 start = self.world.now;
             }
-            let end = if is_late { held_until + max_hold_down() } else { start + config.recovery_bound() };
+            let end = if is_late {
+                held_until + max_hold_down()
+            } else {
+                start + config.recovery_bound()
+            };
             if !self.advance(end, is_converged)? {
                 if may_wait(&self.world) {
                     continue;
                 }
-                let severity = if is_late { Severity::PermanentOutage } else { Severity::TimeBound };
-                self.record(self.violation(severity, "healed in time", describe_divergence(&self.world)))?;
+                let severity = if is_late {
+                    Severity::PermanentOutage
+                } else {
+                    Severity::TimeBound
+                };
+                self.record(self.violation(
+                    severity,
+                    "healed in time",
+                    describe_divergence(&self.world),
+                ))?;
                 is_late = true;
                 continue;
             }
@@ -174,16 +207,21 @@ impl Run {
             // A datagram sent before the faults healed may disturb the cluster once more, but not for longer than the
             // bound.
             let patience = reset_bound(&config);
-            let unanswered =
-                |w: &World| w.now >= whole_since + patience && !w.missing_resets(patience).is_empty();
-            if !self
-                .advance(whole_since + stability_period(&config), |w| !is_converged(w) || unanswered(w))?
-            {
+            let unanswered = |w: &World| {
+                w.now >= whole_since + patience && !w.missing_resets(patience).is_empty()
+            };
+            if !self.advance(whole_since + stability_period(&config), |w| {
+                !is_converged(w) || unanswered(w)
+            })? {
                 return Ok(whole_since - start);
             }
             if is_converged(&self.world) {
                 let text = describe_missing_resets(&self.world, patience);
-                self.record(self.violation(Severity::TimeBound, "clients of the dead are told", text))?;
+                self.record(self.violation(
+                    Severity::TimeBound,
+                    "clients of the dead are told",
+                    text,
+                ))?;
                 return Ok(whole_since - start);
             }
         }
@@ -197,11 +235,17 @@ fn returning_hosts(world: &World, rng: &mut SimRng) -> Vec<usize> {
     if rng.chance(700) {
         return (0..all).collect();
     }
-    let mut runs: Vec<bool> = world.hosts.iter().map(|h| h.node.is_some() && !h.is_leaving()).collect();
+    let mut runs: Vec<bool> = world
+        .hosts
+        .iter()
+        .map(|h| h.node.is_some() && !h.is_leaving())
+        .collect();
     let mut returns = Vec::new();
     for host in 0..all {
-        let weight: u32 =
-            (0..all).filter(|&h| runs[h]).map(|h| u32::from(world.cluster.hosts[&name(h)])).sum();
+        let weight: u32 = (0..all)
+            .filter(|&h| runs[h])
+            .map(|h| u32::from(world.cluster.hosts[&name(h)]))
+            .sum();
         let count = runs.iter().filter(|&&r| r).count();
         let enough = world.config.partition == Partition::Serve || count * 2 > all;
         if (weight == 0 || !enough) && !runs[host] {
@@ -214,7 +258,16 @@ fn returning_hosts(world: &World, rng: &mut SimRng) -> Vec<usize> {
 
 fn describe_missing_resets(world: &World, patience: SimTime) -> String {
     let line = |(host, slices): (usize, Mask)| {
-        format!("{} is silent about {:?}", name(host), slices.iter().collect::<Vec<_>>())
+        format!(
+            "{} is silent about {:?}",
+            name(host),
+            slices.iter().collect::<Vec<_>>()
+        )
     };
-    world.missing_resets(patience).into_iter().map(line).collect::<Vec<_>>().join("; ")
+    world
+        .missing_resets(patience)
+        .into_iter()
+        .map(line)
+        .collect::<Vec<_>>()
+        .join("; ")
 }

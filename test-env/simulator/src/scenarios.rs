@@ -21,7 +21,10 @@ pub fn config(hosts: usize, partition: Partition) -> Config {
         hosts,
         slices: 16,
         services: vec![Service::shared("default")],
-        timing: Timing { heartbeat: Duration::from_millis(100), lease: Duration::from_millis(800) },
+        timing: Timing {
+            heartbeat: Duration::from_millis(100),
+            lease: Duration::from_millis(800),
+        },
         partition,
         drift_ppm: 0,
         router: Router::Plain,
@@ -51,8 +54,14 @@ pub fn violations(
     plan: &[PlannedFault],
     config: &Config,
 ) -> Vec<Violation> {
-    let configs = (0..seeds).map(|seed| Config { seed, mutation, ..config.clone() });
-    configs.filter_map(|config| run(&config, plan, false).violation).collect()
+    let configs = (0..seeds).map(|seed| Config {
+        seed,
+        mutation,
+        ..config.clone()
+    });
+    configs
+        .filter_map(|config| run(&config, plan, false).violation)
+        .collect()
 }
 
 /// Returns the set of these hosts.
@@ -62,7 +71,11 @@ pub fn bits(hosts: &[usize]) -> HostSet {
 
 /// Returns a fault that drops all datagrams from `from` to `to`.
 pub fn cut(from: &[usize], to: &[usize], ms: u64) -> Fault {
-    Fault::Cut { from: bits(from), to: bits(to), ms }
+    Fault::Cut {
+        from: bits(from),
+        to: bits(to),
+        ms,
+    }
 }
 
 /// Returns a plan in which ns0 and ns1 are partitioned from ns3 and ns4, while ns2 hears every host. Only three hosts
@@ -83,16 +96,33 @@ pub fn two_sides() -> Vec<PlannedFault> {
 /// Returns faults that stop all hosts from receiving datagrams shortly before the four-second mark, so that no host
 /// relays reports.
 pub fn no_datagrams(hosts: usize) -> Vec<PlannedFault> {
-    let into = Impairment { no_datagrams: true, ..Impairment::default() };
+    let into = Impairment {
+        no_datagrams: true,
+        ..Impairment::default()
+    };
     (0..hosts)
-        .map(|host| at(3900, Fault::Port { host, into, out: Impairment::default(), ms: 6000 }))
+        .map(|host| {
+            at(
+                3900,
+                Fault::Port {
+                    host,
+                    into,
+                    out: Impairment::default(),
+                    ms: 6000,
+                },
+            )
+        })
         .collect()
 }
 
 /// Returns a cluster that has converged, so that every slice has its owner, and has then been idle for a while.
 pub fn converged_cluster(config: &Config) -> World {
     let mut world = World::new(config.clone(), &[], Checks::new(config, &[]));
-    assert_eq!(world.run(6000 * MS, is_converged), Ok(true), "the cluster never came to be");
+    assert_eq!(
+        world.run(6000 * MS, is_converged),
+        Ok(true),
+        "the cluster never came to be"
+    );
     advance(&mut world, 2000);
     world
 }
@@ -123,5 +153,7 @@ pub fn status(world: &World, host: usize) -> Status {
 
 /// Returns the number of slices that each host accepts.
 pub fn owned(world: &World) -> Vec<u32> {
-    (0..world.hosts.len()).map(|host| world.accepted_slices(host).len()).collect()
+    (0..world.hosts.len())
+        .map(|host| world.accepted_slices(host).len())
+        .collect()
 }

@@ -7,16 +7,28 @@ use crate::world::Violation;
 
 /// Returns the shortest plan found that violates the same invariant, together with its violation. `plan` must cause a
 /// violation.
-pub fn shorten(config: &Config, plan: &[PlannedFault], first: &Violation) -> (Vec<PlannedFault>, Violation) {
-    let fails =
-        |plan: &[PlannedFault]| run(config, plan, false).violation.filter(|v| v.property == first.property);
+pub fn shorten(
+    config: &Config,
+    plan: &[PlannedFault],
+    first: &Violation,
+) -> (Vec<PlannedFault>, Violation) {
+    let fails = |plan: &[PlannedFault]| {
+        run(config, plan, false)
+            .violation
+            .filter(|v| v.property == first.property)
+    };
     let mut best = (plan.to_vec(), first.clone());
     let mut parts = 2;
     while best.0.len() >= 2 {
         let size = best.0.len().div_ceil(parts);
         let without = |i: usize| -> Vec<PlannedFault> {
             let part = i * size..((i + 1) * size).min(best.0.len());
-            best.0.iter().enumerate().filter(|(n, _)| !part.contains(n)).map(|(_, p)| p.clone()).collect()
+            best.0
+                .iter()
+                .enumerate()
+                .filter(|(n, _)| !part.contains(n))
+                .map(|(_, p)| p.clone())
+                .collect()
         };
         let shorter = (0..best.0.len().div_ceil(size)).find_map(|i| {
             let plan = without(i);

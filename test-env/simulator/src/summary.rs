@@ -52,14 +52,18 @@ impl Series {
     pub fn config(&self, seed: u64) -> Config {
         let config = match self.runs {
             Runs::Mixed => Config::from_seed(seed, self.hosts, self.partition),
-            Runs::RateLimited => {
-                Config { router: Router::RateLimited, ..Config::from_seed(seed, self.hosts, self.partition) }
-            }
+            Runs::RateLimited => Config {
+                router: Router::RateLimited,
+                ..Config::from_seed(seed, self.hosts, self.partition)
+            },
             Runs::Admin => Config::admin_from_seed(seed, self.hosts),
             Runs::Pauses => Config::pauses_from_seed(seed, self.hosts),
             Runs::Persistent => Config::persistent_from_seed(seed, self.hosts, self.partition),
         };
-        Config { mutation: self.mutation, ..config }
+        Config {
+            mutation: self.mutation,
+            ..config
+        }
     }
 }
 
@@ -113,7 +117,9 @@ pub fn run_all(series: &Series, progress: impl Fn(u64) + Sync) -> Summary {
             total.excused.times += outcome.excused.times;
             total.excused.lasted += outcome.excused.lasted;
             if let Some(healed) = outcome.healed {
-                total.healed.push((healed * 1000 / config.recovery_bound()) as u32);
+                total
+                    .healed
+                    .push((healed * 1000 / config.recovery_bound()) as u32);
                 total.slowest = total.slowest.max(healed);
             }
             if let Some(violation) = outcome.violation {

@@ -34,12 +34,18 @@ impl Deployment {
     /// # Errors
     /// Returns an error if there is no such application, or if the cluster or a server does not start.
     pub fn start(name: &str, lease: Option<String>) -> Result<Self> {
-        let application = catalog().remove(name).with_context(|| format!("unknown application {name}"))?;
+        let application = catalog()
+            .remove(name)
+            .with_context(|| format!("unknown application {name}"))?;
         let mut plan = Plan::hosts(3);
         plan.config.vips.truncate(1);
         plan.config.lease = lease;
         plan.config.more = format!("services: [{}]\n", application.services);
-        let mut deployment = Self { application, servers: Vec::new(), lab: Lab::build(&plan)? };
+        let mut deployment = Self {
+            application,
+            servers: Vec::new(),
+            lab: Lab::build(&plan)?,
+        };
         deployment.write_files()?;
         deployment.route_clients()?;
         if deployment.application.starts_first {
@@ -59,7 +65,10 @@ impl Deployment {
     /// Returns an error if a client cannot be run.
     pub fn served_clients(&self) -> Result<usize> {
         let clients = Vec::from_iter(0..CLIENTS);
-        clients.chunks(self.application.concurrency).map(|batch| self.request(batch)).sum()
+        clients
+            .chunks(self.application.concurrency)
+            .map(|batch| self.request(batch))
+            .sum()
     }
 
     /// Returns the output of `onemac status`.
@@ -76,9 +85,12 @@ impl Deployment {
     /// # Errors
     /// Returns an error if a client cannot be run, or if the host cannot be drained or resumed.
     pub fn drain(&self) -> Result<Option<(usize, String)>> {
-        let Some(session) = &self.application.session else { return Ok(None) };
-        let sessions =
-            (0..CLIENTS).map(|client| self.start_client(client, session)).collect::<Result<_>>()?;
+        let Some(session) = &self.application.session else {
+            return Ok(None);
+        };
+        let sessions = (0..CLIENTS)
+            .map(|client| self.start_client(client, session))
+            .collect::<Result<_>>()?;
         sleep(self.application.session_setup);
         let output = self.onemac(&["drain"])?;
         let survivors = count_successes(sessions)?;
@@ -93,10 +105,16 @@ impl Deployment {
     /// Returns an error if none does.
     pub fn fail_over(&self) -> Result<Duration> {
         let status = self.lab.host(1).status()?;
-        let service = status["services"][0]["name"].as_str().context("the status lists no service")?;
+        let service = status["services"][0]["name"]
+            .as_str()
+            .context("the status lists no service")?;
         let client = client_v4(1)[0].to_string();
-        let owner: Value = self.onemac(&["owner", &client, "--service", service, "--json"])?.parse()?;
-        self.lab.host_named(owner["owner"].as_str().context("the client has no owner")?)?.power_off()?;
+        let owner: Value = self
+            .onemac(&["owner", &client, "--service", service, "--json"])?
+            .parse()?;
+        self.lab
+            .host_named(owner["owner"].as_str().context("the client has no owner")?)?
+            .power_off()?;
         poll_until(TIMEOUT, || Ok(self.request(&[0])? == 1))
     }
 
@@ -108,24 +126,32 @@ impl Deployment {
 
     fn write_files(&self) -> Result<()> {
         let path = |name: &str| self.lab.dir().join(name).display().to_string();
-        ["files", "empty"].into_iter().map(path).try_for_each(fs::create_dir)?;
+        ["files", "empty"]
+            .into_iter()
+            .map(path)
+            .try_for_each(fs::create_dir)?;
         fs::write(path("files/file"), "x".repeat(3000))?;
         // More than the socket buffers of both ends hold.
         fs::File::create(path("files/large"))?.set_len(20_000_000)?;
         let (key, certificate) = (path("ca.key"), path("ca.pem"));
         let request = "req -x509 -newkey rsa:2048 -nodes -subj /CN=applications -days 2".split(' ');
-        run("openssl", &Vec::from_iter(request.chain(["-keyout", &key, "-out", &certificate])))?;
+        run(
+            "openssl",
+            &Vec::from_iter(request.chain(["-keyout", &key, "-out", &certificate])),
+        )?;
         Ok(fs::set_permissions(key, fs::Permissions::from_mode(0o644))?)
     }
 
     fn route_clients(&self) -> Result<()> {
         let mtu = self.application.mtu;
-        let routes = (FIRST_UID..).zip(client_v4(CLIENTS as u16)).map(|(uid, source)| {
-            format!(
-                "rule add uidrange {uid}-{uid} lookup {uid}\n\
+        let routes = (FIRST_UID..)
+            .zip(client_v4(CLIENTS as u16))
+            .map(|(uid, source)| {
+                format!(
+                    "rule add uidrange {uid}-{uid} lookup {uid}\n\
                  route add default via 203.0.113.1 src {source} mtu {mtu} table {uid}\n"
-            )
-        });
+                )
+            });
         self.lab.clients().ip(&routes.collect::<String>()).map(drop)
     }
 
@@ -133,13 +159,19 @@ impl Deployment {
         let start = |host: &Host| {
             let mut shell = host.netns().command("sh");
             shell.env("HOST", host.name());
-            self.start_script(shell, &self.application.server, &format!("server-{}", host.name()))
+            self.start_script(
+                shell,
+                &self.application.server,
+                &format!("server-{}", host.name()),
+            )
         };
         self.servers = self.lab.hosts().iter().map(start).collect::<Result<_>>()?;
         for (host, server) in self.lab.hosts().iter().zip(&self.servers) {
             let process = format!("pid={},", server.pid());
-            poll_until(TIMEOUT, || Ok(host.netns().run("ss", &["-Hlnptu"])?.contains(&process)))
-                .with_context(|| format!("the server is not listening:\n{}", server.log_tail(10)))?;
+            poll_until(TIMEOUT, || {
+                Ok(host.netns().run("ss", &["-Hlnptu"])?.contains(&process))
+            })
+            .with_context(|| format!("the server is not listening:\n{}", server.log_tail(10)))?;
         }
         // A server may still be opening its other sockets.
         sleep(Duration::from_secs(2));
@@ -147,7 +179,9 @@ impl Deployment {
     }
 
     fn request(&self, clients: &[usize]) -> Result<usize> {
-        let started = clients.iter().map(|client| self.start_client(*client, &self.application.request));
+        let started = clients
+            .iter()
+            .map(|client| self.start_client(*client, &self.application.request));
         count_successes(started.collect::<Result<_>>()?)
     }
 
@@ -164,7 +198,12 @@ impl Deployment {
             .current_dir("/")
             .env("VIP", addr::VIP4.to_string())
             .env("DIR", self.lab.dir());
-        Process::start(shell, name, &self.lab.dir().join(format!("{name}.log")), false)
+        Process::start(
+            shell,
+            name,
+            &self.lab.dir().join(format!("{name}.log")),
+            false,
+        )
     }
 }
 
@@ -174,7 +213,8 @@ fn count_successes(clients: Vec<Process>) -> Result<usize> {
         // A broken setup must not look like an outage.
         ensure!(
             !matches!(status.code(), Some(126 | 127)),
-            "a client cannot run its program. Install it, and check that every user can read the directories in PATH.\n{}",
+            "a client cannot run its program. Install it, and check that every user can read the \
+             directories in PATH.\n{}",
             client.log_tail(3)
         );
         Ok(usize::from(status.success()))

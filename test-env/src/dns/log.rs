@@ -55,7 +55,11 @@ impl ClientLog {
     /// Returns the host that last replied to this client.
     #[must_use]
     pub fn server(&self) -> Option<&Arc<str>> {
-        self.queries.iter().rev().find_map(|query| query.replies.first()).map(|answer| &answer.host)
+        self.queries
+            .iter()
+            .rev()
+            .find_map(|query| query.replies.first())
+            .map(|answer| &answer.host)
     }
 
     /// Returns the time at which the client recovered, which is the first reply after its last unanswered query since
@@ -65,18 +69,30 @@ impl ClientLog {
     /// log.
     #[must_use]
     pub fn recovered_at(&self, cut: Instant) -> Option<Option<Instant>> {
-        let last_lost =
-            self.queries.iter().rposition(|query| query.sent >= cut && query.replies.is_empty())?;
+        let last_lost = self
+            .queries
+            .iter()
+            .rposition(|query| query.sent >= cut && query.replies.is_empty())?;
         let after = &self.queries[last_lost + 1..];
-        Some(after.iter().filter_map(|query| query.replies.first()).map(|answer| answer.at).min())
+        Some(
+            after
+                .iter()
+                .filter_map(|query| query.replies.first())
+                .map(|answer| answer.at)
+                .min(),
+        )
     }
 
     /// Returns the longest gap between replies, including the gaps from `from` to the first reply and from the last
     /// reply to `to`.
     #[must_use]
     pub fn longest_outage(&self, from: Instant, to: Instant) -> Duration {
-        let mut times: Vec<Instant> =
-            self.queries.iter().flat_map(|query| &query.replies).map(|answer| answer.at).collect();
+        let mut times: Vec<Instant> = self
+            .queries
+            .iter()
+            .flat_map(|query| &query.replies)
+            .map(|answer| answer.at)
+            .collect();
         times.retain(|at| (from..to).contains(at));
         times.push(to);
         times.sort();
@@ -100,14 +116,21 @@ impl Log {
     /// Returns the number of queries that got exactly one reply.
     #[must_use]
     pub fn answered_once(&self) -> usize {
-        self.each_query().filter(|query| query.replies.len() == 1).count()
+        self.each_query()
+            .filter(|query| query.replies.len() == 1)
+            .count()
     }
 
     /// Returns whether every query sent since `from` has been answered.
     #[must_use]
     pub fn answered_since(&self, from: Instant) -> bool {
         let last = |client: &ClientLog| {
-            client.queries.iter().rev().take_while(|query| query.sent >= from).all(|q| !q.replies.is_empty())
+            client
+                .queries
+                .iter()
+                .rev()
+                .take_while(|query| query.sent >= from)
+                .all(|q| !q.replies.is_empty())
         };
         self.clients.iter().all(last)
     }
@@ -115,7 +138,9 @@ impl Log {
     /// Returns the number of queries that got no reply.
     #[must_use]
     pub fn lost(&self) -> usize {
-        self.each_query().filter(|query| query.replies.is_empty()).count()
+        self.each_query()
+            .filter(|query| query.replies.is_empty())
+            .count()
     }
 
     /// Checks that every query got exactly one reply, and that it came from the right address.
@@ -125,10 +150,15 @@ impl Log {
     pub fn ensure_answered_once(&self, what: &str) -> Result<()> {
         // Check for safety violations first, because packet loss may be retried.
         self.ensure_no_duplicates(what)?;
-        let losers: Vec<String> = self.clients_with_loss().iter().map(|loser| format!("{loser:?}")).collect();
+        let losers: Vec<String> = self
+            .clients_with_loss()
+            .iter()
+            .map(|loser| format!("{loser:?}"))
+            .collect();
         ensure_on_time!(
             losers.is_empty(),
-            "{what}: {} of {} queries were lost. The clients, and the host that answered each last:{}{}",
+            "{what}: {} of {} queries were lost. The clients, and the host that answered each \
+             last:{}{}",
             self.lost(),
             self.queries(),
             examples(&losers),
@@ -144,18 +174,31 @@ impl Log {
     pub fn ensure_no_duplicates(&self, what: &str) -> Result<()> {
         let (twice, errors) = (self.duplicates(), self.errors());
         if !twice.is_empty() {
-            let message =
-                format!("{what}: {} queries got duplicate replies:{}", twice.len(), examples(&twice));
+            let message = format!(
+                "{what}: {} queries got duplicate replies:{}",
+                twice.len(),
+                examples(&twice)
+            );
             return Err(SafetyViolation::record(message).into());
         }
-        ensure!(errors.is_empty(), "{what}: {} errors:{}{}", errors.len(), examples(&errors), self.drops);
+        ensure!(
+            errors.is_empty(),
+            "{what}: {} errors:{}{}",
+            errors.len(),
+            examples(&errors),
+            self.drops
+        );
         Ok(())
     }
 
     /// Returns the clients that never got a reply.
     #[must_use]
     pub fn unserved(&self) -> Vec<IpAddr> {
-        self.clients.iter().filter(|client| client.server().is_none()).map(|client| client.client).collect()
+        self.clients
+            .iter()
+            .filter(|client| client.server().is_none())
+            .map(|client| client.client)
+            .collect()
     }
 
     /// Returns a description of each query that got more than one reply. Two hosts must never reply to the same query.
@@ -163,12 +206,20 @@ impl Log {
     pub fn duplicates(&self) -> Vec<String> {
         let mut found = Vec::new();
         for client in &self.clients {
-            for query in client.queries.iter().filter(|query| query.replies.len() > 1) {
+            for query in client
+                .queries
+                .iter()
+                .filter(|query| query.replies.len() > 1)
+            {
                 let who: Vec<String> = query
                     .replies
                     .iter()
                     .map(|answer| {
-                        format!("{} after {:?}", answer.host, answer.at.saturating_duration_since(query.sent))
+                        format!(
+                            "{} after {:?}",
+                            answer.host,
+                            answer.at.saturating_duration_since(query.sent)
+                        )
                     })
                     .collect();
                 found.push(format!("{}: {}", client.client, who.join(", ")));
@@ -192,7 +243,12 @@ impl Log {
     pub fn errors(&self) -> Vec<String> {
         self.clients
             .iter()
-            .flat_map(|client| client.errors.iter().map(move |error| format!("{}: {error}", client.client)))
+            .flat_map(|client| {
+                client
+                    .errors
+                    .iter()
+                    .map(move |error| format!("{}: {error}", client.client))
+            })
             .collect()
     }
 
@@ -203,7 +259,11 @@ impl Log {
         for client in &self.clients {
             if let Some(who) = client.server() {
                 let entry = shares.entry(who.to_string()).or_default();
-                if client.client.is_ipv4() { entry.0 += 1 } else { entry.1 += 1 }
+                if client.client.is_ipv4() {
+                    entry.0 += 1
+                } else {
+                    entry.1 += 1
+                }
             }
         }
         shares
@@ -212,7 +272,11 @@ impl Log {
     /// Returns the host that last served `client`.
     #[must_use]
     pub fn server_of(&self, client: IpAddr) -> Option<&str> {
-        self.clients.iter().find(|log| log.client == client)?.server().map(|who| &**who)
+        self.clients
+            .iter()
+            .find(|log| log.client == client)?
+            .server()
+            .map(|who| &**who)
     }
 
     /// Returns the time from `cut` until the last client was served again, and the number of clients that lost queries.
@@ -221,7 +285,11 @@ impl Log {
     pub fn recovery_time(&self, cut: Instant) -> Option<(Duration, usize)> {
         let mut last = Duration::ZERO;
         let mut hit = 0;
-        for at in self.clients.iter().filter_map(|client| client.recovered_at(cut)) {
+        for at in self
+            .clients
+            .iter()
+            .filter_map(|client| client.recovered_at(cut))
+        {
             hit += 1;
             last = last.max(at?.saturating_duration_since(cut));
         }
@@ -232,7 +300,10 @@ impl Log {
     /// address.
     #[must_use]
     pub fn longest_outage(&self, from: Instant, to: Instant) -> Option<(Duration, IpAddr)> {
-        self.clients.iter().map(|client| (client.longest_outage(from, to), client.client)).max()
+        self.clients
+            .iter()
+            .map(|client| (client.longest_outage(from, to), client.client))
+            .max()
     }
 
     fn each_query(&self) -> impl Iterator<Item = &QueryLog> {
@@ -242,7 +313,11 @@ impl Log {
 
 /// Formats the first few cases, each on its own line.
 fn examples(cases: &[String]) -> String {
-    cases.iter().take(10).map(|case| format!("\n  {case}")).collect()
+    cases
+        .iter()
+        .take(10)
+        .map(|case| format!("\n  {case}"))
+        .collect()
 }
 
 #[cfg(test)]
@@ -250,7 +325,10 @@ mod tests {
     use super::*;
 
     fn log_of(clients: Vec<ClientLog>) -> Log {
-        Log { clients, drops: String::new() }
+        Log {
+            clients,
+            drops: String::new(),
+        }
     }
 
     fn client(start: Instant, queries: &[(u64, &[u64])]) -> ClientLog {
@@ -261,7 +339,13 @@ mod tests {
                 .iter()
                 .map(|(sent, answers)| QueryLog {
                     sent: at(*sent),
-                    replies: answers.iter().map(|ms| Reply { at: at(*ms), host: "h1".into() }).collect(),
+                    replies: answers
+                        .iter()
+                        .map(|ms| Reply {
+                            at: at(*ms),
+                            host: "h1".into(),
+                        })
+                        .collect(),
                 })
                 .collect(),
             errors: Vec::new(),
@@ -272,9 +356,21 @@ mod tests {
     fn recovery_ends_at_first_reply_after_last_lost_query() {
         let start = Instant::now();
         let cut = start + Duration::from_millis(100);
-        let log =
-            client(start, &[(0, &[]), (110, &[111]), (210, &[]), (310, &[]), (410, &[415]), (510, &[511])]);
-        assert_eq!(log.recovered_at(cut), Some(Some(start + Duration::from_millis(415))));
+        let log = client(
+            start,
+            &[
+                (0, &[]),
+                (110, &[111]),
+                (210, &[]),
+                (310, &[]),
+                (410, &[415]),
+                (510, &[511]),
+            ],
+        );
+        assert_eq!(
+            log.recovered_at(cut),
+            Some(Some(start + Duration::from_millis(415)))
+        );
         let undisturbed = client(start, &[(0, &[]), (110, &[111])]);
         assert_eq!(undisturbed.recovered_at(cut), None);
         let dead = client(start, &[(110, &[111]), (210, &[])]);
@@ -291,9 +387,18 @@ mod tests {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let log = client(start, &[(0, &[300]), (0, &[400]), (0, &[450])]);
-        assert_eq!(log.longest_outage(start, at(1000)), Duration::from_millis(550));
-        assert_eq!(log.longest_outage(start, at(460)), Duration::from_millis(300));
-        assert_eq!(log.longest_outage(at(350), at(460)), Duration::from_millis(50));
+        assert_eq!(
+            log.longest_outage(start, at(1000)),
+            Duration::from_millis(550)
+        );
+        assert_eq!(
+            log.longest_outage(start, at(460)),
+            Duration::from_millis(300)
+        );
+        assert_eq!(
+            log.longest_outage(at(350), at(460)),
+            Duration::from_millis(50)
+        );
     }
 
     #[test]

@@ -24,9 +24,12 @@ impl QueryTemplate {
         message.add_query(Query::query(Name::from_str(ZONE)?, RecordType::TXT));
         let mut edns = Edns::new();
         edns.set_max_payload(1232);
-        edns.options_mut().insert(EdnsOption::NSID(NSIDPayload::new(Vec::new())?));
+        edns.options_mut()
+            .insert(EdnsOption::NSID(NSIDPayload::new(Vec::new())?));
         message.set_edns(edns);
-        Ok(Self { bytes: message.to_vec()? })
+        Ok(Self {
+            bytes: message.to_vec()?,
+        })
     }
 
     /// Returns the encoded query with the given ID.
@@ -61,13 +64,20 @@ impl ReplyParser {
 
 fn parse(bytes: &[u8]) -> Result<Arc<str>> {
     let message = Message::from_vec(bytes).context("not a DNS message")?;
-    ensure!(message.metadata.message_type == MessageType::Response, "a query came back, not an answer");
+    ensure!(
+        message.metadata.message_type == MessageType::Response,
+        "a query came back, not an answer"
+    );
     ensure!(
         message.metadata.response_code == ResponseCode::NoError,
         "answered {}",
         message.metadata.response_code
     );
-    ensure!(message.answers.len() == 1, "{} records instead of one", message.answers.len());
+    ensure!(
+        message.answers.len() == 1,
+        "{} records instead of one",
+        message.answers.len()
+    );
     let edns = message.edns.as_ref().context("an answer without EDNS")?;
     match edns.option(EdnsCode::NSID) {
         Some(EdnsOption::NSID(name)) => Ok(String::from_utf8_lossy(name.as_ref()).into()),
@@ -99,7 +109,8 @@ mod tests {
             hickory_proto::rr::RData::TXT(text),
         ));
         let mut edns = Edns::new();
-        edns.options_mut().insert(EdnsOption::NSID(NSIDPayload::new(b"h3".to_vec()).unwrap()));
+        edns.options_mut()
+            .insert(EdnsOption::NSID(NSIDPayload::new(b"h3".to_vec()).unwrap()));
         message.set_edns(edns);
         let mut bytes = message.to_vec().unwrap();
         let mut reader = ReplyParser::default();

@@ -65,20 +65,33 @@ impl Counts {
     /// # Errors
     /// Returns an error if any reply had an error code.
     pub fn per_second(&self) -> Result<f64> {
-        ensure!(self.good == self.completed, "some replies had an error code: {self}");
+        ensure!(
+            self.good == self.completed,
+            "some replies had an error code: {self}"
+        );
         Ok(self.completed as f64 / self.span.as_secs_f64())
     }
 }
 
 impl fmt::Display for Counts {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { sent, completed, lost, interrupted, .. } = self;
+        let Self {
+            sent,
+            completed,
+            lost,
+            interrupted,
+            ..
+        } = self;
         write!(
             out,
             "{sent} queries in {:.1} s, {completed} answered, {lost} lost, ",
             self.span.as_secs_f64()
         )?;
-        write!(out, "{interrupted} in flight at the end, slowest {:.1} ms", self.slowest.as_secs_f64() * 1e3)
+        write!(
+            out,
+            "{interrupted} in flight at the end, slowest {:.1} ms",
+            self.slowest.as_secs_f64() * 1e3
+        )
     }
 }
 
@@ -135,9 +148,23 @@ impl Dnsperf {
         for (server, own) in [(IpAddr::from(v4), OWN4), (v6.into(), OWN6)] {
             // Use line buffering so that the startup message appears in the log immediately.
             let mut command = lab.clients().command("stdbuf");
-            command.args(["-oL", "dnsperf", "-s", &server.to_string(), "-a", own, "-d"]).arg(&queries);
-            command.args(["-x", &FIRST_PORT.to_string(), "-c", &CLIENTS.to_string(), "-l", "86400"]);
-            command.args(["-q", &most_waiting.to_string(), "-t", &TIMEOUT_S.to_string()]);
+            command
+                .args(["-oL", "dnsperf", "-s", &server.to_string(), "-a", own, "-d"])
+                .arg(&queries);
+            command.args([
+                "-x",
+                &FIRST_PORT.to_string(),
+                "-c",
+                &CLIENTS.to_string(),
+                "-l",
+                "86400",
+            ]);
+            command.args([
+                "-q",
+                &most_waiting.to_string(),
+                "-t",
+                &TIMEOUT_S.to_string(),
+            ]);
             if let Some(per_second) = per_second {
                 command.args(["-Q", &(per_second / 2).to_string()]);
             }
@@ -147,10 +174,15 @@ impl Dnsperf {
         }
         let perf = Self { runs };
         for (_, log) in &perf.runs {
-            poll_until(PROCESS_TIMEOUT, || Ok(fs::read_to_string(log)?.contains("Started at")))
-                .with_context(|| {
-                    format!("dnsperf (Debian's package dnsperf) does not start: {}", tail(log, 5))
-                })?;
+            poll_until(PROCESS_TIMEOUT, || {
+                Ok(fs::read_to_string(log)?.contains("Started at"))
+            })
+            .with_context(|| {
+                format!(
+                    "dnsperf (Debian's package dnsperf) does not start: {}",
+                    tail(log, 5)
+                )
+            })?;
         }
         Ok(perf)
     }
@@ -185,11 +217,18 @@ impl Dnsperf {
 /// Installs rules that map each source port to a client address on egress, and restore dnsperf's own address on
 /// ingress.
 fn install_address_mapping(lab: &Lab) -> Result<()> {
-    let mut rules = String::from("table netdev spread\ndelete table netdev spread\ntable netdev spread {\n");
+    let mut rules =
+        String::from("table netdev spread\ndelete table netdev spread\ntable netdev spread {\n");
     rules += "chain out { type filter hook egress device eth0 priority 0;\n";
     let last = FIRST_PORT + CLIENTS - 1;
-    for (family, own, clients) in [("ip", OWN4, client_v4(CLIENTS)), ("ip6", OWN6, client_v6(CLIENTS))] {
-        write!(rules, "{family} saddr {own} udp dport 53 {family} saddr set udp sport map {{")?;
+    for (family, own, clients) in [
+        ("ip", OWN4, client_v4(CLIENTS)),
+        ("ip6", OWN6, client_v6(CLIENTS)),
+    ] {
+        write!(
+            rules,
+            "{family} saddr {own} udp dport 53 {family} saddr set udp sport map {{"
+        )?;
         for (port, client) in (FIRST_PORT..).zip(clients) {
             write!(rules, " {port} : {client},")?;
         }
@@ -199,13 +238,16 @@ fn install_address_mapping(lab: &Lab) -> Result<()> {
     for (protocol, family, own) in [("ip", "ip", OWN4), ("ip6", "ip6", OWN6)] {
         writeln!(
             rules,
-            "meta protocol {protocol} udp sport 53 udp dport {FIRST_PORT}-{last} {family} daddr set {own}"
+            "meta protocol {protocol} udp sport 53 udp dport {FIRST_PORT}-{last} {family} daddr \
+             set {own}"
         )?;
     }
     rules += "}\n}\n";
     let file = lab.dir().join("spread.nft");
     fs::write(&file, rules)?;
-    let file = file.to_str().context("the lab's directory has a strange name")?;
+    let file = file
+        .to_str()
+        .context("the lab's directory has a strange name")?;
     lab.clients().run("nft", &["-f", file]).map(drop)
 }
 
@@ -219,8 +261,12 @@ fn parse(text: &str) -> Result<Counts> {
     let number = |key: &str| -> Result<f64> {
         let line = text.lines().find_map(|line| line.trim().strip_prefix(key));
         let line = line.with_context(|| format!("no {key}"))?;
-        let word = line.split_whitespace().next().with_context(|| format!("nothing after {key}"))?;
-        word.parse().with_context(|| format!("no number after {key}"))
+        let word = line
+            .split_whitespace()
+            .next()
+            .with_context(|| format!("nothing after {key}"))?;
+        word.parse()
+            .with_context(|| format!("no number after {key}"))
     };
     let count = |key: &str| number(key).map(|count| count as u64);
     let after = |mark: &str| -> Option<&str> {
@@ -234,14 +280,19 @@ fn parse(text: &str) -> Result<Counts> {
         lost: count("Queries lost:")?,
         // dnsperf omits these two values when they are 0.
         interrupted: count("Queries interrupted:").unwrap_or(0),
-        good: after("NOERROR").and_then(|word| word.parse().ok()).unwrap_or(0),
+        good: after("NOERROR")
+            .and_then(|word| word.parse().ok())
+            .unwrap_or(0),
         slowest: Duration::try_from_secs_f64(after("max ").context("no latency")?.parse()?)?,
         span: Duration::try_from_secs_f64(number("Run time (s):")?)?,
     };
     if counts.sent != counts.completed + counts.lost + counts.interrupted {
         bail!("the counts do not add up: {counts}");
     }
-    ensure!(counts.good <= completed, "more good answers than answers: {counts}");
+    ensure!(
+        counts.good <= completed,
+        "more good answers than answers: {counts}"
+    );
     Ok(counts)
 }
 

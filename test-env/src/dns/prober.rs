@@ -50,7 +50,10 @@ impl Prober {
     /// Creates clients at the given addresses, which must be assigned in `netns`.
     #[must_use]
     pub fn with_clients(netns: &Netns, clients: Vec<IpAddr>) -> Self {
-        Self { netns: netns.clone(), clients }
+        Self {
+            netns: netns.clone(),
+            clients,
+        }
     }
 
     /// Returns the clients' addresses.
@@ -82,9 +85,16 @@ impl Prober {
             }
             log.drops = DropCounters::count(&self.netns)?.since(&before);
             match disturbance {
-                Some(what) if repeats < REPEATS && log.duplicates().is_empty() && log.errors().is_empty() => {
+                Some(what)
+                    if repeats < REPEATS
+                        && log.duplicates().is_empty()
+                        && log.errors().is_empty() =>
+                {
                     repeats += 1;
-                    log_retry(&what, &format!("{} queries were lost:{}", log.lost(), log.drops))?;
+                    log_retry(
+                        &what,
+                        &format!("{} queries were lost:{}", log.lost(), log.drops),
+                    )?;
                 }
                 _ => return Ok(log),
             }
@@ -103,7 +113,9 @@ impl Prober {
                         fleet.listen_until(Instant::now() + PAUSE)?;
                     }
                 }
-                fleet.listen_until_served(Instant::now() + REPLY_TIMEOUT, |log| log.unserved().is_empty())?;
+                fleet.listen_until_served(Instant::now() + REPLY_TIMEOUT, |log| {
+                    log.unserved().is_empty()
+                })?;
             }
             fleet.listen_until(Instant::now() + LINGER)?;
             Ok(fleet.into_log())
@@ -115,8 +127,10 @@ impl Prober {
     /// then sends all queued packets at once, which would overflow a CPU's backlog.
     fn warm_up_path(&self) -> Result<()> {
         let first = |wanted: fn(&IpAddr) -> bool| self.clients.iter().copied().find(wanted);
-        let openers: Vec<IpAddr> =
-            [first(IpAddr::is_ipv4), first(IpAddr::is_ipv6)].into_iter().flatten().collect();
+        let openers: Vec<IpAddr> = [first(IpAddr::is_ipv4), first(IpAddr::is_ipv6)]
+            .into_iter()
+            .flatten()
+            .collect();
         let mut fleet = UdpClients::open(&openers, server_for)?;
         let end = Instant::now() + REPLY_TIMEOUT * 4;
         while Instant::now() < end && !fleet.log().unserved().is_empty() {
@@ -125,8 +139,9 @@ impl Prober {
                     fleet.send_query(opener);
                 }
             }
-            fleet
-                .listen_until_served(Instant::now() + REPLY_TIMEOUT / 10, |log| log.unserved().is_empty())?;
+            fleet.listen_until_served(Instant::now() + REPLY_TIMEOUT / 10, |log| {
+                log.unserved().is_empty()
+            })?;
         }
         Ok(())
     }
@@ -137,7 +152,13 @@ impl Prober {
     /// See [`Self::udp`].
     pub fn tcp(&self) -> Result<Log> {
         self.retry_on_disturbance(|| {
-            tcp::round(&self.netns, &self.clients, server_for, REPLY_TIMEOUT * 2, TRIES)
+            tcp::round(
+                &self.netns,
+                &self.clients,
+                server_for,
+                REPLY_TIMEOUT * 2,
+                TRIES,
+            )
         })
     }
 
@@ -176,7 +197,11 @@ impl Prober {
                 Ok(fleet.into_log())
             })
         };
-        Ok(Watch { stop, thread: Some(thread), started: Instant::now() })
+        Ok(Watch {
+            stop,
+            thread: Some(thread),
+            started: Instant::now(),
+        })
     }
 
     fn fleet(&self) -> Result<UdpClients> {
@@ -211,8 +236,13 @@ impl Watch {
 
     fn join(&mut self) -> Result<Log> {
         self.stop.store(true, Ordering::Relaxed);
-        let thread = self.thread.take().context("the clients were already stopped")?;
-        thread.join().map_err(|_| anyhow!("the clients' thread panicked"))?
+        let thread = self
+            .thread
+            .take()
+            .context("the clients were already stopped")?;
+        thread
+            .join()
+            .map_err(|_| anyhow!("the clients' thread panicked"))?
     }
 }
 

@@ -38,21 +38,37 @@ pub(super) fn round(
         let mut reader = ReplyParser::default();
         while let Some(client) = clients.get(next.fetch_add(1, Ordering::Relaxed)) {
             // If no server responds, the timeouts of hundreds of clients would add up to an hour.
-            let tries = if started.elapsed() < ROUND_TIMEOUT { tries } else { 0 };
-            let log = run_client(*client, server(*client), &question, &mut reader, patience, tries);
+            let tries = if started.elapsed() < ROUND_TIMEOUT {
+                tries
+            } else {
+                0
+            };
+            let log = run_client(
+                *client,
+                server(*client),
+                &question,
+                &mut reader,
+                patience,
+                tries,
+            );
             logs.lock().push(log);
         }
         Ok(())
     };
     thread::scope(|scope| {
         let workers: Vec<_> = (0..CONCURRENCY).map(|_| scope.spawn(work)).collect();
-        workers
-            .into_iter()
-            .try_for_each(|worker| worker.join().map_err(|_| anyhow::anyhow!("a TCP client panicked"))?)
+        workers.into_iter().try_for_each(|worker| {
+            worker
+                .join()
+                .map_err(|_| anyhow::anyhow!("a TCP client panicked"))?
+        })
     })?;
     let mut clients = logs.into_inner();
     clients.sort_by_key(|log: &ClientLog| log.client);
-    Ok(Log { clients, drops: String::new() })
+    Ok(Log {
+        clients,
+        drops: String::new(),
+    })
 }
 
 fn run_client(
@@ -63,21 +79,29 @@ fn run_client(
     patience: Duration,
     tries: usize,
 ) -> ClientLog {
-    let mut log = ClientLog { client, queries: Vec::new(), errors: Vec::new() };
+    let mut log = ClientLog {
+        client,
+        queries: Vec::new(),
+        errors: Vec::new(),
+    };
     for _ in 0..tries {
         // The cast cannot truncate, because the number of attempts is far below 65,536.
         let id = log.queries.len() as u16;
-        let mut query = QueryLog { sent: Instant::now(), replies: Vec::new() };
+        let mut query = QueryLog {
+            sent: Instant::now(),
+            replies: Vec::new(),
+        };
         match exchange(client, server, &question.with_id(id), patience) {
             Ok(messages) => {
                 for message in messages {
                     match reader.read(&message) {
-                        Ok((answered, host)) if answered == id => {
-                            query.replies.push(Reply { at: Instant::now(), host })
-                        }
-                        Ok((answered, host)) => {
-                            log.errors.push(format!("{host} answered {answered} instead of {id}"))
-                        }
+                        Ok((answered, host)) if answered == id => query.replies.push(Reply {
+                            at: Instant::now(),
+                            host,
+                        }),
+                        Ok((answered, host)) => log
+                            .errors
+                            .push(format!("{host} answered {answered} instead of {id}")),
                         Err(error) => log.errors.push(format!("unreadable answer: {error:#}")),
                     }
                 }
@@ -94,10 +118,17 @@ fn run_client(
 }
 
 /// Sends one message and reads messages until the server closes the connection.
-fn exchange(client: IpAddr, server: SocketAddr, message: &[u8], patience: Duration) -> Result<Vec<Vec<u8>>> {
+fn exchange(
+    client: IpAddr,
+    server: SocketAddr,
+    message: &[u8],
+    patience: Duration,
+) -> Result<Vec<Vec<u8>>> {
     let socket = Socket::new(Domain::for_address(server), Type::STREAM, None)?;
     socket.bind(&SocketAddr::new(client, 0).into())?;
-    socket.connect_timeout(&server.into(), patience).context("could not connect")?;
+    socket
+        .connect_timeout(&server.into(), patience)
+        .context("could not connect")?;
     socket.set_read_timeout(Some(patience))?;
     let mut stream: std::net::TcpStream = socket.into();
     let mut framed = u16::try_from(message.len())?.to_be_bytes().to_vec();
@@ -120,7 +151,10 @@ fn split(mut stream: &[u8]) -> Result<Vec<Vec<u8>>> {
     let mut messages = Vec::new();
     while let [high, low, rest @ ..] = stream {
         let length = usize::from(u16::from_be_bytes([*high, *low]));
-        ensure!(rest.len() >= length, "the connection ended within a message");
+        ensure!(
+            rest.len() >= length,
+            "the connection ended within a message"
+        );
         messages.push(rest[..length].to_vec());
         stream = &rest[length..];
     }
@@ -135,7 +169,10 @@ mod tests {
     #[test]
     fn splits_stream_into_messages() {
         assert_eq!(split(&[]).unwrap(), Vec::<Vec<u8>>::new());
-        assert_eq!(split(&[0, 1, 7, 0, 2, 8, 9]).unwrap(), vec![vec![7], vec![8, 9]]);
+        assert_eq!(
+            split(&[0, 1, 7, 0, 2, 8, 9]).unwrap(),
+            vec![vec![7], vec![8, 9]]
+        );
         assert!(split(&[0, 3, 1, 2]).is_err());
         assert!(split(&[0]).is_err());
     }

@@ -27,15 +27,19 @@ impl UdpClients {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         let mut sockets = Vec::with_capacity(clients.len());
         for (index, client) in clients.iter().enumerate() {
-            let socket =
-                UdpSocket::bind((*client, 0)).with_context(|| format!("could not be client {client}"))?;
+            let socket = UdpSocket::bind((*client, 0))
+                .with_context(|| format!("could not be client {client}"))?;
             socket.set_nonblocking(true)?;
             epoll.add(&socket, EpollEvent::new(EpollFlags::EPOLLIN, index as u64))?;
             sockets.push(socket);
         }
         let logs = clients
             .iter()
-            .map(|client| ClientLog { client: *client, queries: Vec::new(), errors: Vec::new() })
+            .map(|client| ClientLog {
+                client: *client,
+                queries: Vec::new(),
+                errors: Vec::new(),
+            })
             .collect();
         Ok(Self {
             sockets,
@@ -43,7 +47,10 @@ impl UdpClients {
             epoll,
             question: QueryTemplate::new()?,
             reader: ReplyParser::default(),
-            log: Log { clients: logs, drops: String::new() },
+            log: Log {
+                clients: logs,
+                drops: String::new(),
+            },
         })
     }
 
@@ -52,7 +59,10 @@ impl UdpClients {
         let log = &mut self.log.clients[client];
         // The truncation is intentional: a client's IDs wrap around after 65,536 queries.
         let message = self.question.with_id(log.queries.len() as u16);
-        log.queries.push(QueryLog { sent: Instant::now(), replies: Vec::new() });
+        log.queries.push(QueryLog {
+            sent: Instant::now(),
+            replies: Vec::new(),
+        });
         if let Err(error) = self.sockets[client].send_to(&message, self.servers[client]) {
             log.errors.push(format!("could not send: {error}"));
         }
@@ -80,7 +90,11 @@ impl UdpClients {
     }
 
     /// Receives replies until the log satisfies `served` or the deadline passes.
-    pub fn listen_until_served(&mut self, end: Instant, served: impl Fn(&Log) -> bool) -> Result<()> {
+    pub fn listen_until_served(
+        &mut self,
+        end: Instant,
+        served: impl Fn(&Log) -> bool,
+    ) -> Result<()> {
         while !served(&self.log) && Instant::now() < end {
             self.listen_until(Instant::now() + Duration::from_millis(2))?;
         }
@@ -105,20 +119,25 @@ impl UdpClients {
                 Ok((length, from)) if from == self.servers[client] => {
                     match self.reader.read(&buffer[..length]) {
                         Ok((id, host)) => {
-                            let answer = Reply { at: Instant::now(), host };
+                            let answer = Reply {
+                                at: Instant::now(),
+                                host,
+                            };
                             match latest_index_for_id(log.queries.len(), id) {
                                 Some(index) => log.queries[index].replies.push(answer),
-                                None => log
-                                    .errors
-                                    .push(format!("{} answered a query never asked: {id}", answer.host)),
+                                None => log.errors.push(format!(
+                                    "{} answered a query never asked: {id}",
+                                    answer.host
+                                )),
                             }
                         }
                         Err(error) => log.errors.push(format!("unreadable answer: {error:#}")),
                     }
                 }
-                Ok((_, from)) => {
-                    log.errors.push(format!("an answer from {from} instead of {}", self.servers[client]))
-                }
+                Ok((_, from)) => log.errors.push(format!(
+                    "an answer from {from} instead of {}",
+                    self.servers[client]
+                )),
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return,
                 Err(error) => {
                     // This is an ICMP error, and the socket remains usable.

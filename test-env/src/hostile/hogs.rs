@@ -36,7 +36,11 @@ impl CpuHogs {
             command.args(["-c", &format!("{kind} && while :; do :; done")]);
             Process::start(command, "a hog", &lab.dir().join("hogs.log"), false)
         };
-        let kinds = KINDS.iter().flat_map(|kind| std::iter::repeat_n(kind, processors));
-        Ok(Self { _hogs: kinds.map(start).collect::<Result<_>>()? })
+        let kinds = KINDS
+            .iter()
+            .flat_map(|kind| std::iter::repeat_n(kind, processors));
+        Ok(Self {
+            _hogs: kinds.map(start).collect::<Result<_>>()?,
+        })
     }
 }

@@ -45,30 +45,45 @@ impl MemoryPressure {
     /// Returns an error if memory cgroups are unavailable or cannot be modified.
     pub fn start(lab: &Lab) -> Result<Self> {
         let group = Cgroup::with_memory_limit(&format!("{}memory", lab.prefix()), LIMIT)?;
-        lab.hosts().iter().filter_map(|host| host.agent_pid()).try_for_each(|pid| group.add(pid))?;
+        lab.hosts()
+            .iter()
+            .filter_map(|host| host.agent_pid())
+            .try_for_each(|pid| group.add(pid))?;
         let swap = has_swap()?;
-        let mut pressure = Self { hogs: Vec::new(), group, description: String::new() };
+        let mut pressure = Self {
+            hogs: Vec::new(),
+            group,
+            description: String::new(),
+        };
         let file = lab.dir().join("eaten");
         File::create(&file)?.set_len(FILE)?;
         let read = format!("while :; do cat {} >/dev/null; done", file.display());
         // dd repeatedly writes to its buffer, which is anonymous memory. Let it exceed the limit only if it can be
         // swapped out.
         let own = if swap { LIMIT } else { LIMIT / 4 };
-        let write = format!("while :; do dd if=/dev/zero of=/dev/null bs={own} count=50 2>/dev/null; done");
+        let write =
+            format!("while :; do dd if=/dev/zero of=/dev/null bs={own} count=50 2>/dev/null; done");
         for script in [&read, &write] {
             let mut command = Command::new("sh");
             // Each process joins the cgroup before it allocates memory.
             let join = format!("echo $$ > {}", pressure.group.members_file().display());
             command.args(["-c", &format!("{join} && {script}")]);
             let log = lab.dir().join("eaters.log");
-            pressure.hogs.push(Process::start(command, "an eater of memory", &log, false)?);
+            pressure
+                .hogs
+                .push(Process::start(command, "an eater of memory", &log, false)?);
         }
         pressure.description = format!(
-            "{} MiB of memory for all agents, a reader of a file of {} MiB and a writer of {} MiB of its own; {}",
+            "{} MiB of memory for all agents, a reader of a file of {} MiB and a writer of {} MiB \
+             of its own; {}",
             LIMIT >> 20,
             FILE >> 20,
             own >> 20,
-            if swap { "the machine's swap is used" } else { "the machine has no swap" }
+            if swap {
+                "the machine's swap is used"
+            } else {
+                "the machine has no swap"
+            }
         );
         Ok(pressure)
     }
@@ -81,7 +96,10 @@ impl MemoryPressure {
 pub fn write_memory(bytes: usize) -> ! {
     let mut memory = vec![0_u8; bytes];
     for turn in (1..=u8::MAX).cycle() {
-        memory.iter_mut().step_by(PAGE as usize).for_each(|first| *first = turn);
+        memory
+            .iter_mut()
+            .step_by(PAGE as usize)
+            .for_each(|first| *first = turn);
         std::hint::black_box(&mut memory);
     }
     unreachable!("a cycle has no end")
@@ -104,7 +122,12 @@ impl Swapping {
     pub fn start(lab: &Lab) -> Result<Self> {
         let (memory, swap) = (meminfo("MemTotal")?, meminfo("SwapFree")?);
         let wanted = memory + memory / 2;
-        ensure!(swap >= memory, "{} MiB of swap for {} MiB of memory", swap >> 20, memory >> 20);
+        ensure!(
+            swap >= memory,
+            "{} MiB of swap for {} MiB of memory",
+            swap >> 20,
+            memory >> 20
+        );
         let before = SwapCounters::now()?;
         let program = std::env::current_exe().context("no program to write memory")?;
         let writers = (0..wanted / BYTES_PER_WRITER).map(|_| {
@@ -117,9 +140,18 @@ impl Swapping {
                 WRITE_MEMORY,
                 &BYTES_PER_WRITER.to_string(),
             ]);
-            Process::start(command, "a writer of memory", &lab.dir().join("writers.log"), false)
+            Process::start(
+                command,
+                "a writer of memory",
+                &lab.dir().join("writers.log"),
+                false,
+            )
         });
-        let swapping = Self { _writers: writers.collect::<Result<_>>()?, written: wanted, before };
+        let swapping = Self {
+            _writers: writers.collect::<Result<_>>()?,
+            written: wanted,
+            before,
+        };
         lab.wait_until("the machine swaps", SWAP_TIMEOUT, || {
             Ok((SwapCounters::now()?.out - swapping.before.out) * PAGE >= memory / 8)
         })?;
@@ -135,7 +167,8 @@ impl Swapping {
         let mut agents = Vec::new();
         for host in lab.hosts() {
             agents.push(ProcessMemory::for_pid(
-                host.agent_pid().with_context(|| format!("{} has no agent", host.name()))?,
+                host.agent_pid()
+                    .with_context(|| format!("{} has no agent", host.name()))?,
             )?);
         }
         Ok(SwapStats {
@@ -165,8 +198,8 @@ impl fmt::Display for SwapStats {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             out,
-            "{} MiB written repeatedly, of {} MiB that the machine has; {} MiB swapped out, {} MiB in; \
-             agents: {} KiB locked, {} KiB swapped out",
+            "{} MiB written repeatedly, of {} MiB that the machine has; {} MiB swapped out, {} \
+             MiB in; agents: {} KiB locked, {} KiB swapped out",
             self.written >> 20,
             self.memory >> 20,
             self.out >> 20,
@@ -189,7 +222,10 @@ impl ProcessMemory {
         let path = format!("/proc/{pid}/status");
         let text = fs::read_to_string(&path).with_context(|| format!("no {path}"))?;
         let bytes = |name| Ok::<u64, anyhow::Error>(number_after(&text, name)? << 10);
-        Ok(Self { locked: bytes("VmLck:")?, out: bytes("VmSwap:")? })
+        Ok(Self {
+            locked: bytes("VmLck:")?,
+            out: bytes("VmSwap:")?,
+        })
     }
 }
 
@@ -204,7 +240,10 @@ impl SwapCounters {
     fn now() -> Result<Self> {
         let text = fs::read_to_string("/proc/vmstat").context("no /proc/vmstat")?;
         let count = |name| number_after(&text, name);
-        Ok(Self { out: count("pswpout ")?, back: count("pswpin ")? })
+        Ok(Self {
+            out: count("pswpout ")?,
+            back: count("pswpin ")?,
+        })
     }
 }
 
@@ -215,7 +254,10 @@ fn meminfo(name: &str) -> Result<u64> {
 }
 
 fn number_after(text: &str, name: &str) -> Result<u64> {
-    let rest = text.lines().find_map(|line| line.strip_prefix(name)).with_context(|| format!("no {name}"))?;
+    let rest = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name))
+        .with_context(|| format!("no {name}"))?;
     let number = rest.split_whitespace().next().unwrap_or_default();
     number.parse().with_context(|| format!("{name} {number}"))
 }

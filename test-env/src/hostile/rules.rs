@@ -47,7 +47,11 @@ impl ForeignRules {
             let (stop, text) = (Arc::clone(&stop), Arc::clone(&text));
             spawn(move || repeat(&netns, &text, &stop))
         };
-        let threads = lab.hosts().iter().map(|host| start(host.netns().clone())).collect();
+        let threads = lab
+            .hosts()
+            .iter()
+            .map(|host| start(host.netns().clone()))
+            .collect();
         Self { stop, threads }
     }
 
@@ -59,7 +63,9 @@ impl ForeignRules {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = ReloadStats::default();
         for thread in std::mem::take(&mut self.threads) {
-            let one = thread.join().map_err(|_| anyhow!("a thread that loads foreign rules panicked"))?;
+            let one = thread
+                .join()
+                .map_err(|_| anyhow!("a thread that loads foreign rules panicked"))?;
             all.done += one.done;
             all.failed += one.failed;
             all.first_error = all.first_error.or(one.first_error);
@@ -80,8 +86,9 @@ impl Drop for ForeignRules {
 /// single transaction.
 fn table(addresses: u32) -> String {
     // Use every other address, so that the kernel cannot merge them into ranges.
-    let elements: Vec<String> =
-        (0..addresses).map(|n| std::net::Ipv4Addr::from(0x0a00_0000 + 2 * n).to_string()).collect();
+    let elements: Vec<String> = (0..addresses)
+        .map(|n| std::net::Ipv4Addr::from(0x0a00_0000 + 2 * n).to_string())
+        .collect();
     format!(
         "table inet foreign {{}}\ndelete table inet foreign\ntable inet foreign {{\n set banned {{ type ipv4_addr; \
          elements = {{ {} }} }}\n chain input {{ type filter hook input priority 10; ip saddr @banned drop; }}\n}}\n",
@@ -93,11 +100,16 @@ fn repeat(netns: &Netns, text: &str, stop: &AtomicBool) -> ReloadStats {
     let mut rounds = ReloadStats::default();
     while !stop.load(Ordering::Relaxed) {
         let began = Instant::now();
-        let loaded = command::run_with_input(netns.command("nft").args(["-f", "-"]), text).map(drop);
+        let loaded =
+            command::run_with_input(netns.command("nft").args(["-f", "-"]), text).map(drop);
         rounds.slowest_load = rounds.slowest_load.max(began.elapsed());
         let began_to_list = Instant::now();
         // Time out a listing that does not finish.
-        let listed = list(netns.command("timeout").args(["30", "nft", "list", "ruleset"]));
+        let listed = list(
+            netns
+                .command("timeout")
+                .args(["30", "nft", "list", "ruleset"]),
+        );
         rounds.slowest_list = rounds.slowest_list.max(began_to_list.elapsed());
         rounds.done += 1;
         if let Err(error) = loaded.and(listed) {
@@ -112,13 +124,27 @@ fn repeat(netns: &Netns, text: &str, stop: &AtomicBool) -> ReloadStats {
 }
 
 fn list(command: &mut Command) -> Result<()> {
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-    let output = command.output().with_context(|| format!("could not start {command:?}"))?;
-    ensure!(output.status.success(), "{}: {}", output.status, String::from_utf8_lossy(&output.stderr));
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped());
+    let output = command
+        .output()
+        .with_context(|| format!("could not start {command:?}"))?;
+    ensure!(
+        output.status.success(),
+        "{}: {}",
+        output.status,
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(())
 }
 
 /// Returns the first line of an error, to omit the input with its thousands of addresses.
 fn first_line(error: &anyhow::Error) -> String {
-    format!("{:#}", error.root_cause()).lines().next().unwrap_or_default().to_owned()
+    format!("{:#}", error.root_cause())
+        .lines()
+        .next()
+        .unwrap_or_default()
+        .to_owned()
 }

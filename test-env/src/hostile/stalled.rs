@@ -57,7 +57,9 @@ impl LogPipe {
                         sleep(POLL_INTERVAL);
                         continue;
                     }
-                    let Ok(length @ 1..) = read.read(&mut buffer) else { return };
+                    let Ok(length @ 1..) = read.read(&mut buffer) else {
+                        return;
+                    };
                     // Ignore write errors, which will show up as missing log lines.
                     let _ = log.write_all(&buffer[..length]);
                 }
@@ -124,9 +126,13 @@ impl Supervisor {
     /// # Errors
     /// Returns an error if the path already exists.
     pub fn listen(path: &Path) -> Result<Self> {
-        let socket = UnixDatagram::bind(path).with_context(|| format!("no socket at {}", path.display()))?;
+        let socket =
+            UnixDatagram::bind(path).with_context(|| format!("no socket at {}", path.display()))?;
         socket.set_read_timeout(Some(POLL_INTERVAL))?;
-        let (heard, flags) = (Arc::new(AtomicUsize::new(0)), Arc::new(ControlFlags::default()));
+        let (heard, flags) = (
+            Arc::new(AtomicUsize::new(0)),
+            Arc::new(ControlFlags::default()),
+        );
         spawn({
             let (heard, flags) = (Arc::clone(&heard), Arc::clone(&flags));
             move || {
@@ -140,7 +146,11 @@ impl Supervisor {
                 }
             }
         });
-        Ok(Self { path: path.to_owned(), heard, flags })
+        Ok(Self {
+            path: path.to_owned(),
+            heard,
+            flags,
+        })
     }
 
     /// Returns the environment variable that points an agent to the socket.

@@ -135,9 +135,13 @@ impl fmt::Display for Operation {
             Self::Drain(host) | Self::Resume(host) | Self::Leave(host) | Self::Join(host) => {
                 write!(out, "{kind} h{host}")
             }
-            Self::Restart(host) | Self::Upgrade(host) | Self::Crash(host) => write!(out, "{kind} h{host}"),
+            Self::Restart(host) | Self::Upgrade(host) | Self::Crash(host) => {
+                write!(out, "{kind} h{host}")
+            }
             Self::Weight(host, weight) => write!(out, "{kind} h{host} {weight}"),
-            Self::Reload(Change::Weight(host, weight)) => write!(out, "{kind}, h{host} has weight {weight}"),
+            Self::Reload(Change::Weight(host, weight)) => {
+                write!(out, "{kind}, h{host} has weight {weight}")
+            }
             Self::Reload(Change::MoreVips(true)) => write!(out, "{kind}, two VIPs added"),
             Self::Reload(Change::MoreVips(false)) => write!(out, "{kind}, two VIPs removed"),
             Self::Reload(Change::Remove(host)) => write!(out, "{kind}, without h{host}"),

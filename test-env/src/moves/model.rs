@@ -44,8 +44,17 @@ impl Model {
     /// Creates a model with the given number of hosts, each with weight 1 and a running agent.
     #[must_use]
     pub fn new(hosts: u8) -> Self {
-        let member = Member { defined: true, away: false, drained: false, weight: 1, weight_override: None };
-        Self { hosts: vec![member; hosts.into()], more_vips: false }
+        let member = Member {
+            defined: true,
+            away: false,
+            drained: false,
+            weight: 1,
+            weight_override: None,
+        };
+        Self {
+            hosts: vec![member; hosts.into()],
+            more_vips: false,
+        }
     }
 
     fn host(&self, number: u8) -> Member {
@@ -73,7 +82,9 @@ impl Model {
     #[must_use]
     pub fn weight(&self, host: u8) -> Option<u32> {
         let host = self.host(host);
-        host.weight_override.is_none_or(|said| said == host.weight).then_some(host.weight)
+        host.weight_override
+            .is_none_or(|said| said == host.weight)
+            .then_some(host.weight)
     }
 
     /// Returns the hosts that are in the configuration.
@@ -83,7 +94,11 @@ impl Model {
     }
 
     fn numbers(&self, wanted: fn(Member) -> bool) -> Vec<u8> {
-        (1..).zip(&self.hosts).filter(|(_, member)| wanted(**member)).map(|(number, _)| number).collect()
+        (1..)
+            .zip(&self.hosts)
+            .filter(|(_, member)| wanted(**member))
+            .map(|(number, _)| number)
+            .collect()
     }
 
     /// Returns whether an operation is valid, has an effect, and leaves at least one eligible host.
@@ -101,7 +116,8 @@ impl Model {
             }
             // Keep at least half of the hosts, so that slices always have a host to move to.
             Operation::Leave(host) => {
-                self.host(host).is_running() && 2 * (self.running_hosts().len() - 1) >= self.hosts.len()
+                self.host(host).is_running()
+                    && 2 * (self.running_hosts().len() - 1) >= self.hosts.len()
             }
             Operation::Join(host) | Operation::Reload(Change::Remove(host)) => {
                 self.host(host).defined && self.host(host).away
@@ -146,8 +162,15 @@ impl Model {
                 Operation::Leave(host),
                 Operation::Join(host),
             ]);
-            moves.extend([Operation::Restart(host), Operation::Upgrade(host), Operation::Crash(host)]);
-            moves.extend([Operation::Reload(Change::Remove(host)), Operation::Reload(Change::Add(host))]);
+            moves.extend([
+                Operation::Restart(host),
+                Operation::Upgrade(host),
+                Operation::Crash(host),
+            ]);
+            moves.extend([
+                Operation::Reload(Change::Remove(host)),
+                Operation::Reload(Change::Add(host)),
+            ]);
             for weight in WEIGHTS {
                 moves.extend([
                     Operation::Weight(host, weight),
@@ -183,15 +206,22 @@ impl Script {
             possible.retain(|one| kinds.contains(&one.kind()));
             let times = |one: &Operation| made.get(&one.kind()).copied().unwrap_or(0);
             let least = possible.iter().map(times).min();
-            let mut rarest: Vec<Kind> =
-                possible.iter().filter(|one| Some(times(one)) == least).map(|one| one.kind()).collect();
+            let mut rarest: Vec<Kind> = possible
+                .iter()
+                .filter(|one| Some(times(one)) == least)
+                .map(|one| one.kind())
+                .collect();
             rarest.dedup();
             rarest.sort_unstable();
             rarest.dedup();
             // Pick the kind first, because there are many more possible weight changes than crashes.
-            let Some(kind) = rng.pick(&rarest).copied() else { break };
+            let Some(kind) = rng.pick(&rarest).copied() else {
+                break;
+            };
             possible.retain(|one| one.kind() == kind);
-            let Some(one) = rng.pick(&possible).copied() else { break };
+            let Some(one) = rng.pick(&possible).copied() else {
+                break;
+            };
             model.apply(one);
             *made.entry(kind).or_default() += 1;
             moves.push(one);
@@ -256,7 +286,12 @@ mod tests {
         ] {
             assert!(!model.allows(one), "{one}");
         }
-        for one in [Operation::Leave(1), Operation::Resume(1), Operation::Crash(2), Operation::Weight(2, 3)] {
+        for one in [
+            Operation::Leave(1),
+            Operation::Resume(1),
+            Operation::Crash(2),
+            Operation::Weight(2, 3),
+        ] {
             assert!(model.allows(one), "{one}");
         }
     }
@@ -266,10 +301,17 @@ mod tests {
         let script = Script::random(1, 3, 10, &[Kind::Leave, Kind::Join]);
         assert_eq!(script.moves.len(), 10);
         assert!(
-            script.moves.iter().all(|one| matches!(one, Operation::Leave(_) | Operation::Join(_))),
+            script
+                .moves
+                .iter()
+                .all(|one| matches!(one, Operation::Leave(_) | Operation::Join(_))),
             "{script}"
         );
         // The only host of a cluster cannot leave.
-        assert!(Script::random(1, 1, 10, &[Kind::Leave, Kind::Join]).moves.is_empty());
+        assert!(
+            Script::random(1, 1, 10, &[Kind::Leave, Kind::Join])
+                .moves
+                .is_empty()
+        );
     }
 }

@@ -80,7 +80,15 @@ impl<'a> Operator<'a> {
         let hosts = u8::try_from(lab.hosts().len())?;
         let (model, rng) = (Model::new(hosts), Rng::new(seed));
         let (vips, runs) = (config.vips.clone(), vec![0; hosts.into()]);
-        Ok(Self { lab, model, rng, config, vips, binaries, runs })
+        Ok(Self {
+            lab,
+            model,
+            rng,
+            config,
+            vips,
+            binaries,
+            runs,
+        })
     }
 
     /// Returns the modelled cluster state, which determines the operations that are valid next.
@@ -99,13 +107,18 @@ impl<'a> Operator<'a> {
         operation: Operation,
         crowd: Option<&ConnectionPool>,
     ) -> Result<CompletedOperation> {
-        ensure!(self.model.allows(operation), "{operation} is not possible now");
+        ensure!(
+            self.model.allows(operation),
+            "{operation} is not possible now"
+        );
         // The command can be run on any live host.
         let living = self.model.running_hosts();
         let issued_on = *self.rng.pick(&living).context("no host lives")?;
         let from = Instant::now();
         let executed = match operation {
-            Operation::Restart(host) | Operation::Upgrade(host) => Some((host, self.execution(host)?)),
+            Operation::Restart(host) | Operation::Upgrade(host) => {
+                Some((host, self.execution(host)?))
+            }
             _ => None,
         };
         self.execute(operation, issued_on, crowd)
@@ -118,18 +131,33 @@ impl<'a> Operator<'a> {
                 self.wait_applied(operation)
             })
             .with_context(|| format!("{operation}, typed at h{issued_on}"))?;
-        Ok(CompletedOperation { operation, issued_on, from, to: Instant::now() })
+        Ok(CompletedOperation {
+            operation,
+            issued_on,
+            from,
+            to: Instant::now(),
+        })
     }
 
-    fn execute(&mut self, what: Operation, typed_at: u8, crowd: Option<&ConnectionPool>) -> Result<()> {
+    fn execute(
+        &mut self,
+        what: Operation,
+        typed_at: u8,
+        crowd: Option<&ConnectionPool>,
+    ) -> Result<()> {
         let host = |number: u8| self.lab.host(number.into());
         let asked = host(typed_at);
         match what {
-            Operation::Drain(number) => run_command(asked, &["drain", "--host", &host(number).name()]),
-            Operation::Resume(number) => run_command(asked, &["resume", "--host", &host(number).name()]),
-            Operation::Weight(number, weight) => {
-                run_command(asked, &["weight", &host(number).name(), &weight.to_string()])
+            Operation::Drain(number) => {
+                run_command(asked, &["drain", "--host", &host(number).name()])
             }
+            Operation::Resume(number) => {
+                run_command(asked, &["resume", "--host", &host(number).name()])
+            }
+            Operation::Weight(number, weight) => run_command(
+                asked,
+                &["weight", &host(number).name(), &weight.to_string()],
+            ),
             Operation::Leave(number) => self.leave(number, crowd),
             Operation::Join(number) => self.join(number),
             Operation::Reload(change) => {
@@ -155,13 +183,19 @@ impl<'a> Operator<'a> {
         let host = self.lab.host(number.into());
         let drain = ["drain", "--host", &host.name()];
         run_command(host, &drain)?;
-        self.wait_agreed("the others have taken over", |status| owns_nothing(status, host))?;
+        self.wait_agreed("the others have taken over", |status| {
+            owns_nothing(status, host)
+        })?;
         if let Some(crowd) = crowd {
             crowd.reconnect_from_host(number)?;
         }
         run_command(host, &[drain.as_slice(), &["--wait"]].concat())?;
         let status = host.stop_agent()?;
-        ensure!(status.success(), "the agent ended with {status}:\n{}", host.agent_log(20));
+        ensure!(
+            status.success(),
+            "the agent ended with {status}:\n{}",
+            host.agent_log(20)
+        );
         Ok(())
     }
 
@@ -170,7 +204,10 @@ impl<'a> Operator<'a> {
         host.write_config(&self.config)?;
         host.start_agent()?;
         self.lab.wait_until("the newcomer is heard", TIMEOUT, || {
-            Ok(matches!(host.status()?["state"].as_str(), Some("serving" | "draining")))
+            Ok(matches!(
+                host.status()?["state"].as_str(),
+                Some("serving" | "draining")
+            ))
         })?;
         // Only the agent knows whether its drain has persisted across the restart.
         if host.status()?["state"] == "draining" {
@@ -191,13 +228,23 @@ impl<'a> Operator<'a> {
                 }
             }
             Change::MoreVips(more) => {
-                let added = MORE_VIPS.iter().filter_map(|vip| vip.parse().ok()).filter(|_| more);
+                let added = MORE_VIPS
+                    .iter()
+                    .filter_map(|vip| vip.parse().ok())
+                    .filter(|_| more);
                 self.config.vips = self.vips.iter().copied().chain(added).collect();
             }
-            Change::Remove(number) => self.config.hosts.retain(|member| member.name != name(number)),
+            Change::Remove(number) => self
+                .config
+                .hosts
+                .retain(|member| member.name != name(number)),
             Change::Add(number) => {
                 let all = &self.lab.config().hosts;
-                self.config.hosts.extend(all.iter().filter(|member| member.name == name(number)).cloned());
+                self.config.hosts.extend(
+                    all.iter()
+                        .filter(|member| member.name == name(number))
+                        .cloned(),
+                );
             }
         }
     }
@@ -208,17 +255,23 @@ impl<'a> Operator<'a> {
             host.write_config(&self.config)?;
         }
         let living = self.model.running_hosts();
-        living.iter().try_for_each(|number| run_command(self.lab.host((*number).into()), &["reload"]))
+        living
+            .iter()
+            .try_for_each(|number| run_command(self.lab.host((*number).into()), &["reload"]))
     }
 
     fn wait_applied(&self, what: Operation) -> Result<()> {
         let lab = self.lab;
         let host = |number: u8| lab.host(number.into());
-        self.wait_agreed("the cluster agrees", |status| Ok(self.matches_model(status, what)))?;
+        self.wait_agreed("the cluster agrees", |status| {
+            Ok(self.matches_model(status, what))
+        })?;
         if let Operation::Reload(Change::MoreVips(more)) = what {
             for number in self.model.running_hosts() {
                 lab.wait_until("the host has the addresses", TIMEOUT, || {
-                    let shown = host(number).netns().run("ip", &["-o", "addr", "show", "dev", "onemac0"])?;
+                    let shown = host(number)
+                        .netns()
+                        .run("ip", &["-o", "addr", "show", "dev", "onemac0"])?;
                     let has = |vip: &&str| shown.contains(&format!(" {vip}/"));
                     Ok(MORE_VIPS.iter().all(|vip| has(vip) == more))
                 })?;
@@ -229,7 +282,11 @@ impl<'a> Operator<'a> {
 
     /// Identifies the agent's current execution by the address at which the kernel has mapped its binary.
     fn execution(&self, number: u8) -> Result<String> {
-        let pid = self.lab.host(number.into()).agent_pid().context("no agent")?;
+        let pid = self
+            .lab
+            .host(number.into())
+            .agent_pid()
+            .context("no agent")?;
         let maps = fs::read_to_string(format!("/proc/{pid}/maps"))?;
         Ok(maps.lines().next().unwrap_or_default().to_owned())
     }
@@ -241,7 +298,10 @@ impl<'a> Operator<'a> {
         // Compare inodes rather than paths, because the agent has its own mounts and may see a different path.
         let file = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino()));
         let executed = || {
-            ensure!(self.execution(number)? != former, "it has not been executed");
+            ensure!(
+                self.execution(number)? != former,
+                "it has not been executed"
+            );
             let pid = host.agent_pid().context("no agent")?;
             let executes = PathBuf::from(format!("/proc/{pid}/exe"));
             ensure!(
@@ -251,26 +311,41 @@ impl<'a> Operator<'a> {
             );
             Ok(true)
         };
-        self.lab.wait_until("the agent executes its program", TIMEOUT, executed).map(drop)
+        self.lab
+            .wait_until("the agent executes its program", TIMEOUT, executed)
+            .map(drop)
     }
 
     /// Returns whether a status matches the model for every host.
     fn matches_model(&self, status: &Value, what: Operation) -> bool {
         let hosts: Vec<&Value> = status["hosts"].as_array().into_iter().flatten().collect();
-        let defined: Vec<String> =
-            self.model.configured_hosts().iter().map(|number| format!("h{number}")).collect();
-        let told: BTreeSet<&str> = hosts.iter().filter_map(|host| host["name"].as_str()).collect();
+        let defined: Vec<String> = self
+            .model
+            .configured_hosts()
+            .iter()
+            .map(|number| format!("h{number}"))
+            .collect();
+        let told: BTreeSet<&str> = hosts
+            .iter()
+            .filter_map(|host| host["name"].as_str())
+            .collect();
         let may_serve = self.model.may_serve();
         defined.iter().map(String::as_str).collect::<BTreeSet<_>>() == told
             && hosts.iter().all(|host| {
-                let Some(number) = host["name"].as_str().and_then(|name| name[1..].parse().ok()) else {
+                let Some(number) = host["name"]
+                    .as_str()
+                    .and_then(|name| name[1..].parse().ok())
+                else {
                     return false;
                 };
                 let changed = match what {
-                    Operation::Weight(changed, weight) if changed == number => host["weight"] == weight,
-                    Operation::Reload(Change::Weight(changed, _)) if changed == number => {
-                        self.model.weight(number).is_none_or(|weight| host["weight"] == weight)
+                    Operation::Weight(changed, weight) if changed == number => {
+                        host["weight"] == weight
                     }
+                    Operation::Reload(Change::Weight(changed, _)) if changed == number => self
+                        .model
+                        .weight(number)
+                        .is_none_or(|weight| host["weight"] == weight),
                     Operation::Drain(changed) | Operation::Leave(changed) if changed == number => {
                         slices(host) == 0
                     }
@@ -286,24 +361,39 @@ impl<'a> Operator<'a> {
         self.lab.wait_until(what, TIMEOUT, || {
             let mut views = BTreeSet::new();
             let mut owned = 0;
-            let living: Vec<&Host> = self.lab.hosts().iter().filter(|host| host.agent_is_running()).collect();
+            let living: Vec<&Host> = self
+                .lab
+                .hosts()
+                .iter()
+                .filter(|host| host.agent_is_running())
+                .collect();
             let names: BTreeSet<String> = living.iter().map(|host| host.name()).collect();
             for host in &living {
                 let status = host.status()?;
                 let name = host.name();
-                ensure!(status["view"]["agreed"] == true, "{name} is not agreed: view {}", status["view"]);
+                ensure!(
+                    status["view"]["agreed"] == true,
+                    "{name} is not agreed: view {}",
+                    status["view"]
+                );
                 let alive = status["hosts"].as_array().into_iter().flatten();
                 let alive: BTreeSet<String> = alive
                     .filter(|host| host["alive"] == true)
                     .filter_map(|host| host["name"].as_str().map(str::to_owned))
                     .collect();
-                ensure!(alive == names, "{name} believes {alive:?} alive, not {names:?}");
+                ensure!(
+                    alive == names,
+                    "{name} believes {alive:?} alive, not {names:?}"
+                );
                 ensure!(shows(&status)?, "{name} does not show it: {status}");
                 views.insert(status["view"]["id"].to_string());
                 owned += owned_slices(&status)?;
             }
             let all = u64::from(self.config.slices);
-            ensure!(views.len() == 1 && owned == all, "views {views:?}; {owned} slices of {all} are owned");
+            ensure!(
+                views.len() == 1 && owned == all,
+                "views {views:?}; {owned} slices of {all} are owned"
+            );
             Ok(true)
         })
     }
@@ -318,7 +408,12 @@ fn owns_nothing(status: &Value, host: &Host) -> Result<bool> {
 
 /// Returns a host's total number of slices over all services, given its entry in a status.
 fn slices(host: &Value) -> u64 {
-    host["slices"].as_object().into_iter().flatten().filter_map(|(_, count)| count.as_u64()).sum()
+    host["slices"]
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter_map(|(_, count)| count.as_u64())
+        .sum()
 }
 
 fn run_command(host: &Host, arguments: &[&str]) -> Result<()> {

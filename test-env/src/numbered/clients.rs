@@ -12,8 +12,8 @@ use anyhow::{Context, Result, anyhow};
 use nix::errno::Errno;
 use nix::libc::{in_addr, in_pktinfo, in6_addr, in6_pktinfo};
 use nix::sys::socket::{
-    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrIn, SockaddrIn6, SockaddrStorage, recvmsg,
-    sendmsg, setsockopt, sockopt,
+    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrIn, SockaddrIn6, SockaddrStorage,
+    recvmsg, sendmsg, setsockopt, sockopt,
 };
 
 use super::responder::QUEUE_BYTES;
@@ -96,21 +96,32 @@ impl Clients {
             let shared = Arc::clone(&shared);
             move || send(&v4, &v6, load.interval, &shared)
         });
-        Ok(Self { shared, sender, receivers })
+        Ok(Self {
+            shared,
+            sender,
+            receivers,
+        })
     }
 
     /// Returns whether every client has received a reply since `moment`.
     #[must_use]
     pub fn all_answered_since(&self, moment: Instant) -> bool {
         let since = micros(moment.saturating_duration_since(self.shared.started));
-        self.shared.last_us.iter().all(|last| last.load(Ordering::Relaxed) > since)
+        self.shared
+            .last_us
+            .iter()
+            .all(|last| last.load(Ordering::Relaxed) > since)
     }
 
     /// Returns the number of clients whose latest reply came from the given host. This is cheap enough not to disturb
     /// the measurement.
     #[must_use]
     pub fn served_by(&self, host: u8) -> usize {
-        self.shared.last_host.iter().filter(|last| last.load(Ordering::Relaxed) == host).count()
+        self.shared
+            .last_host
+            .iter()
+            .filter(|last| last.load(Ordering::Relaxed) == host)
+            .count()
     }
 
     /// Stops sending, waits for late replies and returns the results.
@@ -128,12 +139,18 @@ impl Clients {
             answers.extend(receiver.join().map_err(panicked)?);
         }
         let start = (self.shared.started, self.shared.started_unix);
-        Ok(Results::new(self.shared.clients.clone(), start, sent, answers))
+        Ok(Results::new(
+            self.shared.clients.clone(),
+            start,
+            sent,
+            answers,
+        ))
     }
 }
 
 fn open(address: &str) -> Result<UdpSocket> {
-    let socket = UdpSocket::bind(address).with_context(|| format!("no clients' socket at {address}"))?;
+    let socket =
+        UdpSocket::bind(address).with_context(|| format!("no clients' socket at {address}"))?;
     setsockopt(&socket.as_fd(), sockopt::RcvBufForce, &QUEUE_BYTES)?;
     setsockopt(&socket.as_fd(), sockopt::ReceiveTimestampns, &true)?;
     socket.set_read_timeout(Some(POLL_INTERVAL))?;
@@ -159,7 +176,11 @@ fn send(v4: &UdpSocket, v6: &UdpSocket, every: Duration, shared: &Shared) -> Vec
         while due <= now {
             // The casts cannot truncate: the number of client addresses fits in a `u16`, and no lab runs long enough
             // for a sequence number to overflow a `u32`.
-            let message = Message { client: client as u16, number: sent[client].len() as u32, host: 0 };
+            let message = Message {
+                client: client as u16,
+                number: sent[client].len() as u32,
+                host: 0,
+            };
             sent[client].push(micros(shared.started.elapsed()));
             // A query that the kernel fails to send counts as unanswered.
             let _ = send_query(v4, v6, shared.clients[client], &message.bytes());
@@ -176,14 +197,25 @@ fn send_query(v4: &UdpSocket, v6: &UdpSocket, client: IpAddr, bytes: &[u8]) -> n
     let data = [IoSlice::new(bytes)];
     match client {
         IpAddr::V4(client) => {
-            let source = in_addr { s_addr: u32::from_ne_bytes(client.octets()) };
-            let info = in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: source, ipi_addr: source };
+            let source = in_addr {
+                s_addr: u32::from_ne_bytes(client.octets()),
+            };
+            let info = in_pktinfo {
+                ipi_ifindex: 0,
+                ipi_spec_dst: source,
+                ipi_addr: source,
+            };
             let to = SockaddrIn::from(SocketAddrV4::new(addr::VIP4, PORT));
             let source = [ControlMessage::Ipv4PacketInfo(&info)];
             sendmsg(v4.as_raw_fd(), &data, &source, MsgFlags::empty(), Some(&to))
         }
         IpAddr::V6(client) => {
-            let info = in6_pktinfo { ipi6_addr: in6_addr { s6_addr: client.octets() }, ipi6_ifindex: 0 };
+            let info = in6_pktinfo {
+                ipi6_addr: in6_addr {
+                    s6_addr: client.octets(),
+                },
+                ipi6_ifindex: 0,
+            };
             let to = SockaddrIn6::from(SocketAddrV6::new(addr::VIP6, PORT, 0, 0));
             let source = [ControlMessage::Ipv6PacketInfo(&info)];
             sendmsg(v6.as_raw_fd(), &data, &source, MsgFlags::empty(), Some(&to))
@@ -197,7 +229,9 @@ fn receive(socket: &UdpSocket, shared: &Shared) -> Vec<Reply> {
     let mut answers = Vec::new();
     while !shared.stop_listening.load(Ordering::Relaxed) {
         // Ignore timeouts and datagrams that are not valid replies. They show up as lost queries.
-        let Ok(Some(answer)) = receive_reply(socket, shared) else { continue };
+        let Ok(Some(answer)) = receive_reply(socket, shared) else {
+            continue;
+        };
         let client = usize::from(answer.client);
         if let (Some(at), Some(host)) = (shared.last_us.get(client), shared.last_host.get(client)) {
             at.store(answer.at_us, Ordering::Relaxed);
@@ -213,22 +247,41 @@ fn receive_reply(socket: &UdpSocket, shared: &Shared) -> std::result::Result<Opt
     let mut control = nix::cmsg_space!(nix::sys::time::TimeSpec);
     let (length, from, at) = {
         let mut data = [IoSliceMut::new(&mut buffer)];
-        let got =
-            recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut data, Some(&mut control), MsgFlags::empty())?;
+        let got = recvmsg::<SockaddrStorage>(
+            socket.as_raw_fd(),
+            &mut data,
+            Some(&mut control),
+            MsgFlags::empty(),
+        )?;
         let at = got.cmsgs()?.find_map(|message| match message {
             ControlMessageOwned::ScmTimestampns(at) => Some(Duration::from(at)),
             _ => None,
         });
         (got.bytes, got.address.as_ref().and_then(to_socket_addr), at)
     };
-    let (Some(message), Some(at)) = (Message::read(&buffer[..length]), at) else { return Ok(None) };
-    let from_vip =
-        from.is_some_and(|from| from.port() == PORT && (from.ip() == addr::VIP4 || from.ip() == addr::VIP6));
+    let (Some(message), Some(at)) = (Message::read(&buffer[..length]), at) else {
+        return Ok(None);
+    };
+    let from_vip = from.is_some_and(|from| {
+        from.port() == PORT && (from.ip() == addr::VIP4 || from.ip() == addr::VIP6)
+    });
     let at_us = micros(at.saturating_sub(shared.started_unix));
-    Ok(Some(Reply { client: message.client, number: message.number, host: message.host, at_us, from_vip }))
+    Ok(Some(Reply {
+        client: message.client,
+        number: message.number,
+        host: message.host,
+        at_us,
+        from_vip,
+    }))
 }
 
 fn to_socket_addr(address: &SockaddrStorage) -> Option<SocketAddr> {
-    let v4 = address.as_sockaddr_in().map(|v4| SocketAddr::from((v4.ip(), v4.port())));
-    v4.or_else(|| address.as_sockaddr_in6().map(|v6| SocketAddr::from((v6.ip(), v6.port()))))
+    let v4 = address
+        .as_sockaddr_in()
+        .map(|v4| SocketAddr::from((v4.ip(), v4.port())));
+    v4.or_else(|| {
+        address
+            .as_sockaddr_in6()
+            .map(|v6| SocketAddr::from((v6.ip(), v6.port())))
+    })
 }

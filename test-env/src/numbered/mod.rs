@@ -23,7 +23,9 @@ pub const AGENT_PRIORITY: i32 = 1;
 
 /// Sets the real-time priority of the calling thread.
 pub fn set_realtime_priority(priority: i32) {
-    let urgent = sched_param { sched_priority: priority };
+    let urgent = sched_param {
+        sched_priority: priority,
+    };
     // SAFETY: The pointer refers to an initialised `sched_param` that outlives the call, and 0 means the calling
     // thread. If the call fails, the worst effect is that measured times are too long.
     unsafe { sched_setscheduler(0, SCHED_RR, &raw const urgent) };
@@ -50,8 +52,14 @@ impl Message {
     }
 
     fn read(bytes: &[u8]) -> Option<Self> {
-        let &[a, b, c, d, e, f, host] = bytes else { return None };
-        Some(Self { client: u16::from_be_bytes([a, b]), number: u32::from_be_bytes([c, d, e, f]), host })
+        let &[a, b, c, d, e, f, host] = bytes else {
+            return None;
+        };
+        Some(Self {
+            client: u16::from_be_bytes([a, b]),
+            number: u32::from_be_bytes([c, d, e, f]),
+            host,
+        })
     }
 }
 
@@ -61,7 +69,11 @@ mod tests {
 
     #[test]
     fn message_round_trips_and_rejects_wrong_length() {
-        let message = Message { client: 499, number: 70_000, host: 16 };
+        let message = Message {
+            client: 499,
+            number: 70_000,
+            host: 16,
+        };
         assert_eq!(Message::read(&message.bytes()), Some(message));
         assert_eq!(Message::read(&message.bytes()[..6]), None);
     }

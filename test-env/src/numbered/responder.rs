@@ -54,10 +54,19 @@ fn serve(socket: &UdpSocket, number: u8, stop: &AtomicBool) {
     set_realtime_priority(PRIORITY_ABOVE_AGENTS);
     let mut buffer = [0; 64];
     while !stop.load(Ordering::Relaxed) {
-        let Ok((length, from)) = socket.recv_from(&mut buffer) else { continue };
+        let Ok((length, from)) = socket.recv_from(&mut buffer) else {
+            continue;
+        };
         if let Some(query) = Message::read(&buffer[..length]) {
             // A host cannot reply while it is disconnected. That shows up in the client's results.
-            let _ = socket.send_to(&Message { host: number, ..query }.bytes(), from);
+            let _ = socket.send_to(
+                &Message {
+                    host: number,
+                    ..query
+                }
+                .bytes(),
+                from,
+            );
         }
     }
 }

@@ -68,13 +68,24 @@ impl Results {
         let mut unmatched = 0;
         for answer in all {
             let client = usize::from(answer.client);
-            if answer.from_vip && sent.get(client).is_some_and(|sent| (answer.number as usize) < sent.len()) {
+            if answer.from_vip
+                && sent
+                    .get(client)
+                    .is_some_and(|sent| (answer.number as usize) < sent.len())
+            {
                 replies[client].push(answer);
             } else {
                 unmatched += 1;
             }
         }
-        Self { clients, started, started_unix, sent, replies, unmatched }
+        Self {
+            clients,
+            started,
+            started_unix,
+            sent,
+            replies,
+            unmatched,
+        }
     }
 
     /// Returns the time at which the clients started.
@@ -119,10 +130,19 @@ impl Results {
             let mut by_number: BTreeMap<u32, Vec<(u8, Duration)>> = BTreeMap::new();
             for answer in replies {
                 let at = Duration::from_micros(answer.at_us);
-                by_number.entry(answer.number).or_default().push((answer.host, at));
+                by_number
+                    .entry(answer.number)
+                    .or_default()
+                    .push((answer.host, at));
             }
-            let twice = by_number.into_iter().filter(|(_, replies)| replies.len() > 1);
-            found.extend(twice.map(|(number, replies)| Duplicate { client: *client, number, replies }));
+            let twice = by_number
+                .into_iter()
+                .filter(|(_, replies)| replies.len() > 1);
+            found.extend(twice.map(|(number, replies)| Duplicate {
+                client: *client,
+                number,
+                replies,
+            }));
         }
         found
     }
@@ -136,23 +156,36 @@ impl Results {
         let some: Vec<String> = twice.iter().take(10).map(ToString::to_string).collect();
         if !twice.is_empty() {
             let (count, sent, some) = (twice.len(), self.sent(), some.join("\n  "));
-            let message = format!("{what}: {count} of {sent} queries got duplicate replies:\n  {some}");
+            let message =
+                format!("{what}: {count} of {sent} queries got duplicate replies:\n  {some}");
             return Err(SafetyViolation::record(message).into());
         }
-        ensure!(self.unmatched == 0, "{what}: {} replies match no query", self.unmatched);
+        ensure!(
+            self.unmatched == 0,
+            "{what}: {} replies match no query",
+            self.unmatched
+        );
         Ok(())
     }
 
     /// Returns the longest outage of any client that started between `from` and `to`.
     #[must_use]
     pub fn longest_outage(&self, from: Instant, to: Instant) -> Option<Outage> {
-        self.outages(from, to, Duration::ZERO).into_iter().map(|(silence, _)| silence).max()
+        self.outages(from, to, Duration::ZERO)
+            .into_iter()
+            .map(|(silence, _)| silence)
+            .max()
     }
 
     /// Returns the outages that started between `from` and `to` and lasted at least `least`, each with the host whose
     /// reply ended it, if any.
     #[must_use]
-    pub fn outages(&self, from: Instant, to: Instant, least: Duration) -> Vec<(Outage, Option<u8>)> {
+    pub fn outages(
+        &self,
+        from: Instant,
+        to: Instant,
+        least: Duration,
+    ) -> Vec<(Outage, Option<u8>)> {
         let span = [from, to].map(|moment| moment.saturating_duration_since(self.started));
         (0..self.clients.len())
             .flat_map(|client| self.client_outages(client, span))
@@ -161,7 +194,11 @@ impl Results {
     }
 
     /// Returns a client's outages: one for each answered query, and one for each run of consecutive unanswered queries.
-    fn client_outages(&self, client: usize, [from, to]: [Duration; 2]) -> Vec<(Outage, Option<u8>)> {
+    fn client_outages(
+        &self,
+        client: usize,
+        [from, to]: [Duration; 2],
+    ) -> Vec<(Outage, Option<u8>)> {
         let sent = &self.sent[client];
         let mut answered: Vec<Option<(Duration, u8)>> = vec![None; sent.len()];
         for answer in &self.replies[client] {
@@ -180,7 +217,11 @@ impl Results {
                 && Duration::from_micros(sent[number - 1]) >= from;
             if (from..to).contains(&began) && !within_row {
                 let length = end.map_or(to, |(at, _)| at).saturating_sub(began);
-                let silence = Outage { length, from: began, client: self.clients[client] };
+                let silence = Outage {
+                    length,
+                    from: began,
+                    client: self.clients[client],
+                };
                 found.push((silence, end.map(|(_, host)| host)));
             }
         }
@@ -201,7 +242,9 @@ impl Results {
 impl fmt::Display for Duplicate {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{} number {}:", self.client, self.number)?;
-        self.replies.iter().try_for_each(|(host, at)| write!(out, " h{host} at {:.6} s", at.as_secs_f64()))
+        self.replies
+            .iter()
+            .try_for_each(|(host, at)| write!(out, " h{host} at {:.6} s", at.as_secs_f64()))
     }
 }
 
@@ -210,35 +253,73 @@ mod tests {
     use super::*;
 
     fn answer(client: u16, number: u32, host: u8, at_ms: u64) -> Reply {
-        Reply { client, number, host, at_us: at_ms * 1000, from_vip: true }
+        Reply {
+            client,
+            number,
+            host,
+            at_us: at_ms * 1000,
+            from_vip: true,
+        }
     }
 
     /// Builds results for clients that sent the given numbers of queries, one every 100 ms.
     fn results(started: Instant, counts: &[u64], answers: Vec<Reply>) -> Results {
-        let clients = (1..=counts.len() as u8).map(|n| IpAddr::from([198, 18, 0, n])).collect();
-        let sent = counts.iter().map(|&count| (0..count).map(|n| n * 100_000).collect()).collect();
+        let clients = (1..=counts.len() as u8)
+            .map(|n| IpAddr::from([198, 18, 0, n]))
+            .collect();
+        let sent = counts
+            .iter()
+            .map(|&count| (0..count).map(|n| n * 100_000).collect())
+            .collect();
         Results::new(clients, (started, Duration::ZERO), sent, answers)
     }
 
     #[test]
     fn detects_duplicates_from_same_or_different_hosts() {
         let now = Instant::now();
-        let log = results(now, &[2, 2], vec![answer(0, 0, 1, 1), answer(1, 0, 1, 1), answer(0, 0, 2, 9)]);
+        let log = results(
+            now,
+            &[2, 2],
+            vec![answer(0, 0, 1, 1), answer(1, 0, 1, 1), answer(0, 0, 2, 9)],
+        );
         let twice = log.duplicates();
         assert_eq!(twice.len(), 1);
-        assert_eq!(twice[0].to_string(), "198.18.0.1 number 0: h1 at 0.001000 s h2 at 0.009000 s");
+        assert_eq!(
+            twice[0].to_string(),
+            "198.18.0.1 number 0: h1 at 0.001000 s h2 at 0.009000 s"
+        );
         assert!(log.ensure_no_duplicates("here").is_err());
         assert_eq!((log.sent(), log.lost()), (4, 2));
-        assert!(results(now, &[1], vec![answer(0, 0, 1, 1), answer(0, 0, 1, 2)]).duplicates().len() == 1);
+        assert!(
+            results(now, &[1], vec![answer(0, 0, 1, 1), answer(0, 0, 1, 2)])
+                .duplicates()
+                .len()
+                == 1
+        );
     }
 
     #[test]
     fn rejects_replies_that_match_no_query() {
         let now = Instant::now();
-        assert!(results(now, &[1], vec![answer(0, 0, 1, 1)]).ensure_no_duplicates("here").is_ok());
-        assert!(results(now, &[1], vec![answer(0, 1, 1, 1)]).ensure_no_duplicates("here").is_err());
-        let elsewhere = Reply { from_vip: false, ..answer(0, 0, 1, 1) };
-        assert!(results(now, &[1], vec![elsewhere]).ensure_no_duplicates("here").is_err());
+        assert!(
+            results(now, &[1], vec![answer(0, 0, 1, 1)])
+                .ensure_no_duplicates("here")
+                .is_ok()
+        );
+        assert!(
+            results(now, &[1], vec![answer(0, 1, 1, 1)])
+                .ensure_no_duplicates("here")
+                .is_err()
+        );
+        let elsewhere = Reply {
+            from_vip: false,
+            ..answer(0, 0, 1, 1)
+        };
+        assert!(
+            results(now, &[1], vec![elsewhere])
+                .ensure_no_duplicates("here")
+                .is_err()
+        );
     }
 
     #[test]
@@ -246,7 +327,11 @@ mod tests {
         let now = Instant::now();
         let at = |ms| now + Duration::from_millis(ms);
         let ms = Duration::from_millis;
-        let first = [answer(0, 0, 1, 1), answer(0, 3, 2, 305), answer(0, 4, 2, 410)];
+        let first = [
+            answer(0, 0, 1, 1),
+            answer(0, 3, 2, 305),
+            answer(0, 4, 2, 410),
+        ];
         let second = [answer(1, 0, 1, 7), answer(1, 1, 1, 102)];
         let log = results(now, &[5, 2], [first.as_slice(), &second].concat());
         let longest = log.longest_outage(now, at(500)).unwrap();
@@ -263,6 +348,9 @@ mod tests {
         let now = Instant::now();
         let end = now + Duration::from_millis(350);
         let log = results(now, &[3], vec![answer(0, 0, 1, 1)]);
-        assert_eq!(log.longest_outage(now, end).unwrap().length, Duration::from_millis(250));
+        assert_eq!(
+            log.longest_outage(now, end).unwrap().length,
+            Duration::from_millis(250)
+        );
     }
 }

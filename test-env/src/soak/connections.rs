@@ -35,7 +35,15 @@ pub(super) struct Connections<'a> {
 impl<'a> Connections<'a> {
     pub(super) fn new(lab: &'a Lab) -> Self {
         let excused = HashSet::new();
-        Self { lab, crowd: None, excused, opened: 0, of_dead: 0, broken: 0, starved: 0 }
+        Self {
+            lab,
+            crowd: None,
+            excused,
+            opened: 0,
+            of_dead: 0,
+            broken: 0,
+            starved: 0,
+        }
     }
 
     pub(super) fn crowd(&self) -> Option<&ConnectionPool> {
@@ -43,11 +51,17 @@ impl<'a> Connections<'a> {
     }
 
     pub(super) fn open(&mut self) -> Result<()> {
-        let load =
-            Load { addresses: 30, interval: Duration::from_secs(1), ..Load::with_connections(CONNECTIONS) };
+        let load = Load {
+            addresses: 30,
+            interval: Duration::from_secs(1),
+            ..Load::with_connections(CONNECTIONS)
+        };
         self.crowd = Some(ConnectionPool::open_with(
             self.lab.clients(),
-            Load { stall_timeout: STALL_TIMEOUT, ..load },
+            Load {
+                stall_timeout: STALL_TIMEOUT,
+                ..load
+            },
         )?);
         self.excused.clear();
         self.opened += CONNECTIONS;
@@ -57,7 +71,12 @@ impl<'a> Connections<'a> {
     /// Allows the connections of this host to break from now on.
     pub(super) fn allow_breakage(&mut self, host: u8) {
         let of_host = |one: &ConnectionStats| one.host == Some(host) && one.ended.is_none();
-        let all: Vec<_> = self.all().into_iter().filter(of_host).map(|one| one.client).collect();
+        let all: Vec<_> = self
+            .all()
+            .into_iter()
+            .filter(of_host)
+            .map(|one| one.client)
+            .collect();
         self.of_dead += all.len();
         self.excused.extend(all);
     }
@@ -72,20 +91,30 @@ impl<'a> Connections<'a> {
     /// Describes the connections that have broken since the last call, if there are any.
     pub(super) fn broken(&mut self) -> Option<String> {
         let is_broken = |one: &ConnectionStats| {
-            one.ended.as_ref().is_some_and(|ended| ended.reason != CloseReason::Closed)
+            one.ended
+                .as_ref()
+                .is_some_and(|ended| ended.reason != CloseReason::Closed)
         };
         let all = self.all();
-        let broken: Vec<&ConnectionStats> =
-            all.iter().filter(|one| is_broken(one) && !self.excused.contains(&one.client)).collect();
+        let broken: Vec<&ConnectionStats> = all
+            .iter()
+            .filter(|one| is_broken(one) && !self.excused.contains(&one.client))
+            .collect();
         self.excused.extend(broken.iter().map(|one| one.client));
         self.broken += broken.len();
-        Some(format!("{} connections broken, the first: {}", broken.len(), broken.first()?))
+        Some(format!(
+            "{} connections broken, the first: {}",
+            broken.len(),
+            broken.first()?
+        ))
     }
 
     /// Waits until no connection is stalled, apart from those that are allowed to break.
     pub(super) fn wait_recovered(&self) -> Result<()> {
         let stands = |one: &ConnectionStats| {
-            one.ended.is_none() && one.current_wait > STALL_TIMEOUT && !self.excused.contains(&one.client)
+            one.ended.is_none()
+                && one.current_wait > STALL_TIMEOUT
+                && !self.excused.contains(&one.client)
         };
         let mended = poll_until(TIMEOUT, || Ok(!self.all().iter().any(stands)));
         mended.map(drop).context("a connection is stalled")
@@ -97,10 +126,21 @@ impl<'a> Connections<'a> {
         if let Some(crowd) = self.crowd.take() {
             crowd.close()?;
         }
-        self.lab.hosts().iter().for_each(|host| host.close_echo_connections(true));
+        self.lab
+            .hosts()
+            .iter()
+            .for_each(|host| host.close_echo_connections(true));
         sleep(CLOSE_DELAY);
-        let left = || self.lab.hosts().iter().map(|host| host.echo_connections()).sum::<usize>();
-        poll_until(TIMEOUT, || Ok(left() == 0)).map(drop).context("servers have connections left")
+        let left = || {
+            self.lab
+                .hosts()
+                .iter()
+                .map(|host| host.echo_connections())
+                .sum::<usize>()
+        };
+        poll_until(TIMEOUT, || Ok(left() == 0))
+            .map(drop)
+            .context("servers have connections left")
     }
 
     /// Drops all connections without closing them gracefully.
@@ -109,14 +149,26 @@ impl<'a> Connections<'a> {
     }
 
     fn all(&self) -> Vec<ConnectionStats> {
-        self.crowd.as_ref().map(ConnectionPool::connections).unwrap_or_default()
+        self.crowd
+            .as_ref()
+            .map(ConnectionPool::connections)
+            .unwrap_or_default()
     }
 }
 
 impl fmt::Display for Connections<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { opened, of_dead, broken, starved, .. } = self;
-        write!(out, "{opened} connections, {of_dead} on failed hosts, {broken} others broken")?;
+        let Self {
+            opened,
+            of_dead,
+            broken,
+            starved,
+            ..
+        } = self;
+        write!(
+            out,
+            "{opened} connections, {of_dead} on failed hosts, {broken} others broken"
+        )?;
         if *starved > 0 {
             write!(out, " ({starved} were on hosts whose lease expired)")?;
         }

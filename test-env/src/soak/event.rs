@@ -59,7 +59,9 @@ impl fmt::Display for Event {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Move(what) => what.fmt(out),
-            Self::HostFailure { host, .. } | Self::Pause(host) => write!(out, "h{host} {}", self.kind()),
+            Self::HostFailure { host, .. } | Self::Pause(host) => {
+                write!(out, "h{host} {}", self.kind())
+            }
             Self::Flood | Self::StatusQueries => out.write_str(&self.kind()),
         }
     }
@@ -78,7 +80,10 @@ fn stops_stable_host(what: Operation) -> bool {
 
 impl Soak<'_> {
     /// Picks the next random event. Half of all events are maintenance operations.
-    pub(super) fn next_event(&mut self, moves: &mut impl Iterator<Item = Operation>) -> Result<Event> {
+    pub(super) fn next_event(
+        &mut self,
+        moves: &mut impl Iterator<Item = Operation>,
+    ) -> Result<Event> {
         let model = self.operator.model();
         let serving = model.may_serve();
         let can_die = model.running_hosts().len() > 2 && serving.len() > 1;
@@ -89,11 +94,17 @@ impl Soak<'_> {
         Ok(match (kind, host) {
             (0, Some(host)) => Event::HostFailure { host, power: true },
             (1, Some(host)) => Event::HostFailure { host, power: false },
-            (2, _) => Event::Pause(*self.rng.pick(&model.running_hosts()).context("nobody lives")?),
+            (2, _) => Event::Pause(
+                *self
+                    .rng
+                    .pick(&model.running_hosts())
+                    .context("nobody lives")?,
+            ),
             (3, _) => Event::Flood,
             (4..8, _) => Event::StatusQueries,
             _ => {
-                let mut possible = moves.filter(|one| !stops_stable_host(*one) && model.allows(*one));
+                let mut possible =
+                    moves.filter(|one| !stops_stable_host(*one) && model.allows(*one));
                 Event::Move(possible.next().context("no move is left")?)
             }
         })
@@ -101,7 +112,12 @@ impl Soak<'_> {
 
     pub(super) fn execute(&mut self, event: Event) -> Result<()> {
         match event {
-            Event::Move(what) => return self.operator.perform(what, self.connections.crowd()).map(drop),
+            Event::Move(what) => {
+                return self
+                    .operator
+                    .perform(what, self.connections.crowd())
+                    .map(drop);
+            }
             Event::HostFailure { host, power } => self.fail_host(host, power)?,
             Event::Pause(number) => {
                 let host = self.lab.host(number.into());
@@ -110,7 +126,8 @@ impl Soak<'_> {
                 host.signal_agent(Signal::SIGCONT)?;
             }
             Event::Flood => {
-                let flood = Flood::start(self.lab.neighbour(), self.junk.clone(), FRAMES_PER_SECOND)?;
+                let flood =
+                    Flood::start(self.lab.neighbour(), self.junk.clone(), FRAMES_PER_SECOND)?;
                 sleep(FLOOD);
                 flood.stop()?;
             }
@@ -164,7 +181,15 @@ impl Soak<'_> {
                 let command = commands[n - 2];
                 let mut ask = host.netns().command("timeout");
                 // A command with `--follow` never exits, so it is killed without warning.
-                ask.args(["-s", "KILL", if command.contains(&"--follow") { "1" } else { "20" }]);
+                ask.args([
+                    "-s",
+                    "KILL",
+                    if command.contains(&"--follow") {
+                        "1"
+                    } else {
+                        "20"
+                    },
+                ]);
                 ask.arg(host.binary_path()?).args(command);
                 if !["check", "plan"].contains(&command[0]) {
                     ask.arg("--run-dir").arg(host.run_dir());
@@ -181,7 +206,11 @@ fn ensure_rejects_invalid_config(host: &Host) -> Result<()> {
     fs::write(&file, "cluster: [lab\n")?;
     let refused = host.onemac(&["reload"]);
     fs::write(&file, good)?;
-    ensure!(refused?.code != 0, "{} accepted an invalid configuration", host.name());
+    ensure!(
+        refused?.code != 0,
+        "{} accepted an invalid configuration",
+        host.name()
+    );
     Ok(())
 }
 

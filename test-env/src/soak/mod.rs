@@ -27,7 +27,11 @@ use crate::{Host, owned_slices};
 
 const HOSTS: u8 = 4;
 /// A client load of 100 queries per second.
-const QUERIES: Load = Load { v4: 25, v6: 25, interval: Duration::from_millis(500) };
+const QUERIES: Load = Load {
+    v4: 25,
+    v6: 25,
+    interval: Duration::from_millis(500),
+};
 /// A lease that is long enough not to expire because of other work on the machine.
 const LEASE: &str = "3s";
 /// Timeout for each wait. It is long so that a busy machine does not cause a failure.
@@ -89,10 +93,16 @@ impl<'a> Soak<'a> {
         lab.start_echo_servers()?;
         let operator = Operator::prepare(lab, seed)?;
         let earlier = record_startup(lab)?;
-        lab.hosts().iter().try_for_each(|host| host.stop_agent().map(drop))?;
+        lab.hosts()
+            .iter()
+            .try_for_each(|host| host.stop_agent().map(drop))?;
         let junk = junk_frames(lab, &earlier, &record_startup(lab)?)?;
-        lab.hosts().iter().try_for_each(shorten_conntrack_timeouts)?;
-        let heads = RESOURCES.map(|counted| format!("{:>10}", counted.name)).concat();
+        lab.hosts()
+            .iter()
+            .try_for_each(shorten_conntrack_timeouts)?;
+        let heads = RESOURCES
+            .map(|counted| format!("{:>10}", counted.name))
+            .concat();
         say!("{HOSTS} hosts, seed {seed}; memory in KiB\n  min host{heads}");
         Ok(Self {
             lab,
@@ -150,7 +160,9 @@ impl<'a> Soak<'a> {
         self.open_connections()?;
         self.clients = Some(Clients::start(self.lab.clients(), QUERIES)?);
         let seed = self.seed.wrapping_mul(1000) + self.periods;
-        let mut moves = Script::random(seed, HOSTS, 1000, &Kind::ALL).moves.into_iter();
+        let mut moves = Script::random(seed, HOSTS, 1000, &Kind::ALL)
+            .moves
+            .into_iter();
         while Instant::now() < until {
             let event = self.next_event(&mut moves)?;
             self.run(event)?;
@@ -164,7 +176,9 @@ impl<'a> Soak<'a> {
 
     /// Stops the clients. A duplicate reply always counts as a failure.
     fn stop_clients(&mut self) -> Result<()> {
-        let Some(clients) = self.clients.take() else { return Ok(()) };
+        let Some(clients) = self.clients.take() else {
+            return Ok(());
+        };
         let results = clients.stop()?;
         self.numbers.sent += results.sent();
         self.numbers.lost += results.lost();
@@ -183,7 +197,10 @@ impl<'a> Soak<'a> {
     /// Records a failure, or only prints it if the machine stalled an agent.
     fn fail_unless_starved(&mut self, what: String, starved: bool) {
         if starved {
-            say!("{:5.1} ignored, because the machine stalled an agent: {what}", self.minutes());
+            say!(
+                "{:5.1} ignored, because the machine stalled an agent: {what}",
+                self.minutes()
+            );
         } else {
             self.fail(what);
         }
@@ -196,7 +213,9 @@ impl<'a> Soak<'a> {
         for (number, (host, read)) in (1..).zip(self.lab.hosts().iter().zip(&mut self.logged)) {
             let before = std::mem::replace(read, log_length(host)?);
             let seen = signs.lease_expiries + signs.stalls;
-            logged_since(host, before)?.iter().for_each(|line| signs.record_line(line));
+            logged_since(host, before)?
+                .iter()
+                .for_each(|line| signs.record_line(line));
             if signs.lease_expiries + signs.stalls > seen {
                 self.connections.allow_breakage_after_stall(number);
             }
@@ -246,10 +265,14 @@ impl<'a> Soak<'a> {
     }
 
     fn wait_served(&self) -> Result<()> {
-        let Some(clients) = &self.clients else { return Ok(()) };
+        let Some(clients) = &self.clients else {
+            return Ok(());
+        };
         let now = Instant::now();
         let served = || Ok(clients.all_answered_since(now));
-        self.lab.wait_until("every client is served", RECOVERY_TIMEOUT, served).map(drop)
+        self.lab
+            .wait_until("every client is served", RECOVERY_TIMEOUT, served)
+            .map(drop)
     }
 
     /// A connection that breaks on a host that kept its lease is always a failure.
@@ -312,15 +335,20 @@ impl<'a> Soak<'a> {
             say!("{:5.1} {error:#}", self.minutes());
         }
         sleep(CONNTRACK_TIMEOUT * 2);
-        let now = self.lab.hosts().iter().map(inventory).collect::<Result<Vec<_>>>()?;
+        let now = self
+            .lab
+            .hosts()
+            .iter()
+            .map(inventory)
+            .collect::<Result<Vec<_>>>()?;
         for (host, counted) in self.lab.hosts().iter().zip(&now) {
             let row = counted.map(|number| format!("{number:>10}")).concat();
             say!("{:5.1} {:<4}{row}", self.minutes(), host.name());
         }
         let QueryCounts { sent, lost, twice } = self.numbers;
         say!(
-            "      {sent} queries sent, {lost} lost, {twice} duplicate replies; {}; {} leases expired, {} stalls; {:.1} % \
-             of a CPU",
+            "      {sent} queries sent, {lost} lost, {twice} duplicate replies; {}; {} leases \
+             expired, {} stalls; {:.1} % of a CPU",
             self.connections,
             self.signs.lease_expiries,
             self.signs.stalls,
@@ -336,7 +364,14 @@ impl<'a> Soak<'a> {
                 .map(|what| format!("{}: {what}", host.name()))
                 .collect::<Vec<_>>()
         };
-        let all: Vec<String> = self.lab.hosts().iter().zip(first).zip(&now).flat_map(of_host).collect();
+        let all: Vec<String> = self
+            .lab
+            .hosts()
+            .iter()
+            .zip(first)
+            .zip(&now)
+            .flat_map(of_host)
+            .collect();
         all.into_iter().for_each(|what| self.fail(what));
         Ok(())
     }
@@ -345,7 +380,9 @@ impl<'a> Soak<'a> {
         for host in self.lab.hosts() {
             let status = host.status()?;
             let services = status["services"].as_array().into_iter().flatten();
-            let moving: u64 = services.filter_map(|service| service["moving"].as_u64()).sum();
+            let moving: u64 = services
+                .filter_map(|service| service["moving"].as_u64())
+                .sum();
             ensure!(moving == 0, "{moving} slices of {} are moving", host.name());
             ensure!(owned_slices(&status)? > 0, "{} owns nothing", host.name());
             // A status request costs as much CPU time as an idle agent uses in a second.
@@ -368,5 +405,9 @@ fn shorten_conntrack_timeouts(host: &Host) -> Result<()> {
     let names = ["time_wait", "fin_wait", "last_ack", "close_wait", "close"];
     let names = names.map(|name| format!("net.netfilter.nf_conntrack_tcp_timeout_{name}"));
     let seconds = CONNTRACK_TIMEOUT.as_secs().to_string();
-    host.netns().sysctl(&names.each_ref().map(|name| (name.as_str(), seconds.as_str())))
+    host.netns().sysctl(
+        &names
+            .each_ref()
+            .map(|name| (name.as_str(), seconds.as_str())),
+    )
 }

@@ -23,7 +23,12 @@ pub(super) struct Throttle<'a> {
 
 impl<'a> Throttle<'a> {
     pub(super) fn new(lab: &'a Lab, most: f64) -> Result<Self> {
-        Ok(Self { lab, began: Instant::now(), before: cpu_time(lab)?, most })
+        Ok(Self {
+            lab,
+            began: Instant::now(),
+            before: cpu_time(lab)?,
+            most,
+        })
     }
 
     pub(super) fn elapsed(&self) -> Duration {

@@ -51,7 +51,9 @@ impl Termination {
     #[must_use]
     pub fn delay_after(&self, healed: Instant) -> Duration {
         let first = self.segments.iter().find(|sent| **sent >= healed);
-        first.map_or(Duration::ZERO, |first| self.at.saturating_duration_since(*first))
+        first.map_or(Duration::ZERO, |first| {
+            self.at.saturating_duration_since(*first)
+        })
     }
 }
 
@@ -83,14 +85,24 @@ impl fmt::Display for ConnectionStats {
             Some(host) => write!(out, "h{host}")?,
             None => out.write_str("no host")?,
         }
-        let Self { sent, answered, longest_gap, .. } = self;
+        let Self {
+            sent,
+            answered,
+            longest_gap,
+            ..
+        } = self;
         match &self.ended {
             None => write!(out, " lives")?,
-            Some(ended) => {
-                write!(out, " ended by {:?}, {} bytes unanswered", ended.reason, ended.unanswered)?
-            }
+            Some(ended) => write!(
+                out,
+                " ended by {:?}, {} bytes unanswered",
+                ended.reason, ended.unanswered
+            )?,
         }
-        write!(out, ", {answered} of {sent} answered, longest gap {longest_gap:?}")
+        write!(
+            out,
+            ", {answered} of {sent} answered, longest gap {longest_gap:?}"
+        )
     }
 }
 
@@ -182,7 +194,13 @@ impl Connection {
 
     /// Sends the next byte.
     pub(super) fn send(&mut self, now: Instant) {
-        let Some(socket) = self.socket.as_mut().filter(|_| self.stage == Stage::Established) else { return };
+        let Some(socket) = self
+            .socket
+            .as_mut()
+            .filter(|_| self.stage == Stage::Established)
+        else {
+            return;
+        };
         if self.waiting.len() >= MAX_OUTSTANDING {
             return;
         }
@@ -198,12 +216,21 @@ impl Connection {
 
     /// Reads the bytes that have arrived.
     pub(super) fn receive(&mut self, now: Instant) {
-        let Some(socket) = &mut self.socket else { return };
+        let Some(socket) = &mut self.socket else {
+            return;
+        };
         let mut buffer = [0; 512];
         match socket.read(&mut buffer) {
             Ok(0) => {
                 let asked = self.stage == Stage::Closing && self.waiting.is_empty();
-                self.end(if asked { CloseReason::Closed } else { CloseReason::Eof }, now);
+                self.end(
+                    if asked {
+                        CloseReason::Closed
+                    } else {
+                        CloseReason::Eof
+                    },
+                    now,
+                );
             }
             Ok(count) => self.take(&buffer[..count], now),
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -242,7 +269,9 @@ impl Connection {
     }
 
     fn waits(&self, now: Instant) -> Duration {
-        self.waiting.front().map_or(Duration::ZERO, |sent| now.saturating_duration_since(*sent))
+        self.waiting
+            .front()
+            .map_or(Duration::ZERO, |sent| now.saturating_duration_since(*sent))
     }
 
     /// Records whether the kernel has sent more segments, once a byte has been waiting for a while.
@@ -250,7 +279,13 @@ impl Connection {
         if self.stage == Stage::Ended || self.waits(now) < WATCH_AFTER {
             return;
         }
-        let Some(info) = self.socket.as_ref().and_then(|socket| socket::info(socket).ok()) else { return };
+        let Some(info) = self
+            .socket
+            .as_ref()
+            .and_then(|socket| socket::info(socket).ok())
+        else {
+            return;
+        };
         if info.segments_out != self.info.segments_out {
             self.note_segment(now);
         }
@@ -285,7 +320,11 @@ impl Connection {
 
     fn end(&mut self, reason: CloseReason, now: Instant) {
         self.lengthen(self.waits(now));
-        if let Some(info) = self.socket.take().and_then(|socket| socket::info(&socket).ok()) {
+        if let Some(info) = self
+            .socket
+            .take()
+            .and_then(|socket| socket::info(&socket).ok())
+        {
             let ago = Duration::from_millis(info.last_data_sent_ms.into());
             if let Some(last) = now.checked_sub(ago)
                 && self.segments.back().is_none_or(|seen| *seen < last)
@@ -296,7 +335,12 @@ impl Connection {
         }
         self.stage = Stage::Ended;
         let segments = std::mem::take(&mut self.segments).into();
-        self.ended = Some(Termination { reason, at: now, segments, unanswered: self.waiting.len() });
+        self.ended = Some(Termination {
+            reason,
+            at: now,
+            segments,
+            unanswered: self.waiting.len(),
+        });
         self.waiting.clear();
     }
 
@@ -306,7 +350,10 @@ impl Connection {
     }
 
     pub(super) fn stats(&self, now: Instant) -> ConnectionStats {
-        let latest = self.socket.as_ref().and_then(|socket| socket::info(socket).ok());
+        let latest = self
+            .socket
+            .as_ref()
+            .and_then(|socket| socket::info(socket).ok());
         let current_wait = self.waits(now);
         ConnectionStats {
             client: self.client,

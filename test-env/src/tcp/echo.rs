@@ -65,7 +65,9 @@ impl EchoServer {
         for listener in &serving.listeners {
             serving.epoll.add(listener, readable(listener))?;
         }
-        thread::Builder::new().name(format!("echo-{number}")).spawn(move || serving.serve())?;
+        thread::Builder::new()
+            .name(format!("echo-{number}"))
+            .spawn(move || serving.serve())?;
         Ok(Self { shared })
     }
 
@@ -78,7 +80,9 @@ impl EchoServer {
     /// Asynchronously closes or resets all connections, as a faulty server would. This is used to test that the clients
     /// notice.
     pub fn close_all(&self, reset: bool) {
-        self.shared.cut.store(1 + u8::from(reset), Ordering::Relaxed);
+        self.shared
+            .cut
+            .store(1 + u8::from(reset), Ordering::Relaxed);
     }
 }
 
@@ -118,13 +122,19 @@ impl Worker {
             let count = self.epoll.wait(&mut events, POLL_TIMEOUT_MS).unwrap_or(0);
             for event in &events[..count] {
                 let name = event.data();
-                match self.listeners.iter().position(|listener| epoll_token(listener) == name) {
+                match self
+                    .listeners
+                    .iter()
+                    .position(|listener| epoll_token(listener) == name)
+                {
                     Some(listener) => self.accept(listener),
                     None => self.echo(name),
                 }
             }
             self.close_all();
-            self.shared.open.store(self.connections.len(), Ordering::Relaxed);
+            self.shared
+                .open
+                .store(self.connections.len(), Ordering::Relaxed);
         }
     }
 
@@ -151,7 +161,9 @@ impl Worker {
             }
             return;
         }
-        let Some(mut stream) = self.connections.get(&name) else { return };
+        let Some(mut stream) = self.connections.get(&name) else {
+            return;
+        };
         let lives = match stream.read(&mut buffer) {
             Ok(0) => false,
             // The bytes in flight always fit into the smallest send buffer, so a short write means that the connection
@@ -221,7 +233,11 @@ mod tests {
             worker.shared.cut.store(how, Ordering::Relaxed);
             worker.close_all();
             worker.echo(name);
-            assert_eq!(worker.epoll.wait(&mut [EpollEvent::empty()], 0u8)?, 0, "cut: {how}");
+            assert_eq!(
+                worker.epoll.wait(&mut [EpollEvent::empty()], 0u8)?,
+                0,
+                "cut: {how}"
+            );
         }
         Ok(())
     }

@@ -61,7 +61,10 @@ impl Load {
     /// Returns the default load with the given number of connections.
     #[must_use]
     pub fn with_connections(connections: usize) -> Self {
-        Self { connections, ..Self::DEFAULT }
+        Self {
+            connections,
+            ..Self::DEFAULT
+        }
     }
 }
 
@@ -101,10 +104,16 @@ impl ConnectionPool {
     /// # Errors
     /// See [`Self::open`].
     pub fn open_with(clients: &Netns, load: Load) -> Result<Self> {
-        ensure!(load.connections > 0 && load.addresses > 0, "a crowd of nobody");
+        ensure!(
+            load.connections > 0 && load.addresses > 0,
+            "a crowd of nobody"
+        );
         // Both the client and the server sockets are in this process, and some connections get replaced.
         raise_file_limit(3 * load.connections)?;
-        let state = State { missing: (0..load.connections).rev().collect(), ..State::default() };
+        let state = State {
+            missing: (0..load.connections).rev().collect(),
+            ..State::default()
+        };
         let shared = Arc::new(Mutex::new(state));
         let thread = thread::Builder::new().name("crowd".to_owned()).spawn({
             let (shared, netns) = (Arc::clone(&shared), clients.clone());
@@ -114,8 +123,14 @@ impl ConnectionPool {
                 }
             }
         })?;
-        let crowd = Self { shared, stall_timeout: load.stall_timeout, thread: Some(thread) };
-        crowd.wait_open().context("the crowd did not come together")?;
+        let crowd = Self {
+            shared,
+            stall_timeout: load.stall_timeout,
+            thread: Some(thread),
+        };
+        crowd
+            .wait_open()
+            .context("the crowd did not come together")?;
         crowd.report().ensure_unbroken("at the start")?;
         Ok(crowd)
     }
@@ -124,7 +139,8 @@ impl ConnectionPool {
     fn wait_open(&self) -> Result<()> {
         let opened = poll_until(OPEN_TIMEOUT, || {
             let state = self.shared.lock();
-            let ready = state.missing.is_empty() && state.connections.iter().all(|one| !one.is_opening());
+            let ready =
+                state.missing.is_empty() && state.connections.iter().all(|one| !one.is_opening());
             Ok(ready || state.failed.is_some())
         });
         self.ensure_thread_running()?;
@@ -143,7 +159,10 @@ impl ConnectionPool {
     pub fn connections(&self) -> Vec<ConnectionStats> {
         let state = self.shared.lock();
         let now = Instant::now();
-        let present = state.connections.iter().map(|connection| connection.stats(now));
+        let present = state
+            .connections
+            .iter()
+            .map(|connection| connection.stats(now));
         state.replaced.iter().cloned().chain(present).collect()
     }
 
@@ -158,7 +177,10 @@ impl ConnectionPool {
     pub fn take_longest_gap(&self) -> Duration {
         let mut state = self.shared.lock();
         let now = Instant::now();
-        let gaps = state.connections.iter_mut().map(|connection| connection.take_longest_gap(now));
+        let gaps = state
+            .connections
+            .iter_mut()
+            .map(|connection| connection.take_longest_gap(now));
         gaps.max().unwrap_or_default()
     }
 
@@ -171,7 +193,9 @@ impl ConnectionPool {
         // A broken connection stays broken, but a stalled one may recover.
         let waits = poll_until(limit, || {
             let seen = self.connections();
-            Ok(seen.iter().all(|one| one.ended.is_some() || one.current_wait < self.stall_timeout))
+            Ok(seen
+                .iter()
+                .all(|one| one.ended.is_some() || one.current_wait < self.stall_timeout))
         });
         self.report().ensure_unbroken(when)?;
         waits.map(drop).with_context(|| when.to_owned())
@@ -193,16 +217,26 @@ impl ConnectionPool {
         }
         let ended = poll_until(OPEN_TIMEOUT, || {
             let state = self.shared.lock();
-            Ok(leaving.iter().all(|slot| state.connections[*slot].has_ended()))
+            Ok(leaving
+                .iter()
+                .all(|slot| state.connections[*slot].has_ended()))
         });
         ended.with_context(|| format!("connections on h{host} do not end: {}", self.report()))?;
         self.shared.lock().missing.extend(&leaving);
         self.wait_open()?;
         // Check only the reopened connections. Others may have broken earlier, which the report shows.
         let state = self.shared.lock();
-        let failed = leaving.iter().filter(|slot| state.connections[**slot].has_ended()).count();
+        let failed = leaving
+            .iter()
+            .filter(|slot| state.connections[**slot].has_ended())
+            .count();
         drop(state);
-        ensure!(failed == 0, "{failed} of {} could not be opened again: {}", leaving.len(), self.report());
+        ensure!(
+            failed == 0,
+            "{failed} of {} could not be opened again: {}",
+            leaving.len(),
+            self.report()
+        );
         Ok(leaving.len())
     }
 
@@ -248,7 +282,10 @@ fn run_loop(netns: &Netns, load: Load, shared: &Mutex<State>) -> Result<()> {
     netns.enter()?;
     set_realtime_priority(PRIORITY_ABOVE_AGENTS);
     let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
-    let (v4, v6) = (client_v4(load.addresses), client_v6(load.addresses.min(1022)));
+    let (v4, v6) = (
+        client_v4(load.addresses),
+        client_v6(load.addresses.min(1022)),
+    );
     let mut events = vec![EpollEvent::empty(); 1024];
     // Spread the connections' sends evenly over `every`.
     let pause = load.interval / u32::try_from(load.connections)?;
@@ -274,7 +311,12 @@ fn run_loop(netns: &Netns, load: Load, shared: &Mutex<State>) -> Result<()> {
         if state.closing {
             state.connections.iter_mut().for_each(|one| one.close(now));
         }
-        open_missing(&mut state, &epoll, &v4, if load.only_v4 { None } else { Some(&v6) })?;
+        open_missing(
+            &mut state,
+            &epoll,
+            &v4,
+            if load.only_v4 { None } else { Some(&v6) },
+        )?;
         drop(state);
 
         thread::sleep(STEP);
@@ -282,8 +324,9 @@ fn run_loop(netns: &Netns, load: Load, shared: &Mutex<State>) -> Result<()> {
         let mut state = shared.lock();
         let now = Instant::now();
         for event in &events[..count] {
-            if let Some(one) =
-                usize::try_from(event.data()).ok().and_then(|index| state.connections.get_mut(index))
+            if let Some(one) = usize::try_from(event.data())
+                .ok()
+                .and_then(|index| state.connections.get_mut(index))
             {
                 serve(one, *event, &epoll, now)?;
             }
@@ -298,19 +341,33 @@ fn serve(one: &mut Connection, event: EpollEvent, epoll: &Epoll, now: Instant) -
     }
     one.connected(now);
     if let Some(socket) = one.socket() {
-        epoll.modify(socket.as_fd(), &mut EpollEvent::new(EpollFlags::EPOLLIN, event.data()))?;
+        epoll.modify(
+            socket.as_fd(),
+            &mut EpollEvent::new(EpollFlags::EPOLLIN, event.data()),
+        )?;
     }
     Ok(())
 }
 
 /// Opens missing connections, a few at a time.
-fn open_missing(state: &mut State, epoll: &Epoll, v4: &[IpAddr], v6: Option<&[IpAddr]>) -> Result<()> {
+fn open_missing(
+    state: &mut State,
+    epoll: &Epoll,
+    v4: &[IpAddr],
+    v6: Option<&[IpAddr]>,
+) -> Result<()> {
     if state.missing.is_empty() {
         return Ok(());
     }
-    let opening = state.connections.iter().filter(|one| one.is_opening()).count();
+    let opening = state
+        .connections
+        .iter()
+        .filter(|one| one.is_opening())
+        .count();
     for _ in opening..CONNECTING {
-        let Some(slot) = state.missing.pop() else { break };
+        let Some(slot) = state.missing.pop() else {
+            break;
+        };
         let (clients, vip, turn) = match v6 {
             None => (v4, addr::VIP4.into(), slot),
             Some(_) if slot.is_multiple_of(2) => (v4, addr::VIP4.into(), slot / 2),
@@ -321,7 +378,10 @@ fn open_missing(state: &mut State, epoll: &Epoll, v4: &[IpAddr], v6: Option<&[Ip
         let one = Connection::connect(client, SocketAddr::new(vip, PORT), now)
             .with_context(|| format!("{client} could not begin to connect"))?;
         if let Some(socket) = one.socket() {
-            epoll.add(socket.as_fd(), EpollEvent::new(EpollFlags::EPOLLOUT, slot as u64))?;
+            epoll.add(
+                socket.as_fd(),
+                EpollEvent::new(EpollFlags::EPOLLOUT, slot as u64),
+            )?;
         }
         match state.connections.get_mut(slot) {
             Some(place) => {

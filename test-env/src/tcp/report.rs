@@ -45,7 +45,13 @@ const EXAMPLES: usize = 5;
 impl Report {
     pub(super) fn new(all: &[ConnectionStats], patience: Duration) -> Self {
         let ended = |wanted: fn(CloseReason) -> bool| {
-            all.iter().filter(|seen| seen.ended.as_ref().is_some_and(|ended| wanted(ended.reason))).count()
+            all.iter()
+                .filter(|seen| {
+                    seen.ended
+                        .as_ref()
+                        .is_some_and(|ended| wanted(ended.reason))
+                })
+                .count()
         };
         let living = || all.iter().filter(|seen| seen.ended.is_none());
         let mut by_host = BTreeMap::new();
@@ -54,7 +60,10 @@ impl Report {
         }
         let is_broken = |seen: &&ConnectionStats| {
             seen.current_wait > patience
-                || seen.ended.as_ref().is_some_and(|ended| ended.reason != CloseReason::Closed)
+                || seen
+                    .ended
+                    .as_ref()
+                    .is_some_and(|ended| ended.reason != CloseReason::Closed)
         };
         Self {
             alive: living().count(),
@@ -64,12 +73,21 @@ impl Report {
             eof: ended(|how| how == CloseReason::Eof),
             garbled: ended(|how| how == CloseReason::Garbled),
             error: ended(|how| matches!(how, CloseReason::Error(_))),
-            longest_gap: all.iter().map(|seen| seen.longest_gap).max().unwrap_or_default(),
+            longest_gap: all
+                .iter()
+                .map(|seen| seen.longest_gap)
+                .max()
+                .unwrap_or_default(),
             by_host,
             sent: all.iter().map(|seen| seen.sent).sum(),
             answered: all.iter().map(|seen| seen.answered).sum(),
             retransmitted: all.iter().map(|seen| u64::from(seen.retransmitted)).sum(),
-            broken: all.iter().filter(is_broken).take(EXAMPLES).map(ConnectionStats::to_string).collect(),
+            broken: all
+                .iter()
+                .filter(is_broken)
+                .take(EXAMPLES)
+                .map(ConnectionStats::to_string)
+                .collect(),
         }
     }
 
@@ -84,25 +102,47 @@ impl Report {
     /// # Errors
     /// Returns an error that includes the report.
     pub fn ensure_unbroken(&self, when: &str) -> Result<()> {
-        ensure!(self.lost() == 0 && self.stalled == 0, "{when}: connections were broken: {self}");
+        ensure!(
+            self.lost() == 0 && self.stalled == 0,
+            "{when}: connections were broken: {self}"
+        );
         Ok(())
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { alive, stalled, closed, reset, eof, garbled, error, .. } = self;
+        let Self {
+            alive,
+            stalled,
+            closed,
+            reset,
+            eof,
+            garbled,
+            error,
+            ..
+        } = self;
         let gap = self.longest_gap.as_secs_f64();
         write!(
             out,
-            "{alive} alive ({stalled} stalled), {closed} closed, {reset} reset, {eof} ended by the server, "
+            "{alive} alive ({stalled} stalled), {closed} closed, {reset} reset, {eof} ended by \
+             the server, "
         )?;
-        write!(out, "{garbled} garbled, {error} other errors; longest gap {gap:.3} s; ")?;
+        write!(
+            out,
+            "{garbled} garbled, {error} other errors; longest gap {gap:.3} s; "
+        )?;
         write!(out, "{} of {} bytes answered, ", self.answered, self.sent)?;
-        write!(out, "{} segments retransmitted; by host:", self.retransmitted)?;
+        write!(
+            out,
+            "{} segments retransmitted; by host:",
+            self.retransmitted
+        )?;
         for (host, count) in &self.by_host {
             write!(out, " h{host} {count}")?;
         }
-        self.broken.iter().try_for_each(|broken| write!(out, "\n  {broken}"))
+        self.broken
+            .iter()
+            .try_for_each(|broken| write!(out, "\n  {broken}"))
     }
 }

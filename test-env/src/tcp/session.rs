@@ -30,18 +30,37 @@ impl Session {
     /// # Errors
     /// Returns an error if no host accepts the connection.
     pub fn open(clients: &Netns, client: SocketAddr) -> Result<Self> {
-        let vip: IpAddr = if client.is_ipv4() { addr::VIP4.into() } else { addr::VIP6.into() };
-        let socket = clients.within(|| Ok(Socket::new(Domain::for_address(client), Type::STREAM, None)?))?;
+        let vip: IpAddr = if client.is_ipv4() {
+            addr::VIP4.into()
+        } else {
+            addr::VIP6.into()
+        };
+        let socket = clients.within(|| {
+            Ok(Socket::new(
+                Domain::for_address(client),
+                Type::STREAM,
+                None,
+            )?)
+        })?;
         socket.set_tcp_nodelay(true)?;
         socket.set_linger(Some(Duration::ZERO))?;
         socket.set_read_timeout(Some(TIMEOUT))?;
-        socket.bind(&client.into()).with_context(|| format!("could not bind to {client}"))?;
+        socket
+            .bind(&client.into())
+            .with_context(|| format!("could not bind to {client}"))?;
         socket
             .connect_timeout(&SocketAddr::new(vip, PORT).into(), TIMEOUT)
             .with_context(|| format!("{client} could not connect"))?;
         let (mut stream, mut host) = (TcpStream::from(socket), [0]);
-        stream.read_exact(&mut host).with_context(|| format!("{client} got no greeting"))?;
-        Ok(Self { client: stream.local_addr()?, stream, host: host[0], sent: 0 })
+        stream
+            .read_exact(&mut host)
+            .with_context(|| format!("{client} got no greeting"))?;
+        Ok(Self {
+            client: stream.local_addr()?,
+            stream,
+            host: host[0],
+            sent: 0,
+        })
     }
 
     /// Returns the client's address and port.
@@ -62,7 +81,9 @@ impl Session {
     /// Returns an error if the connection is broken.
     pub fn send(&mut self) -> Result<()> {
         self.sent = self.sent.wrapping_add(1);
-        self.stream.write_all(&[self.sent]).with_context(|| format!("{self} is broken"))
+        self.stream
+            .write_all(&[self.sent])
+            .with_context(|| format!("{self} is broken"))
     }
 
     /// Waits for the echo of the byte that was sent last.
@@ -71,7 +92,11 @@ impl Session {
     /// Returns an error if the connection breaks, or if no echo or a wrong one arrives.
     pub fn expect_echo(&mut self) -> Result<()> {
         let byte = self.read().with_context(|| format!("{self} got no echo"))?;
-        ensure!(byte == self.sent, "{self} sent {} and received {byte}", self.sent);
+        ensure!(
+            byte == self.sent,
+            "{self} sent {} and received {byte}",
+            self.sent
+        );
         Ok(())
     }
 

@@ -90,7 +90,11 @@ impl fmt::Display for ConnectionAttempt {
             Some(host) => write!(out, "h{host}")?,
             None => out.write_str("no host")?,
         }
-        for (phase, name) in [(Phase::Connect, "connect"), (Phase::Echo, "echo"), (Phase::End, "end")] {
+        for (phase, name) in [
+            (Phase::Connect, "connect"),
+            (Phase::Echo, "echo"),
+            (Phase::End, "end"),
+        ] {
             if let Some(took) = self.took(phase) {
                 write!(out, ", {name} {:.1} ms", took.as_secs_f64() * 1e3)?;
             }
@@ -114,7 +118,13 @@ impl AttemptLog {
     /// Returns the connections that started between `from` and `to`.
     #[must_use]
     pub fn between(&self, from: Instant, to: Instant) -> Self {
-        Self(self.0.iter().filter(|one| (from..=to).contains(&one.at)).cloned().collect())
+        Self(
+            self.0
+                .iter()
+                .filter(|one| (from..=to).contains(&one.at))
+                .cloned()
+                .collect(),
+        )
     }
 
     /// Returns the number of connections that failed.
@@ -126,7 +136,10 @@ impl AttemptLog {
     /// Returns the number of connections that needed a retransmission in the given phase.
     #[must_use]
     pub fn retransmitted(&self, phase: Phase) -> usize {
-        self.0.iter().filter(|one| one.retransmitted[phase as usize] > 0).count()
+        self.0
+            .iter()
+            .filter(|one| one.retransmitted[phase as usize] > 0)
+            .count()
     }
 
     /// Returns the number of connections that needed a retransmission in any phase.
@@ -138,7 +151,11 @@ impl AttemptLog {
     /// Returns the longest time that any connection spent in the given phase.
     #[must_use]
     pub fn slowest(&self, phase: Phase) -> Duration {
-        self.0.iter().filter_map(|one| one.took(phase)).max().unwrap_or_default()
+        self.0
+            .iter()
+            .filter_map(|one| one.took(phase))
+            .max()
+            .unwrap_or_default()
     }
 
     /// Returns the number of connections that each host served, keyed by host number.
@@ -166,7 +183,10 @@ impl AttemptLog {
     /// Returns an error with the counts and a few examples.
     pub fn ensure_no_retransmissions(&self, when: &str) -> Result<()> {
         self.ensure_served(when)?;
-        ensure_on_time!(self.waited() == 0, "{when}: new connections needed retransmissions: {self}");
+        ensure_on_time!(
+            self.waited() == 0,
+            "{when}: new connections needed retransmissions: {self}"
+        );
         Ok(())
     }
 }
@@ -174,17 +194,34 @@ impl AttemptLog {
 impl fmt::Display for AttemptLog {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = |phase| self.slowest(phase).as_secs_f64() * 1e3;
-        write!(out, "{} new connections, {} failed; ", self.0.len(), self.failed())?;
-        for (phase, name) in [(Phase::Connect, "connect"), (Phase::Echo, "echo"), (Phase::End, "end")] {
+        write!(
+            out,
+            "{} new connections, {} failed; ",
+            self.0.len(),
+            self.failed()
+        )?;
+        for (phase, name) in [
+            (Phase::Connect, "connect"),
+            (Phase::Echo, "echo"),
+            (Phase::End, "end"),
+        ] {
             let count = self.retransmitted(phase);
-            write!(out, "{name}: {count} retransmitted, slowest {:.1} ms; ", ms(phase))?;
+            write!(
+                out,
+                "{name}: {count} retransmitted, slowest {:.1} ms; ",
+                ms(phase)
+            )?;
         }
         out.write_str("by host:")?;
         for (host, count) in self.by_host() {
             write!(out, " h{host} {count}")?;
         }
-        let bad = self.0.iter().filter(|one| one.failure.is_some() || one.waited());
-        bad.take(EXAMPLES).try_for_each(|one| write!(out, "\n  {one}"))
+        let bad = self
+            .0
+            .iter()
+            .filter(|one| one.failure.is_some() || one.waited());
+        bad.take(EXAMPLES)
+            .try_for_each(|one| write!(out, "\n  {one}"))
     }
 }
 
@@ -228,7 +265,10 @@ impl ConnectionGenerator {
                 }
             }
         })?;
-        Ok(Self { shared, thread: Some(thread) })
+        Ok(Self {
+            shared,
+            thread: Some(thread),
+        })
     }
 
     /// Waits until every connection started before `moment` has completed or failed, which takes at most 20 s. Returns
@@ -237,12 +277,15 @@ impl ConnectionGenerator {
     /// # Errors
     /// Returns an error if the background thread failed.
     pub fn wait_until(&self, moment: Instant) -> Result<AttemptLog> {
-        let through = poll_until(moment.saturating_duration_since(Instant::now()) + 3 * TIMEOUT, || {
-            let state = self.shared.lock();
-            let passed = state.noted.is_some_and(|noted| noted > moment);
-            let ended = passed && state.oldest.is_none_or(|oldest| oldest > moment);
-            Ok(ended || state.failed.is_some())
-        });
+        let through = poll_until(
+            moment.saturating_duration_since(Instant::now()) + 3 * TIMEOUT,
+            || {
+                let state = self.shared.lock();
+                let passed = state.noted.is_some_and(|noted| noted > moment);
+                let ended = passed && state.oldest.is_none_or(|oldest| oldest > moment);
+                Ok(ended || state.failed.is_some())
+            },
+        );
         let state = self.shared.lock();
         match &state.failed {
             Some(error) => Err(anyhow!("the newcomers' thread gave up: {error}")),
@@ -300,7 +343,14 @@ impl Source {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         let (rng, v4) = (Rng::new(seed), client_v4(u16::MAX));
         let (pending, done) = (BTreeMap::new(), Vec::new());
-        let mut source = Self { epoll, rng, v4, next: 0, pending, done };
+        let mut source = Self {
+            epoll,
+            rng,
+            v4,
+            next: 0,
+            pending,
+            done,
+        };
         let mut events = vec![EpollEvent::empty(); 256];
         let mut due = Instant::now();
         loop {
@@ -321,7 +371,10 @@ impl Source {
                 state.noted = Some(now);
             }
             thread::sleep(STEP);
-            let count = source.epoll.wait(&mut events, EpollTimeout::ZERO).unwrap_or(0);
+            let count = source
+                .epoll
+                .wait(&mut events, EpollTimeout::ZERO)
+                .unwrap_or(0);
             for event in &events[..count] {
                 source.advance(event.data());
             }
@@ -330,16 +383,25 @@ impl Source {
 
     fn begin(&mut self) -> Result<()> {
         let (client, vip): (IpAddr, IpAddr) = if self.next.is_multiple_of(2) {
-            (*self.rng.pick(&self.v4).context("no clients")?, addr::VIP4.into())
+            (
+                *self.rng.pick(&self.v4).context("no clients")?,
+                addr::VIP4.into(),
+            )
         } else {
             // Pick any address in the clients' network, whether or not it has been used before.
             let prefix = u128::from(Ipv6Addr::new(0x2001, 0xdb8, 0x100, 0, 0, 0, 0, 0));
-            (Ipv6Addr::from(prefix | u128::from(self.rng.next_u64())).into(), addr::VIP6.into())
+            (
+                Ipv6Addr::from(prefix | u128::from(self.rng.next_u64())).into(),
+                addr::VIP6.into(),
+            )
         };
         let at = Instant::now();
         let stream = socket::start_connect(client, SocketAddr::new(vip, PORT))
             .with_context(|| format!("{client} could not begin to connect"))?;
-        self.epoll.add(stream.as_fd(), EpollEvent::new(EpollFlags::EPOLLOUT, self.next))?;
+        self.epoll.add(
+            stream.as_fd(),
+            EpollEvent::new(EpollFlags::EPOLLOUT, self.next),
+        )?;
         let client = stream.local_addr()?;
         let so_far = ConnectionAttempt {
             client,
@@ -352,14 +414,23 @@ impl Source {
         let answer = Vec::new();
         self.pending.insert(
             self.next,
-            Pending { stream, phase: Phase::Connect, since: at, answer, earlier: 0, so_far },
+            Pending {
+                stream,
+                phase: Phase::Connect,
+                since: at,
+                answer,
+                earlier: 0,
+                so_far,
+            },
         );
         self.next += 1;
         Ok(())
     }
 
     fn advance(&mut self, name: u64) {
-        let Some(one) = self.pending.get_mut(&name) else { return };
+        let Some(one) = self.pending.get_mut(&name) else {
+            return;
+        };
         let through = match one.step() {
             Ok(through) => through,
             Err(error) => {
@@ -371,7 +442,10 @@ impl Source {
             self.finish(name);
         } else if one.phase == Phase::Echo && one.answer.is_empty() {
             // Wait for the socket to become readable from now on. If this call fails, the connection will time out.
-            let _ = self.epoll.modify(one.stream.as_fd(), &mut EpollEvent::new(EpollFlags::EPOLLIN, name));
+            let _ = self.epoll.modify(
+                one.stream.as_fd(),
+                &mut EpollEvent::new(EpollFlags::EPOLLIN, name),
+            );
         }
     }
 
@@ -409,7 +483,12 @@ impl Pending {
                 self.so_far.took.push(self.since.elapsed());
                 return Ok(true);
             }
-            Ok(0) => return Err(io::Error::new(ErrorKind::UnexpectedEof, "the server ended the connection")),
+            Ok(0) => {
+                return Err(io::Error::new(
+                    ErrorKind::UnexpectedEof,
+                    "the server ended the connection",
+                ));
+            }
             Ok(count) => self.answer.extend(&buffer[..count]),
             Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(false),
             Err(error) => return Err(error),
@@ -422,7 +501,10 @@ impl Pending {
                 Ok(false)
             }
             [_] => Ok(false),
-            _ => Err(io::Error::new(ErrorKind::InvalidData, format!("a strange answer: {:?}", self.answer))),
+            _ => Err(io::Error::new(
+                ErrorKind::InvalidData,
+                format!("a strange answer: {:?}", self.answer),
+            )),
         }
     }
 
@@ -441,6 +523,9 @@ impl Pending {
     }
 
     fn fail(&mut self, reason: String) {
-        self.so_far.failure = Some(Failure { phase: self.phase, reason });
+        self.so_far.failure = Some(Failure {
+            phase: self.phase,
+            reason,
+        });
     }
 }

@@ -13,7 +13,11 @@ use socket2::{Domain, Socket, Type};
 /// Starts a non-blocking connect from `client`, in the calling thread's namespace. The socket becomes writable once the
 /// attempt has succeeded or failed.
 pub(super) fn start_connect(client: IpAddr, server: SocketAddr) -> io::Result<TcpStream> {
-    let socket = Socket::new(Domain::for_address(server), Type::STREAM.nonblocking().cloexec(), None)?;
+    let socket = Socket::new(
+        Domain::for_address(server),
+        Type::STREAM.nonblocking().cloexec(),
+        None,
+    )?;
     socket.set_tcp_nodelay(true)?;
     socket.bind(&SocketAddr::new(client, 0).into())?;
     match socket.connect(&server.into()) {

@@ -59,7 +59,12 @@ impl Row {
     /// Returns an error that describes the affected connections.
     pub fn ensure_no_disruption(&self) -> Result<()> {
         let when = self.done.operation.to_string();
-        ensure!(self.broken == 0, "{when}: {} connections were broken: {}", self.broken, self.report);
+        ensure!(
+            self.broken == 0,
+            "{when}: {} connections were broken: {}",
+            self.broken,
+            self.report
+        );
         if self.done.operation.kind().is_planned() {
             self.newcomers.ensure_no_retransmissions(&when)
         } else {
@@ -79,8 +84,19 @@ impl fmt::Display for Row {
             self.broken,
             ms(self.longest_gap)
         )?;
-        write!(out, " {:>6} {:>6} {:>6}", come.0.len(), come.failed(), come.waited())?;
-        write!(out, " {:>8.1} {:>7.1}", ms(come.slowest(Phase::Connect)), ms(come.slowest(Phase::Echo)))
+        write!(
+            out,
+            " {:>6} {:>6} {:>6}",
+            come.0.len(),
+            come.failed(),
+            come.waited()
+        )?;
+        write!(
+            out,
+            " {:>8.1} {:>7.1}",
+            ms(come.slowest(Phase::Connect)),
+            ms(come.slowest(Phase::Echo))
+        )
     }
 }
 
@@ -116,7 +132,13 @@ pub fn run_operations(
         let newcomers = newcomers.wait_until(to)?.between(from, to);
         let lost = report.lost() + report.stalled;
         let longest_gap = crowd.take_longest_gap();
-        let row = Row { done, broken: lost.saturating_sub(broken), longest_gap, newcomers, report };
+        let row = Row {
+            done,
+            broken: lost.saturating_sub(broken),
+            longest_gap,
+            newcomers,
+            report,
+        };
         broken = lost;
         look(&row).inspect_err(|_| eprintln!("{}", lab.report()))?;
     }
@@ -143,8 +165,13 @@ fn start_traffic(lab: &Lab, traffic: Traffic) -> Result<(ConnectionPool, Connect
 /// Opens a few connections as a warm-up. The first packets between two machines are delayed or lost until they have
 /// resolved each other's addresses, and that must not be attributed to an operation.
 fn warm_up(lab: &Lab) -> Result<()> {
-    let crowd =
-        ConnectionPool::open_with(lab.clients(), Load { addresses: 100, ..Load::with_connections(200) })?;
+    let crowd = ConnectionPool::open_with(
+        lab.clients(),
+        Load {
+            addresses: 100,
+            ..Load::with_connections(200)
+        },
+    )?;
     sleep(QUIET_PERIOD);
     crowd.close().map(drop)
 }
@@ -182,29 +209,54 @@ impl FailoverReport {
     /// Returns an error that includes the measurements.
     pub fn ensure_clients_reset(&self, late: usize) -> Result<()> {
         ensure!(self.had > 0, "the host had no connections: {self}");
-        ensure!(self.others_broken == 0, "connections of other hosts were broken: {self}");
-        ensure!(self.reset == self.had, "not every client got a reset: {self}");
-        ensure!(self.late_resets <= late, "{} clients got their reset late: {self}", self.late_resets);
+        ensure!(
+            self.others_broken == 0,
+            "connections of other hosts were broken: {self}"
+        );
+        ensure!(
+            self.reset == self.had,
+            "not every client got a reset: {self}"
+        );
+        ensure!(
+            self.late_resets <= late,
+            "{} clients got their reset late: {self}",
+            self.late_resets
+        );
         self.newcomers.ensure_served("after the failover")
     }
 }
 
 impl fmt::Display for FailoverReport {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { had, entangled, reset, others_broken, .. } = self;
-        let seconds = [self.failover_time, self.slowest_reset_after_wait, self.slowest_reset]
-            .map(|span| span.as_secs_f64());
+        let Self {
+            had,
+            entangled,
+            reset,
+            others_broken,
+            ..
+        } = self;
+        let seconds = [
+            self.failover_time,
+            self.slowest_reset_after_wait,
+            self.slowest_reset,
+        ]
+        .map(|span| span.as_secs_f64());
         let [failover, after_segment, after_failure] = seconds;
         write!(
             out,
-            "{reset} of {had} connections of the failed host were reset ({entangled} of clients that had another one \
-             elsewhere), {others_broken} on other hosts broke; "
+            "{reset} of {had} connections of the failed host were reset ({entangled} of clients \
+             that had another one elsewhere), {others_broken} on other hosts broke; "
         )?;
         write!(
             out,
-            "failover took {failover:.2} s; slowest reset {after_segment:.3} s after the first packet since `reset_after`, "
+            "failover took {failover:.2} s; slowest reset {after_segment:.3} s after the first \
+             packet since `reset_after`, "
         )?;
-        write!(out, "{after_failure:.2} s after the failure; afterwards: {}", self.newcomers)
+        write!(
+            out,
+            "{after_failure:.2} s after the failure; afterwards: {}",
+            self.newcomers
+        )
     }
 }
 
@@ -215,7 +267,11 @@ impl fmt::Display for FailoverReport {
 /// # Errors
 /// Returns an error if an operation fails, the other hosts do not take over the failed host's slices, or its
 /// connections do not terminate within 30 seconds.
-pub fn run_host_failure(plan: &Plan, before: &[Operation], traffic: Traffic) -> Result<FailoverReport> {
+pub fn run_host_failure(
+    plan: &Plan,
+    before: &[Operation],
+    traffic: Traffic,
+) -> Result<FailoverReport> {
     const VICTIM: u8 = 2;
     let lab = Lab::build(plan)?;
     let mut operator = Operator::prepare(&lab, traffic.seed)?;
@@ -226,21 +282,31 @@ pub fn run_host_failure(plan: &Plan, before: &[Operation], traffic: Traffic) -> 
         crowds.push(ConnectionPool::open_with(lab.clients(), traffic.load)?);
     }
     let all = || crowds.iter().flat_map(ConnectionPool::connections);
-    let elsewhere = |ip: IpAddr| all().any(|other| other.client.ip() == ip && other.host != Some(VICTIM));
-    let entangled = all().filter(|one| one.host == Some(VICTIM) && elsewhere(one.client.ip())).count();
+    let elsewhere =
+        |ip: IpAddr| all().any(|other| other.client.ip() == ip && other.host != Some(VICTIM));
+    let entangled = all()
+        .filter(|one| one.host == Some(VICTIM) && elsewhere(one.client.ip()))
+        .count();
     let died = Instant::now();
     lab.host(VICTIM.into()).power_off()?;
     lab.wait_settled()?;
     let healed = Instant::now();
     let resets_due = healed.max(died + RESET_AFTER);
     let of_victim = || all().filter(|one| one.host == Some(VICTIM));
-    lab.wait_until("every client of the failed host has got a reset", RECOVERY_TIMEOUT, || {
-        Ok(of_victim().all(|one| one.ended.is_some()))
-    })?;
+    lab.wait_until(
+        "every client of the failed host has got a reset",
+        RECOVERY_TIMEOUT,
+        || Ok(of_victim().all(|one| one.ended.is_some())),
+    )?;
     // Restarting an agent discards what it has learned about other hosts' connections.
     for host in lab.hosts().iter().filter(|host| host.agent_is_running()) {
         let ended = host.onemac(&["restart"])?;
-        ensure!(ended.code == 0, "{} cannot be restarted: {}", host.name(), ended.stderr);
+        ensure!(
+            ended.code == 0,
+            "{} cannot be restarted: {}",
+            host.name(),
+            ended.stderr
+        );
         lab.wait_settled()?;
     }
     // After this delay, any disruption to the other hosts' connections will have become visible.
@@ -249,16 +315,26 @@ pub fn run_host_failure(plan: &Plan, before: &[Operation], traffic: Traffic) -> 
         let _ = crowd.wait_unbroken("after the failover", RECOVERY_TIMEOUT);
     }
     let victims: Vec<_> = of_victim().filter_map(|one| one.ended).collect();
-    let resets = || victims.iter().filter(|ended| ended.reason == CloseReason::Reset);
-    let broken: usize =
-        crowds.iter().map(ConnectionPool::report).map(|report| report.lost() + report.stalled).sum();
+    let resets = || {
+        victims
+            .iter()
+            .filter(|ended| ended.reason == CloseReason::Reset)
+    };
+    let broken: usize = crowds
+        .iter()
+        .map(ConnectionPool::report)
+        .map(|report| report.lost() + report.stalled)
+        .sum();
     let to = Instant::now();
     Ok(FailoverReport {
         had: victims.len(),
         entangled,
         reset: resets().count(),
         failover_time: healed - died,
-        late_resets: victims.iter().filter(|ended| ended.delay_after(resets_due) > RESET_DEADLINE).count(),
+        late_resets: victims
+            .iter()
+            .filter(|ended| ended.delay_after(resets_due) > RESET_DEADLINE)
+            .count(),
         slowest_reset_after_wait: victims
             .iter()
             .map(|ended| ended.delay_after(resets_due))
@@ -286,7 +362,10 @@ impl QueryReport {
     /// Returns whether the operation must not lose any queries.
     #[must_use]
     pub fn must_be_lossless(&self) -> bool {
-        matches!(self.done.operation.kind(), Kind::Drain | Kind::Resume | Kind::Weight | Kind::Reload)
+        matches!(
+            self.done.operation.kind(),
+            Kind::Drain | Kind::Resume | Kind::Weight | Kind::Reload
+        )
     }
 }
 

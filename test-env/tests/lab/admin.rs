@@ -52,9 +52,16 @@ fn start_cluster_with(plan: &Plan) -> Result<Lab> {
 fn ensure_output(host: &Host, code: i32, arguments: &[&str], words: &[&str]) -> Result<()> {
     let ended = host.onemac(arguments)?;
     let said = format!("{}{}", ended.stdout, ended.stderr);
-    ensure!(ended.code == code, "{arguments:?} ended with {:?} and said:\n{said}", ended.code);
+    ensure!(
+        ended.code == code,
+        "{arguments:?} ended with {:?} and said:\n{said}",
+        ended.code
+    );
     words.iter().try_for_each(|word| {
-        ensure!(said.contains(word), "{arguments:?} did not say {word:?} but:\n{said}");
+        ensure!(
+            said.contains(word),
+            "{arguments:?} did not say {word:?} but:\n{said}"
+        );
         Ok(())
     })
 }
@@ -64,7 +71,9 @@ fn problems(host: &Host) -> Result<String> {
 }
 
 fn owns(host: &Host) -> u64 {
-    host.status().and_then(|status| owned_slices(&status)).unwrap_or_default()
+    host.status()
+        .and_then(|status| owned_slices(&status))
+        .unwrap_or_default()
 }
 
 fn wait_for(lab: &Lab, what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
@@ -74,7 +83,9 @@ fn wait_for(lab: &Lab, what: &str, mut condition: impl FnMut() -> Result<bool>) 
 /// Returns the configuration with only the named hosts.
 fn config_with_hosts(lab: &Lab, names: &[&str]) -> ClusterConfig {
     let mut config = lab.config().clone();
-    config.hosts.retain(|host| names.contains(&host.name.as_str()));
+    config
+        .hosts
+        .retain(|host| names.contains(&host.name.as_str()));
     config
 }
 
@@ -84,7 +95,9 @@ fn ensure_served(watch: Watch, what: &str, gap: Duration) -> Result<()> {
     let from = watch.started();
     let log = watch.stop()?;
     log.ensure_no_duplicates(what)?;
-    let (silence, client) = log.longest_outage(from, Instant::now()).context("nobody asked")?;
+    let (silence, client) = log
+        .longest_outage(from, Instant::now())
+        .context("nobody asked")?;
     ensure_on_time!(
         silence < gap || log.lost() == 0,
         "{what}: {client} waited for {silence:?}; {} of {} lost",
@@ -104,7 +117,9 @@ fn starts_with_stale_config() -> Result<()> {
     let lab = start_cluster(3)?;
     let third = lab.host(3);
     ensure!(third.stop_agent()?.success());
-    wait_for(&lab, "two hosts to share", || Ok(owns(lab.host(1)) + owns(lab.host(2)) == 1024))?;
+    wait_for(&lab, "two hosts to share", || {
+        Ok(owns(lab.host(1)) + owns(lab.host(2)) == 1024)
+    })?;
     for vip in [None, Some(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 99)))] {
         let mut old = config_with_hosts(&lab, &["h3"]);
         old.vips = vip.map_or(old.vips, |vip| vec![vip]);
@@ -113,11 +128,19 @@ fn starts_with_stale_config() -> Result<()> {
         third.start_agent()?;
         wait_for(&lab, "h3 to say why it waits", || {
             let said = problems(third)?;
-            Ok(said.contains("config-mismatch") && said.contains("h1, h2") && said.contains("hosts"))
+            Ok(said.contains("config-mismatch")
+                && said.contains("h1, h2")
+                && said.contains("hosts"))
         })?;
-        wait_for(&lab, "the others to name it", || Ok(problems(lab.host(1))?.contains("h3")))?;
+        wait_for(&lab, "the others to name it", || {
+            Ok(problems(lab.host(1))?.contains("h3"))
+        })?;
         thread::sleep(JOIN_TIME);
-        ensure!(owns(third) == 0 && !problems(third)?.contains("outside the cluster"), "{}", third.status()?);
+        ensure!(
+            owns(third) == 0 && !problems(third)?.contains("outside the cluster"),
+            "{}",
+            third.status()?
+        );
         ensure_served(watch, "an old file on h3", Duration::from_secs(1))?;
         crowd.wait_unbroken("an old file on h3", PATIENCE)?;
         ensure!(third.stop_agent()?.success());
@@ -133,15 +156,25 @@ fn starts_with_stale_config() -> Result<()> {
 fn retired_machine_does_not_disrupt_cluster() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(4))?;
     lab.start_nameservers()?;
-    for (host, names) in [(1, ["h1", "h2"]), (2, ["h1", "h2"]), (3, ["h3", "h4"]), (4, ["h3", "h4"])] {
-        lab.host(host).write_config(&config_with_hosts(&lab, &names))?;
+    for (host, names) in [
+        (1, ["h1", "h2"]),
+        (2, ["h1", "h2"]),
+        (3, ["h3", "h4"]),
+        (4, ["h3", "h4"]),
+    ] {
+        lab.host(host)
+            .write_config(&config_with_hosts(&lab, &names))?;
     }
     lab.host(3).start_agent()?;
     lab.host(4).start_agent()?;
-    wait_for(&lab, "the new machines to serve", || Ok(owns(lab.host(3)) + owns(lab.host(4)) == 1024))?;
+    wait_for(&lab, "the new machines to serve", || {
+        Ok(owns(lab.host(3)) + owns(lab.host(4)) == 1024)
+    })?;
     let watch = start_probing(&lab)?;
     lab.host(1).start_agent()?;
-    wait_for(&lab, "it to say why it waits", || Ok(problems(lab.host(1))?.contains("h3, h4")))?;
+    wait_for(&lab, "it to say why it waits", || {
+        Ok(problems(lab.host(1))?.contains("h3, h4"))
+    })?;
     thread::sleep(JOIN_TIME);
     ensure!(owns(lab.host(1)) == 0 && problems(lab.host(3))?.contains("h1"));
     ensure_served(watch, "an old machine", GAP)
@@ -162,7 +195,9 @@ fn rolling_restart_with_incompatible_config() -> Result<()> {
         host.start_agent()?;
         thread::sleep(Duration::from_secs(3));
     }
-    wait_for(&lab, "all to serve", || Ok(lab.hosts().iter().map(owns).sum::<u64>() == 512))?;
+    wait_for(&lab, "all to serve", || {
+        Ok(lab.hosts().iter().map(owns).sum::<u64>() == 512)
+    })?;
     ensure_served(watch, "one by one", GAP)
 }
 
@@ -181,7 +216,9 @@ fn cluster_recovers_when_stale_host_boots_first() -> Result<()> {
     wait_for(&lab, "the right file to win", || {
         Ok(owns(lab.host(1)) + owns(lab.host(2)) == 1024 && owns(lab.host(3)) == 0)
     })?;
-    Prober::new(lab.clients(), 40, 40).udp()?.ensure_answered_once("after the power cut")
+    Prober::new(lab.clients(), 40, 40)
+        .udp()?
+        .ensure_answered_once("after the power cut")
 }
 
 #[test]
@@ -189,9 +226,15 @@ fn cluster_recovers_when_stale_host_boots_first() -> Result<()> {
 fn simultaneous_restart_keeps_connections() -> Result<()> {
     let lab = start_cluster(3)?;
     let (crowd, watch) = (open_connections(&lab)?, start_probing(&lab)?);
-    lab.hosts().iter().try_for_each(|host| host.signal_agent(Signal::SIGTERM))?;
+    lab.hosts()
+        .iter()
+        .try_for_each(|host| host.signal_agent(Signal::SIGTERM))?;
     for host in lab.hosts() {
-        ensure!(host.wait_agent_exit(PATIENCE)?.success(), "{}", host.agent_log(20));
+        ensure!(
+            host.wait_agent_exit(PATIENCE)?.success(),
+            "{}",
+            host.agent_log(20)
+        );
         host.start_agent()?;
     }
     lab.wait_settled()?;
@@ -208,7 +251,11 @@ fn restart_of_last_live_host_keeps_connections() -> Result<()> {
     let crowd = open_connections(&lab)?;
     let began = Instant::now();
     ensure!(lab.host(1).stop_agent()?.success());
-    ensure!(began.elapsed() < Duration::from_secs(15), "it waited for {:?}", began.elapsed());
+    ensure!(
+        began.elapsed() < Duration::from_secs(15),
+        "it waited for {:?}",
+        began.elapsed()
+    );
     lab.host(1).start_agent()?;
     wait_for(&lab, "h1 to serve again", || Ok(owns(lab.host(1)) == 1024))?;
     crowd.wait_unbroken("the last one", PATIENCE)
@@ -219,9 +266,14 @@ fn restart_of_last_live_host_keeps_connections() -> Result<()> {
 fn rejects_reload_that_would_cause_an_outage() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(4).default_timing())?;
     lab.start_nameservers()?;
-    let (old, new) = (config_with_hosts(&lab, &["h1", "h2"]), config_with_hosts(&lab, &["h3", "h4"]));
+    let (old, new) = (
+        config_with_hosts(&lab, &["h1", "h2"]),
+        config_with_hosts(&lab, &["h3", "h4"]),
+    );
     let write = |numbers: &[usize], config: &ClusterConfig| {
-        numbers.iter().try_for_each(|number| lab.host(*number).write_config(config))
+        numbers
+            .iter()
+            .try_for_each(|number| lab.host(*number).write_config(config))
     };
     write(&[1, 2], &old)?;
     write(&[3, 4], &new)?;
@@ -235,14 +287,21 @@ fn rejects_reload_that_would_cause_an_outage() -> Result<()> {
     let watch = start_probing(&lab)?;
     write(&[1, 2], &new)?;
     for host in [1, 2] {
-        ensure_output(lab.host(host), 1, &["reload"], &["no host would serve", "h3, h4", "--force"])?;
+        ensure_output(
+            lab.host(host),
+            1,
+            &["reload"],
+            &["no host would serve", "h3, h4", "--force"],
+        )?;
     }
     thread::sleep(Duration::from_secs(2));
     ensure!(all(1, 2), "half a refusal");
     // The new machines start, and wait until the old ones have loaded the new config file.
     lab.host(3).start_agent()?;
     lab.host(4).start_agent()?;
-    wait_for(&lab, "the new ones to wait", || Ok(problems(lab.host(3))?.contains("config-mismatch")))?;
+    wait_for(&lab, "the new ones to wait", || {
+        Ok(problems(lab.host(3))?.contains("config-mismatch"))
+    })?;
     wait_for(&lab, "the old ones to hear them", || {
         Ok(problems(lab.host(1))?.contains("h3") && problems(lab.host(2))?.contains("h3"))
     })?;
@@ -260,14 +319,20 @@ fn hostname_change_keeps_host_identity() -> Result<()> {
     let lab = start_cluster(2)?;
     let host = lab.host(2);
     ensure!(host.stop_agent()?.success());
-    host.start_agent_with(AgentOptions { by_machine_name: true, ..AgentOptions::default() })?;
+    host.start_agent_with(AgentOptions {
+        by_machine_name: true,
+        ..AgentOptions::default()
+    })?;
     lab.wait_settled()?;
     let (connections, run_before) = (open_connections(&lab)?, host.status()?["run"].clone());
     let agent = host.agent_pid().context("no agent runs")?.to_string();
     run("nsenter", &["--uts", "--target", &agent, "hostname", "h1"])?;
     ensure_output(host, 0, &["restart"], &[])?;
     let status = host.status()?;
-    ensure!(status["host"] == "h2" && status["run"] != run_before, "{status}");
+    ensure!(
+        status["host"] == "h2" && status["run"] != run_before,
+        "{status}"
+    );
     lab.wait_settled()?;
     connections.wait_unbroken("through the restart", PATIENCE)
 }
@@ -281,16 +346,28 @@ fn renaming_hosts_one_at_a_time_keeps_clients_served() -> Result<()> {
 fn renames_hosts() -> Result<()> {
     let lab = start_cluster_with(&Plan::hosts(3).default_timing())?;
     let mut renamed = lab.config().clone();
-    renamed.hosts.iter_mut().for_each(|host| host.name += ".example.org");
+    renamed
+        .hosts
+        .iter_mut()
+        .for_each(|host| host.name += ".example.org");
     let watch = Prober::new(lab.clients(), 40, 0).watch(Duration::from_millis(100))?;
     for (host, member) in lab.hosts().iter().zip(&renamed.hosts) {
         host.write_config(&renamed)?;
         ensure!(host.stop_agent()?.success());
-        host.start_agent_with(AgentOptions { name: Some(member.name.clone()), ..AgentOptions::default() })?;
+        host.start_agent_with(AgentOptions {
+            name: Some(member.name.clone()),
+            ..AgentOptions::default()
+        })?;
         thread::sleep(Duration::from_millis(4500));
     }
-    wait_for(&lab, "all hosts to serve", || Ok(lab.hosts().iter().all(|host| owns(host) > 0)))?;
-    ensure_served(watch, "while the hosts are renamed", Duration::from_millis(700))
+    wait_for(&lab, "all hosts to serve", || {
+        Ok(lab.hosts().iter().all(|host| owns(host) > 0))
+    })?;
+    ensure_served(
+        watch,
+        "while the hosts are renamed",
+        Duration::from_millis(700),
+    )
 }
 
 /// h3 is still waiting for its connections to close when the next configuration adds it back.
@@ -298,11 +375,21 @@ fn renames_hosts() -> Result<()> {
 #[ignore = "needs root"]
 fn apply_restores_accidentally_removed_host() -> Result<()> {
     let lab = start_cluster(3)?;
-    let (connections, file) = (open_connections(&lab)?, lab.host(1).config_path().display().to_string());
-    lab.host(1).write_config(&config_with_hosts(&lab, &["h1", "h2"]))?;
-    ensure_output(lab.host(1), 0, &["apply", &file], &["removed hosts: h3", "is active"])?;
+    let (connections, file) = (
+        open_connections(&lab)?,
+        lab.host(1).config_path().display().to_string(),
+    );
+    lab.host(1)
+        .write_config(&config_with_hosts(&lab, &["h1", "h2"]))?;
+    ensure_output(
+        lab.host(1),
+        0,
+        &["apply", &file],
+        &["removed hosts: h3", "is active"],
+    )?;
     // Simulate an unfinished local edit of h2's config file.
-    lab.host(2).write_config(&config_with_hosts(&lab, &["h2"]))?;
+    lab.host(2)
+        .write_config(&config_with_hosts(&lab, &["h2"]))?;
     lab.host(1).write_config(lab.config())?;
     ensure_output(
         lab.host(1),
@@ -327,7 +414,9 @@ fn drained_host_serves_as_last_resort() -> Result<()> {
     wait_for(&lab, "h1 to serve all", || Ok(owns(one) == 1024))?;
     ensure!(problems(one)?.contains("last-resort"), "{}", one.status()?);
     two.start_agent()?;
-    wait_for(&lab, "h2 to take over", || Ok(owns(two) == 1024 && owns(one) == 0))?;
+    wait_for(&lab, "h2 to take over", || {
+        Ok(owns(two) == 1024 && owns(one) == 0)
+    })?;
     ensure_served(watch, "a forgotten drain", GAP)
 }
 
@@ -338,14 +427,29 @@ fn concurrent_drains_and_reload_cause_no_outage() -> Result<()> {
     let watch = start_probing(&lab)?;
     let both = || owns(lab.host(1)) + owns(lab.host(2)) == 1024;
     thread::scope(|scope| {
-        let drains = lab.hosts().iter().map(|host| scope.spawn(|| host.onemac(&["drain"])));
-        drains.collect::<Vec<_>>().into_iter().for_each(|drain| drop(drain.join()));
+        let drains = lab
+            .hosts()
+            .iter()
+            .map(|host| scope.spawn(|| host.onemac(&["drain"])));
+        drains
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|drain| drop(drain.join()));
     });
     thread::sleep(Duration::from_secs(2));
-    ensure!(both(), "{}\n{}", lab.host(1).status()?, lab.host(2).status()?);
-    lab.hosts().iter().try_for_each(|host| ensure_output(host, 0, &["resume"], &[]))?;
+    ensure!(
+        both(),
+        "{}\n{}",
+        lab.host(1).status()?,
+        lab.host(2).status()?
+    );
+    lab.hosts()
+        .iter()
+        .try_for_each(|host| ensure_output(host, 0, &["resume"], &[]))?;
     // h2 refuses to drain until it learns that h1 is serving again.
-    wait_for(&lab, "h2 to be drained", || Ok(lab.host(2).onemac(&["drain"])?.code == 0))?;
+    wait_for(&lab, "h2 to be drained", || {
+        Ok(lab.host(2).onemac(&["drain"])?.code == 0)
+    })?;
     let mut idle = lab.config().clone();
     idle.hosts[0].weight = 0;
     for host in lab.hosts() {
@@ -353,7 +457,9 @@ fn concurrent_drains_and_reload_cause_no_outage() -> Result<()> {
         ensure_output(host, 0, &["reload"], &[])?;
     }
     let weight = |status: &Value| status["hosts"][0]["weight"] == 0;
-    wait_for(&lab, "the new weights", || Ok(weight(&lab.host(2).status()?) && both()))?;
+    wait_for(&lab, "the new weights", || {
+        Ok(weight(&lab.host(2).status()?) && both())
+    })?;
     thread::sleep(Duration::from_secs(1));
     ensure!(both());
     ensure_served(watch, "drains that cross", GAP)
@@ -384,9 +490,23 @@ fn changes_host_local_settings() -> Result<()> {
     // A change to host-local settings takes effect immediately.
     let watch = start_probing(&lab)?;
     write(lab.host(1), own, 1)?;
-    ensure_output(lab.host(1), 0, &["reload"], &["is active", "only metrics has changed"])?;
-    let lives = lab.hosts().iter().map(Host::incarnation).collect::<Result<Vec<_>>>()?;
-    ensure_output(lab.host(1), 0, &["restart"], &["without interrupting traffic"])?;
+    ensure_output(
+        lab.host(1),
+        0,
+        &["reload"],
+        &["is active", "only metrics has changed"],
+    )?;
+    let lives = lab
+        .hosts()
+        .iter()
+        .map(Host::incarnation)
+        .collect::<Result<Vec<_>>>()?;
+    ensure_output(
+        lab.host(1),
+        0,
+        &["restart"],
+        &["without interrupting traffic"],
+    )?;
     let heavier = || Ok(lab.hosts().iter().map(owns).eq([512, 256, 256]));
     for (host, own) in lab.hosts().iter().zip([own, own, ""]) {
         write(host, own, 2)?;
@@ -400,5 +520,9 @@ fn changes_host_local_settings() -> Result<()> {
     wait_for(&lab, "h3 to be back", heavier)?;
     let kept = lab.host(1).incarnation()? == lives[0] && lab.host(2).incarnation()? == lives[1];
     ensure_on_time!(kept, "h1 or h2 has lost its lease");
-    ensure_served(watch, "changes of one host's own keys", Duration::from_secs(1))
+    ensure_served(
+        watch,
+        "changes of one host's own keys",
+        Duration::from_secs(1),
+    )
 }

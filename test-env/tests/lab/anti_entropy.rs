@@ -16,17 +16,20 @@ fn chitchat_delivers_a_body_that_heartbeats_cannot() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2).lease("60s"))?;
     // Drop h2's heartbeat frames, and its datagrams of kind 2 (report) unless they are of type 0 (heartbeat without a body).
     let rules = format!(
-        "table netdev bodies {{ chain from_h2 {{ type filter hook ingress device h2 priority 0; ether type 0x88b5 drop; \
-         ip daddr {} udp dport 7946 @th,64,8 2 @th,{TYPE_OFFSET_BITS},8 != 0 drop; }}; }}",
+        "table netdev bodies {{ chain from_h2 {{ type filter hook ingress device h2 priority 0; \
+         ether type 0x88b5 drop; ip daddr {} udp dport 7946 @th,64,8 2 @th,{TYPE_OFFSET_BITS},8 \
+         != 0 drop; }}; }}",
         lab.host(1).v4()
     );
     lab.switch().netns().run("nft", &[&rules])?;
     let changed = Instant::now();
     let output = lab.host(2).onemac(&["weight", "h2", "7"])?;
     ensure!(output.code == 0, "{output:?}");
-    lab.wait_until("h1 to learn the new weight", Duration::from_secs(60), || {
-        Ok(lab.host(1).agent_status()?["hosts"][1]["weight"] == 7)
-    })?;
+    lab.wait_until(
+        "h1 to learn the new weight",
+        Duration::from_secs(60),
+        || Ok(lab.host(1).agent_status()?["hosts"][1]["weight"] == 7),
+    )?;
     ensure!(
         changed.elapsed() > Duration::from_secs(9),
         "the body arrived before chitchat can have published it"

@@ -20,7 +20,9 @@ const CLIENT: &str = "100.64.0.1";
 /// Returns the code block in the page that is labelled with `file`.
 fn block(file: &str) -> Result<&'static str> {
     let rest = PAGE.split_once(&format!(" {file}\n")).map(|(_, rest)| rest);
-    let block = rest.and_then(|rest| rest.split_once("\n```")).map(|(block, _)| block);
+    let block = rest
+        .and_then(|rest| rest.split_once("\n```"))
+        .map(|(block, _)| block);
     block.with_context(|| format!("docs/how-to/nameservers.md has no block for {file}"))
 }
 
@@ -29,7 +31,14 @@ pub fn bird(machine: &Netns, dir: &std::path::Path, configuration: &str) -> Resu
     let (file, socket) = (dir.join("bird.conf"), dir.join("bird.ctl"));
     fs::write(&file, configuration)?;
     let mut command = machine.command("bird");
-    command.arg("-f").arg("-c").arg(&file).arg("-s").arg(&socket).arg("-P").arg(dir.join("bird.pid"));
+    command
+        .arg("-f")
+        .arg("-c")
+        .arg(&file)
+        .arg("-s")
+        .arg(&socket)
+        .arg("-P")
+        .arg(dir.join("bird.pid"));
     Process::start(command, "bird", &dir.join("bird.log"), false)
 }
 
@@ -42,13 +51,19 @@ struct Segment {
 impl Segment {
     /// Starts announcing the cluster over BGP. `number` is its port on the router that connects the segments.
     fn announced(lab: Lab, name: &str, number: u8, between: &Netns) -> Result<Self> {
-        let (router, near, far) = (lab.router(), format!("10.9.{number}.1"), format!("10.9.{number}.2"));
+        let (router, near, far) = (
+            lab.router(),
+            format!("10.9.{number}.1"),
+            format!("10.9.{number}.2"),
+        );
         between.ip(&format!(
-            "link add up{number} type veth peer name wan netns {}\nlink set up{number} up\naddr add {far}/24 dev up{number}",
+            "link add up{number} type veth peer name wan netns {}\nlink set up{number} up\naddr \
+             add {far}/24 dev up{number}",
             router.name()
         ))?;
-        router
-            .ip(&format!("link set wan up\naddr add {near}/24 dev wan\nroute add {CLIENT}/32 via {far}"))?;
+        router.ip(&format!(
+            "link set wan up\naddr add {near}/24 dev wan\nroute add {CLIENT}/32 via {far}"
+        ))?;
         let mut programs = Vec::new();
         let mut sessions = String::new();
         for host in lab.hosts() {
@@ -68,16 +83,24 @@ impl Segment {
              next hop self; }}; }}\n"
         );
         programs.push(bird(router, &lab.dir().join("router"), &routing)?);
-        Ok(Self { lab, _programs: programs })
+        Ok(Self {
+            lab,
+            _programs: programs,
+        })
     }
 }
 
 /// Runs the announcement script from the page, where it is started by a systemd unit.
 fn announce(host: &Host, dir: &std::path::Path) -> Result<Process> {
-    let program = format!("'{}' status --run-dir {}", binary()?.display(), host.run_dir().display());
+    let program = format!(
+        "'{}' status --run-dir {}",
+        binary()?.display(),
+        host.run_dir().display()
+    );
     let birdc = format!("birdc -s {}", dir.join("bird.ctl").display());
-    let script =
-        block("/usr/local/sbin/announce")?.replace("onemac status", &program).replace("birdc", &birdc);
+    let script = block("/usr/local/sbin/announce")?
+        .replace("onemac status", &program)
+        .replace("birdc", &birdc);
     let mut command = host.netns().command("sh");
     command.args(["-c", &script]);
     Process::start(command, "announce", &dir.join("announce.log"), false)
@@ -90,14 +113,18 @@ fn anycast_route_is_withdrawn_when_cluster_stops_serving() -> Result<()> {
     plan.config.vips.push(ANYCAST.into());
     let labs = (Lab::start(&plan)?, Lab::start(&plan)?);
     let between = Netns::create(&format!("{}between", labs.0.prefix()))?;
-    between.sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv4.conf.all.rp_filter", "0")])?;
+    between.sysctl(&[
+        ("net.ipv4.ip_forward", "1"),
+        ("net.ipv4.conf.all.rp_filter", "0"),
+    ])?;
     between.ip(&format!("addr add {CLIENT}/32 dev lo"))?;
     let near = Segment::announced(labs.0, "near", 1, &between)?;
     let _far = Segment::announced(labs.1, "far", 2, &between)?;
     let upstream = |name: &str, number: u8, preference: u32| {
         format!(
-            "protocol bgp {name} {{ local 10.9.{number}.2 as 65000; neighbor 10.9.{number}.1 as 65010; ipv4 {{ export none; \
-             import filter {{ bgp_local_pref = {preference}; accept; }}; }}; }}\n"
+            "protocol bgp {name} {{ local 10.9.{number}.2 as 65000; neighbor 10.9.{number}.1 as \
+             65010; ipv4 {{ export none; import filter {{ bgp_local_pref = {preference}; accept; \
+             }}; }}; }}\n"
         )
     };
     let text = format!(
@@ -108,14 +135,21 @@ fn anycast_route_is_withdrawn_when_cluster_stops_serving() -> Result<()> {
     let _bird = bird(&between, &near.lab.dir().join("between"), &text)?;
 
     let served_by = |name: &str, when: &str| {
-        near.lab.wait_until(&format!("{name} to answer {when}"), PATIENCE, || {
-            let (at, words) =
-                (format!("@{ANYCAST}"), ["example.org", "TXT", "+short", "+timeout=1", "+retry=0"]);
-            let mut kdig = between.command("kdig");
-            let said = command::run_command(kdig.args(["-b", CLIENT, &at]).args(words))?;
-            ensure!(said.contains(name), "{said}; {}", between.run("ip", &["route"])?);
-            Ok(true)
-        })
+        near.lab
+            .wait_until(&format!("{name} to answer {when}"), PATIENCE, || {
+                let (at, words) = (
+                    format!("@{ANYCAST}"),
+                    ["example.org", "TXT", "+short", "+timeout=1", "+retry=0"],
+                );
+                let mut kdig = between.command("kdig");
+                let said = command::run_command(kdig.args(["-b", CLIENT, &at]).args(words))?;
+                ensure!(
+                    said.contains(name),
+                    "{said}; {}",
+                    between.run("ip", &["route"])?
+                );
+                Ok(true)
+            })
     };
     served_by("near", "at first")?;
     // The remaining host announces the same next hop, which is the segment's VIP.
@@ -124,8 +158,14 @@ fn anycast_route_is_withdrawn_when_cluster_stops_serving() -> Result<()> {
     served_by("near", "with one host")?;
     near.lab.host(2).stop_agent()?;
     served_by("far", "when nobody serves in the nearer segment")?;
-    let route = near.lab.router().run("ip", &["route", "show", &ANYCAST.to_string()])?;
-    ensure!(!route.contains(&addr::VIP4.to_string()), "still announced: {route}");
+    let route = near
+        .lab
+        .router()
+        .run("ip", &["route", "show", &ANYCAST.to_string()])?;
+    ensure!(
+        !route.contains(&addr::VIP4.to_string()),
+        "still announced: {route}"
+    );
     near.lab.host(1).start_agent()?;
     served_by("near", "when one of its hosts is back").map(drop)
 }

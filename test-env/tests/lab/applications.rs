@@ -9,7 +9,11 @@ use onemac_test_env::applications::{CLIENTS, Deployment};
 fn working(name: &str) -> Result<Deployment> {
     let deployment = Deployment::start(name, Some("3s".into()))?;
     let served = deployment.served_clients()?;
-    ensure!(served == CLIENTS, "{name} served {served} clients:\n{}", deployment.status()?);
+    ensure!(
+        served == CLIENTS,
+        "{name} served {served} clients:\n{}",
+        deployment.status()?
+    );
     Ok(deployment)
 }
 
@@ -26,7 +30,10 @@ fn ensure_diagnosed(name: &str, expected: Range<usize>, advice: &str) -> Result<
 
 fn ensure_sessions_survive_a_drain(name: &str) -> Result<()> {
     let (survivors, output) = working(name)?.drain()?.context("no sessions")?;
-    ensure!(survivors == CLIENTS, "{survivors} sessions survived:\n{output}");
+    ensure!(
+        survivors == CLIENTS,
+        "{survivors} sessions survived:\n{output}"
+    );
     Ok(())
 }
 
@@ -40,7 +47,10 @@ fn active_ftp_works_and_its_transfers_survive_a_drain() -> Result<()> {
 #[ignore = "needs root"]
 fn passive_ftp_works_and_drain_warns_about_its_data_connections() -> Result<()> {
     let (_, output) = working("ftp-passive")?.drain()?.context("no sessions")?;
-    ensure!(output.contains("related connections of open sessions (ftp"), "{output}");
+    ensure!(
+        output.contains("related connections of open sessions (ftp"),
+        "{output}"
+    );
     Ok(())
 }
 
@@ -53,7 +63,11 @@ fn tftp_works_and_fails_over_when_following_default_service() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn suggested_setting_delivers_fragments_to_single_mode_vpn() -> Result<()> {
-    ensure_diagnosed("openvpn-single-apart", 0..CLIENTS, "add `- { name: default, follows: vpn }`")?;
+    ensure_diagnosed(
+        "openvpn-single-apart",
+        0..CLIENTS,
+        "add `- { name: default, follows: vpn }`",
+    )?;
     working("openvpn-single").map(drop)
 }
 
@@ -74,7 +88,10 @@ fn warns_when_related_ports_are_in_separate_services() -> Result<()> {
 fn suggests_fix_for_replies_from_wrong_address() -> Result<()> {
     ensure_diagnosed("memcached-wildcard", 0..1, "start it with `-l 192.0.2.53`")?;
     let status = working("memcached")?.status()?;
-    ensure!(!status.contains("memcached listens on the wildcard address"), "{status}");
+    ensure!(
+        !status.contains("memcached listens on the wildcard address"),
+        "{status}"
+    );
     Ok(())
 }
 

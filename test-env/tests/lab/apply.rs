@@ -19,22 +19,35 @@ fn apply_is_atomic_across_hosts() -> Result<()> {
     let path = file.display().to_string();
     fs::write(&file, config.to_string())?;
     let applied = lab.host(1).onemac(&["apply", &path])?;
-    ensure!(applied.code == 0 && applied.stdout.contains("is active"), "{applied:?}");
     ensure!(
-        applied.stdout.starts_with("weights: h2 from 1 to 3\nclients that move to another host: "),
+        applied.code == 0 && applied.stdout.contains("is active"),
+        "{applied:?}"
+    );
+    ensure!(
+        applied
+            .stdout
+            .starts_with("weights: h2 from 1 to 3\nclients that move to another host: "),
         "{applied:?}"
     );
     let weighs = |weight: u32| -> Result<bool> {
-        Ok(lab
-            .hosts()
-            .iter()
-            .all(|host| host.status().is_ok_and(|status| status["hosts"][1]["weight"] == weight)))
+        Ok(lab.hosts().iter().all(|host| {
+            host.status()
+                .is_ok_and(|status| status["hosts"][1]["weight"] == weight)
+        }))
     };
-    lab.wait_until("h2 has its weight everywhere", Duration::from_secs(30), || weighs(3))?;
+    lab.wait_until(
+        "h2 has its weight everywhere",
+        Duration::from_secs(30),
+        || weighs(3),
+    )?;
     for host in lab.hosts() {
         let there = fs::read_to_string(host.config_path())?;
         let beside = fs::read_to_string(host.config_path().with_extension("yaml.former"))?;
-        ensure!((there, beside) == (config.to_string(), former.clone()), "{} has another file", host.name());
+        ensure!(
+            (there, beside) == (config.to_string(), former.clone()),
+            "{} has another file",
+            host.name()
+        );
     }
 
     // Knowing the secret on one host must not allow running commands on the others.
@@ -43,15 +56,21 @@ fn apply_is_atomic_across_hosts() -> Result<()> {
     fs::write(&file, config.to_string())?;
     let refused = lab.host(1).onemac(&["apply", &path])?;
     ensure!(
-        refused.code == 1 && refused.stderr.contains("does not accept that from another host"),
+        refused.code == 1
+            && refused
+                .stderr
+                .contains("does not accept that from another host"),
         "{refused:?}"
     );
-    config.more =
-        "services: [{ name: web, ports: [443], check: { type: tls, client_cert: /etc/ssl/host.pem } }]\n"
-            .into();
+    config.more = "services: [{ name: web, ports: [443], check: { type: tls, client_cert: \
+                   /etc/ssl/host.pem } }]\n"
+        .into();
     fs::write(&file, config.to_string())?;
     let refused = lab.host(1).onemac(&["apply", &path])?;
-    ensure!(refused.code == 1 && refused.stderr.contains("a new file in `client_cert`"), "{refused:?}");
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("a new file in `client_cert`"),
+        "{refused:?}"
+    );
     config.more = String::new();
     // One host cannot write the new configuration, so the others roll back.
     let blocked = lab.host(3).config_path().with_extension("yaml.former");
@@ -61,14 +80,24 @@ fn apply_is_atomic_across_hosts() -> Result<()> {
     let refused = lab.host(1).onemac(&["apply", &path])?;
     ensure!(
         refused.code == 1
-            && refused.stderr.contains("h3 rejected the configuration, so it was not applied on any host"),
+            && refused
+                .stderr
+                .contains("h3 rejected the configuration, so it was not applied on any host"),
         "{refused:?}"
     );
     config.hosts[1].weight = 3;
     for host in lab.hosts() {
         let there = fs::read_to_string(host.config_path())?;
-        ensure!(there == config.to_string(), "{} has another file", host.name());
-        ensure!(host.status()?["staged"].is_null(), "{} waits with another definition", host.name());
+        ensure!(
+            there == config.to_string(),
+            "{} has another file",
+            host.name()
+        );
+        ensure!(
+            host.status()?["staged"].is_null(),
+            "{} waits with another definition",
+            host.name()
+        );
     }
     ensure!(weighs(3)?);
     fs::remove_dir(&blocked)?;
@@ -85,21 +114,40 @@ fn returning_host_receives_missed_config() -> Result<()> {
     for weight in [2, 3] {
         config.hosts[2].weight = weight;
         lab.host(1).write_config(&config)?;
-        let applied = lab.host(1).onemac(&["apply", &lab.host(1).config_path().display().to_string()])?;
-        ensure!(applied.code == 0 && applied.stdout.contains("not applied on h3"), "{applied:?}");
+        let applied = lab
+            .host(1)
+            .onemac(&["apply", &lab.host(1).config_path().display().to_string()])?;
+        ensure!(
+            applied.code == 0 && applied.stdout.contains("not applied on h3"),
+            "{applied:?}"
+        );
     }
     // A change that fails and is rolled back must not replace the one that h3 is waiting for.
-    let (backup, rejected) =
-        (lab.host(1).config_path().with_extension("yaml.former"), lab.dir().join("new.yaml"));
+    let (backup, rejected) = (
+        lab.host(1).config_path().with_extension("yaml.former"),
+        lab.dir().join("new.yaml"),
+    );
     fs::create_dir(&backup)?;
     fs::write(&rejected, lab.config().to_string())?;
-    ensure!(lab.host(1).onemac(&["apply", &rejected.display().to_string()])?.code == 1);
+    ensure!(
+        lab.host(1)
+            .onemac(&["apply", &rejected.display().to_string()])?
+            .code
+            == 1
+    );
     for host in &lab.hosts()[..2] {
-        lab.wait_until("a restart", Duration::from_secs(30), || Ok(host.onemac(&["restart"])?.code == 0))?;
+        lab.wait_until("a restart", Duration::from_secs(30), || {
+            Ok(host.onemac(&["restart"])?.code == 0)
+        })?;
     }
     lab.host(3).start_agent()?;
-    let is_in_force = || Ok(lab.host(3).status()?["definition"] == lab.host(1).status()?["definition"]);
-    lab.wait_until("h3 has the definition", Duration::from_secs(30), is_in_force)?;
+    let is_in_force =
+        || Ok(lab.host(3).status()?["definition"] == lab.host(1).status()?["definition"]);
+    lab.wait_until(
+        "h3 has the definition",
+        Duration::from_secs(30),
+        is_in_force,
+    )?;
     lab.wait_settled()?;
     ensure!(fs::read_to_string(lab.host(3).config_path())? == config.to_string());
 
@@ -107,7 +155,11 @@ fn returning_host_receives_missed_config() -> Result<()> {
     ensure!(lab.host(3).stop_agent()?.success());
     lab.host(3).write_config(lab.config())?;
     lab.host(3).start_agent()?;
-    let waits = || Ok(lab.host(3).status()?["problems"].to_string().contains("(differing keys: hosts)"));
+    let waits = || {
+        Ok(lab.host(3).status()?["problems"]
+            .to_string()
+            .contains("(differing keys: hosts)"))
+    };
     lab.wait_until("h3 waits", Duration::from_secs(30), waits)?;
     std::thread::sleep(Duration::from_secs(1));
     ensure!(fs::read_to_string(lab.host(3).config_path())? == lab.config().to_string());
@@ -125,10 +177,20 @@ fn apply_tells_running_new_hosts_from_absent_ones() -> Result<()> {
     let serves = || Ok(lab.host(1).onemac(&["status", "--check"])?.code == 0);
     lab.wait_until("h1 serves", Duration::from_secs(30), serves)?;
     lab.host(2).start_agent()?;
-    lab.wait_until("h2 has started", Duration::from_secs(30), || Ok(lab.host(2).status().is_ok()))?;
-    let applied = lab.host(1).onemac(&["apply", &lab.host(2).config_path().display().to_string()])?;
-    for line in ["h2 was added, and its agent is running", "h3 was added, but has not been heard from"] {
-        ensure!(applied.code == 0 && applied.stdout.contains(line), "{applied:?}");
+    lab.wait_until("h2 has started", Duration::from_secs(30), || {
+        Ok(lab.host(2).status().is_ok())
+    })?;
+    let applied = lab
+        .host(1)
+        .onemac(&["apply", &lab.host(2).config_path().display().to_string()])?;
+    for line in [
+        "h2 was added, and its agent is running",
+        "h3 was added, but has not been heard from",
+    ] {
+        ensure!(
+            applied.code == 0 && applied.stdout.contains(line),
+            "{applied:?}"
+        );
     }
     Ok(())
 }

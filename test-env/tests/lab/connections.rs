@@ -17,7 +17,14 @@ use parking_lot::Mutex;
 /// Ensures that only one cluster runs at a time. Otherwise, CPU starvation would look like packet loss.
 static ALONE: Mutex<()> = Mutex::new(());
 
-const TRAFFIC: Traffic = Traffic { load: Load { connections: 300, ..Load::DEFAULT }, newcomers: 50, seed: 1 };
+const TRAFFIC: Traffic = Traffic {
+    load: Load {
+        connections: 300,
+        ..Load::DEFAULT
+    },
+    newcomers: 50,
+    seed: 1,
+};
 
 /// Returns a plan with a lease long enough to survive the stalls of a second or two that occur on virtual machines.
 /// With the default lease, all hosts would have to rejoin. The benchmark uses the default.
@@ -47,7 +54,10 @@ fn moves(plan: &Plan, count: usize) -> Result<()> {
         eprintln!("{row}");
         row.ensure_no_disruption()
     })?;
-    ensure!(report.lost() == 0 && report.alive == 0 && report.sent == report.answered, "{report}");
+    ensure!(
+        report.lost() == 0 && report.alive == 0 && report.sent == report.answered,
+        "{report}"
+    );
     Ok(())
 }
 
@@ -72,9 +82,21 @@ fn failover_resets_only_clients_of_failed_host() -> Result<()> {
 #[ignore = "needs root"]
 fn failover_spares_connections_on_previous_owners() -> Result<()> {
     let _alone = ALONE.lock();
-    let load = Load { connections: 300, addresses: 150, ..Load::DEFAULT };
-    let moves = [Operation::Drain(3), Operation::Drain(1), Operation::Resume(3)];
-    let death = trial::run_host_failure(&plan_with_long_lease(4), &moves, Traffic { load, ..TRAFFIC })?;
+    let load = Load {
+        connections: 300,
+        addresses: 150,
+        ..Load::DEFAULT
+    };
+    let moves = [
+        Operation::Drain(3),
+        Operation::Drain(1),
+        Operation::Resume(3),
+    ];
+    let death = trial::run_host_failure(
+        &plan_with_long_lease(4),
+        &moves,
+        Traffic { load, ..TRAFFIC },
+    )?;
     eprintln!("{death}");
     ensure!(death.entangled > 50, "{death}");
     death.ensure_clients_reset(tolerated_late_resets(&death))
@@ -88,8 +110,11 @@ fn connections_chain_exists_only_while_needed() -> Result<()> {
     let lab = Lab::start(&plan_with_long_lease(2))?;
     let chains_exist = |what: &str, wanted: bool| {
         lab.wait_until(what, Duration::from_secs(60), || {
-            let have: Result<Vec<bool>> =
-                lab.hosts().iter().map(|host| host.has_chain("connections")).collect();
+            let have: Result<Vec<bool>> = lab
+                .hosts()
+                .iter()
+                .map(|host| host.has_chain("connections"))
+                .collect();
             Ok(have? == [wanted; 2])
         })
     };
@@ -98,12 +123,21 @@ fn connections_chain_exists_only_while_needed() -> Result<()> {
     // Conntrack must learn these connections while the chain is absent.
     let crowd = ConnectionPool::open_with(lab.clients(), Load::with_connections(40))?;
     let answered = |each| crowd.connections().iter().all(|one| one.answered >= each);
-    lab.wait_until("all have answers", Duration::from_secs(60), || Ok(answered(1)))?;
+    lab.wait_until("all have answers", Duration::from_secs(60), || {
+        Ok(answered(1))
+    })?;
     ensure!(lab.host(1).onemac(&["drain"])?.code == 0);
     lab.wait_settled()?;
     chains_exist("the chain on both hosts", true)?;
-    let so_far = crowd.connections().iter().map(|one| one.answered).max().unwrap_or(0);
-    lab.wait_until("all have more answers", Duration::from_secs(60), || Ok(answered(so_far + 1)))?;
+    let so_far = crowd
+        .connections()
+        .iter()
+        .map(|one| one.answered)
+        .max()
+        .unwrap_or(0);
+    lab.wait_until("all have more answers", Duration::from_secs(60), || {
+        Ok(answered(so_far + 1))
+    })?;
     crowd.close()?.ensure_unbroken("drained")?;
     chains_exist("no chain after the last connection", false).map(drop)
 }
@@ -116,14 +150,24 @@ fn drain_resume_weight_and_reload_lose_no_query() -> Result<()> {
 
 fn operations_lose_no_query() -> Result<()> {
     let _alone = ALONE.lock();
-    let script = Script::random(2, 3, 6, &[Kind::Drain, Kind::Resume, Kind::Weight, Kind::Reload]);
+    let script = Script::random(
+        2,
+        3,
+        6,
+        &[Kind::Drain, Kind::Resume, Kind::Weight, Kind::Reload],
+    );
     let calm = |counts: Counts| {
         ensure_on_time!(counts.lost == 0, "without any move: {counts}");
         Ok(())
     };
     trial::run_queries(&plan_with_long_lease(3), &script, 1000, calm, |row| {
         eprintln!("{}: {}", row.done.operation, row.counts);
-        ensure_on_time!(row.counts.lost == 0, "{}: {}", row.done.operation, row.counts);
+        ensure_on_time!(
+            row.counts.lost == 0,
+            "{}: {}",
+            row.done.operation,
+            row.counts
+        );
         Ok(())
     })
 }

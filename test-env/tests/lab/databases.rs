@@ -18,9 +18,12 @@ const CONFIGURATION: &str = "listen_addresses = '*'\nfsync = off\nshared_buffers
 
 /// Returns the directory that contains Debian's PostgreSQL binaries.
 fn bin_dir() -> Result<PathBuf> {
-    let versions = fs::read_dir("/usr/lib/postgresql").context("the package postgresql is missing")?;
+    let versions =
+        fs::read_dir("/usr/lib/postgresql").context("the package postgresql is missing")?;
     let newest = versions.filter_map(|entry| Some(entry.ok()?.path())).max();
-    Ok(newest.context("the package postgresql has no programs")?.join("bin"))
+    Ok(newest
+        .context("the package postgresql has no programs")?
+        .join("bin"))
 }
 
 /// The PostgreSQL server on one host. Dropping it stops the server.
@@ -44,31 +47,53 @@ impl Database<'_> {
         fs::create_dir(&data)?;
         let data = data.display().to_string();
         host.netns().run("chown", &["postgres:", &data])?;
-        Ok(Database { host, at: data.clone(), data: format!("{data}/data") })
+        Ok(Database {
+            host,
+            at: data.clone(),
+            data: format!("{data}/data"),
+        })
     }
 
     fn create(&self) -> Result<()> {
         self.run("initdb", &["-D", &self.data, "-A", "trust", "--no-sync"])?;
         let more = format!("{}/postgresql.auto.conf", self.data);
-        fs::write(more, format!("{CONFIGURATION}unix_socket_directories = '{}'\n", self.at))?;
+        fs::write(
+            more,
+            format!("{CONFIGURATION}unix_socket_directories = '{}'\n", self.at),
+        )?;
         let hosts = "local all all trust\nhost all all all trust\nhost replication all all trust\n";
         Ok(fs::write(format!("{}/pg_hba.conf", self.data), hosts)?)
     }
 
     /// Takes a base backup from whichever host serves the VIP, and sets this server up to replicate from the VIP.
     fn copy(&self) -> Result<()> {
-        let from = ["-h", &addr::VIP4.to_string(), "-D", &self.data, "-R", "-c", "fast", "--no-sync"]
-            .map(str::to_owned);
+        let from = [
+            "-h",
+            &addr::VIP4.to_string(),
+            "-D",
+            &self.data,
+            "-R",
+            "-c",
+            "fast",
+            "--no-sync",
+        ]
+        .map(str::to_owned);
         self.run("pg_basebackup", &from.each_ref().map(String::as_str))?;
-        let mut more =
-            fs::OpenOptions::new().append(true).open(format!("{}/postgresql.auto.conf", self.data))?;
+        let mut more = fs::OpenOptions::new()
+            .append(true)
+            .open(format!("{}/postgresql.auto.conf", self.data))?;
         Ok(writeln!(more, "unix_socket_directories = '{}'", self.at)?)
     }
 
     fn start(&self) -> Result<()> {
         let log = format!("{}.log", self.data);
-        let started = self.run("pg_ctl", &["-D", &self.data, "-l", &log, "-t", "100", "-w", "start"]);
-        started.map(drop).with_context(|| fs::read_to_string(&log).unwrap_or_default())
+        let started = self.run(
+            "pg_ctl",
+            &["-D", &self.data, "-l", &log, "-t", "100", "-w", "start"],
+        );
+        started
+            .map(drop)
+            .with_context(|| fs::read_to_string(&log).unwrap_or_default())
     }
 
     /// Runs a query directly on this server, bypassing the VIP.
@@ -90,7 +115,15 @@ impl Drop for Database<'_> {
 
 fn psql(netns: &Netns) -> Result<Command> {
     let mut psql = netns.command(&bin_dir()?.join("psql").display().to_string());
-    psql.args(["-h", &addr::VIP4.to_string(), "-U", "postgres", "-v", "ON_ERROR_STOP=1", "-qAt"]);
+    psql.args([
+        "-h",
+        &addr::VIP4.to_string(),
+        "-U",
+        "postgres",
+        "-v",
+        "ON_ERROR_STOP=1",
+        "-qAt",
+    ]);
     psql.env("PGCONNECT_TIMEOUT", "5");
     Ok(psql)
 }
@@ -98,7 +131,11 @@ fn psql(netns: &Netns) -> Result<Command> {
 /// Inserts a row over a new connection to the VIP.
 fn write(netns: &Netns, row: &str) -> Result<bool> {
     let sql = format!("insert into said values ('{row}')");
-    Ok(psql(netns)?.args(["-c", &sql]).stderr(Stdio::null()).status()?.success())
+    Ok(psql(netns)?
+        .args(["-c", &sql])
+        .stderr(Stdio::null())
+        .status()?
+        .success())
 }
 
 /// A persistent client connection.
@@ -109,7 +146,10 @@ struct Session {
 
 impl Session {
     fn open(netns: &Netns) -> Result<Self> {
-        let mut psql = psql(netns)?.stdin(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+        let mut psql = psql(netns)?
+            .stdin(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()?;
         let input = psql.stdin.take().context("psql has no input")?;
         Ok(Self { psql, input })
     }
@@ -123,8 +163,8 @@ impl Session {
 #[ignore = "needs root"]
 fn postgres_switchover_keeps_single_writer() -> Result<()> {
     let mut plan = Plan::hosts(2).lease("3s");
-    plan.config.more = "services:\n  - { name: db, ports: [5432], mode: single, hosts: [h1, h2], cut_connections: true, check: { \
-                            type: tcp, interval: 3s, timeout: 3s } }\n"
+    plan.config.more = "services:\n  - { name: db, ports: [5432], mode: single, hosts: [h1, h2], \
+                        cut_connections: true, check: { type: tcp, interval: 3s, timeout: 3s } }\n"
         .into();
     let lab = Lab::build(&plan)?;
     let (first, second) = (Database::new(lab.host(1))?, Database::new(lab.host(2))?);
@@ -142,23 +182,36 @@ fn postgres_switchover_keeps_single_writer() -> Result<()> {
     // Move the service off a host that stays up. Its clients must no longer be able to write there.
     let mut session = Session::open(client)?;
     session.write("by the session")?;
-    lab.wait_until("the session to write", PATIENCE, || second.has("by the session"))?;
-    lab.wait_until("the other host to be well, so that the service may leave", PATIENCE, || {
-        Ok(lab.host(1).onemac(&["drain", "--service", "db"])?.code == 0)
+    lab.wait_until("the session to write", PATIENCE, || {
+        second.has("by the session")
     })?;
-    let reads = |sql: &str| -> Result<Vec<u8>> { Ok(psql(client)?.args(["-c", sql]).output()?.stdout) };
+    lab.wait_until(
+        "the other host to be well, so that the service may leave",
+        PATIENCE,
+        || Ok(lab.host(1).onemac(&["drain", "--service", "db"])?.code == 0),
+    )?;
+    let reads =
+        |sql: &str| -> Result<Vec<u8>> { Ok(psql(client)?.args(["-c", sql]).output()?.stdout) };
     lab.wait_until("the address to lead to the replica", PATIENCE, || {
         Ok(reads("select pg_is_in_recovery()")? == b"t\n")
     })?;
     second.run("pg_ctl", &["-D", &second.data, "-w", "promote"])?;
-    lab.wait_until("a client to write to the other host", PATIENCE, || write(client, "third"))?;
-    ensure!(second.has("third")? && !first.has("third")?, "the former writer is still asked");
+    lab.wait_until("a client to write to the other host", PATIENCE, || {
+        write(client, "third")
+    })?;
+    ensure!(
+        second.has("third")? && !first.has("third")?,
+        "the former writer is still asked"
+    );
     // This write may already fail, because the connection has been reset.
     let _ = session.write("too late");
     drop(session.input);
     let ended = session.psql.wait()?;
     ensure!(!ended.success(), "the old session still writes");
-    ensure!(!first.has("too late")? && !second.has("too late")?, "two hosts were written to");
+    ensure!(
+        !first.has("too late")? && !second.has("too late")?,
+        "two hosts were written to"
+    );
 
     // The former primary becomes a replica of whichever host serves the VIP.
     first.run("pg_ctl", &["-D", &first.data, "-m", "immediate", "stop"])?;
@@ -168,6 +221,8 @@ fn postgres_switchover_keeps_single_writer() -> Result<()> {
     let resumed = lab.host(1).onemac(&["resume", "--service", "db"])?;
     ensure!(resumed.code == 0, "{resumed:?}");
     ensure!(write(client, "fourth")?, "a new client cannot write");
-    lab.wait_until("the former writer to follow", PATIENCE, || first.has("fourth"))?;
+    lab.wait_until("the former writer to follow", PATIENCE, || {
+        first.has("fourth")
+    })?;
     Ok(())
 }

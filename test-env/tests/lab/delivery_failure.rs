@@ -19,8 +19,9 @@ const LOST: &str = "HOST is not receiving VIP traffic";
 const DROPPED: &str = "reaches HOST, but is dropped there before the firewall's input chain";
 
 /// Commands that add a second interface, through which the host can then route all traffic or that of one IP version.
-const ADD_UPLINK: &str = "ip link add uplink type veth peer name far; ip link set far up; ip link set uplink up; \
-                          ip addr add 203.0.113.9/24 dev uplink; ip addr add 2001:db8:9::9/64 dev uplink nodad;";
+const ADD_UPLINK: &str = "ip link add uplink type veth peer name far; ip link set far up; ip link \
+                          set uplink up; ip addr add 203.0.113.9/24 dev uplink; ip addr add \
+                          2001:db8:9::9/64 dev uplink nodad;";
 
 /// A delivery fault: the commands that block and unblock a host's client traffic, and the machine to run them on.
 struct Cause<'a> {
@@ -46,8 +47,11 @@ fn inject_delivery_faults(lab: &Lab, causes: &[Cause]) -> Result<()> {
         })
     };
     let why: Vec<String> = causes.iter().map(Cause::why).collect();
-    let which: Vec<(&Host, &str)> =
-        causes.iter().zip(&why).map(|(cause, why)| (cause.host, why.as_str())).collect();
+    let which: Vec<(&Host, &str)> = causes
+        .iter()
+        .zip(&why)
+        .map(|(cause, why)| (cause.host, why.as_str()))
+        .collect();
     lab.delivery_failures(
         &which,
         || type_in(|cause| cause.begin.clone()),
@@ -57,13 +61,17 @@ fn inject_delivery_faults(lab: &Lab, causes: &[Cause]) -> Result<()> {
 
 /// Returns the command that turns flooding of unknown destinations on or off for a host's switch port.
 fn flood(host: &Host, on: &str) -> String {
-    format!("ip link set {} type bridge_slave flood {on} mcast_flood {on}", host.port())
+    format!(
+        "ip link set {} type bridge_slave flood {on} mcast_flood {on}",
+        host.port()
+    )
 }
 
 /// Returns the command that adds a firewall drop rule which makes no allowance for VIPs.
 fn rule(family: &str, chain: &str, rule: &str) -> String {
     format!(
-        "nft 'table {family} strict {{ chain {chain} {{ type filter hook {chain} priority 0; {rule} drop; }}; }}'"
+        "nft 'table {family} strict {{ chain {chain} {{ type filter hook {chain} priority 0; \
+         {rule} drop; }}; }}'"
     )
 }
 
@@ -82,9 +90,19 @@ fn hosts_release_slices_until_delivery_recovers() -> Result<()> {
     lab.wait_until("every host knows that all see all", PATIENCE, || {
         for at in lab.hosts() {
             let status = at.status()?;
-            for (by, of) in lab.hosts().iter().flat_map(|by| lab.hosts().iter().map(move |of| (by, of))) {
+            for (by, of) in lab
+                .hosts()
+                .iter()
+                .flat_map(|by| lab.hosts().iter().map(move |of| (by, of)))
+            {
                 let known = by.name() == of.name() || receives_probes(&status, by, of);
-                ensure!(known, "{}: {} does not see {}", at.name(), by.name(), of.name());
+                ensure!(
+                    known,
+                    "{}: {} does not see {}",
+                    at.name(),
+                    by.name(),
+                    of.name()
+                );
             }
         }
         Ok(true)
@@ -103,7 +121,13 @@ fn hosts_release_slices_until_delivery_recovers() -> Result<()> {
     inject_delivery_faults(
         &lab,
         &[
-            Cause { host: one, on: switch, begin: flood(one, "off"), end: flood(one, "on"), why: LOST },
+            Cause {
+                host: one,
+                on: switch,
+                begin: flood(one, "off"),
+                end: flood(one, "on"),
+                why: LOST,
+            },
             Cause {
                 host: two,
                 on: switch,
@@ -115,15 +139,26 @@ fn hosts_release_slices_until_delivery_recovers() -> Result<()> {
             Cause {
                 host: three,
                 on: three.netns(),
-                begin: rule("inet", "prerouting", "fib daddr . iif type != { local, broadcast, multicast }"),
+                begin: rule(
+                    "inet",
+                    "prerouting",
+                    "fib daddr . iif type != { local, broadcast, multicast }",
+                ),
                 end: "nft delete table inet strict".into(),
                 why: DROPPED,
             },
             Cause {
                 host: four,
                 on: four.netns(),
-                begin: format!("{ADD_UPLINK} ip route replace default dev uplink; {}", strict(1)),
-                end: format!("{} ip link del uplink; ip route add default via {}", strict(2), addr::ROUTER4),
+                begin: format!(
+                    "{ADD_UPLINK} ip route replace default dev uplink; {}",
+                    strict(1)
+                ),
+                end: format!(
+                    "{} ip link del uplink; ip route add default via {}",
+                    strict(2),
+                    addr::ROUTER4
+                ),
                 why: DROPPED,
             },
         ],
@@ -140,11 +175,15 @@ fn hosts_release_slices_until_delivery_recovers() -> Result<()> {
     };
     inject_delivery_faults(
         &lab,
-        &[without(two, "-4", &addr::ROUTER4), without(three, "-6", &addr::ROUTER6)],
+        &[
+            without(two, "-4", &addr::ROUTER4),
+            without(three, "-6", &addr::ROUTER6),
+        ],
     )?;
 
     // A failure that affects only one IP version is enough.
-    let by_another = "ip -6 route replace default dev uplink; ip -6 route add 2001:db8:0:1::/65 dev uplink;";
+    let by_another =
+        "ip -6 route replace default dev uplink; ip -6 route add 2001:db8:0:1::/65 dev uplink;";
     let missing = rule("ip6", "prerouting", "fib saddr . iif oif missing");
     let end = "nft delete table ip6 strict; ip link del uplink; ip -6 route add default via";
     inject_delivery_faults(
@@ -164,7 +203,11 @@ fn hosts_release_slices_until_delivery_recovers() -> Result<()> {
     lab.wait_until("all warn of the firewall of h1", PATIENCE, || {
         for at in lab.hosts() {
             let status = at.status()?;
-            ensure!(has_warning(&status, "a firewall on h1 drops delivery probes"), "{}", status["warnings"]);
+            ensure!(
+                has_warning(&status, "a firewall on h1 drops delivery probes"),
+                "{}",
+                status["warnings"]
+            );
         }
         Ok(true)
     })?;
@@ -174,11 +217,17 @@ fn hosts_release_slices_until_delivery_recovers() -> Result<()> {
     );
     ensure!(one.has_chain("probes")?, "h1 does not trace probes");
     one.netns().run("nft", &["delete table inet strict"])?;
-    lab.wait_until("h1 traces probes no more", PATIENCE, || Ok(!one.has_chain("probes")?))?;
+    lab.wait_until("h1 traces probes no more", PATIENCE, || {
+        Ok(!one.has_chain("probes")?)
+    })?;
     lab.wait_settled()?;
     lab.wait_served("now", &["h1", "h2", "h3", "h4", "h5"])?;
 
-    let own: Vec<IpAddr> = lab.hosts().iter().flat_map(|host| [host.v4().into(), host.v6().into()]).collect();
+    let own: Vec<IpAddr> = lab
+        .hosts()
+        .iter()
+        .flat_map(|host| [host.v4().into(), host.v6().into()])
+        .collect();
     let is_probe = |frame: &&Frame| {
         let to = frames::mac_addresses(&frame.data).map(|(_, to)| to);
         let from = frames::addresses(&frame.data).map(|(from, _)| from);
@@ -188,7 +237,10 @@ fn hosts_release_slices_until_delivery_recovers() -> Result<()> {
     let seconds = from.elapsed().as_secs_f64();
     eprintln!("h5 has sent and received {probes} probes in {seconds:.1} s");
     // A host that was delayed sends its next probe sooner, so allow a few extra.
-    ensure!(probes > 5.0 * seconds && probes < 20.0 * seconds + 50.0, "that is not 20 a second");
+    ensure!(
+        probes > 5.0 * seconds && probes < 20.0 * seconds + 50.0,
+        "that is not 20 a second"
+    );
     Ok(())
 }
 
@@ -204,7 +256,16 @@ fn host_that_loses_only_ipv6_hands_over_in_two_host_cluster() -> Result<()> {
         addr::CLUSTER_MAC
     );
     let end = "nft delete table netdev filter".into();
-    inject_delivery_faults(&lab, &[Cause { host, on: lab.switch().netns(), begin, end, why: LOST }])
+    inject_delivery_faults(
+        &lab,
+        &[Cause {
+            host,
+            on: lab.switch().netns(),
+            begin,
+            end,
+            why: LOST,
+        }],
+    )
 }
 
 /// When probes are lost in one or both directions between two hosts, client frames show which host is still reachable.
@@ -218,31 +279,49 @@ fn reachable_host_serves_in_two_host_cluster() -> Result<()> {
     let switch = lab.switch().netns();
     inject_delivery_faults(
         &lab,
-        &[Cause { host: two, on: switch, begin: flood(two, "off"), end: flood(two, "on"), why: LOST }],
+        &[Cause {
+            host: two,
+            on: switch,
+            begin: flood(two, "off"),
+            end: flood(two, "on"),
+            why: LOST,
+        }],
     )?;
     // h2 loses its address and cannot reply. This lasts longer than the interval at which the address is re-read.
     let own = two.v4();
-    two.netns().run("ip", &["addr", "del", &format!("{own}/24"), "dev", "eth0"])?;
-    let alone = || Ok(owned_slices(&one.status()?)? == 1024 && delivery_failures(&one.status()?) == ["h2"]);
+    two.netns()
+        .run("ip", &["addr", "del", &format!("{own}/24"), "dev", "eth0"])?;
+    let alone =
+        || Ok(owned_slices(&one.status()?)? == 1024 && delivery_failures(&one.status()?) == ["h2"]);
     lab.wait_until("h1 to serve alone", PATIENCE, alone)?;
     std::thread::sleep(Duration::from_secs(15));
     lab.wait_until("h1 to serve alone still", PATIENCE, alone)?;
-    ensure!(has_warning(&two.status()?, "eth0 has lost its IPv4 address"), "{}", two.status()?["warnings"]);
-    let back = format!("ip addr add {own}/24 dev eth0; ip route replace default via {}", addr::ROUTER4);
+    ensure!(
+        has_warning(&two.status()?, "eth0 has lost its IPv4 address"),
+        "{}",
+        two.status()?["warnings"]
+    );
+    let back = format!(
+        "ip addr add {own}/24 dev eth0; ip route replace default via {}",
+        addr::ROUTER4
+    );
     two.netns().run("sh", &["-c", &back])?;
     lab.wait_settled()?;
 
     // h2's probes are lost, but clients can still reach it.
     let watch = Prober::new(lab.clients(), 50, 50).watch(EVERY)?;
     let mute = format!(
-        "table netdev mute {{ chain in {{ type filter hook ingress device {} priority 0; udp dport 7946 ether daddr \
-         {} drop; }}; }}",
+        "table netdev mute {{ chain in {{ type filter hook ingress device {} priority 0; udp \
+         dport 7946 ether daddr {} drop; }}; }}",
         two.port(),
         addr::CLUSTER_MAC
     );
     switch.run("nft", &[&mute])?;
     lab.wait_until("h1 does not see h2", PATIENCE, || {
-        Ok(!receives_probes(&two.status()?, one, two) && !receives_probes(&one.status()?, one, two))
+        Ok(
+            !receives_probes(&two.status()?, one, two)
+                && !receives_probes(&one.status()?, one, two),
+        )
     })?;
     std::thread::sleep(EVERY * 20);
     ensure!(

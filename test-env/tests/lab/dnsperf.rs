@@ -22,7 +22,9 @@ fn counts_queries_and_losses() -> Result<()> {
     let host = lab.host(1);
     // No agent runs here. The VIPs are assigned to the host directly.
     let (v4, v6) = (addr::VIP4, addr::VIP6);
-    host.netns().ip(&format!("addr add {v4}/32 dev eth0\naddr add {v6}/128 dev eth0 nodad"))?;
+    host.netns().ip(&format!(
+        "addr add {v4}/32 dev eth0\naddr add {v6}/128 dev eth0 nodad"
+    ))?;
     lab.start_nameservers()?;
     // Warm up first, because the start of a burst is lost while the machines resolve each other's addresses.
     Dnsperf::start(&lab, 1000)?.stop()?;
@@ -43,8 +45,14 @@ fn counts_queries_and_losses() -> Result<()> {
         .filter(|(_, to)| *to == v4 || *to == v6)
         .map(|(from, _)| from)
         .collect();
-    assert_eq!(clients.iter().filter(|client| client.is_ipv4()).count(), 250);
-    assert_eq!(clients.iter().filter(|client| client.is_ipv6()).count(), 250);
+    assert_eq!(
+        clients.iter().filter(|client| client.is_ipv4()).count(),
+        250
+    );
+    assert_eq!(
+        clients.iter().filter(|client| client.is_ipv6()).count(),
+        250
+    );
 
     let perf = Dnsperf::start(&lab, 1000)?;
     host.set_cable(false)?;

@@ -25,13 +25,21 @@ fn before_start(host: &Host) -> Result<(i32, Value)> {
 }
 
 fn bad(report: &Value) -> Vec<&Value> {
-    report["findings"].as_array().into_iter().flatten().filter(|finding| finding["bad"] == true).collect()
+    report["findings"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|finding| finding["bad"] == true)
+        .collect()
 }
 
 /// Fails unless the exit code is 1 and the report has a failed check that contains all the given words.
 fn ensure_finding((code, report): (i32, Value), words: &[&str]) -> Result<()> {
     let has = |finding: &&&Value| words.iter().all(|word| finding.to_string().contains(word));
-    ensure!(code == 1 && bad(&report).iter().any(|f| has(&f)), "no {words:?} in {code} {report:#}");
+    ensure!(
+        code == 1 && bad(&report).iter().any(|f| has(&f)),
+        "no {words:?} in {code} {report:#}"
+    );
     Ok(())
 }
 
@@ -55,7 +63,10 @@ fn doctor_passes_healthy_cluster_and_reports_faults() -> Result<()> {
     let lab = Lab::build(&plan)?;
     let host = lab.host(1);
     let (code, report) = examine(host, &[])?;
-    ensure!(code == 3 && bad(&report)[0]["what"] == "no agent is running on this host", "{code} {report:#}");
+    ensure!(
+        code == 3 && bad(&report)[0]["what"] == "no agent is running on this host",
+        "{code} {report:#}"
+    );
     ensure_no_faults(before_start(host)?)?;
 
     lab.start_agents()?;
@@ -71,12 +82,20 @@ fn doctor_passes_healthy_cluster_and_reports_faults() -> Result<()> {
     // The doctor also accepts the config file that the running agent uses.
     ensure_no_faults(before_start(host)?)?;
     let text = host.onemac(&["doctor"])?.stdout;
-    ensure!(text.contains("ok  the agent is running: host h1 of cluster lab"), "{text}");
+    ensure!(
+        text.contains("ok  the agent is running: host h1 of cluster lab"),
+        "{text}"
+    );
 
-    host.netns()
-        .run("nft", &["table inet f { chain i { type filter hook input priority 0; policy drop; }; }"])?;
+    host.netns().run(
+        "nft",
+        &["table inet f { chain i { type filter hook input priority 0; policy drop; }; }"],
+    )?;
     let closed = examine(host, &[])?;
-    ensure_finding(closed.clone(), &["gossip from h2", "inet f i", "udp dport 7946"])?;
+    ensure_finding(
+        closed.clone(),
+        &["gossip from h2", "inet f i", "udp dport 7946"],
+    )?;
     ensure_finding(closed, &["every client of dns", "tcp dport 53"])?;
     host.netns().run("nft", &["delete table inet f"])?;
 
@@ -85,14 +104,22 @@ fn doctor_passes_healthy_cluster_and_reports_faults() -> Result<()> {
     host.write_config(lab.config())?;
 
     lab.host(3).kill_agent();
-    let is_missed =
-        || Ok(ensure_finding(examine(host, &[])?, &["host h3 is down", "check the machine"]).is_ok());
+    let is_missed = || {
+        Ok(ensure_finding(
+            examine(host, &[])?,
+            &["host h3 is down", "check the machine"],
+        )
+        .is_ok())
+    };
     lab.wait_until("h3 to be missed", PATIENCE, is_missed)?;
 
     host.signal_agent(Signal::SIGSTOP)?;
     let stopped = examine(host, &[]);
     host.signal_agent(Signal::SIGCONT)?;
-    ensure_finding(stopped?, &["the agent does not respond", "systemctl restart"])
+    ensure_finding(
+        stopped?,
+        &["the agent does not respond", "systemctl restart"],
+    )
 }
 
 /// The agent leaves out closed ports without a server, such as 443 on a site that has no certificate yet.
@@ -103,18 +130,31 @@ fn firewall_is_tested_for_every_port() -> Result<()> {
     plan.config.more = "services: [{ name: web, ports: [80, 443, 8000-8100] }]\n".into();
     let lab = Lab::build(&plan)?;
     let host = lab.host(1);
-    let rules =
-        "table inet f { chain i { type filter hook input priority 0; tcp dport { 443, 8050-8059 } drop; }; }";
+    let rules = "table inet f { chain i { type filter hook input priority 0; tcp dport { 443, \
+                 8050-8059 } drop; }; }";
     host.netns().run("nft", &[rules])?;
     let found = before_start(host)?;
-    ensure!(bad(&found.1).len() == 4, "expected two findings for each VIP: {:#}", found.1);
+    ensure!(
+        bad(&found.1).len() == 4,
+        "expected two findings for each VIP: {:#}",
+        found.1
+    );
     ensure_finding(found.clone(), &["tcp dport 443`"])?;
     ensure_finding(found, &["tcp dport 8050-8059`"])?;
 
     let _server = host.start_server(8055)?;
     host.start_agent()?;
-    let warns = || Ok(host.status()?["warnings"].to_string().contains("tcp dport 8055`"));
-    lab.wait_until("a warning about the port that has a server", 3 * PATIENCE, warns).map(drop)
+    let warns = || {
+        Ok(host.status()?["warnings"]
+            .to_string()
+            .contains("tcp dport 8055`"))
+    };
+    lab.wait_until(
+        "a warning about the port that has a server",
+        3 * PATIENCE,
+        warns,
+    )
+    .map(drop)
 }
 
 /// Operators run the doctor only after something has gone wrong, so the agent must warn on its own.
@@ -126,15 +166,22 @@ fn agent_warns_about_conflicts_without_doctor() -> Result<()> {
     plan.config.more = SERVICES.into();
     let lab = Lab::build(&plan)?;
     let host = lab.host(1).netns();
-    let closed = "table inet mine { chain in { type filter hook input priority 0; udp dport 53 drop; }; }";
+    let closed =
+        "table inet mine { chain in { type filter hook input priority 0; udp dport 53 drop; }; }";
     host.run("nft", &[closed])?;
     lab.start_agents()?;
     // Wait until the agents are running, because they would refuse to start with the VIP on another interface.
     lab.wait_settled()?;
-    host.ip(&format!("link add other type veth peer name there\naddr add {}/32 dev other", addr::VIP4))?;
+    host.ip(&format!(
+        "link add other type veth peer name there\naddr add {}/32 dev other",
+        addr::VIP4
+    ))?;
     lab.wait_until("the agent to say it", 3 * PATIENCE, || {
         let warnings = lab.host(1).status()?["warnings"].to_string();
-        for words in ["drops every client of dns", "already configured on interface other"] {
+        for words in [
+            "drops every client of dns",
+            "already configured on interface other",
+        ] {
             ensure!(warnings.contains(words), "{warnings}");
         }
         Ok(true)
@@ -142,11 +189,19 @@ fn agent_warns_about_conflicts_without_doctor() -> Result<()> {
     lab.wait_until("the other one to say it of the first", PATIENCE, || {
         let status = lab.host(2).status()?;
         let warnings = status["warnings"].as_array().into_iter().flatten();
-        let told: Vec<&str> = warnings.filter_map(|warning| warning["what"].as_str()).collect();
-        ensure!(told.len() == 2 && told.iter().all(|what| what.starts_with("h1: ")), "{told:?}");
+        let told: Vec<&str> = warnings
+            .filter_map(|warning| warning["what"].as_str())
+            .collect();
+        ensure!(
+            told.len() == 2 && told.iter().all(|what| what.starts_with("h1: ")),
+            "{told:?}"
+        );
         Ok(true)
     })?;
-    ensure_finding(examine(lab.host(1), &[])?, &["already configured on interface other"])?;
+    ensure_finding(
+        examine(lab.host(1), &[])?,
+        &["already configured on interface other"],
+    )?;
 
     // A restarting agent must not exit because of this problem, since that would break its connections.
     let restarted = lab.host(1).onemac(&["restart"])?;
@@ -164,8 +219,9 @@ fn agent_warns_about_conflicts_without_doctor() -> Result<()> {
 #[ignore = "needs root"]
 fn warns_about_short_conntrack_timeouts() -> Result<()> {
     let mut plan = Plan::hosts(2);
-    plan.config.more =
-        format!("{SERVICES}  - {{ name: vpn, ports: [1194], protocols: [udp], track: sessions }}\n");
+    plan.config.more = format!(
+        "{SERVICES}  - {{ name: vpn, ports: [1194], protocols: [udp], track: sessions }}\n"
+    );
     let lab = Lab::start(&plan)?;
     let host = lab.host(1);
     for name in ["tcp_timeout_established", "udp_timeout_stream"] {
@@ -173,7 +229,10 @@ fn warns_about_short_conntrack_timeouts() -> Result<()> {
         ensure!(!host.onemac(&["status"])?.stdout.contains(&setting));
         host.netns().sysctl(&[(&setting, "5")])?;
         let report = examine(host, &[])?.1.to_string();
-        ensure!(report.contains("idle for 5 s") && report.contains(&setting), "{report}");
+        ensure!(
+            report.contains("idle for 5 s") && report.contains(&setting),
+            "{report}"
+        );
         ensure!(host.onemac(&["status"])?.stdout.contains(&setting));
     }
     Ok(())
@@ -188,9 +247,17 @@ fn doctor_finds_problems_before_first_start() -> Result<()> {
 
     // The wrong host name is given, and then the gossip port is in use.
     let file = first.config_path().display().to_string();
-    ensure_finding(examine(first, &[&file, "--host", "h2"])?, &["does not have the address", "--host"])?;
-    let taken = first.netns().within(|| Ok(UdpSocket::bind((first.v4(), 7946))?))?;
-    ensure_finding(before_start(first)?, &["cannot listen for gossip", "ss -ulpn"])?;
+    ensure_finding(
+        examine(first, &[&file, "--host", "h2"])?,
+        &["does not have the address", "--host"],
+    )?;
+    let taken = first
+        .netns()
+        .within(|| Ok(UdpSocket::bind((first.v4(), 7946))?))?;
+    ensure_finding(
+        before_start(first)?,
+        &["cannot listen for gossip", "ss -ulpn"],
+    )?;
     drop(taken);
 
     // The secret is world-readable, and the VIP is assigned to another interface.
@@ -205,9 +272,14 @@ fn doctor_finds_problems_before_first_start() -> Result<()> {
     second.netns().ip(&format!("addr del {vip}/32 dev eth0"))?;
 
     // Reverse-path filtering would drop client packets.
-    third.netns().sysctl(&[("net.ipv4.conf.eth0.rp_filter", "1"), ("net.ipv4.conf.all.rp_filter", "1")])?;
-    third.netns().ip("link add uplink type veth peer name far\nlink set uplink up\nlink set far up\n\
-                      addr add 203.0.113.9/24 dev uplink\nroute replace default via 203.0.113.1 dev uplink")?;
+    third.netns().sysctl(&[
+        ("net.ipv4.conf.eth0.rp_filter", "1"),
+        ("net.ipv4.conf.all.rp_filter", "1"),
+    ])?;
+    third.netns().ip(
+        "link add uplink type veth peer name far\nlink set uplink up\nlink set far up\n\
+                      addr add 203.0.113.9/24 dev uplink\nroute replace default via 203.0.113.1 dev uplink",
+    )?;
     ensure_finding(before_start(third)?, &["reverse path", "rp_filter=2"])?;
 
     // The configured interface does not exist.
@@ -237,5 +309,8 @@ fn new_vip_is_checked_while_an_agent_is_running() -> Result<()> {
     ensure_no_faults(before_start(host)?)?;
 
     lab.router().ip("addr add 192.0.2.99/32 dev eth0")?;
-    ensure_finding(before_start(host)?, &["192.0.2.99 is already used by", "choose an unused address"])
+    ensure_finding(
+        before_start(host)?,
+        &["192.0.2.99 is already used by", "choose an unused address"],
+    )
 }

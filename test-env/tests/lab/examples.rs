@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::{
-    Host, Lab, Netns, Plan, Process, addr, client_v4, client_v6, command_with_mounts, poll_until, run,
+    Host, Lab, Netns, Plan, Process, addr, client_v4, client_v6, command_with_mounts, poll_until,
+    run,
 };
 use serde_json::Value;
 
@@ -16,13 +17,18 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Builds a lab with the services from an example file, in which the hosts have names such as `web1`.
 fn lab(file: &str, hosts: u8, name: &str) -> Result<Lab> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples").join(file);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../examples")
+        .join(file);
     let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
     let services = text.split_once("\nservices:\n").context("no services")?.1;
     let mut plan = Plan::hosts(hosts).lease("3s");
     plan.config.more = format!("services:\n{services}");
     for number in 1..=hosts {
-        plan.config.more = plan.config.more.replace(&format!("{name}{number}"), &format!("h{number}"));
+        plan.config.more = plan
+            .config
+            .more
+            .replace(&format!("{name}{number}"), &format!("h{number}"));
     }
     Lab::build(&plan)
 }
@@ -46,19 +52,32 @@ fn start(
 
 /// Returns client addresses, each paired with the VIP of its address family.
 fn clients(count: u16) -> Vec<(IpAddr, IpAddr)> {
-    let four = client_v4(count).into_iter().map(|client| (client, addr::VIP4.into()));
-    four.chain(client_v6(count).into_iter().map(|client| (client, addr::VIP6.into()))).collect()
+    let four = client_v4(count)
+        .into_iter()
+        .map(|client| (client, addr::VIP4.into()));
+    four.chain(
+        client_v6(count)
+            .into_iter()
+            .map(|client| (client, addr::VIP6.into())),
+    )
+    .collect()
 }
 
 fn owner(lab: &Lab, client: IpAddr, service: &str) -> Result<String> {
-    let told = lab.host(1).onemac(&["owner", &client.to_string(), "--service", service, "--json"])?;
+    let told =
+        lab.host(1)
+            .onemac(&["owner", &client.to_string(), "--service", service, "--json"])?;
     let told: Value = serde_json::from_str(&told.stdout).with_context(|| format!("{told:?}"))?;
     told["owner"].as_str().map(str::to_owned).context("nobody")
 }
 
 /// Formats an address for use in a URL.
 fn quoted(address: IpAddr) -> String {
-    if address.is_ipv4() { address.to_string() } else { format!("[{address}]") }
+    if address.is_ipv4() {
+        address.to_string()
+    } else {
+        format!("[{address}]")
+    }
 }
 
 const NGINX: &str = "pid /run/nginx.pid;
@@ -86,7 +105,14 @@ fn start_nginx(host: &Host, certificate: &str, key: &str) -> Result<Process> {
         ("/etc/nginx/tls.key", key),
     ];
     let places = ["/etc/nginx", "/var/lib/nginx", "/var/log/nginx"];
-    start(host.netns(), host.dir(), "nginx", &places, &files, "nginx -c /etc/nginx/lab.conf -g 'daemon off;'")
+    start(
+        host.netns(),
+        host.dir(),
+        "nginx",
+        &places,
+        &files,
+        "nginx -c /etc/nginx/lab.conf -g 'daemon off;'",
+    )
 }
 
 /// Postfix configuration that accepts mail for example.org and discards it, without making any DNS queries.
@@ -106,7 +132,14 @@ fn start_postfix(host: &Host) -> Result<Process> {
     let text = POSTFIX.replace("NAME", &host.name());
     let places = ["/etc/postfix", "/var/spool/postfix", "/var/lib/postfix"];
     let script = "chown postfix /var/lib/postfix; postfix start-fg";
-    start(host.netns(), host.dir(), "postfix", &places, &[("/etc/postfix/main.cf", &text)], script)
+    start(
+        host.netns(),
+        host.dir(),
+        "postfix",
+        &places,
+        &[("/etc/postfix/main.cf", &text)],
+        script,
+    )
 }
 
 #[test]
@@ -114,7 +147,8 @@ fn start_postfix(host: &Host) -> Result<Process> {
 fn web_and_mail_example_works() -> Result<()> {
     let lab = lab("web-and-mail.yaml", 3, "web")?;
     let (key, certificate) = (lab.dir().join("tls.key"), lab.dir().join("tls.pem"));
-    let (key_file, certificate_file) = (key.display().to_string(), certificate.display().to_string());
+    let (key_file, certificate_file) =
+        (key.display().to_string(), certificate.display().to_string());
     let kind = [
         "req",
         "-x509",
@@ -126,7 +160,14 @@ fn web_and_mail_example_works() -> Result<()> {
         "-subj",
         "/CN=www.example.org",
     ];
-    run("openssl", &[&kind[..], &["-keyout", &key_file, "-out", &certificate_file]].concat())?;
+    run(
+        "openssl",
+        &[
+            &kind[..],
+            &["-keyout", &key_file, "-out", &certificate_file],
+        ]
+        .concat(),
+    )?;
     let (key, certificate) = (fs::read_to_string(key)?, fs::read_to_string(certificate)?);
     let mut servers = Vec::new();
     for host in lab.hosts() {
@@ -140,26 +181,59 @@ fn web_and_mail_example_works() -> Result<()> {
     let mail = mail.display().to_string();
     let curl = |client: IpAddr, arguments: &[&str]| {
         let from = client.to_string();
-        lab.clients().run("curl", &[&["-sS", "--interface", &from, "--max-time", "20"], arguments].concat())
+        lab.clients().run(
+            "curl",
+            &[
+                &["-sS", "--interface", &from, "--max-time", "20"],
+                arguments,
+            ]
+            .concat(),
+        )
     };
     let mut served: BTreeMap<String, usize> = BTreeMap::new();
     for (client, vip) in clients(8) {
         let (web, at) = (owner(&lab, client, "web")?, quoted(vip));
-        lab.wait_until("the web server", PATIENCE, || Ok(curl(client, &[&format!("http://{at}/")])? == web))?;
-        ensure!(curl(client, &["-k", &format!("https://{at}/")])? == web, "{client} is {web}'s");
+        lab.wait_until("the web server", PATIENCE, || {
+            Ok(curl(client, &[&format!("http://{at}/")])? == web)
+        })?;
+        ensure!(
+            curl(client, &["-k", &format!("https://{at}/")])? == web,
+            "{client} is {web}'s"
+        );
         let url = format!("smtp://{at}/");
-        let send = ["--mail-from", "a@example.org", "--mail-rcpt", "b@example.org", "-T", &mail, &url];
-        lab.wait_until("the mail server", PATIENCE, || curl(client, &send).map(|_| true))?;
+        let send = [
+            "--mail-from",
+            "a@example.org",
+            "--mail-rcpt",
+            "b@example.org",
+            "-T",
+            &mail,
+            &url,
+        ];
+        lab.wait_until("the mail server", PATIENCE, || {
+            curl(client, &send).map(|_| true)
+        })?;
         *served.entry(web).or_default() += 1;
-        *served.entry(format!("{} mail", owner(&lab, client, "mail")?)).or_default() += 1;
+        *served
+            .entry(format!("{} mail", owner(&lab, client, "mail")?))
+            .or_default() += 1;
     }
     // Each Postfix instance logs the mail that it has accepted.
     for host in lab.hosts() {
-        let sent = served.get(&format!("{} mail", host.name())).copied().unwrap_or_default();
+        let sent = served
+            .get(&format!("{} mail", host.name()))
+            .copied()
+            .unwrap_or_default();
         let log = host.dir().join("postfix/log");
         lab.wait_until("its mail to be seen", PATIENCE, || {
-            let taken = fs::read_to_string(&log)?.matches("from=<a@example.org>, size=").count();
-            ensure!(taken == sent, "{} took {taken} of {sent} mails", host.name());
+            let taken = fs::read_to_string(&log)?
+                .matches("from=<a@example.org>, size=")
+                .count();
+            ensure!(
+                taken == sent,
+                "{} took {taken} of {sent} mails",
+                host.name()
+            );
             Ok(true)
         })?;
     }
@@ -191,7 +265,12 @@ fn udp_syslog_example_works() -> Result<()> {
             &files,
             script,
         )?);
-        poll_until(PATIENCE, || Ok(!host.netns().run("ss", &["-Hlnu", "sport", "=", "514"])?.is_empty()))?;
+        poll_until(PATIENCE, || {
+            Ok(!host
+                .netns()
+                .run("ss", &["-Hlnu", "sport", "=", "514"])?
+                .is_empty())
+        })?;
     }
     lab.start_agents()?;
     lab.wait_settled()?;
@@ -200,8 +279,14 @@ fn udp_syslog_example_works() -> Result<()> {
         let socket = lab.clients().within(|| Ok(UdpSocket::bind((client, 0))?))?;
         for number in 1..=3 {
             let text = format!("[{client}] number {number}");
-            socket.send_to(format!("<13>Jan  1 00:00:00 sender try: {text}").as_bytes(), (vip, 514))?;
-            expected.entry(owner(&lab, client, "syslog")?).or_default().push(text);
+            socket.send_to(
+                format!("<13>Jan  1 00:00:00 sender try: {text}").as_bytes(),
+                (vip, 514),
+            )?;
+            expected
+                .entry(owner(&lab, client, "syslog")?)
+                .or_default()
+                .push(text);
         }
     }
     // There is one socket per address family, so messages may be reordered between the two.
@@ -211,8 +296,10 @@ fn udp_syslog_example_works() -> Result<()> {
         let log = host.dir().join("rsyslog/var/log/messages/all");
         lab.wait_until("the messages", PATIENCE, || {
             let text = fs::read_to_string(&log)?;
-            let mut got: Vec<&str> =
-                text.lines().filter_map(|line| line.split_once(" try: ").map(|(_, rest)| rest)).collect();
+            let mut got: Vec<&str> = text
+                .lines()
+                .filter_map(|line| line.split_once(" try: ").map(|(_, rest)| rest))
+                .collect();
             got.sort_unstable();
             ensure!(got == expected[&host.name()], "{} has {got:?}", host.name());
             Ok(true)
@@ -222,9 +309,16 @@ fn udp_syslog_example_works() -> Result<()> {
 }
 
 /// Starts a tunnel with userspace WireGuard, which needs no kernel module.
-fn start_tunnel(netns: &Netns, dir: &Path, configuration: &str, addresses: &[&str]) -> Result<Process> {
-    let addresses: String =
-        addresses.iter().map(|address| format!("ip addr add {address} dev wg0\n")).collect();
+fn start_tunnel(
+    netns: &Netns,
+    dir: &Path,
+    configuration: &str,
+    addresses: &[&str],
+) -> Result<Process> {
+    let addresses: String = addresses
+        .iter()
+        .map(|address| format!("ip addr add {address} dev wg0\n"))
+        .collect();
     let script = format!(
         "wireguard-go -f wg0 &\nuntil wg setconf wg0 /etc/wireguard/lab.conf; do sleep 0.1; done\n{addresses}ip link set wg0 up\nwait"
     );
@@ -261,12 +355,27 @@ fn wireguard_example_fails_over_to_standby() -> Result<()> {
     let mut tunnels = Vec::new();
     for (host, which) in lab.hosts().iter().zip(["10.9.0.11/32", "10.9.0.12/32"]) {
         // Each host gets the shared tunnel address and a second address that identifies it.
-        tunnels.push(start_tunnel(host.netns(), host.dir(), &server, &["10.9.0.1/24", which])?);
+        tunnels.push(start_tunnel(
+            host.netns(),
+            host.dir(),
+            &server,
+            &["10.9.0.1/24", which],
+        )?);
     }
     lab.start_agents()?;
     lab.wait_settled()?;
-    tunnels.push(start_tunnel(lab.clients(), lab.dir(), &client, &["10.9.0.2/24"])?);
-    let answers = |address: &str| Ok(lab.clients().run("ping", &["-c", "1", "-W", "1", address]).is_ok());
+    tunnels.push(start_tunnel(
+        lab.clients(),
+        lab.dir(),
+        &client,
+        &["10.9.0.2/24"],
+    )?);
+    let answers = |address: &str| {
+        Ok(lab
+            .clients()
+            .run("ping", &["-c", "1", "-W", "1", address])
+            .is_ok())
+    };
     let served_by = |this: &str, other: &str| {
         lab.wait_until(&format!("the tunnel to {this}"), PATIENCE, || answers(this))?;
         lab.wait_until("the tunnel's address", PATIENCE, || answers("10.9.0.1"))?;
@@ -278,6 +387,9 @@ fn wireguard_example_fails_over_to_standby() -> Result<()> {
     served_by("10.9.0.12", "10.9.0.11")?;
     lab.host(1).start_agent()?;
     lab.wait_settled()?;
-    ensure!(owner(&lab, addr::NEIGHBOUR4.into(), "wireguard")? == "h2", "h1 has taken over again");
+    ensure!(
+        owner(&lab, addr::NEIGHBOUR4.into(), "wireguard")? == "h2",
+        "h1 has taken over again"
+    );
     served_by("10.9.0.12", "10.9.0.11")
 }

@@ -20,7 +20,9 @@ fn prober(lab: &Lab) -> Prober {
 /// Returns how many of the queries that were sent after `time` got a reply.
 fn answered_after(log: &Log, time: Instant) -> usize {
     let queries = log.clients.iter().flat_map(|client| &client.queries);
-    queries.filter(|query| query.sent > time && !query.replies.is_empty()).count()
+    queries
+        .filter(|query| query.sent > time && !query.replies.is_empty())
+        .count()
 }
 
 /// A failover takes just over one lease. The bound leaves room for a busy machine, but not for a second timeout.
@@ -34,9 +36,14 @@ fn fails_over_in_time(plan: &Plan) -> Result<()> {
     sleep(LAB_LEASE / 2);
     let log = watch.stop()?;
     log.ensure_no_duplicates("during the failover")?;
-    let (time, affected) = log.recovery_time(cut).context("some clients were never served again")?;
+    let (time, affected) = log
+        .recovery_time(cut)
+        .context("some clients were never served again")?;
     ensure!(affected > 0, "h1 had no clients");
-    ensure_on_time!(time < LAB_LEASE * 3 / 2, "the failover took {time:?}, with a lease of {LAB_LEASE:?}");
+    ensure_on_time!(
+        time < LAB_LEASE * 3 / 2,
+        "the failover took {time:?}, with a lease of {LAB_LEASE:?}"
+    );
     Ok(())
 }
 
@@ -82,7 +89,9 @@ fn power_cut(link: &str) -> Result<()> {
     sleep(EVERY * 5);
     let log = watch.stop()?;
     log.ensure_no_duplicates("during the healing")?;
-    let (time, hit) = log.recovery_time(cut).context("some clients were never served again")?;
+    let (time, hit) = log
+        .recovery_time(cut)
+        .context("some clients were never served again")?;
     eprintln!("{hit} clients lost queries; the last was served again after {time:?}");
     // Clients of the other hosts stay where they are, except for the few slices that move to keep the shares even.
     let after = lab.wait_served("without h2", &["h1", "h3", "h4"])?;
@@ -93,7 +102,10 @@ fn power_cut(link: &str) -> Result<()> {
         .filter(|client| before.server_of(**client) != after.server_of(**client))
         .copied()
         .collect();
-    ensure!(moved.len() <= 10, "of 200 clients these moved without need: {moved:?}");
+    ensure!(
+        moved.len() <= 10,
+        "of 200 clients these moved without need: {moved:?}"
+    );
 
     let watch = prober(&lab).watch(EVERY)?;
     lab.host(2).power_on()?;
@@ -167,7 +179,11 @@ fn cluster_starts_and_stops_under_load() -> Result<()> {
     // Stop the agents gracefully one at a time. Each hands its slices over to the remaining hosts.
     for number in 1..=3 {
         let status = lab.host(number).stop_agent()?;
-        ensure!(status.success(), "{status}:\n{}", lab.host(number).agent_log(20));
+        ensure!(
+            status.success(),
+            "{status}:\n{}",
+            lab.host(number).agent_log(20)
+        );
         lab.wait_settled()?;
     }
     lab.wait_served("with h4 alone", &["h4"])?;
@@ -177,7 +193,11 @@ fn cluster_starts_and_stops_under_load() -> Result<()> {
     sleep(LAB_LEASE + EVERY * 12);
     let log = watch.stop()?;
     log.ensure_no_duplicates("through it all")?;
-    assert_eq!(answered_after(&log, quiet), 0, "queries answered although no agent runs");
+    assert_eq!(
+        answered_after(&log, quiet),
+        0,
+        "queries answered although no agent runs"
+    );
     Ok(())
 }
 
@@ -188,23 +208,35 @@ fn graceful_stop_hands_over_with_minimal_loss() -> Result<()> {
     let watch = prober(&lab).watch(EVERY)?;
     sleep(EVERY * 3);
     let from = Instant::now();
-    ensure!(lab.host(1).stop_agent()?.success(), "{}", lab.host(1).agent_log(20));
+    ensure!(
+        lab.host(1).stop_agent()?.success(),
+        "{}",
+        lab.host(1).agent_log(20)
+    );
     lab.wait_settled()?;
     sleep(EVERY * 3);
     let log = watch.stop()?;
     log.ensure_no_duplicates("during the hand-over")?;
-    let (silence, client) = log.longest_outage(from, Instant::now()).context("no clients")?;
+    let (silence, client) = log
+        .longest_outage(from, Instant::now())
+        .context("no clients")?;
     eprintln!("longest silence {silence:?} at {client}");
     // This check does not depend on machine speed. Failover by lease expiry would cost every client of h1 about thirty
     // consecutive queries, whereas a handover costs a few at most.
-    let hit = log.recovery_time(from).context("some clients were never served again")?.1;
+    let hit = log
+        .recovery_time(from)
+        .context("some clients were never served again")?
+        .1;
     let lost = log
         .clients
         .iter()
         .flat_map(|client| &client.queries)
         .filter(|query| query.replies.is_empty())
         .count();
-    ensure!(lost <= hit.max(1) * 5, "{lost} queries lost by {hit} clients");
+    ensure!(
+        lost <= hit.max(1) * 5,
+        "{lost} queries lost by {hit} clients"
+    );
     Ok(())
 }
 
@@ -238,9 +270,17 @@ fn host_fences_itself_when_agent_is_killed_or_stopped() -> Result<()> {
         })?;
         let log = watch.stop()?;
         log.ensure_no_duplicates(what)?;
-        ensure!(answered_after(&log, fenced) == 0, "{what}: the host served for longer than its lease");
-        let links = host.netns().run("ip", &["link", "show", "up", "dev", "onemac0"])?;
-        ensure!(links.contains("onemac0"), "the device went, so this shows nothing about the lease");
+        ensure!(
+            answered_after(&log, fenced) == 0,
+            "{what}: the host served for longer than its lease"
+        );
+        let links = host
+            .netns()
+            .run("ip", &["link", "show", "up", "dev", "onemac0"])?;
+        ensure!(
+            links.contains("onemac0"),
+            "the device went, so this shows nothing about the lease"
+        );
         if what == "SIGSTOP" {
             host.signal_agent(Signal::SIGCONT)?;
         } else {
@@ -259,7 +299,9 @@ fn resumed_agent_causes_no_duplicate_replies() -> Result<()> {
     let watch = prober(&lab).watch(Duration::from_millis(50))?;
     // The pauses are shorter than the lease, about as long, longer, and much longer than the expiry. The hosts take turns, because
     // one that keeps pausing is held down for longer each time.
-    for (pause_ms, host) in [300, 700, 800, 900, 1000, 1200, 3000].into_iter().zip(lab.hosts().iter().cycle())
+    for (pause_ms, host) in [300, 700, 800, 900, 1000, 1200, 3000]
+        .into_iter()
+        .zip(lab.hosts().iter().cycle())
     {
         host.signal_agent(Signal::SIGSTOP)?;
         sleep(Duration::from_millis(pause_ms));

@@ -11,7 +11,10 @@ static ALONE: Mutex<()> = Mutex::new(());
 
 fn survive(name: &str) -> Result<()> {
     let _alone = ALONE.lock();
-    let fault = FAULTS.iter().find(|fault| fault.name == name).context("no such fault")?;
+    let fault = FAULTS
+        .iter()
+        .find(|fault| fault.name == name)
+        .context("no such fault")?;
     eprintln!("{name}: {}", fault.run()?);
     Ok(())
 }

@@ -9,8 +9,8 @@ use anyhow::{Context, Result, bail, ensure};
 use onemac_test_env::dns::Prober;
 use onemac_test_env::inventory::without_transient_chains;
 use onemac_test_env::{
-    Host, Lab, Netns, Plan, PrivateDirs, Process, Server, addr, client_v4, client_v6, fetch_tcp, has_warning,
-    neighbour_v4, neighbour_v6, poll_until, query_udp,
+    Host, Lab, Netns, Plan, PrivateDirs, Process, Server, addr, client_v4, client_v6, fetch_tcp,
+    has_warning, neighbour_v4, neighbour_v6, poll_until, query_udp,
 };
 
 use crate::host_setup::ufw_files;
@@ -68,7 +68,10 @@ impl Firewall for Nft {
     }
 
     fn open(&self, host: &Host) -> Result<()> {
-        Self::load(host, "iifname \"eth0\" udp dport 53 accept\niifname \"eth0\" tcp dport 53 accept")
+        Self::load(
+            host,
+            "iifname \"eth0\" udp dport 53 accept\niifname \"eth0\" tcp dport 53 accept",
+        )
     }
 
     fn reload(&self, host: &Host) -> Result<()> {
@@ -86,8 +89,10 @@ impl Iptables {
         let own4 = "-A INPUT -i eth0 -p icmp -j ACCEPT\n\
                     -A INPUT -i eth0 -s 192.0.2.0/24 -p udp --dport 7946 -j ACCEPT\n";
         let own6 = "-A INPUT -p icmpv6 -j ACCEPT\n";
-        for (program, before, own) in [("iptables-restore", "", own4), ("ip6tables-restore", solicited, own6)]
-        {
+        for (program, before, own) in [
+            ("iptables-restore", "", own4),
+            ("ip6tables-restore", solicited, own6),
+        ] {
             let text = format!(
                 "*raw\n{before}-A PREROUTING -m rpfilter --invert -j DROP\nCOMMIT\n\
                  *filter\n:INPUT DROP [0:0]\n:FORWARD DROP [0:0]\n-A INPUT -i lo -j ACCEPT\n\
@@ -104,13 +109,22 @@ impl Iptables {
 
 impl Firewall for Iptables {
     fn close(host: &Host) -> Result<Self> {
-        Self::load(host, "-A INPUT -i eth0 -p udp --dport 53 -m conntrack --ctstate NEW -j ACCEPT\n")?;
+        Self::load(
+            host,
+            "-A INPUT -i eth0 -p udp --dport 53 -m conntrack --ctstate NEW -j ACCEPT\n",
+        )?;
         Ok(Self)
     }
 
     fn open(&self, host: &Host) -> Result<()> {
-        let (udp, tcp) = ("-p udp --dport 53 -j ACCEPT\n", "-p tcp --dport 53 -j ACCEPT\n");
-        Self::load(host, &format!("-A INPUT -i eth0 {udp}-A INPUT -i eth0 {tcp}"))
+        let (udp, tcp) = (
+            "-p udp --dport 53 -j ACCEPT\n",
+            "-p tcp --dport 53 -j ACCEPT\n",
+        );
+        Self::load(
+            host,
+            &format!("-A INPUT -i eth0 {udp}-A INPUT -i eth0 {tcp}"),
+        )
     }
 
     fn reload(&self, host: &Host) -> Result<()> {
@@ -133,14 +147,23 @@ impl Firewall for Ufw {
             files.run("ufw", &command.split(' ').collect::<Vec<_>>())?;
         }
         let status = files.run("ufw", &["status", "verbose"])?;
-        ensure!(status.contains("Status: active") && status.contains("deny (incoming)"), "{status}");
+        ensure!(
+            status.contains("Status: active") && status.contains("deny (incoming)"),
+            "{status}"
+        );
         let rules = host.netns().run("ip6tables", &["-S"])?;
-        ensure!(rules.contains("-P INPUT DROP") && rules.contains("ufw6-before-input"), "{rules}");
+        ensure!(
+            rules.contains("-P INPUT DROP") && rules.contains("ufw6-before-input"),
+            "{rules}"
+        );
         Ok(Self(files))
     }
 
     fn open(&self, _: &Host) -> Result<()> {
-        let opened = self.0.run("ufw", &["allow", "in", "on", "eth0", "to", "any", "port", "53"])?;
+        let opened = self.0.run(
+            "ufw",
+            &["allow", "in", "on", "eth0", "to", "any", "port", "53"],
+        )?;
         ensure!(opened.contains("Rule added (v6)"), "{opened}");
         Ok(())
     }
@@ -174,20 +197,38 @@ impl Firewalld {
         let files = PrivateDirs::new(host, &["/etc/firewalld", "/run", "/var/log"])?;
         files.copy(&["/etc/firewalld/firewalld.conf"], "/etc/firewalld")?;
         std::fs::create_dir_all(files.real_path("/run/dbus"))?;
-        let (config, log) = (host.dir().join("bus.conf"), host.dir().join("firewalld.log"));
+        let (config, log) = (
+            host.dir().join("bus.conf"),
+            host.dir().join("firewalld.log"),
+        );
         std::fs::write(&config, BUS)?;
         let mut bus = files.command("dbus-daemon");
-        bus.args(["--nofork", "--nopidfile", "--config-file"]).arg(&config);
+        bus.args(["--nofork", "--nopidfile", "--config-file"])
+            .arg(&config);
         let bus = Process::start(bus, "dbus-daemon", &log, false)?;
         let socket = files.real_path("/run/dbus/system_bus_socket");
         poll_until(PATIENCE, || Ok(socket.exists())).context("no message bus")?;
         let mut daemon = files.command("firewalld");
         daemon.args(["--nofork", "--nopid", "--log-target=console"]);
         let mut daemon = Process::start(daemon, "firewalld", &log, false)?;
-        let state = || files.run("firewall-cmd", &["--state"]).map(|said| said.trim() == "running");
-        let up = poll_until(PATIENCE * 3, || Ok(state().unwrap_or(false) || !daemon.is_running()));
-        ensure!(up.is_ok() && daemon.is_running(), "firewalld does not run: {}", daemon.log_tail(20));
-        Ok(Self { files, _daemon: daemon, _bus: bus })
+        let state = || {
+            files
+                .run("firewall-cmd", &["--state"])
+                .map(|said| said.trim() == "running")
+        };
+        let up = poll_until(PATIENCE * 3, || {
+            Ok(state().unwrap_or(false) || !daemon.is_running())
+        });
+        ensure!(
+            up.is_ok() && daemon.is_running(),
+            "firewalld does not run: {}",
+            daemon.log_tail(20)
+        );
+        Ok(Self {
+            files,
+            _daemon: daemon,
+            _bus: bus,
+        })
     }
 }
 
@@ -199,10 +240,18 @@ impl Firewall for Firewalld {
             firewalld.cmd(&["--permanent", "--zone=public", change])?;
         }
         firewalld.reload(host)?;
-        let rules = host.netns().run("nft", &["list", "table", "inet", "firewalld"])?;
-        for rule in ["fib saddr . mark . iif oif missing drop", "goto filter_IN_drop", "tcp dport 22 accept"]
-        {
-            ensure!(rules.contains(rule), "firewalld made no rule {rule}:\n{rules}");
+        let rules = host
+            .netns()
+            .run("nft", &["list", "table", "inet", "firewalld"])?;
+        for rule in [
+            "fib saddr . mark . iif oif missing drop",
+            "goto filter_IN_drop",
+            "tcp dport 22 accept",
+        ] {
+            ensure!(
+                rules.contains(rule),
+                "firewalld made no rule {rule}:\n{rules}"
+            );
         }
         Ok(firewalld)
     }
@@ -211,16 +260,24 @@ impl Firewall for Firewalld {
     fn open(&self, host: &Host) -> Result<()> {
         if host.name() == "h1" {
             let file = host.dir().join(WITH_DNS).display().to_string();
-            let report = host.onemac(&["doctor", "--json", &file, "--host", "h1"])?.stdout;
-            let mut commands: Vec<&str> =
-                report.split('`').filter(|it| it.starts_with("firewall-cmd ")).collect();
+            let report = host
+                .onemac(&["doctor", "--json", &file, "--host", "h1"])?
+                .stdout;
+            let mut commands: Vec<&str> = report
+                .split('`')
+                .filter(|it| it.starts_with("firewall-cmd "))
+                .collect();
             // This puts `--reload` last.
             commands.sort_unstable();
             commands.dedup();
-            return self.files.run("sh", &["-ec", &commands.join("\n")]).map(drop);
+            return self
+                .files
+                .run("sh", &["-ec", &commands.join("\n")])
+                .map(drop);
         }
         self.cmd(&["--zone=public", "--add-service=dns"])?;
-        self.cmd(&["--permanent", "--zone=public", "--add-service=dns"]).map(drop)
+        self.cmd(&["--permanent", "--zone=public", "--add-service=dns"])
+            .map(drop)
     }
 
     fn reload(&self, _: &Host) -> Result<()> {
@@ -243,7 +300,9 @@ fn ensure_all_served(lab: &Lab, when: &str, hosts: usize) -> Result<()> {
         let udp = prober.udp()?;
         udp.ensure_answered_once(&format!("{when}: {who} by UDP"))?;
         ensure!(udp.shares().len() == hosts, "{when}: {:?}", udp.shares());
-        prober.tcp()?.ensure_answered_once(&format!("{when}: {who} by TCP"))?;
+        prober
+            .tcp()?
+            .ensure_answered_once(&format!("{when}: {who} by TCP"))?;
     }
     Ok(())
 }
@@ -251,18 +310,29 @@ fn ensure_all_served(lab: &Lab, when: &str, hosts: usize) -> Result<()> {
 /// Checks that other machines can resolve the VIPs while the firewall blocks all clients.
 fn ensure_clients_blocked(lab: &Lab) -> Result<()> {
     let asking = Prober::new(lab.clients(), 20, 20).watch(Duration::from_millis(200))?;
-    lab.wait_until("the router knows where the shared addresses are", PATIENCE, || {
-        let known = lab.router().ip("neigh show nud reachable")?;
-        Ok([addr::VIP4.to_string(), addr::VIP6.to_string()].iter().all(|vip| known.contains(vip)))
-    })?;
+    lab.wait_until(
+        "the router knows where the shared addresses are",
+        PATIENCE,
+        || {
+            let known = lab.router().ip("neigh show nud reachable")?;
+            Ok([addr::VIP4.to_string(), addr::VIP6.to_string()]
+                .iter()
+                .all(|vip| known.contains(vip)))
+        },
+    )?;
     // Give every client time to send a few more queries.
     std::thread::sleep(Duration::from_secs(1));
     let log = asking.stop()?;
-    ensure!(log.queries() > 40 && log.unserved().len() == 40, "the firewall lets DNS in: {:?}", log.shares());
+    ensure!(
+        log.queries() > 40 && log.unserved().len() == 40,
+        "the firewall lets DNS in: {:?}",
+        log.shares()
+    );
     for vip in [IpAddr::from(addr::VIP4), addr::VIP6.into()] {
         let vip = SocketAddr::new(vip, 53);
-        let connected =
-            lab.clients().within(|| Ok(TcpStream::connect_timeout(&vip, Duration::from_secs(2))))?;
+        let connected = lab
+            .clients()
+            .within(|| Ok(TcpStream::connect_timeout(&vip, Duration::from_secs(2))))?;
         ensure!(connected.is_err(), "the firewall lets TCP in to {vip}");
     }
     Ok(())
@@ -271,10 +341,17 @@ fn ensure_clients_blocked(lab: &Lab) -> Result<()> {
 /// Checks that each host responds on its own addresses.
 fn ensure_own_addresses(lab: &Lab) -> Result<()> {
     for host in lab.hosts() {
-        for (client, own) in
-            [(client_v4(1)[0], IpAddr::from(host.v4())), (client_v6(1)[0], IpAddr::from(host.v6()))]
-        {
-            let who = fetch_tcp(lab.clients(), client, SocketAddr::new(own, SSH), 1000, PATIENCE)?;
+        for (client, own) in [
+            (client_v4(1)[0], IpAddr::from(host.v4())),
+            (client_v6(1)[0], IpAddr::from(host.v6())),
+        ] {
+            let who = fetch_tcp(
+                lab.clients(),
+                client,
+                SocketAddr::new(own, SSH),
+                1000,
+                PATIENCE,
+            )?;
             ensure!(who == host.name(), "{who} answers at {own}");
         }
     }
@@ -284,14 +361,28 @@ fn ensure_own_addresses(lab: &Lab) -> Result<()> {
 /// Returns the agent's incarnation and a listing of onemac's tables. The listing includes handles, which change if a
 /// table is recreated.
 fn tables(host: &Host) -> Result<(u64, String)> {
-    let life = host.status()?["incarnation"].as_u64().context("no incarnation in the status")?;
-    let list = |family| host.netns().run("nft", &["-s", "-t", "-a", "list", "table", family, "onemac"]);
-    let tables = ["netdev", "inet", "arp"].into_iter().map(list).collect::<Result<String>>()?;
+    let life = host.status()?["incarnation"]
+        .as_u64()
+        .context("no incarnation in the status")?;
+    let list = |family| {
+        host.netns().run(
+            "nft",
+            &["-s", "-t", "-a", "list", "table", family, "onemac"],
+        )
+    };
+    let tables = ["netdev", "inet", "arp"]
+        .into_iter()
+        .map(list)
+        .collect::<Result<String>>()?;
     Ok((life, without_transient_chains(&tables)))
 }
 
 /// Checks that a firewall reload leaves onemac's tables unchanged, and that no client gets duplicate replies during it.
-fn ensure_reload_is_harmless(lab: &Lab, host: &Host, reload: impl Fn() -> Result<()>) -> Result<()> {
+fn ensure_reload_is_harmless(
+    lab: &Lab,
+    host: &Host,
+    reload: impl Fn() -> Result<()>,
+) -> Result<()> {
     for _ in 0..5 {
         let (life, before) = tables(host)?;
         let asking = Prober::new(lab.clients(), 40, 40).watch(Duration::from_millis(100))?;
@@ -308,7 +399,10 @@ fn ensure_reload_is_harmless(lab: &Lab, host: &Host, reload: impl Fn() -> Result
         );
         let (life_after, after) = tables(host)?;
         if life == life_after {
-            ensure!(before == after, "a reload changed the tables from\n{before}\nto\n{after}");
+            ensure!(
+                before == after,
+                "a reload changed the tables from\n{before}\nto\n{after}"
+            );
             return Ok(());
         }
         // An agent that was starved of CPU starts a new incarnation and recreates its tables.
@@ -328,12 +422,20 @@ fn ensure_doctor_says(lab: &Lab, closed: bool) -> Result<()> {
     config.more = "services:\n  - { name: dns, ports: [53], protocols: [udp, tcp] }\n".into();
     let file = host.dir().join(WITH_DNS);
     std::fs::write(&file, config.to_string())?;
-    let said = host.onemac(&["doctor", &file.display().to_string(), "--host", "h1"])?.stdout;
+    let said = host
+        .onemac(&["doctor", &file.display().to_string(), "--host", "h1"])?
+        .stdout;
     for protocol in ["udp", "tcp"] {
-        let drops = said.contains(&format!("drops every client of dns ({protocol} 53 at {})", addr::VIP4));
+        let drops = said.contains(&format!(
+            "drops every client of dns ({protocol} 53 at {})",
+            addr::VIP4
+        ));
         ensure!(drops == closed, "{protocol}:\n{said}");
     }
-    ensure!(said.contains("no firewall rule on this host drops gossip"), "{said}");
+    ensure!(
+        said.contains("no firewall rule on this host drops gossip"),
+        "{said}"
+    );
     Ok(())
 }
 
@@ -342,8 +444,16 @@ fn ensure_doctor_says(lab: &Lab, closed: bool) -> Result<()> {
 fn ensure_works_behind<F: Firewall>() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).lease("3s"))?;
     lab.start_nameservers()?;
-    let _ssh = lab.hosts().iter().map(|host| host.start_server(SSH)).collect::<Result<Vec<_>>>()?;
-    let firewalls = lab.hosts().iter().map(F::close).collect::<Result<Vec<_>>>()?;
+    let _ssh = lab
+        .hosts()
+        .iter()
+        .map(|host| host.start_server(SSH))
+        .collect::<Result<Vec<_>>>()?;
+    let firewalls = lab
+        .hosts()
+        .iter()
+        .map(F::close)
+        .collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     ensure_clients_blocked(&lab)?;
@@ -463,7 +573,10 @@ fn publish(lab: &Lab, host: &Host) -> Result<Server> {
     host.netns().sysctl(&[("net.ipv4.ip_forward", "1")])?;
     let file = host.dir().join("docker");
     std::fs::write(&file, DOCKER)?;
-    host.netns().run("iptables-restore", &["--noflush", &file.display().to_string()])?;
+    host.netns().run(
+        "iptables-restore",
+        &["--noflush", &file.display().to_string()],
+    )?;
     Server::start(&netns, &host.name(), &["172.17.0.2".parse()?], PORT)
 }
 
@@ -471,7 +584,11 @@ fn docker(services: &str) -> Result<(Lab, Vec<Server>)> {
     let mut plan = Plan::hosts(3).lease("3s");
     services.clone_into(&mut plan.config.more);
     let lab = Lab::build(&plan)?;
-    let servers = lab.hosts().iter().map(|host| publish(&lab, host)).collect::<Result<Vec<_>>>()?;
+    let servers = lab
+        .hosts()
+        .iter()
+        .map(|host| publish(&lab, host))
+        .collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     Ok((lab, servers))
@@ -481,7 +598,10 @@ fn docker(services: &str) -> Result<(Lab, Vec<Server>)> {
 fn ensure_published(lab: &Lab, ask: impl Fn(IpAddr, SocketAddr) -> Result<String>) -> Result<()> {
     let everybody = || -> Result<BTreeSet<String>> {
         let vip = SocketAddr::new(addr::VIP4.into(), PORT);
-        client_v4(24).into_iter().map(|client| ask(client, vip).with_context(|| client.to_string())).collect()
+        client_v4(24)
+            .into_iter()
+            .map(|client| ask(client, vip).with_context(|| client.to_string()))
+            .collect()
     };
     let who = everybody()?;
     ensure!(who.len() == 3, "served by {who:?}");
@@ -489,9 +609,15 @@ fn ensure_published(lab: &Lab, ask: impl Fn(IpAddr, SocketAddr) -> Result<String
     ensure!(drain.code == 0, "{drain:?}");
     lab.wait_settled()?;
     let who = everybody()?;
-    ensure!(who.len() == 2 && !who.contains("h1"), "after the move served by {who:?}");
+    ensure!(
+        who.len() == 2 && !who.contains("h1"),
+        "after the move served by {who:?}"
+    );
     // The drained host still responds on its own address.
-    let who = ask(client_v4(1)[0], SocketAddr::new(lab.host(1).v4().into(), PORT))?;
+    let who = ask(
+        client_v4(1)[0],
+        SocketAddr::new(lab.host(1).v4().into(), PORT),
+    )?;
     ensure!(who == "h1", "{who}");
     Ok(())
 }
@@ -500,13 +626,24 @@ fn ensure_published(lab: &Lab, ask: impl Fn(IpAddr, SocketAddr) -> Result<String
 #[ignore = "needs root"]
 fn docker_published_port_is_served_on_vip() -> Result<()> {
     let (lab, _servers) = docker("")?;
-    ensure_published(&lab, |client, server| fetch_tcp(lab.clients(), client, server, 20_000, PATIENCE))?;
+    ensure_published(&lab, |client, server| {
+        fetch_tcp(lab.clients(), client, server, 20_000, PATIENCE)
+    })?;
     // UDP packets to the VIP are untracked, so NAT does not apply to them.
     let vip = SocketAddr::new(addr::VIP4.into(), PORT);
-    let answer = query_udp(lab.clients(), client_v4(1)[0], vip, 50, Duration::from_secs(2));
+    let answer = query_udp(
+        lab.clients(),
+        client_v4(1)[0],
+        vip,
+        50,
+        Duration::from_secs(2),
+    );
     ensure!(answer.is_err(), "{answer:?}");
     let said = lab.host(1).onemac(&["doctor"])?.stdout;
-    ensure!(said.contains("published port 9000/udp is not reachable through the VIPs"), "{said}");
+    ensure!(
+        said.contains("published port 9000/udp is not reachable through the VIPs"),
+        "{said}"
+    );
     let own = SocketAddr::new(lab.host(1).v4().into(), PORT);
     let (who, _) = query_udp(lab.clients(), client_v4(1)[0], own, 50, PATIENCE)?;
     ensure!(who == "h1", "{who}");
@@ -528,24 +665,28 @@ fn docker_published_udp_port_works_with_tracking() -> Result<()> {
 #[ignore = "needs root"]
 fn all_hosts_report_rules_that_drop_service_traffic() -> Result<()> {
     let mut plan = Plan::hosts(2);
-    plan.config.more =
-        "services:\n  - { name: app, ports: [9000], protocols: [udp] }\n  - { name: ssh, ports: [22] }\n"
-            .into();
+    plan.config.more = "services:\n  - { name: app, ports: [9000], protocols: [udp] }\n  - { name: ssh, ports: [22] }\n"
+        .into();
     let lab = Lab::start(&plan)?;
     let wait_named = |words: &str| {
         lab.wait_until(&format!("all hosts warn: {words}"), PATIENCE * 2, || {
             for host in lab.hosts() {
                 let status = host.status()?;
-                ensure!(has_warning(&status, words), "{}: {}", host.name(), status["warnings"]);
+                ensure!(
+                    has_warning(&status, words),
+                    "{}: {}",
+                    host.name(),
+                    status["warnings"]
+                );
             }
             Ok(true)
         })
     };
     let _container = publish(&lab, lab.host(1))?;
     wait_named("does not reach the container that has published port 9000/udp")?;
-    let rules = "table inet out { chain output { type filter hook output priority filter; policy drop; \
-                 ct state established,related accept; oif lo accept; meta l4proto { icmp, ipv6-icmp } accept; \
-                 udp dport 7946 accept; udp sport 9000 accept; }; }";
+    let rules = "table inet out { chain output { type filter hook output priority filter; policy \
+                 drop; ct state established,related accept; oif lo accept; meta l4proto { icmp, \
+                 ipv6-icmp } accept; udp dport 7946 accept; udp sport 9000 accept; }; }";
     lab.host(1).netns().run("iptables", &["-t", "nat", "-F"])?;
     lab.host(1).netns().run("nft", &[rules])?;
     wait_named("drops the replies to clients of udp 53").map(drop)

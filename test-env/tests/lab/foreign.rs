@@ -8,11 +8,13 @@ use onemac_test_env::{Host, Lab, Plan, Snapshot};
 fn add_foreign_config(host: &Host) -> Result<()> {
     host.netns().run(
         "nft",
-        &["table inet filter { chain input { type filter hook input priority 0; policy accept; ct state invalid counter; }; }; \
-           table netdev shield { chain in { type filter hook ingress device eth0 priority -10; policy accept; \
-           ip saddr 203.0.113.99 drop; }; }; \
-           table ip nat { set some { type ipv4_addr; elements = { 10.9.9.9 }; }; \
-           chain post { type nat hook postrouting priority 100; policy accept; }; }"],
+        &[
+            "table inet filter { chain input { type filter hook input priority 0; policy accept; \
+             ct state invalid counter; }; }; table netdev shield { chain in { type filter hook \
+             ingress device eth0 priority -10; policy accept; ip saddr 203.0.113.99 drop; }; }; \
+             table ip nat { set some { type ipv4_addr; elements = { 10.9.9.9 }; }; chain post { \
+             type nat hook postrouting priority 100; policy accept; }; }",
+        ],
     )?;
     host.netns().ip(
         "addr add 10.9.9.1/24 dev eth0\naddr add 10.9.9.2/32 dev lo\naddr add 2001:db8:99::1/64 dev eth0 nodad\n\
@@ -32,17 +34,29 @@ fn add_foreign_config(host: &Host) -> Result<()> {
 /// Returns the names of all nftables tables of a host.
 fn tables(host: &Host) -> Result<Vec<String>> {
     let text = host.netns().run("nft", &["list", "tables"])?;
-    Ok(text.lines().map(|line| line.trim_start_matches("table ").to_owned()).collect())
+    Ok(text
+        .lines()
+        .map(|line| line.trim_start_matches("table ").to_owned())
+        .collect())
 }
 
 fn ensure_cleaned_up(host: &Host, when: &str) -> Result<()> {
-    let left: Vec<String> = tables(host)?.into_iter().filter(|table| table.contains("onemac")).collect();
+    let left: Vec<String> = tables(host)?
+        .into_iter()
+        .filter(|table| table.contains("onemac"))
+        .collect();
     ensure!(left.is_empty(), "{when}: {left:?} still there");
     let links = host.netns().run("ip", &["-o", "link", "show"])?;
-    ensure!(!links.contains("onemac0"), "{when}: the device is still there");
+    ensure!(
+        !links.contains("onemac0"),
+        "{when}: the device is still there"
+    );
     let addresses = host.netns().run("ip", &["-o", "addr", "show"])?;
     for vip in ["192.0.2.53", "2001:db8:0:1::53"] {
-        ensure!(!addresses.contains(&format!(" {vip}/")), "{when}: {vip} is still there");
+        ensure!(
+            !addresses.contains(&format!(" {vip}/")),
+            "{when}: {vip} is still there"
+        );
     }
     Ok(())
 }
@@ -57,10 +71,17 @@ fn foreign_configuration_is_preserved() -> Result<()> {
 
     lab.start_agents()?;
     lab.wait_settled()?;
-    let foreign: Vec<String> = tables(host)?.into_iter().filter(|table| !table.contains("onemac")).collect();
+    let foreign: Vec<String> = tables(host)?
+        .into_iter()
+        .filter(|table| !table.contains("onemac"))
+        .collect();
     assert_eq!(foreign, ["inet filter", "netdev shield", "ip nat"]);
     let status = host.stop_agent()?;
-    ensure!(status.success(), "SIGTERM ended the agent with {status}:\n{}", host.agent_log(20));
+    ensure!(
+        status.success(),
+        "SIGTERM ended the agent with {status}:\n{}",
+        host.agent_log(20)
+    );
     ensure_cleaned_up(host, "after SIGTERM")?;
     before.ensure_same(&Snapshot::take(host.netns())?, "after SIGTERM")?;
 
@@ -80,7 +101,10 @@ fn foreign_configuration_is_preserved() -> Result<()> {
     lab.wait_settled()?;
     ensure!(host.stop_agent()?.success(), "{}", host.agent_log(20));
     ensure_cleaned_up(host, "after a take-over and SIGTERM")?;
-    before.ensure_same(&Snapshot::take(host.netns())?, "after a take-over and SIGTERM")?;
+    before.ensure_same(
+        &Snapshot::take(host.netns())?,
+        "after a take-over and SIGTERM",
+    )?;
 
     // A second `clean` changes nothing.
     let clean = host.onemac(&["clean"])?;
@@ -102,9 +126,21 @@ fn ruleset_is_listable_and_tables_are_named_onemac() -> Result<()> {
         // status.
         let text = host.netns().run("nft", &["list", "ruleset"])?;
         let names = tables(host)?;
-        ensure!(!names.is_empty() && names.iter().all(|name| name.contains("onemac")), "{names:?}");
-        for part in ["192.0.2.53", "2001:db8:0:1::53", "jhash", "02:bf:c0:00:02:35", "eth0"] {
-            ensure!(text.contains(part), "no {part} in the listing with {slices} slices:\n{text}");
+        ensure!(
+            !names.is_empty() && names.iter().all(|name| name.contains("onemac")),
+            "{names:?}"
+        );
+        for part in [
+            "192.0.2.53",
+            "2001:db8:0:1::53",
+            "jhash",
+            "02:bf:c0:00:02:35",
+            "eth0",
+        ] {
+            ensure!(
+                text.contains(part),
+                "no {part} in the listing with {slices} slices:\n{text}"
+            );
         }
         let json = host.netns().run("nft", &["-j", "list", "ruleset"])?;
         let _: serde_json::Value = serde_json::from_str(&json)?;

@@ -9,8 +9,8 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use onemac_test_env::web::HttpClients;
 use onemac_test_env::{
-    GATEWAY4, GATEWAY6, Host, Lab, Plan, RealServer, Server, addr, client_v4, client_v6, connect_from,
-    fetch_tcp, owned_slices, query_udp,
+    GATEWAY4, GATEWAY6, Host, Lab, Plan, RealServer, Server, addr, client_v4, client_v6,
+    connect_from, fetch_tcp, owned_slices, query_udp,
 };
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -30,11 +30,13 @@ fn service(name: &str, port: u16, gateway: IpAddr, server: impl Fn(u8) -> String
         PUSH_PORT => (5300, format!("{PUSH_PORT}, {}", PUSH_PORT + 1)),
         _ => (port, port.to_string()),
     };
-    let servers: String = (1..=SERVERS).map(|n| format!("{{ address: \"{}\" }}, ", server(n))).collect();
+    let servers: String = (1..=SERVERS)
+        .map(|n| format!("{{ address: \"{}\" }}, ", server(n)))
+        .collect();
     format!(
         "  - {{ name: {name}, ports: [{ports}], protocols: [tcp, udp], backends: {{ method: nat, \
-         gateway: {{ address: \"{gateway}\", interface: eth1 }}, \
-         check: {{ type: tcp, port: {checked}, interval: 500ms, timeout: 500ms }}, servers: [{servers}] }} }}\n"
+         gateway: {{ address: \"{gateway}\", interface: eth1 }}, check: {{ type: tcp, port: \
+         {checked}, interval: 500ms, timeout: 500ms }}, servers: [{servers}] }} }}\n"
     )
 }
 
@@ -43,8 +45,13 @@ fn wait_healthy(lab: &Lab, hosts: &[usize]) -> Result<()> {
         for host in hosts {
             let status = lab.host(*host).status()?;
             let services = status["services"].as_array().context("no services")?;
-            let backends = services.iter().filter_map(|service| service["backends"].as_array()).flatten();
-            let ill: Vec<_> = backends.filter(|backend| backend["healthy"] != true).collect();
+            let backends = services
+                .iter()
+                .filter_map(|service| service["backends"].as_array())
+                .flatten();
+            let ill: Vec<_> = backends
+                .filter(|backend| backend["healthy"] != true)
+                .collect();
             ensure!(ill.is_empty(), "h{host}: {ill:?}");
         }
         Ok(true)
@@ -57,8 +64,11 @@ fn wait_healthy(lab: &Lab, hosts: &[usize]) -> Result<()> {
 fn wait_balanced(lab: &Lab) -> Result<()> {
     let share = u64::from(lab.config().slices) / lab.hosts().len() as u64;
     lab.wait_until("every director to have its share", PATIENCE, || {
-        let owned =
-            lab.hosts().iter().map(|host| owned_slices(&host.status()?)).collect::<Result<Vec<_>>>()?;
+        let owned = lab
+            .hosts()
+            .iter()
+            .map(|host| owned_slices(&host.status()?))
+            .collect::<Result<Vec<_>>>()?;
         ensure!(owned.iter().all(|owned| *owned >= share), "{owned:?}");
         Ok(true)
     })?;
@@ -69,14 +79,22 @@ fn wait_balanced(lab: &Lab) -> Result<()> {
 fn connection_count(lab: &Lab, host: usize) -> Result<u64> {
     let status = lab.host(host).status()?;
     let services = status["services"].as_array().context("no services")?;
-    let backends = services.iter().filter_map(|service| service["backends"].as_array()).flatten();
-    Ok(backends.filter_map(|backend| backend["connections"].as_u64()).sum())
+    let backends = services
+        .iter()
+        .filter_map(|service| service["backends"].as_array())
+        .flatten();
+    Ok(backends
+        .filter_map(|backend| backend["connections"].as_u64())
+        .sum())
 }
 
 #[test]
 #[ignore = "needs root"]
 fn active_active_nat_works_with_shared_gateway() -> Result<()> {
-    let mut plan = Plan { gossip_network: true, ..Plan::hosts(3).lease("2s") };
+    let mut plan = Plan {
+        gossip_network: true,
+        ..Plan::hosts(3).lease("2s")
+    };
     let v4 = |n: u8| format!("10.77.0.{}", 150 + n);
     let v6 = |n: u8| format!("2001:db8:77::2:{n}");
     let (_, web) = EXAMPLE.split_once("\nservices:\n").context("no services")?;
@@ -88,21 +106,34 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
     );
     for (port, server) in [(PUSH_PORT + 2, 1), (PUSH_PORT + 3, 2)] {
         plan.config.more += &format!(
-            "  - {{ name: news-{server}, ports: [{port}], backends: {{ method: nat, gateway: {{ address: {GATEWAY4}, \
-             interface: eth1 }}, check: {{ type: tcp, port: 5300 }}, servers: [{{ address: {}, port: {} }}] }} }}\n",
+            "  - {{ name: news-{server}, ports: [{port}], backends: {{ method: nat, gateway: {{ \
+             address: {GATEWAY4}, interface: eth1 }}, check: {{ type: tcp, port: 5300 }}, \
+             servers: [{{ address: {}, port: {} }}] }} }}\n",
             v4(server),
             PUSH_PORT + 2
         );
     }
     let lab = Lab::build(&plan)?;
-    let servers =
-        (1..=SERVERS).map(|n| RealServer::start_behind_directors(&lab, n)).collect::<Result<Vec<_>>>()?;
-    let echo = |server: &RealServer| Server::start(server.netns(), &server.name(), &[server.v4()], 5300);
+    let servers = (1..=SERVERS)
+        .map(|n| RealServer::start_behind_directors(&lab, n))
+        .collect::<Result<Vec<_>>>()?;
+    let echo =
+        |server: &RealServer| Server::start(server.netns(), &server.name(), &[server.v4()], 5300);
     let _echoes = servers.iter().map(echo).collect::<Result<Vec<_>>>()?;
-    let listen =
-        |server: &RealServer, port| server.netns().within(|| Ok(TcpListener::bind((server.v4(), port))?));
-    let listen_at = |port| servers.iter().map(|server| listen(server, port)).collect::<Result<Vec<_>>>();
-    let listeners = (PUSH_PORT..PUSH_PORT + 3).map(listen_at).collect::<Result<Vec<_>>>()?;
+    let listen = |server: &RealServer, port| {
+        server
+            .netns()
+            .within(|| Ok(TcpListener::bind((server.v4(), port))?))
+    };
+    let listen_at = |port| {
+        servers
+            .iter()
+            .map(|server| listen(server, port))
+            .collect::<Result<Vec<_>>>()
+    };
+    let listeners = (PUSH_PORT..PUSH_PORT + 3)
+        .map(listen_at)
+        .collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     wait_healthy(&lab, &[1, 2, 3])?;
@@ -111,7 +142,9 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
     let mut visitors = HttpClients::connect_from_addresses(lab.clients(), client_v4(60), 80)?;
     let mut visitors6 = HttpClients::connect_from_addresses(lab.clients(), client_v6(60), 8080)?;
     lab.wait_until("all directors to carry connections", PATIENCE, || {
-        let carried = (1..=3).map(|host| connection_count(&lab, host)).collect::<Result<Vec<_>>>()?;
+        let carried = (1..=3)
+            .map(|host| connection_count(&lab, host))
+            .collect::<Result<Vec<_>>>()?;
         ensure!(
             carried.iter().all(|count| *count >= 15) && carried.iter().sum::<u64>() == 120,
             "{carried:?}"
@@ -119,7 +152,10 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
         Ok(true)
     })?;
     let learned = lab.switch().learned_port(GATEWAY_MAC)?;
-    ensure!(learned.is_none(), "the switch has learned the gateway's MAC address: {learned:?}");
+    ensure!(
+        learned.is_none(),
+        "the switch has learned the gateway's MAC address: {learned:?}"
+    );
 
     let vip = SocketAddr::new(addr::VIP4.into(), 5300);
     for client in client_v4(12) {
@@ -133,7 +169,13 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
     let own = || -> Result<()> {
         for outside in &asked {
             let outside = SocketAddr::new(*outside, 5301);
-            fetch_tcp(servers[0].netns(), servers[0].v4(), outside, 10_000, PATIENCE)?;
+            fetch_tcp(
+                servers[0].netns(),
+                servers[0].v4(),
+                outside,
+                10_000,
+                PATIENCE,
+            )?;
             query_udp(servers[0].netns(), servers[0].v4(), outside, 100, PATIENCE)?;
         }
         // A real server can also connect to the service, and is then served by itself or by another server.
@@ -145,8 +187,13 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
     };
     own()?;
     for gateway in [GATEWAY4.to_string(), GATEWAY6.to_string()] {
-        let pinged = servers[0].netns().run("ping", &["-c", "2", "-W", "5", &gateway])?;
-        ensure!(pinged.contains(" 2 received") && !pinged.contains("DUP"), "{pinged}");
+        let pinged = servers[0]
+            .netns()
+            .run("ping", &["-c", "2", "-W", "5", &gateway])?;
+        ensure!(
+            pinged.contains(" 2 received") && !pinged.contains("DUP"),
+            "{pinged}"
+        );
     }
 
     // A planned move leaves existing connections in place.
@@ -164,7 +211,11 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
     // address.
     lab.host(1).netns().run("nft", &["flush", "ruleset"])?;
     lab.wait_until("the rules to be back", PATIENCE, || {
-        Ok(lab.host(1).netns().run("nft", &["list", "ruleset"])?.contains("gateway_mask"))
+        Ok(lab
+            .host(1)
+            .netns()
+            .run("nft", &["list", "ruleset"])?
+            .contains("gateway_mask"))
     })?;
     let restarted = lab.host(1).onemac(&["restart"])?;
     ensure!(restarted.code == 0, "{restarted:?}");
@@ -172,12 +223,18 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
     visitors.request()?;
     own()?;
     let learned = lab.switch().learned_port(GATEWAY_MAC)?;
-    ensure!(learned.is_none(), "the switch has learned the gateway's MAC address: {learned:?}");
+    ensure!(
+        learned.is_none(),
+        "the switch has learned the gateway's MAC address: {learned:?}"
+    );
 
     // A director fails. The others must map its connections to the same servers, whichever end sends first.
-    let come = |(port, listeners): (u16, &Vec<TcpListener>)| Readers::connect(&lab, port, listeners, 24);
-    let mut readers =
-        (PUSH_PORT..).zip(listeners.iter().chain(listeners.last())).map(come).collect::<Result<Vec<_>>>()?;
+    let come =
+        |(port, listeners): (u16, &Vec<TcpListener>)| Readers::connect(&lab, port, listeners, 24);
+    let mut readers = (PUSH_PORT..)
+        .zip(listeners.iter().chain(listeners.last()))
+        .map(come)
+        .collect::<Result<Vec<_>>>()?;
     lab.host(2).power_off()?;
     lab.wait_settled()?;
     readers.iter_mut().try_for_each(Readers::read)?;
@@ -202,21 +259,30 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn reload_adds_and_removes_gateway() -> Result<()> {
-    let mut plan = Plan { gossip_network: true, ..Plan::hosts(2).lease("2s") };
+    let mut plan = Plan {
+        gossip_network: true,
+        ..Plan::hosts(2).lease("2s")
+    };
     let (_, web) = EXAMPLE.split_once("\nservices:\n").context("no services")?;
-    let gateway = web.lines().find(|line| line.contains("gateway:")).context("no gateway")?;
+    let gateway = web
+        .lines()
+        .find(|line| line.contains("gateway:"))
+        .context("no gateway")?;
     let mut with = plan.config.clone();
     with.more = format!("services:\n{web}");
     plan.config.more = with.more.replace(gateway, "      snat: true");
     let lab = Lab::build(&plan)?;
-    let _servers =
-        (1..=SERVERS).map(|n| RealServer::start_behind_directors(&lab, n)).collect::<Result<Vec<_>>>()?;
+    let _servers = (1..=SERVERS)
+        .map(|n| RealServer::start_behind_directors(&lab, n))
+        .collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     wait_healthy(&lab, &[1, 2])?;
     HttpClients::connect_from_addresses(lab.clients(), client_v4(20), 80)?;
     for (config, has_gateway) in [(&with, true), (&plan.config, false)] {
-        lab.hosts().iter().try_for_each(|host| host.write_config(config))?;
+        lab.hosts()
+            .iter()
+            .try_for_each(|host| host.write_config(config))?;
         for host in lab.hosts() {
             let reloaded = host.onemac(&["reload"])?;
             ensure!(reloaded.code == 0, "{reloaded:?}");
@@ -224,7 +290,12 @@ fn reload_adds_and_removes_gateway() -> Result<()> {
         lab.wait_until("the gateway to come or go", PATIENCE, || {
             let links = |host: &Host| host.netns().run("ip", &["-br", "link"]);
             let found = lab.hosts().iter().map(links).collect::<Result<Vec<_>>>()?;
-            ensure!(found.iter().all(|links| links.contains("onemac1") == has_gateway), "{found:?}");
+            ensure!(
+                found
+                    .iter()
+                    .all(|links| links.contains("onemac1") == has_gateway),
+                "{found:?}"
+            );
             Ok(true)
         })?;
         lab.wait_settled()?;
@@ -236,9 +307,15 @@ fn reload_adds_and_removes_gateway() -> Result<()> {
         served()?;
         if has_gateway {
             // A host that cannot reach its real servers hands its clients over to the other host.
-            let owned = || lab.host(1).status().and_then(|status| owned_slices(&status));
+            let owned = || {
+                lab.host(1)
+                    .status()
+                    .and_then(|status| owned_slices(&status))
+            };
             lab.host(1).netns().ip("link set eth1 down")?;
-            lab.wait_until("the host to give its slices up", PATIENCE, || Ok(owned()? == 0))?;
+            lab.wait_until("the host to give its slices up", PATIENCE, || {
+                Ok(owned()? == 0)
+            })?;
             served()?;
             lab.host(1).netns().ip("link set eth1 up")?;
             lab.wait_until("the host to be back", PATIENCE, || Ok(owned()? > 0))?;
@@ -256,15 +333,18 @@ impl Readers {
     fn connect(lab: &Lab, port: u16, listeners: &[TcpListener], count: u16) -> Result<Self> {
         let vip = SocketAddr::new(addr::VIP4.into(), port);
         let connect = |client| connect_from(client, vip, PATIENCE);
-        let mut clients: Vec<TcpStream> =
-            lab.clients().within(|| client_v4(count).into_iter().map(connect).collect())?;
+        let mut clients: Vec<TcpStream> = lab
+            .clients()
+            .within(|| client_v4(count).into_iter().map(connect).collect())?;
         let mut ends = Vec::new();
         // A server accepts a connection shortly after the client sees it as established.
         lab.wait_until("all clients to be connected to a server", PATIENCE, || {
             for listener in listeners {
                 listener.set_nonblocking(true)?;
                 while let Ok((server, from)) = listener.accept() {
-                    let client = clients.iter().position(|client| client.local_addr().ok() == Some(from));
+                    let client = clients
+                        .iter()
+                        .position(|client| client.local_addr().ok() == Some(from));
                     let client = client.with_context(|| format!("{from} is no client"))?;
                     ends.push((clients.swap_remove(client), server));
                 }

@@ -13,16 +13,25 @@ const GUESTS: u8 = 20;
 /// Creates a guest with many addresses on the hosts' subnet. The `ip` commands in `plug` create its `eth0`.
 fn guest(lab: &Lab, host: &Host, plug: &str) -> Result<(Netns, Prober)> {
     let netns = Netns::create(&format!("{}guest", lab.prefix()))?;
-    netns.sysctl(&[("net.ipv6.conf.default.accept_dad", "0"), ("net.ipv6.conf.all.accept_dad", "0")])?;
+    netns.sysctl(&[
+        ("net.ipv6.conf.default.accept_dad", "0"),
+        ("net.ipv6.conf.all.accept_dad", "0"),
+    ])?;
     host.netns().ip(&plug.replace("GUEST", netns.name()))?;
     netns.ip("link set lo up\nlink set eth0 up")?;
     // Use addresses that would belong to hosts in a larger lab.
     let both = |n| {
-        [Ipv4Addr::new(192, 0, 2, n).into(), Ipv6Addr::new(0x2001, 0xdb8, 0, 1, 0, 0, 7, n.into()).into()]
+        [
+            Ipv4Addr::new(192, 0, 2, n).into(),
+            Ipv6Addr::new(0x2001, 0xdb8, 0, 1, 0, 0, 7, n.into()).into(),
+        ]
     };
     let all: Vec<IpAddr> = (120..120 + GUESTS).flat_map(both).collect();
     for address in &all {
-        netns.ip(&format!("addr add {address}/{} dev eth0", if address.is_ipv4() { 24 } else { 64 }))?;
+        netns.ip(&format!(
+            "addr add {address}/{} dev eth0",
+            if address.is_ipv4() { 24 } else { 64 }
+        ))?;
     }
     let prober = Prober::with_clients(&netns, all);
     Ok((netns, prober))
@@ -65,16 +74,31 @@ fn bridged_guests_are_served_by_all_hosts() -> Result<()> {
 fn doctor_reports_macvlan_guests() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     let host = lab.host(1);
-    host.netns().ip("link add tap7 link eth0 type macvlan mode bridge")?;
+    host.netns()
+        .ip("link add tap7 link eth0 type macvlan mode bridge")?;
     let said = host.onemac(&["doctor"])?.stdout;
-    ensure!(said.contains("guests attached through tap7 cannot reach the VIPs"), "{said}");
-    let (netns, prober) = guest(&lab, host, "link set tap7 name eth7\nlink set eth7 netns GUEST name eth0")?;
-    ensure!(prober.udp()?.answered_once() == 0, "it works by now: change docs/reference/interfaces.md");
+    ensure!(
+        said.contains("guests attached through tap7 cannot reach the VIPs"),
+        "{said}"
+    );
+    let (netns, prober) = guest(
+        &lab,
+        host,
+        "link set tap7 name eth7\nlink set eth7 netns GUEST name eth0",
+    )?;
+    ensure!(
+        prober.udp()?.answered_once() == 0,
+        "it works by now: change docs/reference/interfaces.md"
+    );
     let said = host.onemac(&["doctor"])?.stdout;
-    ensure!(said.contains("in another namespace cannot reach the VIPs"), "{said}");
+    ensure!(
+        said.contains("in another namespace cannot reach the VIPs"),
+        "{said}"
+    );
     // Give the guest a second NIC that connects to its host.
     host.netns().ip(&format!(
-        "link add cable type veth peer name eth1 netns {}\nlink set cable up\naddr add 10.99.0.1/30 dev cable",
+        "link add cable type veth peer name eth1 netns {}\nlink set cable up\naddr add \
+         10.99.0.1/30 dev cable",
         netns.name()
     ))?;
     netns.ip(&format!(
@@ -83,7 +107,9 @@ fn doctor_reports_macvlan_guests() -> Result<()> {
     ))?;
     let prober = Prober::with_clients(&netns, vec!["10.99.0.2".parse()?]);
     lab.wait_until("the guest is served by its host", PATIENCE, || {
-        prober.udp()?.ensure_answered_once("a guest with a second card")?;
+        prober
+            .udp()?
+            .ensure_answered_once("a guest with a second card")?;
         Ok(true)
     })
     .map(drop)

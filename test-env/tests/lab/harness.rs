@@ -10,7 +10,8 @@ use anyhow::{Context, Result, bail, ensure};
 use onemac_test_env::dns::Prober;
 use onemac_test_env::machine::{RETRY_LOG, retry_on_disturbance};
 use onemac_test_env::{
-    Capture, Lab, LossOrDelay, Plan, SafetyViolation, addr, client_v4, client_v6, fetch_tcp, ping_all, run,
+    Capture, Lab, LossOrDelay, Plan, SafetyViolation, addr, client_v4, client_v6, fetch_tcp,
+    ping_all, run,
 };
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -25,10 +26,22 @@ fn host_is_reachable_and_switch_learns_its_mac() -> Result<()> {
     let host = lab.host(2);
     let _server = host.start_server(9000)?;
     let tap = Capture::start(lab.clients(), "eth0")?;
-    for (client, server) in [(client_v4(1)[0], host.v4().into()), (client_v6(1)[0], host.v6().into())] {
+    for (client, server) in [
+        (client_v4(1)[0], host.v4().into()),
+        (client_v6(1)[0], host.v6().into()),
+    ] {
         let replies = ping_all(lab.clients(), &[client], server, PATIENCE)?;
         assert_eq!(replies[&client], 1, "{client} pinging {server}");
-        assert_eq!(fetch_tcp(lab.clients(), client, (server, 9000).into(), 200_000, PATIENCE)?, "h2");
+        assert_eq!(
+            fetch_tcp(
+                lab.clients(),
+                client,
+                (server, 9000).into(),
+                200_000,
+                PATIENCE
+            )?,
+            "h2"
+        );
     }
     assert!(!tap.stop()?.is_empty());
     assert_eq!(lab.switch().learned_port(&host.mac())?, Some(host.port()));
@@ -82,12 +95,31 @@ fn power_cycle_resets_host_state() -> Result<()> {
     let client = client_v4(1)[0];
     host.netns().run("nft", &["add", "table", "ip", "left"])?;
     host.power_off()?;
-    assert_eq!(ping_all(lab.clients(), &[client], host.v4().into(), Duration::from_millis(300))?[&client], 0);
+    assert_eq!(
+        ping_all(
+            lab.clients(),
+            &[client],
+            host.v4().into(),
+            Duration::from_millis(300)
+        )?[&client],
+        0
+    );
     // Without a binary under test, this fails when it starts the agent. Only the boot before that matters here.
     let _ = host.power_on();
-    assert!(!host.netns().run("nft", &["list", "tables"])?.contains("left"));
+    assert!(
+        !host
+            .netns()
+            .run("nft", &["list", "tables"])?
+            .contains("left")
+    );
     lab.wait_until("the host answers again", PATIENCE, || {
-        Ok(ping_all(lab.clients(), &[client], host.v4().into(), Duration::from_millis(300))?[&client] == 1)
+        Ok(ping_all(
+            lab.clients(),
+            &[client],
+            host.v4().into(),
+            Duration::from_millis(300),
+        )?[&client]
+            == 1)
     })?;
     Ok(())
 }
@@ -98,7 +130,10 @@ fn duplicate_reply_fails_during_a_stall() -> Result<()> {
     expect_retries(0, || {
         let lab = start_lab()?;
         // Every other query is lost as well, which on its own would allow a retry.
-        inject(&lab, "udp dport 53 numgen inc mod 2 == 0 drop; udp dport 53 dup to h1")?;
+        inject(
+            &lab,
+            "udp dport 53 numgen inc mod 2 == 0 drop; udp dport 53 dup to h1",
+        )?;
         let prober = Prober::new(lab.clients(), 5, 0);
         let checked = retry_on_disturbance(|| {
             let watch = prober.watch(INTERVAL)?;
@@ -154,31 +189,50 @@ fn expect_retries(expected: usize, body: impl FnOnce() -> Result<()>) -> Result<
     if env::var_os(CHILD).is_some() {
         return body();
     }
-    let test = std::thread::current().name().context("the test's thread has no name")?.to_owned();
+    let test = std::thread::current()
+        .name()
+        .context("the test's thread has no name")?
+        .to_owned();
     let log = env::temp_dir().join(format!("onemac-retries-{}-{test}", std::process::id()));
     fs::write(&log, "")?;
     let mut child = Command::new(env::current_exe()?);
-    let output =
-        child.args(["--exact", "--include-ignored", &test]).env(CHILD, "1").env(RETRY_LOG, &log).output()?;
+    let output = child
+        .args(["--exact", "--include-ignored", &test])
+        .env(CHILD, "1")
+        .env(RETRY_LOG, &log)
+        .output()?;
     let retries = fs::read_to_string(&log)?;
     fs::remove_file(&log)?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    ensure!(output.status.success() && text.contains("1 passed"), "{text}");
-    ensure!(retries.lines().count() == expected, "expected {expected} retries, got:\n{retries}");
+    ensure!(
+        output.status.success() && text.contains("1 passed"),
+        "{text}"
+    );
+    ensure!(
+        retries.lines().count() == expected,
+        "expected {expected} retries, got:\n{retries}"
+    );
     Ok(())
 }
 
 /// Starts a single host and waits until its VIP responds.
 fn start_lab() -> Result<Lab> {
     let lab = Lab::start(&Plan::hosts(1).lease("10s"))?;
-    ensure!(Prober::new(lab.clients(), 5, 0).udp()?.unserved().is_empty(), "the VIP does not answer");
+    ensure!(
+        Prober::new(lab.clients(), 5, 0)
+            .udp()?
+            .unserved()
+            .is_empty(),
+        "the VIP does not answer"
+    );
     Ok(lab)
 }
 
 /// Applies nftables rules to the frames that the router sends into the switch.
 fn inject(lab: &Lab, rules: &str) -> Result<()> {
     let table = format!(
-        "table netdev inject {{ chain in {{ type filter hook ingress device router priority 0; {rules}; }}; }}"
+        "table netdev inject {{ chain in {{ type filter hook ingress device router priority 0; \
+         {rules}; }}; }}"
     );
     lab.switch().netns().run("nft", &[&table]).map(drop)
 }
@@ -186,5 +240,12 @@ fn inject(lab: &Lab, rules: &str) -> Result<()> {
 /// Stops the whole process for one second, including the threads that measure stalls. Clients run before and after the
 /// stall.
 fn stall() -> Result<()> {
-    run("sh", &["-c", "sleep 1; kill -STOP $PPID; sleep 1; kill -CONT $PPID; sleep 0.5"]).map(drop)
+    run(
+        "sh",
+        &[
+            "-c",
+            "sleep 1; kill -STOP $PPID; sleep 1; kill -CONT $PPID; sleep 0.5",
+        ],
+    )
+    .map(drop)
 }

@@ -7,9 +7,15 @@ use onemac_test_env::{Host, Lab, Netns, PrivateDirs};
 pub fn ufw_files(host: &Host) -> Result<PrivateDirs> {
     let files = PrivateDirs::new(host, &["/etc/ufw", "/etc/default", "/run"])?;
     files.copy(&["/etc/default/ufw"], "/etc/default")?;
-    files.copy(&["/etc/ufw/sysctl.conf", "/usr/share/ufw/ufw.conf"], "/etc/ufw")?;
+    files.copy(
+        &["/etc/ufw/sysctl.conf", "/usr/share/ufw/ufw.conf"],
+        "/etc/ufw",
+    )?;
     for rules in ["before", "before6", "user", "user6", "after", "after6"] {
-        files.copy(&[&format!("/usr/share/ufw/iptables/{rules}.rules")], "/etc/ufw")?;
+        files.copy(
+            &[&format!("/usr/share/ufw/iptables/{rules}.rules")],
+            "/etc/ufw",
+        )?;
     }
     std::fs::create_dir_all(files.real_path("/etc/ufw/applications.d"))?;
     Ok(files)
@@ -19,9 +25,11 @@ pub fn ufw_files(host: &Host) -> Result<PrivateDirs> {
 pub fn routed_container(lab: &Lab, host: &Host) -> Result<Netns> {
     let container = Netns::create(&format!("{}c{}", lab.prefix(), host.name()))?;
     host.netns().ip(&format!(
-        "link add c0 type veth peer name eth0 netns {}\nlink set c0 up\naddr add 10.99.0.1/30 dev c0",
+        "link add c0 type veth peer name eth0 netns {}\nlink set c0 up\naddr add 10.99.0.1/30 dev \
+         c0",
         container.name()
     ))?;
-    container.ip("link set eth0 up\naddr add 10.99.0.2/30 dev eth0\nroute add default via 10.99.0.1")?;
+    container
+        .ip("link set eth0 up\naddr add 10.99.0.2/30 dev eth0\nroute add default via 10.99.0.1")?;
     Ok(container)
 }

@@ -14,7 +14,11 @@ use onemac_test_env::{BackgroundSender, FdbWatch, Host, Lab, Plan, addr, owned_s
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(60);
-const LOAD: Load = Load { v4: 40, v6: 40, interval: Duration::from_millis(40) };
+const LOAD: Load = Load {
+    v4: 40,
+    v6: 40,
+    interval: Duration::from_millis(40),
+};
 
 /// A three-host cluster with clients that send numbered requests, and a monitor on the switch's MAC table.
 struct Fixture {
@@ -32,7 +36,11 @@ impl Fixture {
         lab.start_agents()?;
         lab.wait_settled()?;
         let clients = Clients::start(lab.clients(), LOAD)?;
-        let scene = Self { lab, switch, clients };
+        let scene = Self {
+            lab,
+            switch,
+            clients,
+        };
         scene.served("at the start", &[1, 2, 3])?;
         Ok(scene)
     }
@@ -40,11 +48,17 @@ impl Fixture {
     /// Waits until all clients get replies, and the replies come from exactly the given hosts.
     fn served(&self, when: &str, by: &[u8]) -> Result<()> {
         let from = Instant::now();
-        self.lab.wait_until(&format!("{when}, {by:?} answer everybody"), PATIENCE, || {
-            let serving: Vec<u8> = (1..=3).filter(|&host| self.clients.served_by(host) > 0).collect();
-            ensure!(serving == by, "{serving:?} answer");
-            Ok(self.clients.all_answered_since(from))
-        })?;
+        self.lab.wait_until(
+            &format!("{when}, {by:?} answer everybody"),
+            PATIENCE,
+            || {
+                let serving: Vec<u8> = (1..=3)
+                    .filter(|&host| self.clients.served_by(host) > 0)
+                    .collect();
+                ensure!(serving == by, "{serving:?} answer");
+                Ok(self.clients.all_answered_since(from))
+            },
+        )?;
         Ok(())
     }
 
@@ -52,10 +66,17 @@ impl Fixture {
     /// MAC.
     fn end(mut self, but: &[(Instant, Instant)]) -> Result<()> {
         let sightings = self.switch.changes_for_mac(addr::CLUSTER_MAC)?;
-        ensure!(sightings.is_empty(), "the switch learned the cluster MAC:\n{}", sightings.join("\n"));
+        ensure!(
+            sightings.is_empty(),
+            "the switch learned the cluster MAC:\n{}",
+            sightings.join("\n")
+        );
         let results = self.clients.stop()?;
         let began = results.started();
-        let excused = |at: Duration| but.iter().any(|(from, to)| (*from..*to).contains(&(began + at)));
+        let excused = |at: Duration| {
+            but.iter()
+                .any(|(from, to)| (*from..*to).contains(&(began + at)))
+        };
         let twice: Vec<String> = results
             .duplicates()
             .iter()
@@ -68,7 +89,12 @@ impl Fixture {
             results.lost(),
             results.duplicates().len()
         );
-        ensure!(twice.is_empty(), "{} numbers answered twice:\n{}", twice.len(), twice.join("\n"));
+        ensure!(
+            twice.is_empty(),
+            "{} numbers answered twice:\n{}",
+            twice.len(),
+            twice.join("\n")
+        );
         Ok(())
     }
 
@@ -79,15 +105,24 @@ impl Fixture {
 
 /// Fails if the host has started a new incarnation.
 fn ensure_same_incarnation(host: &Host, life: u64) -> Result<()> {
-    ensure!(host.incarnation()? == life, "{} has begun another life:\n{}", host.name(), host.agent_log(1000));
+    ensure!(
+        host.incarnation()? == life,
+        "{} has begun another life:\n{}",
+        host.name(),
+        host.agent_log(1000)
+    );
     Ok(())
 }
 
 /// Returns whether any warning in the host's status contains the given text.
 fn has_warning(host: &Host, words: &str) -> Result<bool> {
     let status = host.status()?;
-    let warnings = status["warnings"].as_array().context("no warnings in the status")?;
-    Ok(warnings.iter().any(|w| w["what"].as_str().is_some_and(|what| what.contains(words))))
+    let warnings = status["warnings"]
+        .as_array()
+        .context("no warnings in the status")?;
+    Ok(warnings
+        .iter()
+        .any(|w| w["what"].as_str().is_some_and(|what| what.contains(words))))
 }
 
 fn is_joining(host: &Host) -> Result<bool> {
@@ -98,20 +133,30 @@ fn is_joining(host: &Host) -> Result<bool> {
 /// Returns the state of the VIP interface that the agent must restore: addresses, flags, MTU and sysctls.
 fn vip_interface_state(host: &Host) -> Result<String> {
     let netns = host.netns();
-    let json: Value = serde_json::from_str(&netns.run("ip", &["-j", "addr", "show", "dev", "onemac0"])?)?;
+    let json: Value =
+        serde_json::from_str(&netns.run("ip", &["-j", "addr", "show", "dev", "onemac0"])?)?;
     let device = &json[0];
     let addresses: Vec<String> = device["addr_info"]
         .as_array()
         .into_iter()
         .flatten()
-        .map(|a| format!("{}/{} {} {}", a["local"], a["prefixlen"], a["deprecated"], a["tentative"]))
+        .map(|a| {
+            format!(
+                "{}/{} {} {}",
+                a["local"], a["prefixlen"], a["deprecated"], a["tentative"]
+            )
+        })
         .collect();
-    let settings = "cd /proc/sys/net; for s in ipv4/conf/eth0/arp_ignore ipv4/conf/eth0/arp_announce \
-                    ipv4/conf/onemac0/*rp_* ipv4/conf/onemac0/forwarding ipv4/conf/onemac0/proxy_arp \
-                    ipv6/conf/onemac0/accept_* ipv6/conf/onemac0/addr_gen_mode ipv6/conf/onemac0/d*; \
-                    do echo $s $(cat $s); done";
+    let settings = "cd /proc/sys/net; for s in ipv4/conf/eth0/arp_ignore \
+                    ipv4/conf/eth0/arp_announce ipv4/conf/onemac0/*rp_* \
+                    ipv4/conf/onemac0/forwarding ipv4/conf/onemac0/proxy_arp \
+                    ipv6/conf/onemac0/accept_* ipv6/conf/onemac0/addr_gen_mode \
+                    ipv6/conf/onemac0/d*; do echo $s $(cat $s); done";
     let settings = netns.run("sh", &["-c", settings])?;
-    Ok(format!("{} {} {addresses:?}\n{settings}", device["flags"], device["mtu"]))
+    Ok(format!(
+        "{} {} {addresses:?}\n{settings}",
+        device["flags"], device["mtu"]
+    ))
 }
 
 #[test]
@@ -125,23 +170,27 @@ fn external_changes_to_vip_interface_are_repaired() -> Result<()> {
         "ip link set onemac0 down",
         "ip link set onemac0 down; ip link set onemac0 up",
         "ip link del onemac0",
-        "ip link set onemac0 name mine0 || { ip link set onemac0 down; ip link set onemac0 name mine0; }",
+        "ip link set onemac0 name mine0 || { ip link set onemac0 down; ip link set onemac0 name \
+         mine0; }",
         "ip addr add 10.9.9.9/32 dev onemac0",
         "ip addr del 192.0.2.53/32 dev onemac0; ip addr add 192.0.2.53/24 dev onemac0",
         "ip link set onemac0 mtu 1300",
         "ip link set onemac0 arp off",
         "ip link set eth0 mtu 1400; ip link set eth0 mtu 1500",
         // The kernel uses the larger of the `all` and per-interface values.
-        "cd /proc/sys/net/ipv4/conf; echo 1 > all/rp_filter; cd onemac0; echo 1 > rp_filter; \
-         echo 0 > arp_ignore; echo 1 > forwarding",
+        "cd /proc/sys/net/ipv4/conf; echo 1 > all/rp_filter; cd onemac0; echo 1 > rp_filter; echo \
+         0 > arp_ignore; echo 1 > forwarding",
         "cd /proc/sys/net/ipv4/conf/eth0; echo 0 > arp_ignore; echo 0 > arp_announce",
-        "cd /proc/sys/net/ipv6/conf/onemac0; echo 1 > disable_ipv6; echo 0 > disable_ipv6; echo 1 > accept_ra",
+        "cd /proc/sys/net/ipv6/conf/onemac0; echo 1 > disable_ipv6; echo 0 > disable_ipv6; echo 1 \
+         > accept_ra",
         "cd /proc/sys/net/ipv6/conf/onemac0; echo 1 > disable_ipv6; echo 0 > addr_gen_mode",
         "echo 0 > /proc/sys/net/ipv6/conf/onemac0/addr_gen_mode",
     ];
     let hosts = scene.lab.hosts();
-    let before =
-        hosts.iter().map(|h| Ok((h.incarnation()?, vip_interface_state(h)?))).collect::<Result<Vec<_>>>()?;
+    let before = hosts
+        .iter()
+        .map(|h| Ok((h.incarnation()?, vip_interface_state(h)?)))
+        .collect::<Result<Vec<_>>>()?;
     for (blow, n) in blows.iter().zip((0..3).cycle()) {
         let (host, (_, whole)) = (&hosts[n], &before[n]);
         host.netns().run("sh", &["-c", blow])?;
@@ -157,7 +206,11 @@ fn external_changes_to_vip_interface_are_repaired() -> Result<()> {
     for (host, (life, _)) in hosts.iter().zip(&before) {
         let log = std::fs::read_to_string(host.agent_log_path())?;
         ensure_same_incarnation(host, *life)?;
-        ensure!(log.contains("restored what another program"), "{} does not tell:\n{log}", host.name());
+        ensure!(
+            log.contains("restored what another program"),
+            "{} does not tell:\n{log}",
+            host.name()
+        );
     }
     scene.end(&[])
 }
@@ -178,15 +231,20 @@ fn host_releases_slices_during_persistent_interference() -> Result<()> {
             }
         })
     };
-    scene
-        .wait("h2 is out and tells why", || Ok(is_joining(host)? && has_warning(host, "keeps changing")?))?;
+    scene.wait("h2 is out and tells why", || {
+        Ok(is_joining(host)? && has_warning(host, "keeps changing")?)
+    })?;
     scene.served("while h2 is fought", &[1, 3])?;
     eprintln!("the others serve its clients after {:.1?}", from.elapsed());
     // h2 may start a new incarnation at any moment.
     scene.wait("all say why h2 serves nobody", || {
         for host in scene.lab.hosts() {
             let why = &host.status()?["hosts"][1]["services"]["default"]["why"];
-            ensure!(why == "the host is joining", "{} says of h2: {why}", host.name());
+            ensure!(
+                why == "the host is joining",
+                "{} says of h2: {why}",
+                host.name()
+            );
         }
         Ok(true)
     })?;
@@ -194,7 +252,9 @@ fn host_releases_slices_during_persistent_interference() -> Result<()> {
     ensure!(enemy.join().is_ok(), "the enemy panicked");
     scene.lab.wait_settled()?;
     scene.served("after the fight", &[1, 2, 3])?;
-    scene.wait("the warning to end", || Ok(!has_warning(host, "keeps changing")?))?;
+    scene.wait("the warning to end", || {
+        Ok(!has_warning(host, "keeps changing")?)
+    })?;
     scene.end(&[])
 }
 
@@ -203,8 +263,13 @@ struct Owner(Child);
 
 impl Owner {
     fn take(host: &Host) -> Result<Self> {
-        let mut child =
-            host.netns().command("nft").arg("-i").stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
+        let mut child = host
+            .netns()
+            .command("nft")
+            .arg("-i")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .spawn()?;
         let input = child.stdin.as_mut().context("nft has no input")?;
         // A single line is a single transaction, so the agent cannot intervene between the two commands.
         input.write_all(b"flush ruleset; add table netdev onemac { flags owner; }\n")?;
@@ -227,7 +292,10 @@ fn vip_interface_goes_down_if_rules_cannot_be_restored() -> Result<()> {
     let from = Instant::now();
     let owner = Owner::take(host)?;
     scene.wait("the shared device is down", || {
-        Ok(host.netns().run("ip", &["link", "show", "dev", "onemac0"])?.contains("state DOWN"))
+        Ok(host
+            .netns()
+            .run("ip", &["link", "show", "dev", "onemac0"])?
+            .contains("state DOWN"))
     })?;
     // No rules filter packets between the loss of the ruleset and the VIP interface being taken down.
     let closed = Instant::now();
@@ -236,19 +304,33 @@ fn vip_interface_goes_down_if_rules_cannot_be_restored() -> Result<()> {
     })?;
     scene.served("while h2 has no rules", &[1, 3])?;
     // If the VIP stayed on an interface that is down, the kernel would still reply for it on every other interface.
-    let local = host.netns().run("ip", &["route", "show", "table", "local"])?;
-    ensure!(!local.contains(&addr::VIP4.to_string()), "h2 still has the shared address:\n{local}");
+    let local = host
+        .netns()
+        .run("ip", &["route", "show", "table", "local"])?;
+    ensure!(
+        !local.contains(&addr::VIP4.to_string()),
+        "h2 still has the shared address:\n{local}"
+    );
     // Wait longer than a lease. Probes that are missed now must not count against the host after the repair.
     sleep(Duration::from_secs(4).saturating_sub(from.elapsed()));
     drop(owner);
     scene.lab.wait_settled()?;
     scene.served("with its rules again", &[1, 2, 3])?;
     scene.wait("h2 receives probes", || {
-        Ok(host.status()?["hosts"][0]["seen_ms"]["v4"].as_u64().is_some_and(|ms| ms < 1000))
+        Ok(host.status()?["hosts"][0]["seen_ms"]["v4"]
+            .as_u64()
+            .is_some_and(|ms| ms < 1000))
     })?;
-    ensure!(!has_warning(host, "rules")?, "{}", host.status()?["warnings"]);
+    ensure!(
+        !has_warning(host, "rules")?,
+        "{}",
+        host.status()?["warnings"]
+    );
     let log = host.agent_log(1000);
-    ensure!(!log.contains("VIP traffic reaches other hosts but not this one"), "{log}");
+    ensure!(
+        !log.contains("VIP traffic reaches other hosts but not this one"),
+        "{log}"
+    );
     scene.end(&[(from, closed)])
 }
 
@@ -259,11 +341,17 @@ fn follows_renamed_service_interface() -> Result<()> {
     let host = scene.lab.host(2);
     let chatter = BackgroundSender::start(host);
     let life = host.incarnation()?;
-    for (from, to) in [("eth0", "lan0"), ("lan0", "lan1"), ("lan1", "eth0"), ("eth0", "lan0")] {
+    for (from, to) in [
+        ("eth0", "lan0"),
+        ("lan0", "lan1"),
+        ("lan1", "eth0"),
+        ("eth0", "lan0"),
+    ] {
         host.netns().ip(&format!("link set {from} name {to}"))?;
         scene.wait(&format!("the rules are for {to}"), || {
             let rules = host.netns().run("nft", &["list", "ruleset"])?;
-            Ok(rules.contains(&format!("device \"{to}\"")) && !rules.contains(&format!("device \"{from}\"")))
+            Ok(rules.contains(&format!("device \"{to}\""))
+                && !rules.contains(&format!("device \"{from}\"")))
         })?;
         host.restore_routes_via(to)?;
         scene.served(&format!("as {to}"), &[1, 2, 3])?;
@@ -277,7 +365,10 @@ fn follows_renamed_service_interface() -> Result<()> {
     let flushed = Instant::now();
     host.netns().run("nft", &["flush", "ruleset"])?;
     scene.wait("the rules are back", || {
-        Ok(host.netns().run("nft", &["list", "ruleset"])?.contains("device \"lan0\""))
+        Ok(host
+            .netns()
+            .run("nft", &["list", "ruleset"])?
+            .contains("device \"lan0\""))
     })?;
     let flushed = (flushed, Instant::now());
     scene.served("after the rules were flushed", &[1, 2, 3])?;
@@ -289,7 +380,11 @@ fn follows_renamed_service_interface() -> Result<()> {
     host.start_agent()?;
     scene.lab.wait_settled()?;
     scene.served("after the agent was killed", &[1, 2, 3])?;
-    ensure!(has_warning(host, "is now called lan0")?, "{}", host.status()?["warnings"]);
+    ensure!(
+        has_warning(host, "is now called lan0")?,
+        "{}",
+        host.status()?["warnings"]
+    );
     // Update the configuration on all hosts to use the new name.
     let mut config = scene.lab.config().clone();
     config.hosts[1].interface = "lan0".to_owned();
@@ -299,11 +394,18 @@ fn follows_renamed_service_interface() -> Result<()> {
         ensure!(reload.code == 0, "{reload:?}");
     }
     scene.lab.wait_settled()?;
-    scene.wait("the status has nothing to tell", || Ok(!has_warning(host, "is now called")?))?;
+    scene.wait("the status has nothing to tell", || {
+        Ok(!has_warning(host, "is now called")?)
+    })?;
     scene.served("with the new definition", &[1, 2, 3])?;
     ensure!(host.stop_agent()?.success(), "{}", host.agent_log(20));
-    let announce = host.netns().run("cat", &["/proc/sys/net/ipv4/conf/lan0/arp_announce"])?;
-    ensure!(announce.trim() == "0", "the settings of the renamed device were not put back");
+    let announce = host
+        .netns()
+        .run("cat", &["/proc/sys/net/ipv4/conf/lan0/arp_announce"])?;
+    ensure!(
+        announce.trim() == "0",
+        "the settings of the renamed device were not put back"
+    );
     scene.end(&[flushed])
 }
 
@@ -313,8 +415,15 @@ fn host_leaves_while_service_interface_is_missing_or_down() -> Result<()> {
     let scene = Fixture::start()?;
     let host = scene.lab.host(2);
     for same_index in [false, true] {
-        let link = host.netns().run("ip", &["-o", "link", "show", "dev", "eth0"])?;
-        let index = link.split(':').next().filter(|_| same_index).map(str::parse).transpose()?;
+        let link = host
+            .netns()
+            .run("ip", &["-o", "link", "show", "dev", "eth0"])?;
+        let index = link
+            .split(':')
+            .next()
+            .filter(|_| same_index)
+            .map(str::parse)
+            .transpose()?;
         host.remove_nic()?;
         scene.wait("h2 tells that its device is gone", || {
             Ok(is_joining(host)? && has_warning(host, "eth0 has disappeared")?)
@@ -325,20 +434,33 @@ fn host_leaves_while_service_interface_is_missing_or_down() -> Result<()> {
         scene.served("with a new card in h2", &[1, 2, 3])?;
         let beacons = |host: &Host, of: &str| -> Result<bool> {
             let status = host.status()?;
-            let row = status["hosts"].as_array().into_iter().flatten().find(|row| row["name"] == of);
-            Ok(row.and_then(|row| row["wire_ms"].as_u64()).is_some_and(|ms| ms < 1000))
+            let row = status["hosts"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .find(|row| row["name"] == of);
+            Ok(row
+                .and_then(|row| row["wire_ms"].as_u64())
+                .is_some_and(|ms| ms < 1000))
         };
         scene.wait("reports go over the service wire both ways", || {
             Ok(beacons(host, "h1")? && beacons(scene.lab.host(1), "h2")?)
         })?;
-        ensure!(!has_warning(host, "path")?, "{}", host.status()?["warnings"]);
+        ensure!(
+            !has_warning(host, "path")?,
+            "{}",
+            host.status()?["warnings"]
+        );
     }
     host.netns().ip("link set eth0 down")?;
     scene.wait("h2 tells that its device is down", || {
         Ok(is_joining(host)? && has_warning(host, "eth0 is down")?)
     })?;
     scene.served("while the card of h2 is down", &[1, 3])?;
-    host.netns().ip(&format!("link set eth0 up\naddr replace {}/64 dev eth0 nodad", host.v6()))?;
+    host.netns().ip(&format!(
+        "link set eth0 up\naddr replace {}/64 dev eth0 nodad",
+        host.v6()
+    ))?;
     host.restore_routes_via("eth0")?;
     scene.lab.wait_settled()?;
     scene.served("with the card of h2 up", &[1, 2, 3])?;
@@ -353,7 +475,9 @@ fn handles_mac_and_mtu_changes_on_service_interface() -> Result<()> {
     let new = "02:00:00:00:99:02";
     host.netns().ip(&format!("link set eth0 address {new}"))?;
     scene.wait("the mask is the new address", || {
-        let rules = host.netns().run("nft", &["list", "table", "netdev", "onemac"])?;
+        let rules = host
+            .netns()
+            .run("nft", &["list", "table", "netdev", "onemac"])?;
         Ok(rules.contains(&format!("ether saddr set {new}")) && !rules.contains(&host.mac()))
     })?;
     scene.served("with another MAC address", &[1, 2, 3])?;
@@ -364,7 +488,11 @@ fn handles_mac_and_mtu_changes_on_service_interface() -> Result<()> {
         let done = scene.lab.host(1).onemac(&[order])?;
         ensure!(done.code == 0, "{done:?}");
         scene.lab.wait_settled()?;
-        let by: &[u8] = if order == "drain" { &[2, 3] } else { &[1, 2, 3] };
+        let by: &[u8] = if order == "drain" {
+            &[2, 3]
+        } else {
+            &[1, 2, 3]
+        };
         scene.served(order, by)?;
     }
     let results = others.stop()?;
@@ -378,7 +506,9 @@ fn handles_mac_and_mtu_changes_on_service_interface() -> Result<()> {
     );
     let mtu = |wanted: &str| {
         scene.wait(&format!("onemac0 has MTU {wanted}"), || {
-            let link = host.netns().run("ip", &["link", "show", "dev", "onemac0"])?;
+            let link = host
+                .netns()
+                .run("ip", &["link", "show", "dev", "onemac0"])?;
             Ok(link.contains(&format!("mtu {wanted} ")))
         })
     };
@@ -394,15 +524,22 @@ fn handles_mac_and_mtu_changes_on_service_interface() -> Result<()> {
     scene.wait("h2 has no IPv6", is_blind)?;
     scene.served("with MTU 1200", &[1, 3])?;
     host.netns().ip("link set eth0 mtu 1500")?;
-    host.netns().sysctl(&[("net.ipv6.conf.eth0.disable_ipv6", "1")])?;
-    scene.wait("h2 tells that IPv6 is off", || has_warning(host, "IPv6 is disabled on eth0"))?;
+    host.netns()
+        .sysctl(&[("net.ipv6.conf.eth0.disable_ipv6", "1")])?;
+    scene.wait("h2 tells that IPv6 is off", || {
+        has_warning(host, "IPv6 is disabled on eth0")
+    })?;
     scene.served("without IPv6", &[1, 3])?;
-    host.netns().sysctl(&[("net.ipv6.conf.eth0.disable_ipv6", "0")])?;
-    host.netns().ip(&format!("addr replace {}/64 dev eth0 nodad", host.v6()))?;
+    host.netns()
+        .sysctl(&[("net.ipv6.conf.eth0.disable_ipv6", "0")])?;
+    host.netns()
+        .ip(&format!("addr replace {}/64 dev eth0 nodad", host.v6()))?;
     host.restore_routes_via("eth0")?;
     scene.lab.wait_settled()?;
     scene.served("with MTU 1500 again", &[1, 2, 3])?;
     // While its addresses and routes were missing, the host could not reply and had to release its slices again.
-    scene.wait("h2 owns its share again", || Ok(owned_slices(&host.status()?)? > 0))?;
+    scene.wait("h2 owns its share again", || {
+        Ok(owned_slices(&host.status()?)? > 0)
+    })?;
     scene.end(&[])
 }

@@ -11,8 +11,8 @@ use nix::sys::signal::Signal;
 use onemac_test_env::dns::Prober;
 use onemac_test_env::machine::retry_on_disturbance;
 use onemac_test_env::{
-    AgentOptions, Capture, Direction, Host, LAB_LEASE, Lab, Plan, TrafficClass, addr, ensure_on_time, frames,
-    has_warning, owned_slices,
+    AgentOptions, Capture, Direction, Host, LAB_LEASE, Lab, Plan, TrafficClass, addr,
+    ensure_on_time, frames, has_warning, owned_slices,
 };
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -58,7 +58,10 @@ impl TwoClusters {
     fn start_other(&self) -> Result<()> {
         for (number, host) in (1..).zip(&self.lab.hosts()[2..]) {
             let name = Some(format!("h{number}"));
-            host.start_agent_with(AgentOptions { name, ..AgentOptions::default() })?;
+            host.start_agent_with(AgentOptions {
+                name,
+                ..AgentOptions::default()
+            })?;
         }
         Ok(())
     }
@@ -66,7 +69,10 @@ impl TwoClusters {
     /// Waits until these hosts own all slices of their cluster.
     fn wait_served(&self, what: &str, hosts: &[Host]) -> Result<()> {
         let served = || {
-            let owned = hosts.iter().map(|host| owned_slices(&host.status()?)).sum::<Result<u64>>()?;
+            let owned = hosts
+                .iter()
+                .map(|host| owned_slices(&host.status()?))
+                .sum::<Result<u64>>()?;
             ensure!(owned == 1024, "{owned} slices are owned");
             Ok(true)
         };
@@ -124,7 +130,10 @@ fn new_cluster_waits_while_vip_is_in_use() -> Result<()> {
 }
 
 fn replaces_old_cluster() -> Result<()> {
-    let beside = TwoClusters::start(vec![addr::VIP4.into(), addr::VIP6.into()], Some(OTHER_SECRET))?;
+    let beside = TwoClusters::start(
+        vec![addr::VIP4.into(), addr::VIP6.into()],
+        Some(OTHER_SECRET),
+    )?;
     let lab = &beside.lab;
     let (old, new) = lab.hosts().split_at(2);
     let watch = Prober::new(lab.clients(), 50, 50).watch(EVERY)?;
@@ -167,14 +176,22 @@ fn start_waiting_host(plan: &Plan) -> Result<Lab> {
     for (host, cluster) in [(old, "cluster: old"), (new, "cluster: new")] {
         let mut alone = lab.config().clone();
         alone.hosts.retain(|member| member.name == host.name());
-        fs::write(host.config_path(), alone.to_string().replace("cluster: lab", cluster))?;
+        fs::write(
+            host.config_path(),
+            alone.to_string().replace("cluster: lab", cluster),
+        )?;
     }
     new.write_secret(OTHER_SECRET, 0o600)?;
     old.start_agent()?;
-    lab.wait_until("the old one serves", PATIENCE, || Ok(owned_slices(&old.status()?)? > 0))?;
+    lab.wait_until("the old one serves", PATIENCE, || {
+        Ok(owned_slices(&old.status()?)? > 0)
+    })?;
     new.start_agent()?;
     lab.wait_until("the new one waits", PATIENCE, || {
-        Ok(has_warning(&new.status()?, "is already answering for the VIP"))
+        Ok(has_warning(
+            &new.status()?,
+            "is already answering for the VIP",
+        ))
     })?;
     Ok(lab)
 }
@@ -187,7 +204,10 @@ fn host_with_two_ipv4_vips_serves_once_they_are_free() -> Result<()> {
     plan.config.vips = vec![addr::VIP4.into(), OTHER_VIP.into()];
     let lab = start_waiting_host(&plan)?;
     ensure!(lab.host(1).stop_agent()?.success());
-    lab.wait_until("the new one serves", PATIENCE, || Ok(owned_slices(&lab.host(2).status()?)? > 0)).map(drop)
+    lab.wait_until("the new one serves", PATIENCE, || {
+        Ok(owned_slices(&lab.host(2).status()?)? > 0)
+    })
+    .map(drop)
 }
 
 /// A host that serves alone sends no unsolicited replies, so none are queued in the stalled agent's socket.
@@ -211,7 +231,12 @@ fn wait_all_warn(lab: &Lab, words: &[&str]) -> Result<()> {
         for host in lab.hosts() {
             let status = host.status()?;
             for word in words {
-                ensure!(has_warning(&status, word), "{}: {}", host.name(), status["warnings"]);
+                ensure!(
+                    has_warning(&status, word),
+                    "{}: {}",
+                    host.name(),
+                    status["warnings"]
+                );
             }
         }
         Ok(true)
@@ -222,7 +247,8 @@ fn wait_all_warn(lab: &Lab, words: &[&str]) -> Result<()> {
 
 fn wait_no_warning(lab: &Lab, word: &str) -> Result<()> {
     let ended = || Ok(!has_warning(&lab.host(1).status()?, word));
-    lab.wait_until("nobody warns any more", PATIENCE, ended).map(drop)
+    lab.wait_until("nobody warns any more", PATIENCE, ended)
+        .map(drop)
 }
 
 #[test]
@@ -231,7 +257,13 @@ fn all_hosts_report_vip_conflict() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     for vip in [format!("{}/32", addr::VIP4), format!("{}/128", addr::VIP6)] {
         lab.neighbour().ip(&format!("addr add {vip} dev eth0"))?;
-        wait_all_warn(&lab, &[addr::NEIGHBOUR_MAC, vip.split('/').next().unwrap_or_default()])?;
+        wait_all_warn(
+            &lab,
+            &[
+                addr::NEIGHBOUR_MAC,
+                vip.split('/').next().unwrap_or_default(),
+            ],
+        )?;
         lab.neighbour().ip(&format!("addr del {vip} dev eth0"))?;
         wait_no_warning(&lab, addr::NEIGHBOUR_MAC)?;
     }
@@ -243,14 +275,19 @@ fn all_hosts_report_vip_conflict() -> Result<()> {
 #[ignore = "needs root"]
 fn added_vip_that_is_in_use_is_reported_and_not_announced() -> Result<()> {
     let mut plan = Plan::hosts(2).lease("3s");
-    plan.config.vips = (53..61).map(|last| Ipv4Addr::new(192, 0, 2, last).into()).collect();
+    plan.config.vips = (53..61)
+        .map(|last| Ipv4Addr::new(192, 0, 2, last).into())
+        .collect();
     let lab = Lab::start(&plan)?;
-    lab.neighbour().ip(&format!("addr add {OTHER_VIP}/32 dev eth0"))?;
+    lab.neighbour()
+        .ip(&format!("addr add {OTHER_VIP}/32 dev eth0"))?;
     let capture = Capture::start(lab.neighbour(), "eth0")?;
     let (mut config, file) = (lab.config().clone(), lab.dir().join("new.yaml"));
     config.vips.push(OTHER_VIP.into());
     fs::write(&file, config.to_string())?;
-    let applied = lab.host(1).onemac(&["apply", &file.display().to_string()])?;
+    let applied = lab
+        .host(1)
+        .onemac(&["apply", &file.display().to_string()])?;
     ensure!(applied.code == 0, "{applied:?}");
     let count_arp = |sender: Ipv4Addr| {
         capture.count(|frame| {
@@ -261,8 +298,16 @@ fn added_vip_that_is_in_use_is_reported_and_not_announced() -> Result<()> {
     let has_probed = || Ok(count_arp(Ipv4Addr::UNSPECIFIED) + count_arp(OTHER_VIP) > 0);
     lab.wait_until("an ARP frame for the new VIP", PATIENCE, has_probed)?;
     let doctor = lab.host(1).onemac(&["doctor"])?;
-    ensure!(doctor.stdout.contains(&format!("VIP {OTHER_VIP} is already used by")), "{doctor:?}");
-    ensure!(count_arp(OTHER_VIP) == 0, "the cluster has announced another machine's address");
+    ensure!(
+        doctor
+            .stdout
+            .contains(&format!("VIP {OTHER_VIP} is already used by")),
+        "{doctor:?}"
+    );
+    ensure!(
+        count_arp(OTHER_VIP) == 0,
+        "the cluster has announced another machine's address"
+    );
     Ok(())
 }
 
@@ -271,18 +316,36 @@ fn added_vip_that_is_in_use_is_reported_and_not_announced() -> Result<()> {
 #[ignore = "needs root"]
 fn peer_takes_over_when_arp_replies_are_dropped() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
-    let owner = lab.host(1).onemac(&["owner", &addr::ROUTER4.to_string()])?.stdout;
-    let owner = lab.hosts().iter().find(|host| owner.contains(&host.name())).map_or("h1".into(), Host::name);
+    let owner = lab
+        .host(1)
+        .onemac(&["owner", &addr::ROUTER4.to_string()])?
+        .stdout;
+    let owner = lab
+        .hosts()
+        .iter()
+        .find(|host| owner.contains(&host.name()))
+        .map_or("h1".into(), Host::name);
     let inspect = format!(
-        "table bridge inspection {{ chain forward {{ type filter hook forward priority 0; iifname {owner} arp saddr ether {} \
-         drop; }}; }}",
+        "table bridge inspection {{ chain forward {{ type filter hook forward priority 0; iifname \
+         {owner} arp saddr ether {} drop; }}; }}",
         addr::CLUSTER_MAC
     );
     lab.switch().netns().run("nft", &[&inspect])?;
-    wait_all_warn(&lab, &[&format!("ARP replies from {owner} do not reach"), "is replying on its behalf"])?;
-    lab.router().ip(&format!("neigh flush to {} dev eth0", addr::VIP4))?;
-    Prober::new(lab.clients(), 50, 0).udp()?.ensure_answered_once("UDP")?;
-    lab.switch().netns().run("nft", &["delete table bridge inspection"])?;
+    wait_all_warn(
+        &lab,
+        &[
+            &format!("ARP replies from {owner} do not reach"),
+            "is replying on its behalf",
+        ],
+    )?;
+    lab.router()
+        .ip(&format!("neigh flush to {} dev eth0", addr::VIP4))?;
+    Prober::new(lab.clients(), 50, 0)
+        .udp()?
+        .ensure_answered_once("UDP")?;
+    lab.switch()
+        .netns()
+        .run("nft", &["delete table bridge inspection"])?;
     wait_no_warning(&lab, "do not reach")
 }
 
@@ -294,7 +357,8 @@ fn all_hosts_report_router_bypassing_cluster_mac() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     for vip in [IpAddr::from(addr::VIP4), addr::VIP6.into()] {
         let entry = format!("{vip} lladdr {} dev eth0", lab.host(1).mac());
-        lab.router().ip(&format!("neigh replace {entry} nud permanent"))?;
+        lab.router()
+            .ip(&format!("neigh replace {entry} nud permanent"))?;
         let clients = if vip.is_ipv4() { (50, 0) } else { (0, 50) };
         let watch = Prober::new(lab.clients(), clients.0, clients.1).watch(EVERY)?;
         wait_all_warn(&lab, &["sends VIP traffic to this host's own MAC address"])?;
@@ -307,9 +371,10 @@ fn all_hosts_report_router_bypassing_cluster_mac() -> Result<()> {
     for command in ["drain", "resume"] {
         ensure!(lab.host(1).onemac(&[command])?.code == 0);
         lab.wait_settled()?;
-        ensure!(
-            lab.hosts().iter().all(|host| host.status().is_ok_and(|s| !has_warning(&s, "own MAC address")))
-        );
+        ensure!(lab.hosts().iter().all(|host| {
+            host.status()
+                .is_ok_and(|s| !has_warning(&s, "own MAC address"))
+        }));
     }
     Ok(())
 }
@@ -319,12 +384,18 @@ fn all_hosts_report_router_bypassing_cluster_mac() -> Result<()> {
 #[ignore = "needs root"]
 fn all_hosts_report_partial_packet_loss() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
-    lab.switch().inject_loss(&lab.host(2).port(), Direction::From, TrafficClass::Frames, 30)?;
+    lab.switch().inject_loss(
+        &lab.host(2).port(),
+        Direction::From,
+        TrafficClass::Frames,
+        30,
+    )?;
     wait_all_warn(&lab, &["some packets sent by h2 are being lost"])?;
     lab.switch().clear_loss()?;
     wait_no_warning(&lab, "are being lost")?;
     // Simulate a switch port whose MTU is too small.
-    let port = "table bridge port { chain forward { type filter hook forward priority 0; iifname h2 meta length > 1450 drop; }; }";
+    let port = "table bridge port { chain forward { type filter hook forward priority 0; iifname \
+                h2 meta length > 1450 drop; }; }";
     lab.switch().netns().run("nft", &[port])?;
     wait_all_warn(&lab, &["some packets sent by h2 are being lost"])
 }
@@ -335,15 +406,24 @@ fn all_hosts_report_partial_packet_loss() -> Result<()> {
 fn pair_blames_only_the_lossy_link() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     for direction in [Direction::From, Direction::To] {
-        lab.switch().inject_loss(&lab.host(2).port(), direction, TrafficClass::Frames, 25)?;
+        lab.switch()
+            .inject_loss(&lab.host(2).port(), direction, TrafficClass::Frames, 25)?;
     }
     wait_all_warn(
         &lab,
-        &["some packets sent by h2 are being lost", "some packets sent to this host are being lost"],
+        &[
+            "some packets sent by h2 are being lost",
+            "some packets sent to this host are being lost",
+        ],
     )?;
     for host in lab.hosts() {
         let status = host.status()?;
-        ensure!(!has_warning(&status, "sent by h1"), "{}: {}", host.name(), status["warnings"]);
+        ensure!(
+            !has_warning(&status, "sent by h1"),
+            "{}: {}",
+            host.name(),
+            status["warnings"]
+        );
     }
     Ok(())
 }
@@ -361,7 +441,10 @@ fn agent_stall_is_not_reported_as_packet_loss() -> Result<()> {
     }
     for host in lab.hosts() {
         let problems = &host.status()?["problems"];
-        ensure!(!problems.to_string().contains("are being lost"), "{problems}");
+        ensure!(
+            !problems.to_string().contains("are being lost"),
+            "{problems}"
+        );
     }
     Ok(())
 }
@@ -372,7 +455,8 @@ fn agent_stall_is_not_reported_as_packet_loss() -> Result<()> {
 fn hosts_without_ipv6_serve_ipv4() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     for host in lab.hosts() {
-        host.netns().sysctl(&[("net.ipv6.conf.eth0.disable_ipv6", "1")])?;
+        host.netns()
+            .sysctl(&[("net.ipv6.conf.eth0.disable_ipv6", "1")])?;
     }
     for restarts in [false, true] {
         if restarts {
@@ -383,7 +467,9 @@ fn hosts_without_ipv6_serve_ipv4() -> Result<()> {
         }
         wait_all_warn(&lab, &["IPv6 is disabled on eth0"])?;
         lab.wait_settled()?;
-        Prober::new(lab.clients(), 50, 0).udp()?.ensure_answered_once("UDP over IPv4")?;
+        Prober::new(lab.clients(), 50, 0)
+            .udp()?
+            .ensure_answered_once("UDP over IPv4")?;
     }
     Ok(())
 }
@@ -397,16 +483,21 @@ fn all_hosts_report_host_cut_off_from_router() -> Result<()> {
     let why = format!("router {} is not responding reliably to h2", addr::ROUTER4);
     for (from, to) in [("router", "h2"), ("h2", "router")] {
         let cut = format!(
-            "table bridge bundle {{ chain forward {{ type filter hook forward priority 0; iifname {from} oifname {to} drop; }}; }}"
+            "table bridge bundle {{ chain forward {{ type filter hook forward priority 0; iifname \
+             {from} oifname {to} drop; }}; }}"
         );
         lab.switch().netns().run("nft", &[&cut])?;
         wait_all_warn(&lab, &[&why])?;
         let served = || {
-            Prober::new(lab.clients(), 50, 50).udp()?.ensure_answered_once("behind the router")?;
+            Prober::new(lab.clients(), 50, 50)
+                .udp()?
+                .ensure_answered_once("behind the router")?;
             Ok(true)
         };
         lab.wait_until("the other host to serve all clients", PATIENCE, served)?;
-        lab.switch().netns().run("nft", &["delete table bridge bundle"])?;
+        lab.switch()
+            .netns()
+            .run("nft", &["delete table bridge bundle"])?;
         wait_no_warning(&lab, &why)?;
         lab.wait_settled()?;
     }

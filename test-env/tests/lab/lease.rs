@@ -18,7 +18,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const QUIET: Duration = Duration::from_secs(3);
 
 fn ensure_served(lab: &Lab, when: &str) -> Result<()> {
-    Prober::new(lab.clients(), 100, 100).udp()?.ensure_answered_once(when)
+    Prober::new(lab.clients(), 100, 100)
+        .udp()?
+        .ensure_answered_once(when)
 }
 
 fn lease_ms(host: &Host) -> Result<u64> {
@@ -27,7 +29,9 @@ fn lease_ms(host: &Host) -> Result<u64> {
 
 /// Returns whether the kernel's lease is still valid.
 fn holds_a_lease(host: &Host) -> Result<bool> {
-    let set = host.netns().run("nft", &["list", "set", "netdev", "onemac", "lease"])?;
+    let set = host
+        .netns()
+        .run("nft", &["list", "set", "netdev", "onemac", "lease"])?;
     Ok(set.contains("expires"))
 }
 
@@ -41,7 +45,10 @@ fn hosts_with_a_slow_heartbeat_serve_and_miss_no_probes() -> Result<()> {
     // Wait long enough for more probes than the probe history holds.
     sleep(Duration::from_secs(20));
     let warnings = &lab.host(1).status()?["warnings"];
-    ensure!(!warnings.to_string().contains("vip-traffic-not-received"), "probes are missed: {warnings}");
+    ensure!(
+        !warnings.to_string().contains("vip-traffic-not-received"),
+        "probes are missed: {warnings}"
+    );
     ensure_served(&lab, "with a heartbeat of two seconds")
 }
 
@@ -94,8 +101,9 @@ fn keeps_its_lease_beside_large_rulesets() -> Result<()> {
     // Each transaction occupies a CPU for 200 ms or more, which could make a shorter lease expire.
     let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
     let host = lab.host(1);
-    let elements: Vec<String> =
-        (0..50_000u32).map(|n| std::net::Ipv4Addr::from(0x0a00_0000 + n).to_string()).collect();
+    let elements: Vec<String> = (0..50_000u32)
+        .map(|n| std::net::Ipv4Addr::from(0x0a00_0000 + n).to_string())
+        .collect();
     let file = host.dir().join("large.nft");
     std::fs::write(
         &file,
@@ -105,9 +113,11 @@ fn keeps_its_lease_beside_large_rulesets() -> Result<()> {
         ),
     )?;
     for _ in 0..3 {
-        host.netns().run("nft", &["-f", &file.display().to_string()])?;
+        host.netns()
+            .run("nft", &["-f", &file.display().to_string()])?;
         // The listing would never finish if the agent committed continuously.
-        host.netns().run("timeout", &["120", "nft", "list", "ruleset"])?;
+        host.netns()
+            .run("timeout", &["120", "nft", "list", "ruleset"])?;
     }
     sleep(Duration::from_secs(1));
     let log = host.agent_log(1000);

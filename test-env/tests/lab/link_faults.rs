@@ -8,8 +8,8 @@ use onemac_test_env::dns::Prober;
 use onemac_test_env::machine::retry_on_disturbance;
 use onemac_test_env::pair::{drop_at_switch, repair_switch};
 use onemac_test_env::{
-    Delay, Direction, LAB_LEASE, Lab, Plan, SlowLink, TrafficClass, addr, ensure_on_time, has_warning,
-    owned_slices,
+    Delay, Direction, LAB_LEASE, Lab, Plan, SlowLink, TrafficClass, addr, ensure_on_time,
+    has_warning, owned_slices,
 };
 
 const EVERY: Duration = Duration::from_millis(100);
@@ -21,10 +21,14 @@ fn wait_all_owned_by(lab: &Lab, hosts: &[usize]) -> Result<()> {
     let all = u64::from(lab.config().slices);
     lab.wait_until("the others have its share", PATIENCE, || {
         let owned = |host: &usize| owned_slices(&lab.host(*host).agent_status()?);
-        let (inside, outside) = (1..=lab.hosts().len()).partition::<Vec<_>, _>(|host| hosts.contains(host));
+        let (inside, outside) =
+            (1..=lab.hosts().len()).partition::<Vec<_>, _>(|host| hosts.contains(host));
         let sum = |hosts: Vec<usize>| hosts.iter().map(owned).sum::<Result<u64>>();
         let (inside, outside) = (sum(inside)?, sum(outside)?);
-        ensure!(inside == all && outside == 0, "{inside} of {all} are owned, and {outside} elsewhere");
+        ensure!(
+            inside == all && outside == 0,
+            "{inside} of {all} are owned, and {outside} elsewhere"
+        );
         Ok(true)
     })?;
     Ok(())
@@ -36,14 +40,23 @@ fn spared_hosts_take_over(frames: &[&str], spared: &[usize]) -> Result<()> {
     let lab = Lab::start(&Plan::hosts(4))?;
     sleep(PROBING);
     let watch = Prober::new(lab.clients(), 30, 30).watch(EVERY)?;
-    let incarnations = || spared.iter().map(|host| lab.host(*host).incarnation()).collect::<Result<Vec<_>>>();
+    let incarnations = || {
+        spared
+            .iter()
+            .map(|host| lab.host(*host).incarnation())
+            .collect::<Result<Vec<_>>>()
+    };
     let before = incarnations()?;
-    frames.iter().try_for_each(|frames| drop_at_switch(&lab, frames))?;
+    frames
+        .iter()
+        .try_for_each(|frames| drop_at_switch(&lab, frames))?;
     wait_all_owned_by(&lab, spared)?;
     // A host that wrongly considers itself healthy would settle for one lease, listen for a little more than two, and rejoin.
     sleep(LAB_LEASE * 4);
     wait_all_owned_by(&lab, spared)?;
-    Prober::new(lab.clients(), 100, 100).udp()?.ensure_answered_once("while the wire is bad")?;
+    Prober::new(lab.clients(), 100, 100)
+        .udp()?
+        .ensure_answered_once("while the wire is bad")?;
     ensure_on_time!(
         incarnations()? == before,
         "it cost others their leases:\n{}",
@@ -85,11 +98,19 @@ fn ensure_other_hosts_unaffected(
 ) -> Result<()> {
     lab.wait_settled()?;
     sleep(PROBING);
-    let v6 = if lab.config().vips.contains(&addr::VIP6.into()) { 30 } else { 0 };
+    let v6 = if lab.config().vips.contains(&addr::VIP6.into()) {
+        30
+    } else {
+        0
+    };
     let all = Prober::new(lab.clients(), 60 - v6, v6);
-    let (first, incarnations) = (all.udp()?, || [1, 3, 4].map(|host| lab.host(host).incarnation().ok()));
-    let innocent =
-        all.clients().iter().filter(|client| first.server_of(**client).is_some_and(|host| host != "h2"));
+    let (first, incarnations) = (all.udp()?, || {
+        [1, 3, 4].map(|host| lab.host(host).incarnation().ok())
+    });
+    let innocent = all
+        .clients()
+        .iter()
+        .filter(|client| first.server_of(**client).is_some_and(|host| host != "h2"));
     let innocent = Prober::with_clients(lab.clients(), innocent.copied().collect());
     ensure!(innocent.clients().len() > 20, "{:?}", first.shares());
     let (before, watch) = (incarnations(), all.watch(EVERY * 2)?);
@@ -97,7 +118,11 @@ fn ensure_other_hosts_unaffected(
     lab.wait_until("the others' clients are answered", PATIENCE, || {
         innocent.udp()?.ensure_answered_once("").map(|()| true)
     })?;
-    ensure_on_time!(incarnations() == before, "it cost others their leases:\n{}", lab.host(1).agent_log(30));
+    ensure_on_time!(
+        incarnations() == before,
+        "it cost others their leases:\n{}",
+        lab.host(1).agent_log(30)
+    );
     repair()?;
     lab.settles_within(PATIENCE * 2)?;
     watch.stop()?.ensure_no_duplicates("through the trouble")
@@ -110,9 +135,14 @@ fn slow(lab: &Lab, into: Delay, out: Delay, words: &[&str]) -> Result<()> {
         cable.set(into, out);
         sleep(LAB_LEASE * 5);
         let warns = |host| {
-            lab.host(host).status().is_ok_and(|status| words.iter().all(|word| has_warning(&status, word)))
+            lab.host(host)
+                .status()
+                .is_ok_and(|status| words.iter().all(|word| has_warning(&status, word)))
         };
-        lab.wait_until("the others name it", PATIENCE, || Ok([1, 3, 4].into_iter().all(warns))).map(drop)
+        lab.wait_until("the others name it", PATIENCE, || {
+            Ok([1, 3, 4].into_iter().all(warns))
+        })
+        .map(drop)
     };
     let repair = || {
         cable.set(Delay::default(), Delay::default());
@@ -124,7 +154,10 @@ fn slow(lab: &Lab, into: Delay, out: Delay, words: &[&str]) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn high_latency_host_is_reported() -> Result<()> {
-    let late = Delay { latency: Duration::from_millis(1125), ..Delay::default() };
+    let late = Delay {
+        latency: Duration::from_millis(1125),
+        ..Delay::default()
+    };
     retry_on_disturbance(|| {
         slow(
             &Lab::start(&Plan::hosts(4))?,
@@ -142,16 +175,30 @@ fn deliver_in_bursts(link: &str) -> Result<()> {
     plan.config.vips = vec![addr::VIP4.into()];
     plan.config.heartbeat = Some(format!("{:?}", LAB_LEASE / 8));
     let lab = Lab::build(&plan)?;
-    let router =
-        format!("neigh replace {} lladdr {} dev eth0 nud permanent", addr::ROUTER4, addr::ROUTER_MAC);
+    let router = format!(
+        "neigh replace {} lladdr {} dev eth0 nud permanent",
+        addr::ROUTER4,
+        addr::ROUTER_MAC
+    );
     for host in lab.hosts() {
         host.netns().ip(&router)?;
     }
-    drop_at_switch(&lab, &format!("arp operation request arp daddr ip {}", addr::ROUTER4))?;
+    drop_at_switch(
+        &lab,
+        &format!("arp operation request arp daddr ip {}", addr::ROUTER4),
+    )?;
     lab.start_nameservers()?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    slow(&lab, Delay { burst: LAB_LEASE * 5 / 4, ..Delay::default() }, Delay::default(), &["h2"])
+    slow(
+        &lab,
+        Delay {
+            burst: LAB_LEASE * 5 / 4,
+            ..Delay::default()
+        },
+        Delay::default(),
+        &["h2"],
+    )
 }
 
 #[test]
@@ -176,7 +223,12 @@ fn isolates_intermittently() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(4))?;
     let trouble = || {
         for ms in [1700, 2400, 3200, 2800] {
-            lab.switch().inject_loss(&lab.host(2).port(), Direction::To, TrafficClass::Frames, 100)?;
+            lab.switch().inject_loss(
+                &lab.host(2).port(),
+                Direction::To,
+                TrafficClass::Frames,
+                100,
+            )?;
             sleep(Duration::from_millis(ms));
             lab.switch().clear_loss()?;
             sleep(Duration::from_secs(1));
@@ -199,8 +251,15 @@ fn drains_beside_low_mtu_port() -> Result<()> {
         drop_at_switch(&lab, "oifname h2 meta length > 600")?;
         ensure!(lab.host(3).onemac(&["drain"])?.code == 0);
         wait_all_owned_by(&lab, &[1, 2, 4])?;
-        let warns = |host| lab.host(host).status().is_ok_and(|status| has_warning(&status, "h2"));
-        lab.wait_until("the others name it", PATIENCE, || Ok([1, 3, 4].into_iter().all(warns))).map(drop)
+        let warns = |host| {
+            lab.host(host)
+                .status()
+                .is_ok_and(|status| has_warning(&status, "h2"))
+        };
+        lab.wait_until("the others name it", PATIENCE, || {
+            Ok([1, 3, 4].into_iter().all(warns))
+        })
+        .map(drop)
     };
     ensure_other_hosts_unaffected(&lab, trouble, || {
         ensure!(lab.host(3).onemac(&["resume"])?.code == 0);

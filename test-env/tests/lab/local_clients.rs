@@ -22,7 +22,9 @@ struct LocalConnection {
 impl LocalConnection {
     fn open(host: &Host, vip: IpAddr, port: u16) -> Result<Self> {
         let to = SocketAddr::new(vip, port);
-        let stream = host.netns().within(|| Ok(TcpStream::connect_timeout(&to, Duration::from_secs(5))?))?;
+        let stream = host
+            .netns()
+            .within(|| Ok(TcpStream::connect_timeout(&to, Duration::from_secs(5))?))?;
         let own: [IpAddr; 2] = [host.v4().into(), host.v6().into()];
         ensure!(
             own.contains(&stream.local_addr()?.ip()),
@@ -31,7 +33,10 @@ impl LocalConnection {
             stream.local_addr()?
         );
         stream.set_read_timeout(Some(PATIENCE))?;
-        let mut asked = Self { stream: BufReader::new(stream), by: String::new() };
+        let mut asked = Self {
+            stream: BufReader::new(stream),
+            by: String::new(),
+        };
         asked.stream.read_line(&mut asked.by)?;
         asked.by.truncate(asked.by.trim_end().len());
         Ok(asked)
@@ -62,7 +67,12 @@ fn local_clients_reach_serving_host_and_keep_connections() -> Result<()> {
             "-6 route show table all",
             "neigh show nud permanent",
         ];
-        told.iter().map(|words| host.netns().run("ip", &words.split(' ').collect::<Vec<_>>())).collect()
+        told.iter()
+            .map(|words| {
+                host.netns()
+                    .run("ip", &words.split(' ').collect::<Vec<_>>())
+            })
+            .collect()
     };
     let before = rules(lab.host(1))?;
     let mut servers = Vec::new();
@@ -75,13 +85,26 @@ fn local_clients_reach_serving_host_and_keep_connections() -> Result<()> {
     let all_get = |port: u16, by: &dyn Fn(&Host) -> String| {
         lab.wait_until("own programs to get the host that serves", PATIENCE, || {
             let gets = |host: &Host, vip: IpAddr| {
-                let any: IpAddr =
-                    if vip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-                let datagram = query_udp(host.netns(), any, (vip, port).into(), 100, Duration::from_secs(2));
+                let any: IpAddr = if vip.is_ipv4() {
+                    Ipv4Addr::UNSPECIFIED.into()
+                } else {
+                    Ipv6Addr::UNSPECIFIED.into()
+                };
+                let datagram = query_udp(
+                    host.netns(),
+                    any,
+                    (vip, port).into(),
+                    100,
+                    Duration::from_secs(2),
+                );
                 datagram.is_ok_and(|(name, _)| name == by(host))
-                    && LocalConnection::open(host, vip, port).is_ok_and(|asked| asked.by == by(host))
+                    && LocalConnection::open(host, vip, port)
+                        .is_ok_and(|asked| asked.by == by(host))
             };
-            Ok(lab.hosts().iter().all(|host| vips.iter().all(|vip| gets(host, *vip))))
+            Ok(lab
+                .hosts()
+                .iter()
+                .all(|host| vips.iter().all(|vip| gets(host, *vip))))
         })
     };
     all_get(SINGLE, &|_| "h1".into())?;
@@ -99,7 +122,11 @@ fn local_clients_reach_serving_host_and_keep_connections() -> Result<()> {
     ensure!(drained.code == 0, "{drained:?}");
     all_get(SINGLE, &|_| "h2".into())?;
     for (line, what) in &mut lines {
-        ensure!(line.ensure_alive().is_ok(), "a {what} connection to {} broke", line.by);
+        ensure!(
+            line.ensure_alive().is_ok(),
+            "a {what} connection to {} broke",
+            line.by
+        );
     }
 
     // When the local server is down, another host serves the local clients. The health check must still detect both the
@@ -109,7 +136,10 @@ fn local_clients_reach_serving_host_and_keep_connections() -> Result<()> {
     lab.wait_until("h3 to ask another host", PATIENCE, || {
         Ok(LocalConnection::open(lab.host(3), vips[0], SHARED).is_ok_and(|asked| asked.by == "h2"))
     })?;
-    servers.push((lab.host(3).start_server(SHARED)?, lab.host(3).start_server(SINGLE)?));
+    servers.push((
+        lab.host(3).start_server(SHARED)?,
+        lab.host(3).start_server(SINGLE)?,
+    ));
     lab.wait_until("h3 to ask itself again", PATIENCE, || {
         Ok(LocalConnection::open(lab.host(3), vips[0], SHARED).is_ok_and(|asked| asked.by == "h3"))
     })?;
@@ -136,7 +166,10 @@ while True:
 #[ignore = "needs root"]
 fn local_clients_keep_routes_and_reach_single_writer() -> Result<()> {
     let mut plan = Plan::hosts(2).lease("3s");
-    let vips = [IpAddr::V4(addr::VIP4), Ipv4Addr::from(u32::from(addr::VIP4) + 1).into()];
+    let vips = [
+        IpAddr::V4(addr::VIP4),
+        Ipv4Addr::from(u32::from(addr::VIP4) + 1).into(),
+    ];
     plan.config.vips.push(vips[1]);
     plan.config.more = format!(
         "services:\n  - {{ name: web, ports: [{SHARED}] }}\n  \
@@ -148,21 +181,31 @@ fn local_clients_keep_routes_and_reach_single_writer() -> Result<()> {
     for host in lab.hosts() {
         servers.push((host.start_server(SHARED)?, host.start_server(SINGLE)?));
     }
-    let mut by_device = host.netns().command("python3").args(["-c", MULTIHOME_SERVER]).spawn()?;
+    let mut by_device = host
+        .netns()
+        .command("python3")
+        .args(["-c", MULTIHOME_SERVER])
+        .spawn()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     let gets = |port: u16, by: &str| {
         lab.wait_until("own programs to get the host that serves", PATIENCE, || {
-            Ok(vips
-                .iter()
-                .all(|vip| LocalConnection::open(host, *vip, port).is_ok_and(|asked| asked.by == by)))
+            Ok(vips.iter().all(|vip| {
+                LocalConnection::open(host, *vip, port).is_ok_and(|asked| asked.by == by)
+            }))
         })
     };
     let answers_by_device = || {
         lab.wait_until("an answer by the device that was asked", PATIENCE, || {
             let ask = |vip| {
                 let any = Ipv4Addr::UNSPECIFIED.into();
-                query_udp(host.netns(), any, (vip, 9002).into(), 10, Duration::from_secs(1))
+                query_udp(
+                    host.netns(),
+                    any,
+                    (vip, 9002).into(),
+                    10,
+                    Duration::from_secs(1),
+                )
             };
             Ok(vips.iter().all(|vip| ask(*vip).is_ok()))
         })
@@ -174,11 +217,19 @@ fn local_clients_keep_routes_and_reach_single_writer() -> Result<()> {
     // The agent restores routes that other programs remove, and installs no routing rules.
     let rules = || host.netns().run("ip", &["rule"]);
     let before = rules()?;
-    ensure!(before.lines().count() == 3, "more rules than the kernel's own:\n{before}");
+    ensure!(
+        before.lines().count() == 3,
+        "more rules than the kernel's own:\n{before}"
+    );
     for _ in 0..2 {
         host.netns().ip("route flush table local proto 147")?;
         lab.wait_until("the routes to be back", PATIENCE, || {
-            Ok(host.netns().ip("route show table local proto 147")?.lines().count() == 2)
+            Ok(host
+                .netns()
+                .ip("route show table local proto 147")?
+                .lines()
+                .count()
+                == 2)
         })?;
     }
     lab.wait_settled()?;
@@ -194,17 +245,33 @@ fn local_clients_keep_routes_and_reach_single_writer() -> Result<()> {
         containers.push((host.name(), container));
     }
     let containers_reach = |port: u16, hosts: &[&str]| {
-        lab.wait_until(&format!("the containers of {hosts:?} alone to reach port {port}"), PATIENCE, || {
-            let connect = || Ok(TcpStream::connect_timeout(&(vips[0], port).into(), Duration::from_secs(1))?);
-            let reach = containers.iter().filter(|(_, container)| container.within(connect).is_ok());
-            Ok(reach.map(|(host, _)| host).eq(hosts))
-        })
+        lab.wait_until(
+            &format!("the containers of {hosts:?} alone to reach port {port}"),
+            PATIENCE,
+            || {
+                let connect = || {
+                    Ok(TcpStream::connect_timeout(
+                        &(vips[0], port).into(),
+                        Duration::from_secs(1),
+                    )?)
+                };
+                let reach = containers
+                    .iter()
+                    .filter(|(_, container)| container.within(connect).is_ok());
+                Ok(reach.map(|(host, _)| host).eq(hosts))
+            },
+        )
     };
     containers_reach(SHARED, &["h1", "h2"])?;
 
     // Once its agent is gone, a host must stop writing to its local database.
     let writer = LocalConnection::open(host, vips[0], SINGLE)?.by;
-    let other = lab.hosts().iter().map(Host::name).find(|name| *name != writer).unwrap_or_default();
+    let other = lab
+        .hosts()
+        .iter()
+        .map(Host::name)
+        .find(|name| *name != writer)
+        .unwrap_or_default();
     containers_reach(SINGLE, &[&writer])?;
     let host = lab.host_named(&writer)?;
     host.kill_agent();
@@ -212,7 +279,10 @@ fn local_clients_keep_routes_and_reach_single_writer() -> Result<()> {
         Ok(LocalConnection::open(host, vips[0], SINGLE).is_ok_and(|asked| asked.by == other))
     })?;
     containers_reach(SINGLE, &[&other])?;
-    ensure!(LocalConnection::open(host, vips[0], SHARED)?.by == writer, "the server beside it still answers");
+    ensure!(
+        LocalConnection::open(host, vips[0], SHARED)?.by == writer,
+        "the server beside it still answers"
+    );
     by_device.kill()?;
     by_device.wait()?;
     Ok(())
@@ -224,11 +294,16 @@ fn local_clients_keep_routes_and_reach_single_writer() -> Result<()> {
 fn unplugged_host_without_an_address_is_no_second_writer() -> Result<()> {
     let mut plan = Plan::hosts(2).lease("3s");
     plan.config.more = format!(
-        "services:\n  - {{ name: db, ports: [1-65535], protocols: [tcp, udp], mode: single, hosts: [h1, h2], preempt: true, \
-         cut_connections: true, check: [{{ type: tcp, port: {SINGLE} }}, {{ type: udp, port: {SINGLE}, send: '71', reply: any }}] }}\n"
+        "services:\n  - {{ name: db, ports: [1-65535], protocols: [tcp, udp], mode: single, \
+         hosts: [h1, h2], preempt: true, cut_connections: true, check: [{{ type: tcp, port: \
+         {SINGLE} }}, {{ type: udp, port: {SINGLE}, send: '71', reply: any }}] }}\n"
     );
     let lab = Lab::build(&plan)?;
-    let _servers = lab.hosts().iter().map(|host| host.start_server(SINGLE)).collect::<Result<Vec<_>>>()?;
+    let _servers = lab
+        .hosts()
+        .iter()
+        .map(|host| host.start_server(SINGLE))
+        .collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
     let replies = |host: &Host| {
         let mut count = 0;
@@ -239,7 +314,9 @@ fn unplugged_host_without_an_address_is_no_second_writer() -> Result<()> {
         }
         count
     };
-    lab.wait_until("h1 to serve itself", PATIENCE, || Ok(replies(lab.host(1)) == 4))?;
+    lab.wait_until("h1 to serve itself", PATIENCE, || {
+        Ok(replies(lab.host(1)) == 4)
+    })?;
     lab.wait_until("the standby's checks to pass", PATIENCE, || {
         let status = lab.host(2).status()?;
         Ok(status["services"]
@@ -250,7 +327,9 @@ fn unplugged_host_without_an_address_is_no_second_writer() -> Result<()> {
     })?;
     lab.host(1).set_cable(false)?;
     lab.host(1).netns().ip("addr flush dev eth0")?;
-    lab.wait_until("h2 to serve itself", PATIENCE, || Ok(replies(lab.host(2)) == 4))?;
+    lab.wait_until("h2 to serve itself", PATIENCE, || {
+        Ok(replies(lab.host(2)) == 4)
+    })?;
     ensure!(replies(lab.host(1)) == 0);
     Ok(())
 }

@@ -13,13 +13,22 @@ fn operator_restarts_crashed_agent_and_tracks_cluster_state() -> Result<()> {
     lab.start_agents()?;
     lab.wait_settled()?;
     // Every host runs its own copy of the binary.
-    let programs = lab.hosts().iter().map(|host| host.binary_path()).collect::<Result<Vec<_>>>()?;
+    let programs = lab
+        .hosts()
+        .iter()
+        .map(|host| host.binary_path())
+        .collect::<Result<Vec<_>>>()?;
     ensure!(programs[0] != programs[1], "{programs:?}");
     let before = lab.host(2).agent_pid();
     let done = operator.perform(Operation::Crash(2), None)?;
     ensure!(lab.host(2).agent_pid() != before, "it is the same process");
-    poll_until(done.duration(), || Ok(lab.host(2).status()?["view"]["agreed"] == true))?;
+    poll_until(done.duration(), || {
+        Ok(lab.host(2).status()?["view"]["agreed"] == true)
+    })?;
     let refused = operator.perform(Operation::Join(2), None).unwrap_err();
-    assert!(format!("{refused:#}").contains("not possible"), "{refused:#}");
+    assert!(
+        format!("{refused:#}").contains("not possible"),
+        "{refused:#}"
+    );
     Ok(())
 }

@@ -24,7 +24,8 @@ fn answers(tap: &[onemac_test_env::Frame], cluster_mac: Mac) -> Result<Replies> 
                 let (asker, target, link) = frames::neighbour_advert(&frame.data)?;
                 (target == addr::VIP6).then_some((IpAddr::from(asker), link))
             });
-        if let (Some((asker, link)), Some((source, _))) = (told, frames::mac_addresses(&frame.data)) {
+        if let (Some((asker, link)), Some((source, _))) = (told, frames::mac_addresses(&frame.data))
+        {
             ensure!(link == cluster_mac, "{asker} was told {link:02x?}");
             answers.entry(asker).or_default().push(source);
         }
@@ -34,7 +35,11 @@ fn answers(tap: &[onemac_test_env::Frame], cluster_mac: Mac) -> Result<Replies> 
 
 /// Sends one request from every requester, and fails unless each gets exactly one reply. Returns the hosts that
 /// replied.
-fn resolve_from_all(lab: &Lab, cluster_mac: Mac, destination: Option<Mac>) -> Result<BTreeSet<Mac>> {
+fn resolve_from_all(
+    lab: &Lab,
+    cluster_mac: Mac,
+    destination: Option<Mac>,
+) -> Result<BTreeSet<Mac>> {
     let tap = Capture::start(lab.neighbour(), "eth0")?;
     let wire = Injector::open(lab.neighbour(), "eth0")?;
     let source = mac(addr::NEIGHBOUR_MAC);
@@ -57,7 +62,8 @@ fn resolve_from_all(lab: &Lab, cluster_mac: Mac, destination: Option<Mac>) -> Re
     lab.wait_until("every asker has an answer", PATIENCE, || {
         let told = tap.count(|frame| {
             !frame.outgoing
-                && (frames::arp(&frame.data).is_some_and(|arp| arp.reply && arp.sender == addr::VIP4)
+                && (frames::arp(&frame.data)
+                    .is_some_and(|arp| arp.reply && arp.sender == addr::VIP4)
                     || frames::neighbour_advert(&frame.data)
                         .is_some_and(|(_, target, _)| target == addr::VIP6))
         });
@@ -67,7 +73,10 @@ fn resolve_from_all(lab: &Lab, cluster_mac: Mac, destination: Option<Mac>) -> Re
     // A duplicate reply from another host would arrive at about the same time, so half a second is plenty.
     std::thread::sleep(Duration::from_millis(500));
     let answers = answers(&tap.stop()?, cluster_mac)?;
-    let askers = v4.into_iter().map(IpAddr::from).chain(v6.into_iter().map(IpAddr::from));
+    let askers = v4
+        .into_iter()
+        .map(IpAddr::from)
+        .chain(v6.into_iter().map(IpAddr::from));
     let mut who = BTreeSet::new();
     for asker in askers {
         let hosts = answers.get(&asker).cloned().unwrap_or_default();
@@ -86,7 +95,9 @@ fn startup_updates_stale_neighbour_entries() -> Result<()> {
     let router = lab.neighbour();
     let vips = [IpAddr::from(addr::VIP4), addr::VIP6.into()];
     for vip in vips {
-        router.ip(&format!("neigh replace {vip} lladdr 02:00:00:00:00:99 nud reachable dev eth0"))?;
+        router.ip(&format!(
+            "neigh replace {vip} lladdr 02:00:00:00:00:99 nud reachable dev eth0"
+        ))?;
     }
     lab.start_agents()?;
     let cluster_mac = addr::cluster_mac("unicast");
@@ -109,7 +120,9 @@ fn each_requester_gets_one_reply_before_and_after_failover() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn each_requester_gets_one_reply_in_multicast_modes() -> Result<()> {
-    addr::MULTICAST_MODES.into_iter().try_for_each(check_replies_across_failover)
+    addr::MULTICAST_MODES
+        .into_iter()
+        .try_for_each(check_replies_across_failover)
 }
 
 fn check_replies_across_failover(link: &str) -> Result<()> {
@@ -124,7 +137,11 @@ fn check_replies_across_failover(link: &str) -> Result<()> {
     assert_eq!(resolve_from_all(&lab, cluster_mac, Some(cluster_mac))?, all);
     lab.host(3).power_off()?;
     lab.wait_settled()?;
-    let three: BTreeSet<Mac> = all.iter().copied().filter(|host| *host != mac(&lab.host(3).mac())).collect();
+    let three: BTreeSet<Mac> = all
+        .iter()
+        .copied()
+        .filter(|host| *host != mac(&lab.host(3).mac()))
+        .collect();
     assert_eq!(resolve_from_all(&lab, cluster_mac, None)?, three);
     Ok(())
 }
@@ -137,7 +154,9 @@ fn host_address_resolves_only_to_host_mac() -> Result<()> {
     // replying, and the response would be counted as a duplicate.
     for host in lab.hosts() {
         let (v4, mac) = (host.v4(), host.mac());
-        lab.neighbour().ip(&format!("neigh replace {v4} lladdr {mac} nud permanent dev eth0"))?;
+        lab.neighbour().ip(&format!(
+            "neigh replace {v4} lladdr {mac} nud permanent dev eth0"
+        ))?;
     }
     lab.start_agents()?;
     lab.wait_settled()?;
@@ -146,15 +165,20 @@ fn host_address_resolves_only_to_host_mac() -> Result<()> {
     let source = mac(addr::NEIGHBOUR_MAC);
     for host in lab.hosts() {
         wire.send(&frames::arp_request(source, addr::NEIGHBOUR4, host.v4()))?;
-        wire.send(&frames::neighbour_solicitation(source, addr::NEIGHBOUR6, host.v6()))?;
+        wire.send(&frames::neighbour_solicitation(
+            source,
+            addr::NEIGHBOUR6,
+            host.v6(),
+        ))?;
     }
     for host in lab.hosts() {
         lab.wait_until("the host answers for its own addresses", PATIENCE, || {
             let arps = tap.count(|frame| {
                 frames::arp(&frame.data).is_some_and(|arp| arp.reply && arp.sender == host.v4())
             });
-            let adverts = tap
-                .count(|frame| frames::neighbour_advert(&frame.data).is_some_and(|told| told.1 == host.v6()));
+            let adverts = tap.count(|frame| {
+                frames::neighbour_advert(&frame.data).is_some_and(|told| told.1 == host.v6())
+            });
             Ok(arps > 0 && adverts > 0)
         })?;
     }
@@ -166,8 +190,10 @@ fn host_address_resolves_only_to_host_mac() -> Result<()> {
             .iter()
             .filter(|frame| !frame.outgoing)
             .filter_map(|frame| {
-                let arp = frames::arp(&frame.data).filter(|arp| arp.reply && arp.sender == host.v4());
-                let advert = frames::neighbour_advert(&frame.data).filter(|told| told.1 == host.v6());
+                let arp =
+                    frames::arp(&frame.data).filter(|arp| arp.reply && arp.sender == host.v4());
+                let advert =
+                    frames::neighbour_advert(&frame.data).filter(|told| told.1 == host.v6());
                 arp.map(|arp| arp.sender_mac).or(advert.map(|told| told.2))
             })
             .collect();

@@ -31,7 +31,10 @@ impl HostConnection {
             Ok(TcpStream::from(socket))
         })?;
         stream.set_read_timeout(Some(PATIENCE))?;
-        let mut line = Self { stream: BufReader::new(stream), what };
+        let mut line = Self {
+            stream: BufReader::new(stream),
+            what,
+        };
         let mut name = String::new();
         line.stream.read_line(&mut name)?;
         ensure!(name.trim() == host.name(), "{name} answers at {address}");
@@ -64,7 +67,11 @@ fn host_address_is_unaffected_by_agent_lifecycle() -> Result<()> {
         pings.push(Pinger::start(lab.clients(), address, lab.dir())?);
         pings.push(Pinger::start(lab.router(), address, lab.dir())?);
         // Also ping outwards from the host.
-        let router: IpAddr = if address.is_ipv4() { addr::ROUTER4.into() } else { addr::ROUTER6.into() };
+        let router: IpAddr = if address.is_ipv4() {
+            addr::ROUTER4.into()
+        } else {
+            addr::ROUTER6.into()
+        };
         pings.push(Pinger::start(host.netns(), router, lab.dir())?);
     }
     let mut check = |when: &str| {
@@ -74,9 +81,21 @@ fn host_address_is_unaffected_by_agent_lifecycle() -> Result<()> {
         // New connections must work too. Flushing the cache forces the neighbour to resolve the host's MAC address
         // again. It pings only afterwards, because a flush can drop a packet that is being sent.
         lab.neighbour().ip("neigh flush all")?;
-        for (client, address) in [(client_v4(2)[1], addresses[0]), (client_v6(2)[1], addresses[1])] {
-            let ping = ["-n", "-c", "1", "-W", &PATIENCE.as_secs().to_string(), &address.to_string()];
-            lab.neighbour().run("ping", &ping).context(when.to_owned())?;
+        for (client, address) in [
+            (client_v4(2)[1], addresses[0]),
+            (client_v6(2)[1], addresses[1]),
+        ] {
+            let ping = [
+                "-n",
+                "-c",
+                "1",
+                "-W",
+                &PATIENCE.as_secs().to_string(),
+                &address.to_string(),
+            ];
+            lab.neighbour()
+                .run("ping", &ping)
+                .context(when.to_owned())?;
             HostConnection::open(&lab, client, host, address)
                 .and_then(|mut line| line.exchange(when))
                 .context(when.to_owned())?;
@@ -111,7 +130,10 @@ fn routing_hosts_do_not_forward_flooded_frames() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).lease("3s"))?;
     for host in lab.hosts() {
         // The worst case is a host that forwards packets and has redirects enabled, which is the default.
-        host.netns().sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv6.conf.all.forwarding", "1")])?;
+        host.netns().sysctl(&[
+            ("net.ipv4.ip_forward", "1"),
+            ("net.ipv6.conf.all.forwarding", "1"),
+        ])?;
     }
     lab.start_nameservers()?;
     lab.start_agents()?;
@@ -138,7 +160,13 @@ fn routing_hosts_do_not_forward_flooded_frames() -> Result<()> {
     for target in &others {
         let source = sources[usize::from(target.is_ipv6())];
         for _ in 0..5 {
-            wire.send(&frames::udp_datagram(us, cluster, (source, 4000), (*target, 4001), b"astray"))?;
+            wire.send(&frames::udp_datagram(
+                us,
+                cluster,
+                (source, 4000),
+                (*target, 4001),
+                b"astray",
+            ))?;
         }
     }
     // A reply to a later packet for the VIP proves that the earlier frames have been delivered.
@@ -150,19 +178,31 @@ fn routing_hosts_do_not_forward_flooded_frames() -> Result<()> {
 
     for (tap, host) in taps.into_iter().zip(lab.hosts()) {
         let frames_seen = tap.stop()?;
-        let astray = |frame: &onemac_test_env::Frame| frame.data.windows(6).any(|window| window == b"astray");
+        let astray = |frame: &onemac_test_env::Frame| {
+            frame.data.windows(6).any(|window| window == b"astray")
+        };
         ensure!(
-            frames_seen.iter().any(|frame| frame.outgoing && astray(frame)),
+            frames_seen
+                .iter()
+                .any(|frame| frame.outgoing && astray(frame)),
             "nothing reached {}",
             host.name()
         );
         for frame in frames_seen.iter().filter(|frame| !frame.outgoing) {
             // The capture would show any forwarded copy, redirect (ICMP type 5, ICMPv6 type 137) or error that quotes
             // the packet.
-            ensure!(!astray(frame), "{} sent a copy, or an answer that quotes it: {frame:?}", host.name());
+            ensure!(
+                !astray(frame),
+                "{} sent a copy, or an answer that quotes it: {frame:?}",
+                host.name()
+            );
             let kind = frames::icmp(&frame.data).map(|(kind, _)| kind);
             let v4 = frames::addresses(&frame.data).is_some_and(|(from, _)| from.is_ipv4());
-            ensure!(kind != Some(if v4 { 5 } else { 137 }), "{} sent a redirect", host.name());
+            ensure!(
+                kind != Some(if v4 { 5 } else { 137 }),
+                "{} sent a redirect",
+                host.name()
+            );
         }
     }
     Ok(())

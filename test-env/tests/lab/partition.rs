@@ -21,9 +21,16 @@ fn wait_owned(lab: &Lab, what: &str, hosts: &[usize], rest: u64) -> Result<()> {
         let (mut inside, mut outside) = (0, 0);
         for (index, host) in lab.hosts().iter().enumerate() {
             let owned = owned_slices(&host.status()?)?;
-            if hosts.contains(&(index + 1)) { inside += owned } else { outside += owned }
+            if hosts.contains(&(index + 1)) {
+                inside += owned
+            } else {
+                outside += owned
+            }
         }
-        ensure!(inside == all && outside == rest, "{inside} of {all} are owned, and {outside} elsewhere");
+        ensure!(
+            inside == all && outside == rest,
+            "{inside} of {all} are owned, and {outside} elsewhere"
+        );
         Ok(true)
     })?;
     Ok(())
@@ -35,7 +42,12 @@ fn unplugged_host_releases_slices_and_rejoins() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     let watch = prober(&lab).watch(EVERY)?;
     lab.host(1).set_cable(false)?;
-    wait_owned(&lab, "the others have divided its share, and it has none", &[2, 3], 0)?;
+    wait_owned(
+        &lab,
+        "the others have divided its share, and it has none",
+        &[2, 3],
+        0,
+    )?;
     lab.wait_served("while the cable is out", &["h2", "h3"])?;
     lab.host(1).set_cable(true)?;
     lab.wait_settled()?;
@@ -59,7 +71,9 @@ fn minority_stops_serving_in_majority_mode() -> Result<()> {
     lab.switch().heal_partition()?;
     lab.wait_settled()?;
     sleep(EVERY * 5);
-    watch.stop()?.ensure_no_duplicates("through the partition")?;
+    watch
+        .stop()?
+        .ensure_no_duplicates("through the partition")?;
     lab.wait_served("at the end", &["h1", "h2", "h3"])?;
     Ok(())
 }
@@ -70,17 +84,24 @@ fn both_partitions_serve_their_own_clients() -> Result<()> {
     // The router and its clients are on the same side as h2 and h3. The neighbour is on h1's side.
     let lab = Lab::start(&Plan::hosts(3))?;
     let watch = prober(&lab).watch(EVERY)?;
-    lab.switch().partition(&["h1", "lan"], &["h2", "h3", "router"], "")?;
+    lab.switch()
+        .partition(&["h1", "lan"], &["h2", "h3", "router"], "")?;
     let all = u64::from(lab.config().slices);
     // Generate client traffic on h1's side too, because a host that receives nothing stops serving.
-    let neighbours = onemac_test_env::neighbour_v4(20).into_iter().map(Into::into);
+    let neighbours = onemac_test_env::neighbour_v4(20)
+        .into_iter()
+        .map(Into::into);
     let near = Prober::with_clients(lab.neighbour(), neighbours.collect());
     let asking = near.watch(EVERY)?;
     wait_owned(&lab, "each side owns everything", &[2, 3], all)?;
     asking.stop()?.ensure_no_duplicates("on h1's side")?;
     for host in lab.hosts() {
         let text = host.onemac(&["status"])?.stdout;
-        ensure!(text.contains("the network is partitioned"), "{} does not say so:\n{text}", host.name());
+        ensure!(
+            text.contains("the network is partitioned"),
+            "{} does not say so:\n{text}",
+            host.name()
+        );
     }
     lab.wait_served("on the router's side", &["h2", "h3"])?;
     near.udp()?.ensure_answered_once("on h1's side")?;
@@ -95,7 +116,12 @@ fn both_partitions_serve_their_own_clients() -> Result<()> {
     let elsewhen: Vec<_> = log
         .clients
         .iter()
-        .flat_map(|client| client.queries.iter().map(move |query| (client.client, query)))
+        .flat_map(|client| {
+            client
+                .queries
+                .iter()
+                .map(move |query| (client.client, query))
+        })
         .filter(|(_, query)| query.replies.len() > 1 && !(back..settled).contains(&query.sent))
         .collect();
     ensure!(elsewhen.is_empty(), "answered twice: {elsewhen:?}");
@@ -110,14 +136,23 @@ fn gossip_failure_does_not_split_cluster() -> Result<()> {
     let before = lab.wait_served("before", &["h1", "h2", "h3"])?;
     let watch = prober(&lab).watch(EVERY)?;
     // Drop h1's gossip in both directions and pass all other frames, as if a separate gossip network had failed.
-    lab.switch().partition(&["h1"], &["h2", "h3"], "ip daddr != 192.0.2.53 udp dport 7946")?;
+    lab.switch().partition(
+        &["h1"],
+        &["h2", "h3"],
+        "ip daddr != 192.0.2.53 udp dport 7946",
+    )?;
     // Wait several times the expiry, which is long enough for a split brain to show.
     sleep(Duration::from_secs(12));
     lab.wait_settled()?;
     let log = watch.stop()?;
     log.ensure_no_duplicates("without gossip")?;
     // If slices had moved even once, each affected client would have lost several queries.
-    ensure!(log.lost() * 100 <= log.queries(), "{} of {} queries were lost", log.lost(), log.queries());
+    ensure!(
+        log.lost() * 100 <= log.queries(),
+        "{} of {} queries were lost",
+        log.lost(),
+        log.queries()
+    );
     let after = lab.wait_served("without gossip", &["h1", "h2", "h3"])?;
     assert_eq!(before.shares(), after.shares());
     Ok(())
@@ -134,18 +169,34 @@ fn warns_before_leave_that_loses_quorum() -> Result<()> {
     let (first, second) = (lab.host(1), lab.host(2));
     let says = "stopping h1 would cause an outage";
     let status = first.status()?;
-    ensure!(status["notes"][0]["what"].as_str().is_some_and(|what| what.starts_with(says)), "{status}");
-    ensure!(status["warnings"].as_array().is_some_and(Vec::is_empty), "a note is no warning: {status}");
+    ensure!(
+        status["notes"][0]["what"]
+            .as_str()
+            .is_some_and(|what| what.starts_with(says)),
+        "{status}"
+    );
+    ensure!(
+        status["warnings"].as_array().is_some_and(Vec::is_empty),
+        "a note is no warning: {status}"
+    );
     let text = first.onemac(&["status"])?.stdout;
-    ensure!(text.contains(&format!("note: {says}")) && text.contains("-> add a host"), "{text}");
+    ensure!(
+        text.contains(&format!("note: {says}")) && text.contains("-> add a host"),
+        "{text}"
+    );
     let other = second.status()?;
-    ensure!(!other["notes"].to_string().contains("leaving-loses-quorum"), "h1 alone may serve: {other}");
+    ensure!(
+        !other["notes"].to_string().contains("leaving-loses-quorum"),
+        "h1 alone may serve: {other}"
+    );
 
     first.stop_agent()?;
     let log = first.agent_log(1000);
     let (warned, left) = (log.find(says), log.find("this host is leaving the cluster"));
     ensure!(warned.is_some() && warned < left, "{log}");
-    lab.wait_until("h2 to fall silent", PATIENCE, || Ok(owned_slices(&second.status()?)? == 0))?;
+    lab.wait_until("h2 to fall silent", PATIENCE, || {
+        Ok(owned_slices(&second.status()?)? == 0)
+    })?;
     Ok(())
 }
 
@@ -164,7 +215,10 @@ fn unconfigured_host_is_ignored() -> Result<()> {
     let serve = || -> Result<bool> {
         for host in ours {
             let status = host.status()?;
-            ensure!(status["view"]["agreed"] == true && owned_slices(&status)? == 512, "{status}");
+            ensure!(
+                status["view"]["agreed"] == true && owned_slices(&status)? == 512,
+                "{status}"
+            );
         }
         Ok(true)
     };
@@ -173,7 +227,9 @@ fn unconfigured_host_is_ignored() -> Result<()> {
     lab.host(3).start_agent()?;
     let told = "h3 is running with a different configuration";
     for host in ours {
-        lab.wait_until(told, PATIENCE, || Ok(host.status()?["problems"].to_string().contains(told)))?;
+        lab.wait_until(told, PATIENCE, || {
+            Ok(host.status()?["problems"].to_string().contains(told))
+        })?;
     }
     // Keep checking for longer than a lease.
     let until = Instant::now() + Duration::from_secs(5);
@@ -181,6 +237,9 @@ fn unconfigured_host_is_ignored() -> Result<()> {
         serve()?;
         sleep(EVERY);
     }
-    ensure!(lives == [ours[0].incarnation()?, ours[1].incarnation()?], "one began anew");
+    ensure!(
+        lives == [ours[0].incarnation()?, ours[1].incarnation()?],
+        "one began anew"
+    );
     Ok(())
 }

@@ -13,7 +13,11 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Sends a request from each client in a single batch, and returns the server that handled each one.
 fn servers_for_clients(lab: &Lab, clients: &[IpAddr], port: u16) -> Result<Vec<String>> {
     let ask = |client: &IpAddr| {
-        let vip = if client.is_ipv4() { addr::VIP4.to_string() } else { format!("[{}]", addr::VIP6) };
+        let vip = if client.is_ipv4() {
+            addr::VIP4.to_string()
+        } else {
+            format!("[{}]", addr::VIP6)
+        };
         format!("curl -sS --max-time 20 --interface {client} http://{vip}:{port}/ && echo\n")
     };
     let script: String = clients.iter().map(ask).collect();
@@ -28,16 +32,29 @@ fn wait_servers(lab: &Lab, healthy: usize, weighted: usize) -> Result<()> {
             .as_array()
             .into_iter()
             .flatten()
-            .flat_map(|service| service["backends"].as_array().into_iter().flatten().collect::<Vec<_>>());
+            .flat_map(|service| {
+                service["backends"]
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                    .collect::<Vec<_>>()
+            });
         Ok(servers.filter(|server| is_it(server)).count())
     };
-    lab.wait_until(&format!("{healthy} healthy servers, {weighted} with a weight"), PATIENCE, || {
-        for host in [1, 2] {
-            let found = (count(host, &|s| s["healthy"] == true)?, count(host, &|s| s["weight"] != 0)?);
-            ensure!(found == (healthy, weighted), "h{host} sees {found:?}");
-        }
-        Ok(true)
-    })
+    lab.wait_until(
+        &format!("{healthy} healthy servers, {weighted} with a weight"),
+        PATIENCE,
+        || {
+            for host in [1, 2] {
+                let found = (
+                    count(host, &|s| s["healthy"] == true)?,
+                    count(host, &|s| s["weight"] != 0)?,
+                );
+                ensure!(found == (healthy, weighted), "h{host} sees {found:?}");
+            }
+            Ok(true)
+        },
+    )
     .map(drop)
 }
 
@@ -48,12 +65,15 @@ fn clients_stay(method: &str) -> Result<()> {
          \x20     persistence: 300s\n      check: {{ type: http, interval: 500ms, timeout: 500ms }}\n      servers:\n{}",
         (1..=3)
             .map(|n| format!(
-                "        - {{ address: 192.0.2.15{n} }}\n        - {{ address: \"2001:db8:0:1::2:{n}\" }}\n"
+                "        - {{ address: 192.0.2.15{n} }}\n        - {{ address: \
+                 \"2001:db8:0:1::2:{n}\" }}\n"
             ))
             .collect::<String>()
     );
     let lab = Lab::build(&plan)?;
-    let mut servers = (1..=4).map(|n| RealServer::start(&lab, n)).collect::<Result<Vec<_>>>()?;
+    let mut servers = (1..=4)
+        .map(|n| RealServer::start(&lab, n))
+        .collect::<Result<Vec<_>>>()?;
     if method == "direct" {
         servers.iter().try_for_each(RealServer::assign_vips)?;
     }
@@ -63,7 +83,10 @@ fn clients_stay(method: &str) -> Result<()> {
     wait_servers(&lab, 4, 6)?;
     let clients: Vec<IpAddr> = client_v4(30).into_iter().chain(client_v6(30)).collect();
     let before = servers_for_clients(&lab, &clients, 80)?;
-    ensure!(before.len() == clients.len() && !before.contains(&"s2".into()), "{before:?}");
+    ensure!(
+        before.len() == clients.len() && !before.contains(&"s2".into()),
+        "{before:?}"
+    );
 
     servers[1].start_web()?;
     wait_servers(&lab, 6, 6)?;
@@ -81,12 +104,19 @@ fn clients_stay(method: &str) -> Result<()> {
     }
     wait_servers(&lab, 8, 6)?;
     // Wait until the kernel rules reflect the directors' decisions.
-    lab.wait_until("new clients to leave the drained server alone", PATIENCE, || {
-        let new: Vec<IpAddr> = client_v4(60).split_off(30);
-        Ok(!servers_for_clients(&lab, &new, 80)?.contains(&"s3".into()))
-    })?;
+    lab.wait_until(
+        "new clients to leave the drained server alone",
+        PATIENCE,
+        || {
+            let new: Vec<IpAddr> = client_v4(60).split_off(30);
+            Ok(!servers_for_clients(&lab, &new, 80)?.contains(&"s3".into()))
+        },
+    )?;
     let after = servers_for_clients(&lab, &clients, 80)?;
-    ensure!(after == before, "clients have other servers:\n{before:?}\n{after:?}");
+    ensure!(
+        after == before,
+        "clients have other servers:\n{before:?}\n{after:?}"
+    );
     let at_other_port = servers_for_clients(&lab, &clients, 8080)?;
     ensure!(
         at_other_port == before,

@@ -17,30 +17,51 @@ fn crossed_vips_fail_over_and_back() -> Result<()> {
     plan.config.vips = vec![addr::VIP4.into(), SECOND.into(), addr::VIP6.into()];
     let service = |name: &str, vips: &str, hosts: &str| {
         format!(
-            "  - {{ name: {name}, ports: [1-65535], protocols: [tcp, udp], vips: [{vips}], mode: single, hosts: [{hosts}], \
-             preempt: true, preempt_delay: 2s }}\n"
+            "  - {{ name: {name}, ports: [1-65535], protocols: [tcp, udp], vips: [{vips}], mode: \
+             single, hosts: [{hosts}], preempt: true, preempt_delay: 2s }}\n"
         )
     };
-    let first = service("one", &format!("{}, \"{}\"", addr::VIP4, addr::VIP6), "h1, h2");
-    plan.config.more = format!("services:\n{first}{}", service("two", &SECOND.to_string(), "h2, h1"));
+    let first = service(
+        "one",
+        &format!("{}, \"{}\"", addr::VIP4, addr::VIP6),
+        "h1, h2",
+    );
+    plan.config.more = format!(
+        "services:\n{first}{}",
+        service("two", &SECOND.to_string(), "h2, h1")
+    );
     let lab = Lab::build(&plan)?;
     let config = lab.host(1).config_path().display().to_string();
     let rules = lab.host(1).onemac(&["plan", &config, "--host", "h1"])?;
-    ensure!(rules.stdout.lines().count() < 4_000, "the plan has {} lines", rules.stdout.lines().count());
+    ensure!(
+        rules.stdout.lines().count() < 4_000,
+        "the plan has {} lines",
+        rules.stdout.lines().count()
+    );
 
-    let _servers = [lab.host(1).start_server(PORT)?, lab.host(2).start_server(PORT)?];
+    let _servers = [
+        lab.host(1).start_server(PORT)?,
+        lab.host(2).start_server(PORT)?,
+    ];
     lab.start_agents()?;
     let clients = [client_v4(20), client_v6(20)].concat();
     let all_get = |owners: [&str; 2]| {
         let [one, two] = owners;
         let gets = |client: &IpAddr, vip: IpAddr, by: &str| {
-            let answer =
-                fetch_tcp(lab.clients(), *client, SocketAddr::new(vip, PORT), 3000, Duration::from_secs(3));
+            let answer = fetch_tcp(
+                lab.clients(),
+                *client,
+                SocketAddr::new(vip, PORT),
+                3000,
+                Duration::from_secs(3),
+            );
             answer.is_ok_and(|name| name == by)
         };
         lab.wait_until(&format!("clients to get {one} and {two}"), PATIENCE, || {
             Ok(clients.iter().all(|client| match client {
-                IpAddr::V4(_) => gets(client, addr::VIP4.into(), one) && gets(client, SECOND.into(), two),
+                IpAddr::V4(_) => {
+                    gets(client, addr::VIP4.into(), one) && gets(client, SECOND.into(), two)
+                }
                 IpAddr::V6(_) => gets(client, addr::VIP6.into(), one),
             }))
         })

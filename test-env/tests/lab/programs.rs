@@ -19,7 +19,10 @@ fn empty_test_filter_is_rejected() {
     let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/test"));
     let output = script.arg("").env("TEST_JOBS", "0").output().unwrap();
     assert_eq!(output.status.code(), Some(2));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("empty filter"), "{output:?}");
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("empty filter"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -29,15 +32,19 @@ fn scripts_document_their_options() {
     for script in scripts() {
         let help = checked_help(&script, &[]);
         let text = fs::read_to_string(&script).unwrap();
-        if let Some(subcommand) =
-            text.lines().find_map(|line| line.strip_prefix("run_lab ")?.split(' ').next())
+        if let Some(subcommand) = text
+            .lines()
+            .find_map(|line| line.strip_prefix("run_lab ")?.split(' ').next())
         {
             let expected = checked_help(Path::new(LAB), &[subcommand]);
             assert_eq!(options(&help), options(&expected), "{}", script.display());
             wrappers += 1;
         }
     }
-    assert!(wrappers >= 15, "found only {wrappers} wrappers of onemac-lab");
+    assert!(
+        wrappers >= 15,
+        "found only {wrappers} wrappers of onemac-lab"
+    );
 }
 
 #[test]
@@ -68,20 +75,32 @@ fn installation_leaves_services_as_they_were() {
         find etc -type l -printf '%f\n' | LC_ALL=C sort
         rm -r "$DPKG_ROOT"
     "#;
-    let output =
-        Command::new("bash").args(["-c", script]).current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
+    let output = Command::new("bash")
+        .args(["-c", script])
+        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .output()
+        .unwrap();
     let expected = "policy 101\nstatus 7\nexit 0\nK01new\nS01own\nown.service\n";
-    assert_eq!(String::from_utf8_lossy(&output.stdout), expected, "{output:?}");
+    assert_eq!(
+        String::from_utf8_lossy(&output.stdout),
+        expected,
+        "{output:?}"
+    );
 }
 
 /// Lists the executable files in `test-env`, its benchmarks and release tests, and `packaging`.
 fn scripts() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let entries =
-        [".", "bench", "release-tests", "../packaging"].map(|dir| fs::read_dir(root.join(dir)).unwrap());
-    let paths = entries.into_iter().flatten().map(|entry| entry.unwrap().path());
+    let entries = [".", "bench", "release-tests", "../packaging"]
+        .map(|dir| fs::read_dir(root.join(dir)).unwrap());
+    let paths = entries
+        .into_iter()
+        .flatten()
+        .map(|entry| entry.unwrap().path());
     paths
-        .filter(|path| path.is_file() && path.extension().is_none() && !path.ends_with("Containerfile"))
+        .filter(|path| {
+            path.is_file() && path.extension().is_none() && !path.ends_with("Containerfile")
+        })
         .filter(|path| !CARGO_WRAPPERS.iter().any(|name| path.ends_with(name)))
         .inspect(|path| {
             let mode = path.metadata().unwrap().permissions().mode();
@@ -93,20 +112,41 @@ fn scripts() -> Vec<PathBuf> {
 /// Checks the responses to `--help` and to an unknown option, and returns the help text.
 fn checked_help(program: &Path, subcommand: &[&str]) -> String {
     let (output, help) = run(program, subcommand, "--help");
-    assert!(output.status.success() && output.stdout.len() > 40, "{} --help: {help}", program.display());
+    assert!(
+        output.status.success() && output.stdout.len() > 40,
+        "{} --help: {help}",
+        program.display()
+    );
     let (output, text) = run(program, subcommand, "--nonsense");
-    assert_eq!(output.status.code(), Some(2), "{} --nonsense: {text}", program.display());
-    assert!(text.contains("--nonsense") || text.contains("Usage: "), "{}: {text}", program.display());
+    assert_eq!(
+        output.status.code(),
+        Some(2),
+        "{} --nonsense: {text}",
+        program.display()
+    );
+    assert!(
+        text.contains("--nonsense") || text.contains("Usage: "),
+        "{}: {text}",
+        program.display()
+    );
     help
 }
 
 fn run(program: &Path, subcommand: &[&str], option: &str) -> (Output, String) {
     let mut command = Command::new(program);
     // Scripts must find the checkout from any working directory.
-    command.args(subcommand).arg(option).env("RUST_BACKTRACE", "1").current_dir("/");
-    let output = command.output().unwrap_or_else(|error| panic!("{}: {error}", program.display()));
+    command
+        .args(subcommand)
+        .arg(option)
+        .env("RUST_BACKTRACE", "1")
+        .current_dir("/");
+    let output = command
+        .output()
+        .unwrap_or_else(|error| panic!("{}: {error}", program.display()));
     let text = String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned();
-    let crashed = ["panicked", "backtrace", "Backtrace"].iter().any(|word| text.contains(word));
+    let crashed = ["panicked", "backtrace", "Backtrace"]
+        .iter()
+        .any(|word| text.contains(word));
     assert!(!crashed, "{} {option}: {text}", program.display());
     (output, text)
 }
@@ -114,5 +154,7 @@ fn run(program: &Path, subcommand: &[&str], option: &str) -> (Output, String) {
 /// Returns the long options in a text.
 fn options(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !(c.is_ascii_alphanumeric() || c == '-'));
-    words.filter(|word| word.starts_with("--") && !["--", "--help"].contains(word)).collect()
+    words
+        .filter(|word| word.starts_with("--") && !["--", "--help"].contains(word))
+        .collect()
 }

@@ -28,9 +28,18 @@ fn benchmark_shows_progress_only_on_a_terminal() -> Result<()> {
     drop(terminal);
 
     let ended = bench().output()?;
-    let (results, errors) = (String::from_utf8(ended.stdout)?, String::from_utf8(ended.stderr)?);
-    ensure!(results.starts_with("calm, 5 s: ") && !results.contains("measuring"), "{results}");
+    let (results, errors) = (
+        String::from_utf8(ended.stdout)?,
+        String::from_utf8(ended.stderr)?,
+    );
+    ensure!(
+        results.starts_with("calm, 5 s: ") && !results.contains("measuring"),
+        "{results}"
+    );
     // On a busy machine, a host may lose its lease.
-    ensure!(errors.is_empty() || errors == "Failed: the load has disrupted the cluster.\n", "{errors}");
+    ensure!(
+        errors.is_empty() || errors == "Failed: the load has disrupted the cluster.\n",
+        "{errors}"
+    );
     Ok(())
 }

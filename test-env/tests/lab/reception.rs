@@ -8,7 +8,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use onemac_test_env::dns::Prober;
 use onemac_test_env::frames::{Injector, mac};
-use onemac_test_env::{AgentOptions, Host, Lab, PausedThread, Plan, addr, generation, owned_slices};
+use onemac_test_env::{
+    AgentOptions, Host, Lab, PausedThread, Plan, addr, generation, owned_slices,
+};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const EVERY: Duration = Duration::from_millis(100);
@@ -31,7 +33,10 @@ impl<'a> Recorded<'a> {
     fn start(host: &'a Host) -> Result<Self> {
         let recording = host.dir().join("recording");
         let arguments = vec!["--record".into(), recording.clone().into()];
-        host.start_agent_with(AgentOptions { arguments, ..AgentOptions::default() })?;
+        host.start_agent_with(AgentOptions {
+            arguments,
+            ..AgentOptions::default()
+        })?;
         Ok(Self { host, recording })
     }
 
@@ -40,11 +45,25 @@ impl<'a> Recorded<'a> {
         if fs::metadata(&self.recording).map_or(true, |file| file.len() == 0) {
             return Ok(Vec::new());
         }
-        let (program, recording) = (self.host.binary_path()?, self.recording.display().to_string());
+        let (program, recording) = (
+            self.host.binary_path()?,
+            self.recording.display().to_string(),
+        );
         let program = program.to_str().context("a strange path")?;
-        let replay = self.host.netns().run(program, &["replay", "--all", &recording])?;
+        let replay = self
+            .host
+            .netns()
+            .run(program, &["replay", "--all", &recording])?;
         let lines = replay.lines().filter(|line| line.contains(what));
-        lines.map(|line| Ok(line.split_whitespace().next().context("an empty line")?.parse()?)).collect()
+        lines
+            .map(|line| {
+                Ok(line
+                    .split_whitespace()
+                    .next()
+                    .context("an empty line")?
+                    .parse()?)
+            })
+            .collect()
     }
 
     /// Waits until the input has occurred another `more` times, and returns the new timestamps.
@@ -61,16 +80,18 @@ impl<'a> Recorded<'a> {
 fn block_reception(lab: &Lab, host: &Host) -> Result<()> {
     let [a, b] = TEST_ETHERTYPE;
     let rules = format!(
-        "add table netdev deaf; \
-         add chain netdev deaf out {{ type filter hook egress device {} priority 0; }}; \
-         add rule netdev deaf out ether type != {{ 0x{a:02x}{b:02x}, 8021q }} drop",
+        "add table netdev deaf; add chain netdev deaf out {{ type filter hook egress device {} \
+         priority 0; }}; add rule netdev deaf out ether type != {{ 0x{a:02x}{b:02x}, 8021q }} drop",
         host.port()
     );
     lab.switch().netns().run("nft", &[&rules]).map(drop)
 }
 
 fn restore_reception(lab: &Lab) -> Result<()> {
-    lab.switch().netns().run("nft", &["delete table netdev deaf"]).map(drop)
+    lab.switch()
+        .netns()
+        .run("nft", &["delete table netdev deaf"])
+        .map(drop)
 }
 
 fn test_frame(from: &str, vlan: Option<u8>) -> Vec<u8> {
@@ -83,9 +104,14 @@ fn test_frame(from: &str, vlan: Option<u8>) -> Vec<u8> {
 }
 
 fn ensure_once_a_heartbeat(told: &[f64]) -> Result<()> {
-    let span = told.last().context("nothing was told")? - told.first().context("nothing was told")?;
+    let span =
+        told.last().context("nothing was told")? - told.first().context("nothing was told")?;
     let most = 2.0 + span / HEARTBEAT;
-    ensure!(told.len() as f64 <= most, "{} times in {span} s: {told:?}", told.len());
+    ensure!(
+        told.len() as f64 <= most,
+        "{} times in {span} s: {told:?}",
+        told.len()
+    );
     Ok(())
 }
 
@@ -97,18 +123,27 @@ fn reports_only_foreign_frames_once_per_heartbeat() -> Result<()> {
     block_reception(&lab, host)?;
     let agent = Recorded::start(host)?;
     agent.wait_for(&lab, HEARTBEATS, 30)?;
-    ensure!(agent.input_times(FRAMES)?.is_empty(), "it hears nothing, and was told of frames");
+    ensure!(
+        agent.input_times(FRAMES)?.is_empty(),
+        "it hears nothing, and was told of frames"
+    );
 
     // Neither the host's own frames reflected by the switch nor frames from another VLAN count as received traffic.
     let port = Injector::open(lab.switch().netns(), &host.port())?;
-    for frame in [test_frame(&host.mac(), None), test_frame(addr::NEIGHBOUR_MAC, Some(7))] {
+    for frame in [
+        test_frame(&host.mac(), None),
+        test_frame(addr::NEIGHBOUR_MAC, Some(7)),
+    ] {
         for _ in 0..100 {
             port.send(&frame)?;
             sleep(Duration::from_millis(10));
         }
     }
     agent.wait_for(&lab, HEARTBEATS, 5)?;
-    ensure!(agent.input_times(FRAMES)?.is_empty(), "frames that are not of others' hosts were told");
+    ensure!(
+        agent.input_times(FRAMES)?.is_empty(),
+        "frames that are not of others' hosts were told"
+    );
 
     // No other agent is running, but any frame from another machine on the segment counts. An 802.1p priority tag alone
     // does not put a frame in another VLAN.
@@ -130,12 +165,18 @@ fn reports_only_foreign_frames_once_per_heartbeat() -> Result<()> {
     agent.wait_for(&lab, HEARTBEATS, 5)?;
     let before = agent.input_times(FRAMES)?.len();
     agent.wait_for(&lab, HEARTBEATS, 20)?;
-    ensure!(agent.input_times(FRAMES)?.len() == before, "it hears nothing again, and was told of frames");
+    ensure!(
+        agent.input_times(FRAMES)?.len() == before,
+        "it hears nothing again, and was told of frames"
+    );
     Ok(())
 }
 
 fn owned_by(lab: &Lab, hosts: &[usize]) -> Result<u64> {
-    hosts.iter().map(|host| owned_slices(&lab.host(*host).status()?)).sum()
+    hosts
+        .iter()
+        .map(|host| owned_slices(&lab.host(*host).status()?))
+        .sum()
 }
 
 /// The link fails in one direction. A host that cannot receive must not conclude that all its peers are down and take
@@ -149,7 +190,10 @@ fn isolated_host_releases_slices_and_warns() -> Result<()> {
     block_reception(&lab, host)?;
     lab.wait_until("the others have its share", PATIENCE, || {
         let (others, own) = (owned_by(&lab, &[2, 3])?, owned_slices(&host.status()?)?);
-        ensure!(others == 1024 && own == 0, "the others own {others} slices, and it {own}");
+        ensure!(
+            others == 1024 && own == 0,
+            "the others own {others} slices, and it {own}"
+        );
         Ok(true)
     })?;
     let lives = [lab.host(2).incarnation()?, lab.host(3).incarnation()?];
@@ -162,12 +206,19 @@ fn isolated_host_releases_slices_and_warns() -> Result<()> {
         ensure!(words.iter().all(|words| text.contains(words)), "{text}");
         Ok(true)
     })?;
-    Prober::new(lab.clients(), 100, 100).udp()?.ensure_answered_once("while one is deaf")?;
+    Prober::new(lab.clients(), 100, 100)
+        .udp()?
+        .ensure_answered_once("while one is deaf")?;
     restore_reception(&lab)?;
     lab.wait_settled()?;
     for (number, life) in [2, 3].into_iter().zip(lives) {
         let other = lab.host(number);
-        ensure!(other.incarnation()? == life, "it cost {} its life:\n{}", other.name(), other.agent_log(30));
+        ensure!(
+            other.incarnation()? == life,
+            "it cost {} its life:\n{}",
+            other.name(),
+            other.agent_log(30)
+        );
     }
     sleep(EVERY * 5);
     watch.stop()?.ensure_no_duplicates("with one that was deaf")
@@ -186,14 +237,15 @@ fn reports_only_renewals_applied_by_kernel() -> Result<()> {
     // When a rule drops the frames that renew the lease, the agent falls back to transactions and the core gets the
     // same input.
     let strict = format!(
-        "add table netdev strict; \
-         add chain netdev strict out {{ type filter hook egress device eth0 priority 0; }}; \
-         add rule netdev strict out ether daddr {} drop",
+        "add table netdev strict; add chain netdev strict out {{ type filter hook egress device \
+         eth0 priority 0; }}; add rule netdev strict out ether daddr {} drop",
         host.mac()
     );
     host.netns().run("nft", &[&strict])?;
     let before = generation(host.netns())?;
-    lab.wait_until("renewals by transactions", PATIENCE, || Ok(generation(host.netns())? >= before + 10))?;
+    lab.wait_until("renewals by transactions", PATIENCE, || {
+        Ok(generation(host.netns())? >= before + 10)
+    })?;
     agent.wait_for(&lab, RENEWED, 10)?;
 
     // With the lease thread suspended, neither method works. The core sees no renewals, and the event loop does not
@@ -202,7 +254,10 @@ fn reports_only_renewals_applied_by_kernel() -> Result<()> {
     agent.wait_for(&lab, "report from h2", 2)?;
     let before = agent.input_times(RENEWED)?.len();
     agent.wait_for(&lab, "report from h2", 50)?;
-    ensure!(agent.input_times(RENEWED)?.len() == before, "nothing renews, and renewals were told");
+    ensure!(
+        agent.input_times(RENEWED)?.len() == before,
+        "nothing renews, and renewals were told"
+    );
     drop(stopped);
     host.netns().run("nft", &["delete table netdev strict"])?;
     agent.wait_for(&lab, RENEWED, 10)?;
@@ -221,9 +276,13 @@ fn stuck_lease_renewal_affects_only_own_slices() -> Result<()> {
         ensure!(others == 1024, "the others own {others} slices");
         Ok(true)
     })?;
-    Prober::new(lab.clients(), 100, 100).udp()?.ensure_answered_once("while one takes no renewals")?;
+    Prober::new(lab.clients(), 100, 100)
+        .udp()?
+        .ensure_answered_once("while one takes no renewals")?;
     drop(stopped);
     lab.wait_settled()?;
     sleep(EVERY * 5);
-    watch.stop()?.ensure_no_duplicates("with one whose kernel stood still")
+    watch
+        .stop()?
+        .ensure_no_duplicates("with one whose kernel stood still")
 }

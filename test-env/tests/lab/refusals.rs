@@ -18,7 +18,10 @@ fn ensure_untouched(host: &Host, before: &Snapshot) -> Result<()> {
     ensure!(rules.trim().is_empty(), "rules were left:\n{rules}");
     let links = host.netns().run("ip", &["-o", "link", "show"])?;
     ensure!(!links.contains("onemac0"), "a device was left:\n{links}");
-    ensure!(!host.run_dir().join("sock").exists(), "a control socket was left");
+    ensure!(
+        !host.run_dir().join("sock").exists(),
+        "a control socket was left"
+    );
     before.ensure_same(&Snapshot::take(host.netns())?, "after the refusal")
 }
 
@@ -29,7 +32,10 @@ fn ensure_refuses(host: &Host, code: i32, words: &[&str]) -> Result<()> {
     host.start_agent()?;
     let status = host.wait_agent_exit(PATIENCE)?;
     let said = host.agent_log(50);
-    ensure!(status.code() == Some(code), "ended with {status} instead of {code}, and said:\n{said}");
+    ensure!(
+        status.code() == Some(code),
+        "ended with {status} instead of {code}, and said:\n{said}"
+    );
     for word in words {
         ensure!(said.contains(word), "did not say {word:?} but:\n{said}");
     }
@@ -53,7 +59,8 @@ fn rejects_interface_that_is_a_bridge_port() -> Result<()> {
     let host = lab.host(1);
     // An interface can have only one receive handler. The agent detects the conflict only after it has installed its
     // rules.
-    host.netns().ip("link add br9 type bridge\nlink set eth0 master br9")?;
+    host.netns()
+        .ip("link add br9 type bridge\nlink set eth0 master br9")?;
     ensure_refuses(host, 1, &["onemac0", "bridge"])
 }
 
@@ -62,12 +69,16 @@ fn rejects_interface_that_is_a_bridge_port() -> Result<()> {
 fn rejects_foreign_interface_named_onemac0() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);
-    host.netns().ip("link add onemac0 type veth peer name other\nlink set onemac0 up")?;
+    host.netns()
+        .ip("link add onemac0 type veth peer name other\nlink set onemac0 up")?;
     let before = host.netns().run("ip", &["link"])?;
     host.start_agent()?;
     let status = host.wait_agent_exit(PATIENCE)?;
     let said = host.agent_log(20);
-    ensure!(status.code() == Some(1) && said.contains("onemac0"), "ended with {status} and said:\n{said}");
+    ensure!(
+        status.code() == Some(1) && said.contains("onemac0"),
+        "ended with {status} and said:\n{said}"
+    );
     assert_eq!(before, host.netns().run("ip", &["link"])?);
     let rules = host.netns().run("nft", &["list", "ruleset"])?;
     ensure!(rules.trim().is_empty(), "rules were left:\n{rules}");
@@ -79,12 +90,15 @@ fn rejects_foreign_interface_named_onemac0() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn rejects_vip_already_configured_on_host() -> Result<()> {
-    for (address, device) in
-        [("192.0.2.53/32", "lo"), ("192.0.2.53/24", "eth0"), ("2001:db8:0:1::53/64", "eth0")]
-    {
+    for (address, device) in [
+        ("192.0.2.53/32", "lo"),
+        ("192.0.2.53/24", "eth0"),
+        ("2001:db8:0:1::53/64", "eth0"),
+    ] {
         let lab = Lab::build(&Plan::hosts(1))?;
         let host = lab.host(1);
-        host.netns().ip(&format!("addr add {address} dev {device}"))?;
+        host.netns()
+            .ip(&format!("addr add {address} dev {device}"))?;
         let words = [address.split('/').next().unwrap_or_default(), device];
         ensure_refuses(host, 1, &words).with_context(|| format!("{address} on {device}"))?;
     }
@@ -98,7 +112,12 @@ fn refuses_to_run_without_root() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);
     // All files belong to `nobody`, so that only the network privileges are missing.
-    for path in [host.dir().to_owned(), host.run_dir(), host.config_path(), host.dir().join("secret.key")] {
+    for path in [
+        host.dir().to_owned(),
+        host.run_dir(),
+        host.config_path(),
+        host.dir().join("secret.key"),
+    ] {
         chown(&path, Some(NOBODY), Some(NOBODY))?;
     }
     let program = lab.dir().join("onemac");
@@ -110,10 +129,20 @@ fn refuses_to_run_without_root() -> Result<()> {
             chown(host.dir().join("secret.key"), Some(0), Some(0))?;
         }
         let mut process = host.netns().command("timeout");
-        process.args(["-k", "1", "20", "setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]);
+        process.args([
+            "-k",
+            "1",
+            "20",
+            "setpriv",
+            "--reuid=65534",
+            "--regid=65534",
+            "--clear-groups",
+        ]);
         process.arg(&program).arg(command);
         if command == "run" {
-            process.args(["--host", "h1", "--config"]).arg(host.config_path());
+            process
+                .args(["--host", "h1", "--config"])
+                .arg(host.config_path());
         }
         let output = process.arg("--run-dir").arg(host.run_dir()).output()?;
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -122,7 +151,10 @@ fn refuses_to_run_without_root() -> Result<()> {
             "{command} ended with {} and said:\n{said}",
             output.status
         );
-        ensure!(said.contains("root") || said.contains("CAP_NET_ADMIN"), "{command} said:\n{said}");
+        ensure!(
+            said.contains("root") || said.contains("CAP_NET_ADMIN"),
+            "{command} said:\n{said}"
+        );
         ensure_untouched(host, &before).context(command)?;
     }
     Ok(())
@@ -131,13 +163,19 @@ fn refuses_to_run_without_root() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn rejects_vip_in_use_on_segment() -> Result<()> {
-    for vip in [format!("{}/24", addr::VIP4), format!("{}/64 nodad", addr::VIP6)] {
+    for vip in [
+        format!("{}/24", addr::VIP4),
+        format!("{}/64 nodad", addr::VIP6),
+    ] {
         let lab = Lab::build(&Plan::hosts(1))?;
         lab.neighbour().ip(&format!("addr add {vip} dev eth0"))?;
         let address = vip.split('/').next().unwrap_or_default();
         ensure_refuses(lab.host(1), 1, &[address, addr::NEIGHBOUR_MAC])?;
         // The agent starts normally once the foreign host has given up the address.
-        lab.neighbour().ip(&format!("addr del {} dev eth0", vip.trim_end_matches(" nodad")))?;
+        lab.neighbour().ip(&format!(
+            "addr del {} dev eth0",
+            vip.trim_end_matches(" nodad")
+        ))?;
         lab.host(1).start_agent()?;
         lab.wait_settled()?;
     }
@@ -149,15 +187,25 @@ fn rejects_vip_in_use_on_segment() -> Result<()> {
 fn rejects_second_agent_on_same_host() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
     let host = lab.host(1);
-    let chains = || host.netns().run("nft", &["list", "chains"]).map(|all| without_transient_chains(&all));
+    let chains = || {
+        host.netns()
+            .run("nft", &["list", "chains"])
+            .map(|all| without_transient_chains(&all))
+    };
     let rules = chains()?;
     for run_dir in [host.run_dir(), host.dir().join("run2")] {
         let mut second = host.netns().command("timeout");
         second.args(["-k", "1", "20"]).arg(binary()?);
-        second.args(["run", "--host", "h1", "--config"]).arg(host.config_path());
+        second
+            .args(["run", "--host", "h1", "--config"])
+            .arg(host.config_path());
         let output = second.arg("--run-dir").arg(&run_dir).output()?;
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        ensure!(output.status.code() == Some(1), "ended with {} and said:\n{said}", output.status);
+        ensure!(
+            output.status.code() == Some(1),
+            "ended with {} and said:\n{said}",
+            output.status
+        );
         ensure!(said.contains("another"), "said:\n{said}");
     }
     // The first agent is still running, responding and serving.
@@ -166,7 +214,9 @@ fn rejects_second_agent_on_same_host() -> Result<()> {
     let clean = host.onemac(&["clean"])?;
     ensure!(clean.code == 1, "clean under a running agent: {clean:?}");
     lab.wait_settled()?;
-    Prober::new(lab.clients(), 50, 50).udp()?.ensure_answered_once("UDP")
+    Prober::new(lab.clients(), 50, 50)
+        .udp()?
+        .ensure_answered_once("UDP")
 }
 
 /// The host itself and its containers may share `/run`.
@@ -176,7 +226,9 @@ fn rejects_run_dir_of_agent_in_another_namespace() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
     let (first, other) = (lab.host(1), lab.host(2));
     first.start_agent()?;
-    lab.wait_until("the agent to answer", PATIENCE, || Ok(first.status().is_ok()))?;
+    lab.wait_until("the agent to answer", PATIENCE, || {
+        Ok(first.status().is_ok())
+    })?;
     for command in [&["run", "--host", "h2", "--config"][..], &["clean"]] {
         let mut second = other.netns().command("timeout");
         second.args(["-k", "1", "20"]).arg(binary()?).args(command);
@@ -190,8 +242,13 @@ fn rejects_run_dir_of_agent_in_another_namespace() -> Result<()> {
             "{command:?} ended with {} and said:\n{said}",
             output.status
         );
-        ensure!(said.contains("another") && said.contains("--run-dir"), "said:\n{said}");
-        first.status().context("the first agent no longer answers")?;
+        ensure!(
+            said.contains("another") && said.contains("--run-dir"),
+            "said:\n{said}"
+        );
+        first
+            .status()
+            .context("the first agent no longer answers")?;
     }
     Ok(())
 }
@@ -242,13 +299,25 @@ fn problems(status: &Value) -> String {
 fn ensure_excluded(lab: &Lab, apart: usize, reason: &str) -> Result<()> {
     let outsider = lab.host(apart);
     let name = outsider.name();
-    lab.wait_until("the host that is apart says why and holds nothing", PATIENCE, || {
-        let status = outsider.status()?;
-        ensure!(problems(&status).contains(reason), "problems: {}", problems(&status));
-        ensure!(owned_slices(&status)? == 0, "it owns {}", status["services"]);
-        ensure!(status["state"] != "serving", "it is {}", status["state"]);
-        Ok(true)
-    })?;
+    lab.wait_until(
+        "the host that is apart says why and holds nothing",
+        PATIENCE,
+        || {
+            let status = outsider.status()?;
+            ensure!(
+                problems(&status).contains(reason),
+                "problems: {}",
+                problems(&status)
+            );
+            ensure!(
+                owned_slices(&status)? == 0,
+                "it owns {}",
+                status["services"]
+            );
+            ensure!(status["state"] != "serving", "it is {}", status["state"]);
+            Ok(true)
+        },
+    )?;
     lab.wait_until("the others serve all and name it", PATIENCE, || {
         let mut owned = 0;
         for host in lab.hosts().iter().filter(|host| host.name() != name) {
@@ -265,7 +334,11 @@ fn ensure_excluded(lab: &Lab, apart: usize, reason: &str) -> Result<()> {
     })?;
     let log = Prober::new(lab.clients(), 60, 60).udp()?;
     log.ensure_answered_once("UDP")?;
-    ensure!(!log.shares().contains_key(&name), "{name} serves: {:?}", log.shares());
+    ensure!(
+        !log.shares().contains_key(&name),
+        "{name} serves: {:?}",
+        log.shares()
+    );
     Ok(())
 }
 
@@ -279,7 +352,11 @@ fn host_with_wrong_secret_is_excluded() -> Result<()> {
     lab.start_agents()?;
     ensure_excluded(&lab, 2, "secret-mismatch")?;
     lab.host(2).write_secret(good.trim(), 0o600)?;
-    ensure!(lab.host(2).stop_agent()?.success(), "{}", lab.host(2).agent_log(20));
+    ensure!(
+        lab.host(2).stop_agent()?.success(),
+        "{}",
+        lab.host(2).agent_log(20)
+    );
     lab.host(2).start_agent()?;
     lab.wait_settled()?;
     Ok(())
@@ -296,7 +373,11 @@ fn host_with_different_config_is_excluded() -> Result<()> {
     lab.start_agents()?;
     ensure_excluded(&lab, 3, "config-mismatch")?;
     lab.host(3).write_config(lab.config())?;
-    ensure!(lab.host(3).stop_agent()?.success(), "{}", lab.host(3).agent_log(20));
+    ensure!(
+        lab.host(3).stop_agent()?.success(),
+        "{}",
+        lab.host(3).agent_log(20)
+    );
     lab.host(3).start_agent()?;
     lab.wait_settled()?;
     Ok(())
@@ -306,10 +387,18 @@ fn host_with_different_config_is_excluded() -> Result<()> {
 #[ignore = "needs root"]
 fn commands_report_missing_agent() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
-    for command in [&["status"][..], &["status", "--json"], &["slices"], &["owner", "198.18.0.1"]] {
+    for command in [
+        &["status"][..],
+        &["status", "--json"],
+        &["slices"],
+        &["owner", "198.18.0.1"],
+    ] {
         let ended = lab.host(1).onemac(command)?;
         ensure!(ended.code == 3, "{command:?}: {ended:?}");
-        ensure!(ended.stdout.is_empty() && ended.stderr.contains("agent"), "{command:?}: {ended:?}");
+        ensure!(
+            ended.stdout.is_empty() && ended.stderr.contains("agent"),
+            "{command:?}: {ended:?}"
+        );
     }
     Ok(())
 }

@@ -26,18 +26,26 @@ fn plan(ports: u16) -> Plan {
 /// Adds a service through the second host.
 fn add_service(lab: &Lab) -> Result<CommandOutput> {
     let file = lab.dir().join("new.yaml");
-    fs::write(&file, format!("{}  - {{ name: new, ports: [8000] }}\n", lab.config()))?;
+    fs::write(
+        &file,
+        format!("{}  - {{ name: new, ports: [8000] }}\n", lab.config()),
+    )?;
     lab.host(2).onemac(&["apply", &file.to_string_lossy()])
 }
 
 /// Returns the kernel's handles of the table and of a map. They change when the object is created again.
 fn handles(host: &Host, map: &str) -> Result<(u64, u64)> {
-    let listed: Value =
-        serde_json::from_str(&host.netns().run("nft", &["-j", "-t", "list", "ruleset", "netdev"])?)?;
+    let listed: Value = serde_json::from_str(
+        &host
+            .netns()
+            .run("nft", &["-j", "-t", "list", "ruleset", "netdev"])?,
+    )?;
     let objects = listed["nftables"].as_array().context("no objects")?;
     let handle = |kind: &str, name: &str| {
         let found = objects.iter().find(|object| object[kind]["name"] == name);
-        found.and_then(|object| object[kind]["handle"].as_u64()).with_context(|| format!("no {kind} {name}"))
+        found
+            .and_then(|object| object[kind]["handle"].as_u64())
+            .with_context(|| format!("no {kind} {name}"))
     };
     Ok((handle("table", "onemac")?, handle("map", map)?))
 }
@@ -48,9 +56,10 @@ fn wait_until_shared(lab: &Lab, service: &str) -> Result<()> {
         let mut services = status["services"].as_array().into_iter().flatten();
         Ok(services.any(|it| it["name"] == service && it["owned"] == 512))
     };
-    lab.hosts()
-        .iter()
-        .try_for_each(|host| lab.wait_until("an equal share", TIMEOUT, || owns_half(host)).map(drop))
+    lab.hosts().iter().try_for_each(|host| {
+        lab.wait_until("an equal share", TIMEOUT, || owns_half(host))
+            .map(drop)
+    })
 }
 
 /// The 33rd port does not fit into the map of ports, whose size cannot be changed in place.
@@ -70,7 +79,10 @@ fn adding_a_service_keeps_the_rules_of_the_others() -> Result<()> {
     host.netns().run("nft", &["add table inet unrelated"])?;
     sleep(Duration::from_millis(1500));
     let log = host.agent_log(1000);
-    ensure!(!log.contains("restores") && !log.contains("reinstalling"), "{log}");
+    ensure!(
+        !log.contains("restores") && !log.contains("reinstalling"),
+        "{log}"
+    );
     Ok(())
 }
 
@@ -89,14 +101,25 @@ fn slow_installation_does_not_delay_lease_renewal() -> Result<()> {
             let has_waited = !apply.is_finished();
             drop(paused);
             let applied = apply.join().expect("the thread does not panic")?;
-            ensure!(applied.code == 0 && has_waited, "waited for the slow host: {has_waited}; {applied:?}");
+            ensure!(
+                applied.code == 0 && has_waited,
+                "waited for the slow host: {has_waited}; {applied:?}"
+            );
             Ok(())
         })?;
         wait_until_shared(&lab, "new")?;
         let log = watch.stop()?;
         log.ensure_no_duplicates("during the installation")?;
-        ensure_on_time!(slow.status()?["incarnation"] == incarnation, "the slow host lost its lease");
-        ensure_on_time!(log.lost() == 0, "{} of {} queries were lost", log.lost(), log.queries());
+        ensure_on_time!(
+            slow.status()?["incarnation"] == incarnation,
+            "the slow host lost its lease"
+        );
+        ensure_on_time!(
+            log.lost() == 0,
+            "{} of {} queries were lost",
+            log.lost(),
+            log.queries()
+        );
         Ok(())
     })
 }

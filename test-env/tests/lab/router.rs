@@ -19,9 +19,13 @@ const PART: usize = 100_000;
 /// interface.
 fn make_router(lab: &Lab, number: usize) -> Result<()> {
     let netns = lab.host(number).netns();
-    netns.sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv6.conf.all.forwarding", "1")])?;
+    netns.sysctl(&[
+        ("net.ipv4.ip_forward", "1"),
+        ("net.ipv6.conf.all.forwarding", "1"),
+    ])?;
     netns.ip("route replace 198.19.0.0/24 dev eth0")?;
-    let rules = "table inet nat { chain out { type nat hook postrouting priority srcnat; oifname eth1 masquerade; }; }";
+    let rules = "table inet nat { chain out { type nat hook postrouting priority srcnat; oifname \
+                 eth1 masquerade; }; }";
     netns.run("nft", &[rules]).map(drop)
 }
 
@@ -54,7 +58,11 @@ impl Downloads {
     fn start(lab: &Lab, outside: &RealServer, port: u16) -> Result<Self> {
         let server = SocketAddr::new(outside.v4(), port);
         let listener = outside.netns().within(|| Ok(TcpListener::bind(server)?))?;
-        let mut new = Self { listener, server, pairs: Vec::new() };
+        let mut new = Self {
+            listener,
+            server,
+            pairs: Vec::new(),
+        };
         new.add_connections(lab)?;
         Ok(new)
     }
@@ -62,7 +70,9 @@ impl Downloads {
     /// Opens one more download from every client.
     fn add_connections(&mut self, lab: &Lab) -> Result<()> {
         for client in (1..=CLIENTS).map(|n| IpAddr::from([198, 19, 0, n])) {
-            let near = lab.neighbour().within(|| connect_from(client, self.server, PATIENCE))?;
+            let near = lab
+                .neighbour()
+                .within(|| connect_from(client, self.server, PATIENCE))?;
             near.set_read_timeout(Some(PATIENCE))?;
             let (far, by) = self.listener.accept()?;
             self.pairs.push((near, far, by.ip()));
@@ -74,7 +84,9 @@ impl Downloads {
     fn exchange(&mut self) -> Result<BTreeMap<IpAddr, usize>> {
         let mut broken = BTreeMap::new();
         let part = vec![7; PART];
-        self.pairs.iter_mut().try_for_each(|(near, ..)| near.write_all(b"more"))?;
+        self.pairs
+            .iter_mut()
+            .try_for_each(|(near, ..)| near.write_all(b"more"))?;
         for (near, far, by) in &mut self.pairs {
             if !data_arrives(near, far)? {
                 *broken.entry(*by).or_default() += 1;
@@ -88,7 +100,9 @@ impl Downloads {
 
     fn by_host(&self) -> BTreeMap<IpAddr, usize> {
         let mut count = BTreeMap::new();
-        self.pairs.iter().for_each(|(.., by)| *count.entry(*by).or_default() += 1);
+        self.pairs
+            .iter()
+            .for_each(|(.., by)| *count.entry(*by).or_default() += 1);
         count
     }
 }
@@ -103,7 +117,9 @@ impl Sessions {
         far.set_read_timeout(Some(PATIENCE))?;
         let mut clients = Vec::new();
         for n in 1..=20 {
-            let near = lab.neighbour().within(|| Ok(UdpSocket::bind((Ipv4Addr::new(198, 19, 0, n), 0))?))?;
+            let near = lab
+                .neighbour()
+                .within(|| Ok(UdpSocket::bind((Ipv4Addr::new(198, 19, 0, n), 0))?))?;
             near.set_read_timeout(Some(PATIENCE))?;
             near.connect(server)?;
             near.send(b"first")?;
@@ -121,7 +137,10 @@ impl Sessions {
         for (near, known) in clients {
             near.send(b"more")?;
             let (_, seen) = far.recv_from(&mut [0; 64])?;
-            ensure!(seen == *known, "{near:?} came from {known}, and comes from {seen}");
+            ensure!(
+                seen == *known,
+                "{near:?} came from {known}, and comes from {seen}"
+            );
             far.send_to(b"answer", seen)?;
             near.recv(&mut [0; 64])?;
         }
@@ -132,7 +151,10 @@ impl Sessions {
 #[test]
 #[ignore = "needs root"]
 fn two_gateways_forward_a_lan_of_200_clients() -> Result<()> {
-    let mut plan = Plan { gossip_network: true, ..Plan::hosts(2).lease("2s") };
+    let mut plan = Plan {
+        gossip_network: true,
+        ..Plan::hosts(2).lease("2s")
+    };
     plan.config.more = "router: true\nservices: [{ name: default, track: sessions }]\n".into();
     let lab = Lab::build(&plan)?;
     let outside = RealServer::start_behind_directors(&lab, 1)?;
@@ -145,17 +167,30 @@ fn two_gateways_forward_a_lan_of_200_clients() -> Result<()> {
     ))?;
 
     // IP forwarding is still disabled on the hosts.
-    let doctor = lab.host(1).onemac(&["doctor", &lab.host(1).config_path().display().to_string()])?;
-    ensure!(doctor.code == 1 && doctor.stdout.contains("IP forwarding is disabled"), "{doctor:?}");
+    let doctor = lab
+        .host(1)
+        .onemac(&["doctor", &lab.host(1).config_path().display().to_string()])?;
+    ensure!(
+        doctor.code == 1 && doctor.stdout.contains("IP forwarding is disabled"),
+        "{doctor:?}"
+    );
     (1..=2).try_for_each(|number| make_router(&lab, number))?;
     lab.start_agents()?;
     lab.wait_settled()?;
 
     let mut downloads = Downloads::start(&lab, &outside, PORT)?;
     let by_host = downloads.by_host();
-    ensure!(by_host.len() == 2 && by_host.values().all(|count| *count > 60), "{by_host:?}");
-    let pinged = lab.neighbour().run("ping", &["-c", "2", "-W", "5", &outside.v6().to_string()])?;
-    ensure!(pinged.contains(" 2 received") && !pinged.contains("DUP"), "{pinged}");
+    ensure!(
+        by_host.len() == 2 && by_host.values().all(|count| *count > 60),
+        "{by_host:?}"
+    );
+    let pinged = lab
+        .neighbour()
+        .run("ping", &["-c", "2", "-W", "5", &outside.v6().to_string()])?;
+    ensure!(
+        pinged.contains(" 2 received") && !pinged.contains("DUP"),
+        "{pinged}"
+    );
 
     let sessions = Sessions::start(&lab, &outside)?;
 
@@ -169,7 +204,10 @@ fn two_gateways_forward_a_lan_of_200_clients() -> Result<()> {
     let (first, second) = (IpAddr::from([10, 77, 0, 11]), IpAddr::from([10, 77, 0, 12]));
     let before = downloads.by_host();
     downloads.add_connections(&lab)?;
-    ensure!(downloads.by_host()[&first] == before[&first], "a drained host has got new connections");
+    ensure!(
+        downloads.by_host()[&first] == before[&first],
+        "a drained host has got new connections"
+    );
     lab.host(1).onemac(&["resume"])?;
     lab.wait_settled()?;
     let broken = downloads.exchange()?;
@@ -178,10 +216,20 @@ fn two_gateways_forward_a_lan_of_200_clients() -> Result<()> {
     sessions.exchange().context("after a return")?;
 
     // A host that stops forwarding hands its clients over to the other host.
-    let owned = |host| lab.host(host).status().and_then(|status| owned_slices(&status));
-    lab.host(1).netns().sysctl(&[("net.ipv4.ip_forward", "0")])?;
-    lab.wait_until("the host to give its slices up", PATIENCE, || Ok(owned(1)? == 0 && owned(2)? == 1024))?;
-    lab.host(1).netns().sysctl(&[("net.ipv4.ip_forward", "1")])?;
+    let owned = |host| {
+        lab.host(host)
+            .status()
+            .and_then(|status| owned_slices(&status))
+    };
+    lab.host(1)
+        .netns()
+        .sysctl(&[("net.ipv4.ip_forward", "0")])?;
+    lab.wait_until("the host to give its slices up", PATIENCE, || {
+        Ok(owned(1)? == 0 && owned(2)? == 1024)
+    })?;
+    lab.host(1)
+        .netns()
+        .sysctl(&[("net.ipv4.ip_forward", "1")])?;
     lab.wait_until("the host to be back", PATIENCE, || Ok(owned(1)? > 0))?;
     lab.wait_settled()?;
 
@@ -192,8 +240,14 @@ fn two_gateways_forward_a_lan_of_200_clients() -> Result<()> {
     // Connect immediately. These clients have to wait until the other host has taken over.
     let began = Instant::now();
     downloads.add_connections(&lab)?;
-    eprintln!("200 connections, one after the other from the power cut on, took {:?}", began.elapsed());
+    eprintln!(
+        "200 connections, one after the other from the power cut on, took {:?}",
+        began.elapsed()
+    );
     let broken = downloads.exchange()?;
-    ensure!(broken == BTreeMap::from([(second, by_host[&second])]), "{broken:?} of {by_host:?}");
+    ensure!(
+        broken == BTreeMap::from([(second, by_host[&second])]),
+        "{broken:?} of {by_host:?}"
+    );
     Ok(())
 }

@@ -31,24 +31,39 @@ impl<'a> Screenshots<'a> {
     fn open(lab: &'a Lab) -> Result<Self> {
         let here = lab.host(1);
         let program = here.binary_path()?;
-        let mut top = here.netns().command(program.to_str().context("a strange path")?);
+        let mut top = here
+            .netns()
+            .command(program.to_str().context("a strange path")?);
         top.args(["top", "--run-dir"]).arg(here.run_dir());
         let kept = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("pictures");
         fs::create_dir_all(&kept)?;
         let browser = Browser::open(here.netns(), lab.dir(), PAGE)?;
-        Ok(Screenshots { lab, browser, top: Terminal::run(&top, lab.dir())?, kept })
+        Ok(Screenshots {
+            lab,
+            browser,
+            top: Terminal::run(&top, lab.dir())?,
+            kept,
+        })
     }
 
     /// Waits until the terminal and the page show the expected text, then saves a screenshot of each.
-    fn show(&mut self, state: &str, in_both: &[&str], on_page: &[&str], in_top: &[&str]) -> Result<()> {
+    fn show(
+        &mut self,
+        state: &str,
+        in_both: &[&str],
+        on_page: &[&str],
+        in_top: &[&str],
+    ) -> Result<()> {
         let mut screen = String::new();
-        self.lab.wait_until(&format!("top to show: {state}"), PATIENCE, || {
-            screen = self.top.text()?;
-            has(&screen, &[in_both, in_top].concat())
-        })?;
-        self.lab.wait_until(&format!("the page to show: {state}"), PATIENCE, || {
-            has(&self.browser.text()?, &[in_both, on_page].concat())
-        })?;
+        self.lab
+            .wait_until(&format!("top to show: {state}"), PATIENCE, || {
+                screen = self.top.text()?;
+                has(&screen, &[in_both, in_top].concat())
+            })?;
+        self.lab
+            .wait_until(&format!("the page to show: {state}"), PATIENCE, || {
+                has(&self.browser.text()?, &[in_both, on_page].concat())
+            })?;
         let name = state.replace(' ', "-");
         fs::write(self.kept.join(format!("{name}.txt")), screen)?;
         let picture = self.kept.join(format!("{name}.png"));
@@ -82,7 +97,10 @@ fn with_page(hosts: u8) -> Result<Lab> {
 /// Checks that the text contains all the given strings, ignoring line breaks.
 fn has(text: &str, words: &[&str]) -> Result<bool> {
     let flat = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let missing: Vec<_> = words.iter().filter(|words| !flat.contains(**words)).collect();
+    let missing: Vec<_> = words
+        .iter()
+        .filter(|words| !flat.contains(**words))
+        .collect();
     ensure!(missing.is_empty(), "{missing:?} is missing in\n{text}");
     Ok(true)
 }
@@ -129,10 +147,17 @@ fn top_and_status_page_show_cluster_state() -> Result<()> {
 
     // Issue the command with the key bindings of `top`.
     pictures.top.press(&["End", "d"])?;
-    lab.wait_until("the question", PATIENCE, || has(&pictures.top.text()?, &["y/n Drain h3?"]))?;
+    lab.wait_until("the question", PATIENCE, || {
+        has(&pictures.top.text()?, &["y/n Drain h3?"])
+    })?;
     pictures.top.press(&["y"])?;
     let page = ["h3 ▼ drained", "default: h1 50 %, h2 50 %"];
-    pictures.show("one draining", &[], &page[..1], &["h3 drained", "h3 is drained and"])?;
+    pictures.show(
+        "one draining",
+        &[],
+        &page[..1],
+        &["h3 drained", "h3 is drained and"],
+    )?;
     let ring = "document.querySelector('.rings svg').getAttribute('aria-label')";
     lab.wait_until("the ring to show two hosts", PATIENCE, || {
         Ok(pictures.browser.evaluate(ring)? == page[1])
@@ -142,28 +167,54 @@ fn top_and_status_page_show_cluster_state() -> Result<()> {
 
     // Block all frames from other machines to this host.
     let rules = format!(
-        "add table netdev deaf; add chain netdev deaf out {{ type filter hook egress device {} priority 0; policy drop; }}",
+        "add table netdev deaf; add chain netdev deaf out {{ type filter hook egress device {} \
+         priority 0; policy drop; }}",
         here.port()
     );
     lab.switch().netns().run("nft", &[&rules])?;
-    pictures.show("one deaf", &["eth0 has received no traffic from any other machine"], &[], &[])?;
-    lab.switch().netns().run("nft", &["delete table netdev deaf"])?;
+    pictures.show(
+        "one deaf",
+        &["eth0 has received no traffic from any other machine"],
+        &[],
+        &[],
+    )?;
+    lab.switch()
+        .netns()
+        .run("nft", &["delete table netdev deaf"])?;
     pictures.expect_healthy()?;
 
     lab.switch().partition(&["h1"], &["h2", "h3"], "")?;
-    pictures.show("split", &["h2, h3 are down", "the network is partitioned"], &["CRITICAL: "], &[])?;
+    pictures.show(
+        "split",
+        &["h2, h3 are down", "the network is partitioned"],
+        &["CRITICAL: "],
+        &[],
+    )?;
     lab.switch().heal_partition()?;
     pictures.expect_healthy()?;
 
     start_with(third, || third.write_secret(&"5a".repeat(32), 0o600))?;
-    pictures.show("wrong secret", &["messages from h3 fail authentication"], &[], &[])?;
+    pictures.show(
+        "wrong secret",
+        &["messages from h3 fail authentication"],
+        &[],
+        &[],
+    )?;
     start_with(third, || {
-        fs::copy(here.dir().join("secret.key"), third.dir().join("secret.key"))?;
+        fs::copy(
+            here.dir().join("secret.key"),
+            third.dir().join("secret.key"),
+        )?;
         let mut other = config.clone();
         other.hosts[0].weight = 7;
         third.write_config(&other)
     })?;
-    pictures.show("another definition", &["h3 is running with a different configuration"], &[], &[])?;
+    pictures.show(
+        "another definition",
+        &["h3 is running with a different configuration"],
+        &[],
+        &[],
+    )?;
     start_with(third, || third.write_config(config))?;
     pictures.expect_healthy()?;
 
@@ -186,13 +237,20 @@ fn page_is_responsive_self_contained_and_has_dark_mode() -> Result<()> {
     let day = browser.evaluate(paper)?;
     let dark = json!({ "features": [{ "name": "prefers-color-scheme", "value": "dark" }] });
     browser.request("Emulation.setEmulatedMedia", &dark)?;
-    ensure!(browser.evaluate(paper)? != day, "the page is {day} at night too");
+    ensure!(
+        browser.evaluate(paper)? != day,
+        "the page is {day} at night too"
+    );
     let phone = json!({ "width": 360, "height": 740, "deviceScaleFactor": 2, "mobile": true });
     browser.request("Emulation.setDeviceMetricsOverride", &phone)?;
     let width = browser.evaluate("document.documentElement.scrollWidth")?;
-    ensure!(width.as_f64() <= Some(360.0), "the page is {width} wide on a phone");
+    ensure!(
+        width.as_f64() <= Some(360.0),
+        "the page is {width} wide on a phone"
+    );
     browser.screenshot(&PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("phone.png"))?;
-    let elsewhere = "performance.getEntriesByType('resource').map((it) => it.name).filter((it) => !it.startsWith(location.origin))";
+    let elsewhere = "performance.getEntriesByType('resource').map((it) => it.name).filter((it) => \
+                     !it.startsWith(location.origin))";
     let asked = browser.evaluate(elsewhere)?;
     ensure!(asked == json!([]), "the page asks elsewhere: {asked}");
     Ok(())

@@ -16,7 +16,11 @@ use serde_json::Value;
 const PATIENCE: Duration = Duration::from_secs(60);
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// Client load in which each client sends twenty numbered requests per second.
-const CLIENT_LOAD: numbered::Load = numbered::Load { v4: 50, v6: 50, interval: Duration::from_millis(50) };
+const CLIENT_LOAD: numbered::Load = numbered::Load {
+    v4: 50,
+    v6: 50,
+    interval: Duration::from_millis(50),
+};
 
 /// Returns a plan with a lease long enough to survive a stall of a second or two.
 fn plan_with_long_lease(hosts: u8) -> Plan {
@@ -30,7 +34,10 @@ fn secret_of(host: &Host) -> Result<String> {
 /// Runs `onemac keygen` with the given option on a host's secret file, as an operator would.
 fn keygen(host: &Host, option: &str) -> Result<String> {
     let file = host.dir().join("secret.key").display().to_string();
-    run(&host.binary_path()?.display().to_string(), &["keygen", option, &file])
+    run(
+        &host.binary_path()?.display().to_string(),
+        &["keygen", option, &file],
+    )
 }
 
 /// Copies the secret of one host to another.
@@ -40,15 +47,29 @@ fn copy(from: &Host, to: &Host) -> Result<()> {
 
 fn reload(host: &Host) -> Result<CommandOutput> {
     let ended = host.onemac(&["reload"])?;
-    ensure!(ended.code == 0, "reload on {}: {}{}", host.name(), ended.stdout, ended.stderr);
+    ensure!(
+        ended.code == 0,
+        "reload on {}: {}{}",
+        host.name(),
+        ended.stdout,
+        ended.stderr
+    );
     Ok(ended)
 }
 
 fn ensure_refused(host: &Host, words: &[&str]) -> Result<()> {
     let ended = host.onemac(&["reload"])?;
-    ensure!(ended.code == 2, "reload on {} was not refused: {ended:?}", host.name());
+    ensure!(
+        ended.code == 2,
+        "reload on {} was not refused: {ended:?}",
+        host.name()
+    );
     for word in words {
-        ensure!(ended.stderr.contains(word), "it does not say {word:?}: {}", ended.stderr);
+        ensure!(
+            ended.stderr.contains(word),
+            "it does not say {word:?}: {}",
+            ended.stderr
+        );
     }
     Ok(())
 }
@@ -56,7 +77,12 @@ fn ensure_refused(host: &Host, words: &[&str]) -> Result<()> {
 /// Returns the names of the secrets that a host accepts.
 fn accepts(host: &Host) -> Result<Vec<String>> {
     let status = host.status()?;
-    Ok(status["secrets"].as_array().context("no secrets")?.iter().map(text).collect())
+    Ok(status["secrets"]
+        .as_array()
+        .context("no secrets")?
+        .iter()
+        .map(text)
+        .collect())
 }
 
 fn text(value: &Value) -> String {
@@ -68,7 +94,11 @@ fn warnings(host: &Host) -> Result<String> {
 }
 
 /// Waits until each of the given hosts shows warnings that contain all the given strings.
-fn wait_warned<'a>(lab: &Lab, hosts: impl IntoIterator<Item = &'a Host>, words: &[&str]) -> Result<()> {
+fn wait_warned<'a>(
+    lab: &Lab,
+    hosts: impl IntoIterator<Item = &'a Host>,
+    words: &[&str],
+) -> Result<()> {
     for host in hosts {
         lab.wait_until(&format!("{} says {words:?}", host.name()), PATIENCE, || {
             let told = warnings(host)?;
@@ -90,17 +120,29 @@ fn wait_done(lab: &Lab, hosts: &[Host]) -> Result<()> {
 /// Returns the owner of each slice and the incarnation of each host.
 fn owners(lab: &Lab) -> Result<(Value, BTreeMap<String, u64>)> {
     let slices = lab.host(1).onemac(&["slices", "--json"])?;
-    let lives = lab.hosts().iter().map(|host| Ok((host.name(), host.incarnation()?)));
-    Ok((serde_json::from_str(&slices.stdout)?, lives.collect::<Result<_>>()?))
+    let lives = lab
+        .hosts()
+        .iter()
+        .map(|host| Ok((host.name(), host.incarnation()?)));
+    Ok((
+        serde_json::from_str(&slices.stdout)?,
+        lives.collect::<Result<_>>()?,
+    ))
 }
 
 /// Returns the slice and owner for a few sample clients.
 fn slices(lab: &Lab, host: &Host) -> Result<Vec<(Value, Value)>> {
-    let clients = ["198.18.0.1", "198.18.0.77", "198.18.3.9", "2001:db8:100::1", "2001:db8:100::42"];
+    let clients = [
+        "198.18.0.1",
+        "198.18.0.77",
+        "198.18.3.9",
+        "2001:db8:100::1",
+        "2001:db8:100::42",
+    ];
     let slice = |client: &&str| {
         let ended = host.onemac(&["owner", client, "--json"])?;
-        let said: Value =
-            serde_json::from_str(&ended.stdout).with_context(|| format!("{}: {ended:?}", lab.prefix()))?;
+        let said: Value = serde_json::from_str(&ended.stdout)
+            .with_context(|| format!("{}: {ended:?}", lab.prefix()))?;
         Ok((said["slice"].clone(), said["owner"].clone()))
     };
     clients.iter().map(slice).collect()
@@ -125,7 +167,11 @@ fn hosts_with_different_secrets_never_serve_together() -> Result<()> {
     }
     // Wait longer than any host listens for peers at startup.
     sleep(Duration::from_secs(10));
-    let owned = lab.hosts().iter().map(|host| owned_slices(&host.status()?)).collect::<Result<Vec<_>>>()?;
+    let owned = lab
+        .hosts()
+        .iter()
+        .map(|host| owned_slices(&host.status()?))
+        .collect::<Result<Vec<_>>>()?;
     ensure!(owned == [0, 0, 1024], "{owned:?}");
     start_anew(lab.host(3))?;
     lab.settles_within(PATIENCE)
@@ -142,10 +188,17 @@ fn rotation_does_not_affect_clients() -> Result<()> {
     // Warm up first, because the first packets are lost while the machines resolve each other's addresses.
     let started = Instant::now();
     let first = Clients::start(lab.clients(), CLIENT_LOAD)?;
-    lab.wait_until("every client is served", PATIENCE, || Ok(first.all_answered_since(started)))?;
+    lab.wait_until("every client is served", PATIENCE, || {
+        Ok(first.all_answered_since(started))
+    })?;
     first.stop()?;
-    let crowd =
-        ConnectionPool::open_with(lab.clients(), Load { addresses: 50, ..Load::with_connections(100) })?;
+    let crowd = ConnectionPool::open_with(
+        lab.clients(),
+        Load {
+            addresses: 50,
+            ..Load::with_connections(100)
+        },
+    )?;
     let clients = Clients::start(lab.clients(), CLIENT_LOAD)?;
     sleep(SETTLE_TIME);
 
@@ -156,7 +209,10 @@ fn rotation_does_not_affect_clients() -> Result<()> {
 
     // Add the new secret on one host, then copy it to the others one at a time.
     let said = keygen(lab.host(1), "--add")?;
-    ensure!(said.contains("onemac reload") && said.contains("--drop"), "{said}");
+    ensure!(
+        said.contains("onemac reload") && said.contains("--drop"),
+        "{said}"
+    );
     let mut both = Vec::new();
     for (number, host) in (1..).zip(lab.hosts()) {
         if number > 1 {
@@ -166,20 +222,39 @@ fn rotation_does_not_affect_clients() -> Result<()> {
             0 => host.signal_agent(Signal::SIGHUP)?,
             _ => drop(reload(host)?),
         }
-        lab.wait_until("both are accepted", PATIENCE, || Ok(accepts(host)?.len() == 2))?;
+        lab.wait_until("both are accepted", PATIENCE, || {
+            Ok(accepts(host)?.len() == 2)
+        })?;
         both = accepts(host)?;
-        ensure!(both[1] == old[0] && said.contains(&both[0]), "{both:?} {old:?} {said}");
+        ensure!(
+            both[1] == old[0] && said.contains(&both[0]),
+            "{both:?} {old:?} {said}"
+        );
         if number < 4 {
-            let missing = (number + 1..=4).map(|n| format!("h{n}")).collect::<Vec<_>>().join(", ");
-            wait_warned(&lab, [lab.host(1)], &[&format!("{} has not been loaded on {missing}", both[0])])?;
+            let missing = (number + 1..=4)
+                .map(|n| format!("h{n}"))
+                .collect::<Vec<_>>()
+                .join(", ");
+            wait_warned(
+                &lab,
+                [lab.host(1)],
+                &[&format!("{} has not been loaded on {missing}", both[0])],
+            )?;
             wait_warned(&lab, [lab.host(4)], &["copy the secret file from h1"])?;
         }
         sleep(SETTLE_TIME);
     }
     let new = &both[0];
-    wait_warned(&lab, lab.hosts(), &[&format!("all running hosts use {new}"), "keygen --drop"])?;
+    wait_warned(
+        &lab,
+        lab.hosts(),
+        &[&format!("all running hosts use {new}"), "keygen --drop"],
+    )?;
     let heard = lab.host(2).status()?["hosts"][2]["secret"].clone();
-    ensure!(heard == new.as_str(), "h3 is heard by {heard} and not by {new}");
+    ensure!(
+        heard == new.as_str(),
+        "h3 is heard by {heard} and not by {new}"
+    );
 
     // Remove the old secret in the same way.
     keygen(lab.host(3), "--drop")?;
@@ -192,14 +267,29 @@ fn rotation_does_not_affect_clients() -> Result<()> {
     }
     wait_done(&lab, lab.hosts())?;
     for host in lab.hosts() {
-        ensure!(accepts(host)? == [new.as_str()], "{} accepts {:?}", host.name(), accepts(host)?);
-        ensure!(slices(&lab, host)? == places, "clients have changed slices at {}", host.name());
+        ensure!(
+            accepts(host)? == [new.as_str()],
+            "{} accepts {:?}",
+            host.name(),
+            accepts(host)?
+        );
+        ensure!(
+            slices(&lab, host)? == places,
+            "clients have changed slices at {}",
+            host.name()
+        );
     }
-    ensure!(owners(&lab)? == before, "slices have moved, or a host has begun anew");
+    ensure!(
+        owners(&lab)? == before,
+        "slices have moved, or a host has begun anew"
+    );
     lab.wait_settled()?;
 
     let report = crowd.close()?;
-    ensure!(report.lost() == 0 && report.alive == 0 && report.sent == report.answered, "{report}");
+    ensure!(
+        report.lost() == 0 && report.alive == 0 && report.sent == report.answered,
+        "{report}"
+    );
     let results = clients.stop()?;
     results.ensure_no_duplicates("a change of the secret")?;
     // Tolerate one lost request in ten thousand. A loss was seen once in about twenty runs, while another lab was
@@ -227,8 +317,14 @@ fn rejects_secret_change_that_would_isolate_host() -> Result<()> {
     // Errors for invalid files include the line numbers.
     let other = "ab".repeat(32);
     for (wrong, words) in [
-        ("xyz".to_owned(), &["secret.key", "line 1", "64 hex digits"][..]),
-        (format!("{plain}{other}"), &["line 2", "second secret", "seed", "keygen --add"]),
+        (
+            "xyz".to_owned(),
+            &["secret.key", "line 1", "64 hex digits"][..],
+        ),
+        (
+            format!("{plain}{other}"),
+            &["line 2", "second secret", "seed", "keygen --add"],
+        ),
         (format!("{plain}{plain}"), &["lines 1 and 2", "same secret"]),
         // Replacing the only secret would change the seed.
         (other.clone(), &["seed", "nothing was changed"]),
@@ -246,9 +342,15 @@ fn rejects_secret_change_that_would_isolate_host() -> Result<()> {
     ensure!(keygen(first, "--add").is_err(), "a third secret was added");
     reload(first)?;
     keygen(first, "--drop")?;
-    ensure_refused(first, &["cut this host off from h2, h3", "nothing was changed"])?;
+    ensure_refused(
+        first,
+        &["cut this host off from h2, h3", "nothing was changed"],
+    )?;
     let restart = first.onemac(&["restart"])?;
-    ensure!(restart.code == 2 && restart.stderr.contains("keeps running"), "{restart:?}");
+    ensure!(
+        restart.code == 2 && restart.stderr.contains("keeps running"),
+        "{restart:?}"
+    );
     ensure!(accepts(first)?.len() == 2, "{:?}", accepts(first)?);
     let new = accepts(first)?[0].clone();
 
@@ -256,7 +358,11 @@ fn rejects_secret_change_that_would_isolate_host() -> Result<()> {
     // secret, and each reports its rotation.
     keygen(second, "--add")?;
     reload(second)?;
-    wait_warned(&lab, [first], &[&format!("{new} has not been loaded on h2, h3")])?;
+    wait_warned(
+        &lab,
+        [first],
+        &[&format!("{new} has not been loaded on h2, h3")],
+    )?;
     keygen(second, "--drop")?;
     ensure_refused(second, &["cut this host off from h1, h3"])?;
 
@@ -274,7 +380,11 @@ fn rejects_secret_change_that_would_isolate_host() -> Result<()> {
     third.kill_agent();
     third.start_agent()?;
     lab.wait_settled()?;
-    wait_warned(&lab, lab.hosts(), &[&format!("all running hosts use {new}")])?;
+    wait_warned(
+        &lab,
+        lab.hosts(),
+        &[&format!("all running hosts use {new}")],
+    )?;
     for host in lab.hosts() {
         host.write_secret(alone.trim_end(), 0o600)?;
         reload(host)?;
@@ -283,7 +393,10 @@ fn rejects_secret_change_that_would_isolate_host() -> Result<()> {
     second.kill_agent();
     second.start_agent()?;
     lab.wait_settled()?;
-    ensure!(owners(&lab)? == before, "slices have moved, or a host has begun anew");
+    ensure!(
+        owners(&lab)? == before,
+        "slices have moved, or a host has begun anew"
+    );
     Ok(())
 }
 
@@ -305,7 +418,11 @@ fn host_that_missed_rotation_is_excluded_until_updated() -> Result<()> {
         }
         reload(host)?;
     }
-    wait_warned(&lab, others, &["all running hosts use", "copy it to h4 (currently down)"])?;
+    wait_warned(
+        &lab,
+        others,
+        &["all running hosts use", "copy it to h4 (currently down)"],
+    )?;
     // While both secrets are accepted, a host with the old file can join and receive messages from all the others.
     late.start_agent()?;
     lab.wait_settled()?;
@@ -323,10 +440,24 @@ fn host_that_missed_rotation_is_excluded_until_updated() -> Result<()> {
     wait_done(&lab, others)?;
 
     late.start_agent()?;
-    wait_warned(&lab, [late], &["using a different cluster secret", "this host is not serving"])?;
-    wait_warned(&lab, others, &["messages from h4 fail authentication", "secret"])?;
+    wait_warned(
+        &lab,
+        [late],
+        &[
+            "using a different cluster secret",
+            "this host is not serving",
+        ],
+    )?;
+    wait_warned(
+        &lab,
+        others,
+        &["messages from h4 fail authentication", "secret"],
+    )?;
     ensure!(owned_slices(&late.status()?)? == 0);
-    let served: u64 = others.iter().map(|host| owned_slices(&host.status()?)).sum::<Result<u64>>()?;
+    let served: u64 = others
+        .iter()
+        .map(|host| owned_slices(&host.status()?))
+        .sum::<Result<u64>>()?;
     ensure!(served == 1024, "the rest serve {served} slices");
     // The right secret with the wrong seed is not accepted.
     let new = secret_of(lab.host(1))?;
@@ -335,7 +466,11 @@ fn host_that_missed_rotation_is_excluded_until_updated() -> Result<()> {
     ensure_refused(late, &["seed"])?;
     ensure!(late.stop_agent()?.success());
     late.start_agent()?;
-    wait_warned(&lab, [late], &["a different configuration", "this host is not serving"])?;
+    wait_warned(
+        &lab,
+        [late],
+        &["a different configuration", "this host is not serving"],
+    )?;
     ensure!(owned_slices(&late.status()?)? == 0);
     ensure!(late.stop_agent()?.success());
     late.write_secret(old.trim(), 0o600)?;

@@ -17,7 +17,9 @@ fn every_query_is_answered_once_by_udp_and_tcp_v4_and_v6() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn every_query_is_answered_once_in_multicast_modes() -> Result<()> {
-    addr::MULTICAST_MODES.into_iter().try_for_each(answered_once)
+    addr::MULTICAST_MODES
+        .into_iter()
+        .try_for_each(answered_once)
 }
 
 fn answered_once(link: &str) -> Result<()> {
@@ -32,7 +34,12 @@ fn answered_once(link: &str) -> Result<()> {
     for client in prober.clients() {
         assert_eq!(udp.server_of(*client), tcp.server_of(*client), "{client}");
     }
-    assert_eq!(udp.shares().len(), 4, "somebody serves nobody: {:?}", udp.shares());
+    assert_eq!(
+        udp.shares().len(),
+        4,
+        "somebody serves nobody: {:?}",
+        udp.shares()
+    );
     // The capture confirms that only one host accepted each connection, because each has a single initial sequence
     // number.
     let mut accepted: BTreeMap<(IpAddr, u16), BTreeSet<u32>> = BTreeMap::new();
@@ -45,7 +52,10 @@ fn answered_once(link: &str) -> Result<()> {
         }
     }
     assert_eq!(accepted.len(), 500);
-    let twice: Vec<_> = accepted.iter().filter(|(_, sequences)| sequences.len() > 1).collect();
+    let twice: Vec<_> = accepted
+        .iter()
+        .filter(|(_, sequences)| sequences.len() > 1)
+        .collect();
     assert!(twice.is_empty(), "accepted by several hosts: {twice:?}");
     Ok(())
 }
@@ -63,24 +73,31 @@ fn slices_and_clients_follow_host_weights() -> Result<()> {
         assert_eq!(owned_slices(&host.status()?)?, quota, "{}", host.name());
     }
     // All hosts report the same shares.
-    lab.wait_until("every host tells the same shares", Duration::from_secs(20), || {
-        for host in lab.hosts() {
-            let status = host.status()?;
-            let told: Vec<u64> = status["hosts"]
-                .as_array()
-                .context("no hosts")?
-                .iter()
-                .map(|host| host["slices"]["default"].as_u64().unwrap_or(0))
-                .collect();
-            ensure!(told == [614, 410, 0], "{} tells {told:?}", host.name());
-        }
-        Ok(true)
-    })?;
+    lab.wait_until(
+        "every host tells the same shares",
+        Duration::from_secs(20),
+        || {
+            for host in lab.hosts() {
+                let status = host.status()?;
+                let told: Vec<u64> = status["hosts"]
+                    .as_array()
+                    .context("no hosts")?
+                    .iter()
+                    .map(|host| host["slices"]["default"].as_u64().unwrap_or(0))
+                    .collect();
+                ensure!(told == [614, 410, 0], "{} tells {told:?}", host.name());
+            }
+            Ok(true)
+        },
+    )?;
     let prober = Prober::new(lab.clients(), 500, 500);
     let log = prober.udp()?;
     log.ensure_answered_once("UDP")?;
     let shares = log.shares();
-    assert!(!shares.contains_key("h3"), "a host of weight 0 serves: {shares:?}");
+    assert!(
+        !shares.contains_key("h3"),
+        "a host of weight 0 serves: {shares:?}"
+    );
     // h1 is expected to get 60 % of the 1000 clients. The standard deviation is 15.5, so ±124 allows eight standard
     // deviations.
     let (v4, v6) = shares["h1"];
@@ -96,10 +113,16 @@ fn owner_command_reports_serving_host() -> Result<()> {
     let log = prober.udp()?;
     log.ensure_answered_once("UDP")?;
     for client in prober.clients() {
-        let told = lab.host(1).onemac(&["owner", &client.to_string(), "--json"])?;
+        let told = lab
+            .host(1)
+            .onemac(&["owner", &client.to_string(), "--json"])?;
         assert_eq!(told.code, 0, "{told:?}");
         let told: serde_json::Value = serde_json::from_str(&told.stdout)?;
-        assert_eq!(told["owner"].as_str(), log.server_of(*client), "{client}: {told}");
+        assert_eq!(
+            told["owner"].as_str(),
+            log.server_of(*client),
+            "{client}: {told}"
+        );
     }
     Ok(())
 }

@@ -39,7 +39,11 @@ struct Client {
 fn clients(each: u16) -> Result<Vec<Client>> {
     let sizes = (0..=16).chain([64]).cycle();
     let addresses = client_v4(each).into_iter().chain(client_v6(each));
-    addresses.zip(sizes).enumerate().map(|(n, (from, size))| Client::open(from, size, n % 2 == 0)).collect()
+    addresses
+        .zip(sizes)
+        .enumerate()
+        .map(|(n, (from, size))| Client::open(from, size, n % 2 == 0))
+        .collect()
 }
 
 fn set(socket: &UdpSocket, level: i32, option: i32, value: i32) -> Result<()> {
@@ -53,7 +57,11 @@ fn set(socket: &UdpSocket, level: i32, option: i32, value: i32) -> Result<()> {
             size_of::<i32>() as u32,
         )
     };
-    ensure!(result == 0, "option {option}: {}", std::io::Error::last_os_error());
+    ensure!(
+        result == 0,
+        "option {option}: {}",
+        std::io::Error::last_os_error()
+    );
     Ok(())
 }
 
@@ -63,12 +71,35 @@ impl Client {
         socket.set_nonblocking(true)?;
         if from.is_ipv4() {
             // With "don't fragment" set, an unconnected socket does not increment the IP ID.
-            set(&socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DO)?;
-            set(&socket, libc::SOL_SOCKET, libc::SO_NO_CHECK, without_checksum.into())?;
+            set(
+                &socket,
+                libc::IPPROTO_IP,
+                libc::IP_MTU_DISCOVER,
+                libc::IP_PMTUDISC_DO,
+            )?;
+            set(
+                &socket,
+                libc::SOL_SOCKET,
+                libc::SO_NO_CHECK,
+                without_checksum.into(),
+            )?;
         }
-        let vip = if from.is_ipv4() { addr::VIP4.into() } else { addr::VIP6.into() };
+        let vip = if from.is_ipv4() {
+            addr::VIP4.into()
+        } else {
+            addr::VIP6.into()
+        };
         let (to, due) = (SocketAddr::new(vip, PORT), Instant::now());
-        Ok(Self { socket, to, payload: vec![7; size], waits: None, due, sent: 0, answers: 0, lost: 0 })
+        Ok(Self {
+            socket,
+            to,
+            payload: vec![7; size],
+            waits: None,
+            due,
+            sent: 0,
+            answers: 0,
+            lost: 0,
+        })
     }
 
     fn turn(&mut self, sending: bool) {
@@ -102,12 +133,18 @@ struct Flood {
 
 impl Flood {
     fn start(mut clients: Vec<Client>) -> Self {
-        let (stop, answers) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let (stop, answers) = (
+            Arc::new(AtomicBool::new(false)),
+            Arc::new(AtomicUsize::new(0)),
+        );
         let (told, tells) = (Arc::clone(&stop), Arc::clone(&answers));
         let thread = thread::spawn(move || {
             while !told.load(Ordering::Relaxed) {
                 clients.iter_mut().for_each(|client| client.turn(true));
-                tells.store(clients.iter().map(|client| client.answers).sum(), Ordering::Relaxed);
+                tells.store(
+                    clients.iter().map(|client| client.answers).sum(),
+                    Ordering::Relaxed,
+                );
                 thread::sleep(Duration::from_millis(1));
             }
             let mut end = Instant::now() + LINGER;
@@ -120,12 +157,18 @@ impl Flood {
             }
             clients
         });
-        Self { stop, answers, thread }
+        Self {
+            stop,
+            answers,
+            thread,
+        }
     }
 
     fn stop(self) -> Result<Vec<Client>> {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().map_err(|_| anyhow!("the flood panicked"))
+        self.thread
+            .join()
+            .map_err(|_| anyhow!("the flood panicked"))
     }
 }
 
@@ -136,13 +179,19 @@ fn datagrams_of_every_size_are_answered_once_in_planned_moves() -> Result<()> {
     // Use a lease that cannot expire on a busy machine, because this test is only about moves.
     plan.config.lease = Some("10s".to_owned());
     let lab = Lab::start(&plan)?;
-    let _servers: Vec<Server> = lab.hosts().iter().map(|h| h.start_server(PORT)).collect::<Result<_>>()?;
+    let _servers: Vec<Server> = lab
+        .hosts()
+        .iter()
+        .map(|h| h.start_server(PORT))
+        .collect::<Result<_>>()?;
     let flood = Flood::start(lab.clients().within(|| clients(75))?);
     let goes_on = || {
         let so_far = flood.answers.load(Ordering::Relaxed);
-        lab.wait_until("every client to be answered many times", Duration::from_secs(60), || {
-            Ok(flood.answers.load(Ordering::Relaxed) > so_far + 2_000)
-        })
+        lab.wait_until(
+            "every client to be answered many times",
+            Duration::from_secs(60),
+            || Ok(flood.answers.load(Ordering::Relaxed) > so_far + 2_000),
+        )
     };
     goes_on()?;
     for round in 0..6 {
@@ -156,14 +205,27 @@ fn datagrams_of_every_size_are_answered_once_in_planned_moves() -> Result<()> {
     let (mut sent, mut wrong) = (0, Vec::new());
     for client in &clients {
         sent += client.sent;
-        let Client { sent, answers, lost, payload, .. } = client;
+        let Client {
+            sent,
+            answers,
+            lost,
+            payload,
+            ..
+        } = client;
         if (*answers, *lost) != (*sent, 0) {
             let who = client.socket.local_addr().context("no address")?.ip();
-            wrong
-                .push(format!("{who}, {} bytes: {sent} sent, {answers} answers, {lost} lost", payload.len()));
+            wrong.push(format!(
+                "{who}, {} bytes: {sent} sent, {answers} answers, {lost} lost",
+                payload.len()
+            ));
         }
     }
-    ensure!(wrong.is_empty(), "{sent} sent; of {} clients:\n{}", wrong.len(), wrong.join("\n"));
+    ensure!(
+        wrong.is_empty(),
+        "{sent} sent; of {} clients:\n{}",
+        wrong.len(),
+        wrong.join("\n")
+    );
     eprintln!("{sent} datagrams, each answered once");
     Ok(())
 }

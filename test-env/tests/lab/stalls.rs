@@ -26,7 +26,10 @@ const STALL_DURATION: Duration = Duration::from_secs(5);
 fn warnings(host: &Host) -> Result<Vec<String>> {
     let status = host.status()?;
     let warnings = status["warnings"].as_array().context("no warnings")?;
-    Ok(warnings.iter().map(|w| format!("{}; {}", w["what"], w["do"])).collect())
+    Ok(warnings
+        .iter()
+        .map(|w| format!("{}; {}", w["what"], w["do"]))
+        .collect())
 }
 
 fn wait_for_warning(lab: &Lab, host: &Host, words: &str) -> Result<()> {
@@ -49,7 +52,12 @@ fn ensure_incarnations_are_stable(lab: &Lab) -> Result<()> {
     let before = incarnations(lab)?;
     let until = Instant::now() + STALL_DURATION;
     while Instant::now() < until {
-        let anew = lab.hosts().iter().zip(&before).zip(incarnations(lab)?).find(|((_, was), is)| *was != is);
+        let anew = lab
+            .hosts()
+            .iter()
+            .zip(&before)
+            .zip(incarnations(lab)?)
+            .find(|((_, was), is)| *was != is);
         if let Some(((host, _), _)) = anew {
             bail!("{} began anew\n{}", host.name(), host.agent_log(20));
         }
@@ -60,7 +68,10 @@ fn ensure_incarnations_are_stable(lab: &Lab) -> Result<()> {
 
 fn with(environment: &[(&str, &str)]) -> AgentOptions {
     let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).into());
-    AgentOptions { environment: environment.iter().map(owned).collect(), ..AgentOptions::default() }
+    AgentOptions {
+        environment: environment.iter().map(owned).collect(),
+        ..AgentOptions::default()
+    }
 }
 
 #[test]
@@ -71,7 +82,10 @@ fn stalled_log_reader_does_not_block_agent() -> Result<()> {
     let (mut log, errors) = std::io::pipe()?;
     lab.host(2).start_agent()?;
     // With trace logging, the agent writes thousands of lines per second that nothing reads.
-    host.start_agent_with(AgentOptions { errors: Some(errors.into()), ..with(&[("ONEMAC_LOG", "trace")]) })?;
+    host.start_agent_with(AgentOptions {
+        errors: Some(errors.into()),
+        ..with(&[("ONEMAC_LOG", "trace")])
+    })?;
     lab.wait_settled()?;
     wait_for_warning(&lab, host, "is dropping log lines")?;
     ensure_incarnations_are_stable(&lab)?;
@@ -92,8 +106,14 @@ fn stalled_log_reader_does_not_block_agent() -> Result<()> {
         stop.store(true, Ordering::Relaxed);
         let text = reader.join().ok().context("the reader panicked")??;
         told?;
-        let said = text.lines().any(|line| line.contains("WARN") && line.contains("log lines were dropped"));
-        ensure!(said, "the log does not say that lines are missing; it ends {:?}", text.lines().last());
+        let said = text
+            .lines()
+            .any(|line| line.contains("WARN") && line.contains("log lines were dropped"));
+        ensure!(
+            said,
+            "the log does not say that lines are missing; it ends {:?}",
+            text.lines().last()
+        );
         Ok(())
     })?;
 
@@ -111,7 +131,10 @@ fn closed_log_pipe_does_not_kill_agent() -> Result<()> {
     let (log, errors) = std::io::pipe()?;
     lab.host(2).start_agent()?;
     let host = lab.host(1);
-    host.start_agent_with(AgentOptions { errors: Some(errors.into()), ..AgentOptions::default() })?;
+    host.start_agent_with(AgentOptions {
+        errors: Some(errors.into()),
+        ..AgentOptions::default()
+    })?;
     lab.wait_settled()?;
     drop(log);
     // Stop the peer to make the agent log something.
@@ -159,7 +182,10 @@ fn systemd_notifications_are_nonblocking_and_rate_limited() -> Result<()> {
     fill(&path)?;
     lab.host(2).start_agent()?;
     let notify = path.to_str().context("a strange path")?;
-    host.start_agent_with(with(&[("NOTIFY_SOCKET", notify), ("WATCHDOG_USEC", "3000000")]))?;
+    host.start_agent_with(with(&[
+        ("NOTIFY_SOCKET", notify),
+        ("WATCHDOG_USEC", "3000000"),
+    ]))?;
     lab.wait_settled()?;
     ensure_incarnations_are_stable(&lab)?;
 
@@ -167,9 +193,13 @@ fn systemd_notifications_are_nonblocking_and_rate_limited() -> Result<()> {
     let mut heard = String::new();
     lab.wait_until("systemd to hear of it", PATIENCE, || {
         heard += &messages(&systemd)?.concat();
-        Ok(["READY=1\n", "WATCHDOG=1\n", "STATUS=serving 50 % of the clients; 2 of 2 hosts up"]
-            .iter()
-            .all(|w| heard.contains(w)))
+        Ok([
+            "READY=1\n",
+            "WATCHDOG=1\n",
+            "STATUS=serving 50 % of the clients; 2 of 2 hosts up",
+        ]
+        .iter()
+        .all(|w| heard.contains(w)))
     })?;
     ensure!(heard.matches("READY=1\n").count() == 1, "{heard}");
 
@@ -178,7 +208,10 @@ fn systemd_notifications_are_nonblocking_and_rate_limited() -> Result<()> {
     lab.wait_until("five beats", PATIENCE, || {
         let heard = messages(&systemd)?;
         count += heard.len();
-        beats += heard.iter().filter(|message| message.contains("WATCHDOG=1\n")).count();
+        beats += heard
+            .iter()
+            .filter(|message| message.contains("WATCHDOG=1\n"))
+            .count();
         Ok(beats >= 5)
     })?;
     let most = 3 + 2 * began.elapsed().as_secs() as usize;
@@ -206,7 +239,10 @@ fn stalled_disk_stops_recording_without_blocking_agent() -> Result<()> {
     lab.host(2).start_agent()?;
     lab.host(3).start_agent()?;
     let arguments = vec!["--record".into(), path.into()];
-    host.start_agent_with(AgentOptions { arguments, ..AgentOptions::default() })?;
+    host.start_agent_with(AgentOptions {
+        arguments,
+        ..AgentOptions::default()
+    })?;
     lab.wait_settled()?;
     // The agent records more inputs than its write queue can hold.
     wait_for_warning(&lab, host, "the disk is too slow")?;
@@ -223,15 +259,32 @@ fn agent_memory_is_locked() -> Result<()> {
     let host = lab.host(1);
     host.start_agent()?;
     lab.wait_settled()?;
-    let status = fs::read_to_string(format!("/proc/{}/status", host.agent_pid().context("no agent")?))?;
+    let status = fs::read_to_string(format!(
+        "/proc/{}/status",
+        host.agent_pid().context("no agent")?
+    ))?;
     let kib = |key: &str| -> Result<u64> {
-        let line = status.lines().find(|line| line.starts_with(key)).with_context(|| status.clone())?;
-        Ok(line.split_whitespace().nth(1).context("no number")?.parse()?)
+        let line = status
+            .lines()
+            .find(|line| line.starts_with(key))
+            .with_context(|| status.clone())?;
+        Ok(line
+            .split_whitespace()
+            .nth(1)
+            .context("no number")?
+            .parse()?)
     };
     let (locked, resident) = (kib("VmLck:")?, kib("VmRSS:")?);
-    ensure!(locked >= resident, "{locked} KiB are locked of {resident} KiB");
+    ensure!(
+        locked >= resident,
+        "{locked} KiB are locked of {resident} KiB"
+    );
     ensure!(resident < 256 * 1024, "{resident} KiB are resident");
-    ensure!(!warnings(host)?.iter().any(|w| w.contains("memory")), "{:?}", warnings(host)?);
+    ensure!(
+        !warnings(host)?.iter().any(|w| w.contains("memory")),
+        "{:?}",
+        warnings(host)?
+    );
     Ok(())
 }
 
@@ -242,11 +295,20 @@ fn runs_with_warning_when_memory_cannot_be_locked() -> Result<()> {
     let host = lab.host(1);
     // Simulate a systemd unit that does not allow locked memory, with a low limit and no capability to raise it.
     let mut command = host.netns().command("prlimit");
-    command.args(["--memlock=65536:65536", "setpriv", "--bounding-set=-ipc_lock,-sys_resource"]);
-    command.args(["--inh-caps=-ipc_lock,-sys_resource"]).arg(host.binary_path()?);
-    command.args(["run", "--host", "h1", "--config"]).arg(host.config_path());
+    command.args([
+        "--memlock=65536:65536",
+        "setpriv",
+        "--bounding-set=-ipc_lock,-sys_resource",
+    ]);
+    command
+        .args(["--inh-caps=-ipc_lock,-sys_resource"])
+        .arg(host.binary_path()?);
+    command
+        .args(["run", "--host", "h1", "--config"])
+        .arg(host.config_path());
     command.arg("--run-dir").arg(host.run_dir());
-    let _agent = onemac_test_env::Process::start(command, "onemac run", &host.agent_log_path(), false)?;
+    let _agent =
+        onemac_test_env::Process::start(command, "onemac run", &host.agent_log_path(), false)?;
     wait_for_warning(&lab, host, "memory is not locked")
 }
 
@@ -256,25 +318,44 @@ fn another_user_cannot_take_the_lock() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);
     // Any user can bind an abstract socket name, so the agent must not depend on one.
-    let _squatter = host
-        .netns()
-        .within(|| Ok(UnixListener::bind_addr(&SocketAddr::from_abstract_name("onemac/agent")?)?))?;
+    let _squatter = host.netns().within(|| {
+        Ok(UnixListener::bind_addr(&SocketAddr::from_abstract_name(
+            "onemac/agent",
+        )?)?)
+    })?;
     host.start_agent()?;
     lab.wait_settled()?;
     let nobody = ["--reuid=65534", "--regid=65534", "--clear-groups"];
-    for attempt in ["touch /run/onemac-lock/mine", "mv /run/onemac-lock /run/other"] {
+    for attempt in [
+        "touch /run/onemac-lock/mine",
+        "mv /run/onemac-lock /run/other",
+    ] {
         let mut command = host.netns().command("setpriv");
-        let status = command.args(nobody).args(["sh", "-c", attempt]).stderr(Stdio::null()).status()?;
+        let status = command
+            .args(nobody)
+            .args(["sh", "-c", attempt])
+            .stderr(Stdio::null())
+            .status()?;
         ensure!(!status.success(), "nobody could {attempt}");
     }
     // A second agent is rejected even if it uses a different run directory.
     let other = lab.dir().join("other");
     fs::create_dir_all(&other)?;
     let mut second = host.netns().command("timeout");
-    second.args(["-k", "1", "20"]).arg(host.binary_path()?).args(["run", "--host", "h1", "--config"]);
-    let output = second.arg(host.config_path()).arg("--run-dir").arg(&other).output()?;
+    second
+        .args(["-k", "1", "20"])
+        .arg(host.binary_path()?)
+        .args(["run", "--host", "h1", "--config"]);
+    let output = second
+        .arg(host.config_path())
+        .arg("--run-dir")
+        .arg(&other)
+        .output()?;
     let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.code() == Some(1) && said.contains("another onemac agent"), "{output:?}");
+    ensure!(
+        output.status.code() == Some(1) && said.contains("another onemac agent"),
+        "{output:?}"
+    );
     ensure_incarnations_are_stable(&lab)
 }
 
@@ -299,7 +380,10 @@ fn corrupt_sysctl_backup_does_not_block_startup() -> Result<()> {
     }
     fs::write(&file, "")?;
     let clean = host.onemac(&["clean"])?;
-    ensure!(clean.code == 0 && clean.stderr.contains("cannot read the saved sysctl values"), "{clean:?}");
+    ensure!(
+        clean.code == 0 && clean.stderr.contains("cannot read the saved sysctl values"),
+        "{clean:?}"
+    );
     Ok(())
 }
 
@@ -308,7 +392,12 @@ fn corrupt_sysctl_backup_does_not_block_startup() -> Result<()> {
 fn oversized_reports_arrive_over_service_network() -> Result<()> {
     let mut plan = Plan::hosts(3);
     plan.config.slices = 4096;
-    let service = |n: u16| format!("  - {{ name: service-{n}, ports: [{}], protocols: [udp] }}\n", 1000 + n);
+    let service = |n: u16| {
+        format!(
+            "  - {{ name: service-{n}, ports: [{}], protocols: [udp] }}\n",
+            1000 + n
+        )
+    };
     plan.config.more = format!("services:\n{}", (1..=5).map(service).collect::<String>());
     let lab = Lab::build(&plan)?;
     lab.start_agents()?;
@@ -321,7 +410,12 @@ fn oversized_reports_arrive_over_service_network() -> Result<()> {
             for peer in status["hosts"].as_array().context("no hosts")? {
                 let ms = peer["wire_ms"].as_u64();
                 let fresh = peer["name"] == host.name() || ms.is_some_and(|ms| ms < 2000);
-                ensure!(fresh, "at {} the frames of {} are {ms:?} ms old", host.name(), peer["name"]);
+                ensure!(
+                    fresh,
+                    "at {} the frames of {} are {ms:?} ms old",
+                    host.name(),
+                    peer["name"]
+                );
             }
         }
         Ok(true)
@@ -334,31 +428,54 @@ fn oversized_reports_arrive_over_service_network() -> Result<()> {
 fn only_owner_replies_to_packets_sent_to_host_mac() -> Result<()> {
     const PORT: u16 = 9000;
     let lab = Lab::build(&Plan::hosts(3))?;
-    let _servers = lab.hosts().iter().map(|host| host.start_server(PORT)).collect::<Result<Vec<_>>>()?;
+    let _servers = lab
+        .hosts()
+        .iter()
+        .map(|host| host.start_server(PORT))
+        .collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     crate::relay::misdirected::wait_until_relaying(&lab)?;
     let wire = Injector::open(lab.neighbour(), "eth0")?;
     let us = mac(addr::NEIGHBOUR_MAC);
     for client in neighbour_v4(20) {
-        let socket = lab.neighbour().within(|| Ok(UdpSocket::bind((client, 0))?))?;
+        let socket = lab
+            .neighbour()
+            .within(|| Ok(UdpSocket::bind((client, 0))?))?;
         let port = socket.local_addr()?.port();
-        let answer = lab.host(1).onemac(&["owner", &IpAddr::V4(client).to_string(), "--json"])?;
+        let answer = lab
+            .host(1)
+            .onemac(&["owner", &IpAddr::V4(client).to_string(), "--json"])?;
         let owner: Value = serde_json::from_str(&answer.stdout)?;
         let owner = owner["owner"].as_str().context("no owner")?.to_owned();
-        let (host, to) = (lab.host(usize::from(client.octets()[3] % 3) + 1), (addr::VIP4.into(), PORT));
-        wire.send(&udp_datagram(us, mac(&host.mac()), (client.into(), port), to, b"whose?"))?;
+        let (host, to) = (
+            lab.host(usize::from(client.octets()[3] % 3) + 1),
+            (addr::VIP4.into(), PORT),
+        );
+        wire.send(&udp_datagram(
+            us,
+            mac(&host.mac()),
+            (client.into(), port),
+            to,
+            b"whose?",
+        ))?;
         // Only the owner may reply. A reply from another host would arrive before the owner's next one.
         let mut buffer = [0; 64];
         for round in ["to the own MAC addresses", "as a client does"] {
             socket.set_read_timeout(Some(PATIENCE))?;
             let length = socket.recv(&mut buffer)?;
             let said = String::from_utf8_lossy(&buffer[..length]).into_owned();
-            ensure!(said == format!("{owner} 6"), "{said} answers {client} {round}, whose owner is {owner}");
+            ensure!(
+                said == format!("{owner} 6"),
+                "{said} answers {client} {round}, whose owner is {owner}"
+            );
             if round == "to the own MAC addresses" {
                 sleep(Duration::from_millis(50));
                 socket.set_nonblocking(true)?;
-                ensure!(socket.recv(&mut buffer).is_err(), "{client} was answered twice");
+                ensure!(
+                    socket.recv(&mut buffer).is_err(),
+                    "{client} was answered twice"
+                );
                 socket.set_nonblocking(false)?;
                 socket.send_to(b"whose?", (addr::VIP4, PORT))?;
             }
@@ -372,20 +489,30 @@ fn entries(recording: &Path) -> Result<usize> {
     let bytes = fs::read(recording)?;
     let (mut rest, mut count) = (bytes.as_slice(), 0);
     while let Some((length, more)) = rest.split_first_chunk() {
-        let Some(after) = more.get(u32::from_le_bytes(*length) as usize..) else { break };
+        let Some(after) = more.get(u32::from_le_bytes(*length) as usize..) else {
+            break;
+        };
         (rest, count) = (after, count + 1);
     }
     Ok(count)
 }
 
 fn frames_sent(host: &Host) -> Result<usize> {
-    Ok(host.netns().run("cat", &["/sys/class/net/eth0/statistics/tx_packets"])?.trim().parse()?)
+    Ok(host
+        .netns()
+        .run("cat", &["/sys/class/net/eth0/statistics/tx_packets"])?
+        .trim()
+        .parse()?)
 }
 
 #[test]
 #[ignore = "needs root"]
 fn unauthenticated_flood_does_not_expire_lease() -> Result<()> {
-    const LOAD: Load = Load { v4: 20, v6: 20, interval: Duration::from_millis(100) };
+    const LOAD: Load = Load {
+        v4: 20,
+        v6: 20,
+        interval: Duration::from_millis(100),
+    };
     let lab = Lab::build(&Plan::hosts(3))?;
     lab.start_responders()?;
     lab.start_agents()?;
@@ -393,13 +520,24 @@ fn unauthenticated_flood_does_not_expire_lease() -> Result<()> {
     let host = lab.host(1);
     let recording = lab.dir().join("recording");
     let arguments = vec!["--record".into(), recording.clone().into()];
-    let kinds = kinds(&lab, host, AgentOptions { arguments, ..AgentOptions::default() }, lab.host(2))?;
+    let kinds = kinds(
+        &lab,
+        host,
+        AgentOptions {
+            arguments,
+            ..AgentOptions::default()
+        },
+        lab.host(2),
+    )?;
     let before = host.incarnation()?;
     let clients = Clients::start(lab.clients(), LOAD)?;
     let count = || -> Result<_> { Ok((entries(&recording)?, frames_sent(host)?, Instant::now())) };
     let since = |(inputs, frames, began): (usize, usize, Instant)| -> Result<(f64, f64)> {
         let a_second = |count: usize| count as f64 / began.elapsed().as_secs_f64();
-        Ok((a_second(entries(&recording)? - inputs), a_second(frames_sent(host)? - frames)))
+        Ok((
+            a_second(entries(&recording)? - inputs),
+            a_second(frames_sent(host)? - frames),
+        ))
     };
     let calm = count()?;
     sleep(STALL_DURATION);
@@ -411,7 +549,12 @@ fn unauthenticated_flood_does_not_expire_lease() -> Result<()> {
         while Instant::now() < until {
             // The flood does not reach the other hosts, so only the test machine itself can delay them.
             let now = host.incarnation().with_context(|| kind.name)?;
-            ensure!(now == before, "{}: the host began anew\n{}", kind.name, host.agent_log(20));
+            ensure!(
+                now == before,
+                "{}: the host began anew\n{}",
+                kind.name,
+                host.agent_log(20)
+            );
             sleep(Duration::from_millis(100));
         }
         let (busy, rate) = (since(busy)?, flood.stop()?);
@@ -421,10 +564,16 @@ fn unauthenticated_flood_does_not_expire_lease() -> Result<()> {
         );
         // Greetings have their own rate limit of 50 per second.
         let little = busy.0 < calm.0 * 2.0 + 20.0 && busy.1 < calm.1 * 2.0 + 100.0;
-        ensure!(little, "{}: (inputs, frames sent) a second are {busy:?}, without it {calm:?}", kind.name);
+        ensure!(
+            little,
+            "{}: (inputs, frames sent) a second are {busy:?}, without it {calm:?}",
+            kind.name
+        );
         lab.wait_settled().context(kind.name)?;
     }
     let ended = Instant::now();
-    lab.wait_until("every client is served", PATIENCE, || Ok(clients.all_answered_since(ended)))?;
+    lab.wait_until("every client is served", PATIENCE, || {
+        Ok(clients.all_answered_since(ended))
+    })?;
     clients.stop()?.ensure_no_duplicates("in a flood")
 }

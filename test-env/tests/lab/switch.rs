@@ -13,12 +13,18 @@ fn send_from_vip_interface(host: &Host) -> Result<()> {
     let netns = host.netns();
     // The pings may get no reply, because the reply belongs to the pinged machine's slice. Only the sending matters
     // here.
-    for (source, target) in [("192.0.2.53", "192.0.2.1"), ("2001:db8:0:1::53", "2001:db8:0:1::1")] {
-        let ping =
-            format!("ping -n -c 1 -W 1 -I onemac0 {target}; ping -n -c 1 -W 1 -I {source} {target}; true");
+    for (source, target) in [
+        ("192.0.2.53", "192.0.2.1"),
+        ("2001:db8:0:1::53", "2001:db8:0:1::1"),
+    ] {
+        let ping = format!(
+            "ping -n -c 1 -W 1 -I onemac0 {target}; ping -n -c 1 -W 1 -I {source} {target}; true"
+        );
         netns.run("sh", &["-c", &ping])?;
     }
-    netns.ip("maddr add 01:00:5e:00:00:fb dev onemac0\nlink set onemac0 down\nlink set onemac0 up")?;
+    netns.ip(
+        "maddr add 01:00:5e:00:00:fb dev onemac0\nlink set onemac0 down\nlink set onemac0 up",
+    )?;
     Ok(())
 }
 
@@ -33,16 +39,20 @@ fn cluster_mac_stays_masked_during_start_stop_and_takeover() -> Result<()> {
         act()?;
         // Stay in each state until some frames have been sent.
         let before = chatter.sent();
-        lab.wait_until(&format!("frames are sent {what}"), Duration::from_secs(20), || {
-            Ok(chatter.sent() > before + 20)
-        })?;
+        lab.wait_until(
+            &format!("frames are sent {what}"),
+            Duration::from_secs(20),
+            || Ok(chatter.sent() > before + 20),
+        )?;
         Ok(())
     };
     for _ in 0..3 {
         step("after the start", &|| lab.start_agents())?;
         lab.wait_settled()?;
         step("after the device went down and up", &|| {
-            host.netns().ip("link set onemac0 down\nlink set onemac0 up").map(drop)
+            host.netns()
+                .ip("link set onemac0 down\nlink set onemac0 up")
+                .map(drop)
         })?;
         step("after the kill", &|| {
             host.kill_agent();
@@ -61,7 +71,11 @@ fn cluster_mac_stays_masked_during_start_stop_and_takeover() -> Result<()> {
         }
     }
     let sightings = switch.changes_for_mac(addr::CLUSTER_MAC)?;
-    ensure!(sightings.is_empty(), "the switch learned the cluster MAC:\n{}", sightings.join("\n"));
+    ensure!(
+        sightings.is_empty(),
+        "the switch learned the cluster MAC:\n{}",
+        sightings.join("\n")
+    );
     Ok(())
 }
 
@@ -101,13 +115,22 @@ fn switch_never_learns_cluster_mac() -> Result<()> {
     // Also bounce the underlying NIC and toggle its promiscuous mode.
     lab.host(1).set_cable(false)?;
     lab.host(1).set_cable(true)?;
-    lab.host(2).netns().ip("link set eth0 promisc on\nlink set eth0 promisc off")?;
+    lab.host(2)
+        .netns()
+        .ip("link set eth0 promisc on\nlink set eth0 promisc off")?;
     lab.wait_settled()?;
 
     let log = clients.stop()?;
-    ensure!(log.answered_once() > 0, "nobody was served, so nothing is shown");
+    ensure!(
+        log.answered_once() > 0,
+        "nobody was served, so nothing is shown"
+    );
     let sightings = switch.changes_for_mac(addr::CLUSTER_MAC)?;
-    ensure!(sightings.is_empty(), "the switch learned the cluster MAC:\n{}", sightings.join("\n"));
+    ensure!(
+        sightings.is_empty(),
+        "the switch learned the cluster MAC:\n{}",
+        sightings.join("\n")
+    );
     ensure!(
         !switch.changes_for_mac(&lab.host(1).mac())?.is_empty(),
         "the watch does not even see a host's own MAC"
@@ -135,7 +158,9 @@ fn vips_are_advertised_only_with_cluster_mac() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn vip_interface_mac_stays_hidden_in_multicast_modes() -> Result<()> {
-    addr::MULTICAST_MODES.into_iter().try_for_each(check_advertised_macs)
+    addr::MULTICAST_MODES
+        .into_iter()
+        .try_for_each(check_advertised_macs)
 }
 
 fn check_advertised_macs(link: &str) -> Result<()> {
@@ -154,29 +179,47 @@ fn check_advertised_macs(link: &str) -> Result<()> {
     for host in lab.hosts() {
         host.netns().ip("neigh flush all")?;
     }
-    prober.udp()?.ensure_answered_once("UDP after the hosts forgot their router")?;
+    prober
+        .udp()?
+        .ensure_answered_once("UDP after the hosts forgot their router")?;
     lab.hosts().iter().try_for_each(send_from_vip_interface)?;
 
     let cluster_mac = mac(addr::cluster_mac(link));
     // An interface cannot have a multicast MAC, so in those modes the VIP interface has a different address, which must
     // never appear on the network.
-    let own = lab.host(1).netns().run("ip", &["-br", "link", "show", "onemac0"])?;
-    let hidden = own.split_whitespace().nth(2).map(mac).filter(|own| *own != cluster_mac);
+    let own = lab
+        .host(1)
+        .netns()
+        .run("ip", &["-br", "link", "show", "onemac0"])?;
+    let hidden = own
+        .split_whitespace()
+        .nth(2)
+        .map(mac)
+        .filter(|own| *own != cluster_mac);
     ensure!(hidden.is_some() == (link != "unicast"), "onemac0 has {own}");
     let (mut arps, mut adverts) = (0, 0);
     for (tap, host) in taps.into_iter().zip(lab.hosts()) {
         for frame in tap.stop()?.iter().filter(|frame| !frame.outgoing) {
-            let escaped = hidden.is_some_and(|own| frame.data.windows(own.len()).any(|bytes| bytes == own));
+            let escaped =
+                hidden.is_some_and(|own| frame.data.windows(own.len()).any(|bytes| bytes == own));
             ensure!(!escaped, "{} sent {frame:?}", host.name());
             if let Some(arp) = frames::arp(&frame.data).filter(|arp| arp.sender == addr::VIP4) {
                 arps += 1;
-                ensure!(arp.sender_mac == cluster_mac, "{} said {arp:?}", host.name());
+                ensure!(
+                    arp.sender_mac == cluster_mac,
+                    "{} said {arp:?}",
+                    host.name()
+                );
             }
             if let Some((_, target, link)) = frames::neighbour_advert(&frame.data)
                 && target == addr::VIP6
             {
                 adverts += 1;
-                ensure!(link == cluster_mac, "{} advertised {link:02x?} for {target}", host.name());
+                ensure!(
+                    link == cluster_mac,
+                    "{} advertised {link:02x?} for {target}",
+                    host.name()
+                );
             }
         }
     }
@@ -184,9 +227,17 @@ fn check_advertised_macs(link: &str) -> Result<()> {
         arps > 0 && adverts > 0,
         "{arps} ARP messages and {adverts} advertisements: too few to show anything"
     );
-    for (address, family) in [(addr::VIP4.to_string(), "-4"), (addr::VIP6.to_string(), "-6")] {
-        let entry = lab.router().run("ip", &[family, "neigh", "show", &address])?;
-        ensure!(entry.contains(addr::cluster_mac(link)), "the router knows: {entry}");
+    for (address, family) in [
+        (addr::VIP4.to_string(), "-4"),
+        (addr::VIP6.to_string(), "-6"),
+    ] {
+        let entry = lab
+            .router()
+            .run("ip", &[family, "neigh", "show", &address])?;
+        ensure!(
+            entry.contains(addr::cluster_mac(link)),
+            "the router knows: {entry}"
+        );
     }
     Ok(())
 }

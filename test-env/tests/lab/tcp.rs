@@ -15,7 +15,11 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Returns a load with few connections and a short stall timeout.
 fn load(connections: usize) -> Load {
-    Load { addresses: 30, stall_timeout: Duration::from_millis(800), ..Load::with_connections(connections) }
+    Load {
+        addresses: 30,
+        stall_timeout: Duration::from_millis(800),
+        ..Load::with_connections(connections)
+    }
 }
 
 /// Builds a lab whose first host has the VIPs assigned directly, without an agent.
@@ -27,7 +31,11 @@ fn plain() -> Result<Lab> {
 
 fn give_addresses(host: &Host) -> Result<()> {
     let (v4, v6) = (addr::VIP4, addr::VIP6);
-    host.netns().ip(&format!("addr add {v4}/32 dev eth0\naddr add {v6}/128 dev eth0 nodad")).map(drop)
+    host.netns()
+        .ip(&format!(
+            "addr add {v4}/32 dev eth0\naddr add {v6}/128 dev eth0 nodad"
+        ))
+        .map(drop)
 }
 
 fn crowd(lab: &Lab, count: usize) -> Result<ConnectionPool> {
@@ -37,7 +45,8 @@ fn crowd(lab: &Lab, count: usize) -> Result<ConnectionPool> {
 
 fn wait_answers(lab: &Lab, crowd: &ConnectionPool, each: u64) -> Result<()> {
     let answered = || Ok(crowd.connections().iter().all(|one| one.answered >= each));
-    lab.wait_until("every connection has its answers", PATIENCE, answered).map(drop)
+    lab.wait_until("every connection has its answers", PATIENCE, answered)
+        .map(drop)
 }
 
 #[test]
@@ -45,18 +54,31 @@ fn wait_answers(lab: &Lab, crowd: &ConnectionPool, each: u64) -> Result<()> {
 fn connections_stay_alive_and_close_cleanly() -> Result<()> {
     let lab = plain()?;
     lab.start_echo_servers()?;
-    let load = Load { interval: Duration::from_millis(20), ..load(200) };
+    let load = Load {
+        interval: Duration::from_millis(20),
+        ..load(200)
+    };
     let crowd = ConnectionPool::open_with(lab.clients(), load)?;
     wait_answers(&lab, &crowd, 300)?;
     let report = crowd.report();
-    ensure!(report.alive == 200 && report.by_host == [(1, 200)].into(), "{report}");
+    ensure!(
+        report.alive == 200 && report.by_host == [(1, 200)].into(),
+        "{report}"
+    );
     report.ensure_unbroken("undisturbed")?;
     assert_eq!(lab.host(1).echo_connections(), 200);
-    let both = crowd.connections().iter().filter(|one| one.client.is_ipv4()).count();
+    let both = crowd
+        .connections()
+        .iter()
+        .filter(|one| one.client.is_ipv4())
+        .count();
     assert_eq!(both, 100);
     // More than 256 bytes were sent, so the one-byte sequence number has wrapped around, and none was lost.
     let report = crowd.close()?;
-    ensure!(report.closed == 200 && report.alive == 0 && report.sent == report.answered, "{report}");
+    ensure!(
+        report.closed == 200 && report.alive == 0 && report.sent == report.answered,
+        "{report}"
+    );
     Ok(())
 }
 
@@ -85,7 +107,11 @@ fn detects_server_close_and_reset() -> Result<()> {
         let ended = || Ok(crowd.connections().iter().all(|one| one.ended.is_some()));
         lab.wait_until("all connections have ended", PATIENCE, ended)?;
         for one in crowd.connections() {
-            assert_eq!(one.ended.as_ref().map(|ended| ended.reason), Some(how), "{one}");
+            assert_eq!(
+                one.ended.as_ref().map(|ended| ended.reason),
+                Some(how),
+                "{one}"
+            );
         }
         assert!(crowd.report().ensure_unbroken("cut").is_err());
     }
@@ -100,7 +126,9 @@ fn measures_outage_without_breaking_connections() -> Result<()> {
     wait_answers(&lab, &crowd, 3)?;
     lab.host(1).set_cable(false)?;
     let cut = Instant::now();
-    lab.wait_until("all connections stand still", PATIENCE, || Ok(crowd.report().stalled == 40))?;
+    lab.wait_until("all connections stand still", PATIENCE, || {
+        Ok(crowd.report().stalled == 40)
+    })?;
     assert!(crowd.report().ensure_unbroken("without a cable").is_err());
     let silent = cut.elapsed();
     lab.host(1).set_cable(true)?;
@@ -110,11 +138,20 @@ fn measures_outage_without_breaking_connections() -> Result<()> {
     // The last echoed byte may have been sent up to 100 ms before the cut, but not after it.
     let least = silent.saturating_sub(Duration::from_millis(200));
     for one in crowd.connections() {
-        ensure!(one.longest_gap >= least.min(load(1).stall_timeout), "{one}, after {silent:?} of silence");
+        ensure!(
+            one.longest_gap >= least.min(load(1).stall_timeout),
+            "{one}, after {silent:?} of silence"
+        );
     }
-    ensure!(crowd.take_longest_gap() >= load(1).stall_timeout, "{report}");
+    ensure!(
+        crowd.take_longest_gap() >= load(1).stall_timeout,
+        "{report}"
+    );
     wait_answers(&lab, &crowd, 100)?;
-    ensure!(crowd.take_longest_gap() > Duration::ZERO, "nothing was measured");
+    ensure!(
+        crowd.take_longest_gap() > Duration::ZERO,
+        "nothing was measured"
+    );
     Ok(())
 }
 
@@ -126,8 +163,10 @@ fn detects_lost_or_duplicated_byte() -> Result<()> {
         let lab = plain()?;
         let vips: [IpAddr; 2] = [addr::VIP4.into(), addr::VIP6.into()];
         for vip in vips {
-            let listener =
-                lab.host(1).netns().within(|| Ok(TcpListener::bind(SocketAddr::new(vip, PORT))?))?;
+            let listener = lab
+                .host(1)
+                .netns()
+                .within(|| Ok(TcpListener::bind(SocketAddr::new(vip, PORT))?))?;
             spawn(move || {
                 for stream in listener.incoming() {
                     spawn(move || faulty_echo(stream?, doubled));
@@ -167,8 +206,14 @@ fn faulty_echo(mut stream: std::net::TcpStream, doubled: bool) -> std::io::Resul
 fn resets_are_timed_from_first_packet_after_recovery() -> Result<()> {
     let prompt = slowest_reset(false)?;
     let late = slowest_reset(true)?;
-    ensure!(late > Duration::from_secs(1), "resets were held back, but the slowest came after {late:?}");
-    ensure!(prompt < late, "a reset came after {prompt:?}, and after {late:?} where they were held back");
+    ensure!(
+        late > Duration::from_secs(1),
+        "resets were held back, but the slowest came after {late:?}"
+    );
+    ensure!(
+        prompt < late,
+        "a reset came after {prompt:?}, and after {late:?} where they were held back"
+    );
     Ok(())
 }
 
@@ -182,10 +227,13 @@ fn slowest_reset(hold_back: bool) -> Result<Duration> {
     wait_answers(&lab, &crowd, 3)?;
     let host = lab.host(1);
     host.power_off()?;
-    lab.wait_until("all connections stand still", PATIENCE, || Ok(crowd.report().stalled == 40))?;
+    lab.wait_until("all connections stand still", PATIENCE, || {
+        Ok(crowd.report().stalled == 40)
+    })?;
     host.power_on()?;
     if hold_back {
-        let table = "add table inet mute { chain out { type filter hook output priority 0; tcp flags & rst == rst drop; }; }";
+        let table = "add table inet mute { chain out { type filter hook output priority 0; tcp \
+                     flags & rst == rst drop; }; }";
         host.netns().run("nft", &[table])?;
     }
     lab.wait_settled()?;
@@ -195,12 +243,17 @@ fn slowest_reset(hold_back: bool) -> Result<Duration> {
         // Each connection retransmits with increasing backoff.
         let former = retransmitted(&crowd);
         lab.wait_until("all have sent again", PATIENCE, || {
-            Ok(former.iter().zip(retransmitted(&crowd)).all(|(before, now)| now > *before))
+            Ok(former
+                .iter()
+                .zip(retransmitted(&crowd))
+                .all(|(before, now)| now > *before))
         })?;
         sleep(Duration::from_millis(1100));
         host.netns().run("nft", &["delete table inet mute"])?;
     }
-    lab.wait_until("all connections are reset", PATIENCE, || Ok(crowd.report().reset == 40))?;
+    lab.wait_until("all connections are reset", PATIENCE, || {
+        Ok(crowd.report().reset == 40)
+    })?;
     let mut slowest = Duration::ZERO;
     for one in crowd.connections() {
         let ended = one.ended.as_ref().context("it lives")?;
@@ -212,7 +265,11 @@ fn slowest_reset(hold_back: bool) -> Result<Duration> {
 }
 
 fn retransmitted(crowd: &ConnectionPool) -> Vec<u32> {
-    crowd.connections().iter().map(|one| one.retransmitted).collect()
+    crowd
+        .connections()
+        .iter()
+        .map(|one| one.retransmitted)
+        .collect()
 }
 
 #[test]
@@ -231,7 +288,10 @@ fn new_connections_are_served_and_counted() -> Result<()> {
     // No packets are lost here, so any client delay reflects the load on the machine.
     eprintln!("{all}");
     let begun = all.between(half, Instant::now()).0.len() + first.0.len();
-    ensure!(first.0.len() > 50 && all.0.len() > first.0.len() && begun >= all.0.len(), "{all}");
+    ensure!(
+        first.0.len() > 50 && all.0.len() > first.0.len() && begun >= all.0.len(),
+        "{all}"
+    );
     ensure!(all.by_host() == [(1, all.0.len())].into(), "{all}");
     let v4 = all.0.iter().filter(|one| one.client.is_ipv4()).count();
     ensure!(v4.abs_diff(all.0.len() - v4) <= 1, "{v4} of {all}");
@@ -257,20 +317,23 @@ fn detects_retransmission_in_each_connection_phase() -> Result<()> {
         let mut table = String::from("table inet lossy {\n");
         for (ip, address) in [("ip", "ipv4_addr"), ("ip6", "ipv6_addr")] {
             table += &format!(
-                "set seen_{ip} {{ type {address} . inet_service; size 65535; flags dynamic; timeout 60s; }}\n"
+                "set seen_{ip} {{ type {address} . inet_service; size 65535; flags dynamic; \
+                 timeout 60s; }}\n"
             );
         }
         table += "chain in { type filter hook prerouting priority -500;\n";
         for ip in ["ip", "ip6"] {
             table += &format!(
-                "{segments} tcp dport {PORT} {ip} saddr . tcp sport != @seen_{ip} \
-                 add @seen_{ip} {{ {ip} saddr . tcp sport }} drop\n"
+                "{segments} tcp dport {PORT} {ip} saddr . tcp sport != @seen_{ip} add @seen_{ip} \
+                 {{ {ip} saddr . tcp sport }} drop\n"
             );
         }
         table += "}\n}\n";
         std::fs::write(lab.dir().join("lossy.nft"), table)?;
         let rules = lab.dir().join("lossy.nft");
-        lab.host(1).netns().run("nft", &["-f", rules.to_str().context("a strange path")?])?;
+        lab.host(1)
+            .netns()
+            .run("nft", &["-f", rules.to_str().context("a strange path")?])?;
         let newcomers = ConnectionGenerator::start(lab.clients(), 50, 2)?;
         sleep(Duration::from_millis(1500));
         let all = newcomers.stop()?;
@@ -297,9 +360,11 @@ fn detects_refused_connections() -> Result<()> {
     let all = newcomers.stop()?;
     ensure!(!all.0.is_empty() && all.failed() == all.0.len(), "{all}");
     assert!(all.ensure_served("without a server").is_err());
-    assert!(
-        all.0.iter().all(|one| one.failure.as_ref().is_some_and(|failure| failure.phase == Phase::Connect))
-    );
+    assert!(all.0.iter().all(|one| {
+        one.failure
+            .as_ref()
+            .is_some_and(|failure| failure.phase == Phase::Connect)
+    }));
     // Opening long-lived connections fails too.
     assert!(ConnectionPool::open_with(lab.clients(), load(4)).is_err());
     Ok(())

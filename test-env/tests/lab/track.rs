@@ -9,7 +9,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use onemac_test_env::machine::retry_on_disturbance;
 use onemac_test_env::tcp::{ConnectionPool, Load};
-use onemac_test_env::{Host, Lab, Plan, Server, addr, client_v4, fetch_tcp, owned_slices, query_udp};
+use onemac_test_env::{
+    Host, Lab, Plan, Server, addr, client_v4, fetch_tcp, owned_slices, query_udp,
+};
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 
@@ -31,7 +33,10 @@ fn conntrack_count(host: &Host) -> Result<u64> {
 }
 
 fn conntrack_number(host: &Host, what: &str) -> Result<u64> {
-    let number = host.netns().run("cat", &[&format!("/proc/sys/net/netfilter/nf_conntrack_{what}")])?;
+    let number = host.netns().run(
+        "cat",
+        &[&format!("/proc/sys/net/netfilter/nf_conntrack_{what}")],
+    )?;
     Ok(number.trim().parse()?)
 }
 
@@ -44,7 +49,9 @@ fn query(lab: &Lab, client: IpAddr) -> Result<String> {
         socket.set_read_timeout(Some(Duration::from_secs(2)))?;
         socket.send(b"question")?;
         let mut buffer = [0; 64];
-        let length = socket.recv(&mut buffer).with_context(|| format!("{client} got no answer"))?;
+        let length = socket
+            .recv(&mut buffer)
+            .with_context(|| format!("{client} got no answer"))?;
         Ok(String::from_utf8_lossy(&buffer[..length]).into_owned())
     })
 }
@@ -54,16 +61,19 @@ fn query(lab: &Lab, client: IpAddr) -> Result<String> {
 #[ignore = "needs root"]
 fn udp_nat_works_for_tracked_service() -> Result<()> {
     let lab = start(
-        "  - { name: dns, ports: [53], protocols: [udp], track: always }\n  - { name: web, ports: [80] }\n",
+        "  - { name: dns, ports: [53], protocols: [udp], track: always }\n  - { name: web, ports: \
+         [80] }\n",
     )?;
     let mut servers = Vec::new();
     for host in lab.hosts() {
         servers.push(host.start_server(INSIDE)?);
         host.netns().run("nft", &["add", "table", "ip", "nat"])?;
         let chain = "{ type nat hook prerouting priority dstnat; }";
-        host.netns().run("nft", &["add", "chain", "ip", "nat", "in", chain])?;
+        host.netns()
+            .run("nft", &["add", "chain", "ip", "nat", "in", chain])?;
         let rule = format!("udp dport {PUBLIC} redirect to :{INSIDE}");
-        host.netns().run("nft", &["add", "rule", "ip", "nat", "in", &rule])?;
+        host.netns()
+            .run("nft", &["add", "rule", "ip", "nat", "in", &rule])?;
     }
     let clients = client_v4(40);
     let mut answers = Vec::new();
@@ -74,7 +84,10 @@ fn udp_nat_works_for_tracked_service() -> Result<()> {
         })?;
     }
     for host in ["h1 ", "h2 "] {
-        ensure!(answers.iter().any(|answer| answer.starts_with(host)), "{host}answers nobody: {answers:?}");
+        ensure!(
+            answers.iter().any(|answer| answer.starts_with(host)),
+            "{host}answers nobody: {answers:?}"
+        );
     }
     Ok(())
 }
@@ -83,36 +96,60 @@ fn udp_nat_works_for_tracked_service() -> Result<()> {
 #[ignore = "needs root"]
 fn only_tracked_services_create_conntrack_entries() -> Result<()> {
     let ask_all = |lab: &Lab, port: u16| -> Result<()> {
-        let _servers: Vec<Server> =
-            lab.hosts().iter().map(|h| h.start_server(port)).collect::<Result<_>>()?;
+        let _servers: Vec<Server> = lab
+            .hosts()
+            .iter()
+            .map(|h| h.start_server(port))
+            .collect::<Result<_>>()?;
         for client in client_v4(10) {
-            fetch_tcp(lab.clients(), client, (addr::VIP4, port).into(), 1000, PATIENCE)?;
+            fetch_tcp(
+                lab.clients(),
+                client,
+                (addr::VIP4, port).into(),
+                1000,
+                PATIENCE,
+            )?;
         }
         Ok(())
     };
     let entries = |lab: &Lab, port: u16| -> Result<usize> {
         let port = port.to_string();
         let list = ["-L", "-p", "tcp", "--dport", &port];
-        lab.hosts().iter().map(|host| Ok(host.netns().run("conntrack", &list)?.lines().count())).sum()
+        lab.hosts()
+            .iter()
+            .map(|host| Ok(host.netns().run("conntrack", &list)?.lines().count()))
+            .sum()
     };
-    let quiet = start("  - { name: web, ports: [80], track: never }\n  - { name: default, track: never }\n")?;
+    let quiet = start(
+        "  - { name: web, ports: [80], track: never }\n  - { name: default, track: never }\n",
+    )?;
     ask_all(&quiet, 80)?;
     for host in quiet.hosts() {
         ensure!(conntrack_count(host)? == 0, "conntrack has entries");
     }
-    let both = start("  - { name: web, ports: [80], track: never }\n  - { name: mail, ports: [25] }\n")?;
+    let both =
+        start("  - { name: web, ports: [80], track: never }\n  - { name: mail, ports: [25] }\n")?;
     for port in [80, 25] {
         ask_all(&both, port)?;
     }
-    ensure!(entries(&both, 80)? == 0, "conntrack has entries of the service that is not tracked");
+    ensure!(
+        entries(&both, 80)? == 0,
+        "conntrack has entries of the service that is not tracked"
+    );
     ensure!(entries(&both, 25)? > 0, "conntrack is not at work at all");
     let status = both.host(1).status()?;
     let table = &status["conntrack"];
-    ensure!(table["count"].is_u64() && table["max"].as_u64() > Some(0), "{status}");
+    ensure!(
+        table["count"].is_u64() && table["max"].as_u64() > Some(0),
+        "{status}"
+    );
     let told = both.host(1).onemac(&["status"])?.stdout;
     ensure!(!told.contains("table is"), "{told}");
     let log = both.host(1).agent_log(1000);
-    ensure!(log.contains("so that the TCP connections of default, mail survive"), "{log}");
+    ensure!(
+        log.contains("so that the TCP connections of default, mail survive"),
+        "{log}"
+    );
     Ok(())
 }
 
@@ -134,7 +171,8 @@ impl<'a> Filler<'a> {
         let max = conntrack_number(host, "max")?;
         ensure!(
             (1..=Self::MAX_ENTRIES).contains(&max),
-            "net.netfilter.nf_conntrack_max of this machine is {max}: this test fills a table of 1 to {} entries",
+            "net.netfilter.nf_conntrack_max of this machine is {max}: this test fills a table of \
+             1 to {} entries",
             Self::MAX_ENTRIES
         );
         Ok(Self { host, max, next: 0 })
@@ -153,20 +191,28 @@ impl<'a> Filler<'a> {
                 let port = 1024 + (number >> 17);
                 writeln!(
                     entries,
-                    "-A -s 198.{a}.{b}.{c} -d {} -p tcp --sport {port} --dport 443 --state ESTABLISHED \
-                     -u SEEN_REPLY,ASSURED -t 3600",
+                    "-A -s 198.{a}.{b}.{c} -d {} -p tcp --sport {port} --dport 443 --state \
+                     ESTABLISHED -u SEEN_REPLY,ASSURED -t 3600",
                     self.host.v4()
                 )?;
             }
             self.next += missing;
             fs::write(&file, entries)?;
-            match self.host.netns().run("conntrack", &["-R", &file.display().to_string()]) {
+            match self
+                .host
+                .netns()
+                .run("conntrack", &["-R", &file.display().to_string()])
+            {
                 Ok(_) => {}
                 Err(error) if format!("{error:#}").contains("not enough memory") => return Ok(()),
                 Err(error) => return Err(error),
             }
         }
-        bail!("the table does not become full: {} of {}", conntrack_count(self.host)?, self.max)
+        bail!(
+            "the table does not become full: {} of {}",
+            conntrack_count(self.host)?,
+            self.max
+        )
     }
 
     /// Runs a check with a full table, and repeats it only if the table did not stay full. Entries for other traffic,
@@ -191,7 +237,11 @@ impl<'a> Filler<'a> {
 fn table_warning(host: &Host) -> Result<Option<Value>> {
     let status = host.status()?;
     let mut warnings = status["warnings"].as_array().context("no warnings")?.iter();
-    let about = |w: &&Value| w["what"].as_str().is_some_and(|what| what.starts_with("the conntrack table"));
+    let about = |w: &&Value| {
+        w["what"]
+            .as_str()
+            .is_some_and(|what| what.starts_with("the conntrack table"))
+    };
     Ok(warnings.find(about).cloned())
 }
 
@@ -202,7 +252,11 @@ fn cluster_state(lab: &Lab) -> Result<Vec<(u64, Value, u64)>> {
         .map(|host| {
             let status = host.status()?;
             let hosts = status["hosts"].as_array().context("no hosts")?;
-            ensure!(hosts.iter().all(|h| h["alive"] == true), "{} sees: {status}", host.name());
+            ensure!(
+                hosts.iter().all(|h| h["alive"] == true),
+                "{} sees: {status}",
+                host.name()
+            );
             let life = status["incarnation"].as_u64().context("no incarnation")?;
             Ok((life, status["view"].clone(), owned_slices(&status)?))
         })
@@ -234,44 +288,80 @@ fn with_a_full_table() -> Result<()> {
         for (host, peer) in [(full, other), (other, full)] {
             let status = host.status()?;
             let hosts = status["hosts"].as_array().context("no hosts")?;
-            let heard = hosts.iter().any(|h| h["name"] == peer.name() && h["secret"].is_string());
-            ensure!(heard, "{} has no datagram of {}: {status}", host.name(), peer.name());
+            let heard = hosts
+                .iter()
+                .any(|h| h["name"] == peer.name() && h["secret"].is_string());
+            ensure!(
+                heard,
+                "{} has no datagram of {}: {status}",
+                host.name(),
+                peer.name()
+            );
         }
         Ok(true)
     })?;
     for host in lab.hosts() {
-        let entries = host.netns().run("conntrack", &["-L", "-p", "udp", "--dport", "7946"])?;
+        let entries = host
+            .netns()
+            .run("conntrack", &["-L", "-p", "udp", "--dport", "7946"])?;
         ensure!(entries.is_empty(), "gossip is tracked: {entries}");
     }
-    let _servers: Vec<Server> = lab.hosts().iter().map(|h| h.start_server(PORT)).collect::<Result<_>>()?;
+    let _servers: Vec<Server> = lab
+        .hosts()
+        .iter()
+        .map(|h| h.start_server(PORT))
+        .collect::<Result<_>>()?;
     let vip = SocketAddr::from((addr::VIP4, PORT));
     let ask_all = || -> Result<Vec<(IpAddr, String)>> {
-        let ask = |client| Ok((client, query_udp(lab.clients(), client, vip, 100, PATIENCE)?.0));
+        let ask = |client| {
+            Ok((
+                client,
+                query_udp(lab.clients(), client, vip, 100, PATIENCE)?.0,
+            ))
+        };
         client_v4(40).into_iter().map(ask).collect()
     };
     let connects = |client, patience| fetch_tcp(lab.clients(), client, vip, 1000, patience);
     let answered = ask_all()?;
     let clients_of = |host: &Host| -> Vec<IpAddr> {
-        answered.iter().filter(|(_, name)| *name == host.name()).map(|(client, _)| *client).collect()
+        answered
+            .iter()
+            .filter(|(_, name)| *name == host.name())
+            .map(|(client, _)| *client)
+            .collect()
     };
     let (to_full, to_other) = (clients_of(full), clients_of(other));
     ensure!(to_full.len() > 4 && to_other.len() > 4, "{answered:?}");
 
     filler.flush()?;
-    lab.wait_until("the warning to go", PATIENCE, || Ok(table_warning(full)?.is_none()))?;
+    lab.wait_until("the warning to go", PATIENCE, || {
+        Ok(table_warning(full)?.is_none())
+    })?;
     lab.start_echo_servers()?;
-    let crowd =
-        ConnectionPool::open_with(lab.clients(), Load { addresses: 40, ..Load::with_connections(80) })?;
-    ensure!(crowd.report().by_host.contains_key(&1), "{}", crowd.report());
+    let crowd = ConnectionPool::open_with(
+        lab.clients(),
+        Load {
+            addresses: 40,
+            ..Load::with_connections(80)
+        },
+    )?;
+    ensure!(
+        crowd.report().by_host.contains_key(&1),
+        "{}",
+        crowd.report()
+    );
     let before = cluster_state(&lab)?;
 
     let max = filler.max;
     filler.when_full(|| {
         lab.wait_until("a warning", PATIENCE, || {
-            let Some(warning) = table_warning(full)? else { return Ok(false) };
+            let Some(warning) = table_warning(full)? else {
+                return Ok(false);
+            };
             let told = warning.to_string();
             ensure!(
-                told.contains(&format!("full ({max} entries)")) && told.contains("nf_conntrack_max"),
+                told.contains(&format!("full ({max} entries)"))
+                    && told.contains("nf_conntrack_max"),
                 "{told}"
             );
             Ok(true)
@@ -282,13 +372,18 @@ fn with_a_full_table() -> Result<()> {
         ensure!(told.contains("this host drops new connections"), "{told}");
         Ok(())
     })?;
-    ensure!(table_warning(other)?.is_none(), "the other host's table is full too");
+    ensure!(
+        table_warning(other)?.is_none(),
+        "the other host's table is full too"
+    );
 
     // Refill on each attempt, because an expired entry may have left room for a new connection.
     lab.wait_until("no new connection to come about", PATIENCE * 4, || {
         filler.fill()?;
-        let through =
-            to_full.iter().take(5).filter(|client| connects(**client, Duration::from_secs(3)).is_ok());
+        let through = to_full
+            .iter()
+            .take(5)
+            .filter(|client| connects(**client, Duration::from_secs(3)).is_ok());
         let through: Vec<_> = through.collect();
         ensure!(through.is_empty(), "{through:?} connected");
         Ok(true)
@@ -298,7 +393,10 @@ fn with_a_full_table() -> Result<()> {
             connects(*client, PATIENCE)?;
         }
         let names = ask_all()?;
-        ensure!(names == answered, "datagrams have gone elsewhere: {names:?}, not {answered:?}");
+        ensure!(
+            names == answered,
+            "datagrams have gone elsewhere: {names:?}, not {answered:?}"
+        );
         crowd.wait_unbroken("with a full table", PATIENCE).map(drop)
     })?;
     let now = cluster_state(&lab)?;
@@ -314,20 +412,31 @@ fn with_a_full_table() -> Result<()> {
     ensure!(drained.code == 0, "{drained:?}");
     for client in &to_full {
         let who = connects(*client, PATIENCE)?;
-        ensure!(who == other.name(), "{client} reached {who}, which is drained");
+        ensure!(
+            who == other.name(),
+            "{client} reached {who}, which is drained"
+        );
     }
     crowd.wait_unbroken("drained, with a full table", PATIENCE)?;
     ensure!(full.onemac(&["resume"])?.code == 0, "no resume");
     lab.wait_settled()?;
-    let before: Vec<_> = before.into_iter().map(|(life, _, owned)| (life, owned)).collect();
+    let before: Vec<_> = before
+        .into_iter()
+        .map(|(life, _, owned)| (life, owned))
+        .collect();
 
     filler.flush()?;
-    lab.wait_until("the warning to go", PATIENCE, || Ok(table_warning(full)?.is_none()))?;
+    lab.wait_until("the warning to go", PATIENCE, || {
+        Ok(table_warning(full)?.is_none())
+    })?;
     for client in &to_full {
         connects(*client, PATIENCE)?;
     }
     crowd.wait_unbroken("with room again", PATIENCE)?;
-    let now: Vec<_> = cluster_state(&lab)?.into_iter().map(|(life, _, owned)| (life, owned)).collect();
+    let now: Vec<_> = cluster_state(&lab)?
+        .into_iter()
+        .map(|(life, _, owned)| (life, owned))
+        .collect();
     onemac_test_env::ensure_on_time!(now == before, "{now:?}, not {before:?}");
     Ok(())
 }
@@ -341,13 +450,19 @@ fn failover_succeeds_when_echo_requests_are_blocked() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     let (left, dead) = (lab.host(1), lab.host(2));
     let _server = left.start_server(INSIDE)?;
-    let rules = "table inet refuse { chain output { type filter hook output priority filter; \
-                 icmp type echo-request drop; icmpv6 type echo-request drop; }; }";
+    let rules = "table inet refuse { chain output { type filter hook output priority filter; icmp \
+                 type echo-request drop; icmpv6 type echo-request drop; }; }";
     left.netns().run("nft", &[rules])?;
     dead.power_off()?;
     lab.wait_settled()?;
     for client in client_v4(20) {
-        fetch_tcp(lab.clients(), client, (addr::VIP4, INSIDE).into(), 1000, PATIENCE)?;
+        fetch_tcp(
+            lab.clients(),
+            client,
+            (addr::VIP4, INSIDE).into(),
+            1000,
+            PATIENCE,
+        )?;
     }
     Ok(())
 }
@@ -375,13 +490,18 @@ fn reused_port_reaches_new_owner_after_move() -> Result<()> {
     const AGAIN: u16 = 5000;
     let lab = start("  - { name: inside, ports: [5353] }\n")?;
     let (old, new) = (lab.host(1), lab.host(2));
-    let _servers: Vec<Server> = lab.hosts().iter().map(|h| h.start_server(INSIDE)).collect::<Result<_>>()?;
+    let _servers: Vec<Server> = lab
+        .hosts()
+        .iter()
+        .map(|h| h.start_server(INSIDE))
+        .collect::<Result<_>>()?;
     // The agent raises this timeout, so that a half-closed connection that is waiting for a response does not expire
     // after a minute.
     ensure!(conntrack_number(old, "tcp_timeout_close_wait")? == 600);
     // kube-proxy may enable this setting. Without it, conntrack can usually tell from the sequence numbers that the
     // connection is a new one.
-    old.netns().sysctl(&[("net.netfilter.nf_conntrack_tcp_be_liberal", "1")])?;
+    old.netns()
+        .sysctl(&[("net.netfilter.nf_conntrack_tcp_be_liberal", "1")])?;
     lab.clients().sysctl(&[("net.ipv4.tcp_tw_reuse", "1")])?;
     let mut stays = Vec::new();
     for client in client_v4(20) {
@@ -391,7 +511,12 @@ fn reused_port_reaches_new_owner_after_move() -> Result<()> {
             drop(connect(&lab, client, AGAIN)?);
         }
     }
-    ensure!(stays.len() > 3, "{} of 20 clients are of {}", stays.len(), old.name());
+    ensure!(
+        stays.len() > 3,
+        "{} of 20 clients are of {}",
+        stays.len(),
+        old.name()
+    );
     ensure!(old.onemac(&["drain"])?.code == 0);
     lab.wait_settled()?;
     for (client, connection) in &mut stays {
@@ -413,7 +538,10 @@ fn reused_port_reaches_new_owner_after_move() -> Result<()> {
     // Close the connections, or the agent would wait for them before exiting.
     drop(stays);
     ensure!(old.stop_agent()?.success());
-    ensure!(conntrack_number(old, "tcp_timeout_close_wait")? == 60, "the setting was not put back");
+    ensure!(
+        conntrack_number(old, "tcp_timeout_close_wait")? == 60,
+        "the setting was not put back"
+    );
     Ok(())
 }
 
@@ -432,7 +560,11 @@ impl Session {
             anyhow::Ok(socket)
         })?;
         socket.set_read_timeout(Some(Duration::from_millis(500)))?;
-        let mut session = Session { client, socket, host: String::new() };
+        let mut session = Session {
+            client,
+            socket,
+            host: String::new(),
+        };
         lab.wait_until("an answer", PATIENCE, || {
             session.host = session.query()?;
             Ok(true)
@@ -444,8 +576,10 @@ impl Session {
     fn query(&self) -> Result<String> {
         self.socket.send(b"question")?;
         let mut buffer = [0; 64];
-        let length =
-            self.socket.recv(&mut buffer).with_context(|| format!("{} got no answer", self.client))?;
+        let length = self
+            .socket
+            .recv(&mut buffer)
+            .with_context(|| format!("{} got no answer", self.client))?;
         let answer = String::from_utf8_lossy(&buffer[..length]).into_owned();
         Ok(answer.split(' ').next().unwrap_or_default().to_owned())
     }
@@ -457,7 +591,12 @@ impl Session {
             host = self.query()?;
             Ok(true)
         })?;
-        ensure!(host == self.host, "{}: the reply came from {host} instead of {}", self.client, self.host);
+        ensure!(
+            host == self.host,
+            "{}: the reply came from {host} instead of {}",
+            self.client,
+            self.host
+        );
         Ok(())
     }
 }
@@ -466,20 +605,42 @@ impl Session {
 #[ignore = "needs root"]
 fn udp_sessions_stay_on_host_when_slice_moves() -> Result<()> {
     let lab = start("  - { name: vpn, ports: [53], protocols: [udp], track: sessions }\n")?;
-    let _servers: Vec<Server> = lab.hosts().iter().map(|h| h.start_server(PUBLIC)).collect::<Result<_>>()?;
-    let open =
-        || client_v4(20).into_iter().map(|client| Session::open(&lab, client)).collect::<Result<Vec<_>>>();
+    let _servers: Vec<Server> = lab
+        .hosts()
+        .iter()
+        .map(|h| h.start_server(PUBLIC))
+        .collect::<Result<_>>()?;
+    let open = || {
+        client_v4(20)
+            .into_iter()
+            .map(|client| Session::open(&lab, client))
+            .collect::<Result<Vec<_>>>()
+    };
     let mut sessions = open()?;
-    ensure!(["h1", "h2"].iter().all(|host| sessions.iter().any(|session| session.host == *host)));
+    ensure!(
+        ["h1", "h2"]
+            .iter()
+            .all(|host| sessions.iter().any(|session| session.host == *host))
+    );
     ensure!(lab.host(1).onemac(&["drain"])?.code == 0);
     lab.wait_settled()?;
-    sessions.iter().try_for_each(|session| session.ensure_stays(&lab))?;
+    sessions
+        .iter()
+        .try_for_each(|session| session.ensure_stays(&lab))?;
     let new = open()?;
-    ensure!(new.iter().all(|session| session.host == "h2"), "a drained host takes new sessions");
+    ensure!(
+        new.iter().all(|session| session.host == "h2"),
+        "a drained host takes new sessions"
+    );
     sessions.extend(new);
     ensure!(lab.host(1).onemac(&["resume"])?.code == 0);
     lab.wait_settled()?;
-    sessions.iter().try_for_each(|session| session.ensure_stays(&lab))?;
-    ensure!(open()?.iter().any(|session| session.host == "h1"), "a host that is back takes no new sessions");
+    sessions
+        .iter()
+        .try_for_each(|session| session.ensure_stays(&lab))?;
+    ensure!(
+        open()?.iter().any(|session| session.host == "h1"),
+        "a host that is back takes no new sessions"
+    );
     Ok(())
 }

@@ -25,40 +25,61 @@ fn wait_unhealthy(
     let mut wanted: Vec<IpAddr> = ill.iter().map(|server| server.v4()).collect();
     wanted.sort();
     let mut why = String::new();
-    lab.wait_until(&format!("{wanted:?} to be ill, and no others"), PATIENCE, || {
-        meanwhile().map_err(|error| FatalError(format!("the others notice it: {error:#}")))?;
-        for host in lab.hosts() {
-            let status = host.status()?;
-            let services = status["services"].as_array().context("no services")?;
-            let backends = services.iter().filter_map(|service| service["backends"].as_array());
-            let forwarded: Vec<_> = backends.filter(|backends| !backends.is_empty()).collect();
-            ensure!(!forwarded.is_empty(), "{} knows no real servers yet", host.name());
-            for backends in forwarded {
-                let ill = backends.iter().filter(|backend| backend["healthy"] != true);
-                let mut found = Vec::new();
-                for backend in ill {
-                    found.push(backend["address"].as_str().context("no address")?.parse::<IpAddr>()?);
-                    why = backend["why"].to_string();
+    lab.wait_until(
+        &format!("{wanted:?} to be ill, and no others"),
+        PATIENCE,
+        || {
+            meanwhile().map_err(|error| FatalError(format!("the others notice it: {error:#}")))?;
+            for host in lab.hosts() {
+                let status = host.status()?;
+                let services = status["services"].as_array().context("no services")?;
+                let backends = services
+                    .iter()
+                    .filter_map(|service| service["backends"].as_array());
+                let forwarded: Vec<_> = backends.filter(|backends| !backends.is_empty()).collect();
+                ensure!(
+                    !forwarded.is_empty(),
+                    "{} knows no real servers yet",
+                    host.name()
+                );
+                for backends in forwarded {
+                    let ill = backends.iter().filter(|backend| backend["healthy"] != true);
+                    let mut found = Vec::new();
+                    for backend in ill {
+                        found.push(
+                            backend["address"]
+                                .as_str()
+                                .context("no address")?
+                                .parse::<IpAddr>()?,
+                        );
+                        why = backend["why"].to_string();
+                    }
+                    found.sort();
+                    ensure!(found == wanted, "{}: {backends:?}", host.name());
                 }
-                found.sort();
-                ensure!(found == wanted, "{}: {backends:?}", host.name());
             }
-        }
-        Ok(true)
-    })?;
+            Ok(true)
+        },
+    )?;
     Ok(why)
 }
 
 /// Waits until new clients reach exactly the given servers. Polling is needed because a director learns of a change
 /// before its kernel is updated.
 fn wait_served_by(lab: &Lab, port: u16, servers: &[&str]) -> Result<()> {
-    lab.wait_until(&format!("new clients to come to {servers:?} alone"), PATIENCE, || {
-        let visitors = HttpClients::connect_from_addresses(lab.clients(), client_v4(40), port)?;
-        let served: Vec<&str> =
-            ["s1", "s2", "s3"].into_iter().filter(|name| visitors.connections_to(name) > 0).collect();
-        ensure!(served == servers, "{served:?} answer");
-        Ok(true)
-    })
+    lab.wait_until(
+        &format!("new clients to come to {servers:?} alone"),
+        PATIENCE,
+        || {
+            let visitors = HttpClients::connect_from_addresses(lab.clients(), client_v4(40), port)?;
+            let served: Vec<&str> = ["s1", "s2", "s3"]
+                .into_iter()
+                .filter(|name| visitors.connections_to(name) > 0)
+                .collect();
+            ensure!(served == servers, "{served:?} answer");
+            Ok(true)
+        },
+    )
     .map(drop)
 }
 
@@ -66,25 +87,36 @@ fn wait_served_by(lab: &Lab, port: u16, servers: &[&str]) -> Result<()> {
 #[ignore = "needs root"]
 fn hung_server_gets_no_new_clients() -> Result<()> {
     let mut plan = Plan::hosts(2).lease("2s");
-    let servers: String = (151..=153).map(|last| format!("{{ address: 192.0.2.{last} }}, ")).collect();
+    let servers: String = (151..=153)
+        .map(|last| format!("{{ address: 192.0.2.{last} }}, "))
+        .collect();
     let service = |name: &str, port: u16, method: &str| {
         format!(
-            "  - {{ name: {name}, ports: [{port}], backends: {{ engine: nft, {method}, \
-             check: {{ type: http, interval: 500ms, timeout: 500ms }}, servers: [{servers}] }} }}\n"
+            "  - {{ name: {name}, ports: [{port}], backends: {{ engine: nft, {method}, check: {{ \
+             type: http, interval: 500ms, timeout: 500ms }}, servers: [{servers}] }} }}\n"
         )
     };
-    let (direct, nat) =
-        (service("direct", 80, "method: direct"), service("nat", 8080, "method: nat, snat: true"));
+    let (direct, nat) = (
+        service("direct", 80, "method: direct"),
+        service("nat", 8080, "method: nat, snat: true"),
+    );
     plan.config.more = format!("services:\n{direct}{nat}");
     let lab = Lab::build(&plan)?;
-    let mut servers = (1..=3).map(|n| RealServer::start(&lab, n)).collect::<Result<Vec<_>>>()?;
+    let mut servers = (1..=3)
+        .map(|n| RealServer::start(&lab, n))
+        .collect::<Result<Vec<_>>>()?;
     servers.iter().try_for_each(RealServer::assign_vips)?;
     lab.start_agents()?;
     lab.wait_settled()?;
     wait_unhealthy(&lab, &[], || Ok(()))?;
     let come = |port| HttpClients::connect_from_addresses(lab.clients(), client_v4(40), port);
     let mut visitors = [come(80)?, come(8080)?];
-    ensure!(visitors.iter().all(|visitors| visitors.connections_to("s2") > 0), "nobody is on s2");
+    ensure!(
+        visitors
+            .iter()
+            .all(|visitors| visitors.connections_to("s2") > 0),
+        "nobody is on s2"
+    );
 
     // The server's kernel still accepts connections.
     servers[1].set_web_suspended(true)?;
@@ -95,7 +127,9 @@ fn hung_server_gets_no_new_clients() -> Result<()> {
     wait_served_by(&lab, 80, &["s1", "s3"])?;
     wait_served_by(&lab, 8080, &["s1", "s3"])?;
     servers[1].set_web_suspended(false)?;
-    wait_unhealthy(&lab, &[], || visitors.iter_mut().try_for_each(|v| v.request_except("s2")))?;
+    wait_unhealthy(&lab, &[], || {
+        visitors.iter_mut().try_for_each(|v| v.request_except("s2"))
+    })?;
     // The clients of the hung server have kept their connections.
     visitors.iter_mut().try_for_each(HttpClients::request)?;
     wait_served_by(&lab, 80, &["s1", "s2", "s3"])?;
@@ -106,15 +140,23 @@ fn hung_server_gets_no_new_clients() -> Result<()> {
     let mut mute = None;
     // The killed server's workers may take a moment longer to exit.
     lab.wait_until("the ports to be free", PATIENCE, || {
-        mute = Some(servers[2].netns().within(|| Ok([listen(80)?, listen(8080)?]))?);
+        mute = Some(
+            servers[2]
+                .netns()
+                .within(|| Ok([listen(80)?, listen(8080)?]))?,
+        );
         Ok(true)
     })?;
-    wait_unhealthy(&lab, &[&servers[2]], || visitors.iter_mut().try_for_each(|v| v.request_except("s3")))?;
+    wait_unhealthy(&lab, &[&servers[2]], || {
+        visitors.iter_mut().try_for_each(|v| v.request_except("s3"))
+    })?;
     wait_served_by(&lab, 80, &["s1", "s2"])?;
     wait_served_by(&lab, 8080, &["s1", "s2"])?;
     drop(mute);
     servers[2].start_web()?;
-    wait_unhealthy(&lab, &[], || visitors.iter_mut().try_for_each(|v| v.request_except("s3")))?;
+    wait_unhealthy(&lab, &[], || {
+        visitors.iter_mut().try_for_each(|v| v.request_except("s3"))
+    })?;
     wait_served_by(&lab, 8080, &["s1", "s2", "s3"])
 }
 
@@ -122,24 +164,38 @@ fn hung_server_gets_no_new_clients() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn server_with_broken_return_path_gets_no_clients() -> Result<()> {
-    let mut plan = Plan { gossip_network: true, ..Plan::hosts(2).lease("2s") };
+    let mut plan = Plan {
+        gossip_network: true,
+        ..Plan::hosts(2).lease("2s")
+    };
     let (_, web) = GATEWAY.split_once("\nservices:\n").context("no services")?;
     plan.config.more = format!("services:\n{web}");
     let lab = Lab::build(&plan)?;
-    let servers = (1..=2).map(|n| RealServer::start_behind_directors(&lab, n)).collect::<Result<Vec<_>>>()?;
+    let servers = (1..=2)
+        .map(|n| RealServer::start_behind_directors(&lab, n))
+        .collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     let outside = Capture::start(lab.router(), "eth0")?;
     wait_unhealthy(&lab, &[], || Ok(()))?;
     wait_served_by(&lab, 80, &["s1", "s2"])?;
 
-    servers[0].netns().ip("route replace default via 10.77.0.99")?;
+    servers[0]
+        .netns()
+        .ip("route replace default via 10.77.0.99")?;
     let why = wait_unhealthy(&lab, &[&servers[0]], || Ok(()))?;
     ensure!(why.contains("do not return through this director"), "{why}");
     let own = format!("http://{}/", servers[0].v4());
-    ensure!(lab.host(1).netns().run("curl", &["-sSf", "--max-time", "20", &own])? == "s1");
+    ensure!(
+        lab.host(1)
+            .netns()
+            .run("curl", &["-sSf", "--max-time", "20", &own])?
+            == "s1"
+    );
     wait_served_by(&lab, 80, &["s2"])?;
-    servers[0].netns().ip("route replace default via 10.77.0.254")?;
+    servers[0]
+        .netns()
+        .ip("route replace default via 10.77.0.254")?;
     wait_unhealthy(&lab, &[], || Ok(()))?;
     wait_served_by(&lab, 80, &["s1", "s2"])?;
 
@@ -149,7 +205,10 @@ fn server_with_broken_return_path_gets_no_clients() -> Result<()> {
         .iter()
         .filter_map(|frame| frames::addresses(&frame.data))
         .find(|ends| ends.1 == client);
-    ensure!(left.is_none(), "an answer to a client that there is not has left: {left:?}");
+    ensure!(
+        left.is_none(),
+        "an answer to a client that there is not has left: {left:?}"
+    );
     Ok(())
 }
 
@@ -158,12 +217,15 @@ fn server_with_broken_return_path_gets_no_clients() -> Result<()> {
 #[ignore = "needs root"]
 fn server_with_wrong_gateway_gets_no_clients() -> Result<()> {
     let mut plan = Plan::hosts(1).lease("2s");
-    plan.config.more = "services:\n  - name: web\n    ports: [80]\n    backends:\n      method: nat\n      \
+    plan.config.more =
+        "services:\n  - name: web\n    ports: [80]\n    backends:\n      method: nat\n      \
                             check: { type: http, interval: 500ms, timeout: 500ms }\n      \
                             servers: [{ address: 192.0.2.151 }, { address: 192.0.2.152 }]\n"
-        .to_owned();
+            .to_owned();
     let lab = Lab::build(&plan)?;
-    let servers = (1..=2).map(|n| RealServer::start(&lab, n)).collect::<Result<Vec<_>>>()?;
+    let servers = (1..=2)
+        .map(|n| RealServer::start(&lab, n))
+        .collect::<Result<Vec<_>>>()?;
     let by_director = format!("route replace default via {}", lab.host(1).v4());
     servers[0].netns().ip(&by_director)?;
     lab.start_agents()?;
@@ -180,12 +242,14 @@ fn server_with_wrong_gateway_gets_no_clients() -> Result<()> {
 fn with_keys(of_service: &str, of_backends: &str) -> Result<(Lab, Vec<RealServer>)> {
     let mut plan = Plan::hosts(2).lease("2s");
     plan.config.more = format!(
-        "services:\n  - {{ name: web, ports: [80], {of_service} backends: {{ method: nat, snat: true, {of_backends} \
-         check: {{ type: http, interval: 500ms, timeout: 500ms }}, \
-         servers: [{{ address: 192.0.2.151 }}, {{ address: 192.0.2.152 }}] }} }}\n"
+        "services:\n  - {{ name: web, ports: [80], {of_service} backends: {{ method: nat, snat: \
+         true, {of_backends} check: {{ type: http, interval: 500ms, timeout: 500ms }}, servers: \
+         [{{ address: 192.0.2.151 }}, {{ address: 192.0.2.152 }}] }} }}\n"
     );
     let lab = Lab::build(&plan)?;
-    let servers = (1..=3).map(|n| RealServer::start(&lab, n)).collect::<Result<Vec<_>>>()?;
+    let servers = (1..=3)
+        .map(|n| RealServer::start(&lab, n))
+        .collect::<Result<Vec<_>>>()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     wait_unhealthy(&lab, &[], || Ok(()))?;
@@ -195,9 +259,13 @@ fn with_keys(of_service: &str, of_backends: &str) -> Result<(Lab, Vec<RealServer
 #[test]
 #[ignore = "needs root"]
 fn reports_when_all_servers_have_failed() -> Result<()> {
-    for (sorry, who) in
-        [("sorry: { address: 192.0.2.153 },", "the sorry server 192.0.2.153"), ("", "all servers")]
-    {
+    for (sorry, who) in [
+        (
+            "sorry: { address: 192.0.2.153 },",
+            "the sorry server 192.0.2.153",
+        ),
+        ("", "all servers"),
+    ] {
         let (lab, mut servers) = with_keys("", sorry)?;
         servers[..2].iter_mut().try_for_each(RealServer::stop_web)?;
         let told = format!("new connections go to {who}");
@@ -206,12 +274,19 @@ fn reports_when_all_servers_have_failed() -> Result<()> {
             (&["status"], None, &told),
             (&["backend", "list"], None, &told),
             (&["events"], None, &told),
-            (&["metrics"], None, "onemac_backends_failed{cluster=\"lab\",service=\"web\"} 1"),
+            (
+                &["metrics"],
+                None,
+                "onemac_backends_failed{cluster=\"lab\",service=\"web\"} 1",
+            ),
         ] {
             lab.wait_until(&format!("{command:?} to say so"), PATIENCE, || {
                 let ended = lab.host(1).onemac(command)?;
                 let says = ended.stdout.contains(words) || ended.stderr.contains(words);
-                ensure!(says && code.is_none_or(|code| code == ended.code), "{ended:?}");
+                ensure!(
+                    says && code.is_none_or(|code| code == ended.code),
+                    "{ended:?}"
+                );
                 Ok(true)
             })?;
         }
@@ -224,8 +299,8 @@ fn reports_when_all_servers_have_failed() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn director_with_failing_check_owns_no_slices() -> Result<()> {
-    let check =
-        "check: { type: exec, command: [/bin/sh, -c, \"! grep -q unfit /proc/net/dev\"], interval: 1s },";
+    let check = "check: { type: exec, command: [/bin/sh, -c, \"! grep -q unfit /proc/net/dev\"], \
+                 interval: 1s },";
     let (lab, mut servers) = with_keys(check, "")?;
     let wait_owned = |wanted: u64| {
         lab.wait_until(&format!("h1 to have {wanted} slices"), PATIENCE, || {
@@ -253,9 +328,20 @@ fn imported_config_forwards_like_keepalived() -> Result<()> {
     let program = onemac_test_env::binary()?;
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/vm.d/import"));
-    let run = command.current_dir(root).env("VM_BIN", program.parent().context("no directory")?).output()?;
+    let run = command
+        .current_dir(root)
+        .env("VM_BIN", program.parent().context("no directory")?)
+        .output()?;
     let said = String::from_utf8_lossy(&run.stdout);
-    ensure!(run.status.success(), "{}: {said}{}", run.status, String::from_utf8_lossy(&run.stderr));
-    ensure!(said.lines().filter(|line| line.starts_with("ok ")).count() > 10, "{said}");
+    ensure!(
+        run.status.success(),
+        "{}: {said}{}",
+        run.status,
+        String::from_utf8_lossy(&run.stderr)
+    );
+    ensure!(
+        said.lines().filter(|line| line.starts_with("ok ")).count() > 10,
+        "{said}"
+    );
     Ok(())
 }

@@ -15,7 +15,9 @@ fn program(host: &Host) -> Result<Option<u64>> {
 }
 
 fn dropped(host: &Host) -> Result<u64> {
-    host.status()?["xdp_dropped"].as_u64().context("no count of dropped packets")
+    host.status()?["xdp_dropped"]
+        .as_u64()
+        .context("no count of dropped packets")
 }
 
 fn check_xdp_mode(mode: &str) -> Result<()> {
@@ -37,7 +39,12 @@ fn check_xdp_mode(mode: &str) -> Result<()> {
     prober.tcp()?.ensure_answered_once("TCP")?;
     for host in lab.hosts() {
         // Two thirds of the packets from the 400 client flows belong to other hosts.
-        ensure!(dropped(host)? > 200, "{} has dropped only {}", host.name(), dropped(host)?);
+        ensure!(
+            dropped(host)? > 200,
+            "{} has dropped only {}",
+            host.name(),
+            dropped(host)?
+        );
     }
 
     // The XDP program passes packets for newly acquired slices.
@@ -50,11 +57,16 @@ fn check_xdp_mode(mode: &str) -> Result<()> {
     // The XDP program outlives its agent, and the next agent replaces it.
     let first = program(h1)?;
     h1.kill_agent();
-    ensure!(first.is_some() && program(h1)? == first, "{first:?} went with its agent");
+    ensure!(
+        first.is_some() && program(h1)? == first,
+        "{first:?} went with its agent"
+    );
     h1.start_agent()?;
-    lab.wait_until("the next agent's program is there", Duration::from_secs(30), || {
-        Ok(program(h1)?.is_some_and(|now| Some(now) != first))
-    })?;
+    lab.wait_until(
+        "the next agent's program is there",
+        Duration::from_secs(30),
+        || Ok(program(h1)?.is_some_and(|now| Some(now) != first)),
+    )?;
     lab.wait_settled()?;
     prober.udp()?.ensure_answered_once("UDP after a restart")?;
 

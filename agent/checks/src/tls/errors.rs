@@ -30,10 +30,19 @@ pub(super) fn certificate(ssl: &SslRef, name: &str) -> Option<String> {
     Some(match result.as_raw() {
         sys::X509_V_OK => return None,
         sys::X509_V_ERR_HOSTNAME_MISMATCH | sys::X509_V_ERR_IP_ADDRESS_MISMATCH => {
-            let fix = if name.parse::<IpAddr>().is_ok() { "; set `host` to a name in the certificate" } else { "" };
+            let fix = if name.parse::<IpAddr>().is_ok() {
+                "; set `host` to a name in the certificate"
+            } else {
+                ""
+            };
             match leaf.map(names).unwrap_or_default() {
-                names if names.is_empty() => format!("the certificate is not valid for {name}{fix}"),
-                names => format!("the certificate is for {}, not {name}{fix}", excerpt(names.join(", ").as_bytes())),
+                names if names.is_empty() => {
+                    format!("the certificate is not valid for {name}{fix}")
+                }
+                names => format!(
+                    "the certificate is for {}, not {name}{fix}",
+                    excerpt(names.join(", ").as_bytes())
+                ),
             }
         }
         sys::X509_V_ERR_CERT_HAS_EXPIRED => match leaf.and_then(days_since_expiry) {
@@ -42,47 +51,66 @@ pub(super) fn certificate(ssl: &SslRef, name: &str) -> Option<String> {
             Some(days) => format!("the certificate expired {days} days ago"),
             None => "a CA certificate in the chain has expired".to_owned(),
         },
-        sys::X509_V_ERR_CERT_NOT_YET_VALID => "the certificate is not valid yet; check this host's clock".to_owned(),
-        sys::X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT => {
-            "the certificate is self-signed; set `ca` to a copy of it, or set `verify: false`".to_owned()
+        sys::X509_V_ERR_CERT_NOT_YET_VALID => {
+            "the certificate is not valid yet; check this host's clock".to_owned()
         }
+        sys::X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT => "the certificate is self-signed; set `ca` \
+                                                        to a copy of it, or set `verify: false`"
+            .to_owned(),
         sys::X509_V_ERR_SELF_SIGNED_CERT_IN_CHAIN
         | sys::X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT
         | sys::X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY
         | sys::X509_V_ERR_UNABLE_TO_VERIFY_LEAF_SIGNATURE => {
-            "the certificate's issuer is not trusted; set `ca`, or make the server send its intermediate certificates"
+            "the certificate's issuer is not trusted; set `ca`, or make the server send its \
+             intermediate certificates"
                 .to_owned()
         }
-        sys::X509_V_ERR_CERT_SIGNATURE_FAILURE => {
-            "the certificate was not signed by the trusted CA of that name; check that `ca` is up to date".to_owned()
-        }
-        _ => format!("the certificate is invalid: {}; replace it, or set `verify: false`", result.error_string()),
+        sys::X509_V_ERR_CERT_SIGNATURE_FAILURE => "the certificate was not signed by the trusted \
+                                                   CA of that name; check that `ca` is up to date"
+            .to_owned(),
+        _ => format!(
+            "the certificate is invalid: {}; replace it, or set `verify: false`",
+            result.error_string()
+        ),
     })
 }
 
 /// Explains a failed handshake, read or write.
 pub(super) fn protocol(error: &ssl::Error, has_client_cert: bool) -> String {
     let Some(stack) = error.ssl_error() else {
-        let cause = error.io_error().map_or_else(|| "connection closed".to_owned(), io_text);
+        let cause = error
+            .io_error()
+            .map_or_else(|| "connection closed".to_owned(), io_text);
         return format!("TLS: {cause}");
     };
     let reason = reason(stack);
     match (alert(error), reason.as_str()) {
         (Some(CERTIFICATE_REQUIRED), _) if !has_client_cert => {
-            "the server requires a client certificate; set `client_cert` and `client_key`".to_owned()
+            "the server requires a client certificate; set `client_cert` and `client_key`"
+                .to_owned()
         }
-        (Some(alert), _) if CERTIFICATE_REJECTED.contains(&alert) || alert == CERTIFICATE_REQUIRED => {
+        (Some(alert), _)
+            if CERTIFICATE_REJECTED.contains(&alert) || alert == CERTIFICATE_REQUIRED =>
+        {
             match has_client_cert {
                 true => format!("the server rejected the client certificate ({reason})"),
                 false => {
-                    format!("the server rejected the handshake ({reason}); it may require `client_cert`")
+                    format!(
+                        "the server rejected the handshake ({reason}); it may require \
+                         `client_cert`"
+                    )
                 }
             }
         }
         (Some(HANDSHAKE_FAILURE), _) => {
-            let or = if has_client_cert { "rejects the" } else { "requires a" };
+            let or = if has_client_cert {
+                "rejects the"
+            } else {
+                "requires a"
+            };
             format!(
-                "the server rejected the handshake: it has no cipher in common, or it {or} client certificate (`client_cert`)"
+                "the server rejected the handshake: it has no cipher in common, or it {or} client \
+                 certificate (`client_cert`)"
             )
         }
         (Some(UNRECOGNIZED_NAME), _) => {
@@ -94,7 +122,8 @@ pub(super) fn protocol(error: &ssl::Error, has_client_cert: bool) -> String {
         (Some(PROTOCOL_VERSION), _)
         | (None, "unsupported protocol" | "dh key too small" | "wrong signature type")
         | (None, "legacy sigalg disallowed or unsupported") => format!(
-            "the server only offers obsolete TLS ({reason}); update it, or set `verify: false` to accept TLS 1.0 and weak keys"
+            "the server only offers obsolete TLS ({reason}); update it, or set `verify: false` to \
+             accept TLS 1.0 and weak keys"
         ),
         (None, "wrong version number" | "packet length too long") => {
             "the server's response is not TLS; check the `port` and `type` of the check".to_owned()
@@ -105,7 +134,11 @@ pub(super) fn protocol(error: &ssl::Error, has_client_cert: bool) -> String {
 
 /// Returns the fatal alert that the server sent, if that is the cause of the error.
 pub(super) fn alert(error: &ssl::Error) -> Option<i32> {
-    let mut codes = error.ssl_error()?.errors().iter().map(|error| error.reason_code() - ALERT_OFFSET);
+    let mut codes = error
+        .ssl_error()?
+        .errors()
+        .iter()
+        .map(|error| error.reason_code() - ALERT_OFFSET);
     codes.find(|alert| (0..=255).contains(alert))
 }
 
@@ -116,21 +149,36 @@ pub(super) fn library(stack: &ErrorStack) -> String {
 
 /// Returns the root cause, without OpenSSL's error codes and source locations.
 pub(super) fn reason(stack: &ErrorStack) -> String {
-    stack.errors().iter().find_map(|error| error.reason()).unwrap_or("unknown error").to_owned()
+    stack
+        .errors()
+        .iter()
+        .find_map(|error| error.reason())
+        .unwrap_or("unknown error")
+        .to_owned()
 }
 
 /// Returns the subject alternative names, or the common name if there are none.
 fn names(certificate: &X509Ref) -> Vec<String> {
     let text = |name: &GeneralNameRef| {
-        let v4 = name.ipaddress().and_then(|bytes| <[u8; 4]>::try_from(bytes).ok()).map(IpAddr::from);
-        let v6 = name.ipaddress().and_then(|bytes| <[u8; 16]>::try_from(bytes).ok()).map(IpAddr::from);
-        name.dnsname().map(str::to_owned).or(v4.or(v6).map(|address| address.to_string()))
+        let v4 = name
+            .ipaddress()
+            .and_then(|bytes| <[u8; 4]>::try_from(bytes).ok())
+            .map(IpAddr::from);
+        let v6 = name
+            .ipaddress()
+            .and_then(|bytes| <[u8; 16]>::try_from(bytes).ok())
+            .map(IpAddr::from);
+        name.dnsname()
+            .map(str::to_owned)
+            .or(v4.or(v6).map(|address| address.to_string()))
     };
     match certificate.subject_alt_names() {
         Some(names) => names.iter().filter_map(text).collect(),
         None => {
             let common_names = certificate.subject_name().entries_by_nid(Nid::COMMONNAME);
-            common_names.map(|entry| String::from_utf8_lossy(entry.data().as_slice()).into_owned()).collect()
+            common_names
+                .map(|entry| String::from_utf8_lossy(entry.data().as_slice()).into_owned())
+                .collect()
         }
     }
 }

@@ -31,15 +31,25 @@ struct Cached {
 }
 
 /// Creates the state of one connection to the server `name`, which is a domain name or an IP address.
-pub(super) fn new(options: &TlsOptions, name: &str, base: &Path, alpn: Option<&[u8]>) -> Result<Ssl, String> {
+pub(super) fn new(
+    options: &TlsOptions,
+    name: &str,
+    base: &Path,
+    alpn: Option<&[u8]>,
+) -> Result<Ssl, String> {
     static WITH_SYSTEM_ROOTS: Cache = Mutex::new(None);
     static WITHOUT_ROOTS: Cache = Mutex::new(None);
     let context = match options.verify && options.ca.is_none() {
         true => cached(&WITH_SYSTEM_ROOTS, files::system_roots)?,
         false => cached(&WITHOUT_ROOTS, || Ok(Vec::new()))?,
     };
-    let roots = options.ca.as_ref().map(|file| files::certificates(&base.join(file))).transpose()?;
-    let mut ssl = configure(&context, options.verify, roots, name, alpn).map_err(|error| library(&error))?;
+    let roots = options
+        .ca
+        .as_ref()
+        .map(|file| files::certificates(&base.join(file)))
+        .transpose()?;
+    let mut ssl =
+        configure(&context, options.verify, roots, name, alpn).map_err(|error| library(&error))?;
     if let Some(client) = &options.client {
         present(&mut ssl, client, base)?;
     }
@@ -48,27 +58,41 @@ pub(super) fn new(options: &TlsOptions, name: &str, base: &Path, alpn: Option<&[
 
 fn cached(cache: &Cache, read: fn() -> Result<Vec<Vec<u8>>, String>) -> Result<SslContext, String> {
     let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(cached) = cache.as_ref().filter(|cached| cached.read_at.elapsed() < REFRESH) {
+    if let Some(cached) = cache
+        .as_ref()
+        .filter(|cached| cached.read_at.elapsed() < REFRESH)
+    {
         return Ok(cached.context.clone());
     }
     let roots = read()?;
     // Parsing all the certificates delays every running check, so only do it when they have changed.
     let context = match cache.take().filter(|cached| cached.roots == roots) {
         Some(cached) => cached.context,
-        None => context(roots.iter().filter_map(|der| X509::from_der(der).ok()).collect())
-            .map_err(|error| library(&error))?,
+        None => context(
+            roots
+                .iter()
+                .filter_map(|der| X509::from_der(der).ok())
+                .collect(),
+        )
+        .map_err(|error| library(&error))?,
     };
-    *cache = Some(Cached { context: context.clone(), roots, read_at: Instant::now() });
+    *cache = Some(Cached {
+        context: context.clone(),
+        roots,
+        read_at: Instant::now(),
+    });
     Ok(context)
 }
 
 fn context(roots: Vec<X509>) -> Result<SslContext, ErrorStack> {
     let mut context = SslContext::builder(SslMethod::tls_client())?;
     // Many web servers close the connection without close_notify, and browsers accept that.
-    context.set_options(SslOptions::ALL | SslOptions::IGNORE_UNEXPECTED_EOF | LEGACY_SERVER_CONNECT);
-    // An async writer may retry with a different buffer.
     context
-        .set_mode(SslMode::AUTO_RETRY | SslMode::ACCEPT_MOVING_WRITE_BUFFER | SslMode::ENABLE_PARTIAL_WRITE);
+        .set_options(SslOptions::ALL | SslOptions::IGNORE_UNEXPECTED_EOF | LEGACY_SERVER_CONNECT);
+    // An async writer may retry with a different buffer.
+    context.set_mode(
+        SslMode::AUTO_RETRY | SslMode::ACCEPT_MOVING_WRITE_BUFFER | SslMode::ENABLE_PARTIAL_WRITE,
+    );
     context.set_verify_cert_store(store(roots)?)?;
     Ok(context.build())
 }
@@ -123,18 +147,30 @@ fn configure(
 
 fn present(ssl: &mut Ssl, client: &ClientCertificate, base: &Path) -> Result<(), String> {
     let cert_file = base.join(&client.cert);
-    let key_file = client.key.as_ref().map_or_else(|| cert_file.clone(), |key| base.join(key));
+    let key_file = client
+        .key
+        .as_ref()
+        .map_or_else(|| cert_file.clone(), |key| base.join(key));
     let mut chain = files::certificates(&cert_file)?.into_iter();
     let key = files::private_key(&key_file)?;
-    let unusable =
-        |error| format!("cannot use the client certificate in {}: {}", cert_file.display(), reason(&error));
+    let unusable = |error| {
+        format!(
+            "cannot use the client certificate in {}: {}",
+            cert_file.display(),
+            reason(&error)
+        )
+    };
     if let Some(leaf) = chain.next() {
         if !leaf.public_key().map_err(unusable)?.public_eq(&key) {
             let (key_file, cert_file) = (key_file.display(), cert_file.display());
-            return Err(format!("the key in {key_file} does not match the first certificate in {cert_file}"));
+            return Err(format!(
+                "the key in {key_file} does not match the first certificate in {cert_file}"
+            ));
         }
         ssl.set_certificate(&leaf).map_err(unusable)?;
     }
     ssl.set_private_key(&key).map_err(unusable)?;
-    chain.try_for_each(|issuer| ssl.add_chain_cert(issuer)).map_err(unusable)
+    chain
+        .try_for_each(|issuer| ssl.add_chain_cert(issuer))
+        .map_err(unusable)
 }

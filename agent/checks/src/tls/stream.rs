@@ -23,18 +23,25 @@ pub(crate) struct TlsStream {
 
 impl TlsStream {
     pub(super) fn new(inner: SslStream<BoundedStream>, has_client_cert: bool) -> Self {
-        TlsStream { inner, has_client_cert }
+        TlsStream {
+            inner,
+            has_client_cert,
+        }
     }
 
     /// Closes a connection on which nothing was sent. Fails if the server then rejects the client certificate.
     pub(crate) async fn close(mut self, clock: Deadline) -> Result<(), String> {
-        let is_undecided = self.has_client_cert && self.inner.ssl().version2() == Some(SslVersion::TLS1_3);
+        let is_undecided =
+            self.has_client_cert && self.inner.ssl().version2() == Some(SslVersion::TLS1_3);
         // It is not a failure if the server has already closed its end.
         let _ = clock.step("no TLS shutdown", self.inner.shutdown()).await;
         if !is_undecided {
             return Ok(());
         }
-        match clock.step("no TLS shutdown", self.inner.read(&mut [0])).await {
+        match clock
+            .step("no TLS shutdown", self.inner.read(&mut [0]))
+            .await
+        {
             Ok(Err(error)) if is_alert(&error) => Err(self.explain(error).to_string()),
             _ => Ok(()),
         }
@@ -62,17 +69,26 @@ impl AsyncRead for TlsStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_read(cx, buf).map_err(|error| self.explain(error))
+        Pin::new(&mut self.inner)
+            .poll_read(cx, buf)
+            .map_err(|error| self.explain(error))
     }
 }
 
 impl AsyncWrite for TlsStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         match ready!(Pin::new(&mut self.inner).poll_write(cx, buf)) {
             // The server has reset the connection. Report success anyway, so that the caller proceeds to read the alert
             // with the reason.
             Err(error)
-                if matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe) =>
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe
+                ) =>
             {
                 Poll::Ready(Ok(buf.len()))
             }

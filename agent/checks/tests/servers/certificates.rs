@@ -27,7 +27,10 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, name);
         let file = File::new(&params.self_signed(&key).unwrap().pem());
-        Authority { issuer: Issuer::new(params, key), file }
+        Authority {
+            issuer: Issuer::new(params, key),
+            file,
+        }
     }
 
     /// Returns a server with a certificate for these names.
@@ -42,7 +45,11 @@ impl Authority {
         })
     }
 
-    fn changed_server(&self, names: &[&str], change: impl FnOnce(&mut CertificateParams)) -> TlsAcceptor {
+    fn changed_server(
+        &self,
+        names: &[&str],
+        change: impl FnOnce(&mut CertificateParams),
+    ) -> TlsAcceptor {
         let key = KeyPair::generate().unwrap();
         let mut params = params(names);
         change(&mut params);
@@ -59,18 +66,34 @@ pub fn self_signed_server(names: &[&str], is_ca: bool) -> (TlsAcceptor, File) {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     }
     let certificate = params.self_signed(&key).unwrap();
-    (acceptor(certificate.der(), &key), File::new(&certificate.pem()))
+    (
+        acceptor(certificate.der(), &key),
+        File::new(&certificate.pem()),
+    )
 }
 
 fn params(names: &[&str]) -> CertificateParams {
-    CertificateParams::new(names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>()).unwrap()
+    CertificateParams::new(
+        names
+            .iter()
+            .map(|name| (*name).to_owned())
+            .collect::<Vec<_>>(),
+    )
+    .unwrap()
 }
 
 fn acceptor(certificate: &CertificateDer<'static>, key: &KeyPair) -> TlsAcceptor {
     let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
     let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-    TlsAcceptor::from(Arc::new(builder.with_single_cert(vec![certificate.clone()], key).unwrap()))
+    let builder = builder
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth();
+    TlsAcceptor::from(Arc::new(
+        builder
+            .with_single_cert(vec![certificate.clone()], key)
+            .unwrap(),
+    ))
 }
 
 /// Handles each TLS connection with `each`, and returns the listening port.

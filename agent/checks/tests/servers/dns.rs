@@ -39,7 +39,11 @@ fn answer(question: &Message, address: A) -> Message {
     let mut answer = Message::response(question.metadata.id, OpCode::Query);
     answer.metadata.authoritative = true;
     answer.add_query(question.queries[0].clone());
-    answer.add_answer(Record::from_rdata(question.queries[0].name.clone(), 60, RData::A(address)));
+    answer.add_answer(Record::from_rdata(
+        question.queries[0].name.clone(),
+        60,
+        RData::A(address),
+    ));
     answer
 }
 
@@ -66,7 +70,9 @@ async fn serve_udp(port: u16, answers: Answers) -> u16 {
 
 async fn serve_tcp(answers: Answers) -> u16 {
     serve(move |mut stream: TcpStream| async move {
-        let Ok(length) = stream.read_u16().await else { return };
+        let Ok(length) = stream.read_u16().await else {
+            return;
+        };
         let mut question = vec![0; length.into()];
         if stream.read_exact(&mut question).await.is_ok() {
             for answer in answers(&Message::from_vec(&question).unwrap()) {
@@ -82,11 +88,24 @@ async fn serve_tcp(answers: Answers) -> u16 {
 /// Runs the check against a server that sends these responses, and asserts that the result is the same over UDP and
 /// TCP. Returns the failure message, or an empty string on success.
 async fn failure_message(check: &CheckKind, answers: Answers, timeout: Duration) -> String {
-    let udp = check_once(check, &target(serve_udp(0, answers).await, &[Protocol::Udp], timeout)).await;
-    let tcp = check_once(check, &target(serve_tcp(answers).await, &[Protocol::Tcp], timeout)).await;
+    let udp = check_once(
+        check,
+        &target(serve_udp(0, answers).await, &[Protocol::Udp], timeout),
+    )
+    .await;
+    let tcp = check_once(
+        check,
+        &target(serve_tcp(answers).await, &[Protocol::Tcp], timeout),
+    )
+    .await;
     let [udp, tcp] = [(udp, "/udp: "), (tcp, "/tcp: ")].map(|(result, protocol)| {
-        let said = result.err().map(|failure| failure.to_string()).unwrap_or_default();
-        said.split_once(protocol).map(|(_, why)| why.to_owned()).unwrap_or(said)
+        let said = result
+            .err()
+            .map(|failure| failure.to_string())
+            .unwrap_or_default();
+        said.split_once(protocol)
+            .map(|(_, why)| why.to_owned())
+            .unwrap_or(said)
     });
     assert_eq!(udp, tcp);
     udp
@@ -94,8 +113,14 @@ async fn failure_message(check: &CheckKind, answers: Answers, timeout: Duration)
 
 #[tokio::test]
 async fn expected_response_is_healthy() {
-    assert_eq!(failure_message(&check(None), valid_response, LONG).await, "");
-    assert_eq!(failure_message(&check(Some("192.0.2.7")), valid_response, LONG).await, "");
+    assert_eq!(
+        failure_message(&check(None), valid_response, LONG).await,
+        ""
+    );
+    assert_eq!(
+        failure_message(&check(Some("192.0.2.7")), valid_response, LONG).await,
+        ""
+    );
 }
 
 #[tokio::test]
@@ -120,17 +145,30 @@ async fn reports_unexpected_answer() {
 async fn reports_unexpected_response_code() {
     let failing = |question: &Message| {
         vec![
-            Message::error_msg(question.metadata.id, OpCode::Query, ResponseCode::ServFail).to_vec().unwrap(),
+            Message::error_msg(question.metadata.id, OpCode::Query, ResponseCode::ServFail)
+                .to_vec()
+                .unwrap(),
         ]
     };
-    assert_eq!(failure_message(&check(None), failing, LONG).await, "returned SERVFAIL instead of NOERROR");
+    assert_eq!(
+        failure_message(&check(None), failing, LONG).await,
+        "returned SERVFAIL instead of NOERROR"
+    );
     let accepting = |rcode: &[Rcode]| CheckKind::Dns {
         query: "example.org".to_owned(),
         record: RecordType::Soa,
         rcode: rcode.into(),
         answer: None,
     };
-    assert_eq!(failure_message(&accepting(&[Rcode::Refused, Rcode::ServFail]), failing, LONG).await, "");
+    assert_eq!(
+        failure_message(
+            &accepting(&[Rcode::Refused, Rcode::ServFail]),
+            failing,
+            LONG
+        )
+        .await,
+        ""
+    );
     assert_eq!(
         failure_message(&accepting(&[Rcode::NoError, Rcode::Refused]), failing, LONG).await,
         "returned SERVFAIL instead of NOERROR or REFUSED"
@@ -141,8 +179,10 @@ async fn reports_unexpected_response_code() {
 async fn international_name_matches_in_either_spelling() {
     let respond = |question: &Message| {
         let mut response = answer(question, ADDRESS);
-        response.answers[0].data =
-            RData::MX(MX::new(10, Name::from_ascii("mx.xn--bcher-kva.example.").unwrap()));
+        response.answers[0].data = RData::MX(MX::new(
+            10,
+            Name::from_ascii("mx.xn--bcher-kva.example.").unwrap(),
+        ));
         vec![response.to_vec().unwrap()]
     };
     for (data, matches) in [
@@ -152,8 +192,17 @@ async fn international_name_matches_in_either_spelling() {
         ("10 mx.xn--mnchen-3ya.example", false),
     ] {
         let (query, answer) = ("example.org".to_owned(), Some(data.to_owned()));
-        let check = CheckKind::Dns { query, record: RecordType::Mx, rcode: vec![Rcode::NoError], answer };
-        assert_eq!(failure_message(&check, respond, LONG).await.is_empty(), matches, "{data}");
+        let check = CheckKind::Dns {
+            query,
+            record: RecordType::Mx,
+            rcode: vec![Rcode::NoError],
+            answer,
+        };
+        assert_eq!(
+            failure_message(&check, respond, LONG).await.is_empty(),
+            matches,
+            "{data}"
+        );
     }
 }
 
@@ -163,7 +212,10 @@ fn unrelated_messages(question: &Message) -> Vec<Vec<u8>> {
     let mut other_id = answer(question, ADDRESS);
     other_id.metadata.id ^= 1;
     let mut other_name = answer(question, ADDRESS);
-    other_name.queries = vec![Query::query(Name::from_ascii("example.com.").unwrap(), "A".parse().unwrap())];
+    other_name.queries = vec![Query::query(
+        Name::from_ascii("example.com.").unwrap(),
+        "A".parse().unwrap(),
+    )];
     let all = [&other_id, &other_name, question].map(|message| message.to_vec().unwrap());
     all.into_iter().chain([b"garbage".to_vec()]).collect()
 }
@@ -180,12 +232,19 @@ async fn ignores_unrelated_messages() {
         ""
     );
     let target = target(serve_tcp(unrelated_messages).await, &[Protocol::Tcp], SHORT);
-    let said_so = check_once(&check(None), &target).await.unwrap_err().to_string();
+    let said_so = check_once(&check(None), &target)
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(
         said_so.ends_with("no response within 300 ms, only 4 messages that do not match the query"),
         "{said_so}"
     );
-    let many = |question: &Message| (0..100).flat_map(|_| unrelated_messages(question)).collect();
+    let many = |question: &Message| {
+        (0..100)
+            .flat_map(|_| unrelated_messages(question))
+            .collect()
+    };
     assert_eq!(
         failure_message(&check(None), many, LONG).await,
         "no response, only 101 messages that do not match the query"
@@ -201,19 +260,36 @@ async fn truncated_response_is_healthy() {
         truncated.metadata.authoritative = false;
         vec![truncated.to_vec().unwrap()]
     };
-    assert_eq!(failure_message(&check(Some("192.0.2.9")), truncated, LONG).await, "");
+    assert_eq!(
+        failure_message(&check(Some("192.0.2.9")), truncated, LONG).await,
+        ""
+    );
 }
 
 #[tokio::test]
 async fn tcp_only_server_is_unhealthy_for_udp_service() {
     let port = serve_tcp(valid_response).await;
     let both = target(port, &[Protocol::Tcp, Protocol::Udp], LONG);
-    let said = check_once(&check(None), &both).await.unwrap_err().to_string();
+    let said = check_once(&check(None), &both)
+        .await
+        .unwrap_err()
+        .to_string();
     assert_eq!(said, format!("127.0.0.1:{port}/udp: connection refused"));
     let silent = UdpSocket::bind((LOCALHOST, port)).await.unwrap();
-    let said =
-        check_once(&check(None), &Target { timeout: SHORT, ..both.clone() }).await.unwrap_err().to_string();
-    assert_eq!(said, format!("127.0.0.1:{port}/udp: no response within 300 ms"));
+    let said = check_once(
+        &check(None),
+        &Target {
+            timeout: SHORT,
+            ..both.clone()
+        },
+    )
+    .await
+    .unwrap_err()
+    .to_string();
+    assert_eq!(
+        said,
+        format!("127.0.0.1:{port}/udp: no response within 300 ms")
+    );
     drop(silent);
     serve_udp(port, valid_response).await;
     assert_eq!(check_once(&check(None), &both).await, Ok(()));
@@ -222,13 +298,20 @@ async fn tcp_only_server_is_unhealthy_for_udp_service() {
 #[tokio::test]
 async fn retransmits_lost_query() {
     let socket = UdpSocket::bind((LOCALHOST, 0)).await.unwrap();
-    let target = target(socket.local_addr().unwrap().port(), &[Protocol::Udp], Duration::from_secs(10));
+    let target = target(
+        socket.local_addr().unwrap().port(),
+        &[Protocol::Udp],
+        Duration::from_secs(10),
+    );
     let server = async {
         let mut buffer = [0; 512];
         socket.recv_from(&mut buffer).await.unwrap();
         let (length, from) = socket.recv_from(&mut buffer).await.unwrap();
         let question = Message::from_vec(&buffer[..length]).unwrap();
-        socket.send_to(&valid_response(&question)[0], from).await.unwrap();
+        socket
+            .send_to(&valid_response(&question)[0], from)
+            .await
+            .unwrap();
         std::future::pending().await
     };
     let check = check(None);
@@ -249,7 +332,10 @@ async fn late_response_does_not_satisfy_next_attempt() {
     for _ in 0..3 {
         assert!(check_once(&check(None), &target).await.is_err());
         while let Ok((length, from)) = socket.try_recv_from(&mut buffer) {
-            late = Some((valid_response(&Message::from_vec(&buffer[..length]).unwrap()), from));
+            late = Some((
+                valid_response(&Message::from_vec(&buffer[..length]).unwrap()),
+                from,
+            ));
         }
         let (answer, from) = late.take().unwrap();
         let _ = socket.send_to(&answer[0], from).await;
@@ -274,12 +360,23 @@ fn no_answers<const RECURSIVE: bool, const HAS_NS: bool, const HAS_SOA: bool>(
 
 #[tokio::test]
 async fn referral_is_unhealthy() {
-    for referral in [no_answers::<false, true, false> as Answers, no_answers::<true, true, false>] {
-        let said = failure_message(&check(None), referral, LONG).await.to_ascii_lowercase();
-        assert!(said.starts_with("referral to example.org. instead of an answer"), "{said}");
+    for referral in [
+        no_answers::<false, true, false> as Answers,
+        no_answers::<true, true, false>,
+    ] {
+        let said = failure_message(&check(None), referral, LONG)
+            .await
+            .to_ascii_lowercase();
+        assert!(
+            said.starts_with("referral to example.org. instead of an answer"),
+            "{said}"
+        );
     }
     let said = failure_message(&check(None), no_answers::<false, false, false>, LONG).await;
-    assert!(said.starts_with("empty, non-authoritative response"), "{said}");
+    assert!(
+        said.starts_with("empty, non-authoritative response"),
+        "{said}"
+    );
 }
 
 /// The three forms of NODATA in RFC 2308, section 2.2.

@@ -14,22 +14,39 @@ const AFTER_START: Duration = Duration::from_secs(5);
 
 fn exec(script: &str, user: Option<&str>) -> CheckKind {
     let command = ["/bin/sh", "-c", script].map(ToOwned::to_owned).to_vec();
-    CheckKind::Exec { command, user: user.map(ToOwned::to_owned) }
+    CheckKind::Exec {
+        command,
+        user: user.map(ToOwned::to_owned),
+    }
 }
 
 fn target(timeout: Duration) -> Target {
-    Target { addresses: vec![], remote: false, port: 0, protocols: vec![], timeout, base: PathBuf::new() }
+    Target {
+        addresses: vec![],
+        remote: false,
+        port: 0,
+        protocols: vec![],
+        timeout,
+        base: PathBuf::new(),
+    }
 }
 
 /// Runs this script as a check and returns the failure message, or an empty string on success.
 async fn failure_message(script: &str, timeout: Duration) -> String {
     let result = check_once(&exec(script, None), &target(timeout)).await;
-    result.err().map(|failure| failure.to_string()).unwrap_or_default()
+    result
+        .err()
+        .map(|failure| failure.to_string())
+        .unwrap_or_default()
 }
 
 /// Returns the last number in a script's output.
 fn last_number(said: &str) -> i32 {
-    said.rsplit(' ').next().unwrap().parse().unwrap_or_else(|_| panic!("no number at the end of {said:?}"))
+    said.rsplit(' ')
+        .next()
+        .unwrap()
+        .parse()
+        .unwrap_or_else(|_| panic!("no number at the end of {said:?}"))
 }
 
 /// Waits until this process has exited. It may remain as a zombie.
@@ -41,63 +58,124 @@ async fn wait_for_exit(process: i32) {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(LONG, gone).await.unwrap_or_else(|_| panic!("process {process} is still there"));
+    timeout(LONG, gone)
+        .await
+        .unwrap_or_else(|_| panic!("process {process} is still there"));
 }
 
 #[tokio::test]
 async fn reports_exit_status_and_end_of_output() {
     assert_eq!(failure_message("echo all is well", LONG).await, "");
-    assert_eq!(failure_message("exit 3", LONG).await, "exited with status 3");
-    assert_eq!(check_once(&exec("exit 3", None), &target(LONG)).await.unwrap_err().exit_code(), Some(3));
+    assert_eq!(
+        failure_message("exit 3", LONG).await,
+        "exited with status 3"
+    );
+    assert_eq!(
+        check_once(&exec("exit 3", None), &target(LONG))
+            .await
+            .unwrap_err()
+            .exit_code(),
+        Some(3)
+    );
     assert_eq!(
         failure_message("echo out; echo error >&2; exit 2", LONG).await,
         "exited with status 2: out error"
     );
-    assert_eq!(failure_message("kill -9 $$", LONG).await, "was killed by signal 9");
-    let long =
-        failure_message("i=0; while [ $i -lt 300 ]; do i=$((i+1)); echo line $i; done; exit 1", LONG).await;
-    assert!(long.starts_with("exited with status 1: ") && long.ends_with("line 299 line 300"), "{long}");
+    assert_eq!(
+        failure_message("kill -9 $$", LONG).await,
+        "was killed by signal 9"
+    );
+    let long = failure_message(
+        "i=0; while [ $i -lt 300 ]; do i=$((i+1)); echo line $i; done; exit 1",
+        LONG,
+    )
+    .await;
+    assert!(
+        long.starts_with("exited with status 1: ") && long.ends_with("line 299 line 300"),
+        "{long}"
+    );
     assert!(long.len() < 230, "{long}");
 }
 
 #[tokio::test]
 async fn passes_real_server_address_in_environment() {
     let script = "test \"$SERVER_ADDRESS $SERVER_PORT\" = '192.0.2.21 25'";
-    let server =
-        Target { addresses: vec!["192.0.2.21".parse().unwrap()], remote: true, port: 25, ..target(LONG) };
+    let server = Target {
+        addresses: vec!["192.0.2.21".parse().unwrap()],
+        remote: true,
+        port: 25,
+        ..target(LONG)
+    };
     assert_eq!(check_once(&exec(script, None), &server).await, Ok(()));
-    assert!(check_once(&exec(script, None), &target(LONG)).await.is_err());
+    assert!(
+        check_once(&exec(script, None), &target(LONG))
+            .await
+            .is_err()
+    );
 }
 
 #[tokio::test]
 async fn reports_missing_command() {
-    let check = CheckKind::Exec { command: vec!["/nonexistent/check".to_owned()], user: None };
-    let said = check_once(&check, &target(LONG)).await.unwrap_err().to_string();
-    assert!(said.contains("/nonexistent/check") && said.contains("No such file"), "{said}");
+    let check = CheckKind::Exec {
+        command: vec!["/nonexistent/check".to_owned()],
+        user: None,
+    };
+    let said = check_once(&check, &target(LONG))
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        said.contains("/nonexistent/check") && said.contains("No such file"),
+        "{said}"
+    );
 }
 
 #[tokio::test]
 async fn reports_unknown_user() {
     let check = exec("true", Some("no-such-user"));
-    let said = check_once(&check, &target(LONG)).await.unwrap_err().to_string();
-    assert!(said.starts_with("user no-such-user does not exist in /etc/passwd"), "{said}");
+    let said = check_once(&check, &target(LONG))
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        said.starts_with("user no-such-user does not exist in /etc/passwd"),
+        "{said}"
+    );
 }
 
 #[tokio::test]
 async fn runs_unprivileged_with_minimal_environment_and_no_inherited_files() {
     let who = failure_message("id -un; exit 1", LONG).await;
-    let rights = failure_message("grep -e NoNewPrivs -e CapEff /proc/self/status; exit 1", LONG).await;
+    let rights = failure_message(
+        "grep -e NoNewPrivs -e CapEff /proc/self/status; exit 1",
+        LONG,
+    )
+    .await;
     if geteuid().is_root() {
         assert_eq!(who, "exited with status 1: nobody");
-        assert_eq!(rights, "exited with status 1: CapEff: 0000000000000000 NoNewPrivs: 1");
+        assert_eq!(
+            rights,
+            "exited with status 1: CapEff: 0000000000000000 NoNewPrivs: 1"
+        );
         let root = check_once(&exec("id -un; exit 1", Some("root")), &target(LONG)).await;
         assert_eq!(root.unwrap_err().to_string(), "exited with status 1: root");
     } else {
         assert_ne!(who, "exited with status 1: root");
     }
-    let names = failure_message("tr '\\0' '\\n' </proc/$$/environ | cut -d= -f1 | sort; exit 1", LONG).await;
+    let names = failure_message(
+        "tr '\\0' '\\n' </proc/$$/environ | cut -d= -f1 | sort; exit 1",
+        LONG,
+    )
+    .await;
     assert_eq!(names, "exited with status 1: HOME LC_ALL PATH");
-    assert_eq!(failure_message("getent passwd $(id -u) | cut -d: -f6 | grep -Fx \"$HOME\"", LONG).await, "");
+    assert_eq!(
+        failure_message(
+            "getent passwd $(id -u) | cut -d: -f6 | grep -Fx \"$HOME\"",
+            LONG
+        )
+        .await,
+        ""
+    );
     assert_eq!(
         failure_message("readlink /proc/self/fd/0; pwd; exit 1", LONG).await,
         "exited with status 1: /dev/null /"
@@ -105,7 +183,10 @@ async fn runs_unprivileged_with_minimal_environment_and_no_inherited_files() {
     // Open a file without close-on-exec, as C libraries do.
     let _unmarked = nix::unistd::dup(std::fs::File::open("/dev/null").unwrap()).unwrap();
     // The fourth descriptor is the directory that ls reads.
-    assert_eq!(failure_message("ls /proc/self/fd; exit 1", LONG).await, "exited with status 1: 0 1 2 3");
+    assert_eq!(
+        failure_message("ls /proc/self/fd; exit 1", LONG).await,
+        "exited with status 1: 0 1 2 3"
+    );
 }
 
 #[tokio::test]
@@ -117,9 +198,15 @@ async fn kills_hung_command_on_timeout() {
 
 #[tokio::test]
 async fn kills_command_that_ignores_signals() {
-    let stubborn =
-        failure_message("trap '' TERM INT HUP; echo $$; while :; do sleep 1; done", AFTER_START).await;
-    assert!(stubborn.starts_with("did not finish within 5 s: "), "{stubborn}");
+    let stubborn = failure_message(
+        "trap '' TERM INT HUP; echo $$; while :; do sleep 1; done",
+        AFTER_START,
+    )
+    .await;
+    assert!(
+        stubborn.starts_with("did not finish within 5 s: "),
+        "{stubborn}"
+    );
     wait_for_exit(last_number(&stubborn)).await;
 }
 
@@ -134,19 +221,25 @@ async fn kills_children_when_command_exits() {
 #[tokio::test]
 async fn does_not_wait_for_detached_child_holding_output() {
     // The child has left the process group once setsid has executed sleep.
-    let script =
-        "setsid sleep 1000 & echo $!; until grep -qx sleep /proc/$!/comm; do sleep 0.01; done; exit 1";
+    let script = "setsid sleep 1000 & echo $!; until grep -qx sleep /proc/$!/comm; do sleep 0.01; \
+                  done; exit 1";
     let left = failure_message(script, LONG).await;
     assert!(left.starts_with("exited with status 1: "), "{left}");
     let left = last_number(&left);
-    assert!(Path::new(&format!("/proc/{left}")).exists(), "it was not asked to end");
+    assert!(
+        Path::new(&format!("/proc/{left}")).exists(),
+        "it was not asked to end"
+    );
     kill_process(Pid::from_raw(left).unwrap(), Signal::KILL).unwrap();
 }
 
 #[tokio::test]
 async fn kills_command_with_excessive_output() {
     let full = failure_message("echo $$; exec yes", LONG).await;
-    assert!(full.starts_with("wrote more than 1024 KiB: y y y"), "{full}");
+    assert!(
+        full.starts_with("wrote more than 1024 KiB: y y y"),
+        "{full}"
+    );
 }
 
 /// All processes of a fork bomb belong to the same group, which is killed as a whole.
@@ -169,8 +262,9 @@ fn seconds(seconds: u32) -> String {
 
 /// Returns the ID of the `sleep` process that has this argument.
 fn sleeper(seconds: &str) -> Option<i32> {
-    let processes =
-        std::fs::read_dir("/proc").unwrap().filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    let processes = std::fs::read_dir("/proc")
+        .unwrap()
+        .filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let numbers = processes.filter_map(|name| name.parse().ok());
     numbers.into_iter().find(|number| {
         std::fs::read(format!("/proc/{number}/cmdline"))
@@ -202,9 +296,15 @@ async fn command_does_not_outlive_parent_thread() {
     let started = std::thread::spawn(|| {
         let seconds = seconds(1002);
         let script = format!("exec sleep {seconds}");
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let mut attempt =
-            Box::pin(async { Checker::new(exec(&script, None), target(LONG)).check_once().await });
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        let mut attempt = Box::pin(async {
+            Checker::new(exec(&script, None), target(LONG))
+                .check_once()
+                .await
+        });
         let running = runtime.block_on(async {
             loop {
                 tokio::select! {
@@ -220,7 +320,9 @@ async fn command_does_not_outlive_parent_thread() {
         std::mem::forget((attempt, runtime));
         running
     });
-    let running = tokio::task::spawn_blocking(|| started.join().unwrap()).await.unwrap();
+    let running = tokio::task::spawn_blocking(|| started.join().unwrap())
+        .await
+        .unwrap();
     wait_for_exit(running).await;
 }
 
@@ -249,6 +351,9 @@ async fn denied_signal_suggests_running_as_root() {
     // Process 1 belongs to root, and signal 0 only tests the permission.
     for script in ["kill -0 1", "kill -0 1 2>/dev/null"] {
         let said = failure_message(script, LONG).await;
-        assert!(said.ends_with("; set `user: root` if it needs privileges)"), "{said}");
+        assert!(
+            said.ends_with("; set `user: root` if it needs privileges)"),
+            "{said}"
+        );
     }
 }

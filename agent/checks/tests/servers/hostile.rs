@@ -13,7 +13,11 @@ use tokio::time::sleep;
 use super::support::{LONG, SHORT, closed_port, failure, read_until_closed, serve, target};
 
 fn tls() -> TlsOptions {
-    TlsOptions { name: Some("www.example".to_owned()), verify: false, ..TlsOptions::default() }
+    TlsOptions {
+        name: Some("www.example".to_owned()),
+        verify: false,
+        ..TlsOptions::default()
+    }
 }
 
 fn http(tls: Option<TlsOptions>, body: Option<&str>) -> CheckKind {
@@ -57,9 +61,22 @@ async fn repeat(mut stream: TcpStream, first: &str, then: &str) {
 
 #[tokio::test]
 async fn tcp_check_only_requires_a_connection() {
-    assert_eq!(failure(&CheckKind::Tcp, &target(serve(read_until_closed).await, LONG)).await, "");
-    assert_eq!(failure(&CheckKind::Tcp, &target(serve(|_| async {}).await, LONG)).await, "");
-    assert_eq!(failure(&CheckKind::Tcp, &target(closed_port().await, LONG)).await, "connection refused");
+    assert_eq!(
+        failure(
+            &CheckKind::Tcp,
+            &target(serve(read_until_closed).await, LONG)
+        )
+        .await,
+        ""
+    );
+    assert_eq!(
+        failure(&CheckKind::Tcp, &target(serve(|_| async {}).await, LONG)).await,
+        ""
+    );
+    assert_eq!(
+        failure(&CheckKind::Tcp, &target(closed_port().await, LONG)).await,
+        "connection refused"
+    );
 }
 
 #[tokio::test]
@@ -83,8 +100,14 @@ async fn fails_if_address_is_not_local() {
             ..target(53, LONG)
         };
         for check in checks_expecting_response() {
-            let said = check_once(&check, &elsewhere).await.unwrap_err().to_string();
-            assert!(said.contains(": the address is not on this host"), "{check:?}: {said}");
+            let said = check_once(&check, &elsewhere)
+                .await
+                .unwrap_err()
+                .to_string();
+            assert!(
+                said.contains(": the address is not on this host"),
+                "{check:?}: {said}"
+            );
         }
     }
 }
@@ -94,7 +117,10 @@ async fn silent_server_times_out() {
     let port = serve(read_until_closed).await;
     for check in checks_expecting_response() {
         let said = failure(&check, &target(port, SHORT)).await;
-        assert!(said.starts_with("no ") && said.ends_with(" within 300 ms"), "{check:?}: {said}");
+        assert!(
+            said.starts_with("no ") && said.ends_with(" within 300 ms"),
+            "{check:?}: {said}"
+        );
     }
 }
 
@@ -103,7 +129,11 @@ async fn silent_server_times_out() {
 async fn server_that_never_accepts_times_out() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     for check in checks_expecting_response() {
-        let said = failure(&check, &target(listener.local_addr().unwrap().port(), SHORT)).await;
+        let said = failure(
+            &check,
+            &target(listener.local_addr().unwrap().port(), SHORT),
+        )
+        .await;
         assert!(said.ends_with(" within 300 ms"), "{check:?}: {said}");
     }
 }
@@ -113,7 +143,10 @@ async fn server_that_closes_immediately_is_unhealthy() {
     let port = serve(|_| async {}).await;
     for check in checks_expecting_response() {
         let said = failure(&check, &target(port, LONG)).await;
-        assert!(said.contains("connection closed") || said.contains("connection reset"), "{check:?}: {said}");
+        assert!(
+            said.contains("connection closed") || said.contains("connection reset"),
+            "{check:?}: {said}"
+        );
     }
 }
 
@@ -122,7 +155,10 @@ async fn garbage_response_fails_before_timeout() {
     let port = serve(|stream| repeat(stream, "", "\u{1}\u{7f}garb\u{e9}age\r\n")).await;
     for check in checks_expecting_response() {
         let said = failure(&check, &target(port, LONG)).await;
-        assert!(!said.is_empty() && !said.contains("within"), "{check:?}: {said}");
+        assert!(
+            !said.is_empty() && !said.contains("within"),
+            "{check:?}: {said}"
+        );
     }
 }
 
@@ -144,7 +180,8 @@ async fn trickling_response_times_out() {
 
 #[tokio::test]
 async fn rejects_endless_headers() {
-    let port = serve(|stream| repeat(stream, "HTTP/1.1 200 OK\r\n", "X-More: more and more\r\n")).await;
+    let port =
+        serve(|stream| repeat(stream, "HTTP/1.1 200 OK\r\n", "X-More: more and more\r\n")).await;
     let said = failure(&http(None, None), &target(port, LONG)).await;
     assert!(said.starts_with("invalid HTTP/1 response: "), "{said}");
     let port = serve(|stream| repeat(stream, "HTTP/1.1 200 OK\r\nX-Long: ", "more and more")).await;
@@ -159,7 +196,10 @@ async fn rejects_endless_headers() {
 async fn checks_first_64_kib_of_endless_body() {
     let port = serve(|stream| repeat(stream, "HTTP/1.1 200 OK\r\n\r\n", "all is well ")).await;
     assert_eq!(failure(&http(None, None), &target(port, LONG)).await, "");
-    assert_eq!(failure(&http(None, Some("l is w")), &target(port, LONG)).await, "");
+    assert_eq!(
+        failure(&http(None, Some("l is w")), &target(port, LONG)).await,
+        ""
+    );
     let said = failure(&http(None, Some("ill")), &target(port, LONG)).await;
     assert_eq!(said, "the first 64 KiB of the body does not contain “ill”");
 }
@@ -167,7 +207,9 @@ async fn checks_first_64_kib_of_endless_body() {
 #[tokio::test]
 async fn stalled_body_times_out() {
     async fn stall(mut stream: TcpStream) {
-        let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nbegun").await;
+        let _ = stream
+            .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nbegun")
+            .await;
         read_until_closed(stream).await;
     }
     let said = failure(&http(None, None), &target(serve(stall).await, SHORT)).await;
@@ -178,10 +220,16 @@ async fn stalled_body_times_out() {
 async fn rejects_endless_smtp_reply() {
     let smtp = CheckKind::Smtp { host: None };
     let port = serve(|stream| repeat(stream, "", "220-and then\r\n")).await;
-    assert_eq!(failure(&smtp, &target(port, LONG)).await, "the reply has more than 100 lines");
+    assert_eq!(
+        failure(&smtp, &target(port, LONG)).await,
+        "the reply has more than 100 lines"
+    );
     let port = serve(|stream| repeat(stream, "554 ", "no ")).await;
     let said = failure(&smtp, &target(port, LONG)).await;
-    assert!(said.starts_with("replied “554 no no") && said.ends_with("…” instead of 220"), "{said}");
+    assert!(
+        said.starts_with("replied “554 no no") && said.ends_with("…” instead of 220"),
+        "{said}"
+    );
 }
 
 #[tokio::test]
@@ -198,10 +246,21 @@ async fn checks_all_addresses_and_reports_first_failure() {
         timeout: LONG,
         base: PathBuf::new(),
     };
-    assert_eq!(check_once(&CheckKind::Tcp, &target(vec![here])).await, Ok(()));
-    let said =
-        check_once(&CheckKind::Tcp, &target(vec![here, listens_not, neither])).await.unwrap_err().to_string();
-    assert_eq!(said, format!("127.0.0.2:{port}/tcp: connection refused (it also fails at 127.0.0.3)"));
-    let said = check_once(&CheckKind::Tcp, &target(vec![])).await.unwrap_err().to_string();
+    assert_eq!(
+        check_once(&CheckKind::Tcp, &target(vec![here])).await,
+        Ok(())
+    );
+    let said = check_once(&CheckKind::Tcp, &target(vec![here, listens_not, neither]))
+        .await
+        .unwrap_err()
+        .to_string();
+    assert_eq!(
+        said,
+        format!("127.0.0.2:{port}/tcp: connection refused (it also fails at 127.0.0.3)")
+    );
+    let said = check_once(&CheckKind::Tcp, &target(vec![]))
+        .await
+        .unwrap_err()
+        .to_string();
     assert_eq!(said, "there is no address to check");
 }

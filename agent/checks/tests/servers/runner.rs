@@ -23,13 +23,28 @@ fn clock() -> Time {
 }
 
 fn job(service: &str, kind: CheckKind, port: u16, interval_ms: u64, timeout_ms: u64) -> Job {
-    let (interval, timeout) = (Duration::from_millis(interval_ms), Duration::from_millis(timeout_ms));
-    let check = Check { interval, timeout, ..Check::new(kind) };
-    Job { service: service.to_owned(), index: 0, check, target: target(port, timeout) }
+    let (interval, timeout) = (
+        Duration::from_millis(interval_ms),
+        Duration::from_millis(timeout_ms),
+    );
+    let check = Check {
+        interval,
+        timeout,
+        ..Check::new(kind)
+    };
+    Job {
+        service: service.to_owned(),
+        index: 0,
+        check,
+        target: target(port, timeout),
+    }
 }
 
 async fn next(results: &mut Receiver<Outcome>) -> Outcome {
-    timeout(LONG, results.recv()).await.expect("no result comes").expect("the thread has ended")
+    timeout(LONG, results.recv())
+        .await
+        .expect("no result comes")
+        .expect("the thread has ended")
 }
 
 /// Collects results until `services` services have at least `each` results each.
@@ -41,7 +56,10 @@ async fn gather(
     let mut found: BTreeMap<String, Vec<Outcome>> = BTreeMap::new();
     while found.len() < services || found.values().any(|outcomes| outcomes.len() < each) {
         let outcome = next(results).await;
-        found.entry(outcome.service.clone()).or_default().push(outcome);
+        found
+            .entry(outcome.service.clone())
+            .or_default()
+            .push(outcome);
     }
     found
 }
@@ -76,8 +94,15 @@ async fn delivers_timestamped_results_repeatedly() {
     let found = gather(&mut results, 2, 5).await;
     assert!(found["well"].iter().all(|outcome| outcome.result.is_ok()));
     let why = found["ill"][0].result.clone().unwrap_err();
-    assert!(why.starts_with("127.0.0.1:") && why.ends_with("/tcp: connection refused"), "{why}");
-    assert!(found.values().all(|outcomes| outcomes.is_sorted_by(|a, b| a.at < b.at)));
+    assert!(
+        why.starts_with("127.0.0.1:") && why.ends_with("/tcp: connection refused"),
+        "{why}"
+    );
+    assert!(
+        found
+            .values()
+            .all(|outcomes| outcomes.is_sorted_by(|a, b| a.at < b.at))
+    );
     assert_eq!(runner.dropped_results(), 0);
 }
 
@@ -87,9 +112,10 @@ async fn runs_two_hundred_checks_concurrently() {
     allow_many_files();
     let silent = serve(read_until_closed).await;
     let closing = serve(|_| async {}).await;
-    let flooding =
-        serve(|mut stream: TcpStream| async move { while stream.write_all(&[b'x'; 65536]).await.is_ok() {} })
-            .await;
+    let flooding = serve(|mut stream: TcpStream| async move {
+        while stream.write_all(&[b'x'; 65536]).await.is_ok() {}
+    })
+    .await;
     let good = serve(|mut stream: TcpStream| async move {
         let _ = stream.read_u8().await;
         let _ = stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await;
@@ -109,7 +135,12 @@ async fn runs_two_hundred_checks_concurrently() {
     let found = gather(&mut results, 200, 3).await;
     for (service, outcomes) in found {
         let well = service.starts_with("good");
-        assert!(outcomes.iter().all(|outcome| outcome.result.is_ok() == well), "{service}: {outcomes:?}");
+        assert!(
+            outcomes
+                .iter()
+                .all(|outcome| outcome.result.is_ok() == well),
+            "{service}: {outcomes:?}"
+        );
     }
 }
 
@@ -122,13 +153,15 @@ async fn attempts_never_overlap() {
         open.push(stream.into_std().unwrap());
         // Ask the kernel which connections are still open, because a delayed server accepts several at once.
         open.retain_mut(|stream| {
-            io::copy(stream, &mut io::sink()).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+            io::copy(stream, &mut io::sink())
+                .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
         });
         MOST.fetch_max(open.len(), Ordering::SeqCst);
     })
     .await;
     // The timeout is longer than the interval, which a config file would not allow.
-    let (_runner, mut results) = Runner::start(vec![job("slow", http(), port, 100, 300)], 3, clock).unwrap();
+    let (_runner, mut results) =
+        Runner::start(vec![job("slow", http(), port, 100, 300)], 3, clock).unwrap();
     gather(&mut results, 1, 8).await;
     // The next connection may arrive before the last one is closed.
     assert!(MOST.load(Ordering::SeqCst) <= 2, "{MOST:?} at once");
@@ -148,7 +181,9 @@ async fn waiting_for_sockets_does_not_count_towards_timeout() {
     })
     .await;
     let good = serve(read_until_closed).await;
-    let mut jobs: Vec<Job> = (0..30).map(|n| job(&format!("silent {n}"), http(), silent, 500, 500)).collect();
+    let mut jobs: Vec<Job> = (0..30)
+        .map(|n| job(&format!("silent {n}"), http(), silent, 500, 500))
+        .collect();
     for job in &mut jobs {
         job.target.addresses = vec![job.target.addresses[0]; 64];
     }
@@ -159,14 +194,19 @@ async fn waiting_for_sockets_does_not_count_towards_timeout() {
     let why = found["silent 0"][0].result.clone().unwrap_err();
     assert!(why.ends_with("no response within 500 ms"), "{why}");
     // The limit is 256, but the server may not yet have noticed that some connections are closed.
-    assert!(MOST.load(Ordering::SeqCst) <= 2 * 256, "{MOST:?} sockets at once");
+    assert!(
+        MOST.load(Ordering::SeqCst) <= 2 * 256,
+        "{MOST:?} sockets at once"
+    );
 }
 
 #[tokio::test]
 async fn replacing_jobs_keeps_unchanged_ones_running() {
     let port = serve(read_until_closed).await;
-    let (stays, goes) =
-        (job("stays", CheckKind::Tcp, port, 100, 100), job("goes", CheckKind::Tcp, port, 100, 100));
+    let (stays, goes) = (
+        job("stays", CheckKind::Tcp, port, 100, 100),
+        job("goes", CheckKind::Tcp, port, 100, 100),
+    );
     let (runner, mut results) = Runner::start(vec![stays.clone(), goes], 5, clock).unwrap();
     gather(&mut results, 2, 1).await;
     runner.replace(vec![stays, job("comes", CheckKind::Tcp, port, 100, 100)]);
@@ -178,8 +218,12 @@ async fn replacing_jobs_keeps_unchanged_ones_running() {
 #[tokio::test]
 async fn changed_check_replaces_previous_one() {
     let (open, closed) = (serve(read_until_closed).await, closed_port().await);
-    let (runner, mut results) =
-        Runner::start(vec![job("web", CheckKind::Tcp, open, 100, 30_000)], 6, clock).unwrap();
+    let (runner, mut results) = Runner::start(
+        vec![job("web", CheckKind::Tcp, open, 100, 30_000)],
+        6,
+        clock,
+    )
+    .unwrap();
     assert!(next(&mut results).await.result.is_ok());
     runner.replace(vec![job("web", CheckKind::Tcp, closed, 100, 30_000)]);
     let mut left = 50;
@@ -204,21 +248,28 @@ async fn dropping_runner_cancels_running_attempts() {
         }
     })
     .await;
-    let jobs = vec![job("hangs", http(), hangs, 60_000, 60_000), job("well", CheckKind::Tcp, port, 600, 600)];
+    let jobs = vec![
+        job("hangs", http(), hangs, 60_000, 60_000),
+        job("well", CheckKind::Tcp, port, 600, 600),
+    ];
     let (runner, mut results) = Runner::start(jobs, 7, clock).unwrap();
     // Both jobs make their first attempt within half a second, and the healthy job's second attempt comes after that.
     gather(&mut results, 1, 2).await;
     drop(runner);
     let end = async { while results.recv().await.is_some() {} };
     timeout(LONG, end).await.expect("the thread goes on");
-    timeout(LONG, connection_closed.recv()).await.expect("the try goes on");
+    timeout(LONG, connection_closed.recv())
+        .await
+        .expect("the try goes on");
 }
 
 /// If the receiver does not read, results are dropped so that memory use stays bounded, and the checks keep running.
 #[tokio::test]
 async fn counts_results_dropped_by_full_queue() {
     let port = closed_port().await;
-    let jobs = (0..400).map(|n| job(&format!("{n}"), CheckKind::Tcp, port, 100, 100)).collect();
+    let jobs = (0..400)
+        .map(|n| job(&format!("{n}"), CheckKind::Tcp, port, 100, 100))
+        .collect();
     let (runner, mut results) = Runner::start(jobs, 8, clock).unwrap();
     let lost = async {
         while runner.dropped_results() == 0 {
@@ -238,7 +289,12 @@ fn thread_and_commands_run_at_normal_priority() {
         let parameters = libc::sched_param { sched_priority: 1 };
         // SAFETY: the parameters are initialised and live through the call, which keeps no pointer to them.
         let refused = unsafe { libc::sched_setscheduler(0, libc::SCHED_RR, &raw const parameters) };
-        assert_eq!(refused, 0, "this test has to run as root: {}", io::Error::last_os_error());
+        assert_eq!(
+            refused,
+            0,
+            "this test has to run as root: {}",
+            io::Error::last_os_error()
+        );
         let own = Arc::new(job(
             "exec",
             CheckKind::Exec {

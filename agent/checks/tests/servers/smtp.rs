@@ -13,7 +13,11 @@ async fn talk(stream: TcpStream, replies: &'static [&'static str], heard: Unboun
             return;
         }
         let mut line = String::new();
-        if !stream.read_line(&mut line).await.is_ok_and(|length| length > 0) {
+        if !stream
+            .read_line(&mut line)
+            .await
+            .is_ok_and(|length| length > 0)
+        {
             return;
         }
         let _ = heard.send(line);
@@ -25,7 +29,9 @@ async fn talk(stream: TcpStream, replies: &'static [&'static str], heard: Unboun
 async fn run_check(host: Option<&str>, replies: &'static [&'static str]) -> (String, Vec<String>) {
     let (sender, mut heard) = unbounded_channel();
     let port = serve(move |stream| talk(stream, replies, sender.clone())).await;
-    let check = CheckKind::Smtp { host: host.map(ToOwned::to_owned) };
+    let check = CheckKind::Smtp {
+        host: host.map(ToOwned::to_owned),
+    };
     let said = failure(&check, &target(port, LONG)).await;
     let mut lines = Vec::new();
     // A successful check ends with QUIT, which may arrive after the result.
@@ -37,12 +43,18 @@ async fn run_check(host: Option<&str>, replies: &'static [&'static str]) -> (Str
 
 #[tokio::test]
 async fn server_that_accepts_ehlo_is_healthy() {
-    let replies =
-        &["220-mail.example\r\n220 ready\r\n", "250-mail.example\r\n250-SIZE\r\n250 HELP\r\n", "221 bye\r\n"];
+    let replies = &[
+        "220-mail.example\r\n220 ready\r\n",
+        "250-mail.example\r\n250-SIZE\r\n250 HELP\r\n",
+        "221 bye\r\n",
+    ];
     let (said, heard) = run_check(Some("probe.example"), replies).await;
     assert_eq!(
         (said.as_str(), &heard[..]),
-        ("", &["EHLO probe.example\r\n".to_owned(), "QUIT\r\n".to_owned()][..])
+        (
+            "",
+            &["EHLO probe.example\r\n".to_owned(), "QUIT\r\n".to_owned()][..]
+        )
     );
 }
 
@@ -50,7 +62,10 @@ async fn server_that_accepts_ehlo_is_healthy() {
 async fn ehlo_defaults_to_local_hostname() {
     let (said, heard) = run_check(None, &["220 ready\r\n", "250 hello\r\n"]).await;
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
-    assert_eq!((said.as_str(), heard[0].trim_end()), ("", format!("EHLO {}", name.trim()).as_str()));
+    assert_eq!(
+        (said.as_str(), heard[0].trim_end()),
+        ("", format!("EHLO {}", name.trim()).as_str())
+    );
 }
 
 #[tokio::test]

@@ -29,11 +29,17 @@ pub fn target(port: u16, timeout: Duration) -> Target {
 
 /// Runs a check and returns its failure message without the address prefix, or an empty string on success.
 pub async fn failure(check: &CheckKind, target: &Target) -> String {
-    let Err(failure) = check_once(check, target).await else { return String::new() };
+    let Err(failure) = check_once(check, target).await else {
+        return String::new();
+    };
     let said = failure.to_string();
     let place = format!("{}:{}/", target.addresses[0], target.port);
-    let why = said.strip_prefix(&place).and_then(|rest| rest.split_once(": "));
-    why.unwrap_or_else(|| panic!("{said:?} does not start with {place}")).1.to_owned()
+    let why = said
+        .strip_prefix(&place)
+        .and_then(|rest| rest.split_once(": "));
+    why.unwrap_or_else(|| panic!("{said:?} does not start with {place}"))
+        .1
+        .to_owned()
 }
 
 /// Handles each connection with `each`, and returns the listening port.
@@ -55,10 +61,19 @@ where
 /// Reads until the client closes the connection, without sending anything.
 pub async fn read_until_closed(mut stream: TcpStream) {
     let mut buffer = [0; 1024];
-    while stream.read(&mut buffer).await.is_ok_and(|length| length > 0) {}
+    while stream
+        .read(&mut buffer)
+        .await
+        .is_ok_and(|length| length > 0)
+    {}
 }
 
 /// Returns a port that has no listener.
 pub async fn closed_port() -> u16 {
-    TcpListener::bind((LOCALHOST, 0)).await.unwrap().local_addr().unwrap().port()
+    TcpListener::bind((LOCALHOST, 0))
+        .await
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port()
 }

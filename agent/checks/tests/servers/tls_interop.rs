@@ -32,13 +32,19 @@ impl Pki {
 
     fn command(&self, arguments: &str) -> Command {
         let mut command = Command::new("openssl");
-        command.args(arguments.split_whitespace()).current_dir(&self.0);
+        command
+            .args(arguments.split_whitespace())
+            .current_dir(&self.0);
         command
     }
 
     fn openssl(&self, arguments: &str) {
         let output = self.command(arguments).output().unwrap();
-        assert!(output.status.success(), "openssl {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "openssl {arguments}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
 
     fn self_signed(&self, file: &str) {
@@ -54,30 +60,43 @@ impl Pki {
             "req -newkey {key} -nodes -subj /CN={subject} {extensions} -keyout {file}.key -out csr"
         ));
         self.openssl(&format!(
-            "x509 -req -in csr -CA {issuer}.pem -CAkey {issuer}.key -copy_extensions copy -out {file}.pem"
+            "x509 -req -in csr -CA {issuer}.pem -CAkey {issuer}.key -copy_extensions copy -out \
+             {file}.pem"
         ));
     }
 
     fn concatenate(&self, files: &[&str], to: &str) {
-        let text: String =
-            files.iter().map(|file| std::fs::read_to_string(self.0.path().join(file)).unwrap()).collect();
+        let text: String = files
+            .iter()
+            .map(|file| std::fs::read_to_string(self.0.path().join(file)).unwrap())
+            .collect();
         std::fs::write(self.0.path().join(to), text).unwrap();
     }
 
     fn serve(&self, options: &str) -> Server {
         let arguments =
             format!("s_server -www -accept 127.0.0.1:0 {options} -cert server.pem -key server.key");
-        let mut child =
-            self.command(&arguments).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        let mut child = self
+            .command(&arguments)
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap();
         let mut output = BufReader::new(child.stdout.take().unwrap());
-        let port = (&mut output)
-            .lines()
-            .find_map(|line| line.unwrap().strip_prefix("ACCEPT 127.0.0.1:")?.parse().ok());
+        let port = (&mut output).lines().find_map(|line| {
+            line.unwrap()
+                .strip_prefix("ACCEPT 127.0.0.1:")?
+                .parse()
+                .ok()
+        });
         let port = port.unwrap_or_else(|| panic!("openssl {arguments} did not start"));
         Server {
             child,
             _output: output,
-            target: Target { base: self.0.path().to_owned(), ..target(port, LONG) },
+            target: Target {
+                base: self.0.path().to_owned(),
+                ..target(port, LONG)
+            },
         }
     }
 }
@@ -109,16 +128,26 @@ impl Drop for Server {
 }
 
 fn verified() -> TlsOptions {
-    TlsOptions { name: Some(NAME.to_owned()), ca: Some("ca.pem".into()), ..TlsOptions::default() }
+    TlsOptions {
+        name: Some(NAME.to_owned()),
+        ca: Some("ca.pem".into()),
+        ..TlsOptions::default()
+    }
 }
 
 fn unverified() -> TlsOptions {
-    TlsOptions { verify: false, ..TlsOptions::default() }
+    TlsOptions {
+        verify: false,
+        ..TlsOptions::default()
+    }
 }
 
 fn with_client(cert: &str, key: Option<&str>) -> TlsOptions {
     TlsOptions {
-        client: Some(ClientCertificate { cert: cert.into(), key: key.map(Into::into) }),
+        client: Some(ClientCertificate {
+            cert: cert.into(),
+            key: key.map(Into::into),
+        }),
         ..verified()
     }
 }
@@ -138,7 +167,11 @@ async fn unusual_servers_pass_with_and_without_verification() {
         pki.issue("server", "ca", key, extensions);
         let server = pki.serve(options);
         for tls in [verified(), unverified()] {
-            assert_eq!(server.check(&tls).await, ["", ""], "{key} {extensions} {options} {tls:?}");
+            assert_eq!(
+                server.check(&tls).await,
+                ["", ""],
+                "{key} {extensions} {options} {tls:?}"
+            );
         }
     }
 }
@@ -151,7 +184,10 @@ async fn obsolete_server_error_suggests_verify_false() {
     let server = pki.serve("-tls1 -cipher DEFAULT@SECLEVEL=0");
     assert_eq!(server.check(&unverified()).await, ["", ""]);
     for said in server.check(&verified()).await {
-        assert!(said.contains("obsolete TLS") && said.contains("`verify: false`"), "{said}");
+        assert!(
+            said.contains("obsolete TLS") && said.contains("`verify: false`"),
+            "{said}"
+        );
     }
 }
 
@@ -166,18 +202,34 @@ async fn rare_certificate_errors_are_readable() {
         "{said}"
     );
     pki.issue("server", "ca", P256, "");
-    let [said, _] =
-        pki.serve("").check(&TlsOptions { name: Some("other.example".into()), ..verified() }).await;
-    assert_eq!(said, "the certificate is for www.site.example, not other.example");
+    let [said, _] = pki
+        .serve("")
+        .check(&TlsOptions {
+            name: Some("other.example".into()),
+            ..verified()
+        })
+        .await;
+    assert_eq!(
+        said,
+        "the certificate is for www.site.example, not other.example"
+    );
 }
 
 #[tokio::test]
 #[ignore = "needs the openssl command"]
 async fn intermediate_certificate_can_be_the_ca_file() {
     let pki = Pki::new();
-    pki.issue("intermediate", "ca", P256, "-addext basicConstraints=CA:TRUE");
+    pki.issue(
+        "intermediate",
+        "ca",
+        P256,
+        "-addext basicConstraints=CA:TRUE",
+    );
     pki.issue("server", "intermediate", P256, SAN);
-    let tls = TlsOptions { ca: Some("intermediate.pem".into()), ..verified() };
+    let tls = TlsOptions {
+        ca: Some("intermediate.pem".into()),
+        ..verified()
+    };
     assert_eq!(pki.serve("").check(&tls).await, ["", ""]);
 }
 
@@ -187,16 +239,39 @@ async fn client_certificate_is_presented_and_a_rejection_is_reported() {
     let pki = Pki::new();
     pki.issue("server", "ca", P256, SAN);
     pki.issue("client", "ca", P256, "");
-    pki.issue("intermediate", "ca", P256, "-addext basicConstraints=CA:TRUE");
+    pki.issue(
+        "intermediate",
+        "ca",
+        P256,
+        "-addext basicConstraints=CA:TRUE",
+    );
     pki.issue("leaf", "intermediate", P256, "");
     pki.concatenate(&["leaf.key", "leaf.pem", "intermediate.pem"], "bundle.pem");
     pki.self_signed("foreign");
     for version in ["-tls1_2", "-tls1_3"] {
-        let server = pki.serve(&format!("{version} -Verify 2 -verify_return_error -CAfile ca.pem"));
-        assert_eq!(server.check(&with_client("client.pem", Some("client.key"))).await, ["", ""], "{version}");
-        assert_eq!(server.check(&with_client("bundle.pem", None)).await, ["", ""], "{version}");
-        for said in server.check(&with_client("foreign.pem", Some("foreign.key"))).await {
-            assert!(said.starts_with("the server rejected the client certificate"), "{version}: {said}");
+        let server = pki.serve(&format!(
+            "{version} -Verify 2 -verify_return_error -CAfile ca.pem"
+        ));
+        assert_eq!(
+            server
+                .check(&with_client("client.pem", Some("client.key")))
+                .await,
+            ["", ""],
+            "{version}"
+        );
+        assert_eq!(
+            server.check(&with_client("bundle.pem", None)).await,
+            ["", ""],
+            "{version}"
+        );
+        for said in server
+            .check(&with_client("foreign.pem", Some("foreign.key")))
+            .await
+        {
+            assert!(
+                said.starts_with("the server rejected the client certificate"),
+                "{version}: {said}"
+            );
         }
         let [_, said] = server.check(&verified()).await;
         assert!(

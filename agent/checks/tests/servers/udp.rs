@@ -20,7 +20,10 @@ async fn failure_message(send: &str, reply: Option<&str>) -> String {
 
 fn kind(send: &str, reply: Option<&str>) -> CheckKind {
     let bytes = |text| BytePattern::parse(text).unwrap();
-    CheckKind::Udp { send: bytes(send), reply: reply.map(bytes) }
+    CheckKind::Udp {
+        send: bytes(send),
+        reply: reply.map(bytes),
+    }
 }
 
 #[tokio::test]
@@ -28,7 +31,10 @@ async fn response_must_match_expected_prefix() {
     assert_eq!(failure_message("0102", Some("0102")).await, "");
     assert_eq!(failure_message("0102", Some("x1 xx 07")).await, "");
     assert_eq!(failure_message("0102", Some("")).await, "");
-    assert_eq!(failure_message("0102", Some("01ff")).await, "replied 0102 instead of 01ff");
+    assert_eq!(
+        failure_message("0102", Some("01ff")).await,
+        "replied 0102 instead of 01ff"
+    );
 }
 
 /// Many servers do not respond to a datagram that they do not understand, so only a closed port shows that no server is
@@ -38,6 +44,12 @@ async fn only_closed_port_fails_when_no_reply_is_expected() {
     let silent = UdpSocket::bind((LOCALHOST, 0)).await.unwrap();
     let port = silent.local_addr().unwrap().port();
     assert_eq!(failure(&kind("", None), &target(port, SHORT)).await, "");
-    assert_eq!(failure(&kind("", Some("")), &target(port, SHORT)).await, "no response within 300 ms");
-    assert_eq!(failure(&kind("", None), &target(closed_port().await, LONG)).await, "connection refused");
+    assert_eq!(
+        failure(&kind("", Some("")), &target(port, SHORT)).await,
+        "no response within 300 ms"
+    );
+    assert_eq!(
+        failure(&kind("", None), &target(closed_port().await, LONG)).await,
+        "connection refused"
+    );
 }

@@ -82,18 +82,32 @@ impl Backends {
     pub fn ipvs_only_setting(&self) -> Option<String> {
         let settings = [
             (self.method == Method::Tunnel, "method: tunnel".to_owned()),
-            (counts_connections(self.scheduler), format!("scheduler: {}", self.scheduler)),
+            (
+                counts_connections(self.scheduler),
+                format!("scheduler: {}", self.scheduler),
+            ),
             (self.flags.contains(&Flag::Ops), "flags: [ops]".to_owned()),
-            (self.servers.iter().any(|server| server.u_threshold > 0), "u_threshold".to_owned()),
-            (self.netmask.is_some_and(|mask| !mask.is_supported_by_nft()), "netmask".to_owned()),
+            (
+                self.servers.iter().any(|server| server.u_threshold > 0),
+                "u_threshold".to_owned(),
+            ),
+            (
+                self.netmask.is_some_and(|mask| !mask.is_supported_by_nft()),
+                "netmask".to_owned(),
+            ),
         ];
-        settings.into_iter().find_map(|(is_set, setting)| is_set.then_some(setting))
+        settings
+            .into_iter()
+            .find_map(|(is_set, setting)| is_set.then_some(setting))
     }
 }
 
 /// Whether the scheduler's choice depends on more than the client.
 pub(crate) fn counts_connections(scheduler: Scheduler) -> bool {
-    !matches!(scheduler, Scheduler::Rr | Scheduler::Wrr | Scheduler::Sh | Scheduler::Mh)
+    !matches!(
+        scheduler,
+        Scheduler::Rr | Scheduler::Wrr | Scheduler::Sh | Scheduler::Mh
+    )
 }
 
 /// The encapsulation used to tunnel packets to a real server.

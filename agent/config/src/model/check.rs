@@ -136,6 +136,11 @@ pub struct ClientCertificate {
 
 impl Default for TlsOptions {
     fn default() -> Self {
-        Self { name: None, ca: None, verify: true, client: None }
+        Self {
+            name: None,
+            ca: None,
+            verify: true,
+            client: None,
+        }
     }
 }

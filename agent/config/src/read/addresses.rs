@@ -10,19 +10,31 @@ use crate::slot::Slot;
 use crate::tree::Value;
 
 pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<ServiceAddress>> {
-    let entries = slot.list("a mapping such as `{ address: 203.0.113.80/24, interface: eth1 }`", sink)?;
+    let entries = slot.list(
+        "a mapping such as `{ address: 203.0.113.80/24, interface: eth1 }`",
+        sink,
+    )?;
     let addresses: Vec<ServiceAddress> = entries.iter().filter_map(|it| entry(it, sink)).collect();
     (addresses.len() == entries.len()).then_some(addresses)
 }
 
 fn entry(slot: &Slot<'_>, sink: &mut Sink) -> Option<ServiceAddress> {
     if let Value::Scalar { text, .. } = &slot.node.value {
-        slot.report_invalid_text(sink, text).hint("an address on the service interface belongs in `vips`");
+        slot.report_invalid_text(sink, text)
+            .hint("an address on the service interface belongs in `vips`");
         return None;
     }
     let fields = Fields::open(slot, &schema::SERVICE_ADDRESS, sink)?;
-    let address = fields.get("address").and_then(|slot| vips::reachable(slot, sink));
-    let interface = fields.get("interface").and_then(|slot| name::interface(slot, sink))?;
+    let address = fields
+        .get("address")
+        .and_then(|slot| vips::reachable(slot, sink));
+    let interface = fields
+        .get("interface")
+        .and_then(|slot| name::interface(slot, sink))?;
     let (address, prefix_length) = address?;
-    Some(ServiceAddress { address, prefix_length: prefix_length.unwrap_or(bits(address)), interface })
+    Some(ServiceAddress {
+        address,
+        prefix_length: prefix_length.unwrap_or(bits(address)),
+        interface,
+    })
 }

@@ -10,18 +10,28 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<String>> {
         && text.starts_with('/')
     {
         let words: Vec<&str> = text.split_whitespace().collect();
-        slot.report_invalid_text(sink, text).hint(match plain(&words) {
-            true => format!("write it as a list: `[{}]`", words.join(", ")),
-            false => "write it as a list of arguments, because it is not run by a shell".to_owned(),
-        });
+        slot.report_invalid_text(sink, text)
+            .hint(match plain(&words) {
+                true => format!("write it as a list: `[{}]`", words.join(", ")),
+                false => {
+                    "write it as a list of arguments, because it is not run by a shell".to_owned()
+                }
+            });
         return None;
     }
     let entries = slot.list("a command argument", sink)?;
     let mut words = Vec::new();
     for (i, entry) in entries.iter().enumerate() {
-        let Some(text) = entry.text(sink) else { continue };
-        if text.chars().any(|c| c.is_control() && !matches!(c, '\n' | '\t')) {
-            entry.report_invalid_text(sink, text).expected("a string without control characters");
+        let Some(text) = entry.text(sink) else {
+            continue;
+        };
+        if text
+            .chars()
+            .any(|c| c.is_control() && !matches!(c, '\n' | '\t'))
+        {
+            entry
+                .report_invalid_text(sink, text)
+                .expected("a string without control characters");
             continue;
         }
         if i == 0 && (!text.starts_with('/') || text.ends_with('/')) {
@@ -38,5 +48,7 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<String>> {
 /// Whether the words can appear unquoted in a YAML flow sequence.
 fn plain(words: &[&str]) -> bool {
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/' | '=');
-    words.iter().all(|word| word.chars().all(fits) && !word.starts_with('='))
+    words
+        .iter()
+        .all(|word| word.chars().all(fits) && !word.starts_with('='))
 }

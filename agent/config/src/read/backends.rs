@@ -15,8 +15,8 @@ use crate::slot::Slot;
 use crate::tree::Value;
 
 /// Description of the valid values for `flags`.
-const FLAGS: &str =
-    "one of `ops`, `sh-fallback`, `sh-port`, `mh-fallback`, `mh-port`, `flag-1`, `flag-2`, `flag-3`";
+const FLAGS: &str = "one of `ops`, `sh-fallback`, `sh-port`, `mh-fallback`, `mh-port`, `flag-1`, \
+                     `flag-2`, `flag-3`";
 
 /// Reads `backends`. `marks` maps the firewall marks of earlier services to their line numbers.
 pub(super) fn read(
@@ -27,35 +27,63 @@ pub(super) fn read(
 ) -> Option<Backends> {
     let fields = Fields::open(slot, &schema::BACKENDS, sink)?;
     let method = fields.get("method").and_then(|slot| slot.keyword(sink));
-    let tunnel = optional(fields.get("tunnel"), Tunnel::Ipip, |slot| tunnel(slot, method, sink));
-    let engine = optional(fields.get("engine"), Engine::Auto, |slot| engine(slot, method, sink));
-    let scheduler = optional(fields.get("scheduler"), Scheduler::Mh, |slot| slot.keyword(sink));
-    let flags = optional(fields.get("flags"), Vec::new(), |slot| flags(slot, scheduler, sink));
-    let persistence = optional(fields.get("persistence"), None, |slot| slot.seconds(sink).map(Some));
+    let tunnel = optional(fields.get("tunnel"), Tunnel::Ipip, |slot| {
+        tunnel(slot, method, sink)
+    });
+    let engine = optional(fields.get("engine"), Engine::Auto, |slot| {
+        engine(slot, method, sink)
+    });
+    let scheduler = optional(fields.get("scheduler"), Scheduler::Mh, |slot| {
+        slot.keyword(sink)
+    });
+    let flags = optional(fields.get("flags"), Vec::new(), |slot| {
+        flags(slot, scheduler, sink)
+    });
+    let persistence = optional(fields.get("persistence"), None, |slot| {
+        slot.seconds(sink).map(Some)
+    });
     let netmask = optional(fields.get("netmask"), None, |slot| {
         if fields.get("persistence").is_none() {
-            slot.conflict(sink, "has no effect without `persistence`").hint(
-                "add `persistence` to keep the clients of one network on one server, or remove `netmask`",
-            );
+            slot.conflict(sink, "has no effect without `persistence`")
+                .hint(
+                    "add `persistence` to keep the clients of one network on one server, or \
+                     remove `netmask`",
+                );
         }
         netmask(slot, context, sink).map(Some)
     });
-    let fwmark = optional(fields.get("fwmark"), None, |slot| fwmark(slot, marks, sink).map(Some));
-    let gateway = optional(fields.get("gateway"), None, |slot| gateway(slot, context, sink).map(Some));
+    let fwmark = optional(fields.get("fwmark"), None, |slot| {
+        fwmark(slot, marks, sink).map(Some)
+    });
+    let gateway = optional(fields.get("gateway"), None, |slot| {
+        gateway(slot, context, sink).map(Some)
+    });
     let snat = optional(fields.get("snat"), false, |slot| snat(slot, method, sink));
     let test_client = optional(fields.get("test_client"), None, |slot| {
         test_client(slot, context, (method, snat), sink).map(Some)
     });
-    let sorry = optional(fields.get("sorry"), None, |slot| servers::sorry(slot, context, sink).map(Some));
-    let slow_start = optional(fields.get("slow_start"), None, |slot| slot.duration(sink).map(Some));
-    let inhibit = optional(fields.get("inhibit_on_failure"), true, |slot| slot.boolean(sink));
+    let sorry = optional(fields.get("sorry"), None, |slot| {
+        servers::sorry(slot, context, sink).map(Some)
+    });
+    let slow_start = optional(fields.get("slow_start"), None, |slot| {
+        slot.duration(sink).map(Some)
+    });
+    let inhibit = optional(fields.get("inhibit_on_failure"), true, |slot| {
+        slot.boolean(sink)
+    });
     let problems = sink.len();
-    let servers = fields.get("servers").map(|slot| servers::read(slot, context, sink)).unwrap_or_default();
+    let servers = fields
+        .get("servers")
+        .map(|slot| servers::read(slot, context, sink))
+        .unwrap_or_default();
     // If any server is invalid, the final number of servers is unknown.
     let known = (problems == sink.len()).then_some(servers.as_slice());
-    let quorum = optional(fields.get("quorum"), Quorum::Servers(1), |slot| quorum(slot, known, sink));
-    let check =
-        optional(fields.get("check"), None, |slot| check::read(slot, CheckOwner::Servers, sink).map(Some));
+    let quorum = optional(fields.get("quorum"), Quorum::Servers(1), |slot| {
+        quorum(slot, known, sink)
+    });
+    let check = optional(fields.get("check"), None, |slot| {
+        check::read(slot, CheckOwner::Servers, sink).map(Some)
+    });
     Some(Backends {
         method: method?,
         tunnel: tunnel?,
@@ -80,8 +108,11 @@ pub(super) fn read(
 fn engine(slot: &Slot<'_>, method: Option<Method>, sink: &mut Sink) -> Option<Engine> {
     let engine = slot.keyword(sink)?;
     if engine == Engine::Nft && method == Some(Method::Tunnel) {
-        slot.conflict(sink, "is `nft`, which cannot encapsulate packets for `method: tunnel`")
-            .hint("use `engine: ipvs`, or remove `engine`");
+        slot.conflict(
+            sink,
+            "is `nft`, which cannot encapsulate packets for `method: tunnel`",
+        )
+        .hint("use `engine: ipvs`, or remove `engine`");
     }
     Some(engine)
 }
@@ -114,9 +145,13 @@ fn flags(slot: &Slot<'_>, scheduler: Option<Scheduler>, sink: &mut Sink) -> Opti
     let entries = slot.list(FLAGS, sink)?;
     let mut flags: Vec<Flag> = Vec::new();
     for entry in &entries {
-        let Some(flag) = entry.keyword::<Flag>(sink) else { continue };
+        let Some(flag) = entry.keyword::<Flag>(sink) else {
+            continue;
+        };
         if flags.contains(&flag) {
-            entry.conflict(sink, format_args!("repeats `{flag}`")).hint("remove the duplicate");
+            entry
+                .conflict(sink, format_args!("repeats `{flag}`"))
+                .hint("remove the duplicate");
             continue;
         }
         if let Some(scheduler) = scheduler.filter(|scheduler| !fits(flag, *scheduler)) {
@@ -165,7 +200,9 @@ fn netmask(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Ne
         let vips = context.which_vips();
         let draft = slot.report_invalid(
             sink,
-            format_args!("is `{text}`, which applies to {family} clients, but no {vips} is {family}"),
+            format_args!(
+                "is `{text}`, which applies to {family} clients, but no {vips} is {family}"
+            ),
         );
         if let Netmask::V6(length @ 1..=32) = mask {
             draft.did_you_mean(ipv4_netmask(length));
@@ -178,12 +215,18 @@ fn netmask(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Ne
 /// Returns the prefix length of a netmask, or `None` if the mask is zero or not contiguous.
 pub(super) fn prefix_length(mask: Ipv4Addr) -> Option<u8> {
     let ones = mask.to_bits().leading_ones();
-    (ones + mask.to_bits().trailing_zeros() == 32 && ones > 0).then(|| u8::try_from(ones).ok()).flatten()
+    (ones + mask.to_bits().trailing_zeros() == 32 && ones > 0)
+        .then(|| u8::try_from(ones).ok())
+        .flatten()
 }
 
 /// Returns the IPv4 netmask for a prefix length.
 pub(crate) fn ipv4_netmask(length: u8) -> Ipv4Addr {
-    Ipv4Addr::from_bits(u32::MAX.checked_shl(32 - u32::from(length.min(32))).unwrap_or(0))
+    Ipv4Addr::from_bits(
+        u32::MAX
+            .checked_shl(32 - u32::from(length.min(32)))
+            .unwrap_or(0),
+    )
 }
 
 fn fwmark(slot: &Slot<'_>, marks: &mut HashMap<u32, usize>, sink: &mut Sink) -> Option<u32> {
@@ -200,10 +243,17 @@ fn fwmark(slot: &Slot<'_>, marks: &mut HashMap<u32, usize>, sink: &mut Sink) -> 
 
 fn gateway(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Gateway> {
     let fields = Fields::open(slot, &schema::GATEWAY, sink)?;
-    let interface = fields.get("interface").and_then(|slot| name::interface(slot, sink));
+    let interface = fields
+        .get("interface")
+        .and_then(|slot| name::interface(slot, sink));
     let slot = fields.get("address")?;
     let address = slot.address(sink)?;
-    let Some(taken) = context.taken(address) else { return Some(Gateway { address, interface: interface? }) };
+    let Some(taken) = context.taken(address) else {
+        return Some(Gateway {
+            address,
+            interface: interface?,
+        });
+    };
     slot.report_invalid(sink, format_args!("is `{address}`, {taken}"))
         .expected("an unused address for the real servers to use as their gateway");
     None
@@ -230,10 +280,15 @@ fn test_client(
             Some(format!("has no effect with `method: {method}`"))
         }
         (_, Some(true)) => Some("has no effect with `snat: true`".to_owned()),
-        _ => context.taken(address).map(|taken| format!("is `{address}`, {taken}")),
+        _ => context
+            .taken(address)
+            .map(|taken| format!("is `{address}`, {taken}")),
     };
-    let Some(wrong) = wrong else { return Some(address) };
-    slot.report_invalid(sink, wrong).expected("an unused address, and only with `method: nat` and no `snat`");
+    let Some(wrong) = wrong else {
+        return Some(address);
+    };
+    slot.report_invalid(sink, wrong)
+        .expected("an unused address, and only with `method: nat` and no `snat`");
     None
 }
 
@@ -246,7 +301,10 @@ fn quorum(slot: &Slot<'_>, servers: Option<&[Server]>, sink: &mut Sink) -> Optio
     if let Some(servers) = servers.filter(|servers| servers.len() < usize::from(quorum)) {
         slot.report_invalid(
             sink,
-            format_args!("is {quorum}, but the number of servers is {}", servers.len()),
+            format_args!(
+                "is {quorum}, but the number of servers is {}",
+                servers.len()
+            ),
         );
     }
     Some(Quorum::Servers(quorum))
@@ -259,5 +317,8 @@ fn by_weight(slot: &Slot<'_>, sink: &mut Sink) -> Option<Quorum> {
         Some(weight) => slot.number_within(0..=weight - 1, sink),
         None => slot.number(sink),
     });
-    Some(Quorum::Weight { weight: weight?, hysteresis: hysteresis? })
+    Some(Quorum::Weight {
+        weight: weight?,
+        hysteresis: hysteresis?,
+    })
 }

@@ -33,11 +33,17 @@ impl Context<'_> {
         unreachable_reason(address)
             .map(str::to_owned)
             .or_else(|| vip.map(|vip| format!("a VIP of this cluster (line {})", vip.at.line)))
-            .or_else(|| host.map(|host| format!("the gossip address of a host (line {})", host.at.line)))
+            .or_else(|| {
+                host.map(|host| format!("the gossip address of a host (line {})", host.at.line))
+            })
     }
 
     /// Returns the term for the addresses that [`Self::has_family_of`] compares, for use after "no" in error messages.
     pub(super) fn which_vips(&self) -> &'static str {
-        if self.served.is_empty() { "VIP" } else { "VIP of the service" }
+        if self.served.is_empty() {
+            "VIP"
+        } else {
+            "VIP of the service"
+        }
     }
 }

@@ -35,15 +35,24 @@ pub(super) fn resolve(
     sink: &mut Sink,
 ) {
     for (follower, slot) in followers {
-        let Some(name) = services[*follower].follows.clone() else { continue };
-        let rest = Service { affinity, ..Service::default() };
-        let leader =
-            services.iter().find(|service| service.name == name).or((name == rest.name).then_some(&rest));
+        let Some(name) = services[*follower].follows.clone() else {
+            continue;
+        };
+        let rest = Service {
+            affinity,
+            ..Service::default()
+        };
+        let leader = services
+            .iter()
+            .find(|service| service.name == name)
+            .or((name == rest.name).then_some(&rest));
         let Some(leader) = leader else {
             // If the service exists but failed to parse, its errors have already been reported.
             if !names.contains_key(&name) {
-                let draft =
-                    slot.report_invalid(sink, format_args!("is `{name}`, but there is no such service"));
+                let draft = slot.report_invalid(
+                    sink,
+                    format_args!("is `{name}`, but there is no such service"),
+                );
                 if let Some(right) = find_within_distance(
                     &name,
                     usize::MAX,
@@ -57,16 +66,34 @@ pub(super) fn resolve(
         if leader.name == services[*follower].name {
             slot.report_invalid(sink, "refers to the service itself");
         } else if let Some(first) = &leader.follows {
-            slot.report_invalid(sink, format_args!("is `{name}`, which in turn follows `{first}`"))
-                .did_you_mean(first);
+            slot.report_invalid(
+                sink,
+                format_args!("is `{name}`, which in turn follows `{first}`"),
+            )
+            .did_you_mean(first);
         } else if leader.affinity == Affinity::ClientPort {
-            slot.conflict(sink, format_args!("is `{name}`, which has `affinity: client-port` and therefore does not keep a client on one host")).hint("use `affinity: client` or `network` for that service");
+            slot.conflict(
+                sink,
+                format_args!(
+                    "is `{name}`, which has `affinity: client-port` and therefore does not keep a \
+                     client on one host"
+                ),
+            )
+            .hint("use `affinity: client` or `network` for that service");
         } else {
-            let (mode, hosts, preempt, affinity) =
-                (leader.mode, leader.hosts.clone(), leader.preempt, leader.affinity);
+            let (mode, hosts, preempt, affinity) = (
+                leader.mode,
+                leader.hosts.clone(),
+                leader.preempt,
+                leader.affinity,
+            );
             let follower = &mut services[*follower];
-            (follower.mode, follower.hosts, follower.preempt, follower.affinity) =
-                (mode, hosts, preempt, affinity);
+            (
+                follower.mode,
+                follower.hosts,
+                follower.preempt,
+                follower.affinity,
+            ) = (mode, hosts, preempt, affinity);
         }
     }
 }

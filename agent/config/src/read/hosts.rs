@@ -30,12 +30,19 @@ pub(super) struct Hosts {
 
 /// Reads `hosts`.
 pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Hosts {
-    let entries = slot.list("a mapping with `name`, `gossip` and `interface`", sink).unwrap_or_default();
-    let mut read = Hosts { count: entries.len(), ..Hosts::default() };
+    let entries = slot
+        .list("a mapping with `name`, `gossip` and `interface`", sink)
+        .unwrap_or_default();
+    let mut read = Hosts {
+        count: entries.len(),
+        ..Hosts::default()
+    };
     let mut names: HashMap<String, usize> = HashMap::new();
     let mut weights = Vec::new();
     for entry in &entries {
-        let Some(host) = Fields::open(entry, &schema::HOST, sink) else { continue };
+        let Some(host) = Fields::open(entry, &schema::HOST, sink) else {
+            continue;
+        };
         let name = host.get("name").and_then(|slot| {
             let name = name::host(slot, sink)?;
             // Host names are case-insensitive (RFC 4343).
@@ -52,22 +59,32 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Hosts {
             read.names.push(name.clone());
             Some(name)
         });
-        let gossip =
-            host.get("gossip").and_then(|slot| socket(slot, sink).map(|value| slot.with_position(value)));
+        let gossip = host
+            .get("gossip")
+            .and_then(|slot| socket(slot, sink).map(|value| slot.with_position(value)));
         if let Some(gossip) = gossip {
             validate_gossip_address(gossip, &read.gossip, sink);
             read.gossip.push(gossip);
         }
-        let interface = host.get("interface").and_then(|slot| name::interface(slot, sink));
+        let interface = host
+            .get("interface")
+            .and_then(|slot| name::interface(slot, sink));
         let weight = optional(host.get("weight"), 1, |slot| {
-            slot.number(sink).and_then(|weight| u8::try_from(weight).ok())
+            slot.number(sink)
+                .and_then(|weight| u8::try_from(weight).ok())
         });
         weights.push(weight);
         let accept_apply = optional(host.get("accept_apply"), true, |slot| slot.boolean(sink));
         if let (Some(name), Some(gossip), Some(interface), Some(weight), Some(accept_apply)) =
             (name, gossip, interface, weight, accept_apply)
         {
-            read.hosts.push(Host { name, gossip: gossip.value, interface, weight, accept_apply });
+            read.hosts.push(Host {
+                name,
+                gossip: gossip.value,
+                interface,
+                weight,
+                accept_apply,
+            });
         }
     }
     if !weights.is_empty() && weights.iter().all(|weight| *weight == Some(0)) {
@@ -76,7 +93,8 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Hosts {
         } else {
             "contains only hosts with weight 0"
         };
-        slot.report_invalid(sink, what).expected("at least one host with a weight of 1 or more");
+        slot.report_invalid(sink, what)
+            .expected("at least one host with a weight of 1 or more");
     }
     read
 }
@@ -90,8 +108,8 @@ fn socket(slot: &Slot<'_>, sink: &mut Sink) -> Option<SocketAddr> {
     let Ok(socket) = text.parse::<SocketAddr>() else {
         let draft = slot.report_invalid_text(sink, text);
         let address = text.trim_matches(['[', ']']).parse::<IpAddr>().ok();
-        let unbracketed =
-            unbracketed(text).filter(|socket| address.is_none() || USUAL_PORTS.contains(&socket.port()));
+        let unbracketed = unbracketed(text)
+            .filter(|socket| address.is_none() || USUAL_PORTS.contains(&socket.port()));
         if let Some(right) = unbracketed {
             draft.did_you_mean(format_args!("\"{right}\""));
         } else if let Some(address) = address {
@@ -100,7 +118,9 @@ fn socket(slot: &Slot<'_>, sink: &mut Sink) -> Option<SocketAddr> {
                 SocketAddr::new(address, GOSSIP_PORT)
             ));
         } else if text.starts_with(GOSSIP_PLACEHOLDER) {
-            draft.hint("`onemac import` could not find this host's own IP address, so enter it here");
+            draft.hint(
+                "`onemac import` could not find this host's own IP address, so enter it here",
+            );
         } else if text
             .rsplit_once(':')
             .is_some_and(|(name, port)| looks_like_a_name(name) && port.parse::<u16>().is_ok())
@@ -110,7 +130,10 @@ fn socket(slot: &Slot<'_>, sink: &mut Sink) -> Option<SocketAddr> {
         return None;
     };
     if socket.port() == 0 {
-        slot.report_invalid(sink, format_args!("is `{socket}`, but port 0 is not usable"));
+        slot.report_invalid(
+            sink,
+            format_args!("is `{socket}`, but port 0 is not usable"),
+        );
         return None;
     }
     if let Some(fault) = invalid_gossip_reason(socket.ip()) {
@@ -126,22 +149,38 @@ fn socket(slot: &Slot<'_>, sink: &mut Sink) -> Option<SocketAddr> {
 fn unbracketed(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.rsplit_once(':')?;
     let address: IpAddr = address.parse().ok()?;
-    address.is_ipv6().then_some(SocketAddr::new(address, port.parse().ok()?))
+    address
+        .is_ipv6()
+        .then_some(SocketAddr::new(address, port.parse().ok()?))
 }
 
 /// Validates a gossip address against the others. All must be in the same family, each host needs its own address, and
 /// either all or none may be loopback.
-fn validate_gossip_address(gossip: Located<SocketAddr>, others: &[Located<SocketAddr>], sink: &mut Sink) {
+fn validate_gossip_address(
+    gossip: Located<SocketAddr>,
+    others: &[Located<SocketAddr>],
+    sink: &mut Sink,
+) {
     let ip = gossip.value.ip();
     let loopback = ip.is_loopback();
     // Several agents may share a loopback address, for testing on a single machine.
     let same = |other: &&Located<SocketAddr>| {
-        if loopback { other.value == gossip.value } else { other.value.ip() == ip }
+        if loopback {
+            other.value == gossip.value
+        } else {
+            other.value.ip() == ip
+        }
     };
     if let Some(first) = others.iter().find(same) {
-        sink.report(gossip.at, format!("`gossip` has the address of another host, `{}`", first.value))
-            .expected("a different address for each host")
-            .hint(format!("the first one is on line {}", first.at.line));
+        sink.report(
+            gossip.at,
+            format!(
+                "`gossip` has the address of another host, `{}`",
+                first.value
+            ),
+        )
+        .expected("a different address for each host")
+        .hint(format!("the first one is on line {}", first.at.line));
         return;
     }
     let Some(first) = others.first() else { return };

@@ -12,7 +12,11 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<IpvsTimeouts> {
     let fields = Fields::open(slot, &schema::IPVS_TIMEOUTS, sink)?;
     let mut timeout = |key| optional(fields.get(key), None, |slot| slot.seconds(sink).map(Some));
     let (tcp, tcpfin, udp) = (timeout("tcp"), timeout("tcpfin"), timeout("udp"));
-    let timeouts = IpvsTimeouts { tcp: tcp?, tcpfin: tcpfin?, udp: udp? };
+    let timeouts = IpvsTimeouts {
+        tcp: tcp?,
+        tcpfin: tcpfin?,
+        udp: udp?,
+    };
     if timeouts == IpvsTimeouts::default() {
         slot.report_invalid(sink, "is empty");
         return None;

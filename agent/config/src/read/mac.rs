@@ -32,9 +32,13 @@ pub(super) fn read(
         return None;
     };
     let link = link?;
-    let Some(expected) = unfit(mac, link) else { return Some(mac) };
-    let draft =
-        slot.report_invalid(sink, format_args!("is `{mac}`, which cannot be used with `link: {link}`"));
+    let Some(expected) = unfit(mac, link) else {
+        return Some(mac);
+    };
+    let draft = slot.report_invalid(
+        sink,
+        format_args!("is `{mac}`, which cannot be used with `link: {link}`"),
+    );
     draft.expected(expected);
     if let Some(auto) = auto {
         draft.hint(format!("`auto` gives `{auto}`"));
@@ -50,16 +54,27 @@ fn unfit(mac: MacAddr, link: Link) -> Option<&'static str> {
             .then_some("a locally administered unicast address (second hex digit 2, 6, a or e)"),
         // Universally administered multicast ranges include addresses that switches consume (01:80:c2:…) or handle with
         // IGMP snooping (01:00:5e:…). 33:33 is reserved for IPv6, and broadcast reaches every machine.
-        Link::Multicast => (!mac.is_multicast() || !mac.is_local() || octets.starts_with(&[0x33, 0x33]) || octets == [0xff; 6])
-            .then_some("a locally administered multicast address (second hex digit 3, 7, b or f) other than `33:33:…` and broadcast"),
-        Link::Igmp => (!octets.starts_with(&[0x01, 0x00, 0x5e, 0x7f]))
-            .then_some("an address that starts with `01:00:5e:7f`, so that switches can learn it by IGMP snooping"),
+        Link::Multicast => (!mac.is_multicast()
+            || !mac.is_local()
+            || octets.starts_with(&[0x33, 0x33])
+            || octets == [0xff; 6])
+            .then_some(
+                "a locally administered multicast address (second hex digit 3, 7, b or f) other \
+                 than `33:33:…` and broadcast",
+            ),
+        Link::Igmp => (!octets.starts_with(&[0x01, 0x00, 0x5e, 0x7f])).then_some(
+            "an address that starts with `01:00:5e:7f`, so that switches can learn it by IGMP \
+             snooping",
+        ),
     }
 }
 
 /// Parses twelve hex digits written with other separators, such as `02-bf-…` or `02bf.c000.0235`.
 fn parse_with_other_separators(text: &str) -> Option<MacAddr> {
-    let bare: String = text.chars().filter(|c| !matches!(c, ':' | '-' | '.' | ' ')).collect();
+    let bare: String = text
+        .chars()
+        .filter(|c| !matches!(c, ':' | '-' | '.' | ' '))
+        .collect();
     if bare.len() != 12 || !bare.bytes().all(|b| b.is_ascii_hexdigit()) {
         return None;
     }

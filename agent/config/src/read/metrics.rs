@@ -14,7 +14,10 @@ const USUAL_PORT: u16 = 9946;
 /// Reads `metrics`.
 pub(super) fn read(slot: &Slot<'_>, vips: &[Located<IpAddr>], sink: &mut Sink) -> Option<Metrics> {
     let fields = Fields::open(slot, &schema::METRICS, sink)?;
-    fields.get("listen").and_then(|slot| listen(slot, vips, sink)).map(|listen| Metrics { listen })
+    fields
+        .get("listen")
+        .and_then(|slot| listen(slot, vips, sink))
+        .map(|listen| Metrics { listen })
 }
 
 fn listen(slot: &Slot<'_>, vips: &[Located<IpAddr>], sink: &mut Sink) -> Option<SocketAddr> {
@@ -38,10 +41,16 @@ fn listen(slot: &Slot<'_>, vips: &[Located<IpAddr>], sink: &mut Sink) -> Option<
     if let Some(vip) = vips.iter().find(|vip| vip.value == listen.ip()) {
         slot.report_invalid(
             sink,
-            format_args!("is `{listen}`, which is on a VIP of this cluster (line {})", vip.at.line),
+            format_args!(
+                "is `{listen}`, which is on a VIP of this cluster (line {})",
+                vip.at.line
+            ),
         )
         .expected("a local address that exists on every host")
-        .hint(format!("did you mean `127.0.0.1:{0}` or `0.0.0.0:{0}`?", listen.port()));
+        .hint(format!(
+            "did you mean `127.0.0.1:{0}` or `0.0.0.0:{0}`?",
+            listen.port()
+        ));
         return None;
     }
     Some(listen)

@@ -54,33 +54,58 @@ pub(crate) fn config(root: &Node, sink: &mut Sink) -> Option<ClusterConfig> {
     let top = Fields::open(&slot, &schema::TOP, sink)?;
     let cluster = top.get("cluster").and_then(|slot| name::label(slot, sink));
     let secret_file = top.get("secret_file").and_then(|slot| path(slot, sink));
-    let (vips, vip_prefixes) = top.get("vips").map(|slot| vips::read(slot, sink)).unwrap_or_default();
+    let (vips, vip_prefixes) = top
+        .get("vips")
+        .map(|slot| vips::read(slot, sink))
+        .unwrap_or_default();
     let link = optional(top.get("link"), Link::Unicast, |slot| slot.keyword(sink));
     let mac = mac::read(top.get("mac"), link, &vips, sink);
     let slices = optional(top.get("slices"), DEFAULT_SLICES, |slot| slices(slot, sink));
-    let affinity = optional(top.get("affinity"), Affinity::Client, |slot| slot.keyword(sink));
-    let partition = optional(top.get("partition"), Partition::Serve, |slot| slot.keyword(sink));
+    let affinity = optional(top.get("affinity"), Affinity::Client, |slot| {
+        slot.keyword(sink)
+    });
+    let partition = optional(top.get("partition"), Partition::Serve, |slot| {
+        slot.keyword(sink)
+    });
     let router = optional(top.get("router"), false, |slot| slot.boolean(sink));
     let timing = timing::read(top.get("timing"), sink);
-    let hosts = top.get("hosts").map(|slot| hosts::read(slot, sink)).unwrap_or_default();
-    let metrics = optional(top.get("metrics"), None, |slot| metrics::read(slot, &vips, sink).map(Some));
-    let sync = optional(top.get("sync"), None, |slot| sync::read(slot, sink).map(Some));
-    let ipvs_timeouts =
-        optional(top.get("ipvs_timeouts"), None, |slot| ipvs_timeouts::read(slot, sink).map(Some));
+    let hosts = top
+        .get("hosts")
+        .map(|slot| hosts::read(slot, sink))
+        .unwrap_or_default();
+    let metrics = optional(top.get("metrics"), None, |slot| {
+        metrics::read(slot, &vips, sink).map(Some)
+    });
+    let sync = optional(top.get("sync"), None, |slot| {
+        sync::read(slot, sink).map(Some)
+    });
+    let ipvs_timeouts = optional(top.get("ipvs_timeouts"), None, |slot| {
+        ipvs_timeouts::read(slot, sink).map(Some)
+    });
     let xdp = optional(top.get("xdp"), Xdp::Off, |slot| slot.keyword(sink));
-    let on_event = optional(top.get("on_event"), Vec::new(), |slot| argv::read(slot, sink));
-    let context =
-        services::Context { vips: &vips, hosts: &hosts, affinity: affinity.unwrap_or(Affinity::Client) };
+    let on_event = optional(top.get("on_event"), Vec::new(), |slot| {
+        argv::read(slot, sink)
+    });
+    let context = services::Context {
+        vips: &vips,
+        hosts: &hosts,
+        affinity: affinity.unwrap_or(Affinity::Client),
+    };
     let services = top
         .get("services")
-        .map_or_else(services::Services::none, |slot| services::read(slot, &context, sink));
+        .map_or_else(services::Services::none, |slot| {
+            services::read(slot, &context, sink)
+        });
 
     vips::reject_host_addresses(&vips, &hosts.gossip, sink);
     if let (Some(slot), Some(slices)) = (top.get("slices"), slices)
         && hosts.count > slices as usize
     {
-        slot.report_invalid(sink, format_args!("is {slices}, fewer than the {} hosts", hosts.count))
-            .expected("at least one slice per host");
+        slot.report_invalid(
+            sink,
+            format_args!("is {slices}, fewer than the {} hosts", hosts.count),
+        )
+        .expected("at least one slice per host");
     }
     // Errors in individual values have already been reported. Substitute placeholders for them so that the config can
     // still be checked as a whole.
@@ -132,7 +157,10 @@ fn path(slot: &Slot<'_>, sink: &mut Sink) -> Option<PathBuf> {
     }
     if text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit()) {
         slot.report_invalid(sink, "looks like the secret itself")
-            .hint("this secret is now exposed, so create a new one with `onemac keygen FILE` and put the path of that file here");
+            .hint(
+                "this secret is now exposed, so create a new one with `onemac keygen FILE` and \
+                 put the path of that file here",
+            );
         return None;
     }
     Some(PathBuf::from(text))
@@ -145,7 +173,12 @@ fn slices(slot: &Slot<'_>, sink: &mut Sink) -> Option<u32> {
     }
     let within = slices.clamp(MIN_SLICES, MAX_SLICES);
     let above = within.next_power_of_two();
-    let nearest = if above - within <= within - above / 2 { above } else { above / 2 };
-    slot.report_invalid(sink, format_args!("is {slices}")).did_you_mean(nearest);
+    let nearest = if above - within <= within - above / 2 {
+        above
+    } else {
+        above / 2
+    };
+    slot.report_invalid(sink, format_args!("is {slices}"))
+        .did_you_mean(nearest);
     None
 }

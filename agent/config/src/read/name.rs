@@ -22,9 +22,21 @@ pub(super) fn label(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
         .trim()
         .chars()
         .map(|c| c.to_ascii_lowercase())
-        .map(|c| if matches!(c, '_' | '.' | ' ' | '/') { '-' } else { c })
+        .map(|c| {
+            if matches!(c, '_' | '.' | ' ' | '/') {
+                '-'
+            } else {
+                c
+            }
+        })
         .collect();
-    complain(slot, text, LABEL_MAX, likely.chars().all(fits).then_some(likely), sink);
+    complain(
+        slot,
+        text,
+        LABEL_MAX,
+        likely.chars().all(fits).then_some(likely),
+        sink,
+    );
     None
 }
 
@@ -33,7 +45,8 @@ pub(super) fn host(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.');
     let labels_fit = |text: &str| {
-        text.split('.').all(|label| !label.is_empty() && !label.starts_with('-') && !label.ends_with('-'))
+        text.split('.')
+            .all(|label| !label.is_empty() && !label.starts_with('-') && !label.ends_with('-'))
     };
     if text.len() <= HOST_MAX && text.chars().all(fits) && labels_fit(text) {
         return Some(text.to_owned());
@@ -66,11 +79,15 @@ fn complain(slot: &Slot<'_>, text: &str, most: usize, likely: Option<String>, si
 /// /proc/sys/net.
 pub(super) fn interface(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
-    let odd = |c: char| !c.is_ascii_graphic() || matches!(c, '/' | ':' | '@' | '%' | '"' | '\\' | '*');
+    let odd =
+        |c: char| !c.is_ascii_graphic() || matches!(c, '/' | ':' | '@' | '%' | '"' | '\\' | '*');
     let what = if text.is_empty() {
         "is empty".to_owned()
     } else if text.len() > INTERFACE_MAX {
-        format!("is {} bytes long, but Linux allows at most {INTERFACE_MAX}", text.len())
+        format!(
+            "is {} bytes long, but Linux allows at most {INTERFACE_MAX}",
+            text.len()
+        )
     } else if is_agent_interface(text) {
         format!("is `{text}`, an interface that onemac creates itself")
     } else if text == "lo" {
@@ -107,7 +124,9 @@ pub(super) fn is_domain(text: &str) -> bool {
     let bare = text.strip_suffix('.').unwrap_or(text);
     let label_fits = |label: &str| {
         (1..=63).contains(&label.len())
-            && label.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
+            && label
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
     };
     text == "." || (bare.len() <= 253 && bare.split('.').all(label_fits))
 }

@@ -18,7 +18,10 @@ pub(super) fn interfaces(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<String>
 
 pub(super) fn hooks(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<RoleHook>> {
     let entries = slot.list("a mapping with `when` and `command`", sink)?;
-    let hooks: Vec<RoleHook> = entries.iter().filter_map(|entry| hook(entry, sink)).collect();
+    let hooks: Vec<RoleHook> = entries
+        .iter()
+        .filter_map(|entry| hook(entry, sink))
+        .collect();
     (hooks.len() == entries.len()).then_some(hooks)
 }
 
@@ -28,11 +31,21 @@ fn hook(entry: &Slot<'_>, sink: &mut Sink) -> Option<RoleHook> {
         let entries = slot.list("`active`, `standby`, `fault` or `stopped`", sink)?;
         distinct(&entries, |entry, sink| entry.keyword::<Role>(sink), sink)
     });
-    let command = fields.get("command").and_then(|slot| argv::read(slot, sink));
+    let command = fields
+        .get("command")
+        .and_then(|slot| argv::read(slot, sink));
     let user = optional(fields.get("user"), None, |slot| user(slot, sink).map(Some));
-    let timeout = optional(fields.get("timeout"), RoleHook::TIMEOUT, |slot| slot.duration(sink));
+    let timeout = optional(fields.get("timeout"), RoleHook::TIMEOUT, |slot| {
+        slot.duration(sink)
+    });
     let repeat = optional(fields.get("repeat"), true, |slot| slot.boolean(sink));
-    Some(RoleHook { when: when?, command: command?, user: user?, timeout: timeout?, repeat: repeat? })
+    Some(RoleHook {
+        when: when?,
+        command: command?,
+        user: user?,
+        timeout: timeout?,
+        repeat: repeat?,
+    })
 }
 
 /// Reads a list whose order has no meaning, and sorts it.
@@ -43,9 +56,13 @@ fn distinct<T: Display + Ord>(
 ) -> Option<Vec<T>> {
     let mut values = Vec::new();
     for entry in entries {
-        let Some(value) = read(entry, sink) else { continue };
+        let Some(value) = read(entry, sink) else {
+            continue;
+        };
         if values.contains(&value) {
-            entry.report_invalid(sink, format_args!("repeats `{value}`")).expected("each entry only once");
+            entry
+                .report_invalid(sink, format_args!("repeats `{value}`"))
+                .expected("each entry only once");
         } else {
             values.push(value);
         }

@@ -20,7 +20,9 @@ const LOCAL: &str = "local";
 
 /// Reads `servers`. Invalid entries are skipped.
 pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Vec<Server> {
-    let entries = slot.list("a mapping with at least `address`", sink).unwrap_or_default();
+    let entries = slot
+        .list("a mapping with at least `address`", sink)
+        .unwrap_or_default();
     let mut first_lines: HashMap<(ServerAddress, Option<u16>), usize> = HashMap::new();
     let mut weights = Vec::new();
     let mut servers = Vec::new();
@@ -28,18 +30,28 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> V
         if let Value::Scalar { text, .. } = &entry.node.value
             && (text == LOCAL || text.parse::<IpAddr>().is_ok())
         {
-            entry.report_invalid_text(sink, text).did_you_mean(format_args!("{{ address: {text} }}"));
+            entry
+                .report_invalid_text(sink, text)
+                .did_you_mean(format_args!("{{ address: {text} }}"));
             continue;
         }
-        let Some(fields) = Fields::open(entry, &schema::SERVER, sink) else { continue };
+        let Some(fields) = Fields::open(entry, &schema::SERVER, sink) else {
+            continue;
+        };
         let weight = optional(fields.get("weight"), 1, |slot| {
-            slot.number(sink).and_then(|weight| u16::try_from(weight).ok())
+            slot.number(sink)
+                .and_then(|weight| u16::try_from(weight).ok())
         });
         weights.push(weight);
-        let Some(server) = server(&fields, weight, context, sink) else { continue };
+        let Some(server) = server(&fields, weight, context, sink) else {
+            continue;
+        };
         if let Some(line) = first_lines.insert((server.address, server.port), entry.at.line) {
             entry
-                .report_invalid(sink, format_args!("repeats the server `{}`", print(server.address)))
+                .report_invalid(
+                    sink,
+                    format_args!("repeats the server `{}`", print(server.address)),
+                )
                 .expected("each server only once (use `weight` to give it a larger share)")
                 .hint(format!("the first one is on line {line}"));
             first_lines.insert((server.address, server.port), line);
@@ -61,7 +73,9 @@ fn server(
     context: &Context<'_>,
     sink: &mut Sink,
 ) -> Option<Server> {
-    let address = fields.get("address").and_then(|slot| address(slot, context, sink));
+    let address = fields
+        .get("address")
+        .and_then(|slot| address(slot, context, sink));
     let port = optional(fields.get("port"), None, |slot| slot.port(sink).map(Some));
     let mut threshold = |key| optional(fields.get(key), 0, |slot| slot.number(sink));
     let (upper, lower) = (threshold("u_threshold"), threshold("l_threshold"));
@@ -73,11 +87,14 @@ fn server(
         } else {
             format!("is {lower}, but `u_threshold` is not set")
         };
-        slot.report_invalid(sink, above)
-            .expected("at most `u_threshold` (a server stops getting new connections at `u_threshold` and resumes below `l_threshold`)");
+        slot.report_invalid(sink, above).expected(
+            "at most `u_threshold` (a server stops getting new connections at `u_threshold` and \
+             resumes below `l_threshold`)",
+        );
     }
-    let check =
-        optional(fields.get("check"), None, |slot| check::read(slot, CheckOwner::Servers, sink).map(Some));
+    let check = optional(fields.get("check"), None, |slot| {
+        check::read(slot, CheckOwner::Servers, sink).map(Some)
+    });
     Some(Server {
         address: address?,
         port: port?,
@@ -89,11 +106,20 @@ fn server(
 }
 
 /// Reads `sorry`.
-pub(super) fn sorry(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<SorryServer> {
+pub(super) fn sorry(
+    slot: &Slot<'_>,
+    context: &Context<'_>,
+    sink: &mut Sink,
+) -> Option<SorryServer> {
     let fields = Fields::open(slot, &schema::SORRY, sink)?;
-    let address = fields.get("address").and_then(|slot| address(slot, context, sink));
+    let address = fields
+        .get("address")
+        .and_then(|slot| address(slot, context, sink));
     let port = optional(fields.get("port"), None, |slot| slot.port(sink).map(Some));
-    Some(SorryServer { address: address?, port: port? })
+    Some(SorryServer {
+        address: address?,
+        port: port?,
+    })
 }
 
 /// Formats an address as it is written in the config file, without quotes.
@@ -125,14 +151,20 @@ fn address(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Se
     if let Some(vip) = context.vips.iter().find(|vip| vip.value == address) {
         slot.report_invalid(
             sink,
-            format_args!("is `{address}`, a VIP of this cluster (line {})", vip.at.line),
+            format_args!(
+                "is `{address}`, a VIP of this cluster (line {})",
+                vip.at.line
+            ),
         )
         .expected("the server's own address, because forwarding to a VIP would loop");
         return None;
     }
     if !context.has_family_of(address) {
-        slot.report_invalid(sink, format_args!("is {}, but no {} is", family(address), context.which_vips()))
-            .expected("a server in the same address family as a VIP");
+        slot.report_invalid(
+            sink,
+            format_args!("is {}, but no {} is", family(address), context.which_vips()),
+        )
+        .expected("a server in the same address family as a VIP");
         return None;
     }
     Some(ServerAddress::Ip(address))

@@ -18,7 +18,9 @@ pub(super) fn read(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<Ve
     let mut lines: HashMap<String, usize> = HashMap::new();
     let mut read = Vec::new();
     for entry in &entries {
-        let Some((name, weight)) = host(entry, hosts, sink) else { continue };
+        let Some((name, weight)) = host(entry, hosts, sink) else {
+            continue;
+        };
         if let Some(line) = lines.insert(name.to_ascii_lowercase(), entry.at.line) {
             entry
                 .report_invalid(sink, format_args!("repeats the host `{name}`"))
@@ -32,16 +34,26 @@ pub(super) fn read(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<Ve
         return None;
     }
     // A host's own weight of 0 applies to every service.
-    let serves_none = |host: &ServiceHost| host.weight == Some(0) || own_weight(host, hosts) == Some(0);
+    let serves_none =
+        |host: &ServiceHost| host.weight == Some(0) || own_weight(host, hosts) == Some(0);
     if read.iter().all(serves_none) {
-        let here = read.iter().all(|host| host.weight.is_none_or(|weight| weight == 0));
-        let more = if here { "" } else { " in the top-level `hosts`, which applies to every service" };
-        slot.report_invalid(sink, format_args!("contains only hosts with weight 0{more}"))
-            .expected("at least one host with a weight of 1 or more")
-            .hint("to disable the service, use `mode: off`");
+        let here = read
+            .iter()
+            .all(|host| host.weight.is_none_or(|weight| weight == 0));
+        let more = if here {
+            ""
+        } else {
+            " in the top-level `hosts`, which applies to every service"
+        };
+        slot.report_invalid(
+            sink,
+            format_args!("contains only hosts with weight 0{more}"),
+        )
+        .expected("at least one host with a weight of 1 or more")
+        .hint("to disable the service, use `mode: off`");
     }
-    let all =
-        read.iter().all(|host| host.weight.is_none()) && read.iter().map(|host| &host.name).eq(&hosts.names);
+    let all = read.iter().all(|host| host.weight.is_none())
+        && read.iter().map(|host| &host.name).eq(&hosts.names);
     Some(if all { Vec::new() } else { read })
 }
 
@@ -51,7 +63,9 @@ fn host(entry: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<(String, Opt
         return Some((member(entry, hosts, sink)?, None));
     }
     let fields = Fields::open(entry, &schema::SERVICE_HOST, sink)?;
-    let name = fields.get("name").and_then(|slot| member(slot, hosts, sink));
+    let name = fields
+        .get("name")
+        .and_then(|slot| member(slot, hosts, sink));
     let weight = optional(fields.get("weight"), None, |slot| {
         slot.number(sink).map(|weight| u8::try_from(weight).ok())
     });
@@ -61,7 +75,11 @@ fn host(entry: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<(String, Opt
 /// Returns the name as it is spelled in the top-level `hosts`.
 fn member(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
-    if let Some(name) = hosts.names.iter().find(|name| name.eq_ignore_ascii_case(text)) {
+    if let Some(name) = hosts
+        .names
+        .iter()
+        .find(|name| name.eq_ignore_ascii_case(text))
+    {
         return Some(name.clone());
     }
     // A single-host config is a starting point, so its services may name hosts that will be added later.
@@ -74,8 +92,8 @@ fn member(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<String> {
         let names = || hosts.names.iter().map(String::as_str);
         let draft = slot.report_invalid_text(sink, text);
         draft.expected("the name of a host in the top-level `hosts`");
-        if let Some(right) =
-            find_normalized(text, names()).or_else(|| find_within_distance(text, usize::MAX, names()))
+        if let Some(right) = find_normalized(text, names())
+            .or_else(|| find_within_distance(text, usize::MAX, names()))
         {
             draft.did_you_mean(right);
         }
@@ -84,5 +102,9 @@ fn member(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<String> {
 }
 
 fn own_weight(host: &ServiceHost, hosts: &Hosts) -> Option<u8> {
-    hosts.hosts.iter().find(|own| own.name == host.name).map(|own| own.weight)
+    hosts
+        .hosts
+        .iter()
+        .find(|own| own.name == host.name)
+        .map(|own| own.weight)
 }

@@ -12,7 +12,8 @@ use crate::problem::Sink;
 use crate::read::check::CheckOwner;
 use crate::read::hosts::Hosts;
 use crate::read::{
-    addresses, backends, backends_context, check, follows, name, optional, ports, roles, service_hosts,
+    addresses, backends, backends_context, check, follows, name, optional, ports, roles,
+    service_hosts,
 };
 use crate::schema;
 use crate::slot::{Located, Slot};
@@ -61,7 +62,10 @@ pub(super) struct Services {
 impl Services {
     /// Returns the empty result, used when the config has no `services` key.
     pub(super) fn none() -> Self {
-        Services { whole: true, ..Services::default() }
+        Services {
+            whole: true,
+            ..Services::default()
+        }
     }
 }
 
@@ -70,13 +74,17 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> S
     if matches!(&slot.node.value, Value::List(items) if items.is_empty()) {
         return Services::none();
     }
-    let entries = slot.list("a mapping with `name` and `ports`", sink).unwrap_or_default();
+    let entries = slot
+        .list("a mapping with `name` and `ports`", sink)
+        .unwrap_or_default();
     let mut names: HashMap<String, usize> = HashMap::new();
     let mut taken = Taken::default();
     let mut read = Services::default();
     let mut followers = Vec::new();
     for (place, entry) in entries.iter().enumerate() {
-        let Some(fields) = Fields::open(entry, &schema::SERVICE, sink) else { continue };
+        let Some(fields) = Fields::open(entry, &schema::SERVICE, sink) else {
+            continue;
+        };
         let name = fields.get("name").and_then(|slot| {
             let name = name::label(slot, sink)?;
             if let Some(line) = names.get(&name) {
@@ -89,12 +97,22 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> S
             Some(name)
         });
         if let Some(service) = service(&fields, name, context, &mut taken, sink) {
-            followers.extend(fields.get("follows").map(|slot| (read.services.len(), slot.clone())));
+            followers.extend(
+                fields
+                    .get("follows")
+                    .map(|slot| (read.services.len(), slot.clone())),
+            );
             read.services.push(service);
             read.places.push(place);
         }
     }
-    follows::resolve(&mut read.services, &followers, &names, context.affinity, sink);
+    follows::resolve(
+        &mut read.services,
+        &followers,
+        &names,
+        context.affinity,
+        sink,
+    );
     read.whole = !entries.is_empty() && read.places.len() == entries.len();
     read
 }
@@ -112,52 +130,101 @@ fn service(
         (Vec::new(), Default::default(), Some(Vec::new()))
     } else {
         let (ports, protocols) = transport(fields, sink);
-        let vips = optional(fields.get("vips"), Vec::new(), |slot| vips(slot, context.vips, sink));
+        let vips = optional(fields.get("vips"), Vec::new(), |slot| {
+            vips(slot, context.vips, sink)
+        });
         (ports, protocols, vips)
     };
     if let Some(vips) = &vips {
-        take(name.as_deref(), &ports, &protocols, vips, &mut taken.ports, sink);
+        take(
+            name.as_deref(),
+            &ports,
+            &protocols,
+            vips,
+            &mut taken.ports,
+            sink,
+        );
         take_portless(name.as_deref(), &portless, vips, &mut taken.portless, sink);
     }
     let mode = optional(fields.get("mode"), Mode::Shared, |slot| slot.keyword(sink));
-    let hosts =
-        optional(fields.get("hosts"), Vec::new(), |slot| service_hosts::read(slot, context.hosts, sink));
-    let preempt = optional(fields.get("preempt"), false, |slot| single_mode_flag(slot, mode, sink));
+    let hosts = optional(fields.get("hosts"), Vec::new(), |slot| {
+        service_hosts::read(slot, context.hosts, sink)
+    });
+    let preempt = optional(fields.get("preempt"), false, |slot| {
+        single_mode_flag(slot, mode, sink)
+    });
     let cut_connections = optional(fields.get("cut_connections"), false, |slot| {
         let cuts = single_mode_flag(slot, mode, sink)?;
         if cuts && is_default {
-            slot.conflict(sink, "cannot be used for the service `default`, which has no ports").hint("set it on a service with `ports`; `ports: [1-65535]` with `protocols: [tcp, udp]` covers all traffic");
+            slot.conflict(
+                sink,
+                "cannot be used for the service `default`, which has no ports",
+            )
+            .hint(
+                "set it on a service with `ports`; `ports: [1-65535]` with `protocols: [tcp, \
+                 udp]` covers all traffic",
+            );
         }
         Some(cuts)
     });
-    let follows = optional(fields.get("follows"), None, |slot| follows::read(slot, fields, sink).map(Some));
-    let preempt_delay =
-        optional(fields.get("preempt_delay"), None, |slot| preempt_delay(slot, preempt, sink).map(Some));
-    let affinity = optional(fields.get("affinity"), context.affinity, |slot| slot.keyword(sink));
-    if let Some(Located { value: protocol, at }) = portless.first() {
+    let follows = optional(fields.get("follows"), None, |slot| {
+        follows::read(slot, fields, sink).map(Some)
+    });
+    let preempt_delay = optional(fields.get("preempt_delay"), None, |slot| {
+        preempt_delay(slot, preempt, sink).map(Some)
+    });
+    let affinity = optional(fields.get("affinity"), context.affinity, |slot| {
+        slot.keyword(sink)
+    });
+    if let Some(Located {
+        value: protocol,
+        at,
+    }) = portless.first()
+    {
         let why = match affinity {
-            Some(Affinity::ClientPort) => Some("`affinity: client-port`, which needs a port in each packet"),
-            _ => fields.get("backends").map(|_| "`backends`, which only forwards TCP and UDP"),
+            Some(Affinity::ClientPort) => {
+                Some("`affinity: client-port`, which needs a port in each packet")
+            }
+            _ => fields
+                .get("backends")
+                .map(|_| "`backends`, which only forwards TCP and UDP"),
         };
         if let Some(why) = why {
             sink.report(
                 *at,
-                format!("an entry of `protocols` is `{protocol}`, which cannot be combined with {why}"),
+                format!(
+                    "an entry of `protocols` is `{protocol}`, which cannot be combined with {why}"
+                ),
             )
             .hint("move the protocol to another service");
         }
     }
     let track = optional(fields.get("track"), Track::Auto, |slot| slot.keyword(sink));
-    let check_owner = if is_default { CheckOwner::DefaultService } else { CheckOwner::Service };
-    let check = optional(fields.get("check"), Vec::new(), |slot| check::read_all(slot, check_owner, sink));
+    let check_owner = if is_default {
+        CheckOwner::DefaultService
+    } else {
+        CheckOwner::Service
+    };
+    let check = optional(fields.get("check"), Vec::new(), |slot| {
+        check::read_all(slot, check_owner, sink)
+    });
     // A host that fails a role check must not serve, even if it is the last one.
     let has_role_check = check.iter().flatten().any(|check| check.role);
-    let usual = if has_role_check { AllFailed::Silent } else { AllFailed::Serve };
+    let usual = if has_role_check {
+        AllFailed::Silent
+    } else {
+        AllFailed::Serve
+    };
     let all_failed = optional(fields.get("all_failed"), usual, |slot| slot.keyword(sink));
-    let track_interfaces =
-        optional(fields.get("track_interfaces"), Vec::new(), |slot| roles::interfaces(slot, sink));
-    let addresses = optional(fields.get("addresses"), Vec::new(), |slot| addresses::read(slot, sink));
-    let role_hooks = optional(fields.get("role_hooks"), Vec::new(), |slot| roles::hooks(slot, sink));
+    let track_interfaces = optional(fields.get("track_interfaces"), Vec::new(), |slot| {
+        roles::interfaces(slot, sink)
+    });
+    let addresses = optional(fields.get("addresses"), Vec::new(), |slot| {
+        addresses::read(slot, sink)
+    });
+    let role_hooks = optional(fields.get("role_hooks"), Vec::new(), |slot| {
+        roles::hooks(slot, sink)
+    });
     let director = backends_context::Context {
         vips: context.vips,
         served: vips.as_deref().unwrap_or_default(),
@@ -170,7 +237,10 @@ fn service(
         name: name?,
         ports: ports.into_iter().map(|range| range.value).collect(),
         protocols,
-        portless: portless.into_iter().map(|protocol| protocol.value).collect(),
+        portless: portless
+            .into_iter()
+            .map(|protocol| protocol.value)
+            .collect(),
         mode: mode?,
         hosts: hosts?,
         preempt: preempt?,
@@ -213,14 +283,23 @@ fn vips(slot: &Slot<'_>, shared: &[Located<IpAddr>], sink: &mut Sink) -> Option<
     let entries = slot.list("one of the cluster's VIPs, without a prefix length", sink)?;
     let mut lines: HashMap<IpAddr, usize> = HashMap::new();
     for entry in &entries {
-        let Some(vip) = entry.address(sink) else { continue };
+        let Some(vip) = entry.address(sink) else {
+            continue;
+        };
         if !shared.iter().any(|shared| shared.value == vip) {
-            let names: Vec<String> = shared.iter().map(|shared| shared.value.to_string()).collect();
-            let draft =
-                entry.report_invalid(sink, format_args!("is `{vip}`, which is not in the top-level `vips`"));
-            if let Some(right) =
-                find_within_distance(&vip.to_string(), usize::MAX, names.iter().map(String::as_str))
-            {
+            let names: Vec<String> = shared
+                .iter()
+                .map(|shared| shared.value.to_string())
+                .collect();
+            let draft = entry.report_invalid(
+                sink,
+                format_args!("is `{vip}`, which is not in the top-level `vips`"),
+            );
+            if let Some(right) = find_within_distance(
+                &vip.to_string(),
+                usize::MAX,
+                names.iter().map(String::as_str),
+            ) {
                 draft.did_you_mean(right);
             }
         } else if let Some(line) = lines.insert(vip, entry.at.line) {
@@ -236,14 +315,25 @@ fn vips(slot: &Slot<'_>, shared: &[Located<IpAddr>], sink: &mut Sink) -> Option<
     if lines.len() == shared.len() {
         return Some(Vec::new());
     }
-    Some(shared.iter().map(|shared| shared.value).filter(|vip| lines.contains_key(vip)).collect())
+    Some(
+        shared
+            .iter()
+            .map(|shared| shared.value)
+            .filter(|vip| lines.contains_key(vip))
+            .collect(),
+    )
 }
 
 /// Rejects the keys that `default` cannot have, because it handles all remaining traffic.
 fn reject_match_keys(fields: &Fields<'_>, sink: &mut Sink) {
     for key in ["ports", "protocols", "vips"] {
         if let Some(slot) = fields.get(key) {
-            slot.conflict(sink, "cannot be used for the service `default`, which takes all traffic that no other service matches").hint("remove the key, or rename the service");
+            slot.conflict(
+                sink,
+                "cannot be used for the service `default`, which takes all traffic that no other \
+                 service matches",
+            )
+            .hint("remove the key, or rename the service");
         }
     }
 }
@@ -260,15 +350,18 @@ fn transport(fields: &Fields<'_>, sink: &mut Sink) -> (Vec<Located<PortRange>>, 
         }
         (None, None) => Vec::new(),
     };
-    let protocols = fields
-        .get("protocols")
-        .map_or_else(|| (vec![Protocol::Tcp], Vec::new()), |slot| protocols(slot, sink));
+    let protocols = fields.get("protocols").map_or_else(
+        || (vec![Protocol::Tcp], Vec::new()),
+        |slot| protocols(slot, sink),
+    );
     (ports, protocols)
 }
 
 fn protocols(slot: &Slot<'_>, sink: &mut Sink) -> Protocols {
     let (mut protocols, mut portless) = (Vec::<Protocol>::new(), Vec::<Located<Portless>>::new());
-    let entries = slot.list("`tcp`, `udp`, `ah`, `esp`, `gre` or `l2tp`", sink).unwrap_or_default();
+    let entries = slot
+        .list("`tcp`, `udp`, `ah`, `esp`, `gre` or `l2tp`", sink)
+        .unwrap_or_default();
     for entry in &entries {
         if let Value::Scalar { text, .. } = &entry.node.value
             && let Some(why) = unsupported(&text.to_ascii_lowercase())
@@ -276,7 +369,12 @@ fn protocols(slot: &Slot<'_>, sink: &mut Sink) -> Protocols {
             entry.report_invalid_text(sink, text).hint(why);
             continue;
         }
-        let named = |text: &str| Portless::ALL.iter().find(|protocol| protocol.as_str() == text).copied();
+        let named = |text: &str| {
+            Portless::ALL
+                .iter()
+                .find(|protocol| protocol.as_str() == text)
+                .copied()
+        };
         if let Value::Scalar { text, .. } = &entry.node.value
             && let Some(protocol) = named(text)
         {
@@ -289,7 +387,9 @@ fn protocols(slot: &Slot<'_>, sink: &mut Sink) -> Protocols {
             }
             continue;
         }
-        let Some(protocol) = entry.keyword::<Protocol>(sink) else { continue };
+        let Some(protocol) = entry.keyword::<Protocol>(sink) else {
+            continue;
+        };
         if protocols.contains(&protocol) {
             entry
                 .report_invalid(sink, format_args!("repeats `{protocol}`"))
@@ -301,7 +401,8 @@ fn protocols(slot: &Slot<'_>, sink: &mut Sink) -> Protocols {
     protocols.sort_unstable();
     portless.sort_unstable_by_key(|protocol| protocol.value);
     if protocols.is_empty() && !portless.is_empty() {
-        slot.report_invalid(sink, "has no protocol that uses `ports`").expected("`tcp` or `udp` as well");
+        slot.report_invalid(sink, "has no protocol that uses `ports`")
+            .expected("`tcp` or `udp` as well");
     }
     (protocols, portless)
 }
@@ -311,7 +412,8 @@ fn unsupported(protocol: &str) -> Option<&'static str> {
         "sctp" => Some("SCTP is not supported"),
         "quic" => Some("QUIC runs over `udp`"),
         "icmp" | "icmpv6" | "ping" => Some(
-            "ICMP needs no service: pings go to the client's host, and ICMP errors follow their connection",
+            "ICMP needs no service: pings go to the client's host, and ICMP errors follow their \
+             connection",
         ),
         _ => None,
     }
@@ -332,11 +434,17 @@ fn take_portless(
         if let Some((service, other, _)) = clash {
             let (protocol, at, line) = (protocol.value, protocol.at, other.at.line);
             let what = format!(
-                "an entry of `protocols` is `{protocol}`, which the service `{service}` already uses on line {line}"
+                "an entry of `protocols` is `{protocol}`, which the service `{service}` already \
+                 uses on line {line}"
             );
-            sink.report(at, what).hint("services can only share a protocol if they have different `vips`");
+            sink.report(at, what)
+                .hint("services can only share a protocol if they have different `vips`");
         }
-        taken.push((name.unwrap_or("(unnamed)").to_owned(), *protocol, vips.to_vec()));
+        taken.push((
+            name.unwrap_or("(unnamed)").to_owned(),
+            *protocol,
+            vips.to_vec(),
+        ));
     }
 }
 
@@ -367,13 +475,16 @@ fn take(
                 sink.report(
                     range.at,
                     format!(
-                        "an entry of `ports` is `{}` ({protocol}), which the service `{}` already uses on line {}",
+                        "an entry of `ports` is `{}` ({protocol}), which the service `{}` already \
+                         uses on line {}",
                         ports::print(range.value),
                         other.service,
                         other.range.at.line
                     ),
                 )
-                .hint("services can only share a port if they have different `protocols` or `vips`");
+                .hint(
+                    "services can only share a port if they have different `protocols` or `vips`",
+                );
             }
             taken.push(TakenPort {
                 service: name.unwrap_or("(unnamed)").to_owned(),

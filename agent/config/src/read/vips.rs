@@ -9,13 +9,20 @@ use crate::read::backends::prefix_length;
 use crate::slot::{Located, Slot};
 
 /// Reads the VIPs and their prefix lengths. Invalid entries are left out; the others keep their order.
-pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> (Vec<Located<IpAddr>>, BTreeMap<IpAddr, u8>) {
-    let entries =
-        slot.list("an IP address such as `192.0.2.53`, `192.0.2.53/24` or `\"2001:db8::53\"`", sink);
+pub(super) fn read(
+    slot: &Slot<'_>,
+    sink: &mut Sink,
+) -> (Vec<Located<IpAddr>>, BTreeMap<IpAddr, u8>) {
+    let entries = slot.list(
+        "an IP address such as `192.0.2.53`, `192.0.2.53/24` or `\"2001:db8::53\"`",
+        sink,
+    );
     let mut first_lines: HashMap<IpAddr, usize> = HashMap::new();
     let (mut vips, mut prefixes) = (Vec::new(), BTreeMap::new());
     for entry in entries.unwrap_or_default() {
-        let Some((vip, prefix_length)) = reachable(&entry, sink) else { continue };
+        let Some((vip, prefix_length)) = reachable(&entry, sink) else {
+            continue;
+        };
         if let Some(line) = first_lines.get(&vip) {
             entry
                 .report_invalid(sink, format_args!("repeats `{vip}`"))
@@ -50,12 +57,22 @@ pub(super) fn reachable(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Op
 /// the same.
 fn with_prefix(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Option<u8>)> {
     let text = entry.text(sink)?;
-    let parts = text.split_once('/').and_then(|(address, length)| Some((address.parse().ok()?, length)));
-    let Some((vip, written)) = parts else { return Some((entry.address(sink)?, None)) };
-    let length = written.parse::<u8>().ok().filter(|_| !written.starts_with(['0', '+']));
+    let parts = text
+        .split_once('/')
+        .and_then(|(address, length)| Some((address.parse().ok()?, length)));
+    let Some((vip, written)) = parts else {
+        return Some((entry.address(sink)?, None));
+    };
+    let length = written
+        .parse::<u8>()
+        .ok()
+        .filter(|_| !written.starts_with(['0', '+']));
     let Some(length) = length.filter(|length| *length <= bits(vip)) else {
         let draft = entry.report_invalid_text(sink, text);
-        draft.expected(format!("a prefix length from 1 to {} after the `/`", bits(vip)));
+        draft.expected(format!(
+            "a prefix length from 1 to {} after the `/`",
+            bits(vip)
+        ));
         if let Some(length) = written.parse::<Ipv4Addr>().ok().and_then(prefix_length) {
             draft.did_you_mean(format_args!("{vip}/{length}"));
         }
@@ -67,7 +84,10 @@ fn with_prefix(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Option<u8>)
         && v4.to_bits().trailing_ones() >= u32::from(32 - length)
     {
         entry
-            .report_invalid(sink, format_args!("is `{text}`, the broadcast address of its subnet"))
+            .report_invalid(
+                sink,
+                format_args!("is `{text}`, the broadcast address of its subnet"),
+            )
             .expected("a host address within the subnet");
         return None;
     }

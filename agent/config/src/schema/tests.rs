@@ -5,7 +5,9 @@ use super::*;
 #[test]
 fn messages_list_every_keyword() {
     for key in ALL.iter().flat_map(|section| section.keys) {
-        let Keywords(words) = key.value.entries().map_or(&key.value, |(entry, _)| entry) else { continue };
+        let Keywords(words) = key.value.entries().map_or(&key.value, |(entry, _)| entry) else {
+            continue;
+        };
         let listed: Vec<&str> = key.description.split('`').skip(1).step_by(2).collect();
         assert_eq!(listed, words(), "the description of `{}`", key.name);
     }
@@ -13,7 +15,11 @@ fn messages_list_every_keyword() {
 
 #[test]
 fn messages_have_their_limits_filled_in() {
-    for key in ALL.iter().chain([&&QUORUM]).flat_map(|section| section.keys) {
+    for key in ALL
+        .iter()
+        .chain([&&QUORUM])
+        .flat_map(|section| section.keys)
+    {
         assert!(!key.expected().contains("{m"), "{}", key.name);
     }
 }
@@ -22,15 +28,26 @@ fn messages_have_their_limits_filled_in() {
 fn synonyms_map_to_keys_and_do_not_shadow_them() {
     for section in ALL {
         for (other, right) in section.synonyms {
-            assert!(section.names().any(|name| name == *right), "{other} -> {right} {}", section.place);
-            assert!(section.names().all(|name| name != *other), "{other} {}", section.place);
+            assert!(
+                section.names().any(|name| name == *right),
+                "{other} -> {right} {}",
+                section.place
+            );
+            assert!(
+                section.names().all(|name| name != *other),
+                "{other} {}",
+                section.place
+            );
         }
     }
 }
 
 #[test]
 fn every_key_is_documented() {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
+    let page = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/reference/configuration.md"
+    );
     let page = std::fs::read_to_string(page).unwrap();
     // The text that precedes each section's table. Small sections only have a row in their parent's table.
     let tables = [
@@ -47,15 +64,26 @@ fn every_key_is_documented() {
     ];
     for (section, before) in tables {
         let (_, table) = page.split_once(before).unwrap();
-        let rows = table.lines().skip_while(|line| !line.starts_with("| Key |"));
-        let rows: Vec<&str> = rows.take_while(|line| line.starts_with('|')).skip(2).collect();
+        let rows = table
+            .lines()
+            .skip_while(|line| !line.starts_with("| Key |"));
+        let rows: Vec<&str> = rows
+            .take_while(|line| line.starts_with('|'))
+            .skip(2)
+            .collect();
         for key in section.keys {
             let begins = format!("| `{}` | ", key.name);
             let row = rows.iter().find_map(|row| row.strip_prefix(&begins));
             let row = row.unwrap_or_else(|| panic!("`{}` {} has no row", key.name, section.place));
             let required =
                 row.starts_with("required |") || key.name == "ports" && row.starts_with("required");
-            assert_eq!(required, key.required || key.name == "ports", "`{}` {}", key.name, section.place);
+            assert_eq!(
+                required,
+                key.required || key.name == "ports",
+                "`{}` {}",
+                key.name,
+                section.place
+            );
         }
         assert_eq!(rows.len(), section.keys.len(), "keys {}", section.place);
     }
@@ -66,7 +94,10 @@ fn every_key_is_documented() {
         (&SERVICE_HOST, "hosts"),
         (&SERVICE_ADDRESS, "addresses"),
     ] {
-        let rows = || page.lines().filter(|line| line.starts_with(&format!("| `{owner}` |")));
+        let rows = || {
+            page.lines()
+                .filter(|line| line.starts_with(&format!("| `{owner}` |")))
+        };
         for key in section.keys {
             let named = [format!("{}:", key.name), format!("`{}`", key.name)];
             assert!(

@@ -47,7 +47,9 @@ impl Type {
     }
 
     pub(crate) fn durations(&self) -> Option<RangeInclusive<Duration>> {
-        let Self::Millis(min, max) = self else { return None };
+        let Self::Millis(min, max) = self else {
+            return None;
+        };
         Some(Duration::from_millis(*min)..=Duration::from_millis(*max))
     }
 
@@ -63,7 +65,10 @@ impl Type {
     pub(crate) fn describe(&self, description: &str) -> String {
         let (min, max) = match (self.integers(), self.durations(), self.entries()) {
             (Some(range), ..) => (range.start().to_string(), range.end().to_string()),
-            (_, Some(range), _) => (duration::print(*range.start()), duration::print(*range.end())),
+            (_, Some(range), _) => (
+                duration::print(*range.start()),
+                duration::print(*range.end()),
+            ),
             (.., Some((_, max))) => ("1".into(), max.to_string()),
             _ => return description.into(),
         };

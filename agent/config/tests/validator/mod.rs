@@ -21,29 +21,43 @@ pub fn accepts(config: &Value) -> bool {
 }
 
 fn is_valid(schema: &Value, value: &Value) -> bool {
-    let Some(rules) = schema.as_object() else { return schema.as_bool().unwrap() };
+    let Some(rules) = schema.as_object() else {
+        return schema.as_bool().unwrap();
+    };
     let (object, array) = (value.as_object(), value.as_array());
     rules.iter().all(|(keyword, rule)| {
-        let mut each = rule.as_array().map_or(std::slice::from_ref(rule), Vec::as_slice).iter();
+        let mut each = rule
+            .as_array()
+            .map_or(std::slice::from_ref(rule), Vec::as_slice)
+            .iter();
         match keyword.as_str() {
             "$schema" | "title" | "description" | "definitions" | "then" | "else" => true,
             "$ref" => is_valid(SCHEMA.pointer(&rule.as_str().unwrap()[1..]).unwrap(), value),
             "allOf" => each.all(|schema| is_valid(schema, value)),
             "anyOf" => each.any(|schema| is_valid(schema, value)),
             "if" => rules
-                .get(if is_valid(rule, value) { "then" } else { "else" })
+                .get(if is_valid(rule, value) {
+                    "then"
+                } else {
+                    "else"
+                })
                 .is_none_or(|next| is_valid(next, value)),
             "type" => each.any(|name| has_type(value, name.as_str().unwrap())),
             "enum" => each.any(|allowed| allowed == value),
-            "pattern" => value.as_str().is_none_or(|text| matches(rule.as_str().unwrap(), text)),
-            "minimum" => value.as_i64().is_none_or(|number| Some(number) >= rule.as_i64()),
-            "maximum" => value.as_i64().is_none_or(|number| Some(number) <= rule.as_i64()),
+            "pattern" => value
+                .as_str()
+                .is_none_or(|text| matches(rule.as_str().unwrap(), text)),
+            "minimum" => value
+                .as_i64()
+                .is_none_or(|number| Some(number) >= rule.as_i64()),
+            "maximum" => value
+                .as_i64()
+                .is_none_or(|number| Some(number) <= rule.as_i64()),
             "items" => array.into_iter().flatten().all(|item| is_valid(rule, item)),
             "minItems" => array.is_none_or(|items| Some(items.len() as u64) >= rule.as_u64()),
             "maxItems" => array.is_none_or(|items| Some(items.len() as u64) <= rule.as_u64()),
-            "required" => {
-                object.is_none_or(|object| each.all(|key| object.contains_key(key.as_str().unwrap())))
-            }
+            "required" => object
+                .is_none_or(|object| each.all(|key| object.contains_key(key.as_str().unwrap()))),
             "properties" => object
                 .into_iter()
                 .flatten()
@@ -72,6 +86,8 @@ fn has_type(value: &Value, name: &str) -> bool {
 fn matches(pattern: &str, text: &str) -> bool {
     thread_local!(static COMPILED: RefCell<HashMap<String, Regex>> = RefCell::default());
     COMPILED.with_borrow_mut(|all| {
-        all.entry(pattern.to_owned()).or_insert_with(|| Regex::new(pattern).unwrap()).is_match(text)
+        all.entry(pattern.to_owned())
+            .or_insert_with(|| Regex::new(pattern).unwrap())
+            .is_match(text)
     })
 }

@@ -44,32 +44,85 @@ pub struct V9Fields {
 
 impl From<Details> for Layout {
     fn from(details: Details) -> Self {
-        let Details { protocol, config_keys, generation, probe_results, grade, faults } = details;
-        let v9 = V9Fields { generation, self_check_failed: grade.has_failed(), ..V9Fields::default() };
-        Layout { v8: V8Fields { protocol, config_keys, probe_results }, v9, faults, grade }
+        let Details {
+            protocol,
+            config_keys,
+            generation,
+            probe_results,
+            grade,
+            faults,
+        } = details;
+        let v9 = V9Fields {
+            generation,
+            self_check_failed: grade.has_failed(),
+            ..V9Fields::default()
+        };
+        Layout {
+            v8: V8Fields {
+                protocol,
+                config_keys,
+                probe_results,
+            },
+            v9,
+            faults,
+            grade,
+        }
     }
 }
 
 impl From<Layout> for Details {
     fn from(layout: Layout) -> Self {
-        let Layout { v8: V8Fields { protocol, config_keys, probe_results }, v9, faults, grade } = layout;
-        let grade = if Capability::Grades.is_in(protocol) { grade } else { derive_grade(&probe_results, v9) };
-        Details { protocol, config_keys, generation: v9.generation, probe_results, grade, faults }
+        let Layout {
+            v8:
+                V8Fields {
+                    protocol,
+                    config_keys,
+                    probe_results,
+                },
+            v9,
+            faults,
+            grade,
+        } = layout;
+        let grade = if Capability::Grades.is_in(protocol) {
+            grade
+        } else {
+            derive_grade(&probe_results, v9)
+        };
+        Details {
+            protocol,
+            config_keys,
+            generation: v9.generation,
+            probe_results,
+            grade,
+            faults,
+        }
     }
 }
 
 /// Derives the grade of a host that sends none from its result for each router.
 fn derive_grade(results: &ProbeResults, v9: V9Fields) -> Grade {
     let [v4, v6] = [false, true].map(|is_ipv6| {
-        let routers = results.routers.iter().filter(|(address, _)| address.contains(':') == is_ipv6);
-        routers.map(|(_, replies)| *replies && !v9.self_check_failed).max()
+        let routers = results
+            .routers
+            .iter()
+            .filter(|(address, _)| address.contains(':') == is_ipv6);
+        routers
+            .map(|(_, replies)| *replies && !v9.self_check_failed)
+            .max()
     });
-    Grade { probes: PerVersion { v4, v6 }, ..Grade::default() }
+    Grade {
+        probes: PerVersion { v4, v6 },
+        ..Grade::default()
+    }
 }
 
 impl Details {
     /// Returns what is left of these details between hosts of which one has only this protocol version.
     pub fn limited_to(self, protocol: u8) -> Self {
-        Layout::from(Details { protocol: self.protocol.min(protocol), ..self }).into()
+        Layout::from(Details {
+            protocol: self.protocol.min(protocol),
+            ..self
+        })
+        .into()
     }
 }

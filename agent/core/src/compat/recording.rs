@@ -25,9 +25,15 @@ impl Upgrade {
     }
 
     fn update(&mut self, host: String, change: impl FnOnce(&mut Layout)) -> Input {
-        let layout = self.0.entry(host.clone()).or_insert_with(|| Details::UNKNOWN.into());
+        let layout = self
+            .0
+            .entry(host.clone())
+            .or_insert_with(|| Details::UNKNOWN.into());
         change(layout);
-        Input::Details { host, details: Box::new(layout.clone().into()) }
+        Input::Details {
+            host,
+            details: Box::new(layout.clone().into()),
+        }
     }
 }
 
@@ -38,13 +44,30 @@ mod tests {
 
     #[test]
     fn three_old_inputs_add_up_to_the_details() {
-        let grade = Grade { is_held_down: true, ..Grade::default() };
-        let details = Details { protocol: 10, config_keys: [4].into(), grade, ..Details::UNKNOWN };
+        let grade = Grade {
+            is_held_down: true,
+            ..Grade::default()
+        };
+        let details = Details {
+            protocol: 10,
+            config_keys: [4].into(),
+            grade,
+            ..Details::UNKNOWN
+        };
         let (Layout { v8, v9, .. }, mut upgrade) = (details.clone().into(), Upgrade::default());
         upgrade.convert("a", Input::RetiredV8Fields("b".into(), v8));
         upgrade.convert("a", Input::RetiredGrade("b".into(), grade));
         let last = upgrade.convert("a", Input::RetiredV9Fields("b".into(), v9));
-        assert_eq!(last, Input::Details { host: "b".into(), details: Box::new(details) });
-        assert_eq!(upgrade.convert("a", Input::RetiredV9Fields("a".into(), v9)), Input::Generation(None));
+        assert_eq!(
+            last,
+            Input::Details {
+                host: "b".into(),
+                details: Box::new(details)
+            }
+        );
+        assert_eq!(
+            upgrade.convert("a", Input::RetiredV9Fields("a".into(), v9)),
+            Input::Generation(None)
+        );
     }
 }

@@ -5,8 +5,12 @@ use proptest::prelude::*;
 
 use super::*;
 
-const RULES: Rules =
-    Rules { interval: Duration::from_secs(1), timeout: Duration::from_millis(500), fall: 3, rise: 2 };
+const RULES: Rules = Rules {
+    interval: Duration::from_secs(1),
+    timeout: Duration::from_millis(500),
+    fall: 3,
+    rise: 2,
+};
 
 fn at(seconds: u64) -> Time {
     Time::from_millis(seconds * 1000)
@@ -21,7 +25,11 @@ struct Service {
 
 impl Service {
     fn new() -> Self {
-        Service { health: Health::new(RULES, at(0)), second: 0, changes: Vec::new() }
+        Service {
+            health: Health::new(RULES, at(0)),
+            second: 0,
+            changes: Vec::new(),
+        }
     }
 
     /// Feeds `count` identical results and returns the resulting transitions, each with the second in which it
@@ -30,8 +38,11 @@ impl Service {
         let known = self.changes.len();
         for _ in 0..count {
             self.second += 1;
-            self.changes
-                .extend(self.health.record_check(at(self.second), ok).map(|change| (self.second, change)));
+            self.changes.extend(
+                self.health
+                    .record_check(at(self.second), ok)
+                    .map(|change| (self.second, change)),
+            );
         }
         self.changes[known..].to_vec()
     }
@@ -45,7 +56,9 @@ impl Service {
         self.see(well - u64::from(RULES.fall), true);
         self.see(RULES.fall.into(), false);
         assert_eq!(self.health.state(), State::Unhealthy);
-        self.health.held_down_until().map_or(0, |until| until.since(at(self.second)).as_secs())
+        self.health
+            .held_down_until()
+            .map_or(0, |until| until.since(at(self.second)).as_secs())
     }
 }
 
@@ -67,19 +80,41 @@ fn transitions() {
         (&[true, true], true, None, Healthy),
         (&[true, true, false], false, None, Healthy),
         (&[true, true, false, false], true, None, Healthy),
-        (&[true, true, false, false, true, false, false], true, None, Healthy),
-        (&[true, true, false, false], false, Some(BecameUnhealthy), Unhealthy),
+        (
+            &[true, true, false, false, true, false, false],
+            true,
+            None,
+            Healthy,
+        ),
+        (
+            &[true, true, false, false],
+            false,
+            Some(BecameUnhealthy),
+            Unhealthy,
+        ),
         (&[false, false, false], false, None, Unhealthy),
         (&[false, false, false], true, None, Unhealthy),
         (&[false, false, false, true], false, None, Unhealthy),
-        (&[false, false, false, true], true, Some(BecameHealthy), Healthy),
+        (
+            &[false, false, false, true],
+            true,
+            Some(BecameHealthy),
+            Healthy,
+        ),
     ];
     for (before, next, change, state) in table {
         let mut service = Service::new();
         before.iter().for_each(|&ok| drop(service.see(1, ok)));
         let brought = service.see(1, *next);
-        let expected: Vec<_> = change.map(|change| (before.len() as u64 + 1, change)).into_iter().collect();
-        assert_eq!((brought, service.health.state()), (expected, *state), "after {before:?}: {next}");
+        let expected: Vec<_> = change
+            .map(|change| (before.len() as u64 + 1, change))
+            .into_iter()
+            .collect();
+        assert_eq!(
+            (brought, service.health.state()),
+            (expected, *state),
+            "after {before:?}: {next}"
+        );
     }
 }
 
@@ -118,12 +153,19 @@ fn recovers_when_hold_down_ends_without_another_check() {
         service.fall_after(10);
     }
     let end = service.health.held_down_until().unwrap();
-    assert_eq!(service.health.next_deadline(), None, "it has not shown yet that it is well");
+    assert_eq!(
+        service.health.next_deadline(),
+        None,
+        "it has not shown yet that it is well"
+    );
     assert_eq!(service.see(15, true), []);
     assert_eq!(service.health.next_deadline(), Some(end));
     assert_eq!(service.health.tick(end - Duration::from_nanos(1)), None);
     assert_eq!(service.health.tick(end), Some(Change::BecameHealthy));
-    assert_eq!((service.health.state(), service.health.held_down_until()), (State::Healthy, None));
+    assert_eq!(
+        (service.health.state(), service.health.held_down_until()),
+        (State::Healthy, None)
+    );
 }
 
 #[test]
@@ -133,7 +175,10 @@ fn failing_service_stays_unhealthy_after_hold_down() {
     assert_eq!(service.see(3, true), []);
     assert_eq!(service.see(1, false), []);
     let end = service.health.held_down_until().unwrap();
-    assert_eq!((service.health.next_deadline(), service.health.tick(end)), (None, None));
+    assert_eq!(
+        (service.health.next_deadline(), service.health.tick(end)),
+        (None, None)
+    );
     assert_eq!(service.see(2, true).len(), 1);
 }
 
@@ -143,9 +188,16 @@ fn becomes_unhealthy_when_checks_stop_reporting() {
     service.see(100, true);
     let deadline = service.health.next_deadline().unwrap();
     assert_eq!(deadline, at(100 + 4 + 30));
-    assert_eq!(service.health.tick(deadline - Duration::from_nanos(1)), None);
+    assert_eq!(
+        service.health.tick(deadline - Duration::from_nanos(1)),
+        None
+    );
     assert_eq!(service.health.tick(deadline), Some(Change::BecameUnhealthy));
-    assert_eq!(service.health.tick(at(1000)), None, "what was seen before the silence is nothing now");
+    assert_eq!(
+        service.health.tick(at(1000)),
+        None,
+        "what was seen before the silence is nothing now"
+    );
     service.second = 1000;
     assert_eq!(service.see(2, true), [(1002, Change::BecameHealthy)]);
 }
@@ -157,7 +209,11 @@ fn stale_successes_do_not_end_hold_down() {
         service.fall_after(10);
     }
     service.see(5, true);
-    assert_eq!(service.health.next_deadline(), None, "the checks would be silent by then");
+    assert_eq!(
+        service.health.next_deadline(),
+        None,
+        "the checks would be silent by then"
+    );
     let end = service.health.held_down_until().unwrap();
     assert_eq!(service.health.tick(end), None);
 }
@@ -167,7 +223,10 @@ fn late_result_reports_timeout_before_recovery() {
     let mut service = Service::new();
     service.see(100, true);
     service.second = 500;
-    assert_eq!(service.see(2, true), [(501, Change::BecameUnhealthy), (502, Change::BecameHealthy)]);
+    assert_eq!(
+        service.see(2, true),
+        [(501, Change::BecameUnhealthy), (502, Change::BecameHealthy)]
+    );
 }
 
 #[test]
@@ -191,12 +250,21 @@ fn health_state_survives_restart() {
 
 #[test]
 fn extreme_values_do_not_overflow() {
-    let rules = Rules { interval: Duration::from_secs(3600), fall: 0, rise: u8::MAX, ..RULES };
+    let rules = Rules {
+        interval: Duration::from_secs(3600),
+        fall: 0,
+        rise: u8::MAX,
+        ..RULES
+    };
     let mut health = Health::new(rules, Time(0));
     for hour in 1..3000 {
         let ok = hour % 300 != 0;
         let change = health.record_check(at(hour * 3600), ok);
-        assert!(health.held_down_until().is_none_or(|until| until.since(at(hour * 3600)) <= MAX_HOLD_DOWN));
+        assert!(
+            health
+                .held_down_until()
+                .is_none_or(|until| until.since(at(hour * 3600)) <= MAX_HOLD_DOWN)
+        );
         assert!(change != Some(Change::BecameUnhealthy) || !ok);
     }
     assert!(health.clone().record_check(Time(u64::MAX), true).is_some() || !health.is_healthy());
@@ -216,7 +284,11 @@ impl Model {
     }
 
     fn pause(&self) -> u64 {
-        if self.strikes == 0 { 0 } else { (4000 << (self.strikes - 1)).min(300_000) }
+        if self.strikes == 0 {
+            0
+        } else {
+            (4000 << (self.strikes - 1)).min(300_000)
+        }
     }
 
     fn soon(&self) -> u64 {
@@ -242,13 +314,20 @@ impl Model {
                 Change::BecameUnhealthy
             }
             fell => {
-                let was_well = self.changes.iter().any(|(_, change)| *change == Change::BecameHealthy);
+                let was_well = self
+                    .changes
+                    .iter()
+                    .any(|(_, change)| *change == Change::BecameHealthy);
                 let held = fell.is_some_and(|(at, _)| was_well && now < at + self.pause());
                 match () {
-                    () if self.all_of_the_last(if fell.is_some() { 2 } else { 1 }, true) && !held => {
+                    () if self.all_of_the_last(if fell.is_some() { 2 } else { 1 }, true)
+                        && !held =>
+                    {
                         Change::BecameHealthy
                     }
-                    () if fell.is_none() && self.all_of_the_last(3, false) => Change::BecameUnhealthy,
+                    () if fell.is_none() && self.all_of_the_last(3, false) => {
+                        Change::BecameUnhealthy
+                    }
                     () => return None,
                 }
             }

@@ -31,7 +31,9 @@ pub type Sources = BTreeMap<String, BTreeSet<String>>;
 
 /// Returns whether `service` takes over traffic, and all of it from services in `drained`.
 pub fn inherits_drain(sources: &Sources, service: &str, drained: &BTreeSet<String>) -> bool {
-    sources.get(service).is_some_and(|from| !from.is_empty() && from.is_subset(drained))
+    sources
+        .get(service)
+        .is_some_and(|from| !from.is_empty() && from.is_subset(drained))
 }
 
 impl Node {
@@ -62,8 +64,12 @@ impl Node {
 
     /// Records a health check result. `why` is the failure reason, or `None` if the service is healthy.
     pub(super) fn set_health(&mut self, service: String, why: Option<Unhealthy>) {
-        let reason = why.clone().map(|why| Unhealthy::decode(&shorten_reason(&why.encode())));
-        if self.cluster.service(&service).is_none() || self.health_failures.get(&service) == reason.as_ref() {
+        let reason = why
+            .clone()
+            .map(|why| Unhealthy::decode(&shorten_reason(&why.encode())));
+        if self.cluster.service(&service).is_none()
+            || self.health_failures.get(&service) == reason.as_ref()
+        {
             return;
         }
         match reason {
@@ -72,7 +78,11 @@ impl Node {
         }
         self.agreement.stale = true;
         self.outbox.queue_broadcast();
-        self.emit(Event::Health { host: None, service, health_failure: why });
+        self.emit(Event::Health {
+            host: None,
+            service,
+            health_failure: why,
+        });
     }
 
     pub(super) fn change_weight(&mut self, weight: u8) {
@@ -86,13 +96,21 @@ impl Node {
             self.agreement.stale = true;
             self.outbox.queue_broadcast();
             let drained = self.drained.iter().cloned().collect();
-            self.emit(Event::AdminChange { host: None, weight: self.weight, drained });
+            self.emit(Event::AdminChange {
+                host: None,
+                weight: self.weight,
+                drained,
+            });
         }
     }
 
     /// Whether the operator has drained every service on this host.
     pub(super) fn is_drained(&self) -> bool {
-        !self.cluster.services.is_empty() && self.cluster.service_names().all(|s| self.drained.contains(s))
+        !self.cluster.services.is_empty()
+            && self
+                .cluster
+                .service_names()
+                .all(|s| self.drained.contains(s))
     }
 
     /// Stages a new config until all hosts have received it.
@@ -117,7 +135,11 @@ impl Node {
     /// Returns the staged config and the hosts that have not received it yet.
     pub fn staged(&self) -> Option<(ConfigId, BTreeSet<String>)> {
         let id = self.staged_id()?;
-        let peers = self.membership.peers.values().filter(|p| p.alive && !has_config(&p.report, id));
+        let peers = self
+            .membership
+            .peers
+            .values()
+            .filter(|p| p.alive && !has_config(&p.report, id));
         Some((id, peers.map(|p| p.report.host.clone()).collect()))
     }
 
@@ -129,7 +151,9 @@ impl Node {
     pub(super) fn will_agree_on_config(&self, report: &Report) -> bool {
         report.staged == Some(self.cluster.config)
             || self.staged_id() == Some(report.config)
-            || self.previous_config.is_some_and(|(id, _)| id == report.config)
+            || self
+                .previous_config
+                .is_some_and(|(id, _)| id == report.config)
     }
 
     /// Switches to the staged config once every live host has it. A joining host must first finish listening, so that
@@ -138,14 +162,19 @@ impl Node {
     /// As soon as one host has switched, the others follow immediately, because its report proves that all hosts had
     /// the config.
     pub(super) fn try_apply_staged(&mut self, now: Time) {
-        let Some((id, waiting)) = self.staged() else { return };
-        let leads =
-            |p: &super::membership::Peer| p.alive && p.report.config == id && p.report.state.is_serving();
+        let Some((id, waiting)) = self.staged() else {
+            return;
+        };
+        let leads = |p: &super::membership::Peer| {
+            p.alive && p.report.config == id && p.report.state.is_serving()
+        };
         let all_have_it = waiting.is_empty() && self.has_listened(now);
         if !all_have_it && !self.membership.peers.values().any(leads) {
             return;
         }
-        let Some(staged) = self.staged.take() else { return };
+        let Some(staged) = self.staged.take() else {
+            return;
+        };
         let (all, drained) = (self.is_drained(), core::mem::take(&mut self.drained));
         let before: BTreeSet<String> = self.cluster.service_names().cloned().collect();
         let weight = |cluster: &Cluster| cluster.hosts.get(&self.me).copied();
@@ -154,10 +183,20 @@ impl Node {
             self.weight = weight;
         }
         // Peers do not follow a joining host, because it may have switched before hearing from any of them.
-        self.previous_config = self.serves().then_some((self.cluster.config, self.last_step));
-        slice_states::inherit(&mut self.handover.held, &staged.sources, &staged.follow.services);
+        self.previous_config = self
+            .serves()
+            .then_some((self.cluster.config, self.last_step));
+        slice_states::inherit(
+            &mut self.handover.held,
+            &staged.sources,
+            &staged.follow.services,
+        );
         if let Some(pending) = &mut self.handover.pending {
-            slice_states::inherit(&mut pending.target, &staged.sources, &staged.follow.services);
+            slice_states::inherit(
+                &mut pending.target,
+                &staged.sources,
+                &staged.follow.services,
+            );
         }
         self.handover.ready.clear();
         self.cluster = staged.cluster.clone();
@@ -173,8 +212,14 @@ impl Node {
                 all || inherits_drain(&staged.sources, s, &drained)
             }
         };
-        self.drained = staged.cluster.service_names().filter(was).cloned().collect();
-        self.health_failures.retain(|s, _| staged.cluster.service(s).is_some());
+        self.drained = staged
+            .cluster
+            .service_names()
+            .filter(was)
+            .cloned()
+            .collect();
+        self.health_failures
+            .retain(|s, _| staged.cluster.service(s).is_some());
         self.holds.retain(|s| staged.cluster.service(s).is_some());
         self.outbox.resize(self.cluster.hosts.len());
         self.agreement.tables.clear();
@@ -196,8 +241,13 @@ impl Node {
 
 /// Makes the reason for a failed health check fit into a report.
 fn shorten_reason(reason: &str) -> String {
-    let without_remark = reason.rsplit_once(OTHER_FAILURES).filter(|_| reason.len() > MAX_REASON_LEN);
-    truncate_with_ellipsis(without_remark.map_or(reason, |(first, _)| first), MAX_REASON_LEN)
+    let without_remark = reason
+        .rsplit_once(OTHER_FAILURES)
+        .filter(|_| reason.len() > MAX_REASON_LEN);
+    truncate_with_ellipsis(
+        without_remark.map_or(reason, |(first, _)| first),
+        MAX_REASON_LEN,
+    )
 }
 
 /// Truncates `text` to at most `bytes` bytes, replacing the remainder with an ellipsis.
@@ -206,7 +256,10 @@ fn truncate_with_ellipsis(text: &str, bytes: usize) -> String {
         return text.into();
     }
     let room = bytes.saturating_sub('…'.len_utf8());
-    let end = (0..=room).rev().find(|&end| text.is_char_boundary(end)).unwrap_or(0);
+    let end = (0..=room)
+        .rev()
+        .find(|&end| text.is_char_boundary(end))
+        .unwrap_or(0);
     format!("{}…", &text[..end])
 }
 
@@ -223,7 +276,10 @@ mod tests {
         let short = "refused (it also fails at 192.0.2.81)";
         assert_eq!(shorten_reason(short), short);
         let long = "192.0.2.80:80/tcp: connection refused (it also fails at 192.0.2.81)";
-        assert_eq!(shorten_reason(long), "192.0.2.80:80/tcp: connection refused");
+        assert_eq!(
+            shorten_reason(long),
+            "192.0.2.80:80/tcp: connection refused"
+        );
     }
 
     #[test]

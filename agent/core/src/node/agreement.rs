@@ -76,20 +76,34 @@ impl Node {
         self.agreement.stale = false;
         let peers = self.membership.peers.iter().filter(|(_, p)| p.alive);
         let same = peers.filter(|(_, p)| p.report.config == self.cluster.config);
-        let mut members: BTreeMap<String, Member> =
-            same.map(|(name, peer)| (name.clone(), member(&peer.report))).collect();
+        let mut members: BTreeMap<String, Member> = same
+            .map(|(name, peer)| (name.clone(), member(&peer.report)))
+            .collect();
         members.insert(self.me.clone(), self.as_member());
         self.mark_last_resort(&mut members);
-        if members.keys().all(|host| *host == self.me || self.supports(host, Capability::Grades)) {
-            members.iter_mut().for_each(|(host, member)| member.set_grade(&self.grade_of(host)));
+        if members
+            .keys()
+            .all(|host| *host == self.me || self.supports(host, Capability::Grades))
+        {
+            members
+                .iter_mut()
+                .for_each(|(host, member)| member.set_grade(&self.grade_of(host)));
         }
-        if self.agreement.view.as_ref().is_some_and(|v| v.members == members) {
+        if self
+            .agreement
+            .view
+            .as_ref()
+            .is_some_and(|v| v.members == members)
+        {
             return;
         }
         let view = View::new(&self.cluster, members);
         self.record_merge(&view);
         let hosts = view.members.keys().cloned().collect();
-        self.emit(Event::ViewChanged { view: view.id, hosts });
+        self.emit(Event::ViewChanged {
+            view: view.id,
+            hosts,
+        });
         if !self.view_is_complete() {
             self.agreement.complete_view_seq = self.stamp.seq + 1;
         }
@@ -119,13 +133,27 @@ impl Node {
     /// host is the owner. It does not wait for its kernel, because it is already active, and the previous holder may be back by then.
     pub(super) fn update_holds(&mut self) {
         let mut holds = self.holds.clone();
-        for service in self.cluster.services.iter().filter(|s| s.mode == Mode::Single { preempt: false }) {
+        for service in self
+            .cluster
+            .services
+            .iter()
+            .filter(|s| s.mode == Mode::Single { preempt: false })
+        {
             let name = &service.name;
-            let Some(table) = self.table(name) else { continue };
+            let Some(table) = self.table(name) else {
+                continue;
+            };
             let is_mine = table.owner(0) == Some(self.me.as_str());
-            let accepted = self.handover.held.get(name).map_or(0, |held| held.accepted.len());
+            let accepted = self
+                .handover
+                .held
+                .get(name)
+                .map_or(0, |held| held.accepted.len());
             // A host that is rejoining still has the table of its previous incarnation.
-            let has_moved = || self.live_reports().any(|it| !service_slices(&it.claims, name).is_empty());
+            let has_moved = || {
+                self.live_reports()
+                    .any(|it| !service_slices(&it.claims, name).is_empty())
+            };
             if is_mine && accepted == table.slice_count() {
                 holds.insert(name.clone());
             } else if accepted == 0
@@ -144,18 +172,38 @@ impl Node {
 
     /// Computes the tables for the current view, unless they are cached.
     pub(super) fn update_tables(&mut self) {
-        let Some(view) = self.agreement.view.as_ref().filter(|v| self.agreement.tables.view_id != Some(v.id))
+        let Some(view) = self
+            .agreement
+            .view
+            .as_ref()
+            .filter(|v| self.agreement.tables.view_id != Some(v.id))
         else {
             return;
         };
         self.agreement.tables.view_id = Some(view.id);
-        let without_incarnation =
-            |(h, m): (&String, &Member)| (h.clone(), Member { incarnation: 0, ..m.clone() });
+        let without_incarnation = |(h, m): (&String, &Member)| {
+            (
+                h.clone(),
+                Member {
+                    incarnation: 0,
+                    ..m.clone()
+                },
+            )
+        };
         let shares: Shares = view.members.iter().map(without_incarnation).collect();
-        match self.agreement.tables.kept.iter().position(|(of, _)| *of == shares) {
+        match self
+            .agreement
+            .tables
+            .kept
+            .iter()
+            .position(|(of, _)| *of == shares)
+        {
             Some(i) => self.agreement.tables.kept[..=i].rotate_right(1),
             None => {
-                self.agreement.tables.kept.insert(0, (shares, view.tables(&self.cluster)));
+                self.agreement
+                    .tables
+                    .kept
+                    .insert(0, (shares, view.tables(&self.cluster)));
                 self.agreement.tables.kept.truncate(TABLES_KEPT);
             }
         }
@@ -165,7 +213,9 @@ impl Node {
     ///
     /// A host with a different config never shares our view. It must instead hold no slices and know that we do.
     pub(super) fn everyone_agrees(&self) -> bool {
-        let Some(view) = &self.agreement.view else { return false };
+        let Some(view) = &self.agreement.view else {
+            return false;
+        };
         let entry = self.view_entry_seq();
         !self.unlisted_hosts_serve()
             && self.membership.live_peers().all(|p| {
@@ -182,7 +232,11 @@ impl Node {
 
     /// Returns the sequence number that a peer must acknowledge to prove that it knows we entered the view.
     pub(super) fn view_entry_seq(&self) -> u64 {
-        if self.is_rule_disabled(Broken::StaleAcks) { 0 } else { self.agreement.view_seq }
+        if self.is_rule_disabled(Broken::StaleAcks) {
+            0
+        } else {
+            self.agreement.view_seq
+        }
     }
 
     /// Returns the view that this host reports.
@@ -190,7 +244,11 @@ impl Node {
     /// There is none while the kernel still has the rules of an earlier config. Our claims then do not describe what
     /// the kernel accepts, so no peer may acquire slices.
     pub(super) fn vote(&self) -> Option<ViewId> {
-        let view = self.agreement.view.as_ref().filter(|_| self.uninstalled_configs == 0)?;
+        let view = self
+            .agreement
+            .view
+            .as_ref()
+            .filter(|_| self.uninstalled_configs == 0)?;
         self.view_covers_serving_peers(view).then_some(view.id)
     }
 

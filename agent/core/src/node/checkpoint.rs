@@ -98,7 +98,12 @@ pub(super) struct Checkpoints {
 
 impl Node {
     /// Returns whether this agent can continue the previous agent's incarnation.
-    pub(super) fn can_resume(&self, now: Time, checkpoint: &Checkpoint, lease_until: Option<Time>) -> bool {
+    pub(super) fn can_resume(
+        &self,
+        now: Time,
+        checkpoint: &Checkpoint,
+        lease_until: Option<Time>,
+    ) -> bool {
         checkpoint.config == self.cluster.config
             && checkpoint.members.contains_key(&self.me)
             && lease_until.is_some_and(|until| until > now)
@@ -106,15 +111,33 @@ impl Node {
     }
 
     /// Continues the previous agent's incarnation.
-    pub(super) fn resume_from(&mut self, now: Time, checkpoint: Checkpoint, lease_until: Option<Time>) {
-        let Checkpoint { incarnation, seq_limit, weight, drained, members, down, known, .. } = checkpoint;
-        self.orphans.resume(seq_limit, checkpoint.orphaned, checkpoint.orphaned_until);
+    pub(super) fn resume_from(
+        &mut self,
+        now: Time,
+        checkpoint: Checkpoint,
+        lease_until: Option<Time>,
+    ) {
+        let Checkpoint {
+            incarnation,
+            seq_limit,
+            weight,
+            drained,
+            members,
+            down,
+            known,
+            ..
+        } = checkpoint;
+        self.orphans
+            .resume(seq_limit, checkpoint.orphaned, checkpoint.orphaned_until);
         if !self.orphans.slices().is_empty() {
             // The host was declared down one expiry after its last heartbeat.
             let recorded = checkpoint.orphaned_until - self.connections.follow.drain_timeout;
             self.orphans.inherited_failure = Some(recorded - self.timing.expiry());
         }
-        self.stamp = Stamp { incarnation, seq: seq_limit };
+        self.stamp = Stamp {
+            incarnation,
+            seq: seq_limit,
+        };
         self.phase = Phase::Serving;
         self.weight = weight;
         self.drained = drained;
@@ -130,21 +153,35 @@ impl Node {
         (self.lease.granted, self.lease.confirmed) = (lease_until, lease_until);
         self.isolation.isolated = false;
         self.isolation.last_frame = now - checkpoint.no_frame;
-        self.connections.update_from_kernel(now, &self.handover.held);
+        self.connections
+            .update_from_kernel(now, &self.handover.held);
         for (name, member) in members.iter().filter(|(name, _)| **name != self.me) {
             let known = known.get(name).copied();
-            let report = Arc::new(self.placeholder_report(name, member, known.unwrap_or_default().heard));
-            self.membership.peers.insert(name.clone(), Peer::from_checkpoint(now, report, true, known));
+            let report =
+                Arc::new(self.placeholder_report(name, member, known.unwrap_or_default().heard));
+            self.membership.peers.insert(
+                name.clone(),
+                Peer::from_checkpoint(now, report, true, known),
+            );
         }
         for (name, stamp) in down {
             let report = Report::minimal(name.clone(), stamp, self.cluster.config, HostState::Left);
             let known = self.expired_ack();
-            self.membership.peers.insert(name, Peer::from_checkpoint(now, Arc::new(report), false, known));
+            self.membership.peers.insert(
+                name,
+                Peer::from_checkpoint(now, Arc::new(report), false, known),
+            );
         }
-        (self.agreement.view_seq, self.agreement.complete_view_seq) = (seq_limit + 1, seq_limit + 1);
+        (self.agreement.view_seq, self.agreement.complete_view_seq) =
+            (seq_limit + 1, seq_limit + 1);
         // The previous agent may have been in contact with a majority until just now.
         self.quorum.majority_heard = now;
-        if !self.cluster.hosts.keys().all(|host| members.contains_key(host)) {
+        if !self
+            .cluster
+            .hosts
+            .keys()
+            .all(|host| members.contains_key(host))
+        {
             self.checkpoints.unproven_until = Some(now + self.timing.expiry());
         }
         self.agreement.view = Some(View::new(&self.cluster, members));
@@ -157,7 +194,9 @@ impl Node {
     /// Returns whether a host may be serving that is missing from the checkpoint, because it joined while no checkpoint
     /// could be written. After one expiry period, either that host has been heard from or its lease has expired.
     pub(super) fn may_have_missed_a_join(&mut self, now: Time) -> bool {
-        self.checkpoints.unproven_until.take_if(|until| now >= *until);
+        self.checkpoints
+            .unproven_until
+            .take_if(|until| now >= *until);
         self.checkpoints.unproven_until.is_some() && !self.view_is_complete()
     }
 
@@ -167,13 +206,23 @@ impl Node {
         let first = self.lease.first.unwrap_or(self.stamp.seq);
         // Only a resumed agent starts above the sequence numbers reserved by a checkpoint.
         first >= RESERVED_SEQ_NUMBERS
-            && self.lease.time_of(first).is_none_or(|at| self.last_step.since(at) < time)
+            && self
+                .lease
+                .time_of(first)
+                .is_none_or(|at| self.last_step.since(at) < time)
     }
 
     /// Builds a placeholder report for a member of the checkpoint's view. It contains nothing that decisions depend on.
     fn placeholder_report(&self, host: &str, member: &Member, heard: Stamp) -> Report {
-        let state = if member.eligible { HostState::Serving } else { HostState::Leaving };
-        let stamp = heard.max(Stamp { incarnation: member.incarnation, seq: 0 });
+        let state = if member.eligible {
+            HostState::Serving
+        } else {
+            HostState::Leaving
+        };
+        let stamp = heard.max(Stamp {
+            incarnation: member.incarnation,
+            seq: 0,
+        });
         let plain = Report::minimal(host.into(), stamp, self.cluster.config, state);
         let health_failures = member
             .unhealthy
@@ -198,7 +247,10 @@ impl Node {
 
     /// Saves the checkpoint for the next agent. This must happen before sending the report that depends on it.
     pub(super) fn save_checkpoint(&mut self) {
-        let Some(view) = self.resumable_view().filter(|_| self.phase == Phase::Serving) else {
+        let Some(view) = self
+            .resumable_view()
+            .filter(|_| self.phase == Phase::Serving)
+        else {
             if self.checkpoints.saved.take().is_some() {
                 self.actions.push_back(Action::SaveCheckpoint(None));
             }
@@ -219,7 +271,8 @@ impl Node {
         }
         let checkpoint = Box::new(self.new_checkpoint(view));
         self.checkpoints.saved = Some(checkpoint.clone());
-        self.actions.push_back(Action::SaveCheckpoint(Some(checkpoint)));
+        self.actions
+            .push_back(Action::SaveCheckpoint(Some(checkpoint)));
     }
 
     /// Returns the view, unless the next agent must start a new incarnation. It would not know of a promise, or of live hosts that are
@@ -258,7 +311,12 @@ impl Node {
             .filter(|(_, p)| p.alive)
             .filter_map(|(name, p)| {
                 let (silent, heard) = (self.last_step.since(p.heard), p.ack());
-                let known = PeerAckState { basis: p.basis?, constant_since: p.constant_since, silent, heard };
+                let known = PeerAckState {
+                    basis: p.basis?,
+                    constant_since: p.constant_since,
+                    silent,
+                    heard,
+                };
                 Some((name.clone(), known))
             })
             .collect();
@@ -288,10 +346,18 @@ impl Node {
     /// acknowledgements no longer matters. The next agent acknowledges their last reports again, so that they can tell
     /// when it will declare them down.
     fn silent_peers(&self) -> BTreeMap<String, PeerAckState> {
-        let is_silent = |p: &Peer| p.alive && self.last_step.since(p.heard) >= self.timing.silence_timeout();
+        let is_silent =
+            |p: &Peer| p.alive && self.last_step.since(p.heard) >= self.timing.silence_timeout();
         let silent = self.membership.peers.iter().filter(|(_, p)| is_silent(p));
-        let known = |p: &Peer| Some(PeerAckState { heard: p.ack(), ..self.expired_ack()? });
-        silent.filter_map(|(name, p)| Some((name.clone(), known(p)?))).collect()
+        let known = |p: &Peer| {
+            Some(PeerAckState {
+                heard: p.ack(),
+                ..self.expired_ack()?
+            })
+        };
+        silent
+            .filter_map(|(name, p)| Some((name.clone(), known(p)?)))
+            .collect()
     }
 
     /// Returns the record for a peer whose acknowledgements are too old to limit a lease.
@@ -319,7 +385,11 @@ mod tests {
         peer(&mut before, "a").heard = NOW - ms(500);
         before.save_checkpoint();
         let mut next = host(&["a", "c"]);
-        next.resume_from(NOW, *before.saved_checkpoint().unwrap(), Some(NOW + ms(800)));
+        next.resume_from(
+            NOW,
+            *before.saved_checkpoint().unwrap(),
+            Some(NOW + ms(800)),
+        );
         let silent = peer(&mut next, "a");
         assert_eq!(
             (silent.basis, silent.heard, silent.ack().seq),

@@ -43,8 +43,11 @@ impl UnlistedHost {
 impl Node {
     /// Processes a report from a host that our config does not list.
     pub(super) fn handle_unlisted_report(&mut self, now: Time, report: Arc<Report>, stamp: Stamp) {
-        let is_news =
-            self.membership.unlisted_hosts.get(&report.host).is_none_or(|known| known.stamp < stamp);
+        let is_news = self
+            .membership
+            .unlisted_hosts
+            .get(&report.host)
+            .is_none_or(|known| known.stamp < stamp);
         if !is_news
             || report.config == self.cluster.config
             || !self.supports(&report.host, Capability::UnlistedHosts)
@@ -54,11 +57,14 @@ impl Node {
         self.handover.stale = true;
         match report.state {
             HostState::Left => drop(self.membership.unlisted_hosts.remove(&report.host)),
-            _ => drop(
-                self.membership
-                    .unlisted_hosts
-                    .insert(report.host.clone(), UnlistedHost { report, stamp, heard: now }),
-            ),
+            _ => drop(self.membership.unlisted_hosts.insert(
+                report.host.clone(),
+                UnlistedHost {
+                    report,
+                    stamp,
+                    heard: now,
+                },
+            )),
         }
     }
 
@@ -74,23 +80,38 @@ impl Node {
     /// Returns the reports of all other live hosts in this cluster, regardless of their config.
     pub(super) fn live_reports(&self) -> impl Iterator<Item = &Report> {
         let peers = self.membership.live_peers().map(|peer| &*peer.report);
-        peers.chain(self.membership.unlisted_hosts.values().map(|unlisted| &*unlisted.report))
+        peers.chain(
+            self.membership
+                .unlisted_hosts
+                .values()
+                .map(|unlisted| &*unlisted.report),
+        )
     }
 
     /// Returns the live hosts that our config does not list, with the config that each one is running.
     pub fn unlisted_hosts(&self) -> impl Iterator<Item = (&String, ConfigId)> {
-        self.membership.unlisted_hosts.iter().map(|(host, unlisted)| (host, unlisted.report.config))
+        self.membership
+            .unlisted_hosts
+            .iter()
+            .map(|(host, unlisted)| (host, unlisted.report.config))
     }
 
     /// Returns whether `mac` belongs to a live host in this cluster that our config does not list.
     pub fn is_unlisted_host_mac(&self, mac: [u8; 6]) -> bool {
-        self.live_reports().any(|report| report.mac == mac && !self.cluster.hosts.contains_key(&report.host))
+        self.live_reports()
+            .any(|report| report.mac == mac && !self.cluster.hosts.contains_key(&report.host))
     }
 
     /// Returns whether another host, with any config, is running an agent and is not leaving.
     pub fn is_host_running(&self, host: &str) -> bool {
-        let unlisted = self.membership.unlisted_hosts.get(host).map(|unlisted| &*unlisted.report);
-        self.live_report(host).or(unlisted).is_some_and(|report| report.state != HostState::Leaving)
+        let unlisted = self
+            .membership
+            .unlisted_hosts
+            .get(host)
+            .map(|unlisted| &*unlisted.report);
+        self.live_report(host)
+            .or(unlisted)
+            .is_some_and(|report| report.state != HostState::Leaving)
     }
 
     /// Returns whether this host must keep listening for hosts with a different config, which take longer to detect
@@ -106,7 +127,11 @@ impl Node {
                 .any(|r| (r.config == ours) == by_ours && r.serving_role() == ServingRole::Serving)
         };
         let long = serves(false) || self.joining.follows_crash;
-        let enough = if long { self.expiry() } else { self.timing.heartbeat * DISCOVERY_HEARTBEATS };
+        let enough = if long {
+            self.expiry()
+        } else {
+            self.timing.heartbeat * DISCOVERY_HEARTBEATS
+        };
         !self.joining.has_served && now.since(since) < enough && !serves(true)
     }
 
@@ -133,21 +158,35 @@ impl Node {
         };
         let alive: Vec<&Report> = self.live_reports().filter(votes).collect();
         let mut groups: BTreeMap<ConfigId, Vec<&Report>> = BTreeMap::new();
-        for report in alive.iter().filter(|r| r.config != ours && !self.will_agree_on_config(r)) {
+        for report in alive
+            .iter()
+            .filter(|r| r.config != ours && !self.will_agree_on_config(r))
+        {
             groups.entry(report.config).or_default().push(report);
         }
-        let serves =
-            |group: &[&Report]| group.iter().any(|report| report.serving_role() == ServingRole::Serving);
+        let serves = |group: &[&Report]| {
+            group
+                .iter()
+                .any(|report| report.serving_role() == ServingRole::Serving)
+        };
         let with_us: Vec<&Report> = alive.iter().filter(|r| r.config == ours).copied().collect();
         let (we_serve, our_size) = (self.serves() || serves(&with_us), 1 + with_us.len());
         // All hosts must apply the same rule, or the config groups could end up waiting for each other.
-        let all_compare = alive.iter().all(|report| self.supports(&report.host, Capability::Generations));
-        let generation = |group: &[&Report]| self.newest_generation(group.iter().map(|report| &report.host));
+        let all_compare = alive
+            .iter()
+            .all(|report| self.supports(&report.host, Capability::Generations));
+        let generation =
+            |group: &[&Report]| self.newest_generation(group.iter().map(|report| &report.host));
         let our_generation = generation(&with_us).max(self.generation);
-        let all: Vec<Generation> =
-            groups.values().map(|group| generation(group)).chain([our_generation]).flatten().collect();
+        let all: Vec<Generation> = groups
+            .values()
+            .map(|group| generation(group))
+            .chain([our_generation])
+            .flatten()
+            .collect();
         let is_current = |generation: Option<Generation>| {
-            !all_compare || generation.is_none_or(|it| !all.iter().any(|other| other.supersedes(it)))
+            !all_compare
+                || generation.is_none_or(|it| !all.iter().any(|other| other.supersedes(it)))
         };
         let our_rank = (is_current(our_generation), our_size, we_serve, ours);
         let wins = |(id, group): &(&ConfigId, &Vec<&Report>)| {
@@ -160,13 +199,18 @@ impl Node {
     }
 
     fn newest_generation<'a>(&self, hosts: impl Iterator<Item = &'a String>) -> Option<Generation> {
-        hosts.filter_map(|host| self.details_of(host).generation).max()
+        hosts
+            .filter_map(|host| self.details_of(host).generation)
+            .max()
     }
 
     /// Returns the known generations of the other live hosts, each with whether that host has our config.
     pub fn generations(&self) -> impl Iterator<Item = (Generation, bool)> {
         self.live_reports().filter_map(|report| {
-            Some((self.details_of(&report.host).generation?, report.config == self.cluster.config))
+            Some((
+                self.details_of(&report.host).generation?,
+                report.config == self.cluster.config,
+            ))
         })
     }
 
@@ -174,7 +218,9 @@ impl Node {
     /// version are also serving. Returns whether it rejoined.
     pub(super) fn yield_if_outvoted(&mut self, now: Time) -> bool {
         if let Some(hosts) = self.outvoted_by().filter(|_| !self.yields()) {
-            self.emit(Event::Outvoted { hosts: hosts.clone() });
+            self.emit(Event::Outvoted {
+                hosts: hosts.clone(),
+            });
             self.joining.hold = Some(HoldReason::Config { hosts });
             self.yield_to_config(now);
         }

@@ -44,23 +44,43 @@ const RESET_AFTER: char = '=';
 
 impl From<ConnectionTracking> for Recorded {
     fn from(follow: ConnectionTracking) -> Self {
-        let ConnectionTracking { mut services, sessions, drain_timeout, reset_after } = follow;
-        services.extend(sessions.iter().map(|service| format!("{SESSIONS}{service}")));
+        let ConnectionTracking {
+            mut services,
+            sessions,
+            drain_timeout,
+            reset_after,
+        } = follow;
         services.extend(
-            reset_after.iter().map(|(name, time)| format!("{name}{RESET_AFTER}{}", time.as_millis())),
+            sessions
+                .iter()
+                .map(|service| format!("{SESSIONS}{service}")),
         );
-        Recorded { services, drain_timeout }
+        services.extend(
+            reset_after
+                .iter()
+                .map(|(name, time)| format!("{name}{RESET_AFTER}{}", time.as_millis())),
+        );
+        Recorded {
+            services,
+            drain_timeout,
+        }
     }
 }
 
 impl From<Recorded> for ConnectionTracking {
     fn from(recorded: Recorded) -> Self {
-        let mut tracking = ConnectionTracking { drain_timeout: recorded.drain_timeout, ..Self::default() };
+        let mut tracking = ConnectionTracking {
+            drain_timeout: recorded.drain_timeout,
+            ..Self::default()
+        };
         for entry in recorded.services {
             if let Some(service) = entry.strip_prefix(SESSIONS) {
                 tracking.sessions.insert(service.into());
             } else if let Some((service, ms)) = entry.split_once(RESET_AFTER) {
-                tracking.reset_after.insert(service.into(), Duration::from_millis(ms.parse().unwrap_or(0)));
+                tracking.reset_after.insert(
+                    service.into(),
+                    Duration::from_millis(ms.parse().unwrap_or(0)),
+                );
             } else {
                 tracking.services.insert(entry);
             }
@@ -93,7 +113,10 @@ pub(super) struct Connections {
 
 impl Connections {
     pub(super) fn new(follow: ConnectionTracking) -> Self {
-        Connections { follow, ..Connections::default() }
+        Connections {
+            follow,
+            ..Connections::default()
+        }
     }
 
     pub(super) fn is_tracked(&self, service: &str) -> bool {
@@ -107,8 +130,11 @@ impl Connections {
         for (service, held) in held {
             // A slice that still receives relayed new flows cannot finish draining, but one that is relayed to another
             // host can.
-            let closed =
-                held.moving.union(&held.all_relaying()).difference(&held.accepted).difference(&held.incoming);
+            let closed = held
+                .moving
+                .union(&held.all_relaying())
+                .difference(&held.accepted)
+                .difference(&held.incoming);
             let since = self.since.entry(service.clone()).or_default();
             since.retain(|&slice, _| closed.contains(slice));
             for slice in closed.iter() {
@@ -127,9 +153,14 @@ impl Connections {
         // A host may open connections for one service, such as data transfers, as long as a client is connected to a
         // linked service.
         let goes_on = |service: &str, slice| {
-            let companions =
-                cluster.service(service).into_iter().flat_map(|service| cluster.linked_services(service));
-            lives(service, slice) || companions.into_iter().any(|companion| lives(&companion.name, slice))
+            let companions = cluster
+                .service(service)
+                .into_iter()
+                .flat_map(|service| cluster.linked_services(service));
+            lives(service, slice)
+                || companions
+                    .into_iter()
+                    .any(|companion| lives(&companion.name, slice))
         };
         self.end(|service, slice, since| since < scan.at && !goes_on(service, slice))
     }
@@ -144,7 +175,10 @@ impl Connections {
     fn end(&mut self, has_ended: impl Fn(&str, u32, Time) -> bool) -> bool {
         let mut news = false;
         for (service, since) in &self.since {
-            for (&slice, _) in since.iter().filter(|&(&slice, &at)| has_ended(service, slice, at)) {
+            for (&slice, _) in since
+                .iter()
+                .filter(|&(&slice, &at)| has_ended(service, slice, at))
+            {
                 news |= self.ended.entry(service.clone()).or_default().insert(slice);
             }
         }
@@ -155,7 +189,9 @@ impl Connections {
     pub(super) fn deadline(&self) -> Option<Time> {
         let open = self.since.iter().flat_map(|(service, since)| {
             let ended = service_slices(&self.ended, service);
-            since.iter().filter(move |&(&slice, _)| !ended.contains(slice))
+            since
+                .iter()
+                .filter(move |&(&slice, _)| !ended.contains(slice))
         });
         open.map(|(_, &at)| at + self.follow.drain_timeout).min()
     }

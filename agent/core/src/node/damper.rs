@@ -42,7 +42,8 @@ impl Damper {
     }
 
     pub(super) fn is_held_down(&self, now: Time) -> bool {
-        self.last_fault.is_some_and(|last| now < last + self.hold_down)
+        self.last_fault
+            .is_some_and(|last| now < last + self.hold_down)
     }
 }
 

@@ -44,8 +44,11 @@ impl Node {
 
     /// Returns whether any live peer reports that it does not receive our probes.
     pub fn peer_misses_our_probes(&self) -> bool {
-        let misses =
-            |p: &Peer| IpVersion::BOTH.iter().any(|v| !p.report.delivery.receives_from(&self.me, *v));
+        let misses = |p: &Peer| {
+            IpVersion::BOTH
+                .iter()
+                .any(|v| !p.report.delivery.receives_from(&self.me, *v))
+        };
         self.membership.peers.values().any(|p| p.alive && misses(p))
     }
 
@@ -62,7 +65,9 @@ impl Node {
                 && !report.health_failures.contains_key(&service.name)
                 && service.may_run_on(&self.cluster, &report.host)
         };
-        self.cluster.service(service).is_some_and(|it| self.serving_peers().any(|p| can_serve(it, &p.report)))
+        self.cluster
+            .service(service)
+            .is_some_and(|it| self.serving_peers().any(|p| can_serve(it, &p.report)))
     }
 
     /// Updates the delivery state on every heartbeat.
@@ -71,16 +76,22 @@ impl Node {
     /// it has traced to itself does count. It would otherwise rejoin and acquire slices that it cannot serve.
     pub(super) fn update_delivery_failure(&mut self, now: Time) {
         let is_conclusive = self.serves() || self.delivery.probes.arrival == Arrival::Dropped;
-        let is_unreached = |version| self.misses_all_probes(version) && self.peer_receives_traffic(version);
+        let is_unreached =
+            |version| self.misses_all_probes(version) && self.peer_receives_traffic(version);
         let yields = self.must_hand_over(now);
         let has_fault = yields
             || is_conclusive && IpVersion::BOTH.into_iter().any(is_unreached)
             || !self.serves() && self.has_delivery_failure();
         let has_fault = has_fault && !self.is_rule_disabled(Broken::ServeWithoutDelivery);
         let it = &mut self.delivery;
-        it.run = if has_fault == it.has_failed { 0 } else { it.run + 1 };
+        it.run = if has_fault == it.has_failed {
+            0
+        } else {
+            it.run + 1
+        };
         // A host that yields has already waited for the peers' reports.
-        let is_confirmed = it.run >= if it.has_failed { RISE } else { FALL } || it.run > 0 && yields;
+        let is_confirmed =
+            it.run >= if it.has_failed { RISE } else { FALL } || it.run > 0 && yields;
         if is_confirmed {
             (it.has_failed, it.run) = (has_fault, 0);
             self.agreement.stale = true;
@@ -88,19 +99,29 @@ impl Node {
             self.emit(if yields && has_fault {
                 Event::PacketLoss
             } else {
-                Event::DeliveryChanged { no_delivery: has_fault }
+                Event::DeliveryChanged {
+                    no_delivery: has_fault,
+                }
             });
         }
         let serves_some_clients = self.has_delivery_failure() && self.has_working_ip_version();
-        self.set_grade(Grade { serves_some_clients, ..self.connectivity.grade });
+        self.set_grade(Grade {
+            serves_some_clients,
+            ..self.connectivity.grade
+        });
     }
 
     /// Returns whether there are VIPs of an IP version for which nothing is known to be wrong.
     fn has_working_ip_version(&self) -> bool {
         let [v4, v6] = IpVersion::BOTH.map(|version| {
-            !self.misses_all_probes(version) && *self.connectivity.grade.probes.get(version) != Some(false)
+            !self.misses_all_probes(version)
+                && *self.connectivity.grade.probes.get(version) != Some(false)
         });
-        if self.connectivity.is_dual_stack { v4 || v6 } else { v4 && v6 }
+        if self.connectivity.is_dual_stack {
+            v4 || v6
+        } else {
+            v4 && v6
+        }
     }
 
     fn misses_all_probes(&self, version: IpVersion) -> bool {
@@ -115,8 +136,10 @@ impl Node {
             |p: &&Peer| !p.report.no_delivery || self.grade_of(&p.report.host).serves_some_clients;
         self.serving_peers().filter(can_serve).any(|other| {
             let sees = |host: &str| other.report.delivery.receives_from(host, version);
-            let sees_third =
-                || self.serving_peers().any(|p| p.report.host != other.report.host && sees(&p.report.host));
+            let sees_third = || {
+                self.serving_peers()
+                    .any(|p| p.report.host != other.report.host && sees(&p.report.host))
+            };
             let has_clients = || other.report.delivery.arrival == Arrival::Clients;
             match self.delivery.probes.arrival {
                 // This host drops the peers' probes or cannot reply to clients, so its own probes may be lost too.
@@ -129,7 +152,10 @@ impl Node {
     }
 
     fn serving_peers(&self) -> impl Iterator<Item = &Peer> {
-        self.membership.peers.values().filter(|p| p.alive && p.report.state.is_serving())
+        self.membership
+            .peers
+            .values()
+            .filter(|p| p.alive && p.report.state.is_serving())
     }
 }
 
@@ -145,8 +171,19 @@ mod tests {
         for (arrival, fails) in [(Arrival::Dropped, true), (Arrival::Nothing, false)] {
             let mut node = host(&["a", "c"]);
             node.phase = Phase::Joining { since: NOW };
-            let missing = ["a", "c"].map(|host| (host.into(), PerVersion { v4: true, v6: false }));
-            node.set_delivery(Delivery { missing: missing.into(), arrival });
+            let missing = ["a", "c"].map(|host| {
+                (
+                    host.into(),
+                    PerVersion {
+                        v4: true,
+                        v6: false,
+                    },
+                )
+            });
+            node.set_delivery(Delivery {
+                missing: missing.into(),
+                arrival,
+            });
             (0..FALL).for_each(|beat| node.update_delivery_failure(NOW + ms(100) * beat.into()));
             assert_eq!(node.has_delivery_failure(), fails, "{arrival:?}");
         }

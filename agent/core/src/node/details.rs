@@ -31,7 +31,8 @@ impl Node {
 
     pub(super) fn set_details(&mut self, peer: String, details: Details) {
         let before = self.details_of(&peer);
-        self.agreement.stale |= (before.protocol, before.grade) != (details.protocol, details.grade);
+        self.agreement.stale |=
+            (before.protocol, before.grade) != (details.protocol, details.grade);
         self.membership.details.insert(peer, details);
     }
 }

@@ -171,7 +171,10 @@ impl Event {
     pub fn is_lost_lease(&self) -> bool {
         matches!(
             self,
-            Event::Stalled { .. } | Event::PeerStalled { .. } | Event::LeaseExpired | Event::RenewalFailed
+            Event::Stalled { .. }
+                | Event::PeerStalled { .. }
+                | Event::LeaseExpired
+                | Event::RenewalFailed
         )
     }
 }

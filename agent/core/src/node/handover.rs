@@ -90,15 +90,24 @@ impl Handover {
 
     /// Returns whether all connections in moved slices have finished on this host.
     pub(super) fn connections_drained(&self) -> bool {
-        self.pending.is_none() && self.held.values().all(|h| h.connection_only_slices().is_empty())
+        self.pending.is_none()
+            && self
+                .held
+                .values()
+                .all(|h| h.connection_only_slices().is_empty())
     }
 
     /// Records which of our relayed slices another host now claims. This host makes no further decisions about them.
     pub(super) fn record_handed_over(&mut self, report: &Report) {
         for (service, held) in &self.held {
-            let taken = held.all_relaying().intersection(service_slices(&report.claims, service));
+            let taken = held
+                .all_relaying()
+                .intersection(service_slices(&report.claims, service));
             if !taken.is_empty() {
-                self.handed.entry(service.clone()).or_default().union_with(&taken);
+                self.handed
+                    .entry(service.clone())
+                    .or_default()
+                    .union_with(&taken);
             }
         }
     }
@@ -106,18 +115,31 @@ impl Handover {
     /// Returns the slices that we accept and will still accept after the pending change. Lists for slices that we
     /// release can become incomplete immediately.
     pub(super) fn retained_slices(&self, service: &str) -> SliceSet {
-        let target = self.pending.as_ref().map_or(&self.held, |pending| &pending.target);
-        target.get(service).map(|held| held.accepted.clone()).unwrap_or_default()
+        let target = self
+            .pending
+            .as_ref()
+            .map_or(&self.held, |pending| &pending.target);
+        target
+            .get(service)
+            .map(|held| held.accepted.clone())
+            .unwrap_or_default()
     }
 }
 
 impl Node {
     /// Handles the result of a kernel change.
     pub(super) fn handle_commit(&mut self, now: Time, change: u64, ok: bool) {
-        if self.handover.pending.as_ref().is_none_or(|p| p.id != change) {
+        if self
+            .handover
+            .pending
+            .as_ref()
+            .is_none_or(|p| p.id != change)
+        {
             return;
         }
-        let Some(done) = self.handover.pending.take() else { return };
+        let Some(done) = self.handover.pending.take() else {
+            return;
+        };
         self.handover.stale = true;
         if !ok {
             self.emit(Event::KernelRefused);
@@ -126,19 +148,28 @@ impl Node {
             return;
         }
         self.handover.held = done.target;
-        self.handover.ready = slice_states::select_per_service(&self.handover.held, |h| h.incoming.clone());
-        let relaying = slice_states::select_per_service(&self.handover.held, ServiceSlices::all_relaying);
+        self.handover.ready =
+            slice_states::select_per_service(&self.handover.held, |h| h.incoming.clone());
+        let relaying =
+            slice_states::select_per_service(&self.handover.held, ServiceSlices::all_relaying);
         self.handover
             .handed
             .iter_mut()
-            .for_each(|(service, handed)| *handed = handed.intersection(service_slices(&relaying, service)));
-        self.connections.update_from_kernel(now, &self.handover.held);
+            .for_each(|(service, handed)| {
+                *handed = handed.intersection(service_slices(&relaying, service))
+            });
+        self.connections
+            .update_from_kernel(now, &self.handover.held);
         if self.phase == Phase::Starting {
             self.start_listening(now);
         } else if !done.acquiring.is_empty() || done.released > 0 {
             let acquired = done.acquiring.values().map(SliceSet::len).sum();
             let owned = self.handover.held.values().map(|h| h.accepted.len()).sum();
-            self.emit(Event::SlicesMoved { acquired, released: done.released, owned });
+            self.emit(Event::SlicesMoved {
+                acquired,
+                released: done.released,
+                owned,
+            });
         }
         self.outbox.queue_broadcast();
     }
@@ -184,21 +215,31 @@ impl Node {
         }
         self.handover.stale |= self.connections.expire(now);
         let next_reset = self.next_reset();
-        self.handover.stale |= core::mem::replace(&mut self.handover.next_reset, next_reset) != next_reset;
+        self.handover.stale |=
+            core::mem::replace(&mut self.handover.next_reset, next_reset) != next_reset;
         self.handover.stale |= self.has_resumed_within(self.timing.lease)
-            && self.handover.held.values().any(|held| !held.shared.is_empty());
+            && self
+                .handover
+                .held
+                .values()
+                .any(|held| !held.shared.is_empty());
         self.record_sessions(now);
         self.handover.end_relays(now);
         if self.serves() && (agreed || view_lasts) {
             self.update_tables();
         }
-        if !self.handover.stale || self.handover.pending.is_some() || self.handover.retry_at.is_some() {
+        if !self.handover.stale
+            || self.handover.pending.is_some()
+            || self.handover.retry_at.is_some()
+        {
             return;
         }
         let may_acquire = agreed && self.lease.granted.is_some_and(|until| until > now);
         self.handover.stale = false;
         let services = self.cluster.service_names();
-        let target: SliceStates = services.map(|s| (s.clone(), self.target(s, may_acquire))).collect();
+        let target: SliceStates = services
+            .map(|s| (s.clone(), self.target(s, may_acquire)))
+            .collect();
         if self.handover.refused || target != self.handover.held {
             self.apply(target);
         } else if self.agreement.agreed && self.keeps_all_slices() {
@@ -218,7 +259,9 @@ impl Node {
 
     /// Returns whether slices are still being relayed after their new owner has acquired them.
     fn in_relay_tail(&self) -> bool {
-        self.handover.relay_until.is_some_and(|until| self.last_step < until)
+        self.handover
+            .relay_until
+            .is_some_and(|until| self.last_step < until)
     }
 
     fn handed(&self, service: &str) -> SliceSet {
@@ -237,8 +280,15 @@ impl Node {
         // Immediately release any slice that another host also serves, even if it is assigned to us. Two owners are
         // worse than none, and the next agreement resolves the conflict.
         let served = others.claims.union(&others.relayed_elsewhere);
-        let accepted = if self.yields() { SliceSet::new() } else { held.accepted.difference(&served) };
-        let mut next = ServiceSlices { accepted, ..ServiceSlices::default() };
+        let accepted = if self.yields() {
+            SliceSet::new()
+        } else {
+            held.accepted.difference(&served)
+        };
+        let mut next = ServiceSlices {
+            accepted,
+            ..ServiceSlices::default()
+        };
         // Packets that another host relays to us must be accepted. Until all hosts agree, a peer may start relaying
         // because we reported that we were ready.
         next.incoming = held.incoming.clone();
@@ -247,7 +297,11 @@ impl Node {
             let mine = self.assigned_slices(service);
             let free = mine.difference(&served);
             let leaving = next.accepted.difference(&mine);
-            next.accepted = if may_acquire { free } else { next.accepted.intersection(&mine) };
+            next.accepted = if may_acquire {
+                free
+            } else {
+                next.accepted.intersection(&mine)
+            };
             self.release_or_relay(service, &leaving, held, &others.claims, &mut next);
             if may_acquire {
                 next.incoming = next.incoming.union(&mine.intersection(&served));
@@ -259,7 +313,10 @@ impl Node {
             (next.incoming, next.relaying) = Default::default();
         }
         // While we relay a slice, we also forward the packets that another host relays to us for it.
-        next.incoming = next.incoming.difference(&next.accepted).difference(&next.all_relaying());
+        next.incoming = next
+            .incoming
+            .difference(&next.accepted)
+            .difference(&next.all_relaying());
         next.taking = next.accepted.intersection(&others.relayed_to_us);
         if self.connections.is_tracked(service) {
             let shared = if self.has_all_connection_reports() {
@@ -301,18 +358,29 @@ impl Node {
         claimed: &SliceSet,
         next: &mut ServiceSlices,
     ) {
-        let undecided = held.all_relaying().difference(&held.accepted).difference(&self.handed(service));
+        let undecided = held
+            .all_relaying()
+            .difference(&held.accepted)
+            .difference(&self.handed(service));
         let all = leaving.union(&undecided.difference(claimed).difference(&next.accepted));
-        let Some(table) = self.table(service).filter(|_| !all.is_empty()) else { return };
+        let Some(table) = self.table(service).filter(|_| !all.is_empty()) else {
+            return;
+        };
         for slice in all.iter() {
-            let Some(owner) = table.owner(slice).and_then(|name| self.membership.peers.get(name)) else {
+            let Some(owner) = table
+                .owner(slice)
+                .and_then(|name| self.membership.peers.get(name))
+            else {
                 continue;
             };
             if !owner.alive {
                 continue;
             }
             if service_slices(&owner.report.ready, service).contains(slice) {
-                next.relaying.entry(owner.report.host.clone()).or_default().insert(slice);
+                next.relaying
+                    .entry(owner.report.host.clone())
+                    .or_default()
+                    .insert(slice);
             } else if self.handover.deadline.is_some() && leaving.contains(slice) {
                 next.accepted.insert(slice);
             }
@@ -321,11 +389,17 @@ impl Node {
 
     /// Keeps relaying to hosts that are ready, until the view assigns the slice to a different owner.
     fn keep_relaying(&self, service: &str, held: &ServiceSlices, next: &mut ServiceSlices) {
-        let table = self.table(service).filter(|_| self.agreement.agreed && self.handover.deadline.is_none());
+        let table = self
+            .table(service)
+            .filter(|_| self.agreement.agreed && self.handover.deadline.is_none());
         let handed = self.handed(service);
         for (to, slices) in &held.relaying {
-            let Some(peer) = self.membership.peers.get(to).filter(|p| p.alive) else { continue };
-            let open = slices.difference(&next.accepted).difference(&next.all_relaying());
+            let Some(peer) = self.membership.peers.get(to).filter(|p| p.alive) else {
+                continue;
+            };
+            let open = slices
+                .difference(&next.accepted)
+                .difference(&next.all_relaying());
             for slice in open.iter() {
                 let still_theirs = table.is_none_or(|t| t.owner(slice) == Some(to.as_str()));
                 let ready = service_slices(&peer.report.ready, service).contains(slice);
@@ -356,7 +430,10 @@ impl Node {
     fn keeps_all_slices(&self) -> bool {
         let stays = |(service, held): (&String, &ServiceSlices)| {
             held.all_relaying().is_empty()
-                && held.accepted.difference(&self.assigned_slices(service)).is_empty()
+                && held
+                    .accepted
+                    .difference(&self.assigned_slices(service))
+                    .is_empty()
         };
         self.handover.held.iter().all(stays)
     }
@@ -365,25 +442,38 @@ impl Node {
     fn peer_slices(&self, service: &str) -> PeerSlices {
         let mut all = PeerSlices::default();
         for report in self.membership.live_peers().map(|p| &p.report) {
-            all.claims.union_with(service_slices(&report.claims, service));
+            all.claims
+                .union_with(service_slices(&report.claims, service));
             for (to, claims) in &report.relayed {
                 match *to == self.me {
-                    true => all.relayed_to_us.union_with(service_slices(claims, service)),
+                    true => all
+                        .relayed_to_us
+                        .union_with(service_slices(claims, service)),
                     false if self.is_rule_disabled(Broken::IgnoreRelays) => {}
-                    false => all.relayed_elsewhere.union_with(service_slices(claims, service)),
+                    false => all
+                        .relayed_elsewhere
+                        .union_with(service_slices(claims, service)),
                 }
             }
         }
-        self.live_reports().for_each(|report| all.moving.union_with(service_slices(&report.moving, service)));
+        self.live_reports().for_each(|report| {
+            all.moving
+                .union_with(service_slices(&report.moving, service))
+        });
         all
     }
 
     /// Returns whether every slice is either claimed by a live peer or has no eligible owner.
     pub(super) fn all_claimed(&self) -> bool {
-        self.agreement.tables.current().into_iter().flatten().all(|(service, table)| {
-            let others = self.peer_slices(service).claims;
-            (0..table.slice_count()).all(|s| table.owner(s).is_none() || others.contains(s))
-        })
+        self.agreement
+            .tables
+            .current()
+            .into_iter()
+            .flatten()
+            .all(|(service, table)| {
+                let others = self.peer_slices(service).claims;
+                (0..table.slice_count()).all(|s| table.owner(s).is_none() || others.contains(s))
+            })
     }
 
     /// Returns slice states that keep only the established connections that this or an earlier incarnation may have
@@ -391,8 +481,18 @@ impl Node {
     pub(super) fn connections_only_states(&self) -> SliceStates {
         let keep = |(service, held): (&String, &ServiceSlices)| {
             let moving = held.accepted.union(&held.connection_only_slices());
-            let moving = if self.connections.is_tracked(service) { moving } else { SliceSet::new() };
-            (service.clone(), ServiceSlices { moving, ..ServiceSlices::default() })
+            let moving = if self.connections.is_tracked(service) {
+                moving
+            } else {
+                SliceSet::new()
+            };
+            (
+                service.clone(),
+                ServiceSlices {
+                    moving,
+                    ..ServiceSlices::default()
+                },
+            )
         };
         self.handover.held.iter().map(keep).collect()
     }
@@ -402,7 +502,11 @@ impl Node {
     pub(super) fn apply(&mut self, target: SliceStates) {
         let none = ServiceSlices::default();
         let (mut acquiring, mut given_up) = (Claims::new(), Claims::new());
-        let services: BTreeSet<String> = target.keys().chain(self.handover.held.keys()).cloned().collect();
+        let services: BTreeSet<String> = target
+            .keys()
+            .chain(self.handover.held.keys())
+            .cloned()
+            .collect();
         for service in services {
             let before = self.handover.held.get(&service).unwrap_or(&none);
             let after = target.get(&service).unwrap_or(&none);
@@ -439,7 +543,12 @@ impl Node {
             slices: target.clone(),
             lease_until: self.lease.granted,
         }));
-        self.handover.pending = Some(Pending { id: self.handover.change_id, target, acquiring, released });
+        self.handover.pending = Some(Pending {
+            id: self.handover.change_id,
+            target,
+            acquiring,
+            released,
+        });
     }
 }
 
@@ -447,8 +556,15 @@ impl Node {
 pub(super) fn relayed(held: &SliceStates) -> BTreeMap<String, Claims> {
     let mut by_host: BTreeMap<String, Claims> = BTreeMap::new();
     for (service, of_service) in held {
-        for (to, slices) in of_service.relaying.iter().filter(|(_, slices)| !slices.is_empty()) {
-            by_host.entry(to.clone()).or_default().insert(service.clone(), slices.clone());
+        for (to, slices) in of_service
+            .relaying
+            .iter()
+            .filter(|(_, slices)| !slices.is_empty())
+        {
+            by_host
+                .entry(to.clone())
+                .or_default()
+                .insert(service.clone(), slices.clone());
         }
     }
     by_host

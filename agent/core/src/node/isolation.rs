@@ -36,7 +36,9 @@ impl Node {
         }
         if self.is_settling(now) {
             // No peer seems to be serving. But if frames arrive in bursts, the peers' reports are right behind this one.
-            self.isolation.ends_at.get_or_insert(now + self.timing.heartbeat);
+            self.isolation
+                .ends_at
+                .get_or_insert(now + self.timing.heartbeat);
         } else {
             self.end_isolation(now);
         }
@@ -47,7 +49,10 @@ impl Node {
         if let Phase::Joining { since } = &mut self.phase {
             *since = now;
             // Earlier reports do not count, because the listening period is only starting now.
-            self.membership.peers.values_mut().for_each(|peer| peer.unheard = true);
+            self.membership
+                .peers
+                .values_mut()
+                .for_each(|peer| peer.unheard = true);
             self.outbox.queue_broadcast();
         }
     }
@@ -80,11 +85,18 @@ impl Node {
         }
         let hears_nothing = self.hears_nothing(now);
         let is_unacknowledged = self.unresponsive_peers(now) > 0;
-        let begins_at = self.isolation.begins_at.take().filter(|_| is_unacknowledged);
+        let begins_at = self
+            .isolation
+            .begins_at
+            .take()
+            .filter(|_| is_unacknowledged);
         let must_leave = hears_nothing || begins_at.is_some() || self.must_leave_view(now);
         if is_unacknowledged && self.serves() && (must_leave || self.is_outranked(now)) {
             let deadline = begins_at.unwrap_or(now + self.timing.lease - self.ack_timeout());
-            if now < deadline && self.is_acked_within(now, self.timing.lease) && self.try_to_promise(now) {
+            if now < deadline
+                && self.is_acked_within(now, self.timing.lease)
+                && self.try_to_promise(now)
+            {
                 self.isolation.begins_at = must_leave.then_some(deadline);
                 return false;
             }

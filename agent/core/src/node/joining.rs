@@ -40,7 +40,9 @@ impl Node {
                 if let HoldReason::Config { .. } | HoldReason::Version { .. } = hold {
                     // Once those hosts go silent, this host must keep listening so that its peers learn that it is
                     // about to serve.
-                    self.phase = Phase::Joining { since: since.max(now - self.expiry()) };
+                    self.phase = Phase::Joining {
+                        since: since.max(now - self.expiry()),
+                    };
                 }
                 self.joining.candidate_since = match hold {
                     HoldReason::Listening { .. } | HoldReason::Unconfirmed { .. }
@@ -92,9 +94,14 @@ impl Node {
                     .partition
                     .allows_serving(&self.cluster, |h| *h == self.me || self.is_peer_alive(h)) =>
                 {
-                    let missing =
-                        self.cluster.hosts.keys().filter(|h| **h != self.me && !self.is_peer_alive(h));
-                    HoldReason::Minority { missing: missing.cloned().collect() }
+                    let missing = self
+                        .cluster
+                        .hosts
+                        .keys()
+                        .filter(|h| **h != self.me && !self.is_peer_alive(h));
+                    HoldReason::Minority {
+                        missing: missing.cloned().collect(),
+                    }
                 }
                 true => HoldReason::HeldDown,
             });
@@ -107,10 +114,17 @@ impl Node {
             return Some(HoldReason::Version { hosts });
         }
         let others = || self.cluster.hosts.keys().filter(|h| **h != self.me);
-        let missing: Vec<String> = others().filter(|h| !self.has_acked(h, since)).cloned().collect();
+        let missing: Vec<String> = others()
+            .filter(|h| !self.has_acked(h, since))
+            .cloned()
+            .collect();
         // A host that only the staged config lists may have been running with it, and its kernel may still hold a lease.
-        let staged = self.staged.iter().flat_map(|staged| staged.cluster.hosts.keys());
-        let added = staged.filter(|h| **h != self.me && !missing.contains(h) && !self.has_acked(h, since));
+        let staged = self
+            .staged
+            .iter()
+            .flat_map(|staged| staged.cluster.hosts.keys());
+        let added =
+            staged.filter(|h| **h != self.me && !missing.contains(h) && !self.has_acked(h, since));
         let awaited: Vec<String> = missing.iter().chain(added).cloned().collect();
         if !awaited.is_empty() && now.since(since) < self.listening_period() {
             return Some(HoldReason::Listening { missing: awaited });
@@ -119,11 +133,15 @@ impl Node {
             return Some(HoldReason::Listening { missing });
         }
         // A serving host in this cluster explains the replies, even if our config does not list it.
-        let together = self.live_reports().any(|report| report.serving_role() == ServingRole::Serving);
+        let together = self
+            .live_reports()
+            .any(|report| report.serving_role() == ServingRole::Serving);
         if let Some(mac) = self.joining.vip_responder.filter(|_| !together) {
             // A host with this name and a different secret proves nothing on its own, because another cluster may use
             // the same names.
-            let apart = missing.iter().filter(|h| self.secrets.serving.contains_key(*h));
+            let apart = missing
+                .iter()
+                .filter(|h| self.secrets.serving.contains_key(*h));
             let hosts: Vec<String> = apart.cloned().collect();
             return Some(match hosts.is_empty() {
                 true => HoldReason::AddressTaken { mac },
@@ -139,14 +157,21 @@ impl Node {
             return Some(HoldReason::Minority { missing });
         }
         if self.provable_lease(now).is_none() {
-            let unconfirmed = self.membership.peers.values().filter(|p| p.alive && p.acked_seq.is_none());
+            let unconfirmed = self
+                .membership
+                .peers
+                .values()
+                .filter(|p| p.alive && p.acked_seq.is_none());
             let hosts: Vec<String> = unconfirmed.map(|p| p.report.host.clone()).collect();
             return Some(match hosts.is_empty() {
                 true => HoldReason::Listening { missing },
                 false => HoldReason::Unconfirmed { hosts },
             });
         }
-        let announced = self.joining.candidate_since.is_some_and(|since| now.since(since) >= self.expiry());
+        let announced = self
+            .joining
+            .candidate_since
+            .is_some_and(|since| now.since(since) >= self.expiry());
         if !self.other_versions.hosts(|_| true).is_empty() && !announced {
             return Some(HoldReason::Listening { missing });
         }
@@ -160,7 +185,10 @@ impl Node {
         // With a coarse clock, the first report can have the same timestamp as the start of the listening period.
         let is_heard = |p: &Peer| p.alive && !p.unheard;
         let is_acked = |p: &Peer| p.acked_seq.is_some() && p.basis >= Some(since);
-        self.membership.peers.get(host).is_some_and(|p| is_heard(p) && (is_acked(p) || heard))
+        self.membership
+            .peers
+            .get(host)
+            .is_some_and(|p| is_heard(p) && (is_acked(p) || heard))
     }
 
     /// Returns how long a host listens before it announces itself as a candidate.
@@ -176,6 +204,10 @@ impl Node {
     /// A peer that hears from this host within one expiry period and gets no acknowledgement will have lost its lease
     /// one expiry period later.
     pub(super) fn listening_period(&self) -> Duration {
-        if self.is_rule_disabled(Broken::ShortListening) { self.expiry() } else { self.expiry() * 2 }
+        if self.is_rule_disabled(Broken::ShortListening) {
+            self.expiry()
+        } else {
+            self.expiry() * 2
+        }
     }
 }

@@ -57,7 +57,11 @@ impl Lease {
     }
 
     pub(super) fn published(&mut self, seq: u64, now: Time, keep: Duration) {
-        while self.published.front().is_some_and(|&(_, at)| now.since(at) > keep) {
+        while self
+            .published
+            .front()
+            .is_some_and(|&(_, at)| now.since(at) > keep)
+        {
             self.published.pop_front();
         }
         self.published.push_back((seq, now));
@@ -69,9 +73,15 @@ impl Lease {
     /// Returns time zero if that was more than a lease ago, and `None` if this agent did not publish the report in this
     /// incarnation.
     pub(super) fn time_of(&self, seq: u64) -> Option<Time> {
-        let known =
-            self.published.binary_search_by_key(&seq, |&(s, _)| s).ok().and_then(|i| self.published.get(i));
-        let long_ago = self.first.filter(|&first| first <= seq).map(|_| Time::default());
+        let known = self
+            .published
+            .binary_search_by_key(&seq, |&(s, _)| s)
+            .ok()
+            .and_then(|i| self.published.get(i));
+        let long_ago = self
+            .first
+            .filter(|&first| first <= seq)
+            .map(|_| Time::default());
         known.map(|&(_, at)| at).or(long_ago)
     }
 }
@@ -91,7 +101,9 @@ impl Node {
         if !self.serves() {
             return true;
         }
-        let Some(until) = self.provable_lease(now) else { return false };
+        let Some(until) = self.provable_lease(now) else {
+            return false;
+        };
         let granted = self.lease.granted;
         if granted.is_none_or(|granted| self.is_worth_renewing(now, granted, until)) {
             self.lease.granted = Some(until);
@@ -108,17 +120,26 @@ impl Node {
     fn is_worth_renewing(&self, now: Time, granted: Time, until: Time) -> bool {
         if until < granted {
             // A peer that was left out counts again.
-            return self.partition == Partition::Serve && !self.is_rule_disabled(Broken::LeaseNeverShrinks);
+            return self.partition == Partition::Serve
+                && !self.is_rule_disabled(Broken::LeaseNeverShrinks);
         }
         // Many datagrams may carry one heartbeat, so small gains are skipped unless the lease is about to expire.
         let is_urgent = granted <= now + self.timing.heartbeat;
-        until > granted + if is_urgent { Duration::ZERO } else { self.timing.heartbeat / 2 }
+        until
+            > granted
+                + if is_urgent {
+                    Duration::ZERO
+                } else {
+                    self.timing.heartbeat / 2
+                }
     }
 
     /// Returns the latest lease expiry time that the acknowledgements justify.
     pub(super) fn provable_lease(&self, now: Time) -> Option<Time> {
         match self.partition {
-            Partition::Serve => self.lease_from_all_peers(now).max(self.lease_from_majority(now)),
+            Partition::Serve => self
+                .lease_from_all_peers(now)
+                .max(self.lease_from_majority(now)),
             Partition::Majority => self.lease_from_quorum(now),
         }
     }
@@ -143,9 +164,14 @@ impl Node {
     /// Returns the lease expiry time justified by the acknowledgements of all live peers.
     fn lease_from_all_peers(&self, now: Time) -> Option<Time> {
         let mut until = self.lease.last_sent? + self.timing.lease;
-        for peer in self.membership.live_peers().filter(|peer| self.limits_lease(peer, now)) {
-            let takeover =
-                self.earliest_takeover(peer).or_else(|| self.earliest_takeover_without_ack(now, peer));
+        for peer in self
+            .membership
+            .live_peers()
+            .filter(|peer| self.limits_lease(peer, now))
+        {
+            let takeover = self
+                .earliest_takeover(peer)
+                .or_else(|| self.earliest_takeover_without_ack(now, peer));
             until = until.min(takeover?);
         }
         Some(until)
@@ -164,7 +190,10 @@ impl Node {
                 .or_else(|| self.earliest_takeover_without_ack(now, peer));
             // The times are compared first, because that is cheap and rules out most peers.
             let is_earlier = takeover.is_none_or(|at| at < until);
-            if is_earlier && self.may_take_over_without_majority(peer) && self.limits_lease(peer, now) {
+            if is_earlier
+                && self.may_take_over_without_majority(peer)
+                && self.limits_lease(peer, now)
+            {
                 until = takeover?;
             }
         }
@@ -194,7 +223,8 @@ impl Node {
     fn earliest_takeover_from_majority(&self, peer: &Peer) -> Option<Time> {
         // This margin covers a period that is two heartbeats longer than a lease.
         let margin = self.timing.margin() + self.timing.heartbeat / 8;
-        self.earliest_takeover(peer).max(self.takes_over_alone_at(peer).map(|at| at - margin))
+        self.earliest_takeover(peer)
+            .max(self.takes_over_alone_at(peer).map(|at| at - margin))
     }
 
     /// Returns the earliest time at which a peer that has not acknowledged us may take over.
@@ -204,16 +234,20 @@ impl Node {
     /// checkpoint has no view and is not treated as coming from the peer.
     fn earliest_takeover_without_ack(&self, now: Time, peer: &Peer) -> Option<Time> {
         let has_answered = peer.acked_seq.is_some() || peer.basis.is_some();
-        let serves_alone =
-            !has_answered && peer.report.view.is_some() && peer.report.serving_role() == ServingRole::Serving;
-        let soon =
-            (peer.report.candidate || serves_alone) && !self.is_rule_disabled(Broken::IgnoreCandidates);
-        self.lease.granted.map(|granted| if soon { granted.min(now) } else { granted })
+        let serves_alone = !has_answered
+            && peer.report.view.is_some()
+            && peer.report.serving_role() == ServingRole::Serving;
+        let soon = (peer.report.candidate || serves_alone)
+            && !self.is_rule_disabled(Broken::IgnoreCandidates);
+        self.lease
+            .granted
+            .map(|granted| if soon { granted.min(now) } else { granted })
     }
 
     /// Returns whether a live peer could take over from us before we learn of it.
     fn limits_lease(&self, peer: &Peer, now: Time) -> bool {
-        let has_promised = peer.report.isolated && !self.is_rule_disabled(Broken::WaitForIsolatedPeers);
+        let has_promised =
+            peer.report.isolated && !self.is_rule_disabled(Broken::WaitForIsolatedPeers);
         let silence = now.since(peer.heard);
         let is_silent = silence >= self.timing.silence_timeout()
             || self.is_rule_disabled(Broken::IgnoreSilentPeers) && silence >= self.timing.heartbeat;
@@ -235,14 +269,23 @@ impl Node {
         let sent = self.lease.last_sent? + self.timing.lease;
         let end_by = |peer: &Peer| {
             let probation = now.since(peer.constant_since) < self.timing.expiry();
-            let basis = peer.basis.filter(|_| !probation || self.is_rule_disabled(Broken::NoProbation));
+            let basis = peer
+                .basis
+                .filter(|_| !probation || self.is_rule_disabled(Broken::NoProbation));
             Some(sent.min(basis.filter(|_| peer.alive)? + self.timing.lease))
         };
         let hosts = &self.cluster.hosts;
-        let first = hosts.keys().next().filter(|_| self.partition == Partition::Majority);
+        let first = hosts
+            .keys()
+            .next()
+            .filter(|_| self.partition == Partition::Majority);
         // Collect the expiry time justified by each host, latest first, and whether that host is the first by name.
-        let peers = self.configured_peers().filter_map(|p| Some((end_by(p)?, first == Some(&p.report.host))));
-        let own = hosts.contains_key(&self.me).then(|| (sent, first == Some(&self.me)));
+        let peers = self
+            .configured_peers()
+            .filter_map(|p| Some((end_by(p)?, first == Some(&p.report.host))));
+        let own = hosts
+            .contains_key(&self.me)
+            .then(|| (sent, first == Some(&self.me)));
         let mut ends: Vec<(Time, bool)> = peers.chain(own).collect();
         ends.sort_unstable_by(|a, b| b.cmp(a));
         let mut has_first = false;

@@ -15,7 +15,9 @@ impl Node {
         }
         if let Some(pause) = self.recent_pause(now, gap) {
             self.connectivity.damper.record_fault(now);
-            self.emit(Event::Stalled { gap_ms: pause.as_millis() as u64 });
+            self.emit(Event::Stalled {
+                gap_ms: pause.as_millis() as u64,
+            });
             self.rejoin(now);
         } else if let Some(host) = self.stalling_peer(now) {
             // This host is healthy, so it is not held down, and becomes active again unless the peer has by then.
@@ -29,7 +31,11 @@ impl Node {
             }
             // The kernel's lease expires slightly earlier than requested.
             let was_renewed = self.lease.granted > Some(now + self.timing.heartbeat);
-            self.emit(if was_renewed { Event::RenewalFailed } else { Event::LeaseExpired });
+            self.emit(if was_renewed {
+                Event::RenewalFailed
+            } else {
+                Event::LeaseExpired
+            });
             self.rejoin(now);
         }
     }

@@ -43,7 +43,12 @@ pub(super) struct Leave {
 
 impl Leave {
     pub(super) fn new(cause: Cause, since: Time) -> Self {
-        Leave { cause, since, last: false, yields: cause == Cause::Outvoted }
+        Leave {
+            cause,
+            since,
+            last: false,
+            yields: cause == Cause::Outvoted,
+        }
     }
 
     /// Returns whether the agent keeps running and rejoins after the leave.
@@ -62,7 +67,9 @@ impl Node {
                 self.agreement.stale = true;
                 self.handover.stale = true;
             }
-            Phase::Leaving(leave) if cause == Cause::Requested || leave.rejoins() => leave.cause = cause,
+            Phase::Leaving(leave) if cause == Cause::Requested || leave.rejoins() => {
+                leave.cause = cause
+            }
             Phase::Starting | Phase::Joining { .. } => self.stop(),
             Phase::Leaving(_) | Phase::Left => {}
         }
@@ -108,13 +115,21 @@ impl Node {
         let stays = |state: HostState| !matches!(state, HostState::Leaving | HostState::Left);
         let last = !self.live_reports().any(|report| stays(report.state));
         if last != leave.last {
-            return self.phase = Phase::Leaving(Leave { last, since: now, ..leave });
+            return self.phase = Phase::Leaving(Leave {
+                last,
+                since: now,
+                ..leave
+            });
         }
         let waited = now.since(leave.since) >= self.leave_timeout();
         if leave.rejoins() {
             if self.claims_nothing() && self.handover.connections_drained() {
                 self.start_incarnation(now, self.stamp.incarnation + 1);
-            } else if !last && self.live_reports().all(|report| report.config == self.cluster.config) {
+            } else if !last
+                && self
+                    .live_reports()
+                    .all(|report| report.config == self.cluster.config)
+            {
                 // The hosts that outvoted this one have switched to its config.
                 self.cancel_config_leave();
             }
@@ -136,7 +151,11 @@ impl Node {
         let comes = self
             .live_reports()
             .any(|r| r.state != HostState::Leaving && r.serving_role() != ServingRole::None);
-        if has_others { self.timing.expiry() * (2 + u32::from(comes)) } else { Duration::ZERO }
+        if has_others {
+            self.timing.expiry() * (2 + u32::from(comes))
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// Stops this host. If it still holds slices, it sends no final report, so that the other hosts wait for its lease
@@ -144,7 +163,11 @@ impl Node {
     pub(super) fn stop(&mut self) {
         let in_order = self.claims_nothing() && self.handover.connections_drained();
         let is_last = matches!(self.phase, Phase::Leaving(leave) if leave.last && !leave.yields);
-        self.checkpoints.on_exit = if is_last && !in_order { self.checkpoint_after_leave() } else { None };
+        self.checkpoints.on_exit = if is_last && !in_order {
+            self.checkpoint_after_leave()
+        } else {
+            None
+        };
         self.phase = Phase::Left;
         self.outbox.clear();
         if in_order {
@@ -163,13 +186,18 @@ impl Node {
     /// Marks the members that serve only as a last resort: those that are leaving, drained or have weight 0. No member
     /// is marked if any host does not support this rule.
     pub(super) fn mark_last_resort(&self, members: &mut BTreeMap<String, Member>) {
-        if members.keys().any(|host| *host != self.me && !self.supports(host, Capability::LastResort)) {
+        if members
+            .keys()
+            .any(|host| *host != self.me && !self.supports(host, Capability::LastResort))
+        {
             return;
         }
         for (host, member) in members {
             let state = match *host == self.me {
                 true => self.state(),
-                false => self.live_report(host).map_or(HostState::Left, |report| report.state),
+                false => self
+                    .live_report(host)
+                    .map_or(HostState::Left, |report| report.state),
             };
             let spared = !member.drained.is_empty() || member.weight == 0;
             if state == HostState::Leaving || state.is_serving() && spared {

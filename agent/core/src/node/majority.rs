@@ -52,12 +52,17 @@ impl Node {
             self.quorum.majority_heard = now;
         }
         // All times before the notice period are equivalent.
-        self.quorum.majority_heard = self.quorum.majority_heard.max(now - self.own_notice_period());
+        self.quorum.majority_heard = self
+            .quorum
+            .majority_heard
+            .max(now - self.own_notice_period());
     }
 
     /// Whether this host may soon take over without a majority.
     pub(super) fn may_take_over_alone(&self) -> bool {
-        self.partition == Partition::Serve && self.serves() && self.last_step > self.quorum.majority_heard
+        self.partition == Partition::Serve
+            && self.serves()
+            && self.last_step > self.quorum.majority_heard
     }
 
     /// Returns whether agreement among all live hosts is sufficient to acquire slices.
@@ -80,7 +85,13 @@ impl Node {
     /// Returns whether a peer's previous incarnation may still support the lease of a host that the new one has not
     /// heard from yet. Its vote for a view without that host then proves nothing.
     fn has_just_restarted(&self, peer: &Peer, now: Time) -> bool {
-        let agreed = || self.quorum.consensus.as_ref()?.members.get(&peer.report.host);
+        let agreed = || {
+            self.quorum
+                .consensus
+                .as_ref()?
+                .members
+                .get(&peer.report.host)
+        };
         peer.report.state == HostState::Joining
             && now.since(peer.constant_since) < self.timing.expiry()
             && agreed().is_some_and(|member| member.incarnation != peer.stamp.incarnation)
@@ -91,23 +102,33 @@ impl Node {
     /// They may have a majority of their own, and rely on our notice period as soon as we acknowledge them. In a two-host
     /// cluster, the peer has no majority without us.
     pub(super) fn record_merge(&mut self, view: &View) {
-        let Some(consensus) = self.quorum.consensus.as_ref().filter(|_| self.cluster.hosts.len() > 2) else {
+        let Some(consensus) = self
+            .quorum
+            .consensus
+            .as_ref()
+            .filter(|_| self.cluster.hosts.len() > 2)
+        else {
             return;
         };
-        let mut added = view.members.keys().filter(|host| !consensus.members.contains_key(*host));
-        self.quorum.is_merging |= added
-            .any(|host| self.live_report(host).is_some_and(|it| it.serving_role() == ServingRole::Serving));
+        let mut added = view
+            .members
+            .keys()
+            .filter(|host| !consensus.members.contains_key(*host));
+        self.quorum.is_merging |= added.any(|host| {
+            self.live_report(host)
+                .is_some_and(|it| it.serving_role() == ServingRole::Serving)
+        });
     }
 
     /// Records the current view as the latest one that all of its members agreed on.
     pub(super) fn record_consensus(&mut self) {
         self.quorum.is_merging = false;
-        if let Some(view) = self
-            .agreement
-            .view
-            .as_ref()
-            .filter(|view| self.quorum.consensus.as_ref().is_none_or(|c| c.id != view.id))
-        {
+        if let Some(view) = self.agreement.view.as_ref().filter(|view| {
+            self.quorum
+                .consensus
+                .as_ref()
+                .is_none_or(|c| c.id != view.id)
+        }) {
             self.quorum.consensus = Some(view.clone());
         }
     }
@@ -118,16 +139,32 @@ impl Node {
     /// expiry period. A host that has left or is isolated holds no slices, but its last acknowledgements may still
     /// support another host's lease.
     fn missing_hosts_lack_majority(&self, now: Time) -> bool {
-        let Some(view) = self.quorum.consensus.as_ref().filter(|_| !self.quorum.is_merging) else {
+        let Some(view) = self
+            .quorum
+            .consensus
+            .as_ref()
+            .filter(|_| !self.quorum.is_merging)
+        else {
             return false;
         };
-        let of_view = || self.membership.peers.iter().filter(|(host, _)| view.members.contains_key(*host));
-        let missing = || of_view().map(|(_, p)| p).filter(|p| !p.alive || self.has_just_restarted(p, now));
+        let of_view = || {
+            self.membership
+                .peers
+                .iter()
+                .filter(|(host, _)| view.members.contains_key(*host))
+        };
+        let missing = || {
+            of_view()
+                .map(|(_, p)| p)
+                .filter(|p| !p.alive || self.has_just_restarted(p, now))
+        };
         let holds_nothing = |p: &Peer| match p.report.state {
             HostState::Joining => p.report.isolated,
             state => state == HostState::Left,
         };
-        let mut holding = missing().filter(|p| !p.alive && !holds_nothing(p)).peekable();
+        let mut holding = missing()
+            .filter(|p| !p.alive && !holds_nothing(p))
+            .peekable();
         let are_few = holding.peek().is_none() || missing().count() * 2 <= self.cluster.hosts.len();
         are_few && holding.all(|p| p.report.view == Some(view.id))
     }
@@ -143,7 +180,8 @@ impl Node {
     /// A peer must give notice if it knows that this host entered a view of all hosts, and this host has had only such views
     /// since. See [`Self::missing_hosts_lack_majority`] and [`Self::record_merge`].
     pub(super) fn takes_over_alone_at(&self, peer: &Peer) -> Option<Time> {
-        let knows = self.view_is_complete() && peer.acked_seq >= Some(self.agreement.complete_view_seq);
+        let knows =
+            self.view_is_complete() && peer.acked_seq >= Some(self.agreement.complete_view_seq);
         peer.heard_majority
             .filter(|_| knows && peer.report.state.is_serving())
             .map(|basis| basis + self.notice_period())
@@ -151,7 +189,10 @@ impl Node {
 
     /// Returns whether our view contains exactly the configured hosts.
     pub(super) fn view_is_complete(&self) -> bool {
-        self.agreement.view.as_ref().is_some_and(|view| view.members.keys().eq(self.cluster.hosts.keys()))
+        self.agreement
+            .view
+            .as_ref()
+            .is_some_and(|view| view.members.keys().eq(self.cluster.hosts.keys()))
     }
 
     /// Returns how long a host must report that it has no majority before taking over from one. After this time, even a
@@ -165,7 +206,8 @@ impl Node {
     /// Our earlier reports may take up to one expiry period to arrive. A peer that receives only those must then have heard
     /// nothing for the silence threshold by the time we take over.
     fn own_notice_period(&self) -> Duration {
-        self.notice_period().max(self.timing.expiry() + self.timing.silence_timeout())
+        self.notice_period()
+            .max(self.timing.expiry() + self.timing.silence_timeout())
     }
 }
 
@@ -206,13 +248,18 @@ mod tests {
     /// now.
     #[test]
     fn departed_hosts_count_as_missing_while_any_may_hold_slices() {
-        let cases: [(&[&str], bool); 3] = [(&[], false), (&["c", "d"], false), (&["a", "c", "d"], true)];
+        let cases: [(&[&str], bool); 3] =
+            [(&[], false), (&["c", "d"], false), (&["a", "c", "d"], true)];
         for (left, may_decide) in cases {
             let mut node = host(&["a", "c", "d"]);
             node.record_consensus();
             node.quorum.majority_heard = NOW - ms(500);
-            node.membership.peers.values_mut().for_each(|peer| peer.alive = false);
-            left.iter().for_each(|name| report(&mut node, name).state = HostState::Left);
+            node.membership
+                .peers
+                .values_mut()
+                .for_each(|peer| peer.alive = false);
+            left.iter()
+                .for_each(|name| report(&mut node, name).state = HostState::Left);
             assert_eq!(node.may_decide(NOW), may_decide, "{left:?}");
         }
     }
@@ -221,15 +268,33 @@ mod tests {
     #[test]
     fn resumed_agent_restarts_notice_period() {
         let mut last = host(&["a", "c"]);
-        last.membership.peers.values_mut().for_each(|peer| peer.heard = NOW - ms(500));
+        last.membership
+            .peers
+            .values_mut()
+            .for_each(|peer| peer.heard = NOW - ms(500));
         last.save_checkpoint();
         let (checkpoint, lease_until) = (last.checkpoint(), Some(NOW + ms(300)));
-        let Node { me: host, cluster, timing, .. } = last;
+        let Node {
+            me: host,
+            cluster,
+            timing,
+            ..
+        } = last;
         let node = Node::start(
-            StartParams { host, cluster, timing, checkpoint, lease_until, ..StartParams::default() },
+            StartParams {
+                host,
+                cluster,
+                timing,
+                checkpoint,
+                lease_until,
+                ..StartParams::default()
+            },
             NOW,
         );
-        assert_eq!((node.incarnation(), node.may_decide_alone_at()), (7, NOW + node.own_notice_period()));
+        assert_eq!(
+            (node.incarnation(), node.may_decide_alone_at()),
+            (7, NOW + node.own_notice_period())
+        );
     }
 
     /// `a` acknowledges late and does not know our latest view.
@@ -238,12 +303,21 @@ mod tests {
         let mut node = host(&["a", "c"]);
         peer(&mut node, "a").heard_majority = Some(NOW);
         let mut counts_on_it = |weight, is_alive| {
-            (node.weight, peer(&mut node, "c").alive, node.agreement.stale) = (weight, is_alive, true);
+            (
+                node.weight,
+                peer(&mut node, "c").alive,
+                node.agreement.stale,
+            ) = (weight, is_alive, true);
             node.update_view();
-            node.takes_over_alone_at(&node.membership.peers["a"]).is_some()
+            node.takes_over_alone_at(&node.membership.peers["a"])
+                .is_some()
         };
         assert_eq!(
-            [counts_on_it(2, true), counts_on_it(2, false), counts_on_it(2, true)],
+            [
+                counts_on_it(2, true),
+                counts_on_it(2, false),
+                counts_on_it(2, true)
+            ],
             [true, false, false]
         );
     }
@@ -253,7 +327,9 @@ mod tests {
         let mut node = host(&["a", "c"]);
         node.quorum.majority_heard = NOW;
         for (answered_ago, may_decide) in [(799, true), (800, false)] {
-            ["a", "c"].iter().for_each(|name| peer(&mut node, name).basis = Some(NOW - ms(answered_ago)));
+            ["a", "c"]
+                .iter()
+                .for_each(|name| peer(&mut node, name).basis = Some(NOW - ms(answered_ago)));
             assert_eq!(node.may_decide(NOW), may_decide);
         }
     }

@@ -79,7 +79,8 @@ impl Peer {
         alive: bool,
         known: Option<PeerAckState>,
     ) -> Self {
-        let (basis, constant_since) = known.map_or((None, now), |k| (Some(k.basis), k.constant_since));
+        let (basis, constant_since) =
+            known.map_or((None, now), |k| (Some(k.basis), k.constant_since));
         let silent = known.map_or(Duration::ZERO, |k| k.silent);
         Peer {
             stamp: report.stamp,
@@ -142,7 +143,11 @@ impl Node {
     /// Processes a peer's report if it is new. The step that follows [renews the lease](Node::renew_lease) from the peer's new
     /// [`Peer::basis`].
     pub(super) fn handle_report(&mut self, now: Time, received: ReceivedReport) {
-        let ReceivedReport { report, stamp, acknowledged } = received;
+        let ReceivedReport {
+            report,
+            stamp,
+            acknowledged,
+        } = received;
         if report.host == self.me {
             return self.handle_later_incarnation(now, stamp);
         }
@@ -153,16 +158,21 @@ impl Node {
         if old.is_some_and(|old| old.stamp >= stamp) || !stamp.is_valid() {
             return;
         }
-        let last_live_report = old.filter(|old| old.alive).map(|old| Arc::clone(&old.report));
+        let last_live_report = old
+            .filter(|old| old.alive)
+            .map(|old| Arc::clone(&old.report));
         if last_live_report.is_none() && !self.may_become_peer(&report) {
             return self.handle_unlisted_report(now, report, stamp);
         }
 
-        let was_silent = old.is_none_or(|old| now.since(old.heard) >= self.timing.silence_timeout());
+        let was_silent =
+            old.is_none_or(|old| now.since(old.heard) >= self.timing.silence_timeout());
         let mut peer = Peer {
             heard: now,
             back: old.filter(|_| !was_silent).map_or(now, |old| old.back),
-            served_at: old.filter(|_| !report.state.is_serving()).map_or(now, |old| old.served_at),
+            served_at: old
+                .filter(|_| !report.state.is_serving())
+                .map_or(now, |old| old.served_at),
             lost: report.isolated && old.is_some_and(|old| old.lost),
             report,
             stamp,
@@ -175,26 +185,36 @@ impl Node {
             peer.overdue_contacts =
                 (before.map_or(0, |it| it.overdue_contacts) + u8::from(was_silent)).clamp(1, 2);
         }
-        let is_out_of_view = self.is_isolated_joiner(&peer) || self.is_unreachable_joiner(now, &peer);
+        let is_out_of_view =
+            self.is_isolated_joiner(&peer) || self.is_unreachable_joiner(now, &peer);
         peer.alive = peer.report.state != HostState::Left && !is_out_of_view;
 
         self.record_peer_contact(now, &peer.report.host);
         if was_silent {
-            self.orphans.clear_lists_from(&peer.report.host, self.stamp.seq + 1);
+            self.orphans
+                .clear_lists_from(&peer.report.host, self.stamp.seq + 1);
             self.handover.stale = true;
         }
         if is_out_of_view && let Some(last) = last_live_report {
             self.record_host_failure(now, &last);
-            self.emit(Event::HostIsolated { host: last.host.clone() });
+            self.emit(Event::HostIsolated {
+                host: last.host.clone(),
+            });
         }
         self.update_peer(peer);
     }
 
     /// Works out what a peer's acknowledgement proves. `before` is its state after its previous report in the same incarnation.
-    fn record_acknowledgement(&self, peer: &mut Peer, before: Option<&Peer>, acknowledged: Option<Stamp>) {
+    fn record_acknowledgement(
+        &self,
+        peer: &mut Peer,
+        before: Option<&Peer>,
+        acknowledged: Option<Stamp>,
+    ) {
         // Sequence number 0 names an incarnation without acknowledging any of its reports.
-        let seq =
-            acknowledged.filter(|it| it.incarnation == self.stamp.incarnation && it.seq > 0).map(|it| it.seq);
+        let seq = acknowledged
+            .filter(|it| it.incarnation == self.stamp.incarnation && it.seq > 0)
+            .map(|it| it.seq);
         peer.acked_seq = seq;
         peer.basis = seq.and_then(|seq| self.lease.time_of(seq));
         peer.constant_since = peer.heard;
@@ -204,10 +224,18 @@ impl Node {
         }
         peer.basis = peer.basis.max(before.basis);
         if peer.report.candidate {
-            peer.heard_majority = if before.report.candidate { before.heard_majority } else { before.basis };
+            peer.heard_majority = if before.report.candidate {
+                before.heard_majority
+            } else {
+                before.basis
+            };
         }
         // An isolated host also sends acknowledgements, but the other hosts reach agreement without it.
-        if before.alive && before.basis.is_some_and(|basis| basis + self.timing.lease > peer.heard) {
+        if before.alive
+            && before
+                .basis
+                .is_some_and(|basis| basis + self.timing.lease > peer.heard)
+        {
             peer.constant_since = before.constant_since;
         }
     }
@@ -232,35 +260,50 @@ impl Node {
     /// Returns whether the current or the staged config lists a host, or it has just been removed and may still have connections.
     fn may_become_peer(&self, report: &Report) -> bool {
         self.cluster.hosts.contains_key(&report.host)
-            || self.staged.as_ref().is_some_and(|it| it.cluster.hosts.contains_key(&report.host))
+            || self
+                .staged
+                .as_ref()
+                .is_some_and(|it| it.cluster.hosts.contains_key(&report.host))
             || report.state == HostState::Leaving && report.config == self.cluster.config
     }
 
     fn update_peer(&mut self, peer: Peer) {
         let r = &peer.report;
         let old = self.membership.peers.get(&r.host);
-        let reappears =
-            old.is_none_or(|o| (o.alive, o.stamp.incarnation) != (peer.alive, peer.stamp.incarnation));
+        let reappears = old
+            .is_none_or(|o| (o.alive, o.stamp.incarnation) != (peer.alive, peer.stamp.incarnation));
         // Most reports are identical to the previous one. A new host has no previous report and is treated as
         // reappearing.
-        let before = old.map(|o| &o.report).filter(|before| !Arc::ptr_eq(before, r));
-        let is_other =
-            |differ: fn(&Report, &Report) -> bool| reappears || before.is_some_and(|b| differ(b, r));
+        let before = old
+            .map(|o| &o.report)
+            .filter(|before| !Arc::ptr_eq(before, r));
+        let is_other = |differ: fn(&Report, &Report) -> bool| {
+            reappears || before.is_some_and(|b| differ(b, r))
+        };
         let other_member = is_other(|a, b| a.config != b.config || member(a) != member(b));
         let other_slices = is_other(|a, b| {
-            (&a.claims, &a.ready, &a.relayed, &a.moving) != (&b.claims, &b.ready, &b.relayed, &b.moving)
+            (&a.claims, &a.ready, &a.relayed, &a.moving)
+                != (&b.claims, &b.ready, &b.relayed, &b.moving)
         });
         // A host that has just adopted our view, has just come back or is in doubt is waiting for our acknowledgement.
-        let joins_our_view = self.agreement.view.as_ref().is_some_and(|view| r.view == Some(view.id))
+        let joins_our_view = self
+            .agreement
+            .view
+            .as_ref()
+            .is_some_and(|view| r.view == Some(view.id))
             && old.is_none_or(|o| o.report.view != r.view);
-        let was_away = old.is_none_or(|o| self.last_step.since(o.heard) > self.timing.heartbeat * 2);
+        let was_away =
+            old.is_none_or(|o| self.last_step.since(o.heard) > self.timing.heartbeat * 2);
         let begins_promise = r.isolated && before.is_some_and(|before| !before.isolated);
         let news = before.map_or_else(Vec::new, |before| events_between(before, r));
         for event in news {
             self.emit(event);
         }
         if reappears && peer.alive {
-            let event = Event::HostAlive { host: r.host.clone(), incarnation: peer.stamp.incarnation };
+            let event = Event::HostAlive {
+                host: r.host.clone(),
+                incarnation: peer.stamp.incarnation,
+            };
             self.emit(event);
         }
         if reappears || joins_our_view || was_away || begins_promise {
@@ -297,19 +340,28 @@ impl Node {
         self.secrets.expire(now, expiry);
         self.other_versions.expire(now, expiry);
         self.expire_unlisted_hosts(now);
-        self.previous_config = self.previous_config.filter(|&(_, at)| now.since(at) < expiry);
+        self.previous_config = self
+            .previous_config
+            .filter(|&(_, at)| now.since(at) < expiry);
         let mut gone = Vec::new();
-        let is_down =
-            |p: &&mut Peer| p.alive && now.since(p.heard) >= expiry && !self.promise.protects(p, now);
+        let is_down = |p: &&mut Peer| {
+            p.alive && now.since(p.heard) >= expiry && !self.promise.protects(p, now)
+        };
         for peer in self.membership.peers.values_mut().filter(is_down) {
             peer.alive = false;
-            gone.push((Arc::clone(&peer.report), now.since(peer.heard).as_millis() as u64));
+            gone.push((
+                Arc::clone(&peer.report),
+                now.since(peer.heard).as_millis() as u64,
+            ));
         }
         self.agreement.stale |= !gone.is_empty();
         self.handover.stale |= !gone.is_empty();
         for (report, silent_ms) in gone {
             self.record_host_failure(now, &report);
-            self.emit(Event::HostDown { host: report.host.clone(), silent_ms });
+            self.emit(Event::HostDown {
+                host: report.host.clone(),
+                silent_ms,
+            });
         }
     }
 

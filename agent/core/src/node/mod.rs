@@ -199,10 +199,20 @@ impl Node {
     /// Creates a node that uses [`Partition::Serve`], for a machine that has never run an agent.
     pub fn new(me: &str, cluster: Cluster, timing: Timing, incarnation: u64, now: Time) -> Self {
         let services = cluster.service_names().cloned().collect();
-        let follow =
-            ConnectionTracking { services, drain_timeout: DRAIN_TIMEOUT, ..ConnectionTracking::default() };
+        let follow = ConnectionTracking {
+            services,
+            drain_timeout: DRAIN_TIMEOUT,
+            ..ConnectionTracking::default()
+        };
         Self::start(
-            StartParams { host: me.into(), cluster, timing, follow, incarnation, ..StartParams::default() },
+            StartParams {
+                host: me.into(),
+                cluster,
+                timing,
+                follow,
+                incarnation,
+                ..StartParams::default()
+            },
             now,
         )
     }
@@ -210,7 +220,15 @@ impl Node {
     /// Creates a node that starts at `now`.
     pub fn start(start: StartParams, now: Time) -> Self {
         let StartParams {
-            host: me, mac, cluster, timing, partition, follow, incarnation, mut leftover, ..
+            host: me,
+            mac,
+            cluster,
+            timing,
+            partition,
+            follow,
+            incarnation,
+            mut leftover,
+            ..
         } = start;
         for held in leftover.values_mut() {
             // The contents of the connection lists were lost with the previous agent.
@@ -225,11 +243,24 @@ impl Node {
             cluster,
             timing,
             partition,
-            stamp: Stamp { incarnation, seq: 0 },
+            stamp: Stamp {
+                incarnation,
+                seq: 0,
+            },
             link_up: true,
-            isolation: Isolation { last_frame: now, ..Isolation::default() },
-            agreement: Agreement { stale: true, ..Agreement::default() },
-            handover: Handover { held: leftover, stale: true, ..Handover::default() },
+            isolation: Isolation {
+                last_frame: now,
+                ..Isolation::default()
+            },
+            agreement: Agreement {
+                stale: true,
+                ..Agreement::default()
+            },
+            handover: Handover {
+                held: leftover,
+                stale: true,
+                ..Handover::default()
+            },
             connections: Connections::new(follow),
             last_step: now,
             next_heartbeat: now,
@@ -274,7 +305,9 @@ impl Node {
         self.check_lease(now, gap);
         // These inputs only store a value, which the next step acts on.
         match input {
-            Input::Frame | Input::SwitchFrame if !self.isolation.isolated => self.isolation.last_frame = now,
+            Input::Frame | Input::SwitchFrame if !self.isolation.isolated => {
+                self.isolation.last_frame = now
+            }
             Input::Renewed { .. } => {}
             Input::Sent { at } => self.lease.sent(at),
             Input::IncompleteReport { host } => self.record_peer_contact(now, &host),
@@ -316,14 +349,19 @@ impl Node {
                 self.secrets.candidates.insert(host, now);
             }
             Input::LaterIncarnation(stamp) => self.handle_later_incarnation(now, stamp),
-            Input::OtherVersion { host, part, newer, .. } => {
+            Input::OtherVersion {
+                host, part, newer, ..
+            } => {
                 self.handle_other_version(now, host, part, newer);
             }
             Input::Link { up } => self.handle_link_change(now, up),
             Input::Leave => self.leave(now, Cause::Requested),
             Input::Drain { service } => self.drain(service),
             Input::Resume { service } => self.resume(service),
-            Input::Health { service, health_failure } => self.set_health(service, health_failure),
+            Input::Health {
+                service,
+                health_failure,
+            } => self.set_health(service, health_failure),
             Input::Delivery(probes) => self.set_delivery(probes),
             Input::ProbeResults(results) => self.set_probe_results(*results),
             Input::VipProbeReply { by } => self.joining.vip_responder = by,
@@ -331,9 +369,15 @@ impl Node {
             Input::Stage(staged) => self.stage(*staged),
             Input::ConfigInstalled => self.handle_config_installed(),
             Input::Scanned(scan) => self.handle_scan(&scan),
-            Input::ConnectionsListed { host, round, slices } => self.handle_list(host, round, &slices),
+            Input::ConnectionsListed {
+                host,
+                round,
+                slices,
+            } => self.handle_list(host, round, &slices),
             Input::Probes(state) => self.set_probes(now, state),
-            Input::OutsideFrame { is_from_target } => self.handle_outside_frame(now, is_from_target),
+            Input::OutsideFrame { is_from_target } => {
+                self.handle_outside_frame(now, is_from_target)
+            }
             Input::Mac(mac) => {
                 if core::mem::replace(&mut self.mac, mac) != mac {
                     self.outbox.queue_broadcast();
@@ -365,13 +409,30 @@ impl Node {
         let isolated = may_be_isolated.then(|| self.isolation.last_frame + silence);
         let (lists, ends) = (self.orphans.deadline(), self.connections.deadline());
         let alone = Some(self.may_decide_alone_at());
-        let Handover { retry_at, deadline, relay_until, next_reset, .. } = self.handover;
-        let moves = [retry_at, deadline, relay_until, next_reset, lists, ends, alone];
-        let all =
-            [phase, self.lease_end(), isolated, self.isolation.ends_at].into_iter().chain(moves).flatten();
+        let Handover {
+            retry_at,
+            deadline,
+            relay_until,
+            next_reset,
+            ..
+        } = self.handover;
+        let moves = [
+            retry_at,
+            deadline,
+            relay_until,
+            next_reset,
+            lists,
+            ends,
+            alone,
+        ];
+        let all = [phase, self.lease_end(), isolated, self.isolation.ends_at]
+            .into_iter()
+            .chain(moves)
+            .flatten();
         let all = all.chain(peers).chain(self.promise_deadlines());
         // Deadlines that have already passed are handled on the next input or heartbeat.
-        all.filter(|&t| t > self.last_step).fold(self.next_heartbeat, Time::min)
+        all.filter(|&t| t > self.last_step)
+            .fold(self.next_heartbeat, Time::min)
     }
 
     /// Returns the current incarnation number.
@@ -409,8 +470,15 @@ impl Node {
     /// Everything is removed from the kernel except established connections, which resume once the new incarnation has
     /// a lease.
     fn start_incarnation(&mut self, now: Time, incarnation: u64) {
-        let incarnation = if self.is_rule_disabled(Broken::NoIncarnations) { 0 } else { incarnation };
-        self.stamp = Stamp { incarnation, seq: 0 };
+        let incarnation = if self.is_rule_disabled(Broken::NoIncarnations) {
+            0
+        } else {
+            incarnation
+        };
+        self.stamp = Stamp {
+            incarnation,
+            seq: 0,
+        };
         self.phase = Phase::Starting;
         self.joining.hold = None;
         self.joining.candidate_since = None;
@@ -418,7 +486,10 @@ impl Node {
         self.agreement.reset();
         self.handover.deadline = None;
         self.holds.clear();
-        self.quorum = Quorum { majority_heard: now, ..Quorum::default() };
+        self.quorum = Quorum {
+            majority_heard: now,
+            ..Quorum::default()
+        };
         self.orphans.reset();
         self.lease = lease::Lease::default();
         self.isolation.isolated = self.cluster.hosts.len() > 1;
@@ -439,8 +510,11 @@ impl Node {
     /// A heartbeat is sent when it is due, or up to a quarter of an interval early when a report arrives from another
     /// host. This aligns the heartbeats of all hosts, so that each host can read them in one batch.
     fn is_heartbeat_due(&self, now: Time, has_new_reports: bool) -> bool {
-        let early =
-            if has_new_reports { self.timing.heartbeat / EARLY_HEARTBEAT_DIVISOR } else { Duration::ZERO };
+        let early = if has_new_reports {
+            self.timing.heartbeat / EARLY_HEARTBEAT_DIVISOR
+        } else {
+            Duration::ZERO
+        };
         now + early >= self.next_heartbeat
     }
 
@@ -477,14 +551,18 @@ impl Node {
         }
         self.update_view();
         if beat {
-            self.outbox.queue_heartbeat(self.last_stall.is_some_and(|at| now.since(at) < self.timing.lease));
+            self.outbox.queue_heartbeat(
+                self.last_stall
+                    .is_some_and(|at| now.since(at) < self.timing.lease),
+            );
             if self.cluster.hosts.len() == 1 {
                 // With a single host, there is no peer to take over or to receive heartbeats, so the step itself counts
                 // as a heartbeat.
                 self.lease.sent(now);
             }
         }
-        let backed = self.renew_lease(now) && self.may_decide(now) && !self.may_have_missed_a_join(now);
+        let backed =
+            self.renew_lease(now) && self.may_decide(now) && !self.may_have_missed_a_join(now);
         // Computing tables is slow with many hosts, and views are short-lived when many hosts change at once.
         let lasts = beat && self.agreement.view_seq <= self.agreement.before_beat;
         if beat {
@@ -504,7 +582,11 @@ impl Node {
     fn claims_nothing(&self) -> bool {
         self.phase != Phase::Starting
             && self.handover.pending.is_none()
-            && self.handover.held.values().all(|h| h.accepted.is_empty() && h.all_relaying().is_empty())
+            && self
+                .handover
+                .held
+                .values()
+                .all(|h| h.accepted.is_empty() && h.all_relaying().is_empty())
     }
 
     /// Returns whether the host may hold slices in its current phase.

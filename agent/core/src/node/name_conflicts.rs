@@ -70,7 +70,10 @@ mod tests {
     #[test]
     fn name_is_taken_from_the_ninth_conflict_until_the_other_machine_is_silent() {
         let (mut conflicts, expiry) = (NameConflicts::default(), ms(870));
-        let stamp = |incarnation| Stamp { incarnation, seq: 1 };
+        let stamp = |incarnation| Stamp {
+            incarnation,
+            seq: 1,
+        };
         for n in 1..=10 {
             assert_eq!(conflicts.record(NOW, stamp(n), expiry), n <= 9);
             assert_eq!(conflicts.is_name_taken(NOW, expiry), n >= 9);

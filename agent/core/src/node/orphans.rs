@@ -66,15 +66,27 @@ impl Orphans {
         self.new_round(next_seq);
         for claims in self.listed.values_mut() {
             for (service, removed) in slices {
-                claims.entry(service.clone()).and_modify(|listed| *listed = listed.difference(removed));
+                claims
+                    .entry(service.clone())
+                    .and_modify(|listed| *listed = listed.difference(removed));
             }
         }
     }
 
     /// Resets the state for a new incarnation, keeping the orphaned slices and dropping all lists.
     pub(super) fn reset(&mut self) {
-        let Orphans { slices, until, inherited_failure, .. } = core::mem::take(self);
-        *self = Orphans { slices, until, inherited_failure, ..Orphans::default() };
+        let Orphans {
+            slices,
+            until,
+            inherited_failure,
+            ..
+        } = core::mem::take(self);
+        *self = Orphans {
+            slices,
+            until,
+            inherited_failure,
+            ..Orphans::default()
+        };
     }
 
     /// Drops all lists after a config change, because they were built for different ports.
@@ -114,23 +126,40 @@ impl Orphans {
     }
 
     /// Returns whether a request for these lists is due, and schedules the next one if so.
-    fn is_request_due(&mut self, now: Time, wanted: BTreeMap<String, Claims>, shortest: Duration) -> bool {
+    fn is_request_due(
+        &mut self,
+        now: Time,
+        wanted: BTreeMap<String, Claims>,
+        shortest: Duration,
+    ) -> bool {
         let is_new = |host, (service, slices): (&String, &SliceSet)| {
-            !slices.difference(slices_for_host(&self.requested, host, service)).is_empty()
+            !slices
+                .difference(slices_for_host(&self.requested, host, service))
+                .is_empty()
         };
-        let more = wanted.iter().any(|(host, claims)| claims.iter().any(|claim| is_new(host, claim)));
+        let more = wanted
+            .iter()
+            .any(|(host, claims)| claims.iter().any(|claim| is_new(host, claim)));
         if !more && self.ask_at.is_some_and(|at| now < at) {
             return false;
         }
         let same = wanted == self.requested;
-        self.pause = if same { (self.pause * 2).min(MAX_REQUEST_INTERVAL) } else { shortest };
+        self.pause = if same {
+            (self.pause * 2).min(MAX_REQUEST_INTERVAL)
+        } else {
+            shortest
+        };
         self.requested = wanted;
         self.ask_at = Some(now + self.pause);
         true
     }
 }
 
-fn slices_for_host<'a>(claims: &'a BTreeMap<String, Claims>, host: &str, service: &str) -> &'a SliceSet {
+fn slices_for_host<'a>(
+    claims: &'a BTreeMap<String, Claims>,
+    host: &str,
+    service: &str,
+) -> &'a SliceSet {
     static NONE: Claims = Claims::new();
     service_slices(claims.get(host).unwrap_or(&NONE), service)
 }
@@ -139,9 +168,15 @@ impl Node {
     /// Records that a host has failed and that the connections in its slices are lost.
     pub(super) fn record_host_failure(&mut self, now: Time, report: &Report) {
         for claims in report.connection_slices() {
-            for (service, slices) in claims.iter().filter(|(service, _)| self.connections.is_tracked(service))
+            for (service, slices) in claims
+                .iter()
+                .filter(|(service, _)| self.connections.is_tracked(service))
             {
-                self.orphans.slices.entry(service.clone()).or_default().union_with(slices);
+                self.orphans
+                    .slices
+                    .entry(service.clone())
+                    .or_default()
+                    .union_with(slices);
             }
         }
         self.orphans.until = now + self.connections.follow.drain_timeout;
@@ -153,10 +188,18 @@ impl Node {
     /// Records the slices that have sessions on other hosts.
     pub(super) fn record_sessions(&mut self, now: Time) {
         for service in &self.connections.follow.sessions {
-            let Some(held) = self.handover.held.get(service) else { continue };
-            let new = held.shared.difference(service_slices(&self.orphans.slices, service));
+            let Some(held) = self.handover.held.get(service) else {
+                continue;
+            };
+            let new = held
+                .shared
+                .difference(service_slices(&self.orphans.slices, service));
             if !new.is_empty() {
-                self.orphans.slices.entry(service.clone()).or_default().union_with(&new);
+                self.orphans
+                    .slices
+                    .entry(service.clone())
+                    .or_default()
+                    .union_with(&new);
                 self.orphans.until = now + self.connections.follow.drain_timeout;
                 self.handover.stale = true;
             }
@@ -166,12 +209,17 @@ impl Node {
     /// Drops the lists from failed hosts, once all hosts agree on which ones are alive.
     pub(super) fn clear_lists_from_down_hosts(&mut self) {
         let peers = &self.membership.peers;
-        self.orphans.listed.retain(|host, _| peers.get(host).is_some_and(|peer| peer.alive));
+        self.orphans
+            .listed
+            .retain(|host, _| peers.get(host).is_some_and(|peer| peer.alive));
     }
 
     /// Returns the current request round. Lists from any other round are ignored.
     pub fn list_round(&self) -> Stamp {
-        Stamp { incarnation: self.stamp.incarnation, seq: self.orphans.round }
+        Stamp {
+            incarnation: self.stamp.incarnation,
+            seq: self.orphans.round,
+        }
     }
 
     /// Returns whether a list responds to a round earlier than [`Node::list_round`].
@@ -188,11 +236,20 @@ impl Node {
     /// These are the slices that had stopped accepting new connections by then.
     pub fn listable_slices(&self, wanted: &Claims, scanned_at: Time) -> Claims {
         let closed = |service: &String, slice: u32| {
-            let since = self.moving_slices().get(service).and_then(|slices| slices.get(&slice));
+            let since = self
+                .moving_slices()
+                .get(service)
+                .and_then(|slices| slices.get(&slice));
             since.is_some_and(|&since| since < scanned_at)
         };
         let fit = wanted.iter().map(|(service, slices)| {
-            (service.clone(), slices.iter().filter(|&slice| closed(service, slice)).collect::<SliceSet>())
+            (
+                service.clone(),
+                slices
+                    .iter()
+                    .filter(|&slice| closed(service, slice))
+                    .collect::<SliceSet>(),
+            )
         });
         fit.filter(|(_, slices)| !slices.is_empty()).collect()
     }
@@ -204,7 +261,12 @@ impl Node {
         }
         let ours = slices
             .iter()
-            .map(|(s, slices)| (s.clone(), slices.intersection(&self.handover.retained_slices(s))))
+            .map(|(s, slices)| {
+                (
+                    s.clone(),
+                    slices.intersection(&self.handover.retained_slices(s)),
+                )
+            })
             .collect();
         merge_claims(self.orphans.listed.entry(host).or_default(), &ours);
         self.handover.stale = true;
@@ -215,14 +277,20 @@ impl Node {
         let mut successor = shared.intersection(service_slices(&self.orphans.slices, service));
         if !self.has_all_connection_reports() {
             successor = successor.intersection(
-                &self.handover.held.get(service).map(|held| held.successor.clone()).unwrap_or_default(),
+                &self
+                    .handover
+                    .held
+                    .get(service)
+                    .map(|held| held.successor.clone())
+                    .unwrap_or_default(),
             );
         }
         if successor.is_empty() || self.is_rule_disabled(Broken::NoLists) {
             return successor;
         }
         for (host, moving) in self.hosts_with_moving_slices(service) {
-            successor = successor.difference(&moving.difference(self.orphans.listed(host, service)));
+            successor =
+                successor.difference(&moving.difference(self.orphans.listed(host, service)));
         }
         successor
     }
@@ -231,7 +299,11 @@ impl Node {
     ///
     /// The current lists are kept until all hosts agree, because a host that only we consider down may still be alive
     /// and have connections.
-    pub(super) fn lists_for(&self, service: &str, successor: &SliceSet) -> BTreeMap<String, SliceSet> {
+    pub(super) fn lists_for(
+        &self,
+        service: &str,
+        successor: &SliceSet,
+    ) -> BTreeMap<String, SliceSet> {
         let known = self
             .handover
             .held
@@ -257,7 +329,10 @@ impl Node {
         }
         if now >= self.orphans.until {
             let round = self.orphans.round + 1;
-            self.orphans = Orphans { round, ..Orphans::default() };
+            self.orphans = Orphans {
+                round,
+                ..Orphans::default()
+            };
             self.handover.stale = true;
             return;
         }
@@ -268,18 +343,29 @@ impl Node {
         }
         let mut wanted: BTreeMap<String, Claims> = BTreeMap::new();
         for (service, orphaned) in &self.orphans.slices {
-            let ours = self.handover.retained_slices(service).intersection(orphaned);
+            let ours = self
+                .handover
+                .retained_slices(service)
+                .intersection(orphaned);
             for (host, moving) in self.hosts_with_moving_slices(service) {
-                let missing = ours.intersection(moving).difference(self.orphans.listed(host, service));
+                let missing = ours
+                    .intersection(moving)
+                    .difference(self.orphans.listed(host, service));
                 if !missing.is_empty() {
-                    wanted.entry(host.into()).or_default().insert(service.clone(), missing);
+                    wanted
+                        .entry(host.into())
+                        .or_default()
+                        .insert(service.clone(), missing);
                 }
             }
         }
         if wanted.is_empty() {
             self.orphans.ask_at = None;
             self.orphans.requested.clear();
-        } else if self.orphans.is_request_due(now, wanted, self.timing.heartbeat * 2) {
+        } else if self
+            .orphans
+            .is_request_due(now, wanted, self.timing.heartbeat * 2)
+        {
             let round = self.list_round();
             let requested = self.orphans.requested.iter();
             let requests = requested.map(|(host, slices)| Action::RequestConnections {
@@ -320,7 +406,10 @@ mod tests {
             hosts: [("a".into(), 1)].into(),
             services: [Service::shared("dns")].into(),
         };
-        let timing = Timing { heartbeat: Duration::from_millis(100), lease: Duration::from_millis(800) };
+        let timing = Timing {
+            heartbeat: Duration::from_millis(100),
+            lease: Duration::from_millis(800),
+        };
         Node::new("a", cluster, timing, 5, Time::default())
     }
 
@@ -331,9 +420,21 @@ mod tests {
         node.orphans.slices = claims();
         // Slices are released after two hours of heartbeats.
         node.orphans.handle_release(&claims(), 72_000);
-        assert_eq!(node.list_round(), Stamp { incarnation: 5, seq: 72_000 });
+        assert_eq!(
+            node.list_round(),
+            Stamp {
+                incarnation: 5,
+                seq: 72_000
+            }
+        );
         node.start_incarnation(Time::default(), 6);
-        assert_eq!(node.list_round(), Stamp { incarnation: 6, seq: 0 });
+        assert_eq!(
+            node.list_round(),
+            Stamp {
+                incarnation: 6,
+                seq: 0
+            }
+        );
         assert_eq!(*node.orphans.slices(), claims());
     }
 
@@ -348,8 +449,21 @@ mod tests {
             let (round, a) = (node.list_round(), peer(&mut node, "a"));
             a.heard = NOW - ms(silent_ms);
             let (report, stamp) = (a.report.clone(), Stamp { seq: 11, ..a.stamp });
-            node.handle_report(NOW, crate::report::ReceivedReport { report, stamp, acknowledged: None });
-            assert_eq!((node.needs_list("a", "dns", SLICE), !node.is_stale_round(round)), (counts, counts));
+            node.handle_report(
+                NOW,
+                crate::report::ReceivedReport {
+                    report,
+                    stamp,
+                    acknowledged: None,
+                },
+            );
+            assert_eq!(
+                (
+                    node.needs_list("a", "dns", SLICE),
+                    !node.is_stale_round(round)
+                ),
+                (counts, counts)
+            );
         }
     }
 
@@ -358,9 +472,13 @@ mod tests {
     fn slices_with_remote_sessions_need_lists() {
         let mut node = lone();
         let shared = claims().remove("dns").unwrap();
-        node.handover
-            .held
-            .insert("dns".into(), crate::slice_states::ServiceSlices { shared, ..Default::default() });
+        node.handover.held.insert(
+            "dns".into(),
+            crate::slice_states::ServiceSlices {
+                shared,
+                ..Default::default()
+            },
+        );
         node.record_sessions(Time::default());
         assert_eq!(*node.orphans.slices(), Claims::new());
         node.connections.follow.sessions.insert("dns".into());

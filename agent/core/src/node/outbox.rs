@@ -42,7 +42,11 @@ pub(super) struct Outbox {
 impl Outbox {
     pub(super) fn new(hosts: usize) -> Self {
         let peers = hosts.saturating_sub(1);
-        Outbox { peers, left: max_updates(peers), ..Outbox::default() }
+        Outbox {
+            peers,
+            left: max_updates(peers),
+            ..Outbox::default()
+        }
     }
 
     /// Updates the cluster size.
@@ -63,7 +67,11 @@ impl Outbox {
     /// Queues a heartbeat. In a large cluster, a host that `is_late` sends its updates only with heartbeats.
     pub(super) fn queue_heartbeat(&mut self, is_late: bool) {
         self.heartbeat = true;
-        self.left = if is_late && self.peers >= LARGE_CLUSTER { 0 } else { max_updates(self.peers) };
+        self.left = if is_late && self.peers >= LARGE_CLUSTER {
+            0
+        } else {
+            max_updates(self.peers)
+        };
     }
 
     /// Drops all queued reports.
@@ -102,17 +110,29 @@ impl Node {
     /// Sends a new report.
     pub(super) fn publish(&mut self, to: Recipients) {
         self.stamp.seq += 1;
-        self.lease.published(self.stamp.seq, self.last_step, self.timing.lease);
+        self.lease
+            .published(self.stamp.seq, self.last_step, self.timing.lease);
         let report = self.report();
         self.save_checkpoint();
-        self.actions.push_back(Action::Publish { report: Box::new(report), to });
+        self.actions.push_back(Action::Publish {
+            report: Box::new(report),
+            to,
+        });
     }
 
     /// Builds this host's report.
     pub fn report(&self) -> Report {
         // Include hosts that are down, so that one that comes back can see that we stopped hearing from it.
-        let heard = self.membership.peers.iter().map(|(n, p)| (n.clone(), p.ack()));
-        let unlisted = self.membership.unlisted_hosts.iter().map(|(n, o)| (n.clone(), o.ack()));
+        let heard = self
+            .membership
+            .peers
+            .iter()
+            .map(|(n, p)| (n.clone(), p.ack()));
+        let unlisted = self
+            .membership
+            .unlisted_hosts
+            .iter()
+            .map(|(n, o)| (n.clone(), o.ack()));
         Report {
             host: self.me.clone(),
             stamp: self.stamp,
@@ -132,10 +152,16 @@ impl Node {
             claims: slice_states::select_per_service(&self.handover.held, |h| h.accepted.clone()),
             relayed: relayed(&self.handover.held),
             ready: non_empty_claims(
-                self.handover.ready.iter().map(|(service, slices)| (service, slices.clone())),
+                self.handover
+                    .ready
+                    .iter()
+                    .map(|(service, slices)| (service, slices.clone())),
             ),
             moving: non_empty_claims(
-                self.handover.held.iter().map(|(service, held)| (service, held.connection_only_slices())),
+                self.handover
+                    .held
+                    .iter()
+                    .map(|(service, held)| (service, held.connection_only_slices())),
             ),
             left: self.connections.left,
             heard: heard.chain(unlisted).collect(),
@@ -145,7 +171,10 @@ impl Node {
 
 /// Collects claims, omitting services that have no slices.
 fn non_empty_claims<'a>(claims: impl Iterator<Item = (&'a String, SliceSet)>) -> Claims {
-    claims.filter(|(_, slices)| !slices.is_empty()).map(|(s, slices)| (s.clone(), slices)).collect()
+    claims
+        .filter(|(_, slices)| !slices.is_empty())
+        .map(|(s, slices)| (s.clone(), slices))
+        .collect()
 }
 
 #[cfg(test)]
@@ -164,10 +193,14 @@ mod tests {
             let mut node = host(&names.iter().map(String::as_str).collect::<Vec<_>>());
             let at = NOW + ms(heartbeat_after);
             // After a stall, a host reads its sockets before it sends a heartbeat.
-            [at, at + ms(40)].into_iter().for_each(|now| node.handle(now, Input::Tick));
+            [at, at + ms(40)]
+                .into_iter()
+                .for_each(|now| node.handle(now, Input::Tick));
             actions(&mut node);
             node.outbox.queue_broadcast();
-            actions(&mut node).iter().any(|action| matches!(action, Action::Publish { .. }))
+            actions(&mut node)
+                .iter()
+                .any(|action| matches!(action, Action::Publish { .. }))
         };
         assert!(sends_at_once(LARGE_CLUSTER, 100));
         assert!(!sends_at_once(LARGE_CLUSTER, 200));

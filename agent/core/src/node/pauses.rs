@@ -34,11 +34,26 @@ impl Node {
         if slept.is_zero() {
             return;
         }
-        let peers =
-            self.membership.peers.values_mut().flat_map(|peer| [&mut peer.heard, &mut peer.served_at]);
-        let unlisted = self.membership.unlisted_hosts.values_mut().map(|unlisted| &mut unlisted.heard);
-        let other_versions = self.other_versions.peers.values_mut().filter_map(|peer| peer.heard.as_mut());
-        let own = self.joining.candidate_since.iter_mut().chain([&mut self.quorum.majority_heard]);
+        let peers = self
+            .membership
+            .peers
+            .values_mut()
+            .flat_map(|peer| [&mut peer.heard, &mut peer.served_at]);
+        let unlisted = self
+            .membership
+            .unlisted_hosts
+            .values_mut()
+            .map(|unlisted| &mut unlisted.heard);
+        let other_versions = self
+            .other_versions
+            .peers
+            .values_mut()
+            .filter_map(|peer| peer.heard.as_mut());
+        let own = self
+            .joining
+            .candidate_since
+            .iter_mut()
+            .chain([&mut self.quorum.majority_heard]);
         for time in peers.chain(unlisted).chain(other_versions).chain(own) {
             *time = (*time + slept).min(now);
         }
@@ -59,7 +74,8 @@ impl Node {
 
     /// Returns whether this agent has resumed from a pause so recently that its peers have had no time to acknowledge it.
     pub fn has_just_resumed(&self, now: Time) -> bool {
-        self.last_pause.is_some_and(|(at, _)| now.since(at) < self.timing.heartbeat)
+        self.last_pause
+            .is_some_and(|(at, _)| now.since(at) < self.timing.heartbeat)
     }
 
     /// Returns whether a gap between two steps is long enough to endanger a lease.
@@ -76,9 +92,15 @@ impl Node {
         let (now, heartbeat) = (self.last_step, self.timing.heartbeat);
         let is_enabled = !self.is_rule_disabled(Broken::ReportsAfterPause);
         if gap >= self.timing.silence_timeout() {
-            self.emit(Event::Paused { gap_ms: gap.as_millis() as u64 });
-            self.is_catching_up =
-                is_enabled && self.membership.peers.values().any(|peer| peer.alive || peer.lost);
+            self.emit(Event::Paused {
+                gap_ms: gap.as_millis() as u64,
+            });
+            self.is_catching_up = is_enabled
+                && self
+                    .membership
+                    .peers
+                    .values()
+                    .any(|peer| peer.alive || peer.lost);
         }
         if self.is_catching_up {
             self.actions.retain(|action| !action.is_outdated_by_stall());
@@ -90,21 +112,36 @@ impl Node {
                 return;
             }
         }
-        let delay = if self.is_catching_up { heartbeat } else { heartbeat / 10 };
-        self.next_heartbeat = self.next_heartbeat.max(now + delay + heartbeat / EARLY_HEARTBEAT_DIVISOR);
+        let delay = if self.is_catching_up {
+            heartbeat
+        } else {
+            heartbeat / 10
+        };
+        self.next_heartbeat = self
+            .next_heartbeat
+            .max(now + delay + heartbeat / EARLY_HEARTBEAT_DIVISOR);
     }
 
     /// Returns the slices in which a host that may only be paused can have connections. Unknown connections in them are dropped
     /// instead of reset.
     pub(super) fn paused_slices(&self, service: &str) -> SliceSet {
         let mut slices = SliceSet::new();
-        let Some(&wait) = self.connections.follow.reset_after.get(service) else { return slices };
-        for peer in self.absent_peers().filter(|peer| self.last_step < peer.served_at + wait) {
+        let Some(&wait) = self.connections.follow.reset_after.get(service) else {
+            return slices;
+        };
+        for peer in self
+            .absent_peers()
+            .filter(|peer| self.last_step < peer.served_at + wait)
+        {
             peer.report
                 .connection_slices()
                 .for_each(|claims| slices.union_with(service_slices(claims, service)));
         }
-        if self.orphans.inherited_failure.is_some_and(|at| self.last_step < at + wait) {
+        if self
+            .orphans
+            .inherited_failure
+            .is_some_and(|at| self.last_step < at + wait)
+        {
             slices.union_with(service_slices(self.orphans.slices(), service));
         }
         slices
@@ -113,7 +150,10 @@ impl Node {
     /// Returns when the next wait for a paused host ends.
     pub(super) fn next_reset(&self) -> Option<Time> {
         let waits = || self.connections.follow.reset_after.values();
-        let starts = self.absent_peers().map(|peer| peer.served_at).chain(self.orphans.inherited_failure);
+        let starts = self
+            .absent_peers()
+            .map(|peer| peer.served_at)
+            .chain(self.orphans.inherited_failure);
         starts
             .flat_map(|start| waits().map(move |wait| start + *wait))
             .filter(|end| *end > self.last_step)
@@ -122,8 +162,12 @@ impl Node {
 
     /// Returns the peers that are out of the view and may come back. One that was leaving exits when its lease expires.
     fn absent_peers(&self) -> impl Iterator<Item = &Peer> {
-        let stays = |peer: &Peer| !matches!(peer.report.state, HostState::Leaving | HostState::Left);
+        let stays =
+            |peer: &Peer| !matches!(peer.report.state, HostState::Leaving | HostState::Left);
         let waits = !self.is_rule_disabled(Broken::ResetsAtOnce);
-        self.membership.peers.values().filter(move |peer| !peer.alive && stays(peer) && waits)
+        self.membership
+            .peers
+            .values()
+            .filter(move |peer| !peer.alive && stays(peer) && waits)
     }
 }

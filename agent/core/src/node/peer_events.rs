@@ -22,13 +22,24 @@ pub(super) fn events_between(before: &Report, now: &Report) -> Vec<Event> {
     let same_run = before.config == now.config && before.stamp.incarnation == now.stamp.incarnation;
     if same_run && (before.weight, &before.drained) != (now.weight, &now.drained) {
         let drained = now.drained.iter().cloned().collect();
-        events.push(Event::AdminChange { host: host(), weight: now.weight, drained });
+        events.push(Event::AdminChange {
+            host: host(),
+            weight: now.weight,
+            drained,
+        });
     }
     // A new reason for an ongoing failure does not produce an event.
-    let fell =
-        now.health_failures.iter().filter(|(service, _)| !before.health_failures.contains_key(*service));
-    let rose = before.health_failures.keys().filter(|service| !now.health_failures.contains_key(*service));
-    let changes = fell.map(|(service, why)| (service, Some(why.clone()))).chain(rose.map(|s| (s, None)));
+    let fell = now
+        .health_failures
+        .iter()
+        .filter(|(service, _)| !before.health_failures.contains_key(*service));
+    let rose = before
+        .health_failures
+        .keys()
+        .filter(|service| !now.health_failures.contains_key(*service));
+    let changes = fell
+        .map(|(service, why)| (service, Some(why.clone())))
+        .chain(rose.map(|s| (s, None)));
     events.extend(changes.map(|(service, failure)| Event::Health {
         host: host(),
         service: service.clone(),

@@ -61,9 +61,15 @@ mod tests {
             };
             for one in 0..1u32 << size {
                 for other in 0..1u32 << size {
-                    assert!(!(side(one) && side(other)) || one & other != 0, "{one:b} {other:b} of {size}");
+                    assert!(
+                        !(side(one) && side(other)) || one & other != 0,
+                        "{one:b} {other:b} of {size}"
+                    );
                 }
-                assert!(side(one) || side(!one & ((1 << size) - 1)), "nobody of {one:b} of {size}");
+                assert!(
+                    side(one) || side(!one & ((1 << size) - 1)),
+                    "nobody of {one:b} of {size}"
+                );
             }
         }
     }

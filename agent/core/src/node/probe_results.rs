@@ -23,12 +23,18 @@ impl Node {
     /// then detect its own faults while its peer is held down, and a host that rejoins keeps its evidence.
     pub fn probing_peer(&self, now: Time, host: &str) -> Option<&Report> {
         let peer = self.membership.peers.get(host)?;
-        let is_heard = peer.report.state != HostState::Left && now.since(peer.heard) < self.expiry();
-        (peer.alive || is_heard && self.membership.live_peers().next().is_none()).then_some(&*peer.report)
+        let is_heard =
+            peer.report.state != HostState::Left && now.since(peer.heard) < self.expiry();
+        (peer.alive || is_heard && self.membership.live_peers().next().is_none())
+            .then_some(&*peer.report)
     }
 
     /// Returns the probe results of the given host, which may be this one.
     pub fn probe_results_for(&self, host: &str) -> &ProbeResults {
-        if host == self.me { &self.probe_results } else { &self.details_of(host).probe_results }
+        if host == self.me {
+            &self.probe_results
+        } else {
+            &self.details_of(host).probe_results
+        }
     }
 }

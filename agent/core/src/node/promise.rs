@@ -24,7 +24,10 @@ pub(super) enum Promise {
     /// Our reports carry the promise. The latest reason for it was seen at `doubted_at`.
     Made { doubted_at: Time },
     /// Our reports no longer carry it, but a peer may not know that yet.
-    Withdrawn { withdrawn_at: Time, notice_ends: Time },
+    Withdrawn {
+        withdrawn_at: Time,
+        notice_ends: Time,
+    },
 }
 
 impl Promise {
@@ -37,9 +40,10 @@ impl Promise {
         match self {
             Promise::None => false,
             Promise::Made { .. } => true,
-            Promise::Withdrawn { withdrawn_at, notice_ends } => {
-                now < notice_ends && peer.basis <= Some(withdrawn_at)
-            }
+            Promise::Withdrawn {
+                withdrawn_at,
+                notice_ends,
+            } => now < notice_ends && peer.basis <= Some(withdrawn_at),
         }
     }
 
@@ -70,12 +74,19 @@ impl Node {
             Promise::None => {}
             Promise::Made { doubted_at } => {
                 let age = now.since(doubted_at);
-                if self.is_acked_within(now, age) || age >= self.ack_timeout() || !self.may_promise(now) {
+                if self.is_acked_within(now, age)
+                    || age >= self.ack_timeout()
+                    || !self.may_promise(now)
+                {
                     self.withdraw_promise(now);
                 }
             }
             Promise::Withdrawn { .. } => {
-                if !self.membership.live_peers().any(|peer| self.promise.protects(peer, now)) {
+                if !self
+                    .membership
+                    .live_peers()
+                    .any(|peer| self.promise.protects(peer, now))
+                {
                     self.promise = Promise::None;
                     self.save_checkpoint();
                 }
@@ -90,8 +101,13 @@ impl Node {
             Promise::Made { doubted_at } => Some(doubted_at + self.ack_timeout()),
             Promise::Withdrawn { notice_ends, .. } => Some(notice_ends),
         };
-        let peers = self.membership.live_peers().take_while(|_| self.promise.is_made());
-        peers.filter_map(|peer| Some(peer.basis? + self.timing.lease + Duration::from_millis(1))).chain(end)
+        let peers = self
+            .membership
+            .live_peers()
+            .take_while(|_| self.promise.is_made());
+        peers
+            .filter_map(|peer| Some(peer.basis? + self.timing.lease + Duration::from_millis(1)))
+            .chain(end)
     }
 
     /// A promise goes to all hosts, so a serving host cannot make one after it has declared any of them down. It also makes none once
@@ -102,12 +118,23 @@ impl Node {
         if self.cluster.hosts.len() > LARGE_CLUSTER || self.is_rule_disabled(Broken::NoPromise) {
             return false;
         }
-        let mut heard = self.configured_peers().filter(|peer| now.since(peer.heard) < self.expiry());
+        let mut heard = self
+            .configured_peers()
+            .filter(|peer| now.since(peer.heard) < self.expiry());
         if !self.serves() {
             return heard.any(|peer| peer.report.state.is_serving());
         }
-        let others = self.cluster.hosts.keys().filter(|host| **host != self.me).count();
-        others > 0 && heard.filter(|it| it.alive && it.report.config == self.cluster.config).count() == others
+        let others = self
+            .cluster
+            .hosts
+            .keys()
+            .filter(|host| **host != self.me)
+            .count();
+        others > 0
+            && heard
+                .filter(|it| it.alive && it.report.config == self.cluster.config)
+                .count()
+                == others
     }
 
     fn withdraw_promise(&mut self, now: Time) {
@@ -118,8 +145,10 @@ impl Node {
             self.restart_listening(now);
         } else if self.partition == Partition::Serve && !self.is_rule_disabled(Broken::NoNotice) {
             // With `Partition::Majority`, no lease depends on whether a peer may take over.
-            self.promise =
-                Promise::Withdrawn { withdrawn_at: now, notice_ends: now + self.listening_period() };
+            self.promise = Promise::Withdrawn {
+                withdrawn_at: now,
+                notice_ends: now + self.listening_period(),
+            };
         }
     }
 }
@@ -140,8 +169,16 @@ mod tests {
         };
         assert_eq!(step(100, 0), (false, true));
         assert_eq!(step(400, 0), (true, false), "after a pause");
-        assert_eq!(step(410, 400), (false, false), "the promise is acknowledged");
-        assert_eq!(step(510, 500), (false, true), "the withdrawal is acknowledged");
+        assert_eq!(
+            step(410, 400),
+            (false, false),
+            "the promise is acknowledged"
+        );
+        assert_eq!(
+            step(510, 500),
+            (false, true),
+            "the withdrawal is acknowledged"
+        );
     }
 
     #[test]
@@ -152,6 +189,9 @@ mod tests {
         assert!(!node.try_to_promise(NOW));
         // After a pause it stays silent instead, until its peers have had time to send new reports.
         node.compensate_for_stall(ms(500));
-        assert_eq!((node.is_catching_up, node.next_heartbeat), (true, NOW + ms(125)));
+        assert_eq!(
+            (node.is_catching_up, node.next_heartbeat),
+            (true, NOW + ms(125))
+        );
     }
 }

@@ -24,11 +24,23 @@ const CLASS_SIZE: u64 = 16;
 impl Node {
     /// Calls `visit` with every stored incarnation and every stored stamp of a peer, and the host that it belongs to.
     pub fn visit_stamps(&self, visit: &mut dyn FnMut(&str, Stamp)) {
-        visit(&self.me, Stamp { seq: 0, ..self.stamp });
-        self.membership.peers.iter().for_each(|(name, peer)| visit(name, peer.stamp));
+        visit(
+            &self.me,
+            Stamp {
+                seq: 0,
+                ..self.stamp
+            },
+        );
+        self.membership
+            .peers
+            .iter()
+            .for_each(|(name, peer)| visit(name, peer.stamp));
         let views = self.agreement.view.iter().chain(&self.quorum.consensus);
         views.for_each(|view| visit_member_stamps(&view.members, visit));
-        self.checkpoints.saved.iter().for_each(|checkpoint| checkpoint.visit_stamps(visit));
+        self.checkpoints
+            .saved
+            .iter()
+            .for_each(|checkpoint| checkpoint.visit_stamps(visit));
     }
 
     /// Returns this host's current view.
@@ -48,7 +60,10 @@ impl Node {
 
     /// Returns the latest report of each peer, with its stamp.
     pub fn peer_reports(&self) -> impl Iterator<Item = (&Report, Stamp)> {
-        self.membership.peers.values().map(|peer| (&*peer.report, peer.stamp))
+        self.membership
+            .peers
+            .values()
+            .map(|peer| (&*peer.report, peer.stamp))
     }
 
     /// Renumbers everything that [`Self::visit_stamps`] visits, and remaps the view IDs in the peers' reports.
@@ -59,7 +74,9 @@ impl Node {
         self.handover.handed.retain(|_, handed| !handed.is_empty());
         for (name, peer) in &mut self.membership.peers {
             // With several peers, those that came back within the silence threshold are no evidence of isolation.
-            if self.cluster.hosts.len() == 2 || self.last_step >= peer.back + self.timing.silence_timeout() {
+            if self.cluster.hosts.len() == 2
+                || self.last_step >= peer.back + self.timing.silence_timeout()
+            {
                 normalize_return_time(peer, &self.timing, self.last_step);
             }
             peer.stamp = rename(name, peer.stamp);
@@ -69,8 +86,20 @@ impl Node {
                 (report.stamp, report.view) = (stamp, view);
             }
         }
-        self.stamp.incarnation = rename(&self.me, Stamp { seq: 0, ..self.stamp }).incarnation;
-        for view in self.agreement.view.iter_mut().chain(&mut self.quorum.consensus) {
+        self.stamp.incarnation = rename(
+            &self.me,
+            Stamp {
+                seq: 0,
+                ..self.stamp
+            },
+        )
+        .incarnation;
+        for view in self
+            .agreement
+            .view
+            .iter_mut()
+            .chain(&mut self.quorum.consensus)
+        {
             rename_members(&mut view.members, rename);
             *view = View::new(&self.cluster, core::mem::take(&mut view.members));
         }
@@ -85,7 +114,12 @@ impl Node {
     /// An acknowledgement is only compared with earlier ones from the same peer, and otherwise only its
     /// class (see `class_of`) matters. The new numbers preserve no more than that.
     pub fn renumber_own_reports(&mut self, in_transit: &mut [(&str, Vec<&mut u64>)]) {
-        let acked = |peer: &str| self.membership.peers.get(peer).and_then(|peer| peer.acked_seq);
+        let acked = |peer: &str| {
+            self.membership
+                .peers
+                .get(peer)
+                .and_then(|peer| peer.acked_seq)
+        };
         let live = |(peer, numbers): &(&str, Vec<&mut u64>)| {
             let mut live: Vec<u64> = numbers.iter().map(|seq| **seq).chain(acked(peer)).collect();
             live.sort_unstable();
@@ -97,18 +131,29 @@ impl Node {
         let mut classes = live.concat();
         classes.sort_unstable();
         classes.dedup_by_key(|seq| self.class_of(*seq));
-        let threshold = |seq: u64| (classes.partition_point(|&lowest| lowest < seq) as u64 + 1) * CLASS_SIZE;
+        let threshold =
+            |seq: u64| (classes.partition_point(|&lowest| lowest < seq) as u64 + 1) * CLASS_SIZE;
         let renumber = |live: &[u64], seq: u64| {
             let lowest = classes[classes.partition_point(|&lowest| lowest <= seq) - 1];
-            threshold(lowest) + live.iter().filter(|other| (lowest..seq).contains(other)).count() as u64
+            threshold(lowest)
+                + live
+                    .iter()
+                    .filter(|other| (lowest..seq).contains(other))
+                    .count() as u64
         };
 
-        let all = live.iter().flat_map(|live| live.iter().map(|&seq| (renumber(live, seq), seq)));
+        let all = live
+            .iter()
+            .flat_map(|live| live.iter().map(|&seq| (renumber(live, seq), seq)));
         let time = |seq| self.lease.time_of(seq).filter(|&at| at != Time::default());
-        let published: BTreeMap<u64, Time> = all.filter_map(|(new, old)| Some((new, time(old)?))).collect();
+        let published: BTreeMap<u64, Time> = all
+            .filter_map(|(new, old)| Some((new, time(old)?)))
+            .collect();
         self.lease.published = published.into_iter().collect();
         for ((peer, numbers), live) in in_transit.iter_mut().zip(&live) {
-            numbers.iter_mut().for_each(|seq| **seq = renumber(live, **seq));
+            numbers
+                .iter_mut()
+                .for_each(|seq| **seq = renumber(live, **seq));
             if let Some(peer) = self.membership.peers.get_mut(*peer) {
                 peer.acked_seq = peer.acked_seq.map(|seq| renumber(live, seq));
             }
@@ -123,7 +168,11 @@ impl Node {
     /// Returns what this host concludes from an acknowledgement of one of its reports: when the report was published, and
     /// which views the peer knows of.
     fn class_of(&self, seq: u64) -> (Option<Time>, bool, bool) {
-        (self.lease.time_of(seq), seq >= self.agreement.view_seq, seq >= self.agreement.complete_view_seq)
+        (
+            self.lease.time_of(seq),
+            seq >= self.agreement.view_seq,
+            seq >= self.agreement.complete_view_seq,
+        )
     }
 }
 
@@ -131,16 +180,31 @@ impl Checkpoint {
     /// Calls `visit` with every report stamp in the checkpoint, and the host that it belongs to.
     pub fn visit_stamps(&self, visit: &mut dyn FnMut(&str, Stamp)) {
         visit_member_stamps(&self.members, visit);
-        self.down.iter().for_each(|(name, stamp)| visit(name, *stamp));
-        self.known.iter().for_each(|(name, known)| visit(name, known.heard));
+        self.down
+            .iter()
+            .for_each(|(name, stamp)| visit(name, *stamp));
+        self.known
+            .iter()
+            .for_each(|(name, known)| visit(name, known.heard));
     }
 
     /// Renumbers all stamps in a checkpoint of host `me`.
     pub fn renumber(&mut self, me: &str, rename: Rename<'_>) {
-        self.incarnation = rename(me, Stamp { incarnation: self.incarnation, seq: 0 }).incarnation;
+        self.incarnation = rename(
+            me,
+            Stamp {
+                incarnation: self.incarnation,
+                seq: 0,
+            },
+        )
+        .incarnation;
         rename_members(&mut self.members, rename);
-        self.down.iter_mut().for_each(|(name, stamp)| *stamp = rename(name, *stamp));
-        self.known.iter_mut().for_each(|(name, known)| known.heard = rename(name, known.heard));
+        self.down
+            .iter_mut()
+            .for_each(|(name, stamp)| *stamp = rename(name, *stamp));
+        self.known
+            .iter_mut()
+            .for_each(|(name, known)| known.heard = rename(name, known.heard));
     }
 }
 
@@ -159,11 +223,26 @@ fn normalize_return_time(peer: &mut Peer, timing: &Timing, now: Time) {
 }
 
 fn visit_member_stamps(members: &BTreeMap<String, Member>, visit: &mut dyn FnMut(&str, Stamp)) {
-    members.iter().for_each(|(name, m)| visit(name, Stamp { incarnation: m.incarnation, seq: 0 }));
+    members.iter().for_each(|(name, m)| {
+        visit(
+            name,
+            Stamp {
+                incarnation: m.incarnation,
+                seq: 0,
+            },
+        )
+    });
 }
 
 fn rename_members(members: &mut BTreeMap<String, Member>, rename: Rename<'_>) {
     for (name, member) in members {
-        member.incarnation = rename(name, Stamp { incarnation: member.incarnation, seq: 0 }).incarnation;
+        member.incarnation = rename(
+            name,
+            Stamp {
+                incarnation: member.incarnation,
+                seq: 0,
+            },
+        )
+        .incarnation;
     }
 }

@@ -34,14 +34,18 @@ pub(super) struct OtherSecrets {
 impl OtherSecrets {
     /// Records a datagram from a configured host's address that failed authentication.
     pub(super) fn record_unauthenticated(&mut self, now: Time, host: String) {
-        let new = OtherSecret { first_heard: now, last_heard: now };
+        let new = OtherSecret {
+            first_heard: now,
+            last_heard: now,
+        };
         self.unauthenticated.entry(host).or_insert(new).last_heard = now;
     }
 
     /// Forgets the hosts that have been silent for `expiry`.
     pub(super) fn expire(&mut self, now: Time, expiry: Duration) {
         let is_recent = |at: Time| now.since(at) < expiry + UNAUTHENTICATED_INTERVAL;
-        self.unauthenticated.retain(|_, other| is_recent(other.last_heard));
+        self.unauthenticated
+            .retain(|_, other| is_recent(other.last_heard));
         self.serving.retain(|_, at| is_recent(*at));
         self.candidates.retain(|_, at| is_recent(*at));
     }
@@ -49,7 +53,10 @@ impl OtherSecrets {
 
 impl Node {
     fn is_listed_by_a_service(&self, host: &str) -> bool {
-        self.cluster.services.iter().any(|service| service.is_assigned_to(host))
+        self.cluster
+            .services
+            .iter()
+            .any(|service| service.is_assigned_to(host))
     }
 
     /// Returns whether this host may send periodic ARP replies and neighbour advertisements for the VIPs.
@@ -62,22 +69,38 @@ impl Node {
     /// Returns whether this host and all its live peers are witnesses, which are hosts that no service lists.
     pub fn has_only_witnesses(&self) -> bool {
         !self.is_listed_by_a_service(&self.me)
-            && !self.live_reports().any(|report| self.is_listed_by_a_service(&report.host))
+            && !self
+                .live_reports()
+                .any(|report| self.is_listed_by_a_service(&report.host))
     }
 
     /// Returns the hold reason if this joining host must wait for `missing` hosts that use a different secret.
-    pub(super) fn wait_for_other_secret(&self, now: Time, missing: &[String]) -> Option<HoldReason> {
+    pub(super) fn wait_for_other_secret(
+        &self,
+        now: Time,
+        missing: &[String],
+    ) -> Option<HoldReason> {
         // A host that no service lists, such as a witness, serves nothing. It neither blocks a side nor wins for one.
         let is_listed = |host: &&String| self.is_listed_by_a_service(host);
         let others = || {
-            self.secrets.unauthenticated.iter().filter(|(host, _)| missing.contains(host) && is_listed(host))
+            self.secrets
+                .unauthenticated
+                .iter()
+                .filter(|(host, _)| missing.contains(host) && is_listed(host))
         };
         let newest = others().map(|(_, other)| other.first_heard).max()?;
-        if self.membership.live_peers().any(|p| p.report.state.is_serving() && is_listed(&&p.report.host)) {
+        if self
+            .membership
+            .live_peers()
+            .any(|p| p.report.state.is_serving() && is_listed(&&p.report.host))
+        {
             return None;
         }
         let hosts: Vec<String> = others().map(|(host, _)| host.clone()).collect();
-        let our_peers = self.configured_peers().filter(|p| p.alive).map(|p| &p.report.host);
+        let our_peers = self
+            .configured_peers()
+            .filter(|p| p.alive)
+            .map(|p| &p.report.host);
         let Some(our_first) = our_peers.chain([&self.me]).filter(is_listed).min() else {
             return Some(HoldReason::Secret { hosts });
         };
@@ -87,7 +110,11 @@ impl Node {
         // waiting.
         let turn = self.listening_period() + self.timing.silence_timeout();
         let is_majority = self.is_majority(|_| true);
-        let end = if is_majority { newest } else { newest + (turn + self.expiry()) * ahead + turn };
+        let end = if is_majority {
+            newest
+        } else {
+            newest + (turn + self.expiry()) * ahead + turn
+        };
         // If two hosts are about to serve, the first by name takes precedence.
         let takes_precedence = |host: &String| {
             self.secrets.serving.contains_key(host)
@@ -96,8 +123,12 @@ impl Node {
         if hosts.iter().any(takes_precedence) || now + self.expiry() < end {
             return Some(HoldReason::Secret { hosts });
         }
-        let has_announced =
-            self.joining.candidate_since.is_some_and(|since| now.since(since) >= self.expiry());
-        (now < end || !has_announced).then(|| HoldReason::Listening { missing: missing.to_vec() })
+        let has_announced = self
+            .joining
+            .candidate_since
+            .is_some_and(|since| now.since(since) >= self.expiry());
+        (now < end || !has_announced).then(|| HoldReason::Listening {
+            missing: missing.to_vec(),
+        })
     }
 }

@@ -76,17 +76,31 @@ impl Node {
             let none = ServiceSlices::default();
             let held = self.handover.held.get(name).unwrap_or(&none);
             let mine = self.assigned_slices(name);
-            let acquiring = self.handover.pending.as_ref().and_then(|pending| pending.acquiring.get(name));
+            let acquiring = self
+                .handover
+                .pending
+                .as_ref()
+                .and_then(|pending| pending.acquiring.get(name));
             let moves = held
                 .all_relaying()
                 .union(&held.incoming)
                 .union(&held.taking)
                 .union(acquiring.unwrap_or(&none.accepted));
-            let unsettled =
-                held.accepted.difference(&mine).union(&mine.difference(&held.accepted)).union(&moves).len();
+            let unsettled = held
+                .accepted
+                .difference(&mine)
+                .union(&mine.difference(&held.accepted))
+                .union(&moves)
+                .len();
             let (owned, moving) = (held.accepted.len(), held.connection_only_slices().len());
             let drained = self.drained.contains(name);
-            ServiceStatus { name: name.clone(), owned, unsettled, moving, drained }
+            ServiceStatus {
+                name: name.clone(),
+                owned,
+                unsettled,
+                moving,
+                drained,
+            }
         });
         Status {
             state: self.state(),
@@ -103,16 +117,29 @@ impl Node {
 
     fn hosts(&self, now: Time) -> Vec<HostStatus> {
         // The reasons are based on the current view, whether or not it is agreed. Without a view they are unknown.
-        let of =
-            |members| self.cluster.services.iter().map(move |s| (s, s.ineligible(&self.cluster, members)));
-        let ineligible: Vec<_> = self.agreement.view.iter().flat_map(|view| of(&view.members)).collect();
+        let of = |members| {
+            self.cluster
+                .services
+                .iter()
+                .map(move |s| (s, s.ineligible(&self.cluster, members)))
+        };
+        let ineligible: Vec<_> = self
+            .agreement
+            .view
+            .iter()
+            .flat_map(|view| of(&view.members))
+            .collect();
         let host = |(name, &weight): (&String, &u8)| {
             let (heard_ms, report) = match self.membership.peers.get(name) {
                 _ if *name == self.me => (Some(0), Arc::new(self.report())),
-                Some(peer) => (Some(now.since(peer.heard).as_millis() as u64), Arc::clone(&peer.report)),
+                Some(peer) => (
+                    Some(now.since(peer.heard).as_millis() as u64),
+                    Arc::clone(&peer.report),
+                ),
                 None => {
                     let config = self.cluster.config;
-                    let plain = Report::minimal(name.clone(), Stamp::default(), config, HostState::Joining);
+                    let plain =
+                        Report::minimal(name.clone(), Stamp::default(), config, HostState::Joining);
                     (None, Arc::new(Report { weight, ..plain }))
                 }
             };
@@ -134,7 +161,11 @@ impl Node {
 
     /// Returns a peer's last report if the peer was heard from within the expiry period.
     pub fn live_report(&self, host: &str) -> Option<&Report> {
-        self.membership.peers.get(host).filter(|p| p.alive).map(|p| &*p.report)
+        self.membership
+            .peers
+            .get(host)
+            .filter(|p| p.alive)
+            .map(|p| &*p.report)
     }
 
     /// Returns whether a peer was heard from within the expiry period.
@@ -144,13 +175,18 @@ impl Node {
 
     /// Returns the MAC address of a peer's service interface, according to its last report.
     pub fn peer_mac(&self, host: &str) -> Option<[u8; 6]> {
-        self.membership.peers.get(host).map(|p| p.report.mac).filter(|mac| *mac != [0; 6])
+        self.membership
+            .peers
+            .get(host)
+            .map(|p| p.report.mac)
+            .filter(|mac| *mac != [0; 6])
     }
 
     /// Returns whether no slice is in transit between this host and another, and no peer relies on its promise.
     pub fn is_settled(&self) -> bool {
-        let still =
-            |h: &ServiceSlices| h.all_relaying().is_empty() && h.incoming.is_empty() && h.taking.is_empty();
+        let still = |h: &ServiceSlices| {
+            h.all_relaying().is_empty() && h.incoming.is_empty() && h.taking.is_empty()
+        };
         self.phase == Phase::Serving
             && self.promise == Promise::None
             && self.handover.pending.is_none()
@@ -190,8 +226,9 @@ impl Node {
     /// Returns the claims of all hosts that may be alive, including this one.
     pub fn claims(&self) -> BTreeMap<&str, Claims> {
         let peers = self.membership.peers.iter().filter(|(_, p)| p.alive);
-        let mut claims: BTreeMap<&str, _> =
-            peers.map(|(n, p)| (n.as_str(), p.report.claims.clone())).collect();
+        let mut claims: BTreeMap<&str, _> = peers
+            .map(|(n, p)| (n.as_str(), p.report.claims.clone()))
+            .collect();
         claims.insert(&self.me, self.own_claims());
         claims
     }

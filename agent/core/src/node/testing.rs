@@ -34,22 +34,45 @@ pub(super) fn host(others: &[&str]) -> Node {
         name: "test".into(),
         config: OUR_CONFIG,
         slices: 8,
-        hosts: others.iter().chain(&["b"]).map(|&host| (host.to_owned(), 1)).collect(),
+        hosts: others
+            .iter()
+            .chain(&["b"])
+            .map(|&host| (host.to_owned(), 1))
+            .collect(),
         services: vec![Service::shared("dns")],
     };
-    let timing = Timing { heartbeat: ms(100), lease: ms(800) };
+    let timing = Timing {
+        heartbeat: ms(100),
+        lease: ms(800),
+    };
     let mut node = Node::new("b", cluster, timing, 7, NOW - ms(10_000));
     node.handover.pending = None;
     node.phase = Phase::Serving;
     node.isolation.isolated = false;
-    (node.last_step, node.isolation.last_frame, node.next_heartbeat) = (NOW, NOW, NOW + ms(100));
+    (
+        node.last_step,
+        node.isolation.last_frame,
+        node.next_heartbeat,
+    ) = (NOW, NOW, NOW + ms(100));
     for &other in others {
-        node.membership
-            .details
-            .insert(other.into(), Details { protocol: PROTOCOL_VERSION, ..Details::UNKNOWN });
-        let stamp = Stamp { incarnation: 1, seq: 10 };
+        node.membership.details.insert(
+            other.into(),
+            Details {
+                protocol: PROTOCOL_VERSION,
+                ..Details::UNKNOWN
+            },
+        );
+        let stamp = Stamp {
+            incarnation: 1,
+            seq: 10,
+        };
         let report = Report::minimal(other.into(), stamp, OUR_CONFIG, HostState::Serving);
-        let known = PeerAckState { basis: NOW, constant_since: NOW - ms(5000), silent: ms(0), heard: stamp };
+        let known = PeerAckState {
+            basis: NOW,
+            constant_since: NOW - ms(5000),
+            silent: ms(0),
+            heard: stamp,
+        };
         let mut peer = Peer::from_checkpoint(NOW, Arc::new(report), true, Some(known));
         peer.acked_seq = Some(50);
         node.membership.peers.insert(other.into(), peer);
@@ -57,10 +80,14 @@ pub(super) fn host(others: &[&str]) -> Node {
     node.stamp.seq = 39;
     node.update_view();
     let view = node.agreement.view.as_ref().map(|view| view.id);
-    node.membership.peers.values_mut().for_each(|peer| Arc::make_mut(&mut peer.report).view = view);
+    node.membership
+        .peers
+        .values_mut()
+        .for_each(|peer| Arc::make_mut(&mut peer.report).view = view);
     node.update_tables();
     for seq in 40..=50 {
-        node.lease.published(seq, NOW - ms(100) * (50 - seq as u32), ms(800));
+        node.lease
+            .published(seq, NOW - ms(100) * (50 - seq as u32), ms(800));
     }
     node.stamp.seq = 50;
     node.lease.sent(NOW);

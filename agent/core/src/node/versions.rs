@@ -46,13 +46,18 @@ impl OtherVersions {
 
     /// Returns the configured hosts that currently use a different protocol version and satisfy `is_such`.
     pub(super) fn hosts(&self, is_such: impl Fn(&OtherVersionPeer) -> bool) -> Vec<String> {
-        let such = self.peers.iter().filter(|(_, peer)| peer.heard.is_some() && is_such(peer));
+        let such = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.heard.is_some() && is_such(peer));
         such.map(|(host, _)| host.clone()).collect()
     }
 
     /// Returns the hosts with a different version that a joining host must wait for.
     pub(super) fn blocking_hosts(&self) -> Vec<String> {
-        self.hosts(|f| f.part == ServingRole::Serving || f.newer && f.part == ServingRole::Candidate)
+        self.hosts(|f| {
+            f.part == ServingRole::Serving || f.newer && f.part == ServingRole::Candidate
+        })
     }
 
     /// Returns whether hosts with a different version are serving or about to serve.
@@ -70,9 +75,22 @@ impl OtherVersions {
 
 impl Node {
     /// Processes a report that uses a different protocol version. The caller has already discarded replays.
-    pub(super) fn handle_other_version(&mut self, now: Time, host: String, part: ServingRole, newer: bool) {
+    pub(super) fn handle_other_version(
+        &mut self,
+        now: Time,
+        host: String,
+        part: ServingRole,
+        newer: bool,
+    ) {
         if host != self.me && self.cluster.hosts.contains_key(&host) {
-            self.other_versions.peers.insert(host, OtherVersionPeer { heard: Some(now), part, newer });
+            self.other_versions.peers.insert(
+                host,
+                OtherVersionPeer {
+                    heard: Some(now),
+                    part,
+                    newer,
+                },
+            );
         }
     }
 

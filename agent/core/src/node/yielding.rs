@@ -61,7 +61,11 @@ impl Node {
 
     /// Returns the grade of a host, which may be this one.
     pub fn grade_of(&self, host: &str) -> Grade {
-        if host == self.me { self.connectivity.grade } else { self.details_of(host).grade }
+        if host == self.me {
+            self.connectivity.grade
+        } else {
+            self.details_of(host).grade
+        }
     }
 
     /// Returns whether a majority, or every peer that may be running, acknowledges this host in time.
@@ -78,14 +82,19 @@ impl Node {
 
     /// Returns whether nothing suggests a fault between this host and any other in the config.
     pub fn reaches_all_peers(&self, now: Time) -> bool {
-        self.is_steady(now) && self.is_acknowledged(now) && !self.has_silent_peer(now, self.ack_timeout())
+        self.is_steady(now)
+            && self.is_acknowledged(now)
+            && !self.has_silent_peer(now, self.ack_timeout())
     }
 
     /// Returns whether the peers have been acknowledging this host in time for a while. That is at least a lease, because client
     /// frames that other hosts have already handled may still be on their way to it.
     fn is_steady(&self, now: Time) -> bool {
         now.since(self.connectivity.unsteady_at)
-            >= self.timing.lease.max(self.timing.heartbeat * STEADY_HEARTBEATS)
+            >= self
+                .timing
+                .lease
+                .max(self.timing.heartbeat * STEADY_HEARTBEATS)
     }
 
     /// Returns whether frames from outside the cluster could change what this host does, and should be passed in as
@@ -99,18 +108,34 @@ impl Node {
 
     /// Returns whether this host is free of faults and of their after-effects.
     pub fn is_stable(&self) -> bool {
-        let Connectivity { grade, outranked_since, must_settle, .. } = self.connectivity;
+        let Connectivity {
+            grade,
+            outranked_since,
+            must_settle,
+            ..
+        } = self.connectivity;
         !grade.is_held_down && !grade.has_failed() && outranked_since.is_none() && !must_settle
     }
 
     /// Records a new result of the router probes.
     pub(super) fn set_probes(&mut self, now: Time, state: ProbeState) {
-        let ProbeState { answered: probes, is_improving, is_dual_stack } = state;
+        let ProbeState {
+            answered: probes,
+            is_improving,
+            is_dual_stack,
+        } = state;
         let before = self.connectivity.grade.probes;
-        self.set_grade(Grade { probes, ..self.connectivity.grade });
+        self.set_grade(Grade {
+            probes,
+            ..self.connectivity.grade
+        });
         let it = &mut self.connectivity;
         (it.is_improving, it.is_dual_stack) = (is_improving, is_dual_stack);
-        let new = Failure { since: now, contact: None, is_lossy: false };
+        let new = Failure {
+            since: now,
+            contact: None,
+            is_lossy: false,
+        };
         it.failure = it.grade.has_failed().then(|| it.failure.unwrap_or(new));
         let is_newly_answered =
             |version| *probes.get(version) == Some(true) && *before.get(version) != Some(true);
@@ -132,8 +157,11 @@ impl Node {
     /// Records that a peer has been heard, even if only part of its report arrived. If it has a better grade and this host has
     /// already left the view, the link is lossy.
     pub(super) fn record_peer_contact(&mut self, now: Time, host: &str) {
-        let Some(mut failure) = self.connectivity.failure else { return };
-        failure.is_lossy |= self.is_isolated() && self.connectivity.grade.is_worse_than(&self.grade_of(host));
+        let Some(mut failure) = self.connectivity.failure else {
+            return;
+        };
+        failure.is_lossy |=
+            self.is_isolated() && self.connectivity.grade.is_worse_than(&self.grade_of(host));
         self.connectivity.failure = Some(failure);
         if let Some(peer) = self.membership.peers.get_mut(host) {
             peer.partly_heard = Some(now);
@@ -158,7 +186,10 @@ impl Node {
         }
         // A host can rejoin between two heartbeats, and must not acquire slices that its hold-down then takes away.
         let is_held_down = self.connectivity.damper.is_held_down(now);
-        self.set_grade(Grade { is_held_down, ..self.connectivity.grade });
+        self.set_grade(Grade {
+            is_held_down,
+            ..self.connectivity.grade
+        });
     }
 
     /// Records whether this host has a fault at this heartbeat.
@@ -185,7 +216,8 @@ impl Node {
     /// Returns whether this host must hand its slices over to a better peer in the view.
     pub(super) fn must_hand_over(&self, now: Time) -> bool {
         let may_begin = || {
-            let is_in_doubt = self.connectivity.failure.is_some() && self.unresponsive_peers(now) > 0;
+            let is_in_doubt =
+                self.connectivity.failure.is_some() && self.unresponsive_peers(now) > 0;
             self.is_long_outranked(now) && !self.connectivity.is_improving && !is_in_doubt
         };
         // A host that has handed over does not take its slices back just to wait for the peers' grades again.
@@ -219,9 +251,12 @@ impl Node {
         let serves_instead = |p: &Peer| {
             (p.alive || now.since(p.heard) < self.expiry())
                 && p.report.state.is_serving()
-                && !self.grade_of(&p.report.host).is_worse_than(&self.connectivity.grade)
+                && !self
+                    .grade_of(&p.report.host)
+                    .is_worse_than(&self.connectivity.grade)
         };
-        self.must_leave_view(now) || self.is_settling(now) && self.configured_peers().any(serves_instead)
+        self.must_leave_view(now)
+            || self.is_settling(now) && self.configured_peers().any(serves_instead)
     }
 
     /// Returns whether a majority, or every peer that may be running, has acknowledged a report that is at most `limit` old.
@@ -230,7 +265,9 @@ impl Node {
     pub(super) fn is_acked_within(&self, now: Time, limit: Duration) -> bool {
         let in_time = |p: &Peer| p.has_acked_within(now, limit);
         let is_quorum_alone = self.partition == Partition::Majority
-            && self.partition.allows_serving(&self.cluster, |host| *host == self.me);
+            && self
+                .partition
+                .allows_serving(&self.cluster, |host| *host == self.me);
         let mut live = self.membership.live_peers().peekable();
         is_quorum_alone || self.is_majority(in_time) || live.peek().is_some() && live.all(in_time)
     }
@@ -243,20 +280,27 @@ impl Node {
     /// Returns the peers that have a better grade, could take over and may be running.
     fn better_peers(&self, now: Time) -> impl Iterator<Item = &Peer> {
         let grade = self.connectivity.grade;
-        self.configured_peers().take_while(move |_| grade.has_fault()).filter(move |p| {
-            grade.is_worse_than(&self.grade_of(&p.report.host))
-                && self.could_take_over(&p.report)
-                && self.may_be_running(now, p)
-        })
+        self.configured_peers()
+            .take_while(move |_| grade.has_fault())
+            .filter(move |p| {
+                grade.is_worse_than(&self.grade_of(&p.report.host))
+                    && self.could_take_over(&p.report)
+                    && self.may_be_running(now, p)
+            })
     }
 
     fn could_take_over(&self, report: &Report) -> bool {
         // A joining host may lack a quorum for good, and one that does not compare grades may be waiting for this host.
-        let may_join = self.partition == Partition::Serve && self.supports(&report.host, Capability::Grades);
+        let may_join =
+            self.partition == Partition::Serve && self.supports(&report.host, Capability::Grades);
         (report.state.is_serving() || report.state == HostState::Joining && may_join)
             && report.config == self.cluster.config
             && (!report.no_delivery || self.grade_of(&report.host).serves_some_clients)
-            && self.cluster.services.iter().any(|service| service.may_run_on(&self.cluster, &report.host))
+            && self
+                .cluster
+                .services
+                .iter()
+                .any(|service| service.may_run_on(&self.cluster, &report.host))
     }
 
     /// Returns whether a peer is heard, or its silence could be due to the fault that makes this host's probes fail.
@@ -264,28 +308,41 @@ impl Node {
         let heard = peer.heard.max(peer.partly_heard.unwrap_or_default());
         let is_hidden_by = |failure: Failure| {
             failure.since.since(heard) <= DETECTION_TIME + self.timing.lease
-                && (failure.contact.is_none() || failure.is_lossy && now.since(heard) < LOSSY_PEER_TIMEOUT)
+                && (failure.contact.is_none()
+                    || failure.is_lossy && now.since(heard) < LOSSY_PEER_TIMEOUT)
         };
         now.since(peer.heard) < self.expiry() || self.connectivity.failure.is_some_and(is_hidden_by)
     }
 
     fn is_long_outranked(&self, now: Time) -> bool {
-        self.connectivity.outranked_since.is_some_and(|since| now.since(since) >= DETECTION_TIME)
+        self.connectivity
+            .outranked_since
+            .is_some_and(|since| now.since(since) >= DETECTION_TIME)
     }
 
     /// Returns whether nothing has reached this host from outside the cluster for so long that it has no clients to lose, while a
     /// silent peer may be standing by for it.
     fn is_cut_off(&self, now: Time) -> bool {
-        let contact =
-            self.connectivity.failure.map_or(now, |failure| failure.contact.unwrap_or(failure.since));
+        let contact = self
+            .connectivity
+            .failure
+            .map_or(now, |failure| failure.contact.unwrap_or(failure.since));
         now.since(contact.min(self.isolation.last_frame)) >= self.timing.isolation_timeout()
             && self.partition == Partition::Serve
             && self.has_silent_peer(now, self.timing.silence_timeout())
     }
 
     fn has_silent_peer(&self, now: Time, limit: Duration) -> bool {
-        let heard = self.configured_peers().filter(|p| now.since(p.heard) < limit);
-        heard.count() < self.cluster.hosts.keys().filter(|host| **host != self.me).count()
+        let heard = self
+            .configured_peers()
+            .filter(|p| now.since(p.heard) < limit);
+        heard.count()
+            < self
+                .cluster
+                .hosts
+                .keys()
+                .filter(|host| **host != self.me)
+                .count()
     }
 }
 

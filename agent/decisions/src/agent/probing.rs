@@ -26,8 +26,10 @@ impl Agent {
     /// Returns the probes to send now and passes the results so far to the core. All received replies must first be
     /// passed to [`Self::reachability`].
     pub fn probe(&mut self, now: Time) -> Vec<Probe> {
-        if let Some(is_from_target) =
-            self.reachability.take_contact().filter(|_| self.own_grade().has_failed())
+        if let Some(is_from_target) = self
+            .reachability
+            .take_contact()
+            .filter(|_| self.own_grade().has_failed())
         {
             self.handle(now, Input::OutsideFrame { is_from_target });
         }
@@ -51,7 +53,11 @@ impl Agent {
     fn peers(&self, now: Time) -> Peers {
         Peers {
             // A burst of probes after every pause could exhaust the router's rate limit.
-            unresponsive: if self.has_just_resumed(now) { 0 } else { self.unresponsive_peers(now) },
+            unresponsive: if self.has_just_resumed(now) {
+                0
+            } else {
+                self.unresponsive_peers(now)
+            },
             miss_frames: self.exchange.peers_miss_frames(),
             miss_probes: self.peer_misses_our_probes(),
             are_steady: self.reaches_all_peers(now),

@@ -86,7 +86,9 @@ impl Agent {
         let id = self.requests.last;
         match commands::target(&self.configs, &self.node, host, &command) {
             Err(why) => self.reply(Requester::Operator(id), Err(why)),
-            Ok(host) if host == self.configs.me.name => self.execute(now, Requester::Operator(id), command),
+            Ok(host) if host == self.configs.me.name => {
+                self.execute(now, Requester::Operator(id), command)
+            }
             Ok(host) => self.requests.pending.add(now, id, host, command),
         }
         id
@@ -126,9 +128,12 @@ impl Agent {
         let away = self.configs.saved.applied.offline.len();
         for host in self.configs.returned_hosts(&self.node) {
             // Force the config, because the cluster is already running with it.
-            let command =
-                AdminCommand::Apply { config: self.configs.saved.applied.text.clone(), force: true };
-            self.outputs.push_back(Output::Command(host, self.requests.updates.0, command));
+            let command = AdminCommand::Apply {
+                config: self.configs.saved.applied.text.clone(),
+                force: true,
+            };
+            self.outputs
+                .push_back(Output::Command(host, self.requests.updates.0, command));
         }
         if self.configs.saved.applied.offline.len() < away {
             self.outputs.push_back(Output::SavedStateChanged);
@@ -138,34 +143,36 @@ impl Agent {
     fn execute(&mut self, now: Time, requester: Requester, command: AdminCommand) {
         let is_own = matches!(requester, Requester::Operator(_));
         let persists = matches!(command, AdminCommand::PersistentDrain { .. });
-        let result: CommandResult = match commands::execute(
-            &mut self.configs,
-            &self.node,
-            now,
-            command,
-            is_own,
-        ) {
-            Err(why) => Err(Refusal::Failed(why)),
-            Ok(Effect::Edit(edit)) => {
-                return self.outputs.extend([Output::SavedStateChanged, Output::Edit(requester, edit)]);
-            }
-            Ok(Effect::Core(input, mut message)) => {
-                if self.requests.is_stopped && matches!(input, Input::Resume { .. }) {
-                    // A stop cannot be cancelled, but a start that is queued behind it runs as soon as this agent
-                    // exits.
-                    message += "; systemd will still stop this agent when its stop timeout expires, so run `systemctl start \
-                         onemac` now to have it started again immediately";
+        let result: CommandResult =
+            match commands::execute(&mut self.configs, &self.node, now, command, is_own) {
+                Err(why) => Err(Refusal::Failed(why)),
+                Ok(Effect::Edit(edit)) => {
+                    return self
+                        .outputs
+                        .extend([Output::SavedStateChanged, Output::Edit(requester, edit)]);
                 }
-                let drain = &mut self.requests.persistent_drain;
-                match &input {
-                    Input::Drain { service } if persists => drain.add(&self.configs, service.as_deref()),
-                    Input::Resume { service } => drain.remove(&self.configs, service.as_deref()),
-                    _ => {}
+                Ok(Effect::Core(input, mut message)) => {
+                    if self.requests.is_stopped && matches!(input, Input::Resume { .. }) {
+                        // A stop cannot be cancelled, but a start that is queued behind it runs as soon as this agent
+                        // exits.
+                        message += "; systemd will still stop this agent when its stop timeout \
+                                    expires, so run `systemctl start onemac` now to have it \
+                                    started again immediately";
+                    }
+                    let drain = &mut self.requests.persistent_drain;
+                    match &input {
+                        Input::Drain { service } if persists => {
+                            drain.add(&self.configs, service.as_deref())
+                        }
+                        Input::Resume { service } => {
+                            drain.remove(&self.configs, service.as_deref())
+                        }
+                        _ => {}
+                    }
+                    self.handle(now, input);
+                    Ok(message)
                 }
-                self.handle(now, input);
-                Ok(message)
-            }
-        };
+            };
         self.reply(requester, result);
     }
 
@@ -182,7 +189,10 @@ impl Agent {
     /// Applies the drains that an earlier agent has stored. Call this before polling.
     pub fn restore_persistent_drain(&mut self, now: Time, mut drain: PersistentDrain) {
         drain.remove_foreign(&self.configs);
-        drain.inputs(&self.configs).into_iter().for_each(|input| self.handle(now, input));
+        drain
+            .inputs(&self.configs)
+            .into_iter()
+            .for_each(|input| self.handle(now, input));
         self.requests.persistent_drain = drain;
     }
 
@@ -202,7 +212,8 @@ impl Agent {
                 Some(command) => Output::Command(host, id, command),
                 None => {
                     let why = format!(
-                        "{host} did not respond; check `onemac status` to see whether the command took effect"
+                        "{host} did not respond; check `onemac status` to see whether the command \
+                         took effect"
                     );
                     Output::Reply(Requester::Operator(id), Err(Refusal::Unconfirmed(why)))
                 }
@@ -219,35 +230,45 @@ impl Agent {
             LoadOutcome::LocalKeysOnly(keys) => {
                 self.outputs.push_back(Output::ConfigApplied(None));
                 return format!(
-                    "the new configuration is active; only {keys} has changed, which affects only this host"
+                    "the new configuration is active; only {keys} has changed, which affects only \
+                     this host"
                 );
             }
         };
         self.handle(now, input);
-        let waits =
-            |when: &str| format!("the new configuration is loaded and will become active when {when}{costs}");
+        let waits = |when: &str| {
+            format!("the new configuration is loaded and will become active when {when}{costs}")
+        };
         match self.staged() {
             None if self.config() == before => format!("the configuration has not changed{costs}"),
             None => format!("the new configuration is active{costs}"),
             Some((_, hosts)) if hosts.is_empty() => waits("this host has joined the cluster"),
             Some((_, hosts)) => {
                 let hosts = hosts.into_iter().collect::<Vec<_>>().join(", ");
-                format!("{}{RUN_RELOAD}{hosts}", waits("all running hosts have loaded it"))
+                format!(
+                    "{}{RUN_RELOAD}{hosts}",
+                    waits("all running hosts have loaded it")
+                )
             }
         }
     }
 
     /// Returns an error if a new agent could not resume this incarnation with the given config file. An unreadable file
     /// is rejected by the new binary itself.
-    pub fn ensure_restartable(&self, now: Time, file: Option<ClusterConfig>) -> Result<(), Refusal> {
+    pub fn ensure_restartable(
+        &self,
+        now: Time,
+        file: Option<ClusterConfig>,
+    ) -> Result<(), Refusal> {
         if self.lease_until.is_none_or(|until| until <= now) {
-            let why = "this host is not serving, so it cannot restart in place; use `systemctl restart onemac`, which \
-                 will not affect any clients";
+            let why = "this host is not serving, so it cannot restart in place; use `systemctl \
+                       restart onemac`, which will not affect any clients";
             return Err(Refusal::Failed(why.into()));
         }
         self.configs.ensure_member().map_err(Refusal::Failed)?;
         if self.state() == HostState::Leaving {
-            let why = "this host is leaving the cluster and its agent is about to exit; run `onemac resume` first to keep it";
+            let why = "this host is leaving the cluster and its agent is about to exit; run \
+                       `onemac resume` first to keep it";
             return Err(Refusal::Failed(why.into()));
         }
         file.map_or(Ok(()), |file| self.configs.ensure_active(&self.node, file))

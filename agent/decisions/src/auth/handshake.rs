@@ -21,7 +21,9 @@ impl Authenticator {
         if !self.knows_peer(to) {
             return (None, self.sign(to, Kind::Hello, &[]));
         }
-        let greeting = self.greeting_due(to).then(|| self.sign(to, Kind::Hello, &[]));
+        let greeting = self
+            .greeting_due(to)
+            .then(|| self.sign(to, Kind::Hello, &[]));
         (greeting, self.sign(to, kind, body))
     }
 
@@ -40,7 +42,9 @@ impl Authenticator {
                 // Acknowledge the first authentic datagram of a run, so that the peer knows it arrived.
                 (!was_known).then(|| self.sign(from, Kind::Hello, &[]))
             }
-            Verified::NeedsGreeting => self.may_greet(now, from).then(|| self.sign_greeting(from, datagram)),
+            Verified::NeedsGreeting => self
+                .may_greet(now, from)
+                .then(|| self.sign_greeting(from, datagram)),
             Verified::Replay => {
                 self.reset_if_locked_out(now, from, datagram);
                 None
@@ -56,9 +60,16 @@ impl Authenticator {
     fn reset_if_locked_out(&mut self, now: Time, peer: SocketAddr, datagram: &[u8]) {
         let session = self.sessions.entry(peer).or_default();
         let [theirs, counter] = [1, 17].map(|at| number(&datagram[at..]));
-        let is_new = session.retired.iter().any(|(nonce, newest)| *nonce == theirs && counter > *newest);
+        let is_new = session
+            .retired
+            .iter()
+            .any(|(nonce, newest)| *nonce == theirs && counter > *newest);
         if is_new && now.since(session.accepted_at) >= RESET_DELAY {
-            *session = Session { sent: session.sent, resets: session.resets + 1, ..Session::default() };
+            *session = Session {
+                sent: session.sent,
+                resets: session.resets + 1,
+                ..Session::default()
+            };
         }
     }
 

@@ -7,7 +7,10 @@ fn address(n: u8) -> SocketAddr {
 }
 
 fn key(n: u8) -> Key {
-    Key { id: SecretId([n; 4]), gossip: [n; 32] }
+    Key {
+        id: SecretId([n; 4]),
+        gossip: [n; 32],
+    }
 }
 
 fn keys(names: &[u8]) -> Vec<Key> {
@@ -17,7 +20,10 @@ fn keys(names: &[u8]) -> Vec<Key> {
 /// Delivers A's next report to B and returns the ID of the secret that signed it.
 fn report(a: &mut Authenticator, b: &mut Authenticator) -> u8 {
     let datagram = a.sign(b.me, Kind::Report, b"report");
-    assert_eq!(b.verify(a.me, &datagram), Verified::New(Kind::Report, b"report"));
+    assert_eq!(
+        b.verify(a.me, &datagram),
+        Verified::New(Kind::Report, b"report")
+    );
     assert_eq!(b.verify(a.me, &datagram), Verified::Replay);
     b.peer_secrets(a.me).last.unwrap().0[0]
 }
@@ -25,7 +31,10 @@ fn report(a: &mut Authenticator, b: &mut Authenticator) -> u8 {
 /// Delivers a periodic greeting from A to B, like the one sent every second.
 fn send_greeting(a: &mut Authenticator, b: &mut Authenticator) {
     let hello = a.sign(b.me, Kind::Hello, b"");
-    assert!(matches!(b.verify(a.me, &hello), Verified::New(Kind::Hello, _)));
+    assert!(matches!(
+        b.verify(a.me, &hello),
+        Verified::New(Kind::Hello, _)
+    ));
 }
 
 fn pair() -> (Authenticator, Authenticator) {
@@ -45,7 +54,10 @@ fn greet(a: &mut Authenticator, b: &mut Authenticator) {
     assert_eq!(a.verify(at_b, &answer), Verified::New(Kind::Hello, b""));
     assert!(a.knows_peer(at_b));
     let proof = a.sign(at_b, Kind::Hello, b"");
-    assert!(matches!(b.verify(at_a, &proof), Verified::New(Kind::Hello, _)));
+    assert!(matches!(
+        b.verify(at_a, &proof),
+        Verified::New(Kind::Hello, _)
+    ));
     assert!(b.knows_peer(at_a));
 }
 
@@ -61,9 +73,15 @@ fn peers_exchange_datagrams_after_handshake() {
 #[test]
 fn rejects_replays_but_accepts_reordered_datagrams() {
     let (mut a, mut b) = pair();
-    let sent: Vec<_> = (0..50u8).map(|i| a.sign(b.me, Kind::Report, &[i])).collect();
+    let sent: Vec<_> = (0..50u8)
+        .map(|i| a.sign(b.me, Kind::Report, &[i]))
+        .collect();
     for (i, datagram) in sent.iter().enumerate().rev() {
-        assert_eq!(b.verify(a.me, datagram), Verified::New(Kind::Report, &[i as u8]), "late is not replayed");
+        assert_eq!(
+            b.verify(a.me, datagram),
+            Verified::New(Kind::Report, &[i as u8]),
+            "late is not replayed"
+        );
     }
     for datagram in &sent {
         assert_eq!(b.verify(a.me, datagram), Verified::Replay);
@@ -100,9 +118,17 @@ fn rejects_wrong_key_or_address() {
     let datagram = foreign_host.sign(b.me, Kind::Hello, b"");
     assert_eq!(b.verify(a.me, &datagram), Verified::Forged);
     let datagram = a.sign(b.me, Kind::Report, b"for b");
-    assert_eq!(b.verify(address(3), &datagram), Verified::Forged, "from another address");
+    assert_eq!(
+        b.verify(address(3), &datagram),
+        Verified::Forged,
+        "from another address"
+    );
     let mut c = Authenticator::new(keys(&[7]), address(3), 22);
-    assert_eq!(c.verify(a.me, &datagram), Verified::Forged, "sent on to another host");
+    assert_eq!(
+        c.verify(a.me, &datagram),
+        Verified::Forged,
+        "sent on to another host"
+    );
     assert_eq!(a.verify(a.me, &datagram), Verified::Forged, "reflected");
 }
 
@@ -113,10 +139,17 @@ fn rejects_datagrams_recorded_before_restart() {
     let mut a2 = Authenticator::new(keys(&[7]), a.me, 12);
     greet(&mut a2, &mut b);
     let new = a2.sign(b.me, Kind::Report, b"new run");
-    assert_eq!(b.verify(a.me, &new), Verified::New(Kind::Report, b"new run"));
+    assert_eq!(
+        b.verify(a.me, &new),
+        Verified::New(Kind::Report, b"new run")
+    );
     assert_eq!(b.verify(a.me, &old), Verified::Replay);
     let mut b2 = Authenticator::new(keys(&[7]), b.me, 23);
-    assert_eq!(b2.verify(a.me, &new), Verified::NeedsGreeting, "recorded before this run");
+    assert_eq!(
+        b2.verify(a.me, &new),
+        Verified::NeedsGreeting,
+        "recorded before this run"
+    );
 }
 
 #[test]
@@ -128,7 +161,10 @@ fn late_datagram_from_an_unseen_run_does_not_lock_out_the_current_run() {
     greet(&mut a, &mut b);
     let accepted = a.sign(b.me, Kind::Report, b"accepted");
     for datagram in [&accepted, &late] {
-        assert!(matches!(b.receive(Time::from_millis(0), a.me, datagram).0, Verified::New(..)));
+        assert!(matches!(
+            b.receive(Time::from_millis(0), a.me, datagram).0,
+            Verified::New(..)
+        ));
     }
     let reports_accepted = [100, 600, 700, 800].map(|ms| {
         let (now, report) = (Time::from_millis(ms), a.sign(b.me, Kind::Report, b"report"));
@@ -166,7 +202,10 @@ fn rotates_secret_one_host_at_a_time() {
     send_greeting(&mut a, &mut b);
     assert_eq!((report(&mut a, &mut b), report(&mut b, &mut a)), (8, 8));
     // A long-delayed datagram is not a replay, so it is accepted exactly once.
-    assert_eq!(b.verify(a.me, &recorded), Verified::New(Kind::Report, b"recorded"));
+    assert_eq!(
+        b.verify(a.me, &recorded),
+        Verified::New(Kind::Report, b"recorded")
+    );
     assert_eq!(b.verify(a.me, &recorded), Verified::Replay);
 }
 
@@ -179,7 +218,11 @@ fn rejects_replays_during_secret_rotation() {
         a.set_keys(keys(set));
         b.set_keys(keys(set));
         send_greeting(&mut b, &mut a);
-        assert_eq!(b.verify(a.me, &old), Verified::Replay, "the window is the same");
+        assert_eq!(
+            b.verify(a.me, &old),
+            Verified::Replay,
+            "the window is the same"
+        );
     }
     let new = a.sign(b.me, Kind::Report, b"new");
     assert!(matches!(b.verify(a.me, &new), Verified::New(..)));

@@ -31,7 +31,15 @@ impl<C: Clone> Pending<C> {
 
     /// Adds a command for another host, to be sent immediately.
     pub fn add(&mut self, now: Time, id: u64, host: String, command: C) {
-        self.0.insert(id, Waiting { host, command, tries: 0, due: now });
+        self.0.insert(
+            id,
+            Waiting {
+                host,
+                command,
+                tries: 0,
+                due: now,
+            },
+        );
     }
 
     /// Returns when the next command must be resent or timed out.
@@ -64,13 +72,27 @@ mod tests {
         let (mut pending, began) = (Pending::new(), Time::from_millis(1));
         pending.add(began, 1, "b".into(), "drain");
         pending.add(began, 2, "c".into(), "resume");
-        let sent = [pending.next(began), pending.next(began), pending.next(began)];
-        assert_eq!(sent, [Some((1, "b".into(), Some("drain"))), Some((2, "c".into(), Some("resume"))), None]);
+        let sent = [
+            pending.next(began),
+            pending.next(began),
+            pending.next(began),
+        ];
+        assert_eq!(
+            sent,
+            [
+                Some((1, "b".into(), Some("drain"))),
+                Some((2, "c".into(), Some("resume"))),
+                None
+            ]
+        );
         assert_eq!([pending.complete(1), pending.complete(1)], [true, false]);
         for tries in 1..=TRIES {
             let now = began + RETRY_INTERVAL * tries;
             assert_eq!(pending.due(), Some(now));
-            assert_eq!(pending.next(now), Some((2, "c".into(), (tries < TRIES).then_some("resume"))));
+            assert_eq!(
+                pending.next(now),
+                Some((2, "c".into(), (tries < TRIES).then_some("resume")))
+            );
         }
         assert_eq!(pending.due(), None);
     }

@@ -13,11 +13,16 @@ pub fn ensure_served(
     runs: impl Fn(&str) -> bool,
 ) -> Result<(), String> {
     let before = unserved(active, &runs);
-    let lost = unserved(new, &runs).into_iter().find(|(service, _)| !before.contains_key(service));
-    let Some((service, hosts)) = lost else { return Ok(()) };
+    let lost = unserved(new, &runs)
+        .into_iter()
+        .find(|(service, _)| !before.contains_key(service));
+    let Some((service, hosts)) = lost else {
+        return Ok(());
+    };
     Err(format!(
-        "no host would serve {service}: the new file assigns it to {}, where no agent is running; nothing was changed. \
-         Start one of those hosts first, or run `onemac reload --force` to accept the outage",
+        "no host would serve {service}: the new file assigns it to {}, where no agent is running; \
+         nothing was changed. Start one of those hosts first, or run `onemac reload --force` to \
+         accept the outage",
         hosts.join(", ")
     ))
 }
@@ -37,9 +42,10 @@ pub fn ensure_majority(
         return Ok(());
     }
     Err(format!(
-        "of {} hosts, only {} can be reached, and the new file would give them a quorum. If the others are running behind \
-         a network partition, both sides would serve (split brain); nothing was changed. Restore connectivity first, or \
-         run `onemac reload --force` if the other hosts are switched off",
+        "of {} hosts, only {} can be reached, and the new file would give them a quorum. If the \
+         others are running behind a network partition, both sides would serve (split brain); \
+         nothing was changed. Restore connectivity first, or run `onemac reload --force` if the \
+         other hosts are switched off",
         before.len(),
         running.join(", ")
     ))
@@ -84,39 +90,52 @@ pub fn ensure_reloadable(
 ) -> Result<(), String> {
     let mut before = active.clone();
     for known in &mut before.hosts {
-        let successor = new.hosts.iter().find(|new| new.gossip == known.gossip && new.name != known.name);
+        let successor = new
+            .hosts
+            .iter()
+            .find(|new| new.gossip == known.gossip && new.name != known.name);
         if let Some(successor) = successor.filter(|_| runs(&known.name)) {
             return Err(format!(
-                "{0} would take over the gossip address of {1}, breaking its connections; nothing was changed. First \
-                 remove {1} from the file, reload, and wait for its agent to exit",
+                "{0} would take over the gossip address of {1}, breaking its connections; nothing \
+                 was changed. First remove {1} from the file, reload, and wait for its agent to \
+                 exit",
                 successor.name, known.name
             ));
         }
         match new.host(&known.name) {
-            Some(host) if known.name == me && host.interface == device => known.interface = device.into(),
+            Some(host) if known.name == me && host.interface == device => {
+                known.interface = device.into()
+            }
             Some(host) if known.name != me && !runs(&known.name) => known.gossip = host.gossip,
             _ => {}
         }
     }
     let keys = needs_restart(&before, new, me);
-    let moved = if let [RestartKey::Gossip(host)] = &keys[..] { Some(host.as_str()) } else { None };
+    let moved = if let [RestartKey::Gossip(host)] = &keys[..] {
+        Some(host.as_str())
+    } else {
+        None
+    };
     Err(match moved.filter(|moved| *moved != me) {
         _ if keys.is_empty() => return Ok(()),
         Some(moved) => format!(
-            "{moved} is still running at its old gossip address and may have connections; nothing was changed. Run \
-             `systemctl stop onemac` there, then try again"
+            "{moved} is still running at its old gossip address and may have connections; nothing \
+             was changed. Run `systemctl stop onemac` there, then try again"
         ),
         // `auto` derives the MAC from the first VIP.
         None if keys.contains(&RestartKey::Mac) => format!(
-            "the new file would change the cluster MAC, which is not possible while the cluster is running; nothing was \
-             changed. To keep the current one, set `mac: {}`. To change it, stop all agents and start them with the new \
-             file",
+            "the new file would change the cluster MAC, which is not possible while the cluster \
+             is running; nothing was changed. To keep the current one, set `mac: {}`. To change \
+             it, stop all agents and start them with the new file",
             active.mac
         ),
         None => format!(
-            "{} cannot be changed by a reload; nothing was changed. Copy the file to every host, then run `systemctl \
-             restart onemac` on each in turn",
-            keys.iter().map(RestartKey::to_string).collect::<Vec<_>>().join(", ")
+            "{} cannot be changed by a reload; nothing was changed. Copy the file to every host, \
+             then run `systemctl restart onemac` on each in turn",
+            keys.iter()
+                .map(RestartKey::to_string)
+                .collect::<Vec<_>>()
+                .join(", ")
         ),
     })
 }
@@ -152,24 +171,42 @@ pub fn needs_restart(before: &ClusterConfig, after: &ClusterConfig, me: &str) ->
         }
     };
     differ(other("cluster"), before.cluster != after.cluster);
-    differ(other("secret_file"), before.secret_file != after.secret_file);
+    differ(
+        other("secret_file"),
+        before.secret_file != after.secret_file,
+    );
     differ(RestartKey::Mac, before.mac != after.mac);
     differ(other("link"), before.link != after.link);
     differ(other("slices"), before.slices != after.slices);
     differ(other("affinity"), before.affinity != after.affinity);
-    for service in services(after).iter().filter(|name| services(before).contains(name)) {
+    for service in services(after)
+        .iter()
+        .filter(|name| services(before).contains(name))
+    {
         // Hosts switch one at a time, so during the change a client would map to different slices on different hosts.
         let differs = affinity(before, service) != affinity(after, service);
-        differ(other(&format!("affinity of {service}")), differs && before.affinity == after.affinity);
+        differ(
+            other(&format!("affinity of {service}")),
+            differs && before.affinity == after.affinity,
+        );
     }
     differ(other("router"), before.router != after.router);
     differ(other("xdp"), before.xdp != after.xdp);
     differ(other("partition"), before.partition != after.partition);
-    differ(other("timing.heartbeat"), before.timing.heartbeat != after.timing.heartbeat);
-    differ(other("timing.lease"), before.timing.lease != after.timing.lease);
+    differ(
+        other("timing.heartbeat"),
+        before.timing.heartbeat != after.timing.heartbeat,
+    );
+    differ(
+        other("timing.lease"),
+        before.timing.lease != after.timing.lease,
+    );
     for host in &after.hosts {
         if let Some(known) = before.host(&host.name) {
-            differ(RestartKey::Gossip(host.name.clone()), host.gossip != known.gossip);
+            differ(
+                RestartKey::Gossip(host.name.clone()),
+                host.gossip != known.gossip,
+            );
             differ(
                 other(&format!("interface of {}", host.name)),
                 host.name == me && host.interface != known.interface,
@@ -193,14 +230,19 @@ mod tests {
             (&five[..3], &five[..3], false),
             (&["a", "f"], &five, false),
         ] {
-            assert_eq!(makes_majority(&five, after, running), refused, "{after:?} {running:?}");
+            assert_eq!(
+                makes_majority(&five, after, running),
+                refused,
+                "{after:?} {running:?}"
+            );
         }
         assert!(!makes_majority(&["a", "b"], &["a"], &["a"]));
     }
 
     #[test]
     fn service_is_unserved_without_running_hosts() {
-        let host = |n: u8| format!("{{ name: h{n}, gossip: '192.0.2.1{n}:7946', interface: eth0 }}");
+        let host =
+            |n: u8| format!("{{ name: h{n}, gossip: '192.0.2.1{n}:7946', interface: eth0 }}");
         let text = format!(
             "cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{}, {}]\n\
              services: [{{ name: pin, ports: [82], hosts: [h2] }}, {{ name: off, ports: [83], mode: off }}]\n",
@@ -209,7 +251,9 @@ mod tests {
         );
         let config = onemac_config::parse("a.yaml", &text).unwrap();
         let of = |running: &[&str]| {
-            unserved(&config, |host| running.contains(&host)).into_keys().collect::<Vec<_>>()
+            unserved(&config, |host| running.contains(&host))
+                .into_keys()
+                .collect::<Vec<_>>()
         };
         assert_eq!(of(&["h1", "h2"]), [""; 0]);
         assert_eq!(of(&["h1"]), ["pin"]);

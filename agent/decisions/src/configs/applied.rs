@@ -39,10 +39,15 @@ impl Applied {
         }
         if in_force.common != new.common && !self.former.contains(&in_force.full_id) {
             self.former.extend([in_force.full_id, in_force.common]);
-            self.former.drain(..self.former.len().saturating_sub(FORMER_MAX));
+            self.former
+                .drain(..self.former.len().saturating_sub(FORMER_MAX));
         }
-        self.offline =
-            new.hosts.iter().filter(|host| *host != me && !node.is_peer_alive(host)).cloned().collect();
+        self.offline = new
+            .hosts
+            .iter()
+            .filter(|host| *host != me && !node.is_peer_alive(host))
+            .cloned()
+            .collect();
         (self.text, self.name) = (text.into(), new.full_id);
     }
 
@@ -55,20 +60,35 @@ impl Applied {
     /// may contain credentials.
     pub fn without_text(&self) -> Applied {
         let is_pending = !self.offline.is_empty();
-        if is_pending { Applied { text: String::new(), ..self.clone() } } else { Applied::default() }
+        if is_pending {
+            Applied {
+                text: String::new(),
+                ..self.clone()
+            }
+        } else {
+            Applied::default()
+        }
     }
 
     /// Restores the text after a reboot, if the config file is still the applied one.
     pub fn with_text(self, text: String, file: &HashedConfig) -> Applied {
-        if file.full_id == self.name { Applied { text, ..self } } else { Applied::default() }
+        if file.full_id == self.name {
+            Applied { text, ..self }
+        } else {
+            Applied::default()
+        }
     }
 
     /// Returns the hosts that have come back and need the text now. Hosts that came back with a config other than a
     /// replaced one are dropped from the list.
     pub fn returned_hosts(&mut self, node: &Node, in_force: &HashedConfig) -> Vec<String> {
-        let is_former = |host: &String| node.live_report(host).map(|r| self.former.contains(&r.config));
+        let is_former = |host: &String| {
+            node.live_report(host)
+                .map(|r| self.former.contains(&r.config))
+        };
         self.offline.retain(|host| is_former(host) != Some(false));
-        let is_ours = in_force.full_id == self.name && node.state().is_serving() && node.staged().is_none();
+        let is_ours =
+            in_force.full_id == self.name && node.state().is_serving() && node.staged().is_none();
         let needs = |host: &&String| {
             is_ours && is_former(host) == Some(true) && node.supports(host, Capability::Apply)
         };

@@ -24,10 +24,19 @@ impl History {
             return self;
         }
         let Generation { number, lineage } = self.generation;
-        let hash =
-            blake3::hash(&[&config.common.0[..], &number.to_le_bytes(), &lineage.to_le_bytes()].concat());
+        let hash = blake3::hash(
+            &[
+                &config.common.0[..],
+                &number.to_le_bytes(),
+                &lineage.to_le_bytes(),
+            ]
+            .concat(),
+        );
         let lineage = u64::from_le_bytes(std::array::from_fn(|i| hash.as_bytes()[i]));
-        History { digest: config.common, generation: Generation { number: 0, lineage } }
+        History {
+            digest: config.common,
+            generation: Generation { number: 0, lineage },
+        }
     }
 
     /// Gives a config that was just activated by `apply` or `reload` a higher number than all other known configs.
@@ -35,15 +44,24 @@ impl History {
         if std::mem::replace(&mut self.digest, config.common) == config.common {
             return;
         }
-        let others = node.generations().filter(|(_, is_ours)| !is_ours).map(|(generation, _)| generation);
+        let others = node
+            .generations()
+            .filter(|(_, is_ours)| !is_ours)
+            .map(|(generation, _)| generation);
         let newest = others.fold(self.generation, Ord::max);
-        self.generation = Generation { number: newest.number.saturating_add(1), ..newest };
+        self.generation = Generation {
+            number: newest.number.saturating_add(1),
+            ..newest
+        };
         self.adopt(node);
     }
 
     /// Adopts the highest generation among the hosts with the same config. Returns whether ours changed.
     pub(super) fn adopt(&mut self, node: &Node) -> bool {
-        let same = node.generations().filter(|(_, is_ours)| *is_ours).map(|(generation, _)| generation);
+        let same = node
+            .generations()
+            .filter(|(_, is_ours)| *is_ours)
+            .map(|(generation, _)| generation);
         let newest = same.fold(self.generation, Ord::max);
         std::mem::replace(&mut self.generation, newest) != newest
     }

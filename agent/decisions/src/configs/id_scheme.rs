@@ -57,22 +57,40 @@ impl HashedConfig {
             ConfigId(std::array::from_fn(|i| digest.as_bytes()[i]))
         };
         let text = config.to_yaml();
-        let common = ClusterConfig { metrics: None, on_event: Vec::new(), ..config.clone() }.to_yaml();
+        let common = ClusterConfig {
+            metrics: None,
+            on_event: Vec::new(),
+            ..config.clone()
+        }
+        .to_yaml();
         let keys = keys::digests(&text, hash_key);
         let hosts = config.hosts.iter().map(|host| host.name.clone()).collect();
-        HashedConfig { config: Arc::new(config), hosts, full_id: name(&text), common: name(&common), keys }
+        HashedConfig {
+            config: Arc::new(config),
+            hosts,
+            full_id: name(&text),
+            common: name(&common),
+            keys,
+        }
     }
 }
 
 impl IdScheme {
     /// Derives IDs in the same way as a previous agent whose active config had the ID `last`.
     pub fn resume(last: Option<ConfigId>, named: &HashedConfig) -> Self {
-        IdScheme { common: last != Some(named.full_id) && last == Some(named.common), ..IdScheme::default() }
+        IdScheme {
+            common: last != Some(named.full_id) && last == Some(named.common),
+            ..IdScheme::default()
+        }
     }
 
     /// Returns the ID of a config.
     pub fn config_id(&self, named: &HashedConfig) -> ConfigId {
-        if self.common { named.common } else { named.full_id }
+        if self.common {
+            named.common
+        } else {
+            named.full_id
+        }
     }
 
     /// Starts excluding host-local keys, unless a host with protocol version 7 is alive. Returns whether they are
@@ -113,15 +131,23 @@ impl IdScheme {
         others: &[PeerConfig<'_>],
     ) {
         let agrees = |other: &PeerConfig<'_>| other.names == [Some(in_force), None];
-        let earlier = || others.iter().filter(|other| !Capability::ConfigKeys.is_in(other.protocol_version));
+        let earlier = || {
+            others
+                .iter()
+                .filter(|other| !Capability::ConfigKeys.is_in(other.protocol_version))
+        };
         self.has_earlier = earlier().next().is_some();
         self.waits = self.waits.or(Some(now)).filter(|_| !earlier().all(agrees));
         if self.common {
-            self.common = self.waits.is_none_or(|since| now.since(since) < LEGACY_PEER_GRACE);
+            self.common = self
+                .waits
+                .is_none_or(|since| now.since(since) < LEGACY_PEER_GRACE);
         } else if !self.has_earlier {
-            let differs = others.iter().any(|other| keys::differ_only_in_local_keys(keys, other.keys));
-            let has_short =
-                short.is_some_and(|name| others.iter().any(|other| other.names.contains(&Some(name))));
+            let differs = others
+                .iter()
+                .any(|other| keys::differ_only_in_local_keys(keys, other.keys));
+            let has_short = short
+                .is_some_and(|name| others.iter().any(|other| other.names.contains(&Some(name))));
             self.common = differs || !others.iter().all(agrees) && has_short;
         }
     }
@@ -153,22 +179,51 @@ mod tests {
             keys
         };
         let (metrics, hosts) = (with(10), with(9));
-        let is_common = |common: bool, seconds: u64, protocol_version: u8, keys: &[u32], name: ConfigId| {
-            let mut naming = IdScheme { common, ..IdScheme::default() };
-            let other = PeerConfig { protocol_version, keys, names: [Some(name), None] };
-            let in_force = if common { short } else { whole };
-            for second in 0..=seconds {
-                naming.decide(Time::from_millis(second * 1000), in_force, Some(short), &ours, &[other]);
-            }
-            naming.common
-        };
+        let is_common =
+            |common: bool, seconds: u64, protocol_version: u8, keys: &[u32], name: ConfigId| {
+                let mut naming = IdScheme {
+                    common,
+                    ..IdScheme::default()
+                };
+                let other = PeerConfig {
+                    protocol_version,
+                    keys,
+                    names: [Some(name), None],
+                };
+                let in_force = if common { short } else { whole };
+                for second in 0..=seconds {
+                    naming.decide(
+                        Time::from_millis(second * 1000),
+                        in_force,
+                        Some(short),
+                        &ours,
+                        &[other],
+                    );
+                }
+                naming.common
+            };
         assert!(!is_common(false, 9, 8, &ours, whole), "nothing differs");
-        assert!(is_common(false, 0, 8, &metrics, strange), "another `metrics`");
+        assert!(
+            is_common(false, 0, 8, &metrics, strange),
+            "another `metrics`"
+        );
         assert!(!is_common(false, 9, 8, &hosts, strange), "other `hosts`");
-        assert!(is_common(false, 0, 8, &ours, short), "the others have left them out");
-        assert!(!is_common(false, 9, 7, &[], strange), "a host of protocol 7");
-        assert!(is_common(true, 9, 7, &[], short), "one whose file has none of these keys");
-        assert!(is_common(true, 4, 7, &[], whole), "it may turn out to speak a later one");
+        assert!(
+            is_common(false, 0, 8, &ours, short),
+            "the others have left them out"
+        );
+        assert!(
+            !is_common(false, 9, 7, &[], strange),
+            "a host of protocol 7"
+        );
+        assert!(
+            is_common(true, 9, 7, &[], short),
+            "one whose file has none of these keys"
+        );
+        assert!(
+            is_common(true, 4, 7, &[], whole),
+            "it may turn out to speak a later one"
+        );
         assert!(!is_common(true, 5, 7, &[], whole), "it has come to stay");
     }
 }

@@ -28,19 +28,23 @@ const LOCAL_KEYS: [&str; 2] = ["metrics", "on_event"];
 /// hosts with the same secret and seed.
 pub fn digests(text: &str, hash_key: &[u8; 32]) -> Vec<u32> {
     let section = |key: &str| {
-        let begin = text
-            .match_indices(key)
-            .map(|(at, _)| at)
-            .find(|&at| (at == 0 || text[..at].ends_with('\n')) && text[at + key.len()..].starts_with(':'))?;
+        let begin = text.match_indices(key).map(|(at, _)| at).find(|&at| {
+            (at == 0 || text[..at].ends_with('\n')) && text[at + key.len()..].starts_with(':')
+        })?;
         let rest = &text[begin..];
-        let end = rest.match_indices('\n').map(|(at, _)| at + 1).find(|&at| !rest[at..].starts_with(' '));
+        let end = rest
+            .match_indices('\n')
+            .map(|(at, _)| at + 1)
+            .find(|&at| !rest[at..].starts_with(' '));
         Some(&rest[..end.unwrap_or(rest.len())])
     };
     let digest = |text: &str| {
         let digest = blake3::keyed_hash(hash_key, text.as_bytes());
         u32::from_le_bytes([0, 1, 2, 3].map(|i| digest.as_bytes()[i]))
     };
-    KEYS.iter().map(|key| section(key).map_or(0, digest)).collect()
+    KEYS.iter()
+        .map(|key| section(key).map_or(0, digest))
+        .collect()
 }
 
 /// Compares digests and returns the keys in which two configs differ. The list is empty if that is unknown.
@@ -50,7 +54,10 @@ pub fn differing_keys(ours: &[u32], theirs: &[u32]) -> Vec<&'static str> {
         return vec!["the `seed` in the secret files"];
     }
     let pairs = KEYS.into_iter().zip(ours.iter().zip(theirs));
-    pairs.filter(|(_, (ours, theirs))| ours != theirs).map(|(key, _)| key).collect()
+    pairs
+        .filter(|(_, (ours, theirs))| ours != theirs)
+        .map(|(key, _)| key)
+        .collect()
 }
 
 /// Returns whether two configs differ, but only in host-local keys.
@@ -66,8 +73,12 @@ mod tests {
     #[test]
     fn detects_differing_keys() {
         let of = |hosts: &str, more: &str| {
-            let text = format!("cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{hosts}]\n{more}");
-            digests(&onemac_config::parse("a.yaml", &text).unwrap().to_yaml(), &[7; 32])
+            let text =
+                format!("cluster: a\nsecret_file: s\nvips: [192.0.2.53]\nhosts: [{hosts}]\n{more}");
+            digests(
+                &onemac_config::parse("a.yaml", &text).unwrap().to_yaml(),
+                &[7; 32],
+            )
         };
         let one = "{ name: h1, gossip: '192.0.2.11:7946', interface: eth0 }";
         let other = "{ name: h2, gossip: '192.0.2.12:7946', interface: eth0 }";
@@ -79,16 +90,30 @@ mod tests {
             differing_keys(&ours, &of(&format!("{one}, {other}"), more)),
             ["hosts", "on_event", "services"]
         );
-        assert_eq!(differing_keys(&ours, &of(one, "router: true\n")), ["router"]);
-        assert!(differing_keys(&ours, &[]).is_empty(), "a host of protocol 7 does not tell");
-        let own = of(one, "on_event: [/bin/true]\nmetrics: { listen: '127.0.0.1:9946' }\n");
+        assert_eq!(
+            differing_keys(&ours, &of(one, "router: true\n")),
+            ["router"]
+        );
+        assert!(
+            differing_keys(&ours, &[]).is_empty(),
+            "a host of protocol 7 does not tell"
+        );
+        let own = of(
+            one,
+            "on_event: [/bin/true]\nmetrics: { listen: '127.0.0.1:9946' }\n",
+        );
         assert!(differ_only_in_local_keys(&ours, &own) && !differ_only_in_local_keys(&own, &own));
         assert!(
             !differ_only_in_local_keys(&ours, &of(other, "on_event: [/bin/true]\n"))
                 && !differ_only_in_local_keys(&ours, &[])
         );
         let text = include_str!("../../../config/tests/printed.yaml");
-        let all = digests(&onemac_config::parse("printed.yaml", text).unwrap().to_yaml(), &[7; 32]);
+        let all = digests(
+            &onemac_config::parse("printed.yaml", text)
+                .unwrap()
+                .to_yaml(),
+            &[7; 32],
+        );
         assert_eq!(
             all.iter().filter(|digest| **digest == 0).count(),
             6,

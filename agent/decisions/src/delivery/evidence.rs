@@ -74,7 +74,9 @@ impl CounterReading {
         let newer = |age: Option<Duration>| age.filter(|age| self.at - *age > last);
         match (newer(input), newer(interface)) {
             (Some(_), _) => Some(Arrival::Filtered),
-            (None, Some(age)) if age + TIMESTAMP_RESOLUTION < self.traced_for => Some(Arrival::Dropped),
+            (None, Some(age)) if age + TIMESTAMP_RESOLUTION < self.traced_for => {
+                Some(Arrival::Dropped)
+            }
             (None, Some(_)) if self.traced_for < history.silence_timeout() => None,
             (None, _) => Some(by_frames),
         }
@@ -90,17 +92,26 @@ pub(super) struct ClientFrames {
 
 impl ClientFrames {
     pub(super) fn update(&mut self, now: Time, arrived: Option<PerVersion<bool>>) {
-        let Some(arrived) = arrived else { return *self = ClientFrames::default() };
+        let Some(arrived) = arrived else {
+            return *self = ClientFrames::default();
+        };
         self.watching_since.get_or_insert(now);
-        for version in IpVersion::BOTH.into_iter().filter(|version| *arrived.get(*version)) {
+        for version in IpVersion::BOTH
+            .into_iter()
+            .filter(|version| *arrived.get(*version))
+        {
             *self.last.get_mut(version) = Some(now);
         }
     }
 
     /// Returns whether client frames of any of these IP versions have been arriving.
     pub(super) fn arrival(&self, now: Time, versions: PerVersion<bool>) -> Arrival {
-        let Some(since) = self.watching_since else { return Arrival::Unknown };
-        let versions = IpVersion::BOTH.into_iter().filter(|version| *versions.get(*version));
+        let Some(since) = self.watching_since else {
+            return Arrival::Unknown;
+        };
+        let versions = IpVersion::BOTH
+            .into_iter()
+            .filter(|version| *versions.get(*version));
         match versions.filter_map(|version| *self.last.get(version)).max() {
             Some(at) if now.since(at) < CLIENT_FRAME_MAX_AGE => Arrival::Clients,
             last if now.since(last.unwrap_or(since)) >= NO_TRAFFIC_TIMEOUT => Arrival::Nothing,
@@ -120,9 +131,19 @@ mod tests {
         let ms = Duration::from_millis;
         let history = ProbeHistory::new(Time::from_millis(10_000), 2, 1, ms(800));
         let lost = |interface: Option<u64>, input: Option<u64>, traced_for| {
-            let v4 = ProbeAges { interface: interface.map(ms), input: input.map(ms) };
-            let ages = PerVersion { v4, v6: ProbeAges::default() };
-            let reading = CounterReading { at: Time::from_millis(12_000), ages, traced_for: ms(traced_for) };
+            let v4 = ProbeAges {
+                interface: interface.map(ms),
+                input: input.map(ms),
+            };
+            let ages = PerVersion {
+                v4,
+                v6: ProbeAges::default(),
+            };
+            let reading = CounterReading {
+                at: Time::from_millis(12_000),
+                ages,
+                traced_for: ms(traced_for),
+            };
             reading.locate_loss(&history, IpVersion::V4, Arrival::Nothing)
         };
         assert_eq!(lost(Some(100), None, 0), None);
@@ -134,7 +155,11 @@ mod tests {
             Some(Arrival::Nothing),
             "no probe arrives, so there is no need to wait"
         );
-        assert_eq!(lost(Some(900), None, 800), Some(Arrival::Nothing), "no probe since tracing started");
+        assert_eq!(
+            lost(Some(900), None, 800),
+            Some(Arrival::Nothing),
+            "no probe since tracing started"
+        );
     }
 
     #[test]
@@ -142,8 +167,14 @@ mod tests {
         let (at, mut frames) = (Time::from_millis, ClientFrames::default());
         let [v4, v6] = [true, false].map(|v4| PerVersion { v4, v6: !v4 });
         frames.update(at(0), Some(v4));
-        assert_eq!([v4, v6].map(|of| frames.arrival(at(200), of)), [Arrival::Clients, Arrival::Unknown]);
-        assert_eq!([v4, v6].map(|of| frames.arrival(at(500), of)), [Arrival::Clients, Arrival::Nothing]);
+        assert_eq!(
+            [v4, v6].map(|of| frames.arrival(at(200), of)),
+            [Arrival::Clients, Arrival::Unknown]
+        );
+        assert_eq!(
+            [v4, v6].map(|of| frames.arrival(at(500), of)),
+            [Arrival::Clients, Arrival::Nothing]
+        );
         assert_eq!(frames.arrival(at(2000), v4), Arrival::Nothing);
         frames.update(at(2000), None);
         assert_eq!(frames.arrival(at(3000), v4), Arrival::Unknown);

@@ -100,9 +100,23 @@ impl ProbeHistory {
     pub fn new(now: Time, hosts: usize, versions: usize, lease: Duration) -> Self {
         let packets = (hosts * versions) as u32;
         let interval = (Duration::from_secs(1) * packets / PER_SECOND).max(INTERVAL_MIN);
-        let together = AggregateHistory { newest: None, came: u32::MAX, too_few: false };
-        let together = PerVersion { v4: together, v6: together };
-        ProbeHistory { interval, lease, since: now, met: now, known: BTreeMap::new(), together }
+        let together = AggregateHistory {
+            newest: None,
+            came: u32::MAX,
+            too_few: false,
+        };
+        let together = PerVersion {
+            v4: together,
+            v6: together,
+        };
+        ProbeHistory {
+            interval,
+            lease,
+            since: now,
+            met: now,
+            known: BTreeMap::new(),
+            together,
+        }
     }
 
     /// Updates the set of live hosts. This must be called regularly. A long gap between calls means that this host
@@ -120,9 +134,14 @@ impl ProbeHistory {
         }
         let mut before = std::mem::take(&mut self.known);
         for host in alive {
-            let new =
-                || HostHistory { since: now, last: PerVersion::default(), came: u32::MAX, is_lossy: false };
-            self.known.insert((*host).into(), before.remove(*host).unwrap_or_else(new));
+            let new = || HostHistory {
+                since: now,
+                last: PerVersion::default(),
+                came: u32::MAX,
+                is_lossy: false,
+            };
+            self.known
+                .insert((*host).into(), before.remove(*host).unwrap_or_else(new));
         }
         if self.known.is_empty() {
             self.since = now;
@@ -155,8 +174,15 @@ impl ProbeHistory {
     /// Records a probe. `incarnation` is the sender's incarnation according to its reports. Returns false if the probe
     /// is forged or stale.
     pub fn record(&mut self, now: Time, probe: &Probe, incarnation: Option<u64>) -> bool {
-        let version = if probe.v6 { IpVersion::V6 } else { IpVersion::V4 };
-        let Some(known) = self.known.get_mut(&probe.host).filter(|_| incarnation == Some(probe.incarnation))
+        let version = if probe.v6 {
+            IpVersion::V6
+        } else {
+            IpVersion::V4
+        };
+        let Some(known) = self
+            .known
+            .get_mut(&probe.host)
+            .filter(|_| incarnation == Some(probe.incarnation))
         else {
             return false;
         };
@@ -164,14 +190,20 @@ impl ProbeHistory {
         let before = last.filter(|last| last.incarnation == probe.incarnation);
         let mut missed = 0;
         if let Some(last) = before {
-            let (went, came) =
-                (probe.sent_ms.saturating_sub(last.sent_ms), now.since(last.at).as_millis() as u64);
+            let (went, came) = (
+                probe.sent_ms.saturating_sub(last.sent_ms),
+                now.since(last.at).as_millis() as u64,
+            );
             if went == 0 || went + LATE_MS < came {
                 return false;
             }
             let interval = self.interval.as_millis() as u64;
-            missed = ((went + interval / 2) / interval).saturating_sub(1).min(GAP_MAX);
-            missed = last.sent_before(probe).map_or(missed, |sent| sent.min(missed));
+            missed = ((went + interval / 2) / interval)
+                .saturating_sub(1)
+                .min(GAP_MAX);
+            missed = last
+                .sent_before(probe)
+                .map_or(missed, |sent| sent.min(missed));
         }
         *last = Some(LastProbe {
             at: now,
@@ -180,12 +212,17 @@ impl ProbeHistory {
             number: probe.number,
         });
         known.came = (known.came << missed.min(LOST_AT_ONCE)) << 1 | 1;
-        known.is_lossy =
-            known.came.count_zeros() > if known.is_lossy { LOST_RECOVERY_THRESHOLD } else { LOST };
+        known.is_lossy = known.came.count_zeros()
+            > if known.is_lossy {
+                LOST_RECOVERY_THRESHOLD
+            } else {
+                LOST
+            };
         let together = self.together.get_mut(version);
         together.newest = Some(now);
         together.came = (together.came << missed) << 1 | 1;
-        together.too_few = together.came.count_ones() < if together.too_few { ENOUGH } else { TOO_FEW };
+        together.too_few =
+            together.came.count_ones() < if together.too_few { ENOUGH } else { TOO_FEW };
         true
     }
 
@@ -198,7 +235,11 @@ impl ProbeHistory {
     /// Returns the time of the last probe of an IP version, or the time at which this host started expecting probes if
     /// that is later.
     pub fn newest(&self, version: IpVersion) -> Time {
-        self.together.get(version).newest.unwrap_or_default().max(self.since)
+        self.together
+            .get(version)
+            .newest
+            .unwrap_or_default()
+            .max(self.since)
     }
 
     /// Returns how long all probes may be missing before it counts as a fault. Hosts that started together send their probes
@@ -219,21 +260,39 @@ impl ProbeHistory {
     pub fn loss(&self, loses_router_probes: bool) -> Option<Loss> {
         let lossy = self.known.iter().filter(|(_, known)| known.is_lossy);
         let lossy: Vec<String> = lossy.map(|(host, _)| host.clone()).collect();
-        let all_lose = self.known.values().all(|known| known.came.count_zeros() > LOST_RECOVERY_THRESHOLD);
+        let all_lose = self
+            .known
+            .values()
+            .all(|known| known.came.count_zeros() > LOST_RECOVERY_THRESHOLD);
         if lossy.is_empty() {
             return None;
         }
-        let is_here = if self.known.len() > 1 { all_lose } else { loses_router_probes };
-        Some(if is_here { Loss::Here } else { Loss::From(lossy) })
+        let is_here = if self.known.len() > 1 {
+            all_lose
+        } else {
+            loses_router_probes
+        };
+        Some(if is_here {
+            Loss::Here
+        } else {
+            Loss::From(lossy)
+        })
     }
 
     /// Returns the live hosts whose probes are not arriving, for each IP version used by the VIPs.
-    pub fn missing_hosts(&self, now: Time, versions: &[IpVersion]) -> BTreeMap<String, PerVersion<bool>> {
+    pub fn missing_hosts(
+        &self,
+        now: Time,
+        versions: &[IpVersion],
+    ) -> BTreeMap<String, PerVersion<bool>> {
         let mut unseen: BTreeMap<String, PerVersion<bool>> = BTreeMap::new();
         for version in versions {
             let all = self.all_missing(now, *version);
             for (host, known) in &self.known {
-                let last = known.last.get(*version).map_or(known.since, |last| last.at.max(known.since));
+                let last = known
+                    .last
+                    .get(*version)
+                    .map_or(known.since, |last| last.at.max(known.since));
                 if all || now.since(last) >= self.silence_timeout().max(self.interval * 3) {
                     *unseen.entry(host.clone()).or_default().get_mut(*version) = true;
                 }
@@ -254,7 +313,14 @@ mod tests {
     }
 
     fn probe(host: &str, sent_ms: u64) -> Probe {
-        Probe { host: host.into(), incarnation: 7, sent_ms, v6: false, number: None, relay: None }
+        Probe {
+            host: host.into(),
+            incarnation: 7,
+            sent_ms,
+            v6: false,
+            number: None,
+            relay: None,
+        }
     }
 
     fn three_hosts() -> ProbeHistory {
@@ -299,17 +365,27 @@ mod tests {
     fn ignores_probes_missed_during_local_stall() {
         let mut seen = three_hosts();
         let looks = |from: u64, to: u64| (from..=to).step_by(200);
-        let missed = |seen: &ProbeHistory, now| !seen.missing_hosts(at(now), &[IpVersion::V4]).is_empty();
+        let missed =
+            |seen: &ProbeHistory, now| !seen.missing_hosts(at(now), &[IpVersion::V4]).is_empty();
         for now in looks(200, 600) {
             seen.set_live_hosts(at(now), &["b", "c"]);
             assert!(!missed(&seen, now));
         }
         seen.set_live_hosts(at(3600), &["b", "c"]);
-        assert!(!missed(&seen, 3600), "this host was stalled for three seconds");
+        assert!(
+            !missed(&seen, 3600),
+            "this host was stalled for three seconds"
+        );
         seen.set_live_hosts(at(3800), &["b", "c"]);
-        assert!(missed(&seen, 3800), "no probe arrived during 800 ms of running time");
+        assert!(
+            missed(&seen, 3800),
+            "no probe arrived during 800 ms of running time"
+        );
         seen.set_live_hosts(at(6800), &["b", "c"]);
-        assert!(missed(&seen, 6800), "a second stall does not clear the finding");
+        assert!(
+            missed(&seen, 6800),
+            "a second stall does not clear the finding"
+        );
     }
 
     #[test]
@@ -323,11 +399,26 @@ mod tests {
     fn rejects_replayed_probes() {
         let mut seen = three_hosts();
         assert!(seen.record(at(0), &probe("b", 1000), Some(7)));
-        assert!(!seen.record(at(10), &probe("b", 1000), Some(7)), "it is the same");
-        assert!(!seen.record(at(10), &probe("b", 900), Some(7)), "it is older");
-        assert!(!seen.record(at(10), &probe("b", 1300), Some(8)), "another incarnation");
-        assert!(!seen.record(at(10), &probe("x", 1300), Some(7)), "an unknown host");
-        assert!(!seen.record(at(60_000), &probe("b", 1300), Some(7)), "it was kept for a minute");
+        assert!(
+            !seen.record(at(10), &probe("b", 1000), Some(7)),
+            "it is the same"
+        );
+        assert!(
+            !seen.record(at(10), &probe("b", 900), Some(7)),
+            "it is older"
+        );
+        assert!(
+            !seen.record(at(10), &probe("b", 1300), Some(8)),
+            "another incarnation"
+        );
+        assert!(
+            !seen.record(at(10), &probe("x", 1300), Some(7)),
+            "an unknown host"
+        );
+        assert!(
+            !seen.record(at(60_000), &probe("b", 1300), Some(7)),
+            "it was kept for a minute"
+        );
         assert!(seen.record(at(60_000), &probe("b", 60_900), Some(7)));
     }
 
@@ -339,7 +430,10 @@ mod tests {
             for n in numbers {
                 for host in ["b", "c"] {
                     let comes = !lossy.contains(&host) || n % 4 != 0;
-                    assert!(!comes || seen.record(at(n * interval), &probe(host, n * interval), Some(7)));
+                    assert!(
+                        !comes
+                            || seen.record(at(n * interval), &probe(host, n * interval), Some(7))
+                    );
                 }
             }
             seen.loss(false)
@@ -369,12 +463,23 @@ mod tests {
             let mut seen = three_hosts();
             for n in 1..50 {
                 let ms = u64::from(n) * 3 * seen.interval.as_millis() as u64;
-                assert!(seen.record(at(ms), &Probe { number: number(n), ..probe("b", ms) }, Some(7)));
+                assert!(seen.record(
+                    at(ms),
+                    &Probe {
+                        number: number(n),
+                        ..probe("b", ms)
+                    },
+                    Some(7)
+                ));
             }
             (seen.loss(false).is_some(), seen.together.v4.too_few)
         };
         assert_eq!(loss(Some), (false, false), "a slow agent");
-        assert_eq!(loss(|n| Some(n % 2 + 1)), (false, false), "an agent that restarts again and again");
+        assert_eq!(
+            loss(|n| Some(n % 2 + 1)),
+            (false, false),
+            "an agent that restarts again and again"
+        );
         assert_eq!(loss(|n| Some(n * 3)), (true, true), "two of three are lost");
         assert_eq!(loss(|_| None), (true, true), "an earlier release");
     }
@@ -385,11 +490,16 @@ mod tests {
         let interval = seen.interval.as_millis() as u64;
         let mut run = |from: u64, every: u64| {
             let numbers = (from..from + 60).filter(|n| n % every == 0);
-            numbers.for_each(|n| assert!(seen.record(at(n * interval), &probe("b", n * interval), Some(7))));
+            numbers.for_each(|n| {
+                assert!(seen.record(at(n * interval), &probe("b", n * interval), Some(7)))
+            });
             seen.all_missing(at((from + 57) * interval), IpVersion::V4)
         };
         assert!(!run(0, 1));
-        assert!(!run(60, 2) && run(120, 3), "every second one is lost, then two of three");
+        assert!(
+            !run(60, 2) && run(120, 3),
+            "every second one is lost, then two of three"
+        );
         assert!(!run(180, 1));
     }
 }

@@ -102,7 +102,12 @@ pub enum Cause {
 
 impl Cause {
     /// All causes.
-    pub const ALL: [Cause; 4] = [Self::Routed, Self::SourceFilter, Self::TcpBlocked, Self::StatefulFirewall];
+    pub const ALL: [Cause; 4] = [
+        Self::Routed,
+        Self::SourceFilter,
+        Self::TcpBlocked,
+        Self::StatefulFirewall,
+    ];
 
     /// Returns the name in `onemac status --json`.
     pub fn as_str(self) -> &'static str {
@@ -164,23 +169,44 @@ pub struct RelayTests {
 pub fn moves_vips_by_hook(config: &ClusterConfig) -> bool {
     config.link == Link::Relay
         && config.service(DEFAULT_SERVICE).is_some()
-        && config.services.iter().all(|service| service.mode != Mode::Shared)
-        && config.services.iter().any(|service| !service.role_hooks.is_empty())
+        && config
+            .services
+            .iter()
+            .all(|service| service.mode != Mode::Shared)
+        && config
+            .services
+            .iter()
+            .any(|service| !service.role_hooks.is_empty())
 }
 
 impl RelayTests {
     /// Follows the peers that exchange probes with this host.
-    pub(super) fn begin_tick(&mut self, now: Time, agent: &Agent, peers: &[&str], interval: Duration) {
+    pub(super) fn begin_tick(
+        &mut self,
+        now: Time,
+        agent: &Agent,
+        peers: &[&str],
+        interval: Duration,
+    ) {
         let config = agent.configs.active();
-        let peers = if config.link == Link::Relay { peers } else { &[] };
+        let peers = if config.link == Link::Relay {
+            peers
+        } else {
+            &[]
+        };
         self.interval = interval;
         self.peers.retain(|name, _| peers.contains(&name.as_str()));
         let may_be_routed = self.shares_gossip_interface && moves_vips_by_hook(config);
         for name in peers {
-            let peer = self.peers.entry((*name).into()).or_insert(Peer { since: now, ..Peer::default() });
+            let peer = self.peers.entry((*name).into()).or_insert(Peer {
+                since: now,
+                ..Peer::default()
+            });
             // A single probe proves nothing, because a routed network delivers it to the host that has the VIP. Any
             // result takes several round trips.
-            let has_result = IpVersion::BOTH.iter().any(|it| peer.paths.get(*it).outcome().is_some());
+            let has_result = IpVersion::BOTH
+                .iter()
+                .any(|it| peer.paths.get(*it).outcome().is_some());
             peer.is_routed = may_be_routed
                 && agent.exchange.last_frame_from(name).is_none()
                 && peer.takes_part != Some(false)
@@ -190,7 +216,10 @@ impl RelayTests {
 
     /// Returns the peers that are only reachable through a router. Their probes cannot be expected to arrive.
     pub fn routed_peers(&self) -> impl Iterator<Item = &str> {
-        self.peers.iter().filter(|(_, peer)| peer.is_routed).map(|(name, _)| name.as_str())
+        self.peers
+            .iter()
+            .filter(|(_, peer)| peer.is_routed)
+            .map(|(name, _)| name.as_str())
     }
 
     /// Returns whether all peers have turned out to be behind a router, or `None` while a peer is too new to tell or there
@@ -204,31 +233,51 @@ impl RelayTests {
     }
 
     /// Records a test packet. All that have arrived must be recorded before the probes that follow them.
-    pub fn record_packet(&mut self, host: &str, version: IpVersion, packet: Packet, client_port: u16) {
+    pub fn record_packet(
+        &mut self,
+        host: &str,
+        version: IpVersion,
+        packet: Packet,
+        client_port: u16,
+    ) {
         if let Some(peer) = self.peers.get_mut(host) {
-            peer.paths.get_mut(version).record_packet(packet, client_port);
+            peer.paths
+                .get_mut(version)
+                .record_packet(packet, client_port);
         }
     }
 
     /// Records a probe from a peer's current incarnation.
     pub(super) fn record_probe(&mut self, now: Time, me: &str, probe: &Probe) {
-        let version = if probe.v6 { IpVersion::V6 } else { IpVersion::V4 };
-        let Some(peer) = self.peers.get_mut(&probe.host) else { return };
-        let (latest, stamp) = (peer.latest.get_mut(version), Some((probe.incarnation, probe.sent_ms)));
+        let version = if probe.v6 {
+            IpVersion::V6
+        } else {
+            IpVersion::V4
+        };
+        let Some(peer) = self.peers.get_mut(&probe.host) else {
+            return;
+        };
+        let (latest, stamp) = (
+            peer.latest.get_mut(version),
+            Some((probe.incarnation, probe.sent_ms)),
+        );
         if stamp <= *latest {
             return;
         }
         *latest = stamp;
         peer.takes_part = Some(probe.relay.is_some());
         let path = peer.paths.get_mut(version);
-        let Some(fields) = probe.relay else { return *path = PathTest::default() };
+        let Some(fields) = probe.relay else {
+            return *path = PathTest::default();
+        };
         *peer.requested.get_mut(version) = fields.request;
         peer.busy_at = (!fields.is_idle).then_some(now);
         // Connections between different hosts must not share a port, because one firewall may see all of them.
         let hash = blake3::hash(format!("{me} {} {}", probe.host, now.0).as_bytes());
         let client_port = u16::from_be_bytes([hash.as_bytes()[0] | 0x80, hash.as_bytes()[1]]);
         let reply = path.record_probe(now, probe.number, fields.sent, &self.ports, client_port);
-        self.syn_acks.extend(reply.map(|request| (version, request)));
+        self.syn_acks
+            .extend(reply.map(|request| (version, request)));
     }
 
     /// Returns the connections for which this host must send a [`Packet::SynAck`] before its next probes.
@@ -238,10 +287,15 @@ impl RelayTests {
 
     /// Returns the fields for the next probe to a peer. The packets in `sent` must be sent first.
     pub fn poll_fields(&mut self, host: &str, version: IpVersion) -> RelayFields {
-        let mut fields = RelayFields { is_idle: self.is_idle, ..RelayFields::default() };
+        let mut fields = RelayFields {
+            is_idle: self.is_idle,
+            ..RelayFields::default()
+        };
         if let Some(peer) = self.peers.get_mut(host) {
-            (fields.request, fields.sent) =
-                (peer.paths.get(version).request(), peer.requested.get_mut(version).take());
+            (fields.request, fields.sent) = (
+                peer.paths.get(version).request(),
+                peer.requested.get_mut(version).take(),
+            );
         }
         fields
     }
@@ -249,14 +303,19 @@ impl RelayTests {
     /// Returns the latest result for the packets that a peer relays to this host.
     pub fn outcome(&self, now: Time, host: &str, version: IpVersion) -> Option<Outcome> {
         let peer = self.peers.get(host)?;
-        let is_routed = peer.is_routed && now.since(peer.since) >= self.interval * ROUNDS_FOR_RESULT;
-        let routed = is_routed.then_some(Outcome::Failed { cause: Cause::Routed, breaks_connections: true });
+        let is_routed =
+            peer.is_routed && now.since(peer.since) >= self.interval * ROUNDS_FOR_RESULT;
+        let routed = is_routed.then_some(Outcome::Failed {
+            cause: Cause::Routed,
+            breaks_connections: true,
+        });
         peer.paths.get(version).outcome().or(routed)
     }
 
     /// Returns whether a peer says that machines may still be sending VIP traffic to it.
     pub fn peer_has_traffic(&self, now: Time, host: &str) -> bool {
         let peer = self.peers.get(host).filter(|peer| !peer.is_routed);
-        peer.and_then(|peer| peer.busy_at).is_some_and(|at| now.since(at) < self.interval * ROUNDS_FOR_RESULT)
+        peer.and_then(|peer| peer.busy_at)
+            .is_some_and(|at| now.since(at) < self.interval * ROUNDS_FOR_RESULT)
     }
 }

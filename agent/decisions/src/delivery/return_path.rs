@@ -49,7 +49,10 @@ pub struct Baseline {
 impl Baseline {
     /// Creates an empty baseline when the agent starts.
     pub fn new(now: Time) -> Self {
-        Baseline { started: now, had: PerVersion::default() }
+        Baseline {
+            started: now,
+            had: PerVersion::default(),
+        }
     }
 
     /// Compares the current state of one IP version with the baseline, and returns what is missing.
@@ -67,7 +70,8 @@ impl Baseline {
             had.network |= has.network;
         }
         // A router with a link-local address carries all replies, including those for on-link clients.
-        let is_link_local = |hop: &IpAddr| matches!(hop, IpAddr::V6(hop) if hop.is_unicast_link_local());
+        let is_link_local =
+            |hop: &IpAddr| matches!(hop, IpAddr::V6(hop) if hop.is_unicast_link_local());
         let has_link_local_router =
             version == IpVersion::V6 && has.default_route && next_hops.iter().any(is_link_local);
         let has_path = has.network || has_link_local_router;
@@ -92,7 +96,9 @@ pub struct FilterDrops {
 impl FilterDrops {
     /// Records the number of packets dropped since boot. `None` means that the filter is not strict.
     pub fn record(&mut self, now: Time, dropped: Option<u64>) {
-        let Some(dropped) = dropped else { return *self = FilterDrops::default() };
+        let Some(dropped) = dropped else {
+            return *self = FilterDrops::default();
+        };
         let (since, before) = *self.window.get_or_insert((now, dropped));
         self.drops_clients |= dropped >= before + CLIENT_DROPS;
         if now.since(since) >= DROP_WINDOW {
@@ -110,17 +116,27 @@ impl FilterDrops {
 mod tests {
     use super::*;
 
-    const ALL: Connectivity =
-        Connectivity { default_route: true, network: true, can_resolve_neighbours: true };
-    const NO_ROUTE: Connectivity = Connectivity { default_route: false, ..ALL };
-    const NO_ADDRESS: Connectivity = Connectivity { network: false, ..ALL };
+    const ALL: Connectivity = Connectivity {
+        default_route: true,
+        network: true,
+        can_resolve_neighbours: true,
+    };
+    const NO_ROUTE: Connectivity = Connectivity {
+        default_route: false,
+        ..ALL
+    };
+    const NO_ADDRESS: Connectivity = Connectivity {
+        network: false,
+        ..ALL
+    };
 
     /// Returns what is missing after each state. The states are a minute apart, so the first one is the baseline.
     fn missing<const N: usize>(router: &str, states: [Connectivity; N]) -> [Option<Missing>; N] {
         let router: IpAddr = router.parse().unwrap();
         let (mut baseline, mut now) = (Baseline::new(Time::default()), Time::default());
         states.map(|state| {
-            let missing = baseline.check(now, crate::delivery::version_of(&router), state, &[router]);
+            let missing =
+                baseline.check(now, crate::delivery::version_of(&router), state, &[router]);
             now = now + STARTUP_PERIOD;
             missing
         })
@@ -130,7 +146,12 @@ mod tests {
     fn loss_is_reported_until_it_is_repaired() {
         assert_eq!(
             missing("192.0.2.1", [ALL, NO_ROUTE, NO_ADDRESS, ALL]),
-            [None, Some(Missing::DefaultRoute), Some(Missing::Address), None]
+            [
+                None,
+                Some(Missing::DefaultRoute),
+                Some(Missing::Address),
+                None
+            ]
         );
     }
 
@@ -142,13 +163,22 @@ mod tests {
     #[test]
     fn lost_ipv6_address_is_harmless_with_a_link_local_router() {
         assert_eq!(missing("fe80::1", [ALL, NO_ADDRESS]), [None; 2]);
-        assert_eq!(missing("2001:db8::1", [ALL, NO_ADDRESS]), [None, Some(Missing::Address)]);
+        assert_eq!(
+            missing("2001:db8::1", [ALL, NO_ADDRESS]),
+            [None, Some(Missing::Address)]
+        );
     }
 
     #[test]
     fn ipv6_requires_a_link_local_address() {
-        let states = [ALL, NO_ADDRESS].map(|state| Connectivity { can_resolve_neighbours: false, ..state });
-        assert_eq!(missing("fe80::1", states), [Some(Missing::LinkLocalAddress); 2]);
+        let states = [ALL, NO_ADDRESS].map(|state| Connectivity {
+            can_resolve_neighbours: false,
+            ..state
+        });
+        assert_eq!(
+            missing("fe80::1", states),
+            [Some(Missing::LinkLocalAddress); 2]
+        );
     }
 
     #[test]
@@ -160,7 +190,10 @@ mod tests {
         };
         // Simulate one drop every two seconds for an hour, on top of 1,000 earlier drops.
         assert!(!(0..3600).any(|second| record(second, Some(1000 + second / 2))));
-        assert!(record(3601, Some(2815)) && record(4000, Some(2815)), "until the setting is corrected");
+        assert!(
+            record(3601, Some(2815)) && record(4000, Some(2815)),
+            "until the setting is corrected"
+        );
         assert!(!record(4001, None) && !record(4002, Some(2815)));
     }
 }

@@ -29,8 +29,13 @@ const CHANGES_MAX: usize = 550;
 
 /// The first byte of the changes holds an index into this array in three bits, and flags in the others. If the view
 /// differs from the body's, it follows that byte.
-const STATES: [HostState; 5] =
-    [HostState::Joining, HostState::Serving, HostState::Draining, HostState::Leaving, HostState::Left];
+const STATES: [HostState; 5] = [
+    HostState::Joining,
+    HostState::Serving,
+    HostState::Draining,
+    HostState::Leaving,
+    HostState::Left,
+];
 const STATE: u8 = 0b111;
 const ISOLATED: u8 = 1 << 3;
 const CANDIDATE: u8 = 1 << 4;
@@ -75,31 +80,70 @@ impl Body {
         let mut report = report.clone();
         report.stamp.seq = 0;
         let heard = take(&mut report.heard);
-        let names = heard.iter().map(|(name, stamp)| (name.as_str(), *stamp)).collect();
-        let content = Content { run, runs, report, heard: names };
+        let names = heard
+            .iter()
+            .map(|(name, stamp)| (name.as_str(), *stamp))
+            .collect();
+        let content = Content {
+            run,
+            runs,
+            report,
+            heard: names,
+        };
         let bytes = postcard::to_extend(&content, Vec::new()).ok()?;
-        let Content { runs, mut report, heard: names, .. } = content;
+        let Content {
+            runs,
+            mut report,
+            heard: names,
+            ..
+        } = content;
         let acknowledged = names.len();
         drop(names);
         report.heard = heard;
         let (digest, report) = (digest(&bytes), Arc::new(report));
         let view = report.view;
-        let body = Body { digest, bytes, run, runs, report, view, acknowledged, place: None };
+        let body = Body {
+            digest,
+            bytes,
+            run,
+            runs,
+            report,
+            view,
+            acknowledged,
+            place: None,
+        };
         (body.bytes.len() <= MAX_BODY_LEN).then_some(body)
     }
 
     /// Parses a body with the given digest on behalf of host `reader`. Returns `None` if it is malformed.
     pub fn read(digest: Digest, bytes: Vec<u8>, reader: &str) -> Option<Self> {
         let (content, rest): (Content<'_>, _) = postcard::take_from_bytes(&bytes).ok()?;
-        let Content { run, runs, report, heard } = content;
+        let Content {
+            run,
+            runs,
+            report,
+            heard,
+        } = content;
         let possible = report.stamp.is_valid() && heard.iter().all(|(_, stamp)| stamp.is_valid());
         if !rest.is_empty() || !possible {
             return None;
         }
         let place = heard.iter().position(|(name, _)| *name == reader);
-        let place = place.map(|nth| AckPosition { nth, was: heard[nth].1 });
+        let place = place.map(|nth| AckPosition {
+            nth,
+            was: heard[nth].1,
+        });
         let (acknowledged, view) = (heard.len(), report.view);
-        Some(Body { digest, run, runs, report: Arc::new(report), view, acknowledged, place, bytes })
+        Some(Body {
+            digest,
+            run,
+            runs,
+            report: Arc::new(report),
+            view,
+            acknowledged,
+            place,
+            bytes,
+        })
     }
 
     /// Encodes the changes in `report` since this body was created, for use in a heartbeat. Returns `None` if the
@@ -124,10 +168,15 @@ impl Body {
         for (was, is) in base.heard.values().zip(report.heard.values()) {
             match is.incarnation.checked_sub(was.incarnation)? {
                 0 => {
-                    let growth = is.seq.checked_sub(was.seq).filter(|&growth| growth < GROWTH_MAX)?;
+                    let growth = is
+                        .seq
+                        .checked_sub(was.seq)
+                        .filter(|&growth| growth < GROWTH_MAX)?;
                     changes = postcard::to_extend(&growth, changes).ok()?;
                 }
-                later => changes = postcard::to_extend(&(GROWTH_MAX + later, is.seq), changes).ok()?,
+                later => {
+                    changes = postcard::to_extend(&(GROWTH_MAX + later, is.seq), changes).ok()?
+                }
             }
         }
         (changes.len() <= CHANGES_MAX).then_some(changes)
@@ -152,11 +201,21 @@ impl Body {
         for nth in 0..self.acknowledged {
             let number = read_varint(&mut acks)?;
             let later = number.checked_sub(GROWTH_MAX);
-            let seq = if later.is_some() { read_varint(&mut acks)? } else { number };
+            let seq = if later.is_some() {
+                read_varint(&mut acks)?
+            } else {
+                number
+            };
             if let Some(AckPosition { was, .. }) = self.place.filter(|place| place.nth == nth) {
                 acknowledged = Some(match later {
-                    Some(later) => Stamp { incarnation: was.incarnation.checked_add(later)?, seq },
-                    None => Stamp { seq: was.seq.checked_add(seq)?, ..was },
+                    Some(later) => Stamp {
+                        incarnation: was.incarnation.checked_add(later)?,
+                        seq,
+                    },
+                    None => Stamp {
+                        seq: was.seq.checked_add(seq)?,
+                        ..was
+                    },
                 });
             }
         }
@@ -164,13 +223,28 @@ impl Body {
             return None;
         }
         let (isolated, candidate) = (has(ISOLATED), has(CANDIDATE));
-        let Report { state: was, isolated: was_isolated, candidate: was_candidate, view: old, .. } =
-            *self.report;
+        let Report {
+            state: was,
+            isolated: was_isolated,
+            candidate: was_candidate,
+            view: old,
+            ..
+        } = *self.report;
         if (was, was_isolated, was_candidate, old) != (state, isolated, candidate, view) {
             let before = Report::clone(&self.report);
-            self.report = Arc::new(Report { state, isolated, candidate, view, ..before });
+            self.report = Arc::new(Report {
+                state,
+                isolated,
+                candidate,
+                view,
+                ..before
+            });
         }
-        Some(ReceivedReport { report: Arc::clone(&self.report), stamp, acknowledged })
+        Some(ReceivedReport {
+            report: Arc::clone(&self.report),
+            stamp,
+            acknowledged,
+        })
     }
 }
 
@@ -178,7 +252,9 @@ impl Body {
 fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     let (number, rest) = match **bytes {
         [low, ref rest @ ..] if low < 0x80 => (u64::from(low), rest),
-        [low, high, ref rest @ ..] if high < 0x80 => (u64::from(low & 0x7f) | u64::from(high) << 7, rest),
+        [low, high, ref rest @ ..] if high < 0x80 => {
+            (u64::from(low & 0x7f) | u64::from(high) << 7, rest)
+        }
         _ => postcard::take_from_bytes(bytes).ok()?,
     };
     *bytes = rest;

@@ -17,7 +17,8 @@ pub fn append(mut runs: Vec<RunId>, details: &Details) -> Vec<RunId> {
     if *details == Details::UNKNOWN {
         return runs;
     }
-    let content = postcard::to_extend(&Layout::from(details.clone()), vec![0; 2]).unwrap_or_default();
+    let content =
+        postcard::to_extend(&Layout::from(details.clone()), vec![0; 2]).unwrap_or_default();
     let length = (content.len() - 2) as u16;
     let bytes = [&length.to_le_bytes(), &content[2..]].concat();
     runs.push(MARK);
@@ -31,15 +32,26 @@ pub fn append(mut runs: Vec<RunId>, details: &Details) -> Vec<RunId> {
 
 /// Decodes the extension from a body's list of run IDs. Returns [`Details::UNKNOWN`] if it is missing or malformed.
 pub fn decode(list: &[RunId]) -> Details {
-    let Some(begin) = list.iter().position(|run| *run == MARK) else { return Details::UNKNOWN };
+    let Some(begin) = list.iter().position(|run| *run == MARK) else {
+        return Details::UNKNOWN;
+    };
     let bytes = list[begin + 1..].as_flattened();
-    let content =
-        bytes.split_first_chunk().and_then(|(length, rest)| rest.get(..u16::from_le_bytes(*length).into()));
+    let content = bytes
+        .split_first_chunk()
+        .and_then(|(length, rest)| rest.get(..u16::from_le_bytes(*length).into()));
     // A later release may have appended more fields.
-    let Some(Ok((v8, rest))) = content.map(postcard::take_from_bytes) else { return Details::UNKNOWN };
+    let Some(Ok((v8, rest))) = content.map(postcard::take_from_bytes) else {
+        return Details::UNKNOWN;
+    };
     let (v9, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
     let (faults, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-    Layout { v8, v9, faults, grade: postcard::from_bytes(rest).unwrap_or_default() }.into()
+    Layout {
+        v8,
+        v9,
+        faults,
+        grade: postcard::from_bytes(rest).unwrap_or_default(),
+    }
+    .into()
 }
 
 #[cfg(test)]
@@ -50,8 +62,16 @@ mod tests {
 
     #[test]
     fn extension_round_trips_and_preserves_run_ids() {
-        let grade = Grade { is_held_down: true, ..Grade::default() };
-        let more = Details { protocol: 10, faults: vec![vec![5]], grade, ..Details::UNKNOWN };
+        let grade = Grade {
+            is_held_down: true,
+            ..Grade::default()
+        };
+        let more = Details {
+            protocol: 10,
+            faults: vec![vec![5]],
+            grade,
+            ..Details::UNKNOWN
+        };
         let runs = vec![[1; 8], [2; 8]];
         let list = append(runs.clone(), &more);
         assert_eq!(list[..2], runs);
@@ -64,7 +84,10 @@ mod tests {
 
     #[test]
     fn v8_extension_ends_after_its_own_fields() {
-        let more = Details { protocol: 8, ..Details::UNKNOWN };
+        let more = Details {
+            protocol: 8,
+            ..Details::UNKNOWN
+        };
         let content = postcard::to_stdvec(&Layout::from(more.clone()).v8).unwrap();
         let mut cell = [0xff; 8];
         cell[..2].copy_from_slice(&(content.len() as u16).to_le_bytes());
@@ -75,7 +98,12 @@ mod tests {
     #[test]
     fn v9_extension_has_no_grade_and_may_omit_the_faults() {
         let faults_of = |bytes: &[u8]| {
-            let Details { protocol, faults, grade, .. } = decode(bytes.as_chunks().0);
+            let Details {
+                protocol,
+                faults,
+                grade,
+                ..
+            } = decode(bytes.as_chunks().0);
             assert_eq!((protocol, grade), (9, Grade::default()));
             faults
         };
@@ -88,10 +116,25 @@ mod tests {
 
     #[test]
     fn grade_follows_the_v9_fields() {
-        let probes = onemac_core::delivery::PerVersion { v4: Some(true), v6: None };
-        let grade = Grade { probes, is_held_down: true, serves_some_clients: false };
+        let probes = onemac_core::delivery::PerVersion {
+            v4: Some(true),
+            v6: None,
+        };
+        let grade = Grade {
+            probes,
+            is_held_down: true,
+            serves_some_clients: false,
+        };
         assert_eq!(
-            append(Vec::new(), &Details { protocol: 10, grade, ..Details::UNKNOWN }).concat(),
+            append(
+                Vec::new(),
+                &Details {
+                    protocol: 10,
+                    grade,
+                    ..Details::UNKNOWN
+                }
+            )
+            .concat(),
             b"onemac+8\x10\0\x0a\0\0\0\0\0\0\0\0\0\0\x01\x01\0\x01\0\0\0\0\0\0\0"
         );
     }

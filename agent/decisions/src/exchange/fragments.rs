@@ -16,9 +16,14 @@ const COUNT_MAX: usize = MAX_BODY_LEN.div_ceil(1000);
 /// Splits a body into fragments of at most `room` bytes, or larger ones if there would otherwise be more than
 /// [`COUNT_MAX`].
 pub fn split(body: &[u8], room: usize) -> Vec<Vec<u8>> {
-    let chunks = body.chunks(room.saturating_sub(HEADER).max(body.len().div_ceil(COUNT_MAX)).max(1));
+    let chunks = body.chunks(
+        room.saturating_sub(HEADER)
+            .max(body.len().div_ceil(COUNT_MAX))
+            .max(1),
+    );
     let count = chunks.len() as u16;
-    let piece = |(index, bytes): (u16, &[u8])| [&index.to_le_bytes(), &count.to_le_bytes(), bytes].concat();
+    let piece =
+        |(index, bytes): (u16, &[u8])| [&index.to_le_bytes(), &count.to_le_bytes(), bytes].concat();
     (0..count).zip(chunks).map(piece).collect()
 }
 
@@ -46,18 +51,28 @@ impl PartialBody {
         if index >= count || count > COUNT_MAX {
             return None;
         }
-        let known =
-            slot.as_ref().is_some_and(|partial| (partial.digest, partial.pieces.len()) == (digest, count));
+        let known = slot
+            .as_ref()
+            .is_some_and(|partial| (partial.digest, partial.pieces.len()) == (digest, count));
         if !known {
             if slot.as_ref().is_some_and(|partial| partial.stamp >= stamp) {
                 return None;
             }
-            *slot = Some(PartialBody { digest, stamp, pieces: vec![None; count] });
+            *slot = Some(PartialBody {
+                digest,
+                stamp,
+                pieces: vec![None; count],
+            });
         }
         let partial = slot.as_mut()?;
         partial.stamp = partial.stamp.max(stamp);
         *partial.pieces.get_mut(index)? = Some(bytes.to_vec());
-        let body = partial.pieces.iter().map(Option::as_deref).collect::<Option<Vec<_>>>()?.concat();
+        let body = partial
+            .pieces
+            .iter()
+            .map(Option::as_deref)
+            .collect::<Option<Vec<_>>>()?
+            .concat();
         *slot = None;
         (body.len() <= MAX_BODY_LEN && self::digest(&body) == digest).then_some(body)
     }

@@ -30,7 +30,12 @@ pub enum Missing {
     Everything,
 }
 
-const ALL: [Missing; 4] = [Missing::Frames, Missing::Body, Missing::Direct, Missing::Everything];
+const ALL: [Missing; 4] = [
+    Missing::Frames,
+    Missing::Body,
+    Missing::Direct,
+    Missing::Everything,
+];
 
 /// Bit mask for a host's tag. The remaining two bits hold a [`Missing`].
 const TAG: u16 = !3;
@@ -58,8 +63,20 @@ pub struct Heartbeat {
 
 impl Heartbeat {
     pub fn write(&self, host: &str, kind: u8) -> Vec<u8> {
-        let Heartbeat { version, stamp, part, digest, .. } = *self;
-        let mut bytes = Header { version, part, stamp, host }.write();
+        let Heartbeat {
+            version,
+            stamp,
+            part,
+            digest,
+            ..
+        } = *self;
+        let mut bytes = Header {
+            version,
+            part,
+            stamp,
+            host,
+        }
+        .write();
         bytes.push(kind);
         bytes.extend_from_slice(&digest);
         bytes.push(self.missing.len() as u8);
@@ -83,24 +100,55 @@ impl Heartbeat {
         let missing = missing.chunks_exact(2).map(entry).collect();
         let (length, bytes) = bytes.split_first_chunk()?;
         let (changes, rest) = bytes.split_at_checked(u16::from_le_bytes(*length).into())?;
-        let Header { version, stamp, part, .. } = *header;
-        Some((Heartbeat { version, stamp, part, digest: *digest, missing, changes: changes.to_vec() }, rest))
+        let Header {
+            version,
+            stamp,
+            part,
+            ..
+        } = *header;
+        Some((
+            Heartbeat {
+                version,
+                stamp,
+                part,
+                digest: *digest,
+                missing,
+                changes: changes.to_vec(),
+            },
+            rest,
+        ))
     }
 
     /// Returns the messages that carry this heartbeat and its body, each at most `room` bytes long.
     pub fn messages(&self, host: &str, body: Option<&Body>, room: usize) -> Vec<Vec<u8>> {
-        let Some(body) = body else { return vec![self.write(host, HEARTBEAT)] };
+        let Some(body) = body else {
+            return vec![self.write(host, HEARTBEAT)];
+        };
         let mut whole = self.write(host, HEARTBEAT_WITH_BODY);
         if whole.len() + body.bytes.len() <= room {
             whole.extend_from_slice(&body.bytes);
             return vec![whole];
         }
-        let Heartbeat { version, stamp, part, digest, .. } = *self;
-        let mut head = Header { version, part, stamp, host }.write();
+        let Heartbeat {
+            version,
+            stamp,
+            part,
+            digest,
+            ..
+        } = *self;
+        let mut head = Header {
+            version,
+            part,
+            stamp,
+            host,
+        }
+        .write();
         head.push(FRAGMENT);
         head.extend_from_slice(&digest);
         let pieces = fragments::split(&body.bytes, room.saturating_sub(head.len()));
         let pieces = pieces.iter().map(|piece| [&head[..], piece].concat());
-        std::iter::once(self.write(host, HEARTBEAT)).chain(pieces).collect()
+        std::iter::once(self.write(host, HEARTBEAT))
+            .chain(pieces)
+            .collect()
     }
 }

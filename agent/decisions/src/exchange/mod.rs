@@ -175,7 +175,10 @@ impl Exchange {
 
     /// Sets the other hosts and the timing.
     pub fn set_hosts(&mut self, others: impl IntoIterator<Item = String>, timing: Timing) {
-        self.others = others.into_iter().filter(|other| *other != self.me).collect();
+        self.others = others
+            .into_iter()
+            .filter(|other| *other != self.me)
+            .collect();
         self.others.sort_unstable();
         self.timing = timing;
     }
@@ -213,17 +216,27 @@ impl Exchange {
         let report = &*self.with_former_incarnations(now, report);
         let changes = self.changes(report, details)?;
         let body = self.body.clone()?;
-        let missing = self.others.iter().chain(self.unlisted_hosts(now)).filter_map(|other| {
-            let missing = self.missing(now, other)?;
-            Some((tag(other), missing))
-        });
+        let missing = self
+            .others
+            .iter()
+            .chain(self.unlisted_hosts(now))
+            .filter_map(|other| {
+                let missing = self.missing(now, other)?;
+                Some((tag(other), missing))
+            });
         let missing = missing.take(MISSING_MAX).collect();
         let part = report.serving_role();
         // Resend the body with a final message, which no host can request again. Also resend it when our serving role
         // changes, because hosts that are missing the body act on that role too.
         let is_last = report.state == HostState::Left;
         let awaits_resume = all && self.may_have_paused_peer(now);
-        if is_last || awaits_resume || self.heartbeat.as_ref().is_some_and(|before| before.part != part) {
+        if is_last
+            || awaits_resume
+            || self
+                .heartbeat
+                .as_ref()
+                .is_some_and(|before| before.part != part)
+        {
             self.body_sent = false;
         }
         let heartbeat = Heartbeat {
@@ -234,13 +247,23 @@ impl Exchange {
             missing,
             changes,
         };
-        let whole = || [heartbeat.write(&self.me, HEARTBEAT_WITH_BODY), body.bytes.clone()].concat();
+        let whole = || {
+            [
+                heartbeat.write(&self.me, HEARTBEAT_WITH_BODY),
+                body.bytes.clone(),
+            ]
+            .concat()
+        };
         let anti_entropy = (all && self.spread != Some(body.digest)).then(whole);
         if all {
             self.detect_small_mtu(now);
             self.detect_missed_frames(now);
         }
-        let room = if awaits_resume { SMALL } else { self.max_message_size(now) };
+        let room = if awaits_resume {
+            SMALL
+        } else {
+            self.max_message_size(now)
+        };
         let messages = heartbeat.messages(&self.me, Some(&*body).filter(|_| !self.body_sent), room);
         let unicast_to = match to {
             Recipients::One(host) => vec![host.clone()],
@@ -256,7 +279,12 @@ impl Exchange {
             let is_late = now == self.in_time_since || self.is_backing_off(now);
             self.unicasts_left = if is_late { 0 } else { UNICASTS_MAX };
         }
-        Some(Outgoing { messages, broadcast: all, unicast_to, anti_entropy })
+        Some(Outgoing {
+            messages,
+            broadcast: all,
+            unicast_to,
+            anti_entropy,
+        })
     }
 
     /// Adds the previous incarnations of hosts whose clocks jumped backwards to a report, if the core does not know
@@ -268,7 +296,10 @@ impl Exchange {
         let mut report = Cow::Borrowed(report);
         for (host, peer) in &self.peers {
             let lately = happened_lately(&self.timing, now, peer.clock_rollback_at);
-            let former = Stamp { incarnation: peer.newest.incarnation, seq: 0 };
+            let former = Stamp {
+                incarnation: peer.newest.incarnation,
+                seq: 0,
+            };
             if lately && report.heard.get(host).is_none_or(|heard| *heard < former) {
                 report.to_mut().heard.insert(host.clone(), former);
             }
@@ -299,9 +330,17 @@ impl Exchange {
     /// Detects hosts that receive our heartbeats but keep missing our body, which suggests a small MTU. Each of their
     /// heartbeats counts once, so a host that has paused does not seem to keep asking.
     fn detect_small_mtu(&mut self, now: Time) {
-        for peer in self.peers.values_mut().filter(|peer| peer.last_received() >= Some(self.last_sent)) {
+        for peer in self
+            .peers
+            .values_mut()
+            .filter(|peer| peer.last_received() >= Some(self.last_sent))
+        {
             let misses = peer.proven && peer.missing_from(self.tag) == Some(Missing::Body);
-            peer.missed = if misses { peer.missed.saturating_add(1) } else { 0 };
+            peer.missed = if misses {
+                peer.missed.saturating_add(1)
+            } else {
+                0
+            };
             if peer.missed >= TRIES {
                 peer.small_mtu_until = Some(now + SMALL_MTU_PERIOD);
             }
@@ -309,10 +348,17 @@ impl Exchange {
     }
 
     fn detect_missed_frames(&mut self, now: Time) {
-        let running =
-            || self.peers.values().filter(|it| it.proven && self.is_recent(now, it.last_received()));
-        let misses =
-            |peer: &&Peer| matches!(peer.missing_from(self.tag), Some(Missing::Frames | Missing::Direct));
+        let running = || {
+            self.peers
+                .values()
+                .filter(|it| it.proven && self.is_recent(now, it.last_received()))
+        };
+        let misses = |peer: &&Peer| {
+            matches!(
+                peer.missing_from(self.tag),
+                Some(Missing::Frames | Missing::Direct)
+            )
+        };
         self.peers_miss_frames = running().filter(misses).count() * 4 > running().count();
     }
 
@@ -321,20 +367,37 @@ impl Exchange {
     /// If it is paused, it has to read a recent report before it sends anything, so it cannot ask for a body that it has missed. Every
     /// heartbeat therefore carries the body, in messages that fit through any port.
     fn may_have_paused_peer(&self, now: Time) -> bool {
-        let mut heard = self.peers.values().filter(|peer| peer.proven).filter_map(Peer::last_received);
+        let mut heard = self
+            .peers
+            .values()
+            .filter(|peer| peer.proven)
+            .filter_map(Peer::last_received);
         self.others.len() < LARGE_CLUSTER
-            && heard.any(|at| !self.is_recent(now, Some(at)) && now.since(at) <= self.timing.expiry() * 2)
+            && heard.any(|at| {
+                !self.is_recent(now, Some(at)) && now.since(at) <= self.timing.expiry() * 2
+            })
     }
 
     /// Returns the size in bytes of the largest message that reaches all hosts.
     fn max_message_size(&self, now: Time) -> usize {
-        if self.peers.values().any(|peer| Some(now) < peer.small_mtu_until) { SMALL } else { MAX_PAYLOAD_LEN }
+        if self
+            .peers
+            .values()
+            .any(|peer| Some(now) < peer.small_mtu_until)
+        {
+            SMALL
+        } else {
+            MAX_PAYLOAD_LEN
+        }
     }
 
     /// Returns the hosts that large messages do not reach.
     pub fn small_mtu_hosts(&self, now: Time) -> impl Iterator<Item = &str> {
         let is_narrow = move |peer: &Peer| Some(now) < peer.small_mtu_until;
-        self.peers.iter().filter(move |(_, peer)| is_narrow(peer)).map(|(host, _)| host.as_str())
+        self.peers
+            .iter()
+            .filter(move |(_, peer)| is_narrow(peer))
+            .map(|(host, _)| host.as_str())
     }
 
     /// Returns the hosts that do not receive our frames, plus a few of those for which this is unknown.
@@ -349,17 +412,21 @@ impl Exchange {
             && self.peers.values().filter(|peer| is_silenced(peer)).count() > MANY_MISSING;
         for other in &self.others {
             let known = self.peers.get(other);
-            let peer = known.filter(|peer| peer.proven && self.is_recent(now, peer.last_received()));
+            let peer =
+                known.filter(|peer| peer.proven && self.is_recent(now, peer.last_received()));
             match peer.map(|peer| peer.missing_from(self.tag)) {
                 Some(None) => {}
-                None | Some(Some(Missing::Body)) if are_silenced && known.is_some_and(is_silenced) => {
+                None | Some(Some(Missing::Body))
+                    if are_silenced && known.is_some_and(is_silenced) =>
+                {
                     unreached.push(other.clone());
                 }
                 // A host that is missing the body may have received our frame, or only a datagram.
                 None | Some(Some(Missing::Body)) => unknown.push(other),
                 // Broadcasts work in the other direction, so the host probably missed ours only because they were late.
                 Some(_)
-                    if self.is_backing_off(now) && peer.is_some_and(|it| self.is_recent(now, it.frame)) =>
+                    if self.is_backing_off(now)
+                        && peer.is_some_and(|it| self.is_recent(now, it.frame)) =>
                 {
                     unknown.push(other);
                 }
@@ -367,7 +434,8 @@ impl Exchange {
             }
         }
         let count = unknown.len().min(UNKNOWN_BATCH);
-        unreached.extend((0..count).map(|n| unknown[(self.next_unknown + n) % unknown.len()].clone()));
+        unreached
+            .extend((0..count).map(|n| unknown[(self.next_unknown + n) % unknown.len()].clone()));
         self.next_unknown = self.next_unknown.wrapping_add(count);
         unreached
     }
@@ -391,21 +459,40 @@ impl Exchange {
 
     /// Returns the hosts that send frames but are not in the config. Their bodies reveal why.
     fn unlisted_hosts(&self, now: Time) -> impl Iterator<Item = &String> {
-        let unnamed = self.peers.iter().filter(|(host, _)| self.others.binary_search(host).is_err());
-        unnamed.filter(move |(_, peer)| self.is_recent(now, peer.frame)).map(|(host, _)| host)
+        let unnamed = self
+            .peers
+            .iter()
+            .filter(|(host, _)| self.others.binary_search(host).is_err());
+        unnamed
+            .filter(move |(_, peer)| self.is_recent(now, peer.frame))
+            .map(|(host, _)| host)
     }
 
     /// Returns which of a host's messages do not reach this host.
     fn missing(&self, now: Time, host: &str) -> Option<Missing> {
-        let Some(peer) = self.peers.get(host).filter(|peer| self.is_recent(now, peer.last_received())) else {
+        let Some(peer) = self
+            .peers
+            .get(host)
+            .filter(|peer| self.is_recent(now, peer.last_received()))
+        else {
             if self.is_backing_off(now)
-                && self.peers.get(host).is_some_and(|peer| peer.proven && peer.delivered)
+                && self
+                    .peers
+                    .get(host)
+                    .is_some_and(|peer| peer.proven && peer.delivered)
             {
                 return None;
             }
-            return Some(if self.is_settling(now) { Missing::Body } else { Missing::Everything });
+            return Some(if self.is_settling(now) {
+                Missing::Body
+            } else {
+                Missing::Everything
+            });
         };
-        match (self.is_recent(now, peer.frame), self.is_recent(now, peer.datagram)) {
+        match (
+            self.is_recent(now, peer.frame),
+            self.is_recent(now, peer.datagram),
+        ) {
             (false, false) if peer.delivered => Some(Missing::Direct),
             (false, false) => Some(Missing::Everything),
             _ if !peer.delivered => Some(Missing::Body),
@@ -435,10 +522,17 @@ impl Exchange {
             // We therefore read the acknowledgement in such a message, and nothing else.
             let outdated = peer.outdated_incarnation(host, header.stamp.incarnation);
             handle_message(outdated, (now, via), &header, rest, us)?;
-            let stamp = outdated.take_report(now, self.timing.expiry())?.acknowledged?;
-            let message = Some(Message::LaterIncarnation { host: host.into(), stamp });
-            return (stamp > self.heartbeat.as_ref()?.stamp)
-                .then(|| Received { message, ..Received::default() });
+            let stamp = outdated
+                .take_report(now, self.timing.expiry())?
+                .acknowledged?;
+            let message = Some(Message::LaterIncarnation {
+                host: host.into(),
+                stamp,
+            });
+            return (stamp > self.heartbeat.as_ref()?.stamp).then(|| Received {
+                message,
+                ..Received::default()
+            });
         }
         let known = peer.body.as_ref().map(|body| body.digest);
         let is_news = handle_message(peer, (now, via), &header, rest, us)?;
@@ -459,9 +553,17 @@ impl Exchange {
         }
         unicasts.truncate(self.unicasts_left);
         self.unicasts_left -= unicasts.len();
-        let details = report.as_ref().and_then(|_| self.peers.get_mut(header.host)?.take_new_details());
-        let incomplete_from = (is_news && report.is_none() && via != Via::AntiEntropy).then(|| host.into());
-        Some(Received { details, message: report.map(Message::Report), unicasts, incomplete_from })
+        let details = report
+            .as_ref()
+            .and_then(|_| self.peers.get_mut(header.host)?.take_new_details());
+        let incomplete_from =
+            (is_news && report.is_none() && via != Via::AntiEntropy).then(|| host.into());
+        Some(Received {
+            details,
+            message: report.map(Message::Report),
+            unicasts,
+            incomplete_from,
+        })
     }
 
     /// Records a message with a different protocol version, of which only the header can be decoded.
@@ -472,7 +574,12 @@ impl Exchange {
         header: &Header<'_>,
         is_silent: bool,
     ) -> Option<Received> {
-        let Header { version, part, stamp, host } = *header;
+        let Header {
+            version,
+            part,
+            stamp,
+            host,
+        } = *header;
         let peer = self.peers.get_mut(host)?;
         // If the host has restarted after its clock jumped backwards, it cannot read our request to use later stamps.
         // Its own datagrams show that it is running, because the socket rejects replayed ones.
@@ -485,8 +592,16 @@ impl Exchange {
         // Discard the host's earlier messages in our version.
         (peer.proven, peer.heartbeat, peer.delivered) = (false, None, true);
         peer.missing.clear();
-        let message = Message::OtherVersion { host: host.into(), stamp, part, newer: version > self.version };
-        Some(Received { message: Some(message), ..Received::default() })
+        let message = Message::OtherVersion {
+            host: host.into(),
+            stamp,
+            part,
+            newer: version > self.version,
+        };
+        Some(Received {
+            message: Some(message),
+            ..Received::default()
+        })
     }
 }
 
@@ -528,13 +643,25 @@ fn handle_message(
 
 /// Adds a body fragment. Returns `None` if the body is still incomplete, and otherwise `Some(false)`, because a
 /// fragment does not prove that its sender is alive.
-fn handle_fragment(peer: &mut Peer, header: &Header<'_>, rest: &[u8], us: (&str, RunId)) -> Option<bool> {
+fn handle_fragment(
+    peer: &mut Peer,
+    header: &Header<'_>,
+    rest: &[u8],
+    us: (&str, RunId),
+) -> Option<bool> {
     let (digest, piece) = rest.split_first_chunk()?;
-    if peer.body.as_ref().is_some_and(|body| body.digest == *digest) {
+    if peer
+        .body
+        .as_ref()
+        .is_some_and(|body| body.digest == *digest)
+    {
         return None;
     }
     let body = PartialBody::add_fragment(&mut peer.partial, *digest, header.stamp, piece)?;
-    let awaited = peer.heartbeat.as_ref().is_some_and(|heartbeat| heartbeat.digest == *digest);
+    let awaited = peer
+        .heartbeat
+        .as_ref()
+        .is_some_and(|heartbeat| heartbeat.digest == *digest);
     if !awaited && header.stamp < peer.newest {
         return None;
     }
@@ -553,13 +680,19 @@ fn handle_heartbeat(
 ) -> Option<bool> {
     let Header { stamp, host, .. } = *header;
     let (heartbeat, body) = Heartbeat::read(header, rest)?;
-    let awaited = peer.heartbeat.as_ref().is_some_and(|awaiting| awaiting.digest == heartbeat.digest);
+    let awaited = peer
+        .heartbeat
+        .as_ref()
+        .is_some_and(|awaiting| awaiting.digest == heartbeat.digest);
     let late = stamp < peer.newest && !(via == Via::AntiEntropy && awaited);
     if late || kind > HEARTBEAT_WITH_BODY || kind == HEARTBEAT && !body.is_empty() {
         return None;
     }
     let is_news = stamp > peer.newest && via != Via::AntiEntropy;
-    let has_body = peer.body.as_ref().is_some_and(|body| body.digest == heartbeat.digest);
+    let has_body = peer
+        .body
+        .as_ref()
+        .is_some_and(|body| body.digest == heartbeat.digest);
     if kind == HEARTBEAT_WITH_BODY && !has_body && digest(body) == heartbeat.digest {
         peer.set_body(host, stamp, (heartbeat.digest, body.to_vec()), us);
     }

@@ -101,20 +101,28 @@ impl Peer {
     /// Returns the receive state for an outdated incarnation, which replaces that of any other.
     pub fn outdated_incarnation(&mut self, host: &str, incarnation: u64) -> &mut Peer {
         self.outdated.take_if(|(known, _)| *known != incarnation);
-        &mut self.outdated.get_or_insert_with(|| (incarnation, Box::new(Peer::new(host)))).1
+        &mut self
+            .outdated
+            .get_or_insert_with(|| (incarnation, Box::new(Peer::new(host))))
+            .1
     }
 
     /// Returns the run IDs that we echo to prove to the host that our messages are fresh.
     pub fn runs(&self) -> impl Iterator<Item = RunId> {
         let outdated = self.outdated.as_ref().and_then(|(_, peer)| peer.run);
-        self.run.into_iter().chain(outdated.filter(|run| Some(*run) != self.run))
+        self.run
+            .into_iter()
+            .chain(outdated.filter(|run| Some(*run) != self.run))
     }
 
     /// Returns which messages the host is missing from the sender with this tag, if any.
     pub fn missing_from(&self, tag: u16) -> Option<Missing> {
         // If two hosts have this tag, the last entry is the more severe one.
         let end = self.missing.partition_point(|missing| missing.0 <= tag);
-        self.missing[..end].last().filter(|missing| missing.0 == tag).map(|missing| missing.1)
+        self.missing[..end]
+            .last()
+            .filter(|missing| missing.0 == tag)
+            .map(|missing| missing.1)
     }
 
     /// Returns when the last message arrived over any transport.
@@ -153,13 +161,29 @@ impl Peer {
     /// Returns the report for the latest heartbeat, provided that it is trusted, its body has arrived and it has not
     /// been passed to the core yet.
     pub fn take_report(&mut self, now: Time, expiry: Duration) -> Option<ReceivedReport> {
-        let heartbeat = self.heartbeat.as_ref().filter(|_| self.proven && !self.delivered)?;
-        let body = self.body.as_mut().filter(|body| body.digest == heartbeat.digest)?;
+        let heartbeat = self
+            .heartbeat
+            .as_ref()
+            .filter(|_| self.proven && !self.delivered)?;
+        let body = self
+            .body
+            .as_mut()
+            .filter(|body| body.digest == heartbeat.digest)?;
         let heard = body.apply_changes(heartbeat.stamp, &heartbeat.changes)?;
         self.delivered = true;
-        let acknowledged = heard.acknowledged.max(self.accepted.and_then(|it| it.acknowledged));
-        let new = Accepted { at: now, run: body.run, incarnation: heard.stamp.incarnation, acknowledged };
-        if self.accepted.is_some_and(|previous| new.may_predate(&previous, expiry)) {
+        let acknowledged = heard
+            .acknowledged
+            .max(self.accepted.and_then(|it| it.acknowledged));
+        let new = Accepted {
+            at: now,
+            run: body.run,
+            incarnation: heard.stamp.incarnation,
+            acknowledged,
+        };
+        if self
+            .accepted
+            .is_some_and(|previous| new.may_predate(&previous, expiry))
+        {
             return None;
         }
         // A host that has left serves nothing, so its next run can be believed at once.
@@ -169,14 +193,22 @@ impl Peer {
 
     /// Returns the host's details if they have changed since they were last passed to the core.
     pub fn take_new_details(&mut self) -> Option<Details> {
-        let body = self.body.as_ref().filter(|_| std::mem::take(&mut self.has_new_body))?;
+        let body = self
+            .body
+            .as_ref()
+            .filter(|_| std::mem::take(&mut self.has_new_body))?;
         let details = extension::decode(&body.runs);
-        (self.last_details.as_ref() != Some(&details)).then(|| self.last_details.insert(details).clone())
+        (self.last_details.as_ref() != Some(&details))
+            .then(|| self.last_details.insert(details).clone())
     }
 
     /// Returns the host's latest heartbeat, optionally with its body, for relaying to a third host.
     pub fn relay(&self, host: &str, with_body: bool) -> Option<Vec<Vec<u8>>> {
         let heartbeat = self.heartbeat.as_ref().filter(|_| self.delivered)?;
-        Some(heartbeat.messages(host, self.body.as_ref().filter(|_| with_body), MAX_PAYLOAD_LEN))
+        Some(heartbeat.messages(
+            host,
+            self.body.as_ref().filter(|_| with_body),
+            MAX_PAYLOAD_LEN,
+        ))
     }
 }

@@ -8,8 +8,10 @@ use onemac_core::slices::SliceSet;
 use onemac_core::view::{ConfigId, ViewId};
 
 const INTERVAL_MS: u64 = 100;
-const TIMING: Timing =
-    Timing { heartbeat: Duration::from_millis(INTERVAL_MS), lease: Duration::from_millis(800) };
+const TIMING: Timing = Timing {
+    heartbeat: Duration::from_millis(INTERVAL_MS),
+    lease: Duration::from_millis(800),
+};
 
 fn at(ms: u64) -> Time {
     Time(1_000_000_000_000 + ms * 1_000_000)
@@ -49,8 +51,16 @@ impl Net {
         };
         for n in 0..count {
             net.hosts.push(net.start(n, n as u8, count));
-            let stamp = Stamp { incarnation: 1000, seq: 0 };
-            net.reports.push(Report::minimal(name(n), stamp, ConfigId([0; 16]), HostState::Serving));
+            let stamp = Stamp {
+                incarnation: 1000,
+                seq: 0,
+            };
+            net.reports.push(Report::minimal(
+                name(n),
+                stamp,
+                ConfigId([0; 16]),
+                HostState::Serving,
+            ));
         }
         net
     }
@@ -63,17 +73,31 @@ impl Net {
     }
 
     fn deliver(&mut self, from: usize, to: usize, by_frame: bool, message: &[u8]) {
-        let cut = if by_frame { &self.frames_cut } else { &self.datagrams_cut };
-        let is_lost = self.narrow.is_some_and(|(host, most)| host == to && message.len() > most);
+        let cut = if by_frame {
+            &self.frames_cut
+        } else {
+            &self.datagrams_cut
+        };
+        let is_lost = self
+            .narrow
+            .is_some_and(|(host, most)| host == to && message.len() > most);
         if from == to || is_lost || cut.contains(&(from, to)) {
             return;
         }
         let sender = name(from);
-        let via = if by_frame { Via::Frame } else { Via::Datagram(&sender) };
-        let Some(received) = self.hosts[to].receive(at(self.now), via, message) else { return };
+        let via = if by_frame {
+            Via::Frame
+        } else {
+            Via::Datagram(&sender)
+        };
+        let Some(received) = self.hosts[to].receive(at(self.now), via, message) else {
+            return;
+        };
         if let Some(Message::Report(heard)) = received.message {
             // Acknowledge the report, as the core would.
-            self.reports[to].heard.insert(heard.report.host.clone(), heard.stamp);
+            self.reports[to]
+                .heard
+                .insert(heard.report.host.clone(), heard.stamp);
             self.heard[to].insert(heard.report.host.clone(), (heard, self.now));
         }
         for Unicast { to: next, messages } in received.unicasts {
@@ -97,7 +121,9 @@ impl Net {
     fn heartbeat_of(&mut self, n: usize, to: &Recipients) {
         self.reports[n].stamp.seq += 1;
         let report = self.reports[n].clone();
-        let outgoing = self.hosts[n].send(at(self.now), (&report, &details()), to).unwrap();
+        let outgoing = self.hosts[n]
+            .send(at(self.now), (&report, &details()), to)
+            .unwrap();
         for message in outgoing.messages {
             assert!(message.len() <= MAX_PAYLOAD_LEN, "{}", message.len());
             if outgoing.broadcast {
@@ -124,7 +150,10 @@ impl Net {
     /// Restarts a host with a new run ID.
     fn restart(&mut self, n: usize, incarnation: u64) {
         self.hosts[n] = self.start(n, 100, self.hosts.len());
-        self.reports[n].stamp = Stamp { incarnation, seq: 0 };
+        self.reports[n].stamp = Stamp {
+            incarnation,
+            seq: 0,
+        };
         self.reports[n].heard.clear();
         self.heard[n].clear();
     }
@@ -167,7 +196,10 @@ fn reports_arrive_intact_and_heartbeats_stay_small_with_16_hosts() {
     net.now += 3_600_000;
     for report in &mut net.reports {
         report.stamp.seq += 36_000;
-        report.heard.values_mut().for_each(|stamp| stamp.seq += 36_000);
+        report
+            .heard
+            .values_mut()
+            .for_each(|stamp| stamp.seq += 36_000);
     }
     net.heartbeats(10);
     assert_eq!(net.last.len(), 16);
@@ -182,7 +214,9 @@ fn reports_arrive_intact_and_heartbeats_stay_small_with_16_hosts() {
 fn heartbeats_use_both_networks_with_dedicated_gossip_network() {
     let mut net = Net::new(3);
     net.heartbeats(10);
-    net.hosts.iter_mut().for_each(|exchange| exchange.set_dedicated_network(true));
+    net.hosts
+        .iter_mut()
+        .for_each(|exchange| exchange.set_dedicated_network(true));
     net.heartbeat();
     assert_eq!(net.last.len(), 3 + 6);
 }
@@ -202,7 +236,10 @@ fn lost_body_is_requested_before_report_is_delivered() {
     assert_eq!(net.heard[1][&name(0)].0.stamp, before);
     net.heartbeat();
     net.heartbeat();
-    assert_eq!((net.silence(1, 0), net.heard[1][&name(0)].0.report.weight), (0, 9));
+    assert_eq!(
+        (net.silence(1, 0), net.heard[1][&name(0)].0.report.weight),
+        (0, 9)
+    );
 }
 
 /// The host's clock jumped backwards, so its peers reject its messages. Their reports tell it its previous incarnation.
@@ -213,7 +250,13 @@ fn host_with_older_incarnation_is_notified_immediately() {
     net.restart(1, 500);
     net.heartbeats(4);
     assert_eq!(net.silence(1, 0), 0);
-    assert_eq!(net.heard[1][&name(0)].0.acknowledged.map(|stamp| stamp.incarnation), Some(1000));
+    assert_eq!(
+        net.heard[1][&name(0)]
+            .0
+            .acknowledged
+            .map(|stamp| stamp.incarnation),
+        Some(1000)
+    );
 }
 
 /// One host started first, and only frames get through. The first body that contains the other host's run ID is lost.
@@ -257,7 +300,13 @@ fn unchanged_heartbeats_share_report_but_update_stamps() {
         assert_eq!(heard.stamp, net.reports[0].stamp);
         // Host 0 sends before host 1.
         let seq = net.reports[1].stamp.seq - 1;
-        assert_eq!(heard.acknowledged, Some(Stamp { seq, ..net.reports[1].stamp }));
+        assert_eq!(
+            heard.acknowledged,
+            Some(Stamp {
+                seq,
+                ..net.reports[1].stamp
+            })
+        );
     }
     net.reports[0].weight = 7;
     net.heartbeat();
@@ -281,15 +330,28 @@ fn state_view_and_incarnation_changes_need_no_new_body() {
     ];
     for (n, (state, isolated, candidate, view)) in stands.into_iter().enumerate() {
         let report = &mut net.reports[0];
-        (report.state, report.isolated, report.candidate, report.view) = (state, isolated, candidate, view);
+        (report.state, report.isolated, report.candidate, report.view) =
+            (state, isolated, candidate, view);
         // Host 1 starts a new incarnation within the same agent run.
-        let stamp = Stamp { incarnation: 1001 + n as u64 * 300, seq: 5 };
+        let stamp = Stamp {
+            incarnation: 1001 + n as u64 * 300,
+            seq: 5,
+        };
         net.reports[0].heard.insert(name(1), stamp);
         net.heartbeat_of(0, &Recipients::All);
         for at in [1, 2] {
             let (heard, _) = &net.heard[at][&name(0)];
-            let Report { state: is, isolated: is_isolated, candidate: is_one, view: has, .. } = *heard.report;
-            assert_eq!((is, is_isolated, is_one, has), (state, isolated, candidate, view));
+            let Report {
+                state: is,
+                isolated: is_isolated,
+                candidate: is_one,
+                view: has,
+                ..
+            } = *heard.report;
+            assert_eq!(
+                (is, is_isolated, is_one, has),
+                (state, isolated, candidate, view)
+            );
             assert_eq!(heard.stamp, net.reports[0].stamp);
         }
         assert_eq!(net.heard[1][&name(0)].0.acknowledged, Some(stamp));
@@ -317,7 +379,11 @@ fn resends_body_on_role_change_and_final_message() {
             net.heartbeat();
             let own = net.last.iter().find(|(from, ..)| *from == 0);
             let (_, rest) = Header::read(&own.unwrap().2).unwrap();
-            assert_eq!(rest[0] == HEARTBEAT_WITH_BODY, with_body, "{state:?} {candidate}");
+            assert_eq!(
+                rest[0] == HEARTBEAT_WITH_BODY,
+                with_body,
+                "{state:?} {candidate}"
+            );
         }
     }
 }
@@ -334,22 +400,34 @@ fn only_first_requester_gets_body_immediately() {
     for n in 1..8 {
         net.reports[n].stamp.seq += 1;
         let report = net.reports[n].clone();
-        net.hosts[n].send(at(net.now), (&report, &details()), &Recipients::All).unwrap();
+        net.hosts[n]
+            .send(at(net.now), (&report, &details()), &Recipients::All)
+            .unwrap();
         let mut beat = net.hosts[n].heartbeat.clone().unwrap();
         beat.missing = vec![(tag, Missing::Body)];
-        let heard = net.hosts[0].receive(at(net.now), Via::Frame, &beat.write(&name(n), HEARTBEAT)).unwrap();
+        let heard = net.hosts[0]
+            .receive(at(net.now), Via::Frame, &beat.write(&name(n), HEARTBEAT))
+            .unwrap();
         at_once += heard.unicasts.len();
     }
     assert_eq!(at_once, 1);
     let report = Report {
-        stamp: Stamp { seq: net.reports[0].stamp.seq + 1, ..net.reports[0].stamp },
+        stamp: Stamp {
+            seq: net.reports[0].stamp.seq + 1,
+            ..net.reports[0].stamp
+        },
         ..net.reports[0].clone()
     };
-    let outgoing = net.hosts[0].send(at(net.now), (&report, &details()), &Recipients::All).unwrap();
+    let outgoing = net.hosts[0]
+        .send(at(net.now), (&report, &details()), &Recipients::All)
+        .unwrap();
     let digest = net.hosts[0].body.as_ref().unwrap().digest;
     let (header, rest) = Header::read(&outgoing.messages[0]).unwrap();
     let (beat, body) = Heartbeat::read(&header, &rest[1..]).unwrap();
-    assert_eq!((rest[0], beat.digest, body::digest(body)), (HEARTBEAT_WITH_BODY, digest, digest));
+    assert_eq!(
+        (rest[0], beat.digest, body::digest(body)),
+        (HEARTBEAT_WITH_BODY, digest, digest)
+    );
 }
 
 #[test]
@@ -359,19 +437,28 @@ fn rejects_replays_in_same_and_next_run() {
     let mut last = 0;
     for word in &words {
         let heard = net.hosts[1].receive(at(net.now), Via::Frame, word);
-        assert!(heard.is_none_or(|heard| heard.message.is_none()), "a second time");
+        assert!(
+            heard.is_none_or(|heard| heard.message.is_none()),
+            "a second time"
+        );
     }
     // A restarted host does not consider the replayed host alive, no matter how long the replay is.
     net.hosts[1] = net.start(1, 99, 2);
     for word in &words {
         net.now += INTERVAL_MS;
         let heard = net.hosts[1].receive(at(net.now), Via::Frame, word);
-        assert!(heard.is_none_or(|heard| heard.message.is_none()), "to the next run");
+        assert!(
+            heard.is_none_or(|heard| heard.message.is_none()),
+            "to the next run"
+        );
         last += 1;
     }
     assert!(last >= 20);
     // The replayed host is in fact alive, and echoes the new run ID.
-    net.reports[1].stamp = Stamp { incarnation: 2000, seq: 0 };
+    net.reports[1].stamp = Stamp {
+        incarnation: 2000,
+        seq: 0,
+    };
     net.heard[1].clear();
     net.datagrams_cut.extend([(0, 1), (1, 0)]);
     net.heartbeats(4);
@@ -413,7 +500,9 @@ fn anti_entropy_delivers_body_without_proving_liveness() {
         .unwrap()
         .anti_entropy
         .unwrap();
-    let heard = net.hosts[1].receive(at(net.now), Via::AntiEntropy, &spread).unwrap();
+    let heard = net.hosts[1]
+        .receive(at(net.now), Via::AntiEntropy, &spread)
+        .unwrap();
     assert!(heard.message.is_none());
     // From now on, a heartbeat without a body is enough.
     net.heartbeat_of(0, &Recipients::One(name(1)));
@@ -430,13 +519,29 @@ fn rejects_mismatched_or_out_of_range_incarnation() {
     let mut body = Body::read(own.digest, own.bytes.clone(), "h1").unwrap();
     beat.stamp.incarnation += 1;
     let word = beat.write("h0", HEARTBEAT);
-    let heard = net.hosts[1].receive(at(net.now), Via::Datagram("h0"), &word).unwrap();
+    let heard = net.hosts[1]
+        .receive(at(net.now), Via::Datagram("h0"), &word)
+        .unwrap();
     assert!(heard.message.is_none());
     assert_eq!(body.apply_changes(beat.stamp, &beat.changes), None);
     beat.stamp.incarnation = INCARNATION_MAX + 1;
-    assert!(net.hosts[1].receive(at(net.now), Via::Datagram("h0"), &beat.write("h0", HEARTBEAT)).is_none());
+    assert!(
+        net.hosts[1]
+            .receive(
+                at(net.now),
+                Via::Datagram("h0"),
+                &beat.write("h0", HEARTBEAT)
+            )
+            .is_none()
+    );
     let mut report = net.reports[0].clone();
-    report.heard.insert("h1".into(), Stamp { incarnation: INCARNATION_MAX + 1, seq: 0 });
+    report.heard.insert(
+        "h1".into(),
+        Stamp {
+            incarnation: INCARNATION_MAX + 1,
+            seq: 0,
+        },
+    );
     let body = Body::new(&report, [0; 8], Vec::new()).unwrap();
     assert!(Body::read(body.digest, body.bytes, "h1").is_none());
 }
@@ -448,13 +553,34 @@ fn header_is_readable_across_protocol_versions() {
     let (_, _, word) = &net.last[0];
     let (header, _) = Header::read(word).unwrap();
     let stamp = net.reports[0].stamp;
-    assert_eq!(header, Header { version: VERSION, part: ServingRole::Serving, stamp, host: "h0" });
-    let stamp = Stamp { seq: stamp.seq + 1, ..stamp };
-    let theirs = Header { version: 2, part: ServingRole::Candidate, stamp, host: "h0" }.write();
+    assert_eq!(
+        header,
+        Header {
+            version: VERSION,
+            part: ServingRole::Serving,
+            stamp,
+            host: "h0"
+        }
+    );
+    let stamp = Stamp {
+        seq: stamp.seq + 1,
+        ..stamp
+    };
+    let theirs = Header {
+        version: 2,
+        part: ServingRole::Candidate,
+        stamp,
+        host: "h0",
+    }
+    .write();
     for (times, via) in [Via::Frame, Via::Datagram("h0")].into_iter().enumerate() {
         let heard = net.hosts[1].receive(at(net.now), via, &theirs);
-        let other =
-            Message::OtherVersion { host: "h0".into(), stamp, part: ServingRole::Candidate, newer: false };
+        let other = Message::OtherVersion {
+            host: "h0".into(),
+            stamp,
+            part: ServingRole::Candidate,
+            newer: false,
+        };
         let expected = (times == 0).then_some(other);
         assert_eq!(heard.and_then(|heard| heard.message), expected, "once");
     }
@@ -466,8 +592,17 @@ fn header_is_readable_across_protocol_versions() {
 #[test]
 fn earlier_stamp_of_another_version_counts_only_in_a_datagram_from_a_silent_host() {
     let message = |incarnation| {
-        let stamp = Stamp { incarnation, seq: 7 };
-        Header { version: 2, part: ServingRole::Serving, stamp, host: "h0" }.write()
+        let stamp = Stamp {
+            incarnation,
+            seq: 7,
+        };
+        Header {
+            version: 2,
+            part: ServingRole::Serving,
+            stamp,
+            host: "h0",
+        }
+        .write()
     };
     for (via, silent_ms, counts) in [
         (Via::Datagram("h0"), 2000, true),
@@ -478,7 +613,11 @@ fn earlier_stamp_of_another_version_counts_only_in_a_datagram_from_a_silent_host
     ] {
         for incarnation in [4, 5] {
             let mut net = Net::new(2);
-            assert!(net.hosts[1].receive(at(1000), Via::Frame, &message(5)).is_some());
+            assert!(
+                net.hosts[1]
+                    .receive(at(1000), Via::Frame, &message(5))
+                    .is_some()
+            );
             let received = net.hosts[1].receive(at(1000 + silent_ms), via, &message(incarnation));
             assert_eq!(received.is_some(), counts, "{via:?} after {silent_ms} ms");
         }
@@ -493,9 +632,14 @@ fn outdated_report_reveals_our_later_incarnation_only_if_it_is_fresh() {
     let before_restart = net.last.clone();
     let restart = |net: &mut Net, n: usize, run| {
         net.hosts[n] = net.start(n, run, 2);
-        net.reports[n].stamp = Stamp { incarnation: 500, seq: 0 };
+        net.reports[n].stamp = Stamp {
+            incarnation: 500,
+            seq: 0,
+        };
         net.reports[n].heard.clear();
-        before_restart.iter().for_each(|(from, _, message)| net.deliver(*from, n, true, message));
+        before_restart
+            .iter()
+            .for_each(|(from, _, message)| net.deliver(*from, n, true, message));
     };
     restart(&mut net, 0, 10);
     restart(&mut net, 1, 11);
@@ -503,15 +647,32 @@ fn outdated_report_reveals_our_later_incarnation_only_if_it_is_fresh() {
     net.frames_cut = vec![(0, 1)];
     net.heartbeat();
     let (_, _, frame) = net.last[0].clone();
-    let receive = |net: &mut Net| net.hosts[1].receive(at(net.now), Via::Frame, &frame)?.message;
-    let stamp = Stamp { incarnation: 1000, seq: 0 };
-    assert_eq!(receive(&mut net), Some(Message::LaterIncarnation { host: name(0), stamp }));
+    let receive = |net: &mut Net| {
+        net.hosts[1]
+            .receive(at(net.now), Via::Frame, &frame)?
+            .message
+    };
+    let stamp = Stamp {
+        incarnation: 1000,
+        seq: 0,
+    };
+    assert_eq!(
+        receive(&mut net),
+        Some(Message::LaterIncarnation {
+            host: name(0),
+            stamp
+        })
+    );
 
     net.frames_cut.clear();
     restart(&mut net, 1, 12);
     net.frames_cut = vec![(0, 1)];
     net.heartbeats(8);
-    assert_eq!(receive(&mut net), None, "the frame is a recording from before this run");
+    assert_eq!(
+        receive(&mut net),
+        None,
+        "the frame is a recording from before this run"
+    );
 }
 
 #[test]
@@ -523,7 +684,11 @@ fn ignores_malformed_messages() {
         let heard = net.hosts[1].receive(at(net.now), Via::Datagram("h0"), &word[..cut]);
         assert!(heard.is_none_or(|heard| heard.message.is_none()), "{cut}");
     }
-    assert!(net.hosts[1].receive(at(net.now), Via::Frame, &[255; 64]).is_none());
+    assert!(
+        net.hosts[1]
+            .receive(at(net.now), Via::Frame, &[255; 64])
+            .is_none()
+    );
 }
 
 /// Returns the largest report that a config allows: 256 hosts and 64 services with maximum-length names, and 4,096
@@ -531,14 +696,24 @@ fn ignores_malformed_messages() {
 fn largest() -> Report {
     let host = |n: usize| format!("{n:0>63}");
     let service = |n: usize| format!("{n:0>32}");
-    let of_all = |set: &dyn Fn(usize) -> SliceSet| (0..64).map(|n| (service(n), set(n))).collect::<Claims>();
+    let of_all =
+        |set: &dyn Fn(usize) -> SliceSet| (0..64).map(|n| (service(n), set(n))).collect::<Claims>();
     // Select half of the slices by hash, so that neither set encoding is compact.
     let half = |salt: usize| -> SliceSet {
-        (0..4096u32).filter(|s| (s.wrapping_mul(2_654_435_761) >> 7) as usize % 2 == salt % 2).collect()
+        (0..4096u32)
+            .filter(|s| (s.wrapping_mul(2_654_435_761) >> 7) as usize % 2 == salt % 2)
+            .collect()
     };
-    let stamp = Stamp { incarnation: INCARNATION_MAX, seq: u64::MAX >> 1 };
+    let stamp = Stamp {
+        incarnation: INCARNATION_MAX,
+        seq: u64::MAX >> 1,
+    };
     let to = |n: usize| {
-        of_all(&|service| (0..4096).filter(|s| (s * 37 + service as u32) as usize % 255 == n).collect())
+        of_all(&|service| {
+            (0..4096)
+                .filter(|s| (s * 37 + service as u32) as usize % 255 == n)
+                .collect()
+        })
     };
     Report {
         mac: [2; 6],
@@ -572,7 +747,10 @@ fn reassembles_largest_report_from_out_of_order_fragments() {
         peer.run = Some([n; 8]);
         sender.peers.insert(format!("{n:0>63}"), peer);
     }
-    let mut words = sender.send(at(0), (&report, &details()), &Recipients::All).unwrap().messages;
+    let mut words = sender
+        .send(at(0), (&report, &details()), &Recipients::All)
+        .unwrap()
+        .messages;
     assert!(words.iter().all(|word| word.len() <= MAX_PAYLOAD_LEN));
     let size = sender.body.as_ref().unwrap().bytes.len();
     println!("{size} bytes in {} pieces", words.len() - 1);
@@ -581,16 +759,30 @@ fn reassembles_largest_report_from_out_of_order_fragments() {
     // resent.
     words.reverse();
     let hear = |listener: &mut Exchange, message: &[u8]| {
-        listener.receive(at(0), Via::Datagram(&host), message).and_then(|h| h.message)
+        listener
+            .receive(at(0), Via::Datagram(&host), message)
+            .and_then(|h| h.message)
     };
-    for (_, word) in words.iter().enumerate().filter(|(n, _)| n % 3 != 0 || *n == words.len() - 1) {
+    for (_, word) in words
+        .iter()
+        .enumerate()
+        .filter(|(n, _)| n % 3 != 0 || *n == words.len() - 1)
+    {
         assert_eq!(hear(&mut listener, word), None);
     }
     report.stamp.seq += 1;
     sender.body_sent = false;
-    let again = sender.send(at(0), (&report, &details()), &Recipients::All).unwrap().messages;
-    let heard: Vec<_> = again.iter().filter_map(|word| hear(&mut listener, word)).collect();
-    let [Message::Report(heard)] = &heard[..] else { panic!("{} reports", heard.len()) };
+    let again = sender
+        .send(at(0), (&report, &details()), &Recipients::All)
+        .unwrap()
+        .messages;
+    let heard: Vec<_> = again
+        .iter()
+        .filter_map(|word| hear(&mut listener, word))
+        .collect();
+    let [Message::Report(heard)] = &heard[..] else {
+        panic!("{} reports", heard.len())
+    };
     assert_eq!(heard.stamp, report.stamp);
     report.stamp.seq = 0;
     // Acknowledgements only matter to the acknowledged hosts.
@@ -602,22 +794,42 @@ fn reassembles_largest_report_from_out_of_order_fragments() {
 
 #[test]
 fn discards_invalid_fragments() {
-    let stamp = Stamp { incarnation: 1, seq: 1 };
+    let stamp = Stamp {
+        incarnation: 1,
+        seq: 1,
+    };
     let mut slot = None;
     for piece in [&[0, 0, 255, 255][..], &[1, 0, 1, 0], &[0, 0, 0, 0], &[0, 0]] {
-        assert_eq!(PartialBody::add_fragment(&mut slot, [0; 8], stamp, piece), None);
+        assert_eq!(
+            PartialBody::add_fragment(&mut slot, [0; 8], stamp, piece),
+            None
+        );
         assert!(slot.is_none(), "{piece:?}");
     }
     let bytes = vec![7; 5000];
     let pieces = fragments::split(&bytes, 1100);
     assert_eq!(pieces.len(), 5);
     let take = |slot: &mut Option<PartialBody>, seq, digest, piece: &[u8]| {
-        PartialBody::add_fragment(slot, digest, Stamp { incarnation: 1, seq }, piece)
+        PartialBody::add_fragment(
+            slot,
+            digest,
+            Stamp {
+                incarnation: 1,
+                seq,
+            },
+            piece,
+        )
     };
     assert_eq!(take(&mut slot, 5, body::digest(&bytes), &pieces[0]), None);
-    assert_eq!(take(&mut slot, 4, [9; 8], &pieces[1]), None, "an earlier one displaces nothing");
-    let rest: Vec<_> =
-        pieces[1..].iter().filter_map(|p| take(&mut slot, 6, body::digest(&bytes), p)).collect();
+    assert_eq!(
+        take(&mut slot, 4, [9; 8], &pieces[1]),
+        None,
+        "an earlier one displaces nothing"
+    );
+    let rest: Vec<_> = pieces[1..]
+        .iter()
+        .filter_map(|p| take(&mut slot, 6, body::digest(&bytes), p))
+        .collect();
     assert_eq!(rest, [bytes]);
 }
 
@@ -632,7 +844,13 @@ fn host_learns_previous_incarnation_that_peers_never_trusted() {
     net.restart(0, 500);
     net.heartbeats(5);
     let acknowledged_stamp = net.heard[0][&name(1)].0.acknowledged;
-    assert_eq!(acknowledged_stamp, Some(Stamp { incarnation: 1000, seq: 0 }));
+    assert_eq!(
+        acknowledged_stamp,
+        Some(Stamp {
+            incarnation: 1000,
+            seq: 0
+        })
+    );
 }
 
 /// The host ran a different release before its clock jumped backwards. A delayed message from that time arrives after
@@ -641,14 +859,32 @@ fn host_learns_previous_incarnation_that_peers_never_trusted() {
 fn host_learns_previous_incarnation_from_delayed_other_version_message() {
     let mut net = Net::new(2);
     net.heartbeats(4);
-    let stamp = Stamp { incarnation: 2000, seq: 50 };
-    let late = Header { version: VERSION + 1, part: ServingRole::Serving, stamp, host: &name(0) }.write();
+    let stamp = Stamp {
+        incarnation: 2000,
+        seq: 50,
+    };
+    let late = Header {
+        version: VERSION + 1,
+        part: ServingRole::Serving,
+        stamp,
+        host: &name(0),
+    }
+    .write();
     net.deliver(0, 1, false, &late);
     net.heartbeats(3);
     let acknowledged_stamp = net.heard[0][&name(1)].0.acknowledged;
-    assert_eq!(acknowledged_stamp, Some(Stamp { incarnation: 2000, seq: 0 }));
+    assert_eq!(
+        acknowledged_stamp,
+        Some(Stamp {
+            incarnation: 2000,
+            seq: 0
+        })
+    );
 }
 
 fn details() -> Details {
-    Details { protocol: 8, ..Details::UNKNOWN }
+    Details {
+        protocol: 8,
+        ..Details::UNKNOWN
+    }
 }

@@ -62,7 +62,11 @@ pub struct FrameAuthenticator {
 
 impl FrameAuthenticator {
     pub fn new(cluster: &str, keys: &[Key], mac: [u8; 6]) -> Self {
-        let mut authenticator = FrameAuthenticator { cluster: cluster.into(), keys: Vec::new(), mac };
+        let mut authenticator = FrameAuthenticator {
+            cluster: cluster.into(),
+            keys: Vec::new(),
+            mac,
+        };
         authenticator.set_keys(keys);
         authenticator
     }
@@ -80,7 +84,10 @@ impl FrameAuthenticator {
 
     /// Builds one frame for each secret.
     pub fn sign(&self, message: &[u8]) -> Vec<Vec<u8>> {
-        self.keys.iter().map(|keys| self.frame(keys, message)).collect()
+        self.keys
+            .iter()
+            .map(|keys| self.frame(keys, message))
+            .collect()
     }
 
     fn frame(&self, [key, marking]: &[[u8; 32]; 2], content: &[u8]) -> Vec<u8> {
@@ -99,14 +106,23 @@ impl FrameAuthenticator {
 
     /// Verifies a frame and returns its content.
     pub fn verify<'a>(&self, frame: &'a [u8]) -> Verified<'a> {
-        let Some(content) = content(frame) else { return Verified::Forged };
-        let Some(found) = frame.get(16..HEADER).and_then(|found| Mac::try_from(found).ok()) else {
+        let Some(content) = content(frame) else {
+            return Verified::Forged;
+        };
+        let Some(found) = frame
+            .get(16..HEADER)
+            .and_then(|found| Mac::try_from(found).ok())
+        else {
             return Verified::Forged;
         };
         let made_with =
             |[key, _]: &&[[u8; 32]; 2]| is_authentic(mac(&blake3::keyed_hash(key, content)), found);
-        let Some([_, marking]) = self.keys.iter().find(made_with) else { return Verified::Forged };
-        let mark = frame.get(HEADER + content.len()..).and_then(|rest| rest.strip_prefix(&MARK));
+        let Some([_, marking]) = self.keys.iter().find(made_with) else {
+            return Verified::Forged;
+        };
+        let mark = frame
+            .get(HEADER + content.len()..)
+            .and_then(|rest| rest.strip_prefix(&MARK));
         match mark.map(|mark| mark.first_chunk()) {
             None => Verified::Unmarked(content),
             Some(Some(mark)) if is_authentic(mac(&blake3::keyed_hash(marking, &found)), *mark) => {
@@ -152,18 +168,37 @@ mod tests {
             assert_eq!(both.verify(&authenticator.sign(b"message")[0]), OURS);
         }
         let frames = both.sign(b"message");
-        assert_eq!(frames.iter().filter(|frame| old.verify(frame) == OURS).count(), 1);
+        assert_eq!(
+            frames
+                .iter()
+                .filter(|frame| old.verify(frame) == OURS)
+                .count(),
+            1
+        );
         old.set_keys(&[key(2), key(1)]);
-        assert_eq!(frames.iter().filter(|frame| old.verify(frame) == OURS).count(), 2);
+        assert_eq!(
+            frames
+                .iter()
+                .filter(|frame| old.verify(frame) == OURS)
+                .count(),
+            2
+        );
     }
 
     #[test]
     fn accepts_only_our_frames_with_or_without_padding() {
         let ours = authenticator(&[1]);
         let mut frame = ours.sign(b"message").remove(0);
-        assert_eq!(frame[..14], [255, 255, 255, 255, 255, 255, 2, 0, 0, 0, 0, 1, 0x88, 0xb5]);
+        assert_eq!(
+            frame[..14],
+            [255, 255, 255, 255, 255, 255, 2, 0, 0, 0, 0, 1, 0x88, 0xb5]
+        );
         assert_eq!(ours.verify(&frame), OURS);
-        assert_eq!(authenticator(&[2]).verify(&frame), Verified::Forged, "another secret");
+        assert_eq!(
+            authenticator(&[2]).verify(&frame),
+            Verified::Forged,
+            "another secret"
+        );
         frame.resize(60, 0);
         assert_eq!(ours.verify(&frame), OURS);
         // Like a datagram, a frame with the maximum content fits in an MTU of 1280.
@@ -175,7 +210,10 @@ mod tests {
     fn detects_other_cluster_with_same_secret() {
         let copy = FrameAuthenticator::new("test", &[key(1)], MAC);
         let frame = copy.sign(b"message").remove(0);
-        assert_eq!(authenticator(&[1]).verify(&frame), Verified::OtherCluster(b"message"));
+        assert_eq!(
+            authenticator(&[1]).verify(&frame),
+            Verified::OtherCluster(b"message")
+        );
         assert_eq!(copy.verify(&frame), OURS);
     }
 

@@ -44,16 +44,23 @@ pub(super) struct CheckState {
 impl CheckState {
     /// Starts tracking a check. `was_healthy` is the service's health so far, or `None` if that is not known.
     pub(super) fn new(check: &Check, was_healthy: Option<bool>, now: Time) -> Self {
-        let health = match if check.active_only { Some(true) } else { was_healthy } {
+        let health = match if check.active_only {
+            Some(true)
+        } else {
+            was_healthy
+        } {
             // No check has found the service healthy yet, so its first failure does not indicate flapping.
-            Some(is_healthy) => {
-                Health::with_state(rules(check), is_healthy, Time::default()).resume_with(rules(check), now)
-            }
+            Some(is_healthy) => Health::with_state(rules(check), is_healthy, Time::default())
+                .resume_with(rules(check), now),
             None => Health::new(rules(check), now),
         };
         CheckState {
             check: check.clone(),
-            phase: if check.active_only { Phase::Standby } else { Phase::Running },
+            phase: if check.active_only {
+                Phase::Standby
+            } else {
+                Phase::Running
+            },
             error: Unhealthy::Pending,
             held_down: false,
             outdated: !health.is_healthy(),
@@ -64,13 +71,23 @@ impl CheckState {
     /// Continues with the settings from a new configuration, which must not change `active_only`.
     pub(super) fn reconfigure(self, check: &Check, now: Time) -> Self {
         let health = self.health.resume_with(rules(check), now);
-        CheckState { check: check.clone(), outdated: !health.is_healthy(), health, ..self }
+        CheckState {
+            check: check.clone(),
+            outdated: !health.is_healthy(),
+            health,
+            ..self
+        }
     }
 
     /// Returns why the check keeps the service unhealthy, if it does.
     pub(super) fn failure(&self) -> Option<Unhealthy> {
-        (!self.health.is_healthy())
-            .then(|| if self.held_down { Unhealthy::Flapping } else { self.error.clone() })
+        (!self.health.is_healthy()).then(|| {
+            if self.held_down {
+                Unhealthy::Flapping
+            } else {
+                self.error.clone()
+            }
+        })
     }
 
     /// Whether the check has to be run.
@@ -87,7 +104,11 @@ impl CheckState {
         }
         let change = self.health.record_check(at, result.is_ok());
         if let Err(error) = result {
-            self.error = if self.check.role { Unhealthy::Standby(error) } else { Unhealthy::Failed(error) };
+            self.error = if self.check.role {
+                Unhealthy::Standby(error)
+            } else {
+                Unhealthy::Failed(error)
+            };
         }
         if change.is_some() {
             return self.note(change);
@@ -95,7 +116,11 @@ impl CheckState {
         // Update the reason, or the other hosts would keep showing the old error or claim that the service responds.
         let is_held_down = self.health.is_held_down(at);
         let fails = !self.health.is_healthy() && self.health.is_failing();
-        let has_new_reason = if self.held_down { fails } else { is_held_down || (fails && self.outdated) };
+        let has_new_reason = if self.held_down {
+            fails
+        } else {
+            is_held_down || (fails && self.outdated)
+        };
         has_new_reason.then(|| {
             (self.held_down, self.outdated) = (is_held_down, false);
             Update::Reason
@@ -117,7 +142,8 @@ impl CheckState {
             Phase::Standby => return self.assume_healthy(now),
             Phase::Starting { .. } => self.finish_starting(now),
             Phase::Running if self.health.is_healthy() => {
-                self.error = Unhealthy::Failed("the health check has stopped reporting results".into());
+                self.error =
+                    Unhealthy::Failed("the health check has stopped reporting results".into());
             }
             Phase::Running => {}
         }
@@ -131,7 +157,9 @@ impl CheckState {
             return None;
         }
         if is_active {
-            self.phase = Phase::Starting { until: now + self.check.start_period };
+            self.phase = Phase::Starting {
+                until: now + self.check.start_period,
+            };
             return self.assume_healthy(now);
         }
         self.phase = Phase::Standby;
@@ -174,5 +202,10 @@ impl CheckState {
 }
 
 fn rules(check: &Check) -> Rules {
-    Rules { interval: check.interval, timeout: check.timeout, fall: check.fall, rise: check.rise }
+    Rules {
+        interval: check.interval,
+        timeout: check.timeout,
+        fall: check.fall,
+        rise: check.rise,
+    }
 }

@@ -35,21 +35,27 @@ impl TrackedLinks {
     /// Recomputes `lost`, and returns the services for which it has changed.
     fn update(&mut self) -> BTreeSet<String> {
         let is_down = |name: &&String| self.up.as_ref().is_some_and(|up| !up.contains(*name));
-        let lost = self
-            .services
-            .iter()
-            .filter_map(|(service, names)| Some((service.clone(), names.iter().find(is_down)?.clone())));
+        let lost = self.services.iter().filter_map(|(service, names)| {
+            Some((service.clone(), names.iter().find(is_down)?.clone()))
+        });
         let before = std::mem::replace(&mut self.lost, lost.collect());
         let all = before.keys().chain(self.lost.keys());
-        all.filter(|service| before.get(*service) != self.lost.get(*service)).cloned().collect()
+        all.filter(|service| before.get(*service) != self.lost.get(*service))
+            .cloned()
+            .collect()
     }
 }
 
 impl HealthTracker {
     /// Updates the tracked interfaces from the configuration, and returns the resulting inputs for the core.
     pub(super) fn sync_links(&mut self, config: &ClusterConfig) -> Vec<Input> {
-        let required = config.services.iter().map(|it| (it.name.clone(), it.required_interfaces()));
-        self.links.services = required.filter(|(_, interfaces)| !interfaces.is_empty()).collect();
+        let required = config
+            .services
+            .iter()
+            .map(|it| (it.name.clone(), it.required_interfaces()));
+        self.links.services = required
+            .filter(|(_, interfaces)| !interfaces.is_empty())
+            .collect();
         self.links.update().into_iter().map(healthy_input).collect()
     }
 
@@ -60,10 +66,17 @@ impl HealthTracker {
         let changed = self.links.update();
         if is_first {
             // The previous agent may have reported a link as down that has come back since.
-            return self.links.services.keys().cloned().map(healthy_input).collect();
+            return self
+                .links
+                .services
+                .keys()
+                .cloned()
+                .map(healthy_input)
+                .collect();
         }
         let input = |service: String| {
-            let is_usable = !self.links.lost.contains_key(&service) && could_serve(&self.checked, &service);
+            let is_usable =
+                !self.links.lost.contains_key(&service) && could_serve(&self.checked, &service);
             match restart_delay(&mut self.returning, &service, is_usable, now) {
                 true => unhealthy_input(&service, Unhealthy::PreemptDelay),
                 false => healthy_input(service),
@@ -74,7 +87,10 @@ impl HealthTracker {
 
     /// Returns the reason to report if the service has lost a tracked link.
     pub(crate) fn link_failure(&self, service: &str) -> Option<String> {
-        self.links.lost.get(service).map(|name| format!("the tracked interface {name} is down or missing"))
+        self.links
+            .lost
+            .get(service)
+            .map(|name| format!("the tracked interface {name} is down or missing"))
     }
 
     /// Returns whether this host's remaining connections of a service should move to another host at once. Services that
@@ -90,16 +106,25 @@ impl HealthTracker {
         let is_gateway = config.router && leader == leader_of(config, DEFAULT_SERVICE);
         let is_cut_off = |service: &&Service| {
             self.links.lost.contains_key(&service.name)
-                || is_gateway && (!service.addresses.is_empty() || self.has_lost_uplink(now, service))
+                || is_gateway
+                    && (!service.addresses.is_empty() || self.has_lost_uplink(now, service))
         };
-        let linked = config.services.iter().filter(|service| leader_of(config, &service.name) == leader);
-        linked.filter(is_cut_off).any(|service| node.peer_can_serve(&service.name))
+        let linked = config
+            .services
+            .iter()
+            .filter(|service| leader_of(config, &service.name) == leader);
+        linked
+            .filter(is_cut_off)
+            .any(|service| node.peer_can_serve(&service.name))
     }
 
     pub(super) fn has_lost_uplink(&self, now: Time, service: &Service) -> bool {
-        self.checked.get(&service.name).into_iter().flatten().any(|CheckState { check, health, .. }| {
-            health.is_failing() && now.since(health.since()) >= check.interval * UPLINK_GRACE_INTERVALS
-        })
+        self.checked.get(&service.name).into_iter().flatten().any(
+            |CheckState { check, health, .. }| {
+                health.is_failing()
+                    && now.since(health.since()) >= check.interval * UPLINK_GRACE_INTERVALS
+            },
+        )
     }
 }
 
@@ -110,5 +135,8 @@ fn restart_delay(delays: &mut PreemptDelays, service: &str, is_usable: bool, now
 }
 
 fn leader_of<'a>(config: &'a ClusterConfig, service: &'a str) -> &'a str {
-    config.service(service).and_then(|service| service.follows.as_deref()).unwrap_or(service)
+    config
+        .service(service)
+        .and_then(|service| service.follows.as_deref())
+        .unwrap_or(service)
 }

@@ -36,13 +36,18 @@ impl PreemptDelays {
             begin.extend(until.map(|_| name.clone()));
             self.0.insert(name, Wait { delay, until });
         }
-        let ended = before.into_iter().filter(|(_, wait)| wait.until.is_some()).map(|(name, _)| name);
+        let ended = before
+            .into_iter()
+            .filter(|(_, wait)| wait.until.is_some())
+            .map(|(name, _)| name);
         (begin, ended.collect())
     }
 
     /// Records that this host is now able to serve the service, and returns whether the service has to wait.
     pub fn record_healthy(&mut self, service: &str, now: Time) -> bool {
-        let Some(wait) = self.0.get_mut(service) else { return false };
+        let Some(wait) = self.0.get_mut(service) else {
+            return false;
+        };
         *wait.until.get_or_insert(now + wait.delay) > now
     }
 
@@ -61,7 +66,10 @@ impl PreemptDelays {
     /// Restarts the delay of every service, and returns the services that were not already waiting.
     pub fn restart_all(&mut self, now: Time) -> Vec<String> {
         let begins = |(name, wait): (&String, &mut Wait)| {
-            wait.until.replace(now + wait.delay).is_none().then(|| name.clone())
+            wait.until
+                .replace(now + wait.delay)
+                .is_none()
+                .then(|| name.clone())
         };
         self.0.iter_mut().filter_map(begins).collect()
     }
@@ -80,7 +88,8 @@ impl PreemptDelays {
     /// services.
     pub fn take_finished(&mut self, now: Time, is_needed: impl Fn(&str) -> bool) -> Vec<String> {
         let is_over = |(name, wait): &(&String, &mut Wait)| {
-            wait.until.is_some_and(|until| until <= now || is_needed(name))
+            wait.until
+                .is_some_and(|until| until <= now || is_needed(name))
         };
         let ended = self.0.iter_mut().filter(is_over).map(|(name, wait)| {
             wait.until = None;
@@ -99,22 +108,42 @@ mod tests {
         let at = |seconds: u64| Time::from_millis(seconds * 1000);
         let minute = || [("web".to_owned(), Duration::from_secs(60))].into_iter();
         let mut returning = PreemptDelays::default();
-        assert_eq!(returning.sync_services(minute(), |_| true, at(0)), (vec!["web".into()], vec![]));
-        assert!(returning.record_healthy("web", at(5)) && !returning.record_healthy("other", at(5)));
         assert_eq!(
-            (returning.next_deadline(), returning.take_finished(at(59), |_| false)),
+            returning.sync_services(minute(), |_| true, at(0)),
+            (vec!["web".into()], vec![])
+        );
+        assert!(
+            returning.record_healthy("web", at(5)) && !returning.record_healthy("other", at(5))
+        );
+        assert_eq!(
+            (
+                returning.next_deadline(),
+                returning.take_finished(at(59), |_| false)
+            ),
             (Some(at(60)), vec![])
         );
         assert_eq!(
-            (returning.take_finished(at(60), |_| false), returning.next_deadline()),
+            (
+                returning.take_finished(at(60), |_| false),
+                returning.next_deadline()
+            ),
             (vec!["web".into()], None)
         );
         returning.record_unhealthy("web");
         assert!(returning.record_healthy("web", at(100)));
         assert_eq!(returning.delayed_until("web"), Some(at(160)));
         // A reload has no effect unless it removes the service's `preempt_delay`.
-        assert_eq!(returning.sync_services(minute(), |_| false, at(101)), (vec!["web".into()], vec![]));
-        assert_eq!(returning.sync_services([].into_iter(), |_| false, at(102)), (vec![], vec!["web".into()]));
-        assert_eq!(returning.sync_services(minute(), |_| false, at(103)), (vec![], vec![]));
+        assert_eq!(
+            returning.sync_services(minute(), |_| false, at(101)),
+            (vec!["web".into()], vec![])
+        );
+        assert_eq!(
+            returning.sync_services([].into_iter(), |_| false, at(102)),
+            (vec![], vec!["web".into()])
+        );
+        assert_eq!(
+            returning.sync_services(minute(), |_| false, at(103)),
+            (vec![], vec![])
+        );
     }
 }

@@ -78,7 +78,8 @@ impl Prober {
         if was_probing_clients && probes_clients {
             return;
         }
-        self.targets.retain(|target| !was_probing_clients && routers.contains(&target.address));
+        self.targets
+            .retain(|target| !was_probing_clients && routers.contains(&target.address));
         if self.targets.is_empty() {
             (self.history, self.has_answered, self.is_excused) = Default::default();
             (self.outstanding, self.next_regular) = Default::default();
@@ -101,7 +102,8 @@ impl Prober {
     /// Returns whether a frame comes from a target. If so, and the target has been silent, it may have come back.
     pub fn handle_frame_from(&mut self, mac: [u8; 6]) -> bool {
         let is_target = self.targets.iter().any(|target| target.mac == Some(mac));
-        if is_target && self.history.is_silent() && !std::mem::replace(&mut self.has_retried, true) {
+        if is_target && self.history.is_silent() && !std::mem::replace(&mut self.has_retried, true)
+        {
             self.hurried = 1;
         }
         is_target
@@ -109,9 +111,15 @@ impl Prober {
 
     /// Returns whether a reply comes from a target.
     pub fn handle_reply(&mut self, address: IpAddr, mac: [u8; 6], peers: Peers) -> bool {
-        let Some(index) = self.target(address) else { return false };
+        let Some(index) = self.target(address) else {
+            return false;
+        };
         self.targets[index].mac = Some(mac);
-        if self.outstanding.take_if(|probe| probe.target == address).is_some() {
+        if self
+            .outstanding
+            .take_if(|probe| probe.target == address)
+            .is_some()
+        {
             self.record(index, true, peers);
         }
         true
@@ -119,9 +127,14 @@ impl Prober {
 
     /// Advances to `now`, and returns the probe to send. `needs_check` means that the peers have just given a reason for doubt.
     pub fn poll(&mut self, now: Time, peers: Peers, needs_check: bool) -> Option<Probe> {
-        let timeout =
-            if peers.unresponsive > 0 { self.urgent_timeout } else { TIMEOUT.max(self.urgent_timeout) };
-        if let Some(lost) = self.outstanding.take_if(|probe| now >= probe.sent + timeout)
+        let timeout = if peers.unresponsive > 0 {
+            self.urgent_timeout
+        } else {
+            TIMEOUT.max(self.urgent_timeout)
+        };
+        if let Some(lost) = self
+            .outstanding
+            .take_if(|probe| now >= probe.sent + timeout)
             && let Some(index) = self.target(lost.target)
         {
             self.record(index, false, peers);
@@ -133,19 +146,28 @@ impl Prober {
         let is_expected_to_reply = self.has_answered && !self.probes_clients;
         let is_excusable = !is_expected_to_reply && self.history.is_silent() && !peers.miss_probes;
         self.is_excused = is_excusable && (self.is_excused || peers.are_steady);
-        let is_due = self.outstanding.is_none() && self.next_deadline().is_some_and(|due| now >= due);
+        let is_due =
+            self.outstanding.is_none() && self.next_deadline().is_some_and(|due| now >= due);
         let probe = is_due.then(|| self.send(now));
         if let Some(probe) = &mut self.outstanding {
             // A reply does not wake the agent, so look for it early if another probe is to follow.
             let is_in_doubt = self.hurried > 0 || self.history.is_failing || !self.has_answered;
-            let wait = if is_in_doubt { self.urgent_timeout.min(TIMEOUT / 4) } else { timeout };
+            let wait = if is_in_doubt {
+                self.urgent_timeout.min(TIMEOUT / 4)
+            } else {
+                timeout
+            };
             probe.poll_at = (now + wait).min(probe.sent + timeout);
         }
         probe
     }
 
     pub fn next_deadline(&self) -> Option<Time> {
-        let next = if self.hurried > 0 { Time::default() } else { self.next_regular };
+        let next = if self.hurried > 0 {
+            Time::default()
+        } else {
+            self.next_regular
+        };
         let next = next.max(self.budget.available_at(ROUTER_PROBES));
         (!self.targets.is_empty()).then(|| self.outstanding.map_or(next, |probe| probe.poll_at))
     }
@@ -176,7 +198,10 @@ impl Prober {
     }
 
     pub fn router_states(&self) -> impl Iterator<Item = (IpAddr, bool)> {
-        let routers = self.targets.iter().filter(|target| !self.probes_clients && target.mac.is_some());
+        let routers = self
+            .targets
+            .iter()
+            .filter(|target| !self.probes_clients && target.mac.is_some());
         routers.map(|router| (router.address, router.is_reliable()))
     }
 
@@ -189,13 +214,24 @@ impl Prober {
     }
 
     fn send(&mut self, now: Time) -> Probe {
-        let index = if self.hurried > 0 { 0 } else { self.rounds % self.targets.len() };
+        let index = if self.hurried > 0 {
+            0
+        } else {
+            self.rounds % self.targets.len()
+        };
         self.rounds += usize::from(self.hurried == 0);
         (self.hurried, self.next_regular) = (self.hurried.saturating_sub(1), now + INTERVAL);
         self.budget.spend(now, ROUTER_PROBES);
         let target = self.targets[index];
-        self.outstanding = Some(Outstanding { target: target.address, sent: now, poll_at: now });
-        Probe { target: target.address, mac: target.mac.filter(|_| target.is_responsive()) }
+        self.outstanding = Some(Outstanding {
+            target: target.address,
+            sent: now,
+            poll_at: now,
+        });
+        Probe {
+            target: target.address,
+            mac: target.mac.filter(|_| target.is_responsive()),
+        }
     }
 
     fn record(&mut self, index: usize, is_answered: bool, peers: Peers) {
@@ -204,8 +240,10 @@ impl Prober {
         if index == 0 {
             self.history.record(is_answered, peers.is_cut_off);
             self.is_outdated &= !is_answered;
-            (self.has_answered, self.has_retried) =
-                (self.has_answered || is_answered, self.has_retried && !is_answered);
+            (self.has_answered, self.has_retried) = (
+                self.has_answered || is_answered,
+                self.has_retried && !is_answered,
+            );
             self.hurried = match (self.history.is_failing, is_answered) {
                 (false, false) => CONFIRMATIONS,
                 // Scattered replies are not followed up, which would exhaust a router's rate limit.
@@ -221,6 +259,8 @@ impl Prober {
     }
 
     fn target(&self, address: IpAddr) -> Option<usize> {
-        self.targets.iter().position(|target| target.address == address)
+        self.targets
+            .iter()
+            .position(|target| target.address == address)
     }
 }

@@ -23,7 +23,11 @@ impl History {
         self.losses = self.losses << 1 | u32::from(!is_answered);
         let lost = self.lost_of_last(WINDOW);
         let has_recovered = lost == 0 || self.was_interruption() && !is_cut_off;
-        self.is_failing = if self.is_failing { !has_recovered } else { lost >= WINDOW - 1 };
+        self.is_failing = if self.is_failing {
+            !has_recovered
+        } else {
+            lost >= WINDOW - 1
+        };
     }
 
     /// Returns whether two replies have followed a single burst of lost probes. Asking for more could exhaust the router's rate limit.
@@ -69,7 +73,12 @@ pub(super) struct Target {
 
 impl Target {
     pub fn new(address: IpAddr, mac: Option<[u8; 6]>) -> Self {
-        Target { address, mac, history: History::default(), is_lossy: false }
+        Target {
+            address,
+            mac,
+            history: History::default(),
+            is_lossy: false,
+        }
     }
 
     pub fn record(&mut self, is_answered: bool) {

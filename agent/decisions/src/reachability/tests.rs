@@ -6,10 +6,23 @@ const ROUTER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 const OTHER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 2));
 const MAC: [u8; 6] = [2; 6];
 
-const HEALTHY: Peers =
-    Peers { unresponsive: 0, miss_frames: false, miss_probes: false, are_steady: true, is_cut_off: false };
-const SILENT: Peers = Peers { unresponsive: 1, are_steady: false, ..HEALTHY };
-const CUT_OFF: Peers = Peers { are_steady: false, is_cut_off: true, ..HEALTHY };
+const HEALTHY: Peers = Peers {
+    unresponsive: 0,
+    miss_frames: false,
+    miss_probes: false,
+    are_steady: true,
+    is_cut_off: false,
+};
+const SILENT: Peers = Peers {
+    unresponsive: 1,
+    are_steady: false,
+    ..HEALTHY
+};
+const CUT_OFF: Peers = Peers {
+    are_steady: false,
+    is_cut_off: true,
+    ..HEALTHY
+};
 
 /// A host with the default timing, and the probes that it has sent.
 struct Host {
@@ -20,10 +33,23 @@ struct Host {
 
 impl Host {
     fn new(routers: &[IpAddr]) -> Self {
-        let timing = Timing { heartbeat: Duration::from_millis(100), lease: Duration::from_millis(800) };
+        let timing = Timing {
+            heartbeat: Duration::from_millis(100),
+            lease: Duration::from_millis(800),
+        };
         let mut reachability = Reachability::new(timing);
-        reachability.set_routers(routers, PerVersion { v4: true, v6: false });
-        Host { reachability, now_ms: 10_000, sent: Vec::new() }
+        reachability.set_routers(
+            routers,
+            PerVersion {
+                v4: true,
+                v6: false,
+            },
+        );
+        Host {
+            reachability,
+            now_ms: 10_000,
+            sent: Vec::new(),
+        }
     }
 
     /// Returns a host whose router has been replying for a while.
@@ -35,7 +61,12 @@ impl Host {
     }
 
     /// Runs for `ms` and returns the result. `replies` gets the time and the target of each probe.
-    fn run(&mut self, ms: u64, peers: Peers, mut replies: impl FnMut(u64, IpAddr) -> bool) -> Option<bool> {
+    fn run(
+        &mut self,
+        ms: u64,
+        peers: Peers,
+        mut replies: impl FnMut(u64, IpAddr) -> bool,
+    ) -> Option<bool> {
         for at in (self.now_ms..=self.now_ms + ms).step_by(10) {
             let now = Time::from_millis(at);
             if !self.reachability.is_due(now, peers) {
@@ -53,7 +84,10 @@ impl Host {
     }
 
     fn client_frame(&mut self, neighbour: Option<IpAddr>) {
-        self.reachability.handle_client_frame(ClientFrame { mac: MAC, neighbour });
+        self.reachability.handle_client_frame(ClientFrame {
+            mac: MAC,
+            neighbour,
+        });
     }
 }
 
@@ -68,13 +102,19 @@ fn healthy_host_sends_one_unicast_probe_a_second() {
 #[test]
 fn host_that_stops_receiving_knows_before_its_peers_lease_expires() {
     let mut host = Host::settled();
-    assert_eq!([140, 10].map(|ms| host.run(ms, SILENT, |_, _| false)), [Some(true), Some(false)]);
+    assert_eq!(
+        [140, 10].map(|ms| host.run(ms, SILENT, |_, _| false)),
+        [Some(true), Some(false)]
+    );
 }
 
 #[test]
 fn failure_of_a_peer_costs_two_probes() {
     let mut host = Host::settled();
-    assert_eq!((host.run(900, SILENT, |_, _| true), host.sent.len()), (Some(true), 2));
+    assert_eq!(
+        (host.run(900, SILENT, |_, _| true), host.sent.len()),
+        (Some(true), 2)
+    );
 }
 
 #[test]
@@ -128,32 +168,48 @@ fn scattered_replies_do_not_end_a_failure() {
 
 #[test]
 fn two_replies_end_an_interruption_unless_the_host_is_still_cut_off() {
-    for (peers, replies, recovers) in [(HEALTHY, 2, true), (CUT_OFF, 3, false), (CUT_OFF, 4, true)] {
+    for (peers, replies, recovers) in [(HEALTHY, 2, true), (CUT_OFF, 3, false), (CUT_OFF, 4, true)]
+    {
         let (mut host, mut count) = (Host::settled(), 0);
         assert_eq!(host.run(150, SILENT, |_, _| false), Some(false));
         let mut answers_the_first = |_, _| {
             count += 1;
             count <= replies
         };
-        let has_recovered = (0..500).any(|_| host.run(10, peers, &mut answers_the_first) == Some(true));
+        let has_recovered =
+            (0..500).any(|_| host.run(10, peers, &mut answers_the_first) == Some(true));
         assert_eq!(has_recovered, recovers, "{peers:?} {replies}");
     }
 }
 
 #[test]
 fn one_reply_does_not_outweigh_the_failure_of_the_other_ip_version() {
-    for (ipv4_losses, ipv6_replies, expected) in
-        [(1, false, Some(true)), (2, false, None), (2, true, Some(true))]
-    {
+    for (ipv4_losses, ipv6_replies, expected) in [
+        (1, false, Some(true)),
+        (2, false, None),
+        (2, true, Some(true)),
+    ] {
         let (mut host, mut count) = (Host::new(&[]), 0);
-        host.reachability
-            .set_routers(&[ROUTER, "2001:db8::1".parse().unwrap()], PerVersion { v4: true, v6: true });
+        host.reachability.set_routers(
+            &[ROUTER, "2001:db8::1".parse().unwrap()],
+            PerVersion { v4: true, v6: true },
+        );
         host.run(5500, HEALTHY, |_, _| true);
         host.run(200, SILENT, |_, target| {
             count += u32::from(target.is_ipv4());
-            if target.is_ipv4() { count > ipv4_losses } else { ipv6_replies }
+            if target.is_ipv4() {
+                count > ipv4_losses
+            } else {
+                ipv6_replies
+            }
         });
-        assert_eq!(host.reachability.results(), PerVersion { v4: expected, v6: Some(ipv6_replies) });
+        assert_eq!(
+            host.reachability.results(),
+            PerVersion {
+                v4: expected,
+                v6: Some(ipv6_replies)
+            }
+        );
     }
 }
 
@@ -161,7 +217,11 @@ fn one_reply_does_not_outweigh_the_failure_of_the_other_ip_version() {
 fn no_second_has_more_than_four_probes() {
     let mut host = Host::settled();
     for round in 0..400 {
-        host.run(150, if round % 2 == 0 { SILENT } else { HEALTHY }, |at, _| at % 70 > 20);
+        host.run(
+            150,
+            if round % 2 == 0 { SILENT } else { HEALTHY },
+            |at, _| at % 70 > 20,
+        );
     }
     assert!(host.sent.len() >= 60, "{} probes", host.sent.len());
     assert!(host.sent.windows(5).all(|it| it[4].0 - it[0].0 > 1000));
@@ -173,7 +233,11 @@ fn one_of_two_routers_is_enough() {
         let mut host = Host::new(&[ROUTER, OTHER]);
         host.run(5000, HEALTHY, |_, _| true);
         assert!((0..200).all(|_| host.run(100, HEALTHY, |_, target| target != dead) == Some(true)));
-        assert!(host.reachability.router_states().all(|(router, replies)| replies == (router != dead)));
+        assert!(
+            host.reachability
+                .router_states()
+                .all(|(router, replies)| replies == (router != dead))
+        );
         assert_eq!(host.run(1200, SILENT, |_, _| false), Some(false));
     }
 }
@@ -183,7 +247,11 @@ fn router_that_has_never_replied_counts_only_while_the_peers_hear_badly() {
     let mut host = Host::new(&[ROUTER]);
     assert_eq!(host.run(3000, Peers::default(), |_, _| false), Some(false));
     assert_eq!(host.run(3000, HEALTHY, |_, _| false), None);
-    assert_eq!(host.run(500, SILENT, |_, _| false), None, "the failure of a peer changes nothing");
+    assert_eq!(
+        host.run(500, SILENT, |_, _| false),
+        None,
+        "the failure of a peer changes nothing"
+    );
     assert_eq!(host.reachability.router_states().count(), 0);
 }
 
@@ -192,13 +260,19 @@ fn client_is_probed_only_without_a_router_and_is_replaced_when_it_leaves() {
     let mut routed = Host::settled();
     routed.run(3000, HEALTHY, |_, _| false);
     routed.client_frame(Some(OTHER));
-    assert_eq!(routed.run(3000, HEALTHY, |_, target| target == OTHER), Some(false));
+    assert_eq!(
+        routed.run(3000, HEALTHY, |_, target| target == OTHER),
+        Some(false)
+    );
 
     let mut host = Host::new(&[]);
     for client in [ROUTER, OTHER] {
         assert!(host.reachability.wants_client_frames());
         host.client_frame(Some(client));
-        assert_eq!(host.run(2000, HEALTHY, |_, target| target == client), Some(true));
+        assert_eq!(
+            host.run(2000, HEALTHY, |_, target| target == client),
+            Some(true)
+        );
         assert!(!host.reachability.wants_client_frames());
         assert_eq!(host.run(3000, HEALTHY, |_, _| false), None);
     }

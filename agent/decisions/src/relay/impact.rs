@@ -39,12 +39,19 @@ impl<'a> BrokenPaths<'a> {
         receivers: &'a BTreeMap<IpAddr, String>,
         outcome: impl Fn(&str, IpVersion) -> Option<Outcome>,
     ) -> Self {
-        let broken = |(vip, receiver): (&IpAddr, &'a String)| match outcome(receiver, version_of(vip))? {
-            Outcome::Passed => None,
-            Outcome::Failed { cause, breaks_connections } => {
-                Some(BrokenPath { vip: *vip, receiver, cause, breaks_connections })
-            }
-        };
+        let broken =
+            |(vip, receiver): (&IpAddr, &'a String)| match outcome(receiver, version_of(vip))? {
+                Outcome::Passed => None,
+                Outcome::Failed {
+                    cause,
+                    breaks_connections,
+                } => Some(BrokenPath {
+                    vip: *vip,
+                    receiver,
+                    cause,
+                    breaks_connections,
+                }),
+            };
         BrokenPaths(receivers.iter().filter_map(broken).collect())
     }
 
@@ -55,18 +62,30 @@ impl<'a> BrokenPaths<'a> {
 
     /// Returns the VIPs whose connections on this host no longer get their clients' packets.
     pub fn stranded_vips(&self) -> BTreeSet<IpAddr> {
-        self.0.iter().filter(|path| path.breaks_connections).map(|path| path.vip).collect()
+        self.0
+            .iter()
+            .filter(|path| path.breaks_connections)
+            .map(|path| path.vip)
+            .collect()
     }
 
     /// Returns the outage, if this host owns slices whose packets must be relayed to it. `listening` has the TCP ports
     /// that servers on this host listen on.
-    pub fn outage(&self, config: &ClusterConfig, claims: &Claims, listening: &[u16]) -> Option<Outage> {
-        let owned = claims.iter().filter(|(_, slices)| !slices.is_empty()).map(|(name, _)| name);
+    pub fn outage(
+        &self,
+        config: &ClusterConfig,
+        claims: &Claims,
+        listening: &[u16],
+    ) -> Option<Outage> {
+        let owned = claims
+            .iter()
+            .filter(|(_, slices)| !slices.is_empty())
+            .map(|(name, _)| name);
         let mut outage: Option<Outage> = None;
         for (name, path) in owned.flat_map(|name| self.0.iter().map(move |path| (name, path))) {
             let service = config.service(name);
-            let has_tcp =
-                service.is_none_or(|it| it.protocols.is_empty() || it.protocols.contains(&Protocol::Tcp));
+            let has_tcp = service
+                .is_none_or(|it| it.protocols.is_empty() || it.protocols.contains(&Protocol::Tcp));
             let mut ports = service.iter().flat_map(|service| &service.ports);
             let is_affected = match path.cause {
                 Cause::Routed | Cause::SourceFilter => true,
@@ -76,9 +95,15 @@ impl<'a> BrokenPaths<'a> {
                     has_tcp && ports.any(|range| listening.iter().any(|port| range.contains(*port)))
                 }
             };
-            if is_affected && service.is_none_or(|it| it.vips.is_empty() || it.vips.contains(&path.vip)) {
+            if is_affected
+                && service.is_none_or(|it| it.vips.is_empty() || it.vips.contains(&path.vip))
+            {
                 let (receivers, services) = Default::default();
-                let outage = outage.get_or_insert(Outage { cause: path.cause, receivers, services });
+                let outage = outage.get_or_insert(Outage {
+                    cause: path.cause,
+                    receivers,
+                    services,
+                });
                 outage.cause = outage.cause.min(path.cause);
                 outage.receivers.insert(path.receiver.into());
                 outage.services.insert(name.clone());
@@ -102,18 +127,36 @@ services:
     /// Returns the affected services if this host owns `owned`, and receives the second VIP itself.
     fn affected(cause: Cause, owned: &[&str]) -> Vec<String> {
         let config = onemac_config::parse("a.yaml", CONFIG).unwrap();
-        let receivers = config.vips.iter().copied().zip(["b", "a"].map(String::from)).collect();
-        let failed = Outcome::Failed { cause, breaks_connections: true };
+        let receivers = config
+            .vips
+            .iter()
+            .copied()
+            .zip(["b", "a"].map(String::from))
+            .collect();
+        let failed = Outcome::Failed {
+            cause,
+            breaks_connections: true,
+        };
         let paths = BrokenPaths::new(&receivers, |host, _| (host == "b").then_some(failed));
         assert_eq!(paths.stranded_vips(), [config.vips[0]].into());
-        let claims = owned.iter().map(|name| ((*name).to_owned(), [0].into_iter().collect())).collect();
-        paths.outage(&config, &claims, &[22, 80]).into_iter().flat_map(|outage| outage.services).collect()
+        let claims = owned
+            .iter()
+            .map(|name| ((*name).to_owned(), [0].into_iter().collect()))
+            .collect();
+        paths
+            .outage(&config, &claims, &[22, 80])
+            .into_iter()
+            .flat_map(|outage| outage.services)
+            .collect()
     }
 
     #[test]
     fn only_relayed_services_of_the_dropped_protocol_are_affected() {
         let all = ["default", "dns", "web", "db"];
-        assert_eq!(affected(Cause::SourceFilter, &all), ["default", "dns", "web"]);
+        assert_eq!(
+            affected(Cause::SourceFilter, &all),
+            ["default", "dns", "web"]
+        );
         assert_eq!(affected(Cause::StatefulFirewall, &all), ["default", "web"]);
         assert_eq!(affected(Cause::TcpBlocked, &all), ["web"]);
     }

@@ -21,7 +21,12 @@ pub(super) struct LeftoverTraffic {
 
 impl LeftoverTraffic {
     pub(super) fn new(now: Time) -> Self {
-        LeftoverTraffic { since: now, last_packet: now, uncounted: now, packets: None }
+        LeftoverTraffic {
+            since: now,
+            last_packet: now,
+            uncounted: now,
+            packets: None,
+        }
     }
 
     /// Records a reading. The count starts again when the rules are reinstalled.

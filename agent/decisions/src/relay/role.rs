@@ -40,7 +40,11 @@ pub struct OwnVips {
 impl OwnVips {
     /// Returns the VIPs to answer for now. There are none without a lease, even if the agent's event loop is stuck.
     pub fn current(&self, now: Time) -> &[IpAddr] {
-        if self.until.is_some_and(|until| now < until) { &self.vips } else { &[] }
+        if self.until.is_some_and(|until| now < until) {
+            &self.vips
+        } else {
+            &[]
+        }
     }
 }
 
@@ -79,7 +83,8 @@ impl RelayRole {
         }
         let members = members(agent);
         if is_new || members != self.members {
-            (self.receivers, self.members, self.is_routed) = (members.receivers(config), members, false);
+            (self.receivers, self.members, self.is_routed) =
+                (members.receivers(config), members, false);
             self.announcer.restart(now);
         }
         // The ownership tables change when the hosts agree.
@@ -87,8 +92,10 @@ impl RelayRole {
         self.was_agreed = agent.agreed();
         self.watch_leftover_traffic(now, agent);
         // After a restart or a reload, the routes in the kernel are better than incomplete reports.
-        let is_informed =
-            agent.agreed() || self.config.is_some_and(|(_, at)| now.since(at) >= config.timing.lease);
+        let is_informed = agent.agreed()
+            || self
+                .config
+                .is_some_and(|(_, at)| now.since(at) >= config.timing.lease);
         if !is_informed || self.is_routed {
             return None;
         }
@@ -100,10 +107,16 @@ impl RelayRole {
 
     fn watch_leftover_traffic(&mut self, now: Time, agent: &Agent) {
         let me = &agent.configs.me.name;
-        let lingers = agent.state() == HostState::Left && self.receivers.values().any(|host| host != me);
-        let limit = self.linger_until.unwrap_or(now + agent.configs.active().timing.drain_timeout);
-        self.linger_until =
-            lingers.then(|| agent.stop_deadline().map_or(limit, |deadline| deadline.min(limit)));
+        let lingers =
+            agent.state() == HostState::Left && self.receivers.values().any(|host| host != me);
+        let limit = self
+            .linger_until
+            .unwrap_or(now + agent.configs.active().timing.drain_timeout);
+        self.linger_until = lingers.then(|| {
+            agent
+                .stop_deadline()
+                .map_or(limit, |deadline| deadline.min(limit))
+        });
         let owns_nothing = |local: &Member| local.claims.values().all(SliceSet::is_empty);
         let expects_nothing = (agent.state() == HostState::Draining || self.is_network_routed)
             && self.members.0.get(me).is_some_and(owns_nothing);
@@ -111,7 +124,12 @@ impl RelayRole {
             return self.leftover = None;
         }
         let leftover = self.leftover.get_or_insert(LeftoverTraffic::new(now));
-        if !lingers && agent.moving_slices().values().any(|slices| !slices.is_empty()) {
+        if !lingers
+            && agent
+                .moving_slices()
+                .values()
+                .any(|slices| !slices.is_empty())
+        {
             leftover.record_connections(now);
         }
     }
@@ -122,7 +140,12 @@ impl RelayRole {
     /// that the owner relays from then on.
     pub fn routes_before_change(&mut self, agent: &Agent) -> Option<Routes> {
         let members = agent.agreed().then(|| members(agent))?;
-        if members.0.values().filter_map(|member| member.mac).all(|mac| self.routed_hosts.contains(&mac)) {
+        if members
+            .0
+            .values()
+            .filter_map(|member| member.mac)
+            .all(|mac| self.routed_hosts.contains(&mac))
+        {
             return None;
         }
         let routes = routes(&members, agent);
@@ -133,9 +156,14 @@ impl RelayRole {
 
     /// Returns the VIPs that this host receives.
     pub fn own_vips(&self, agent: &Agent) -> OwnVips {
-        let own =
-            self.receivers.iter().filter(|(_, host)| self.knows_peers && **host == agent.configs.me.name);
-        OwnVips { vips: own.map(|(vip, _)| *vip).collect(), until: agent.lease_until }
+        let own = self
+            .receivers
+            .iter()
+            .filter(|(_, host)| self.knows_peers && **host == agent.configs.me.name);
+        OwnVips {
+            vips: own.map(|(vip, _)| *vip).collect(),
+            until: agent.lease_until,
+        }
     }
 
     /// Returns whether this host's VIPs must be announced now, and if so, counts the announcement as sent.
@@ -148,7 +176,13 @@ impl RelayRole {
     /// Returns how often [`Self::record_packets`] must be called, if at all.
     pub fn counting_interval(&self) -> Option<Duration> {
         // A host may stay drained for days.
-        self.leftover.as_ref().map(|_| if self.linger_until.is_some() { QUIET / 10 } else { QUIET / 2 })
+        self.leftover.as_ref().map(|_| {
+            if self.linger_until.is_some() {
+                QUIET / 10
+            } else {
+                QUIET / 2
+            }
+        })
     }
 
     /// Records the kernel's count of packets to relay, or `None` if it could not be read.
@@ -170,17 +204,27 @@ impl RelayRole {
 
     /// Returns whether a machine keeps sending VIP traffic to this host, although it should get none.
     pub fn has_stale_sender(&self, now: Time) -> bool {
-        self.leftover.as_ref().is_some_and(|leftover| leftover.persists(now))
+        self.leftover
+            .as_ref()
+            .is_some_and(|leftover| leftover.persists(now))
     }
 
     fn is_quiet_for(&self, now: Time, duration: Duration) -> bool {
-        self.leftover.as_ref().is_some_and(|leftover| leftover.is_quiet_for(now, duration))
+        self.leftover
+            .as_ref()
+            .is_some_and(|leftover| leftover.is_quiet_for(now, duration))
     }
 }
 
 fn members(agent: &Agent) -> Members {
     let removed = agent.configs.saved_state().leaving.values();
-    let peers = agent.configs.active().hosts.iter().map(|host| &host.name).chain(removed);
+    let peers = agent
+        .configs
+        .active()
+        .hosts
+        .iter()
+        .map(|host| &host.name)
+        .chain(removed);
     Members::new(agent, &agent.configs.me.name, peers.map(String::as_str))
 }
 
@@ -195,6 +239,9 @@ fn routes(members: &Members, agent: &Agent) -> Routes {
     };
     Routes {
         hosts: members.0.values().filter_map(|member| member.mac).collect(),
-        services: core_config::services(agent.configs.active()).into_iter().map(of_service).collect(),
+        services: core_config::services(agent.configs.active())
+            .into_iter()
+            .map(of_service)
+            .collect(),
     }
 }

@@ -64,9 +64,15 @@ fn last_host_receives_until_it_has_left() {
 
 #[test]
 fn active_host_of_single_service_receives_its_vip() {
-    let service =
-        "services: [{ name: db, ports: [5432], vips: [192.0.2.53], mode: single, hosts: [h3, h1] }]";
-    assert_eq!(receivers(&with("h3", |h| h.claims.extend(slices("db", &[0]))), service), ["h3", "h2"]);
+    let service = "services: [{ name: db, ports: [5432], vips: [192.0.2.53], mode: single, hosts: \
+                   [h3, h1] }]";
+    assert_eq!(
+        receivers(
+            &with("h3", |h| h.claims.extend(slices("db", &[0]))),
+            service
+        ),
+        ["h3", "h2"]
+    );
 }
 
 #[test]
@@ -78,9 +84,25 @@ fn route_follows_a_handover() {
         });
         members.routes("default", None).remove(&2).unwrap()
     };
-    assert_eq!(members().routes("default", None)[&2], Route { owner: Some([2; 6]), holders: vec![[2; 6]] });
-    assert_eq!(hands_to("h3"), Route { owner: Some([3; 6]), holders: vec![[2; 6]] });
-    assert_eq!(hands_to("h1").owner, Some([2; 6]), "the local host is not its own next hop");
+    assert_eq!(
+        members().routes("default", None)[&2],
+        Route {
+            owner: Some([2; 6]),
+            holders: vec![[2; 6]]
+        }
+    );
+    assert_eq!(
+        hands_to("h3"),
+        Route {
+            owner: Some([3; 6]),
+            holders: vec![[2; 6]]
+        }
+    );
+    assert_eq!(
+        hands_to("h1").owner,
+        Some([2; 6]),
+        "the local host is not its own next hop"
+    );
 }
 
 #[test]
@@ -88,7 +110,9 @@ fn announcements_repeat_and_end() {
     let mut announcer = Announcer::default();
     assert!(!announcer.poll(Time::from_millis(0)));
     announcer.restart(Time::from_millis(0));
-    let sent: Vec<u64> =
-        (0..20_000).step_by(100).filter(|ms| announcer.poll(Time::from_millis(*ms))).collect();
+    let sent: Vec<u64> = (0..20_000)
+        .step_by(100)
+        .filter(|ms| announcer.poll(Time::from_millis(*ms)))
+        .collect();
     assert_eq!(sent, ANNOUNCE_AFTER_MS);
 }

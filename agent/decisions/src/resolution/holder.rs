@@ -22,7 +22,11 @@ pub struct VipHolder {
 impl VipHolder {
     /// Creates the state for a holder that the core already knows about.
     pub fn known(now: Time, mac: [u8; 6]) -> Self {
-        VipHolder { last_reply: Some((now, mac)), vip: None, reported: Some(mac) }
+        VipHolder {
+            last_reply: Some((now, mac)),
+            vip: None,
+            reported: Some(mac),
+        }
     }
 
     /// Records a reply.
@@ -43,12 +47,17 @@ impl VipHolder {
 
     /// Records that no requests can be sent. The holder is kept while the link is down, and forgotten otherwise.
     pub(super) fn suspend(&mut self, now: Time, has_carrier: bool) {
-        self.last_reply = self.last_reply.filter(|_| !has_carrier).map(|(_, mac)| (now, mac));
+        self.last_reply = self
+            .last_reply
+            .filter(|_| !has_carrier)
+            .map(|(_, mac)| (now, mac));
     }
 
     /// Returns an input for the core if the holder has appeared or disappeared.
     pub fn poll(&mut self, now: Time, is_joining: bool) -> Option<Input> {
-        let reply = self.last_reply.filter(|(at, _)| is_joining && now.since(*at) < TIMEOUT);
+        let reply = self
+            .last_reply
+            .filter(|(at, _)| is_joining && now.since(*at) < TIMEOUT);
         // Several machines may reply alternately. Keep reporting the first one to the core.
         let by = reply.map(|(_, mac)| self.reported.unwrap_or(mac));
         (std::mem::replace(&mut self.reported, by) != by).then_some(Input::VipProbeReply { by })
@@ -70,11 +79,17 @@ mod tests {
     fn holder_is_reported_once_and_expires() {
         let mut holder = VipHolder::default();
         holder.record_reply(at(0), VIP, MAC);
-        assert_eq!(holder.poll(at(0), true), Some(Input::VipProbeReply { by: Some(MAC) }));
+        assert_eq!(
+            holder.poll(at(0), true),
+            Some(Input::VipProbeReply { by: Some(MAC) })
+        );
         holder.record_reply(at(300), VIP, [4; 6]);
         assert_eq!(holder.poll(at(1299), true), None);
         assert_eq!(holder.held_vip(), Some(VIP));
-        assert_eq!(holder.poll(at(1300), true), Some(Input::VipProbeReply { by: None }));
+        assert_eq!(
+            holder.poll(at(1300), true),
+            Some(Input::VipProbeReply { by: None })
+        );
         assert_eq!(holder.held_vip(), None);
     }
 

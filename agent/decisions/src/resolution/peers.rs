@@ -28,7 +28,11 @@ pub struct LocalState<'a> {
 
 /// Selects the proxy: the first serving host, in name order, whose replies are not blocked.
 pub fn select_proxy<'a>(serving: &[&'a str], blocked: &BTreeSet<&str>) -> Option<&'a str> {
-    serving.iter().copied().filter(|host| !blocked.contains(*host)).min()
+    serving
+        .iter()
+        .copied()
+        .filter(|host| !blocked.contains(*host))
+        .min()
 }
 
 impl<'a> LocalState<'a> {
@@ -53,14 +57,24 @@ impl<'a> LocalState<'a> {
     pub(super) fn serving_hosts(&self) -> Vec<&'a str> {
         let serves = |host: &&str| match *host == self.name() {
             true => self.agent.state().is_serving() && !self.agent.has_delivery_failure(),
-            false => self.agent.live_report(host).is_some_and(|it| it.state.is_serving() && !it.no_delivery),
+            false => self
+                .agent
+                .live_report(host)
+                .is_some_and(|it| it.state.is_serving() && !it.no_delivery),
         };
-        self.config().hosts.iter().map(|host| host.name.as_str()).filter(serves).collect()
+        self.config()
+            .hosts
+            .iter()
+            .map(|host| host.name.as_str())
+            .filter(serves)
+            .collect()
     }
 
     /// Returns the host responsible for replying to requests from this address.
     pub(super) fn owner(&self, client: IpAddr) -> Option<&'a str> {
-        self.agent.table(DEFAULT_SERVICE)?.owner((self.slice_of)(client))
+        self.agent
+            .table(DEFAULT_SERVICE)?
+            .owner((self.slice_of)(client))
     }
 
     /// Returns a source address for a request and the host expected to reply, preferring a peer. The host is `None`
@@ -68,9 +82,20 @@ impl<'a> LocalState<'a> {
     pub(super) fn request_source(&self, version: IpVersion) -> Option<(IpAddr, Option<String>)> {
         // The unspecified address is only used for IPv4, because over IPv6 the reply would be multicast to all nodes.
         let unspecified = Some(Ipv4Addr::UNSPECIFIED.into()).filter(|_| version == IpVersion::V4);
-        let mut sources = self.addresses.get(version).iter().copied().chain(unspecified);
-        let peer = |source| self.owner(source).filter(|owner| *owner != self.name()).map(str::to_owned);
-        let answered = sources.clone().find_map(|source| Some((source, Some(peer(source)?))));
+        let mut sources = self
+            .addresses
+            .get(version)
+            .iter()
+            .copied()
+            .chain(unspecified);
+        let peer = |source| {
+            self.owner(source)
+                .filter(|owner| *owner != self.name())
+                .map(str::to_owned)
+        };
+        let answered = sources
+            .clone()
+            .find_map(|source| Some((source, Some(peer(source)?))));
         answered
             .filter(|_| self.agent.is_settled() && !self.is_relay_mode())
             .or_else(|| sources.next().map(|source| (source, None)))

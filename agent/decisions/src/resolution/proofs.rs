@@ -18,7 +18,11 @@ const MISSING: u32 = 3;
 /// Returns the interval between a host's proofs, for either the first or the second IP version of the VIPs.
 pub fn interval(hosts: usize, is_second: bool) -> Duration {
     let interval = (Duration::from_secs(1) * hosts as u32 / PER_SECOND).max(INTERVAL_MIN);
-    if is_second { interval * SECOND } else { interval }
+    if is_second {
+        interval * SECOND
+    } else {
+        interval
+    }
 }
 
 /// Time of each host's last proof or, if none has arrived yet, the time at which waiting started.
@@ -30,7 +34,8 @@ impl Proofs {
     pub fn expect(&mut self, now: Time, hosts: &[&str]) {
         for host in hosts {
             if !self.0.contains_key(*host) {
-                self.0.insert((*host).into(), PerVersion { v4: now, v6: now });
+                self.0
+                    .insert((*host).into(), PerVersion { v4: now, v6: now });
             }
         }
         if self.0.len() > hosts.len() {
@@ -47,7 +52,9 @@ impl Proofs {
 
     /// Resets all timers, because proofs missed while this host was stalled do not count.
     pub fn reset(&mut self, now: Time) {
-        self.0.values_mut().for_each(|last| *last = PerVersion { v4: now, v6: now });
+        self.0
+            .values_mut()
+            .for_each(|last| *last = PerVersion { v4: now, v6: now });
     }
 
     /// Returns whether a host's proofs are overdue even though another frame from it arrived, at time `other`, after
@@ -59,7 +66,10 @@ impl Proofs {
         interval: Duration,
         other: Option<Time>,
     ) -> bool {
-        let due = self.0.get(host).map(|last| *last.get(version) + interval * MISSING + interval / 8);
+        let due = self
+            .0
+            .get(host)
+            .map(|last| *last.get(version) + interval * MISSING + interval / 8);
         due.is_some_and(|due| other >= Some(due))
     }
 }
@@ -74,10 +84,17 @@ mod tests {
         let (interval, mut proofs) = (interval(4, false), Proofs::default());
         proofs.expect(at(0), &["b"]);
         proofs.record(at(1000), "b", IpVersion::V4);
-        let missing = |proofs: &Proofs, other| proofs.are_missing("b", IpVersion::V4, interval, other);
+        let missing =
+            |proofs: &Proofs, other| proofs.are_missing("b", IpVersion::V4, interval, other);
         assert!(!missing(&proofs, Some(at(4000))) && missing(&proofs, Some(at(4200))));
-        assert!(!missing(&proofs, None), "a host that sends nothing at all has stalled");
-        assert!(!proofs.are_missing("c", IpVersion::V4, interval, Some(at(9000))), "it sends none");
+        assert!(
+            !missing(&proofs, None),
+            "a host that sends nothing at all has stalled"
+        );
+        assert!(
+            !proofs.are_missing("c", IpVersion::V4, interval, Some(at(9000))),
+            "it sends none"
+        );
         proofs.reset(at(4100));
         assert!(!missing(&proofs, Some(at(4200))));
     }

@@ -33,7 +33,13 @@ pub struct ReplyTracker {
 
 impl Default for ReplyTracker {
     fn default() -> Self {
-        ReplyTracker { last_request: None, open: false, misses: 0, history: u32::MAX, silent: false }
+        ReplyTracker {
+            last_request: None,
+            open: false,
+            misses: 0,
+            history: u32::MAX,
+            silent: false,
+        }
     }
 }
 
@@ -93,8 +99,13 @@ impl ReplyTracker {
     fn note(&mut self, answered: bool) {
         self.history = self.history << 1 | u32::from(answered);
         let lost = self.history.count_zeros();
-        self.silent =
-            self.misses >= SILENT || lost > if self.silent { LOST_RECOVERY_THRESHOLD } else { LOST };
+        self.silent = self.misses >= SILENT
+            || lost
+                > if self.silent {
+                    LOST_RECOVERY_THRESHOLD
+                } else {
+                    LOST
+                };
     }
 }
 
@@ -146,8 +157,9 @@ mod tests {
     #[test]
     fn limits_requests_to_unresponsive_machine() {
         let mut tracker = ReplyTracker::default();
-        let requests =
-            (0..60_000).step_by(50).filter(|ms| tracker.poll_request(Time::from_millis(*ms), INTERVAL));
+        let requests = (0..60_000)
+            .step_by(50)
+            .filter(|ms| tracker.poll_request(Time::from_millis(*ms), INTERVAL));
         assert!(requests.count() < 70);
     }
 }

@@ -45,27 +45,47 @@ impl Director {
     }
 
     pub fn reload(&mut self, services: &[Service], now: Time) {
-        self.selector.changes.cancel_conflicting(&self.name, services);
+        self.selector
+            .changes
+            .cancel_conflicting(&self.name, services);
         self.selector.reconfigure(services.to_vec(), now);
         self.servers_changed(now);
     }
 
     /// Runs an operator's command, and returns whether it was accepted.
-    pub fn command(&mut self, service: &Service, server: &str, command: BackendCommand, now: Time) -> bool {
+    pub fn command(
+        &mut self,
+        service: &Service,
+        server: &str,
+        command: BackendCommand,
+        now: Time,
+    ) -> bool {
         let servers = &self.selection.servers[&service.name];
-        let result = self.selector.changes.apply_command(&self.name, service, servers, server, command);
+        let result = self
+            .selector
+            .changes
+            .apply_command(&self.name, service, servers, server, command);
         self.servers_changed(now);
         result.is_ok()
     }
 
     pub fn servers_changed(&mut self, now: Time) {
-        self.failures = self.selector.checks(now).iter().map(|(it, server, _)| (server.key(it), 0)).collect();
+        self.failures = self
+            .selector
+            .checks(now)
+            .iter()
+            .map(|(it, server, _)| (server.key(it), 0))
+            .collect();
     }
 
     /// Checks every server once. `passes` is called with the server's name.
     pub fn check(&mut self, now: Time, mut passes: impl FnMut(&str) -> bool) {
         for (key, failures) in &mut self.failures {
-            let result = if passes(&key.1) { Ok(()) } else { Err("connection refused".to_owned()) };
+            let result = if passes(&key.1) {
+                Ok(())
+            } else {
+                Err("connection refused".to_owned())
+            };
             *failures = if result.is_ok() { 0 } else { *failures + 1 };
             self.selector.record_check(key, result, None, now);
         }
@@ -74,23 +94,43 @@ impl Director {
     /// Evaluates the servers, and returns whether any weight has changed.
     pub fn evaluate(&mut self, now: Time) -> bool {
         let none = &BTreeSet::new();
-        let selection = self.selector.evaluate(Machines { responding: none, silent: none }, now);
+        let selection = self.selector.evaluate(
+            Machines {
+                responding: none,
+                silent: none,
+            },
+            now,
+        );
         let has_changed = selection.targets != self.selection.targets;
         self.selection = selection;
         if has_changed {
-            let slots = |it: &Service| (it.name.clone(), self.assign(it, &self.selection.targets[&it.name]));
+            let slots = |it: &Service| {
+                (
+                    it.name.clone(),
+                    self.assign(it, &self.selection.targets[&it.name]),
+                )
+            };
             self.slots = self.selector.services.iter().map(slots).collect();
         }
         has_changed
     }
 
     pub fn assign(&self, service: &Service, targets: &[Target]) -> Vec<u16> {
-        slots::assign(&self.selector.services, service, targets, IpVersion::V4, |_| true)
+        slots::assign(
+            &self.selector.services,
+            service,
+            targets,
+            IpVersion::V4,
+            |_| true,
+        )
     }
 
     /// Returns the server of each slot.
     pub fn chosen(&self, service: &str) -> Vec<&Target> {
         let targets = &self.selection.targets[service];
-        self.slots[service].iter().map(|index| &targets[usize::from(*index)]).collect()
+        self.slots[service]
+            .iter()
+            .map(|index| &targets[usize::from(*index)])
+            .collect()
     }
 }

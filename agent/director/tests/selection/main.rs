@@ -33,11 +33,12 @@ fn server(machine: usize, service: usize) -> String {
 fn services(weights: &[u16]) -> Vec<Service> {
     let backends = |port: u16| {
         let servers = (1..).zip(weights).filter(|(_, weight)| **weight > 0);
-        let servers =
-            servers.map(|(n, weight)| format!("{{ address: 10.0.0.{n}, port: {port}, weight: {weight} }}"));
+        let servers = servers.map(|(n, weight)| {
+            format!("{{ address: 10.0.0.{n}, port: {port}, weight: {weight} }}")
+        });
         format!(
-            "backends: {{ method: nat, snat: true, servers: [{}], \
-             check: {{ type: tcp, interval: 10s, fall: {FALL}, rise: 2 }} }}",
+            "backends: {{ method: nat, snat: true, servers: [{}], check: {{ type: tcp, interval: \
+             10s, fall: {FALL}, rise: 2 }} }}",
             servers.collect::<Vec<_>>().join(", ")
         )
     };
@@ -47,8 +48,13 @@ fn services(weights: &[u16]) -> Vec<Service> {
          hosts: [{{ name: d0, gossip: '192.0.2.11:7946', interface: eth0 }}]\n\
          services: [{{ name: web, ports: [80], {web} }}, {{ name: tls, ports: [443], follows: web, {tls} }}]\n"
     );
-    let services = onemac_config::parse("simulation", &text).expect("the config is valid").services;
-    services.into_iter().filter(|service| service.backends.is_some()).collect()
+    let services = onemac_config::parse("simulation", &text)
+        .expect("the config is valid")
+        .services;
+    services
+        .into_iter()
+        .filter(|service| service.backends.is_some())
+        .collect()
 }
 
 struct World {
@@ -68,7 +74,8 @@ impl World {
     fn new(seed: u64) -> Self {
         let (now, weights) = (Time::default() + STEP, [1, 2, 1, 3]);
         let services = services(&weights);
-        let start = |index| Director::start(&format!("d{index}"), &services, PreviousRun::default(), now);
+        let start =
+            |index| Director::start(&format!("d{index}"), &services, PreviousRun::default(), now);
         let (directors, mut rng) = ((0..DIRECTORS).map(start).collect(), Rng::new(seed));
         let loss_percent = rng.below(25);
         World {
@@ -84,28 +91,38 @@ impl World {
     }
 
     fn inject_fault(&mut self) {
-        let (machine, director) = (self.rng.below(MACHINES), &mut self.directors[self.rng.below(DIRECTORS)]);
+        let (machine, director) = (
+            self.rng.below(MACHINES),
+            &mut self.directors[self.rng.below(DIRECTORS)],
+        );
         match self.rng.below(16) {
             0 => self.is_up[machine] = false,
             1..=3 => self.is_up[machine] = true,
             4..=6 => {
                 use BackendCommand::{Add, Drain, Remove, Reset, Weight};
                 let weight = 1 + self.rng.below(3) as u16;
-                let command = [Add(weight), Drain, Remove, Reset, Weight(weight)][self.rng.below(5)];
+                let command =
+                    [Add(weight), Drain, Remove, Reset, Weight(weight)][self.rng.below(5)];
                 for (index, service) in self.services.iter().enumerate() {
                     director.command(service, &server(machine, index), command, self.now);
                 }
             }
             7 => {
                 // After a reboot, the director has to learn the runtime changes from the others.
-                let previous = if self.rng.below(2) == 0 { director.saved() } else { PreviousRun::default() };
+                let previous = if self.rng.below(2) == 0 {
+                    director.saved()
+                } else {
+                    PreviousRun::default()
+                };
                 *director = Director::start(&director.name, &self.services, previous, self.now);
             }
             8 => {
                 // The first machine always stays in the configuration.
                 self.weights[1 + machine % (MACHINES - 2)] = self.rng.below(4) as u16;
                 self.services = services(&self.weights);
-                self.directors.iter_mut().for_each(|director| director.reload(&self.services, self.now));
+                self.directors
+                    .iter_mut()
+                    .for_each(|director| director.reload(&self.services, self.now));
             }
             _ => {}
         }
@@ -120,10 +137,13 @@ impl World {
                 to.servers_changed(self.now);
             }
         }
-        let is_up =
-            |name: &str| (0..MACHINES).any(|it| self.is_up[it] && (0..2).any(|of| server(it, of) == name));
+        let is_up = |name: &str| {
+            (0..MACHINES).any(|it| self.is_up[it] && (0..2).any(|of| server(it, of) == name))
+        };
         for director in &mut self.directors {
-            director.check(self.now, |name| is_up(name) && self.rng.below(100) >= self.loss_percent);
+            director.check(self.now, |name| {
+                is_up(name) && self.rng.below(100) >= self.loss_percent
+            });
             let has_changed = director.evaluate(self.now);
             invariants::failing_servers_are_unhealthy(director)?;
             for service in self.services.iter().filter(|_| has_changed) {
@@ -132,8 +152,13 @@ impl World {
             }
         }
         let first = (&self.directors[0], &self.services[0]);
-        for other in [(&self.directors[1], &self.services[0]), (&self.directors[2], &self.services[1])] {
-            self.comparisons += u32::from(invariants::same_inputs_choose_the_same_machines([first, other])?);
+        for other in [
+            (&self.directors[1], &self.services[0]),
+            (&self.directors[2], &self.services[1]),
+        ] {
+            self.comparisons += u32::from(invariants::same_inputs_choose_the_same_machines([
+                first, other,
+            ])?);
         }
         Ok(())
     }
@@ -167,8 +192,12 @@ impl World {
             .for_each(|it| assert!(director.command(it, "", BackendCommand::Reset, self.now)));
         self.settle()?;
         let expected = Director::start("fresh", &self.services, PreviousRun::default(), self.now);
-        let addresses =
-            |it: &Director| it.chosen("web").iter().map(|target| target.address).collect::<Vec<_>>();
+        let addresses = |it: &Director| {
+            it.chosen("web")
+                .iter()
+                .map(|target| target.address)
+                .collect::<Vec<_>>()
+        };
         match addresses(&self.directors[0]) == addresses(&expected) {
             true => Ok(()),
             false => Err("a reset did not restore the configured servers".into()),
@@ -186,5 +215,8 @@ fn directors_choose_usable_servers_and_converge() {
         }
         comparisons += world.comparisons;
     }
-    assert!(comparisons > 500, "the directors were compared only {comparisons} times");
+    assert!(
+        comparisons > 500,
+        "the directors were compared only {comparisons} times"
+    );
 }

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use onemac_config::{
-    Backends, Engine, Flag, Keyword, MAX_SERVERS, Method, Netmask, Quorum, Scheduler, Server, ServerAddress,
-    SorryServer, Tunnel, address_fault,
+    Backends, Engine, Flag, Keyword, MAX_SERVERS, Method, Netmask, Quorum, Scheduler, Server,
+    ServerAddress, SorryServer, Tunnel, address_fault,
 };
 
 use crate::lvs::{RealServer, Target, VirtualService};
@@ -29,10 +29,18 @@ pub(super) fn backends(
     let (method, tunnel) = way;
     let mut servers: Vec<Server> = Vec::new();
     let mut known = HashSet::new();
-    let checks = service.checks.iter().cloned().chain(std::iter::repeat(None));
+    let checks = service
+        .checks
+        .iter()
+        .cloned()
+        .chain(std::iter::repeat(None));
     for (real, check) in service.servers.iter().zip(checks) {
-        let mut add_note =
-            |what: String| lost.push(Note::new(real.line, format!("real server {}: {what}", real.address)));
+        let mut add_note = |what: String| {
+            lost.push(Note::new(
+                real.line,
+                format!("real server {}: {what}", real.address),
+            ))
+        };
         let address = match place(real.address, vips) {
             Ok(address) => address,
             Err(fault) => {
@@ -42,22 +50,28 @@ pub(super) fn backends(
         };
         if address != ServerAddress::Local && (real.method, real.tunnel) != way {
             add_note(format!(
-                "skipped, because it uses the method {} while the others use {}. A service has only one method, so move it to a \
-                 separate service",
+                "skipped, because it uses the method {} while the others use {}. A service has \
+                 only one method, so move it to a separate service",
                 describe_method((real.method, real.tunnel)),
                 describe_method(way)
             ));
             continue;
         }
         if !same_family(service, real.address, vips) {
-            add_note("skipped, because its IP version differs from that of the virtual service".into());
+            add_note(
+                "skipped, because its IP version differs from that of the virtual service".into(),
+            );
             continue;
         }
         let server = Server {
             address,
             port: port(service, real).filter(|_| method == Method::Nat),
             weight: u16::try_from(real.weight).unwrap_or_else(|_| {
-                add_note(format!("its weight {} is reduced to the maximum of {}", real.weight, u16::MAX));
+                add_note(format!(
+                    "its weight {} is reduced to the maximum of {}",
+                    real.weight,
+                    u16::MAX
+                ));
                 u16::MAX
             }),
             u_threshold: real.u_threshold,
@@ -65,7 +79,10 @@ pub(super) fn backends(
             check,
         };
         if real.l_threshold > real.u_threshold {
-            add_note(format!("its lower threshold {} is reduced to the upper threshold", real.l_threshold));
+            add_note(format!(
+                "its lower threshold {} is reduced to the upper threshold",
+                real.l_threshold
+            ));
         }
         if !known.insert((server.address, server.port)) {
             add_note("listed twice; only the first entry is used".into());
@@ -76,17 +93,25 @@ pub(super) fn backends(
     let scheduler = resolve_director_servers(&mut servers, hosts, service, method, lost);
     let mut add_note = |what: String| lost.push(Note::new(service.line, what));
     if servers.is_empty() {
-        add_note("this virtual service is skipped, because none of its real servers can be imported".into());
+        add_note(
+            "this virtual service is skipped, because none of its real servers can be imported"
+                .into(),
+        );
         return None;
     }
     if servers.len() > MAX_SERVERS {
         add_note(format!(
-            "only the first {MAX_SERVERS} real servers are imported, which is the limit for a service"
+            "only the first {MAX_SERVERS} real servers are imported, which is the limit for a \
+             service"
         ));
         servers.truncate(MAX_SERVERS);
     }
     if servers.iter().all(|server| server.weight == 0) {
-        add_note("all real servers have weight 0, which onemac does not allow. They get weight 1 and will receive clients".into());
+        add_note(
+            "all real servers have weight 0, which onemac does not allow. They get weight 1 and \
+             will receive clients"
+                .into(),
+        );
         servers.iter_mut().for_each(|server| server.weight = 1);
     }
     let flags = flags(service, method, &mut add_note);
@@ -99,10 +124,13 @@ pub(super) fn backends(
         }
         persistence.clamp(Duration::from_secs(1), PERSISTENCE_MAX)
     });
-    let gateway = servers.iter().filter(|_| method == Method::Nat).find_map(|server| match server.address {
-        ServerAddress::Ip(address) => super::gateways::nearest(gateways, address),
-        ServerAddress::Local => None,
-    });
+    let gateway = servers
+        .iter()
+        .filter(|_| method == Method::Nat)
+        .find_map(|server| match server.address {
+            ServerAddress::Ip(address) => super::gateways::nearest(gateways, address),
+            ServerAddress::Local => None,
+        });
     Some(Backends {
         method,
         tunnel,
@@ -136,24 +164,47 @@ fn resolve_director_servers(
     method: Method,
     lost: &mut Vec<Note>,
 ) -> Scheduler {
-    let is_host = |server: &Server| matches!(server.address, ServerAddress::Ip(ip) if hosts.contains(&ip));
-    let of_hosts: Vec<Server> = servers.iter().filter(|server| is_host(server)).cloned().collect();
-    let Some(first) = of_hosts.first() else { return service.scheduler };
-    let counts = !matches!(service.scheduler, Scheduler::Rr | Scheduler::Wrr | Scheduler::Sh | Scheduler::Mh);
+    let is_host =
+        |server: &Server| matches!(server.address, ServerAddress::Ip(ip) if hosts.contains(&ip));
+    let of_hosts: Vec<Server> = servers
+        .iter()
+        .filter(|server| is_host(server))
+        .cloned()
+        .collect();
+    let Some(first) = of_hosts.first() else {
+        return service.scheduler;
+    };
+    let counts = !matches!(
+        service.scheduler,
+        Scheduler::Rr | Scheduler::Wrr | Scheduler::Sh | Scheduler::Mh
+    );
     if of_hosts.len() == hosts.len() {
-        let weight = of_hosts.iter().fold(0, |sum: u16, server| sum.saturating_add(server.weight));
+        let weight = of_hosts
+            .iter()
+            .fold(0, |sum: u16, server| sum.saturating_add(server.weight));
         let at = servers.iter().position(is_host).unwrap_or(0);
-        servers[at] = Server { address: ServerAddress::Local, weight, ..first.clone() };
+        servers[at] = Server {
+            address: ServerAddress::Local,
+            weight,
+            ..first.clone()
+        };
         servers.retain(|server| !is_host(server));
         // The scheduler does not matter if there is only one server.
-        return if servers.len() == 1 && counts { Scheduler::Wrr } else { service.scheduler };
+        return if servers.len() == 1 && counts {
+            Scheduler::Wrr
+        } else {
+            service.scheduler
+        };
     }
     if method == Method::Tunnel || method == Method::Direct && counts {
         for server in &of_hosts {
-            let ServerAddress::Ip(ip) = server.address else { continue };
+            let ServerAddress::Ip(ip) = server.address else {
+                continue;
+            };
             let what = format_args!(
-                "real server {ip}: skipped, because it is also a director while other directors are not real servers. Use the \
-                 scheduler wrr with the method DR, or list all directors as real servers"
+                "real server {ip}: skipped, because it is also a director while other directors \
+                 are not real servers. Use the scheduler wrr with the method DR, or list all \
+                 directors as real servers"
             );
             lost.push(Note::new(service.line, what));
         }
@@ -167,7 +218,10 @@ fn majority_method(servers: &[RealServer]) -> (Method, Tunnel) {
     let ways = || servers.iter().map(|server| (server.method, server.tunnel));
     let count = |way: &(Method, Tunnel)| ways().filter(|other| other == way).count();
     // Iterate in reverse, because `max_by_key` returns the last element on a tie.
-    ways().rev().max_by_key(count).unwrap_or((Method::Nat, Tunnel::Ipip))
+    ways()
+        .rev()
+        .max_by_key(count)
+        .unwrap_or((Method::Nat, Tunnel::Ipip))
 }
 
 fn describe_method((method, tunnel): (Method, Tunnel)) -> String {
@@ -207,7 +261,9 @@ fn flags(service: &VirtualService, method: Method, add_note: &mut impl FnMut(Str
     let hashes = matches!(service.scheduler, Scheduler::Sh | Scheduler::Mh);
     let mut flags = service.flags.clone();
     flags.retain(|flag| {
-        let of_a_hash = ["sh-", "mh-"].iter().any(|start| flag.as_str().starts_with(start));
+        let of_a_hash = ["sh-", "mh-"]
+            .iter()
+            .any(|start| flag.as_str().starts_with(start));
         if of_a_hash && !hashes {
             add_note(format!(
                 "the flag {flag} has no effect with the scheduler {} and is dropped",
@@ -216,7 +272,9 @@ fn flags(service: &VirtualService, method: Method, add_note: &mut impl FnMut(Str
         }
         let forgets_answers = *flag == Flag::Ops && method == Method::Nat;
         if forgets_answers {
-            add_note("the flag ops is dropped: with NAT, replies would not reach the clients".into());
+            add_note(
+                "the flag ops is dropped: with NAT, replies would not reach the clients".into(),
+            );
         }
         (hashes || !of_a_hash) && !forgets_answers
     });
@@ -232,7 +290,11 @@ fn netmask(service: &VirtualService, add_note: &mut impl FnMut(String)) -> Optio
         Target::Mark { ipv6, .. } => ipv6,
     };
     if ipv6 != matches!(mask, Netmask::V6(_)) {
-        add_note("the persistence netmask is skipped, because its IP version differs from that of the virtual service".into());
+        add_note(
+            "the persistence netmask is skipped, because its IP version differs from that of the \
+             virtual service"
+                .into(),
+        );
         return None;
     }
     Some(mask)
@@ -241,11 +303,16 @@ fn netmask(service: &VirtualService, add_note: &mut impl FnMut(String)) -> Optio
 /// Converts the quorum, expressing it as a number of servers where that is equivalent.
 fn quorum(service: &VirtualService, servers: &[Server]) -> Quorum {
     let (weight, hysteresis) = service.quorum;
-    let least = u16::try_from(weight).ok().filter(|least| usize::from(*least) <= servers.len());
+    let least = u16::try_from(weight)
+        .ok()
+        .filter(|least| usize::from(*least) <= servers.len());
     match least.filter(|least| *least <= 1 || servers.iter().all(|server| server.weight == 1)) {
         Some(least) if hysteresis == 0 => Quorum::Servers(least.max(1)),
         // Cap the hysteresis. A value above the weight would behave no differently when servers fail.
-        _ => Quorum::Weight { weight, hysteresis: hysteresis.min(weight.saturating_sub(1)) },
+        _ => Quorum::Weight {
+            weight,
+            hysteresis: hysteresis.min(weight.saturating_sub(1)),
+        },
     }
 }
 
@@ -258,17 +325,21 @@ fn sorry(
     let (address, port) = service.sorry?;
     if !same_family(service, address, vips) {
         add_note(format!(
-            "the sorry server {address} is skipped, because its IP version differs from that of the virtual service"
+            "the sorry server {address} is skipped, because its IP version differs from that of \
+             the virtual service"
         ));
         return None;
     }
     let own = RealServer::new(service.line, address, port, method);
     match place(address, vips) {
-        Ok(address) => {
-            Some(SorryServer { address, port: self::port(service, &own).filter(|_| method == Method::Nat) })
-        }
+        Ok(address) => Some(SorryServer {
+            address,
+            port: self::port(service, &own).filter(|_| method == Method::Nat),
+        }),
         Err(fault) => {
-            add_note(format!("the sorry server {address} is skipped, because it is {fault}"));
+            add_note(format!(
+                "the sorry server {address} is skipped, because it is {fault}"
+            ));
             None
         }
     }

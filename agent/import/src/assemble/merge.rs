@@ -19,8 +19,17 @@ pub(super) struct Draft {
 /// The client traffic that a service matches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum TrafficMatch {
-    Port { port: u16, protocols: Vec<Protocol>, addresses: Vec<IpAddr> },
-    Mark { mark: u32, port: Option<u16>, protocol: Protocol, ipv6: bool },
+    Port {
+        port: u16,
+        protocols: Vec<Protocol>,
+        addresses: Vec<IpAddr>,
+    },
+    Mark {
+        mark: u32,
+        port: Option<u16>,
+        protocol: Protocol,
+        ipv6: bool,
+    },
 }
 
 impl Draft {
@@ -28,16 +37,38 @@ impl Draft {
         let reach = match service.target {
             Target::Mark { mark, ipv6 } => {
                 // Infer the port from the real servers, or else from their check.
-                let mut ports = service.servers.iter().map(|server| server.port.filter(|port| *port > 0));
-                let first = ports.next().flatten().filter(|first| ports.all(|port| port == Some(*first)));
+                let mut ports = service
+                    .servers
+                    .iter()
+                    .map(|server| server.port.filter(|port| *port > 0));
+                let first = ports
+                    .next()
+                    .flatten()
+                    .filter(|first| ports.all(|port| port == Some(*first)));
                 let port = first.or(backends.check.as_ref().and_then(|check| check.port));
-                TrafficMatch::Mark { mark, port, protocol: service.marked, ipv6 }
+                TrafficMatch::Mark {
+                    mark,
+                    port,
+                    protocol: service.marked,
+                    ipv6,
+                }
             }
-            Target::Address { protocol, address, port } => {
-                TrafficMatch::Port { port, protocols: vec![protocol], addresses: vec![address] }
-            }
+            Target::Address {
+                protocol,
+                address,
+                port,
+            } => TrafficMatch::Port {
+                port,
+                protocols: vec![protocol],
+                addresses: vec![address],
+            },
         };
-        Draft { line: service.line, name: service.name.clone(), reach, backends }
+        Draft {
+            line: service.line,
+            name: service.name.clone(),
+            reach,
+            backends,
+        }
     }
 }
 
@@ -56,17 +87,30 @@ fn join(drafts: Vec<Draft>, protocols: bool) -> Vec<Draft> {
         match &mut alike {
             // Port 0 means all ports that no other service uses. Those differ between addresses, so such services are
             // not merged.
-            TrafficMatch::Port { port: 1.., protocols: of, .. } if protocols => own.0 = std::mem::take(of),
-            TrafficMatch::Port { port: 1.., addresses: of, .. } if !protocols => own.1 = std::mem::take(of),
+            TrafficMatch::Port {
+                port: 1..,
+                protocols: of,
+                ..
+            } if protocols => own.0 = std::mem::take(of),
+            TrafficMatch::Port {
+                port: 1..,
+                addresses: of,
+                ..
+            } if !protocols => own.1 = std::mem::take(of),
             _ => {
                 merged.push(draft);
                 continue;
             }
         }
-        let place =
-            *places.entry((draft.name.clone(), draft.backends.clone(), alike)).or_insert(merged.len());
+        let place = *places
+            .entry((draft.name.clone(), draft.backends.clone(), alike))
+            .or_insert(merged.len());
         match merged.get_mut(place).map(|earlier| &mut earlier.reach) {
-            Some(TrafficMatch::Port { protocols, addresses, .. }) => {
+            Some(TrafficMatch::Port {
+                protocols,
+                addresses,
+                ..
+            }) => {
                 protocols.extend(own.0);
                 protocols.sort_unstable();
                 addresses.extend(own.1);

@@ -18,18 +18,31 @@ pub(super) fn prune_until_valid(
             Ok(parsed) => match parsed.ineffective_keys().into_iter().next() {
                 None => return Ok(config.text()),
                 Some(without_effect) => {
-                    let index =
-                        without_effect.key.split(['[', ']']).nth(1).and_then(|index| index.parse().ok());
+                    let index = without_effect
+                        .key
+                        .split(['[', ']'])
+                        .nth(1)
+                        .and_then(|index| index.parse().ok());
                     (index.map(Part::Service), without_effect.to_string())
                 }
             },
             Err(problems) => {
                 // Omit the position, because the operator never sees this intermediate config.
                 let first = |problem: &Problem| {
-                    let expected = problem.expected.as_ref().map(|expected| format!("; expected {expected}"));
-                    (config.part(&yaml, problem.line), problem.what.clone() + &expected.unwrap_or_default())
+                    let expected = problem
+                        .expected
+                        .as_ref()
+                        .map(|expected| format!("; expected {expected}"));
+                    (
+                        config.part(&yaml, problem.line),
+                        problem.what.clone() + &expected.unwrap_or_default(),
+                    )
                 };
-                problems.iter().map(first).next().unwrap_or((None, String::new()))
+                problems
+                    .iter()
+                    .map(first)
+                    .next()
+                    .unwrap_or((None, String::new()))
             }
         };
         let (part, why) = refused;
@@ -37,6 +50,9 @@ pub(super) fn prune_until_valid(
             lost.push(Note::general(why));
             return Err(ImportErrors(std::mem::take(lost)));
         };
-        lost.push(Note { line, what: format!("{what} had to be dropped: {why}") });
+        lost.push(Note {
+            line,
+            what: format!("{what} had to be dropped: {why}"),
+        });
     }
 }

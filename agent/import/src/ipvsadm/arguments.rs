@@ -118,12 +118,20 @@ impl Arguments {
                         behind.push(word.to_owned());
                     }
                 } else {
-                    options.push(option(|(_, long, _)| *long == name, word, &mut given, &mut words)?);
+                    options.push(option(
+                        |(_, long, _)| *long == name,
+                        word,
+                        &mut given,
+                        &mut words,
+                    )?);
                 }
                 continue;
             }
-            let Some(mut cluster) = word.strip_prefix('-').filter(|cluster| !cluster.is_empty()) else {
-                return Err(format!("`{word}` is not an option or the value of an option"));
+            let Some(mut cluster) = word.strip_prefix('-').filter(|cluster| !cluster.is_empty())
+            else {
+                return Err(format!(
+                    "`{word}` is not an option or the value of an option"
+                ));
             };
             // `-at 192.0.2.1:80` is `-a -t 192.0.2.1:80`, and `-w2` is `-w 2`.
             while let Some(letter) = cluster.chars().next() {
@@ -134,12 +142,21 @@ impl Arguments {
                     continue;
                 }
                 let mut given = Some(rest).filter(|rest| !rest.is_empty());
-                options.push(option(|(short, _, _)| *short == name, word, &mut given, &mut words)?);
+                options.push(option(
+                    |(short, _, _)| *short == name,
+                    word,
+                    &mut given,
+                    &mut words,
+                )?);
                 cluster = given.unwrap_or_default();
             }
         }
         match command {
-            Some(command) => Ok(Arguments { command, words: behind, options }),
+            Some(command) => Ok(Arguments {
+                command,
+                words: behind,
+                options,
+            }),
             None => Err("this line has no command, such as -A or -a".into()),
         }
     }
@@ -149,7 +166,11 @@ impl Arguments {
     }
 
     pub(super) fn value(&self, name: &str) -> Option<&str> {
-        self.options.iter().find(|(option, _)| *option == name)?.1.as_deref()
+        self.options
+            .iter()
+            .find(|(option, _)| *option == name)?
+            .1
+            .as_deref()
     }
 }
 
@@ -179,7 +200,9 @@ fn option<'a>(
                 .or_else(|| words.next())
                 .ok_or_else(|| format!("the value of `{word}` is missing"))?,
         ),
-        Value::Maybe => given.take().or_else(|| words.next_if(|word| !word.starts_with('-'))),
+        Value::Maybe => given
+            .take()
+            .or_else(|| words.next_if(|word| !word.starts_with('-'))),
     };
     Ok((name, value.map(str::to_owned)))
 }
@@ -189,13 +212,15 @@ mod tests {
     use super::*;
 
     /// The commands and options of ipvsadm(8), version 1.31.
-    const MANUAL: &str = "-A --add-service -E --edit-service -D --delete-service -C --clear -R --restore -S --save -a --add-server \
-        -e --edit-server -d --delete-server -L -l --list -Z --zero --set --start-daemon --stop-daemon -h --help -v --version \
-        -t --tcp-service -u --udp-service --sctp-service -f --fwmark-service -s --scheduler -p --persistent -M --netmask --pe \
-        -b --sched-flags -r --real-server -g --gatewaying -i --ipip -m --masquerading --tun-type --tun-port --tun-nocsum \
-        --tun-csum --tun-remcsum -w --weight -x --u-threshold -y --l-threshold -c --connection --timeout --daemon --stats --rate \
-        --thresholds --persistent-conn --tun-info --sort --nosort -n --numeric -X --exact -6 --ipv6 -o --ops --syncid \
-        --sync-maxlen --mcast-interface --mcast-group --mcast-port --mcast-ttl";
+    const MANUAL: &str = "-A --add-service -E --edit-service -D --delete-service -C --clear -R --restore -S --save \
+         -a --add-server -e --edit-server -d --delete-server -L -l --list -Z --zero --set \
+         --start-daemon --stop-daemon -h --help -v --version -t --tcp-service -u --udp-service \
+         --sctp-service -f --fwmark-service -s --scheduler -p --persistent -M --netmask --pe -b \
+         --sched-flags -r --real-server -g --gatewaying -i --ipip -m --masquerading --tun-type \
+         --tun-port --tun-nocsum --tun-csum --tun-remcsum -w --weight -x --u-threshold -y \
+         --l-threshold -c --connection --timeout --daemon --stats --rate --thresholds \
+         --persistent-conn --tun-info --sort --nosort -n --numeric -X --exact -6 --ipv6 -o --ops \
+         --syncid --sync-maxlen --mcast-interface --mcast-group --mcast-port --mcast-ttl";
 
     #[test]
     fn option_tables_match_the_manual() {
@@ -208,10 +233,16 @@ mod tests {
         };
         let known: Vec<String> = tables.flat_map(names).collect();
         for name in &manual {
-            assert!(known.iter().any(|known| known == name), "{name} is in no table");
+            assert!(
+                known.iter().any(|known| known == name),
+                "{name} is in no table"
+            );
         }
         for name in &known {
-            assert!(manual.contains(&name.as_str()), "{name} is not in the manual");
+            assert!(
+                manual.contains(&name.as_str()),
+                "{name} is not in the manual"
+            );
         }
     }
 }

@@ -11,7 +11,8 @@ pub(super) fn addresses(text: &str) -> Result<Vec<IpAddr>, String> {
     if let Ok(address) = text.parse() {
         return Ok(vec![address]);
     }
-    let wrong = || format!("`{text}` is not an IP address or a range such as 192.0.2.1-10 or 192.0.2.8/29");
+    let wrong =
+        || format!("`{text}` is not an IP address or a range such as 192.0.2.1-10 or 192.0.2.8/29");
     let (first, last) = if let Some((first, end)) = text.split_once('-') {
         let first: IpAddr = first.parse().map_err(|_| wrong())?;
         (first, last(first, end).ok_or_else(wrong)?)
@@ -20,19 +21,30 @@ pub(super) fn addresses(text: &str) -> Result<Vec<IpAddr>, String> {
         let first: IpAddr = first.parse().map_err(|_| wrong())?;
         let length: u32 = length.parse().map_err(|_| wrong())?;
         let all: u32 = if first.is_ipv4() { 32 } else { 128 };
-        let free = all.checked_sub(length).filter(|_| length > 0).ok_or_else(wrong)?;
+        let free = all
+            .checked_sub(length)
+            .filter(|_| length > 0)
+            .ok_or_else(wrong)?;
         let hosts = 1_u128.checked_shl(free).unwrap_or(0).wrapping_sub(1);
         if bits(first) & hosts != 0 {
-            return Err(format!("`{text}`: a range in CIDR notation must start at its network address"));
+            return Err(format!(
+                "`{text}`: a range in CIDR notation must start at its network address"
+            ));
         }
         (first, address_from_bits(first, bits(first) | hosts))
     };
-    let count = bits(last).checked_sub(bits(first)).filter(|_| first.is_ipv4() == last.is_ipv4());
+    let count = bits(last)
+        .checked_sub(bits(first))
+        .filter(|_| first.is_ipv4() == last.is_ipv4());
     let count = count.ok_or_else(wrong)?;
     if count >= MAX_RANGE_LEN {
-        return Err(format!("`{text}` is a range of more than {MAX_RANGE_LEN} addresses"));
+        return Err(format!(
+            "`{text}` is a range of more than {MAX_RANGE_LEN} addresses"
+        ));
     }
-    Ok((0..=count).map(|n| address_from_bits(first, bits(first) + n)).collect())
+    Ok((0..=count)
+        .map(|n| address_from_bits(first, bits(first) + n))
+        .collect())
 }
 
 /// Parses the end of a range, which is either a full address or only its last component.
@@ -76,7 +88,11 @@ mod tests {
             ("2001:db8::10/126", 4, "2001:db8::13"),
         ] {
             let all = addresses(text).unwrap();
-            assert_eq!((all.len(), all[all.len() - 1].to_string().as_str()), (count, last), "{text}");
+            assert_eq!(
+                (all.len(), all[all.len() - 1].to_string().as_str()),
+                (count, last),
+                "{text}"
+            );
         }
         for wrong in [
             "",

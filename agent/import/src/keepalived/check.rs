@@ -8,7 +8,8 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use onemac_config::{
-    BytePattern, Check, CheckKind, ClientCertificate, Keyword, Method, Rcode, RecordType, TlsOptions,
+    BytePattern, Check, CheckKind, ClientCertificate, Keyword, Method, Rcode, RecordType,
+    TlsOptions,
 };
 
 use super::command::Purpose;
@@ -48,13 +49,15 @@ impl Reader<'_> {
     ) -> Option<Check> {
         let mut found: Option<(&Statement, Check)> = None;
         for check in &real.block {
-            let Some((_, retries, delay)) = KINDS.iter().find(|(kind, ..)| *kind == check.keyword()) else {
+            let Some((_, retries, delay)) =
+                KINDS.iter().find(|(kind, ..)| *kind == check.keyword())
+            else {
                 continue;
             };
             if let Some((first, _)) = &found {
                 let what = format!(
-                    "{} of {} is skipped: a real server can have only one check, here {}. To test several things, use a \
-                     script (`type: exec`)",
+                    "{} of {} is skipped: a real server can have only one check, here {}. To test \
+                     several things, use a script (`type: exec`)",
                     check.keyword(),
                     server.address,
                     first.keyword()
@@ -63,10 +66,24 @@ impl Reader<'_> {
                 continue;
             }
             let blocks = [check, real, service];
-            let Some(kind) = self.kind(check, &blocks, server) else { continue };
+            let Some(kind) = self.kind(check, &blocks, server) else {
+                continue;
+            };
             let (interval, timeout, fall) = self.timing(check, &blocks, (*retries, *delay));
-            let port = self.port(check, server).filter(|_| !matches!(kind, CheckKind::Exec { .. }));
-            found = Some((check, Check { port, interval, timeout, fall, rise: 1, ..Check::new(kind) }));
+            let port = self
+                .port(check, server)
+                .filter(|_| !matches!(kind, CheckKind::Exec { .. }));
+            found = Some((
+                check,
+                Check {
+                    port,
+                    interval,
+                    timeout,
+                    fall,
+                    rise: 1,
+                    ..Check::new(kind)
+                },
+            ));
         }
         found.map(|(_, check)| check)
     }
@@ -74,10 +91,16 @@ impl Reader<'_> {
     /// Reads the `SSL` block. Its `ca` has no effect, because keepalived does not verify the server's certificate.
     pub(super) fn ssl(&mut self, block: &Statement) {
         let path = |keyword: &str| block.get(keyword)?.value().map(Into::into);
-        self.client_certificate =
-            path("certificate").map(|cert| ClientCertificate { cert, key: path("key") });
+        self.client_certificate = path("certificate").map(|cert| ClientCertificate {
+            cert,
+            key: path("key"),
+        });
         if let Some(password) = block.get("password") {
-            self.report_unsupported(password, "encrypted private keys are not supported. Decrypt the key with `openssl pkey`, and update `client_key`");
+            self.report_unsupported(
+                password,
+                "encrypted private keys are not supported. Decrypt the key with `openssl pkey`, \
+                 and update `client_key`",
+            );
         }
     }
 
@@ -94,11 +117,15 @@ impl Reader<'_> {
         if let Some(host) = host {
             self.review(&["connection", "check"], host);
         }
-        let of = |keyword: &str| host.and_then(|host| host.get(keyword)).or_else(|| check.get(keyword));
+        let of = |keyword: &str| {
+            host.and_then(|host| host.get(keyword))
+                .or_else(|| check.get(keyword))
+        };
         let own = server.port.filter(|port| *port > 0);
         let port = of("connect_port").cloned();
-        if let Some(other) =
-            of("connect_ip").filter(|ip| ip.value() != Some(&server.address.to_string())).cloned()
+        if let Some(other) = of("connect_ip")
+            .filter(|ip| ip.value() != Some(&server.address.to_string()))
+            .cloned()
         {
             let port = port
                 .as_ref()
@@ -106,8 +133,8 @@ impl Reader<'_> {
                 .map(|port| format!(" port {port}"))
                 .unwrap_or_default();
             let what = format!(
-                "keepalived checks {}{port}, but onemac checks the real server itself, {}, on its own port. To check another \
-                 address, use a script (`type: exec`)",
+                "keepalived checks {}{port}, but onemac checks the real server itself, {}, on its \
+                 own port. To check another address, use a script (`type: exec`)",
                 other.value().unwrap_or_default(),
                 server.address
             );
@@ -115,7 +142,8 @@ impl Reader<'_> {
             return own;
         }
         let Some(port) = port else { return own };
-        self.read(&port, number(port.value(), "connect_port")).or(own)
+        self.read(&port, number(port.value(), "connect_port"))
+            .or(own)
     }
 
     fn timing(
@@ -125,51 +153,96 @@ impl Reader<'_> {
         usual: (u32, f64),
     ) -> (Duration, Duration, u8) {
         let mut seconds = |statement: Option<&Statement>, default: f64| {
-            let Some(statement) = statement else { return default };
-            let value =
-                statement.value().and_then(|text| text.parse::<f64>().ok()).filter(|value| *value >= 0.0);
+            let Some(statement) = statement else {
+                return default;
+            };
+            let value = statement
+                .value()
+                .and_then(|text| text.parse::<f64>().ok())
+                .filter(|value| *value >= 0.0);
             let wrong = || {
                 format!(
                     "`{}`: expected a number of seconds; {default} s is used instead",
                     statement.words.join(" ")
                 )
             };
-            self.read(statement, value.ok_or_else(wrong)).unwrap_or(default)
+            self.read(statement, value.ok_or_else(wrong))
+                .unwrap_or(default)
         };
         let delay_loop = seconds(inherited(blocks, "delay_loop"), DELAY_LOOP);
         let timeout = match check.keyword() {
             // A command may run until the next one starts.
             "MISC_CHECK" => seconds(check.get("misc_timeout"), delay_loop),
             _ => {
-                let host = check.get("host").and_then(|host| host.get("connect_timeout"));
-                seconds(host.or_else(|| inherited(blocks, "connect_timeout")), CONNECT_TIMEOUT)
+                let host = check
+                    .get("host")
+                    .and_then(|host| host.get("connect_timeout"));
+                seconds(
+                    host.or_else(|| inherited(blocks, "connect_timeout")),
+                    CONNECT_TIMEOUT,
+                )
             }
         };
         let (retries, delay) = usual;
-        let delay = seconds(inherited(blocks, "delay_before_retry"), delay.min(delay_loop));
+        let delay = seconds(
+            inherited(blocks, "delay_before_retry"),
+            delay.min(delay_loop),
+        );
         // HTTP_GET also accepts an older keyword.
-        let older = check.get("nb_get_retry").filter(|_| check.keyword().ends_with("_GET"));
+        let older = check
+            .get("nb_get_retry")
+            .filter(|_| check.keyword().ends_with("_GET"));
         let retry = older.or_else(|| inherited(blocks, "retry"));
         let retries = match retry {
-            Some(statement) => self.read(statement, number(statement.value(), "retry")).unwrap_or(retries),
+            Some(statement) => self
+                .read(statement, number(statement.value(), "retry"))
+                .unwrap_or(retries),
             None => retries,
         };
         // A onemac check has a single interval. It is at least the retry delay, so that short faults are ridden out, and at most
         // keepalived's average over a failure, so that a dead server is detected as quickly.
-        let shortest = if retries == 0 { delay_loop } else { delay.min(delay_loop) };
+        let shortest = if retries == 0 {
+            delay_loop
+        } else {
+            delay.min(delay_loop)
+        };
         let average = (delay_loop + f64::from(retries) * shortest) / (f64::from(retries) + 1.0);
         let timeout = timeout.clamp(0.1, INTERVAL_MAX);
         let interval = timeout.min(average).max(shortest).clamp(0.1, INTERVAL_MAX);
         let time = |seconds: f64| Duration::from_millis((seconds * 1000.0).round() as u64);
-        (time(interval), time(timeout), u8::try_from(retries.saturating_add(1)).unwrap_or(100).min(100))
+        (
+            time(interval),
+            time(timeout),
+            u8::try_from(retries.saturating_add(1))
+                .unwrap_or(100)
+                .min(100),
+        )
     }
 
-    fn kind(&mut self, check: &Statement, blocks: &[&Statement], server: &RealServer) -> Option<CheckKind> {
+    fn kind(
+        &mut self,
+        check: &Statement,
+        blocks: &[&Statement],
+        server: &RealServer,
+    ) -> Option<CheckKind> {
         let keyword = check.keyword();
-        let own = if keyword == "SSL_GET" { "HTTP_GET" } else { keyword };
-        let connection = if keyword == "MISC_CHECK" { "check" } else { "connection" };
+        let own = if keyword == "SSL_GET" {
+            "HTTP_GET"
+        } else {
+            keyword
+        };
+        let connection = if keyword == "MISC_CHECK" {
+            "check"
+        } else {
+            "connection"
+        };
         self.review(&["check", connection, own], check);
-        let value = |keyword: &str| check.get(keyword).and_then(Statement::value).map(str::to_owned);
+        let value = |keyword: &str| {
+            check
+                .get(keyword)
+                .and_then(Statement::value)
+                .map(str::to_owned)
+        };
         Some(match keyword {
             "TCP_CHECK" => CheckKind::Tcp,
             "HTTP_GET" | "SSL_GET" => return self.http(check, blocks),
@@ -180,32 +253,54 @@ impl Reader<'_> {
                     let wrong = || format!("`{keyword} {text}`: expected hexadecimal digits");
                     self.read(statement, BytePattern::parse(&text).ok_or_else(wrong))
                 };
-                CheckKind::Udp { send: bytes("payload").unwrap_or_default(), reply: bytes("require_reply") }
+                CheckKind::Udp {
+                    send: bytes("payload").unwrap_or_default(),
+                    reply: bytes("require_reply"),
+                }
             }
-            "SMTP_CHECK" => CheckKind::Smtp { host: value("helo_name") },
+            "SMTP_CHECK" => CheckKind::Smtp {
+                host: value("helo_name"),
+            },
             "DNS_CHECK" => {
-                let record_type = value("type").unwrap_or_else(|| "SOA".into()).to_ascii_uppercase();
-                let Some(record) =
-                    RecordType::ALL.iter().copied().find(|record| record.as_str() == record_type)
+                let record_type = value("type")
+                    .unwrap_or_else(|| "SOA".into())
+                    .to_ascii_uppercase();
+                let Some(record) = RecordType::ALL
+                    .iter()
+                    .copied()
+                    .find(|record| record.as_str() == record_type)
                 else {
                     self.report_unsupported(
                         check,
-                        format_args!("DNS_CHECK is skipped: the record type {record_type} is not supported"),
+                        format_args!(
+                            "DNS_CHECK is skipped: the record type {record_type} is not supported"
+                        ),
                     );
                     return None;
                 };
                 let query = value("name").unwrap_or_else(|| ".".into());
-                CheckKind::Dns { query, record, rcode: vec![Rcode::NoError], answer: None }
+                CheckKind::Dns {
+                    query,
+                    record,
+                    rcode: vec![Rcode::NoError],
+                    answer: None,
+                }
             }
             _ => {
                 let path = check.get("misc_path").unwrap_or(check);
                 let command = self
-                    .command(path, path.value().unwrap_or_default(), "MISC_CHECK", Purpose::RealServerCheck)?
+                    .command(
+                        path,
+                        path.value().unwrap_or_default(),
+                        "MISC_CHECK",
+                        Purpose::RealServerCheck,
+                    )?
                     .words;
                 let mut command = for_any_server(command, &server.address.to_string());
                 if let Some(dynamic) = check.get("misc_dynamic") {
-                    let what = "`misc_dynamic`: every exit code except 1 still counts as healthy, but it no longer sets the weight. \
-                                For dynamic weights, use `feedback: true`";
+                    let what = "`misc_dynamic`: every exit code except 1 still counts as healthy, \
+                                but it no longer sets the weight. For dynamic weights, use \
+                                `feedback: true`";
                     self.report_unsupported(dynamic, what);
                     let wrapper = "\"$@\"; [ $? -ne 1 ]";
                     command = ["/bin/sh", "-c", wrapper, "sh"]
@@ -215,7 +310,10 @@ impl Reader<'_> {
                         .collect();
                 }
                 let user = self.user(check.get("user").and_then(Statement::value));
-                CheckKind::Exec { command, user: Some(user) }
+                CheckKind::Exec {
+                    command,
+                    user: Some(user),
+                }
             }
         })
     }
@@ -226,7 +324,10 @@ impl Reader<'_> {
             // keepalived checks nothing in this case.
             self.report_unsupported(
                 check,
-                format_args!("{} is skipped, because it has no `url` with a `path`", check.keyword()),
+                format_args!(
+                    "{} is skipped, because it has no `url` with a `path`",
+                    check.keyword()
+                ),
             );
             return None;
         };
@@ -239,38 +340,61 @@ impl Reader<'_> {
         }
         self.review(&["url"], url);
         // Multiple `status_code` lines accumulate.
-        let codes =
-            url.all("status_code").flat_map(|codes| codes.words[1..].iter().map(move |code| (codes, code)));
-        let mut status: Vec<_> = codes.filter_map(|(codes, code)| self.read(codes, status(code))).collect();
+        let codes = url
+            .all("status_code")
+            .flat_map(|codes| codes.words[1..].iter().map(move |code| (codes, code)));
+        let mut status: Vec<_> = codes
+            .filter_map(|(codes, code)| self.read(codes, status(code)))
+            .collect();
         status.dedup();
         if status.is_empty() {
             status.push(STATUS);
         }
-        let of = |keyword: &str| inherited(blocks, keyword).and_then(Statement::value).map(str::to_owned);
+        let of = |keyword: &str| {
+            inherited(blocks, keyword)
+                .and_then(Statement::value)
+                .map(str::to_owned)
+        };
         let named = url
             .get("virtualhost")
             .and_then(Statement::value)
             .map(str::to_owned)
             .or_else(|| of("virtualhost"));
-        let sni = check.get("sni_name").and_then(Statement::value).map(str::to_owned);
+        let sni = check
+            .get("sni_name")
+            .and_then(Statement::value)
+            .map(str::to_owned);
         if let (Some(named), Some(sni), Some(statement)) = (&named, &sni, check.get("sni_name"))
             && named != sni
         {
             self.report_unsupported(
                 statement,
                 format_args!(
-                    "`sni_name {sni}`: a check uses one name for both SNI and the Host header, here {named}"
+                    "`sni_name {sni}`: a check uses one name for both SNI and the Host header, \
+                     here {named}"
                 ),
             );
         }
         let host = named.or(sni);
-        let path = url.get("path").and_then(Statement::value).unwrap_or("/").to_owned();
-        let regex = url.get("regex").filter(|_| url.get("regex_no_match").is_none());
+        let path = url
+            .get("path")
+            .and_then(Statement::value)
+            .unwrap_or("/")
+            .to_owned();
+        let regex = url
+            .get("regex")
+            .filter(|_| url.get("regex_no_match").is_none());
         let body = regex.and_then(|statement| {
             let text = statement.value().unwrap_or_default();
             let is_plain = !text.is_empty() && !text.contains(|c| ".*+?()[]{}|^$\\".contains(c));
             if !is_plain {
-                self.report_unsupported(statement, format_args!("`regex {text}`: regular expressions are not supported. Set `body` to a literal string instead"));
+                self.report_unsupported(
+                    statement,
+                    format_args!(
+                        "`regex {text}`: regular expressions are not supported. Set `body` to a \
+                         literal string instead"
+                    ),
+                );
             }
             is_plain.then(|| text.to_owned())
         });
@@ -293,7 +417,15 @@ impl Reader<'_> {
             }
             is_digest.then_some(text)
         });
-        Some(CheckKind::Http { tls, path, host, status, header: None, body, digest })
+        Some(CheckKind::Http {
+            tls,
+            path,
+            host,
+            status,
+            header: None,
+            body,
+            digest,
+        })
     }
 }
 
@@ -304,7 +436,9 @@ fn status(text: &str) -> Result<RangeInclusive<u16>, String> {
         (Ok(first), Ok(last)) if (100..=599).contains(&first) && (first..=599).contains(&last) => {
             Ok(first..=last)
         }
-        _ => Err(format!("`status_code`: `{text}` is not an HTTP status code or range and is skipped")),
+        _ => Err(format!(
+            "`status_code`: `{text}` is not an HTTP status code or range and is skipped"
+        )),
     }
 }
 
@@ -321,8 +455,14 @@ pub(super) fn consolidate(
 ) -> (Option<Check>, Vec<Option<Check>>) {
     let without_usual_port = |(server, check): (RealServer, Option<Check>)| {
         // A check defaults to the server's port with NAT, and to the service's port otherwise.
-        let port = server.port.filter(|port| *port > 0 && server.method == Method::Nat).or(own);
-        check.map(|check| Check { port: check.port.filter(|check_port| Some(*check_port) != port), ..check })
+        let port = server
+            .port
+            .filter(|port| *port > 0 && server.method == Method::Nat)
+            .or(own);
+        check.map(|check| Check {
+            port: check.port.filter(|check_port| Some(*check_port) != port),
+            ..check
+        })
     };
     let checks: Vec<Option<Check>> = checks.into_iter().map(without_usual_port).collect();
     match checks.first() {

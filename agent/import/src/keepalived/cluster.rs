@@ -17,16 +17,19 @@ use crate::assemble::{Source, VipGroup};
 use crate::lvs::Target;
 use crate::notes::{ImportErrors, Note};
 
-const SEPARATE_AGENTS: &str = "these VIPs move together with VIPs on another interface. Omit --interface to keep that. Otherwise, both agents \
-                               get the group's checks, links and notify scripts, so a fault moves both. Keep the `role_hooks` in only \
-                               one config, keep `preempt: true` so that both choose the same host, and run `onemac switchover` and \
-                               `onemac drain` for both";
+const SEPARATE_AGENTS: &str = "these VIPs move together with VIPs on another interface. Omit --interface to keep that. \
+     Otherwise, both agents get the group's checks, links and notify scripts, so a fault moves \
+     both. Keep the `role_hooks` in only one config, keep `preempt: true` so that both choose the \
+     same host, and run `onemac switchover` and `onemac drain` for both";
 
-const FURTHER: &str = "`addresses`: these move with the active host. Unlike under keepalived, packets that arrive on their interfaces \
-                       cannot reach the `vips`. See docs/how-to/several-networks.md";
+const FURTHER: &str = "`addresses`: these move with the active host. Unlike under keepalived, \
+                       packets that arrive on their interfaces cannot reach the `vips`. See \
+                       docs/how-to/several-networks.md";
 
 pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Source, ImportErrors> {
-    let mut sources = nodes.iter_mut().map(|node| std::mem::take(&mut node.source));
+    let mut sources = nodes
+        .iter_mut()
+        .map(|node| std::mem::take(&mut node.source));
     let mut source = sources.next().unwrap_or_default();
     let mut other_services = Vec::new();
     for other in sources {
@@ -36,17 +39,28 @@ pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Sour
         other_services.push(other.services);
     }
     let mut routers = nodes::virtual_routers(&nodes, &mut source.lost);
-    let instances: Vec<Instance> = routers.iter().map(|router| router[0].instance.clone()).collect();
+    let instances: Vec<Instance> = routers
+        .iter()
+        .map(|router| router[0].instance.clone())
+        .collect();
     let layout = Layout::new(&instances, &source, options);
     source.interface.clone_from(&layout.chosen);
     source.directors = nodes::hosts(&nodes, layout.chosen.as_ref());
-    let addresses: Vec<Vec<IpAddr>> = instances.iter().map(|it| layout.place(it, &mut source)).collect();
+    let addresses: Vec<Vec<IpAddr>> = instances
+        .iter()
+        .map(|it| layout.place(it, &mut source))
+        .collect();
     real_servers::merge(&mut source, other_services);
     layout.restrict(&instances, &mut source)?;
     let mut further: Vec<(usize, ServiceAddress)> = Vec::new();
     for router in &routers {
         let unit = unit(&router[0].instance);
-        further.extend(layout.further_addresses(router, &mut source.lost).into_iter().map(|it| (unit, it)));
+        further.extend(
+            layout
+                .further_addresses(router, &mut source.lost)
+                .into_iter()
+                .map(|it| (unit, it)),
+        );
     }
     if !further.is_empty() {
         source.to_fill_in.push(Note::general(FURTHER));
@@ -60,24 +74,35 @@ pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Sour
             continue;
         }
         for Candidate { host, instance } in router.iter_mut() {
-            let own = instance.vips.iter().find(|vip| addresses.contains(&vip.address));
+            let own = instance
+                .vips
+                .iter()
+                .find(|vip| addresses.contains(&vip.address));
             let interface = own.and_then(|vip| vip.interface.clone());
             // onemac always monitors the service interface, so it needs no tracker.
-            instance
-                .trackers
-                .retain(|it| !matches!(it.kind, Kind::Interface) || Some(&it.name) != interface.as_ref());
+            instance.trackers.retain(|it| {
+                !matches!(it.kind, Kind::Interface) || Some(&it.name) != interface.as_ref()
+            });
             source.directors[*host].interface = interface;
         }
-        let holding = election::vip_group(router, addresses, nodes.len(), options.machine, &mut source);
+        let holding =
+            election::vip_group(router, addresses, nodes.len(), options.machine, &mut source);
         let own = further.extract_if(.., |(of, _)| *of == unit(&router[0].instance));
         let further = own.map(|(_, address)| address).collect();
-        source.vip_groups.extend(holding.map(|holding| VipGroup { further, ..holding }));
+        source
+            .vip_groups
+            .extend(holding.map(|holding| VipGroup { further, ..holding }));
     }
     if layout.is_explicit && layout.spans_interfaces && !layout.has_two_sides {
         source.lost.push(Note::general(SEPARATE_AGENTS));
     }
     let instances: Vec<&Instance> = routers.iter().map(|router| &router[0].instance).collect();
-    gateway::decide(&instances, layout.spans_interfaces, options.router, &mut source);
+    gateway::decide(
+        &instances,
+        layout.spans_interfaces,
+        options.router,
+        &mut source,
+    );
     link::decide(&instances, options.link, &mut source);
     if instances.is_empty() {
         real_servers::report_missing_vrrp(&mut source);
@@ -109,26 +134,42 @@ struct Layout {
 impl Layout {
     fn new(instances: &[Instance], source: &Source, options: Options<'_>) -> Self {
         let vips = || instances.iter().flat_map(|instance| &instance.vips);
-        let served: HashSet<IpAddr> = source.services.iter().filter_map(|it| address(it.target)).collect();
+        let served: HashSet<IpAddr> = source
+            .services
+            .iter()
+            .filter_map(|it| address(it.target))
+            .collect();
         let outside = vips().filter(|vip| served.contains(&vip.address));
         let outside: Vec<String> = outside.filter_map(|vip| vip.interface.clone()).collect();
-        let has_dev = |it: &Instance| it.vips.windows(2).any(|pair| pair[0].interface != pair[1].interface);
-        let grouped =
-            instances.iter().filter(|it| it.group.is_some() || has_dev(it) || options.router == Some(true));
-        let sides: HashSet<&String> =
-            grouped.flat_map(|it| &it.vips).filter_map(|vip| vip.interface.as_ref()).collect();
+        let has_dev = |it: &Instance| {
+            it.vips
+                .windows(2)
+                .any(|pair| pair[0].interface != pair[1].interface)
+        };
+        let grouped = instances
+            .iter()
+            .filter(|it| it.group.is_some() || has_dev(it) || options.router == Some(true));
+        let sides: HashSet<&String> = grouped
+            .flat_map(|it| &it.vips)
+            .filter_map(|vip| vip.interface.as_ref())
+            .collect();
         let spans_interfaces = source.services.is_empty() && sides.len() > 1;
         let has_two_sides = spans_interfaces && options.router == Some(true);
         // A router's clients are on the side with the private addresses.
-        let inside =
-            vips().find(|vip| has_two_sides && matches!(vip.address, IpAddr::V4(v4) if v4.is_private()));
+        let inside = vips()
+            .find(|vip| has_two_sides && matches!(vip.address, IpAddr::V4(v4) if v4.is_private()));
         let default = (outside.first().cloned())
             .or_else(|| inside?.interface.clone())
             .or_else(|| vips().find_map(|vip| vip.interface.clone()));
-        let uses_nat = source.services.iter().flat_map(|it| &it.servers).any(|it| it.method == Method::Nat);
+        let uses_nat = source
+            .services
+            .iter()
+            .flat_map(|it| &it.servers)
+            .any(|it| it.method == Method::Nat);
         let can_tie = options.interface.is_none() && source.services.is_empty();
-        let tied =
-            instances.iter().filter(|it| can_tie && it.vips.iter().any(|vip| vip.interface == default));
+        let tied = instances
+            .iter()
+            .filter(|it| can_tie && it.vips.iter().any(|vip| vip.interface == default));
         Layout {
             tied: tied.map(unit).collect(),
             chosen: options.interface.map(str::to_owned).or(default.clone()),
@@ -143,31 +184,44 @@ impl Layout {
     /// Records the VIPs of an instance in `source`, and returns those that this cluster serves.
     fn place(&self, instance: &Instance, source: &mut Source) -> Vec<IpAddr> {
         let mut served = Vec::new();
-        for Vip { line, address, prefix, interface } in instance.vips.iter().cloned() {
+        for Vip {
+            line,
+            address,
+            prefix,
+            interface,
+        } in instance.vips.iter().cloned()
+        {
             let other = interface
                 .or(self.default.clone())
                 .filter(|it| self.chosen.as_ref().is_some_and(|own| own != it));
             match other {
                 None => {
                     source.vips.push((line, address));
-                    source.prefixes.extend(prefix.map(|prefix| (address, prefix)));
+                    source
+                        .prefixes
+                        .extend(prefix.map(|prefix| (address, prefix)));
                     served.push(address);
                 }
-                Some(other) if !self.nat_outside.is_empty() && !self.nat_outside.contains(&other) => {
+                Some(other)
+                    if !self.nat_outside.is_empty() && !self.nat_outside.contains(&other) =>
+                {
                     source.gateways.push((line, address, other));
                 }
                 Some(_) if self.is_explicit || self.tied.contains(&unit(instance)) => {}
                 Some(other) if self.has_two_sides => {
                     let what = format_args!(
-                        "{address} on {other} is skipped, because it is not in a sync group with the gateway address. To move it with the \
-                         active host, add it to the service's `addresses`. Otherwise, replace it with `masquerade` in your NAT rules"
+                        "{address} on {other} is skipped, because it is not in a sync group with \
+                         the gateway address. To move it with the active host, add it to the \
+                         service's `addresses`. Otherwise, replace it with `masquerade` in your \
+                         NAT rules"
                     );
                     source.lost.push(Note::new(line, what));
                 }
                 Some(other) => {
                     let what = format_args!(
-                        "{address} is on the interface {other}, but this config is for {}. Import again with `--interface {other}` \
-                         to create the config for a second agent, which fails over independently",
+                        "{address} is on the interface {other}, but this config is for {}. Import \
+                         again with `--interface {other}` to create the config for a second \
+                         agent, which fails over independently",
                         self.chosen.as_deref().unwrap_or_default()
                     );
                     source.lost.push(Note::new(line, what));
@@ -181,24 +235,41 @@ impl Layout {
     /// Returns the VIPs of a virtual router that are on other interfaces, and move with the active host.
     fn further_addresses(&self, router: &[Candidate], lost: &mut Vec<Note>) -> Vec<ServiceAddress> {
         let (first, mut further) = (&router[0].instance, Vec::new());
-        for Vip { line, address, prefix, interface } in first.vips.iter().cloned() {
+        for Vip {
+            line,
+            address,
+            prefix,
+            interface,
+        } in first.vips.iter().cloned()
+        {
             let is_further = self.tied.contains(&unit(first)) && interface != self.chosen;
-            let Some(interface) = interface.filter(|_| is_further) else { continue };
+            let Some(interface) = interface.filter(|_| is_further) else {
+                continue;
+            };
             if let Some(fault) = address_fault(address) {
-                lost.push(Note::new(line, format_args!("the address {address} is skipped: it is {fault}")));
+                lost.push(Note::new(
+                    line,
+                    format_args!("the address {address} is skipped: it is {fault}"),
+                ));
                 continue;
             }
-            let mut copies =
-                router[1..].iter().flat_map(|it| &it.instance.vips).filter(|it| it.address == address);
+            let mut copies = router[1..]
+                .iter()
+                .flat_map(|it| &it.instance.vips)
+                .filter(|it| it.address == address);
             if let Some(other) = copies.find(|it| it.interface.as_ref() != Some(&interface)) {
                 let what = format_args!(
-                    "another node has {address} on {interface}, and `addresses` needs the same interface name on all hosts. Rename \
-                     this node's interface"
+                    "another node has {address} on {interface}, and `addresses` needs the same \
+                     interface name on all hosts. Rename this node's interface"
                 );
                 lost.push(Note::new(other.line, what));
             }
             let prefix_length = prefix.unwrap_or(if address.is_ipv4() { 32 } else { 128 });
-            further.push(ServiceAddress { address, prefix_length, interface });
+            further.push(ServiceAddress {
+                address,
+                prefix_length,
+                interface,
+            });
         }
         further
     }
@@ -211,25 +282,31 @@ impl Layout {
         let vips = || instances.iter().flat_map(|instance| &instance.vips);
         let here: HashSet<IpAddr> = source.vips.iter().map(|(_, address)| *address).collect();
         if self.chosen == self.default {
-            let elsewhere: HashSet<IpAddr> =
-                vips().map(|vip| vip.address).filter(|it| !here.contains(it)).collect();
-            source
-                .services
-                .retain(|it| address(it.target).is_none_or(|address| !elsewhere.contains(&address)));
+            let elsewhere: HashSet<IpAddr> = vips()
+                .map(|vip| vip.address)
+                .filter(|it| !here.contains(it))
+                .collect();
+            source.services.retain(|it| {
+                address(it.target).is_none_or(|address| !elsewhere.contains(&address))
+            });
             return Ok(());
         }
         let Some(place) = vips().position(|vip| vip.interface == self.chosen) else {
             let chosen = self.chosen.as_deref().unwrap_or_default();
             let what = format_args!(
-                "no virtual_ipaddress is on {chosen}. Choose another interface, or omit --interface"
+                "no virtual_ipaddress is on {chosen}. Choose another interface, or omit \
+                 --interface"
             );
             return Err(ImportErrors::one(Note::general(what)));
         };
         // Agents on the same host may share a gossip address, so each needs its own port.
         source.port_offset = 1 + place.min(1000) as u16;
-        source.services.retain(|it| address(it.target).is_some_and(|address| here.contains(&address)));
+        source
+            .services
+            .retain(|it| address(it.target).is_some_and(|address| here.contains(&address)));
         source.to_fill_in.push(Note::general(
-            "this config is for an additional agent. Save it as /etc/onemac/NAME.yaml and run `systemctl enable --now onemac@NAME`",
+            "this config is for an additional agent. Save it as /etc/onemac/NAME.yaml and run \
+             `systemctl enable --now onemac@NAME`",
         ));
         Ok(())
     }

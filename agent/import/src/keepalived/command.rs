@@ -20,8 +20,9 @@ const SHELL: &str = "/bin/bash";
 pub(super) const SCRIPT_USER: &str = "keepalived_script";
 
 /// The advice for a command that differs between the nodes.
-pub(super) const PER_HOST_ADVICE: &str = "For each command that must differ, give each host a script at the same path that runs its own \
-                                          command, and enter that path as `command`";
+pub(super) const PER_HOST_ADVICE: &str = "For each command that must differ, give each host a \
+                                          script at the same path that runs its own command, and \
+                                          enter that path as `command`";
 
 /// What keepalived runs a command for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,26 +48,45 @@ pub(super) struct NodeFiles<'a> {
 impl NodeFiles<'_> {
     fn get(self, path: &str) -> Option<File> {
         let copied = self.copy.zip(path.strip_prefix("/etc/keepalived/"));
-        copied.and_then(|(copy, name)| (self.find)(&format!("{copy}/{name}"))).or_else(|| (self.find)(path))
+        copied
+            .and_then(|(copy, name)| (self.find)(&format!("{copy}/{name}")))
+            .or_else(|| (self.find)(path))
     }
 }
 
 impl Reader<'_> {
     pub(super) fn analyse(&self, command: &[String]) -> Analysis {
-        scripts::analyse(command, self.files.map(|files| move |path: &str| files.get(path)))
+        scripts::analyse(
+            command,
+            self.files.map(|files| move |path: &str| files.get(path)),
+        )
     }
 
     /// Returns the user to run a command as: its own, or else keepalived's default.
     pub(super) fn user(&mut self, own: Option<&str>) -> String {
         let users = self.files.and_then(|files| files.get("/etc/passwd")?.text);
-        let exists =
-            |user: &str| Some(users.as_ref()?.lines().any(|line| line.split(':').next() == Some(user)));
-        let default = if exists(SCRIPT_USER) == Some(true) { SCRIPT_USER } else { "root" };
-        let user = own.or(self.script_user.as_deref()).unwrap_or(default).to_owned();
+        let exists = |user: &str| {
+            Some(
+                users
+                    .as_ref()?
+                    .lines()
+                    .any(|line| line.split(':').next() == Some(user)),
+            )
+        };
+        let default = if exists(SCRIPT_USER) == Some(true) {
+            SCRIPT_USER
+        } else {
+            "root"
+        };
+        let user = own
+            .or(self.script_user.as_deref())
+            .unwrap_or(default)
+            .to_owned();
         if exists(&user) == Some(false) {
             self.source.unknown.push(Note::general(format_args!(
-                "scripts run as the user {user}, who is not in this machine's /etc/passwd. If the nodes lack that user too, \
-                 keepalived ignores those scripts, but under onemac they fail. Change their `user`, or remove them"
+                "scripts run as the user {user}, who is not in this machine's /etc/passwd. If the \
+                 nodes lack that user too, keepalived ignores those scripts, but under onemac \
+                 they fail. Change their `user`, or remove them"
             )));
         }
         user
@@ -81,32 +101,53 @@ impl Reader<'_> {
         owner: &str,
         purpose: Purpose,
     ) -> Option<Command> {
-        let mut words = self.read(statement, command(text).map_err(|what| format!("{owner}: {what}")))?;
+        let mut words = self.read(
+            statement,
+            command(text).map_err(|what| format!("{owner}: {what}")),
+        )?;
         if needs_shell(text) {
             let what = format!(
-                "`{text}` uses shell syntax. keepalived 2 runs commands without a shell, but the imported config runs it in bash, so its \
-                 result may differ. Test the command before you start the agent"
+                "`{text}` uses shell syntax. keepalived 2 runs commands without a shell, but the \
+                 imported config runs it in bash, so its result may differ. Test the command \
+                 before you start the agent"
             );
             self.report_unsupported(statement, what);
             words = vec![SHELL.into(), "-c".into(), text.into()];
         }
         let analysis = self.analyse(&words);
         // Several hooks often run one script, and pass the state as its last argument.
-        let is_state =
-            |word: &String| ["master", "backup", "fault"].contains(&word.to_ascii_lowercase().as_str());
-        if self.examined.insert(words.iter().filter(|word| !is_state(word)).cloned().collect()) {
+        let is_state = |word: &String| {
+            ["master", "backup", "fault"].contains(&word.to_ascii_lowercase().as_str())
+        };
+        if self.examined.insert(
+            words
+                .iter()
+                .filter(|word| !is_state(word))
+                .cloned()
+                .collect(),
+        ) {
             self.report_script(statement, &analysis, owner, purpose);
             self.report_sandbox(statement, &analysis, owner);
         }
         let is_ignored = matches!(analysis.cannot_run, Some(CannotRun::NotExecutable(_)));
-        (!is_ignored).then(|| Command { words, analysis: Rc::new(analysis) })
+        (!is_ignored).then(|| Command {
+            words,
+            analysis: Rc::new(analysis),
+        })
     }
 
-    fn report_script(&mut self, statement: &Statement, analysis: &Analysis, owner: &str, purpose: Purpose) {
+    fn report_script(
+        &mut self,
+        statement: &Statement,
+        analysis: &Analysis,
+        owner: &str,
+        purpose: Purpose,
+    ) {
         let (effect, setting) = match purpose {
-            Purpose::Tracker => {
-                ("the check fails on every host, which can leave clients unserved", "the check")
-            }
+            Purpose::Tracker => (
+                "the check fails on every host, which can leave clients unserved",
+                "the check",
+            ),
             Purpose::RealServerCheck => ("every real server counts as down", "the check"),
             Purpose::Notification => ("the hook fails and raises a warning", "the hook"),
         };
@@ -114,15 +155,17 @@ impl Reader<'_> {
             Some(CannotRun::Missing(file)) => self.source.unknown.push(Note::new(
                 statement.line,
                 format_args!(
-                    "{owner}: {file} does not exist on this machine, so it could not be examined. If it is missing on the nodes \
-                     too, keepalived has been running without it, but under onemac {effect}. Install it, or remove {setting}"
+                    "{owner}: {file} does not exist on this machine, so it could not be examined. \
+                     If it is missing on the nodes too, keepalived has been running without it, \
+                     but under onemac {effect}. Install it, or remove {setting}"
                 ),
             )),
             Some(CannotRun::NotExecutable(file)) => self.source.unknown.push(Note::new(
                 statement.line,
                 format_args!(
-                    "{owner}: {file} is not executable here. keepalived ignores such a script, so {setting} was left out. If it \
-                     is executable on the nodes, or should be, run `chmod +x {file}` and import again"
+                    "{owner}: {file} is not executable here. keepalived ignores such a script, so \
+                     {setting} was left out. If it is executable on the nodes, or should be, run \
+                     `chmod +x {file}` and import again"
                 ),
             )),
             None => {}
@@ -130,43 +173,58 @@ impl Reader<'_> {
         if analysis.controls_keepalived {
             let what = match purpose {
                 Purpose::Tracker => {
-                    "Under onemac that causes no failover: only the script's exit status counts. Copy the script, replace that \
-                     command with `exit 1`, and enter the copy as the check's `command`. If the script sleeps or restarts the server, \
-                     also raise `timeout` above its longest run, because a timeout now counts as a failure"
+                    "Under onemac that causes no failover: only the script's exit status counts. \
+                     Copy the script, replace that command with `exit 1`, and enter the copy as \
+                     the check's `command`. If the script sleeps or restarts the server, also \
+                     raise `timeout` above its longest run, because a timeout now counts as a \
+                     failure"
                 }
                 _ => {
-                    "That has no effect on onemac, and a keepalived that is started again would compete for the VIPs. Remove that command"
+                    "That has no effect on onemac, and a keepalived that is started again would \
+                     compete for the VIPs. Remove that command"
                 }
             };
-            self.report_unsupported(statement, format_args!("{owner} stops or restarts keepalived. {what}"));
+            self.report_unsupported(
+                statement,
+                format_args!("{owner} stops or restarts keepalived. {what}"),
+            );
         } else if analysis.tests_keepalived {
             let what = format_args!(
-                "{owner} tests whether keepalived is running, which it will not be after the cutover. Remove that test, or {setting}"
+                "{owner} tests whether keepalived is running, which it will not be after the \
+                 cutover. Remove that test, or {setting}"
             );
             self.report_unsupported(statement, what);
         }
         if analysis.searches_addresses {
             let instead = match purpose {
-                Purpose::Tracker => ", or move that part to a second check with `active_only: true`",
+                Purpose::Tracker => {
+                    ", or move that part to a second check with `active_only: true`"
+                }
                 Purpose::Notification => ", or test whether $ONEMAC_ROLE is `active`",
                 Purpose::RealServerCheck => "",
             };
             let what = format_args!(
-                "{owner} searches the host's addresses, but under onemac every host has the VIP, on the interface onemac0. To find \
-                 out whether the host is active, run `{IS_ACTIVE}` instead{instead}"
+                "{owner} searches the host's addresses, but under onemac every host has the VIP, \
+                 on the interface onemac0. To find out whether the host is active, run \
+                 `{IS_ACTIVE}` instead{instead}"
             );
             self.report_unsupported(statement, what);
         }
     }
 
     fn report_sandbox(&mut self, statement: &Statement, analysis: &Analysis, owner: &str) {
-        let is_installed = self.files.is_some_and(|files| files.get(INSTALLED_DROP_IN).is_some());
-        if let Some(reason) = analysis.needs_drop_in.as_ref().filter(|_| !is_installed && !self.needs_drop_in)
+        let is_installed = self
+            .files
+            .is_some_and(|files| files.get(INSTALLED_DROP_IN).is_some());
+        if let Some(reason) = analysis
+            .needs_drop_in
+            .as_ref()
+            .filter(|_| !is_installed && !self.needs_drop_in)
         {
             self.needs_drop_in = true;
             let what = format_args!(
-                "{owner} {reason}, which the sandbox of onemac's systemd unit prevents. Lift the sandbox on every host: \
-                 `{INSTALL_DROP_IN}`"
+                "{owner} {reason}, which the sandbox of onemac's systemd unit prevents. Lift the \
+                 sandbox on every host: `{INSTALL_DROP_IN}`"
             );
             self.report_unsupported(statement, what);
         }
@@ -185,13 +243,17 @@ fn needs_shell(text: &str) -> bool {
         }
         '_'
     };
-    text.chars().map(unquoted).collect::<String>().split_whitespace().any(|word| {
-        word.contains(['|', '`', '<', '>'])
-            || word.contains("&&")
-            || word.contains("$(")
-            || word.ends_with(';')
-            || word == "[["
-    })
+    text.chars()
+        .map(unquoted)
+        .collect::<String>()
+        .split_whitespace()
+        .any(|word| {
+            word.contains(['|', '`', '<', '>'])
+                || word.contains("&&")
+                || word.contains("$(")
+                || word.ends_with(';')
+                || word == "[["
+        })
 }
 
 fn command(text: &str) -> Result<Vec<String>, String> {
@@ -206,12 +268,20 @@ fn command(text: &str) -> Result<Vec<String>, String> {
 
 /// Wraps a command so that its exit status is inverted.
 pub(super) fn negate(command: &[String]) -> Vec<String> {
-    vec!["/bin/sh".into(), "-c".into(), format!("! {}", shell_join(command))]
+    vec![
+        "/bin/sh".into(),
+        "-c".into(),
+        format!("! {}", shell_join(command)),
+    ]
 }
 
 /// Formats a command as a shell command line, with quoting.
 pub(super) fn shell_join(words: &[String]) -> String {
-    words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
+    words
+        .iter()
+        .map(|word| quoted(word))
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 pub(super) fn quoted(text: &str) -> String {
@@ -236,12 +306,21 @@ pub(super) fn for_any_server(command: Vec<String>, address: &str) -> Vec<String>
             Some((at, _)) => {
                 named = true;
                 let (before, after) = (&word[..at], &word[at + address.len()..]);
-                let [before, after] =
-                    [before, after].map(|text| if text.is_empty() { "".into() } else { quoted(text) });
+                let [before, after] = [before, after].map(|text| {
+                    if text.is_empty() {
+                        "".into()
+                    } else {
+                        quoted(text)
+                    }
+                });
                 format!(" {before}\"$SERVER_ADDRESS\"{after}")
             }
             None => format!(" {}", quoted(word)),
         };
     }
-    if named { vec!["/bin/sh".into(), "-c".into(), script] } else { command }
+    if named {
+        vec!["/bin/sh".into(), "-c".into(), script]
+    } else {
+        command
+    }
 }

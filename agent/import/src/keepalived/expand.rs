@@ -31,10 +31,17 @@ type Variables = HashMap<String, Vec<String>>;
 /// Returns the hosts named in the file's conditions, in order of appearance.
 pub(super) fn hosts(text: &str) -> Vec<String> {
     let mut seen = HashSet::new();
-    let names = text
-        .lines()
-        .filter_map(|line| Some(condition(&uncommented(line))?.0.trim_start_matches('^').to_owned()));
-    names.filter(|name| !name.is_empty() && seen.insert(name.clone())).collect()
+    let names = text.lines().filter_map(|line| {
+        Some(
+            condition(&uncommented(line))?
+                .0
+                .trim_start_matches('^')
+                .to_owned(),
+        )
+    });
+    names
+        .filter(|name| !name.is_empty() && seen.insert(name.clone()))
+        .collect()
 }
 
 /// Expands a file as it would be on `host`, adding `offset` to the line numbers. Invalid lines are skipped with a note.
@@ -45,10 +52,14 @@ pub(super) fn expand(
     notes: &mut Vec<Note>,
     usage: &mut Usage,
 ) -> Result<Vec<Line>, ImportErrors> {
-    let mut defined: Variables =
-        [("_HASH", "#"), ("_BANG", "!")].map(|(name, value)| (name.into(), vec![value.into()])).into();
+    let mut defined: Variables = [("_HASH", "#"), ("_BANG", "!")]
+        .map(|(name, value)| (name.into(), vec![value.into()]))
+        .into();
     let mut out = Vec::new();
-    let mut source = text.lines().enumerate().map(|(index, line)| (offset + index + 1, uncommented(line)));
+    let mut source = text
+        .lines()
+        .enumerate()
+        .map(|(index, line)| (offset + index + 1, uncommented(line)));
     while let Some((number, text)) = source.next() {
         usage.add_work(number, text.len())?;
         // This is a stack, so the next line to process is the last element.
@@ -56,16 +67,22 @@ pub(super) fn expand(
         while let Some(line) = waiting.pop() {
             if line.text.len() > LENGTH_MAX {
                 let what = format_args!(
-                    "this line is skipped, because it is longer than {LENGTH_MAX} bytes or its parameters expand without end"
+                    "this line is skipped, because it is longer than {LENGTH_MAX} bytes or its \
+                     parameters expand without end"
                 );
                 notes.push(Note::new(number, what));
                 break;
             }
             let lines: Lines<'_> = if let Some((name, rest)) = condition(&line.text) {
-                let applies = name.strip_prefix('^').map_or(host == Some(name), |name| host != Some(name));
+                let applies = name
+                    .strip_prefix('^')
+                    .map_or(host == Some(name), |name| host != Some(name));
                 Box::new(applies.then(|| rest.to_owned()).into_iter())
             } else if let Some((name, first)) = parse_assignment(&line.text) {
-                defined.insert(name.to_owned(), value(first, source.by_ref().map(|(_, next)| next)));
+                defined.insert(
+                    name.to_owned(),
+                    value(first, source.by_ref().map(|(_, next)| next)),
+                );
                 continue;
             } else if line.text.starts_with("~SEQ") || line.text.starts_with("~LST") {
                 repeated(&line.text).unwrap_or_else(|| {
@@ -81,7 +98,8 @@ pub(super) fn expand(
             } else {
                 if let Some(name) = PREDEFINED.iter().find(|name| line.text.contains(**name)) {
                     let name = name.trim_start_matches("${").trim_end_matches('}');
-                    let what = "its value is only known on the running node. Replace it with that value";
+                    let what =
+                        "its value is only known on the running node. Replace it with that value";
                     notes.push(Note::new(number, format_args!("`${name}`: {what}")));
                 }
                 if !line.text.is_empty() {
@@ -162,11 +180,15 @@ fn replaced<'a>(line: &'a str, defined: &'a Variables) -> Option<Lines<'a>> {
         let (before, rest) = (&line[..at], &line[at + 1..]);
         let inner = rest.strip_prefix('{');
         let text = inner.unwrap_or(rest);
-        let (name, after) =
-            text.split_at(text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len()));
+        let (name, after) = text.split_at(
+            text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_')
+                .unwrap_or(text.len()),
+        );
         let after = match inner {
             Some(_) => after.strip_prefix('}')?,
-            None => Some(after).filter(|after| after.chars().next().is_none_or(char::is_whitespace))?,
+            None => {
+                Some(after).filter(|after| after.chars().next().is_none_or(char::is_whitespace))?
+            }
         };
         let values = defined.get(name)?;
         let last = values.len().saturating_sub(1);
@@ -189,8 +211,11 @@ fn repeated(line: &str) -> Option<Lines<'_>> {
         let names = groups.next()?;
         return Some(Box::new(groups.flat_map(move |values| {
             let values = values.into_iter().chain(std::iter::repeat(""));
-            let assignments =
-                names.clone().into_iter().zip(values).map(|(name, value)| format!("${name}={value}"));
+            let assignments = names
+                .clone()
+                .into_iter()
+                .zip(values)
+                .map(|(name, value)| format!("${name}={value}"));
             assignments.chain([rest.to_owned()])
         })));
     }
@@ -209,7 +234,14 @@ fn repeated(line: &str) -> Option<Lines<'_>> {
     }
     Some(Box::new((0..=(last - first) / step).flat_map(move |n| {
         let value = first + n * step;
-        [if is_hex { format!("${name}={value:x}") } else { format!("${name}={value}") }, rest.to_owned()]
+        [
+            if is_hex {
+                format!("${name}={value:x}")
+            } else {
+                format!("${name}={value}")
+            },
+            rest.to_owned(),
+        ]
     })))
 }
 
@@ -218,7 +250,9 @@ fn number(text: &str) -> Option<i64> {
         Some(hex) => i64::from_str_radix(hex, 16),
         None => text.parse(),
     };
-    value.ok().filter(|value| value.abs() <= i64::from(u32::MAX))
+    value
+        .ok()
+        .filter(|value| value.abs() <= i64::from(u32::MAX))
 }
 
 /// Splits a list into groups, so that `a, {b, c}` becomes `[[a], [b, c]]`.
@@ -226,7 +260,10 @@ fn groups(text: &str) -> Vec<Vec<&str>> {
     let mut groups = Vec::new();
     let mut rest = text.trim();
     while !rest.is_empty() {
-        let (group, after) = match rest.strip_prefix('{').and_then(|inner| inner.split_once('}')) {
+        let (group, after) = match rest
+            .strip_prefix('{')
+            .and_then(|inner| inner.split_once('}'))
+        {
             Some((group, after)) => (group.split(',').map(str::trim).collect(), after),
             None => {
                 let (value, after) = rest.split_once(',').unwrap_or((rest, ""));
@@ -248,17 +285,24 @@ mod tests {
         let mut notes = Vec::new();
         let lines = expand(text, 0, Some("main"), &mut notes, &mut Usage::default()).unwrap();
         assert_eq!(notes, []);
-        lines.into_iter().map(|line| format!("{}:{}", line.number, line.text)).collect()
+        lines
+            .into_iter()
+            .map(|line| format!("{}:{}", line.number, line.text))
+            .collect()
     }
 
     #[test]
     fn strips_comments_outside_quotes() {
-        assert_eq!(lines("! a\n b \"x!y\" # c\nd\\#e!f\n"), ["2:b \"x!y\"", "3:d#e"]);
+        assert_eq!(
+            lines("! a\n b \"x!y\" # c\nd\\#e!f\n"),
+            ["2:b \"x!y\"", "3:d#e"]
+        );
     }
 
     #[test]
     fn variables_expand_to_their_current_value() {
-        let text = "$NET=10.2.${SUB}\n$SUB=0\n${NET}.1 $SUB\n$SUB=7\n@main x ${NET}.1 $SUBX $UNKNOWN\n";
+        let text =
+            "$NET=10.2.${SUB}\n$SUB=0\n${NET}.1 $SUB\n$SUB=7\n@main x ${NET}.1 $SUBX $UNKNOWN\n";
         assert_eq!(lines(text), ["3:10.2.0.1 0", "5:x 10.2.7.1 $SUBX $UNKNOWN"]);
     }
 
@@ -271,17 +315,29 @@ mod tests {
 
     #[test]
     fn expands_multiline_and_nested_variables() {
-        let text = "$V= \\\n server ${N} { \\\n  $M=1 \\\n  port $M \\\n }\n$N=5\n$V\n$N=6\n$V\nlast\n";
+        let text =
+            "$V= \\\n server ${N} { \\\n  $M=1 \\\n  port $M \\\n }\n$N=5\n$V\n$N=6\n$V\nlast\n";
         let one = |line: usize, n| {
-            [format!("{line}:server {n} {{"), format!("{line}:port 1"), format!("{line}:}}")]
+            [
+                format!("{line}:server {n} {{"),
+                format!("{line}:port 1"),
+                format!("{line}:}}"),
+            ]
         };
-        let all: Vec<String> = one(7, 5).into_iter().chain(one(9, 6)).chain(["10:last".into()]).collect();
+        let all: Vec<String> = one(7, 5)
+            .into_iter()
+            .chain(one(9, 6))
+            .chain(["10:last".into()])
+            .collect();
         assert_eq!(lines(text), all);
     }
 
     #[test]
     fn expands_repetitions() {
-        assert_eq!(lines("~SEQ(A, 0, 2) 10.0.$A .1\n"), ["1:10.0.0 .1", "1:10.0.1 .1", "1:10.0.2 .1"]);
+        assert_eq!(
+            lines("~SEQ(A, 0, 2) 10.0.$A .1\n"),
+            ["1:10.0.0 .1", "1:10.0.1 .1", "1:10.0.2 .1"]
+        );
         assert_eq!(
             lines("~SEQx(A, 0x90, 0x10, 0xb0) fe80::${A}\n"),
             ["1:fe80::90", "1:fe80::a0", "1:fe80::b0"]
@@ -293,13 +349,19 @@ mod tests {
     #[test]
     fn reports_infinite_expansion_and_predefined_variables() {
         for (text, word) in [
-            ("$A=${A}, and a value that grows each time\n${A}\n", "without end"),
+            (
+                "$A=${A}, and a value that grows each time\n${A}\n",
+                "without end",
+            ),
             ("~SEQ(A)\n", "repetition"),
             ("x ${_PWD}/a\n", "`$_PWD`"),
         ] {
             let mut notes = Vec::new();
             expand(text, 0, None, &mut notes, &mut Usage::default()).unwrap();
-            assert!(notes.len() == 1 && notes[0].what.contains(word), "{text}: {notes:?}");
+            assert!(
+                notes.len() == 1 && notes[0].what.contains(word),
+                "{text}: {notes:?}"
+            );
         }
     }
 }

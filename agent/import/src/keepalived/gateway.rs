@@ -25,26 +25,40 @@ pub(super) fn decide(
     source.general.router = answer == Some(true);
     if source.general.router {
         source.to_fill_in.push(Note::general(format_args!(
-            "`router`: the clients are taken to be on {}; if they are not, swap `vips` and `addresses` with their \
-             interfaces. Every host needs IP forwarding and its NAT rules; see docs/how-to/default-gateway.md",
-            source.interface.as_deref().unwrap_or("the service interface")
+            "`router`: the clients are taken to be on {}; if they are not, swap `vips` and \
+             `addresses` with their interfaces. Every host needs IP forwarding and its NAT rules; \
+             see docs/how-to/default-gateway.md",
+            source
+                .interface
+                .as_deref()
+                .unwrap_or("the service interface")
         )));
     }
     if answer.is_some() || source.vips.is_empty() {
         return;
     }
-    let served = |vip: &&Vip| source.vips.iter().any(|(_, address)| *address == vip.address);
-    let mut instances = instances.iter().filter(|instance| instance.vips.iter().any(|vip| served(&vip)));
-    let sign = instances.find_map(|instance| match instance.group.filter(|_| spans_interfaces) {
-        Some(line) => Some((line, "a sync group has VIPs on several interfaces".into())),
-        None => Some((instance.line, sign_of_router(instance)?)),
-    });
+    let served = |vip: &&Vip| {
+        source
+            .vips
+            .iter()
+            .any(|(_, address)| *address == vip.address)
+    };
+    let mut instances = instances
+        .iter()
+        .filter(|instance| instance.vips.iter().any(|vip| served(&vip)));
+    let sign = instances.find_map(
+        |instance| match instance.group.filter(|_| spans_interfaces) {
+            Some(line) => Some((line, "a sync group has VIPs on several interfaces".into())),
+            None => Some((instance.line, sign_of_router(instance)?)),
+        },
+    );
     if let Some((line, sign)) = sign.filter(|_| source.services.is_empty()) {
         source.unknown.push(Note::new(
             line,
             format_args!(
-                "this may be a default gateway, because {sign}. A gateway needs `router: true`, or all forwarded traffic is \
-                 dropped. Import again with --router if clients route through the VIP, or with --no-router if they do not"
+                "this may be a default gateway, because {sign}. A gateway needs `router: true`, \
+                 or all forwarded traffic is dropped. Import again with --router if clients route \
+                 through the VIP, or with --no-router if they do not"
             ),
         ));
     }
@@ -52,14 +66,26 @@ pub(super) fn decide(
 
 fn sign_of_router(instance: &Instance) -> Option<String> {
     let name = instance.name.to_ascii_lowercase();
-    if let Some(link) = instance.trackers.iter().find(|tracker| matches!(tracker.kind, Kind::Interface)) {
-        Some(format!("the instance tracks a second interface, {}", link.name))
+    if let Some(link) = instance
+        .trackers
+        .iter()
+        .find(|tracker| matches!(tracker.kind, Kind::Interface))
+    {
+        Some(format!(
+            "the instance tracks a second interface, {}",
+            link.name
+        ))
     } else if let Some(vip) = instance.vips.iter().find(|vip| is_at_subnet_edge(vip)) {
-        Some(format!("{} is the first or last address of its subnet", vip.address))
+        Some(format!(
+            "{} is the first or last address of its subnet",
+            vip.address
+        ))
     } else if instance.has_routing_settings {
         Some("the instance has virtual routes or runs conntrackd".into())
     } else {
-        let is_named = name.split(|c: char| !c.is_ascii_alphabetic()).any(|word| NAMES.contains(&word));
+        let is_named = name
+            .split(|c: char| !c.is_ascii_alphabetic())
+            .any(|word| NAMES.contains(&word));
         is_named.then(|| format!("the instance is named {}", instance.name))
     }
 }

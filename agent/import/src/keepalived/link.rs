@@ -15,42 +15,59 @@ use crate::subnet::common_bits;
 /// Sets the link mode in `source`. `requested` is the operator's choice from `--link`.
 pub(super) fn decide(instances: &[&Instance], requested: Option<Link>, source: &mut Source) {
     source.general.link = requested;
-    if let Some(script) = instances.iter().flat_map(|it| &it.scripts).find(|it| it.analysis.calls_provider) {
+    if let Some(script) = instances
+        .iter()
+        .flat_map(|it| &it.scripts)
+        .find(|it| it.analysis.calls_provider)
+    {
         let link = *source.general.link.get_or_insert(Link::Relay);
-        let what = "this script seems to move the address through a provider's API. Such a network needs `link: relay`, `gossip` \
-                    addresses on the VIP's interface, and all services active on the same host. Compare the config with \
+        let what = "this script seems to move the address through a provider's API. Such a \
+                    network needs `link: relay`, `gossip` addresses on the VIP's interface, and \
+                    all services active on the same host. Compare the config with \
                     docs/how-to/routed-clouds.md";
         let fits = link == Link::Relay
             && source.services.is_empty()
             && source.vip_groups.len() == 1
             && instances.iter().all(|it| it.interface == source.interface);
-        let notes = if fits { &mut source.to_fill_in } else { &mut source.lost };
+        let notes = if fits {
+            &mut source.to_fill_in
+        } else {
+            &mut source.lost
+        };
         notes.push(Note::new(script.line, what));
     }
     if source.general.link.is_some() {
         return;
     }
-    let on_interface = instances.iter().filter(|it| it.interface == source.interface);
+    let on_interface = instances
+        .iter()
+        .filter(|it| it.interface == source.interface);
     let own: Vec<IpAddr> = on_interface
         .flat_map(|it| it.source.iter().chain(&it.peers))
         .copied()
         .filter(IpAddr::is_ipv4)
         .collect();
-    let vips = source.vips.iter().map(|(_, vip)| *vip).filter(IpAddr::is_ipv4);
-    let subnets: Vec<(IpAddr, u8)> =
-        vips.filter_map(|vip| Some((vip, *source.prefixes.get(&vip)?))).collect();
+    let vips = source
+        .vips
+        .iter()
+        .map(|(_, vip)| *vip)
+        .filter(IpAddr::is_ipv4);
+    let subnets: Vec<(IpAddr, u8)> = vips
+        .filter_map(|vip| Some((vip, *source.prefixes.get(&vip)?)))
+        .collect();
     if let Some(reason) = reason_to_flood(instances, &own, &subnets, source) {
         source.to_fill_in.push(Note::general(format_args!(
-            "`link`: unlike keepalived, this config needs a switch that floods unknown unicast, which VMware, Hyper-V and clouds do \
-             not. Relay mode was not chosen because {reason}. See docs/getting-started/switches.md, and choose with --link"
+            "`link`: unlike keepalived, this config needs a switch that floods unknown unicast, \
+             which VMware, Hyper-V and clouds do not. Relay mode was not chosen because {reason}. \
+             See docs/getting-started/switches.md, and choose with --link"
         )));
         return;
     }
     source.general.link = Some(Link::Relay);
     if let Some((vip, length)) = subnets.first().filter(|_| own.is_empty()) {
         source.to_fill_in.push(Note::general(format_args!(
-            "`link: relay` needs each host to have an address of its own in the subnet of {vip}/{length}. If they have none, import \
-             again with `--link unicast`"
+            "`link: relay` needs each host to have an address of its own in the subnet of \
+             {vip}/{length}. If they have none, import again with `--link unicast`"
         )));
     }
 }
@@ -66,13 +83,24 @@ fn reason_to_flood(
         return Some("there are virtual servers".into());
     }
     if instances.iter().any(|it| it.has_virtual_mac) {
-        return Some("`use_vmac` asks for a constant MAC address (its interface is replaced by onemac0, with another MAC address)".into());
+        return Some(
+            "`use_vmac` asks for a constant MAC address (its interface is replaced by onemac0, \
+             with another MAC address)"
+                .into(),
+        );
     }
     if source.general.router {
         return Some("the VIPs are a gateway".into());
     }
     // If the files name no host, assume that the hosts are in the subnet of the first VIP.
-    let host = own.first().copied().or(subnets.first().map(|(vip, _)| *vip))?;
-    let (vip, length) = subnets.iter().find(|(vip, length)| common_bits(*vip, host) < *length)?;
-    Some(format!("{vip}/{length} seems to be outside the hosts' subnet"))
+    let host = own
+        .first()
+        .copied()
+        .or(subnets.first().map(|(vip, _)| *vip))?;
+    let (vip, length) = subnets
+        .iter()
+        .find(|(vip, length)| common_bits(*vip, host) < *length)?;
+    Some(format!(
+        "{vip}/{length} seems to be outside the hosts' subnet"
+    ))
 }

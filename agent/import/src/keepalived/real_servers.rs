@@ -14,9 +14,15 @@ use crate::notes::Note;
 pub(super) fn merge(source: &mut Source, others: Vec<Vec<VirtualService>>) {
     let nodes = 1 + others.len();
     let mut copies: HashMap<Target, Vec<(usize, VirtualService)>> = HashMap::new();
-    let mut targets: HashSet<Target> = source.services.iter().map(|service| service.target).collect();
+    let mut targets: HashSet<Target> = source
+        .services
+        .iter()
+        .map(|service| service.target)
+        .collect();
     for service in &source.services {
-        copies.entry(service.target).or_insert_with(|| vec![(0, service.clone())]);
+        copies
+            .entry(service.target)
+            .or_insert_with(|| vec![(0, service.clone())]);
     }
     for (host, services) in (1..).zip(others) {
         for service in services {
@@ -29,9 +35,18 @@ pub(super) fn merge(source: &mut Source, others: Vec<Vec<VirtualService>>) {
             }
         }
     }
-    let Source { services, directors, vips, lost, unknown, .. } = source;
+    let Source {
+        services,
+        directors,
+        vips,
+        lost,
+        unknown,
+        ..
+    } = source;
     for service in services {
-        let Some(copies) = copies.remove(&service.target) else { continue };
+        let Some(copies) = copies.remove(&service.target) else {
+            continue;
+        };
         // Without VRRP there is no master, and no reason to expect other nodes.
         let has_master = !vips.is_empty();
         service.is_master_only = has_master && lists_itself(&copies, directors);
@@ -39,34 +54,46 @@ pub(super) fn merge(source: &mut Source, others: Vec<Vec<VirtualService>>) {
             unknown.extend(needs_other_files(service, directors));
         }
         if copies.len() < nodes {
-            let what = "only some nodes have this virtual server, but every onemac host will serve it. Set the service's \
-                        `hosts` to limit it";
+            let what = "only some nodes have this virtual server, but every onemac host will \
+                        serve it. Set the service's `hosts` to limit it";
             lost.push(Note::new(service.line, what));
         }
         let is_master_only = service.is_master_only;
         for (_, copy) in &copies {
             if comparable(copy, is_master_only) != comparable(service, is_master_only) {
-                let what = "this virtual server differs from the one in the first node's file, which was imported for all \
-                            hosts. Compare their real servers, checks and settings, and edit `backends` as needed";
+                let what = "this virtual server differs from the one in the first node's file, \
+                            which was imported for all hosts. Compare their real servers, checks \
+                            and settings, and edit `backends` as needed";
                 lost.push(Note::new(copy.line, what));
             }
         }
         if is_master_only {
-            service.servers.iter_mut().for_each(|server| server.address = loopback(server.address));
+            service
+                .servers
+                .iter_mut()
+                .for_each(|server| server.address = loopback(server.address));
         }
     }
 }
 
 /// Reports virtual servers whose addresses keepalived does not manage at all.
 pub(super) fn report_missing_vrrp(source: &mut Source) {
-    let Some(first) = source.services.first() else { return };
-    let what = "no vrrp_instance has a VIP, so something else brings the virtual servers' addresses to this host. onemac adds and \
-                announces them itself: they cannot be a host's own addresses, and must be removed from all interfaces before the agent \
-                starts. Follow docs/how-to/director-mode.md instead of the migration guide's cutover";
+    let Some(first) = source.services.first() else {
+        return;
+    };
+    let what = "no vrrp_instance has a VIP, so something else brings the virtual servers' \
+                addresses to this host. onemac adds and announces them itself: they cannot be a \
+                host's own addresses, and must be removed from all interfaces before the agent \
+                starts. Follow docs/how-to/director-mode.md instead of the migration guide's \
+                cutover";
     let is_own_address = source.services.iter().any(|service| {
         matches!(service.target, Target::Address { address, .. } if service.servers.iter().any(|it| it.address == address))
     });
-    let notes = if is_own_address { &mut source.lost } else { &mut source.to_fill_in };
+    let notes = if is_own_address {
+        &mut source.lost
+    } else {
+        &mut source.to_fill_in
+    };
     notes.push(Note::new(first.line, what));
 }
 
@@ -74,7 +101,9 @@ pub(super) fn report_missing_vrrp(source: &mut Source) {
 fn lists_itself(copies: &[(usize, VirtualService)], hosts: &[Director]) -> bool {
     let mut seen = HashSet::new();
     copies.iter().all(|(host, service)| {
-        let [server] = service.servers[..] else { return false };
+        let [server] = service.servers[..] else {
+            return false;
+        };
         let is_new = seen.insert(server.address);
         server.address.is_loopback()
             || match hosts.get(*host).and_then(|host| host.address) {
@@ -88,26 +117,40 @@ fn lists_itself(copies: &[(usize, VirtualService)], hosts: &[Director]) -> bool 
 /// Returns a note if there is only one real server, because a single file does not show whether the other nodes list
 /// the same server or themselves.
 fn needs_other_files(service: &VirtualService, hosts: &[Director]) -> Option<Note> {
-    let [server] = service.servers[..] else { return None };
+    let [server] = service.servers[..] else {
+        return None;
+    };
     let address = server.address;
     let doubt = if address.is_loopback() {
         return None;
     } else if service.is_master_only {
-        "is this node itself. The import assumes that every node lists only itself, so the active host serves the clients"
-    } else if hosts.first().and_then(|host| host.address).is_none_or(|own| own.is_ipv4() != address.is_ipv4())
+        "is this node itself. The import assumes that every node lists only itself, so the active \
+         host serves the clients"
+    } else if hosts
+        .first()
+        .and_then(|host| host.address)
+        .is_none_or(|own| own.is_ipv4() != address.is_ipv4())
     {
         "may be this node itself. If so, the imported service cannot fail over"
     } else {
         return None;
     };
     let fix = "Pass the files of all nodes: `onemac import keepalived FILE PEER_FILE...`";
-    Some(Note::new(server.line, format_args!("the only real server, {address}, {doubt}. {fix}")))
+    Some(Note::new(
+        server.line,
+        format_args!("the only real server, {address}, {doubt}. {fix}"),
+    ))
 }
 
 /// Normalises a service for comparison by removing what may differ between equivalent files: line numbers, names and
 /// the order of real servers.
 fn comparable(service: &VirtualService, is_master_only: bool) -> VirtualService {
-    let mut service = VirtualService { line: 0, name: None, is_master_only, ..service.clone() };
+    let mut service = VirtualService {
+        line: 0,
+        name: None,
+        is_master_only,
+        ..service.clone()
+    };
     for server in &mut service.servers {
         server.line = 0;
         if is_master_only {
@@ -115,11 +158,17 @@ fn comparable(service: &VirtualService, is_master_only: bool) -> VirtualService 
         }
     }
     if service.checks.is_empty() {
-        service.servers.sort_by_key(|server| (server.address, server.port));
+        service
+            .servers
+            .sort_by_key(|server| (server.address, server.port));
     }
     service
 }
 
 fn loopback(like: IpAddr) -> IpAddr {
-    if like.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() }
+    if like.is_ipv4() {
+        Ipv4Addr::LOCALHOST.into()
+    } else {
+        Ipv6Addr::LOCALHOST.into()
+    }
 }

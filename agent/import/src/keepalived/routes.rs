@@ -10,16 +10,19 @@ use super::syntax::Statement;
 impl Reader<'_> {
     pub(super) fn report_routes(&mut self, instance: &Statement) {
         // Like keepalived, `prepend` keeps an existing route to the same destination.
-        for (keyword, object, add) in
-            [("virtual_routes", "route", "prepend"), ("virtual_rules", "rule", "add")]
-        {
+        for (keyword, object, add) in [
+            ("virtual_routes", "route", "prepend"),
+            ("virtual_rules", "rule", "add"),
+        ] {
             for entry in instance.all(keyword).flat_map(|list| &list.block) {
                 let arguments = shell_join(&ip_arguments(entry)).replace('\'', "''");
                 let delete = format!("ip {object} del {arguments} 2>/dev/null");
                 let what = format_args!(
-                    "`{keyword}`: this {object} is not imported. Only the active host may have it, so add these two entries to the \
-                     service's `role_hooks`: `{{ when: [active], command: [/bin/sh, -c, '{delete}; ip {object} {add} {arguments}'] }}` \
-                     and `{{ when: [standby, fault, stopped], command: [/bin/sh, -c, '{delete}; true'] }}`"
+                    "`{keyword}`: this {object} is not imported. Only the active host may have \
+                     it, so add these two entries to the service's `role_hooks`: `{{ when: \
+                     [active], command: [/bin/sh, -c, '{delete}; ip {object} {add} {arguments}'] \
+                     }}` and `{{ when: [standby, fault, stopped], command: [/bin/sh, -c, \
+                     '{delete}; true'] }}`"
                 );
                 self.report_unsupported(entry, what);
             }

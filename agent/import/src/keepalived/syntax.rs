@@ -30,12 +30,17 @@ impl Statement {
 
     /// Returns all statements in the block that have this keyword.
     pub(super) fn all<'a>(&'a self, keyword: &'a str) -> impl Iterator<Item = &'a Statement> {
-        self.block.iter().filter(move |statement| statement.keyword() == keyword)
+        self.block
+            .iter()
+            .filter(move |statement| statement.keyword() == keyword)
     }
 
     /// Returns the last statement in the block that has this keyword, since it overrides earlier ones.
     pub(super) fn get(&self, keyword: &str) -> Option<&Statement> {
-        self.block.iter().rev().find(|statement| statement.keyword() == keyword)
+        self.block
+            .iter()
+            .rev()
+            .find(|statement| statement.keyword() == keyword)
     }
 }
 
@@ -60,11 +65,17 @@ const QUOTED: [&str; 10] = [
 ];
 
 /// Parses a file into statements. An unbalanced brace or quote gets a note, and parsing continues.
-pub(super) fn parse(lines: Vec<Line>, notes: &mut Vec<Note>) -> Result<Vec<Statement>, ImportErrors> {
+pub(super) fn parse(
+    lines: Vec<Line>,
+    notes: &mut Vec<Note>,
+) -> Result<Vec<Statement>, ImportErrors> {
     // The open blocks, outermost first. The first entry represents the file itself.
     let mut open = vec![Statement::default()];
     for Line { number, text } in lines {
-        let mut statement = Statement { line: number, ..Statement::default() };
+        let mut statement = Statement {
+            line: number,
+            ..Statement::default()
+        };
         let mut report = |what: String| notes.push(Note::new(number, what));
         let (tokens, fault) = tokens(&text);
         if let Some(fault) = fault {
@@ -74,7 +85,8 @@ pub(super) fn parse(lines: Vec<Line>, notes: &mut Vec<Note>) -> Result<Vec<State
             match token {
                 Token::Word(word) => statement.words.push(word),
                 Token::Open => {
-                    let reason = || format!("blocks are nested more than {MAX_BLOCK_DEPTH} levels deep");
+                    let reason =
+                        || format!("blocks are nested more than {MAX_BLOCK_DEPTH} levels deep");
                     limits::ensure(open.len() <= MAX_BLOCK_DEPTH, number, reason)?;
                     let owner = if statement.words.is_empty() {
                         last(&mut open)
@@ -83,7 +95,10 @@ pub(super) fn parse(lines: Vec<Line>, notes: &mut Vec<Note>) -> Result<Vec<State
                     };
                     let owner = owner.unwrap_or_else(|| {
                         report("this `{` has no keyword before it, so its block is skipped".into());
-                        Statement { line: number, ..Statement::default() }
+                        Statement {
+                            line: number,
+                            ..Statement::default()
+                        }
                     });
                     open.push(owner);
                     statement.line = number;
@@ -128,7 +143,10 @@ fn tokens(line: &str) -> (Vec<Token>, Option<&'static str>) {
     let mut tokens = Vec::new();
     let mut word: Option<String> = None;
     let mut chars = line.chars();
-    let keyword = line.split(|c: char| c.is_whitespace() || c == '{').next().unwrap_or_default();
+    let keyword = line
+        .split(|c: char| c.is_whitespace() || c == '{')
+        .next()
+        .unwrap_or_default();
     // File names of `include` may contain braces.
     let whole = is_include(keyword);
     let single = QUOTED.contains(&keyword) || keyword.starts_with("notify_");
@@ -167,7 +185,10 @@ fn tokens(line: &str) -> (Vec<Token>, Option<&'static str>) {
 
 /// Whether the keyword is `include` or one of its stricter variants.
 pub(super) fn is_include(keyword: &str) -> bool {
-    matches!(keyword, "include" | "includer" | "includem" | "includew" | "includeb" | "includea")
+    matches!(
+        keyword,
+        "include" | "includer" | "includem" | "includew" | "includeb" | "includea"
+    )
 }
 
 #[cfg(test)]
@@ -191,7 +212,10 @@ mod tests {
     fn parses_nested_blocks_with_any_brace_style() {
         let text = "! comment\na 1 {\n  b \"x y\" # comment\n  c\n  {\n    d }\n}\ne{ f }\n";
         let mut notes = Vec::new();
-        assert_eq!(shape(&parse(text, &mut notes)), "2:a_1(3:b_x y 4:c(6:d)) 8:e(8:f)");
+        assert_eq!(
+            shape(&parse(text, &mut notes)),
+            "2:a_1(3:b_x y 4:c(6:d)) 8:e(8:f)"
+        );
         assert_eq!(notes, []);
     }
 
@@ -199,8 +223,14 @@ mod tests {
     fn single_quotes_only_apply_to_commands() {
         let text = "misc_path '/bin/x 1'\nhelo_name it's\nnotify_up \"/bin/y '1 2'\" bob\n";
         let statements = parse(text, &mut Vec::new());
-        let words: Vec<_> = statements.iter().map(|statement| &statement.words[1..]).collect();
-        assert_eq!(words, [&["/bin/x 1"][..], &["it's"], &["/bin/y '1 2'", "bob"]]);
+        let words: Vec<_> = statements
+            .iter()
+            .map(|statement| &statement.words[1..])
+            .collect();
+        assert_eq!(
+            words,
+            [&["/bin/x 1"][..], &["it's"], &["/bin/y '1 2'", "bob"]]
+        );
     }
 
     /// An unbalanced brace or quote gets a note with its line number, and the surrounding text is still parsed.
@@ -214,7 +244,10 @@ mod tests {
         ] {
             let mut notes = Vec::new();
             assert_eq!(shape(&parse(text, &mut notes)), rest);
-            assert!(notes.len() == 1 && notes[0].line == Some(line), "{text}: {notes:?}");
+            assert!(
+                notes.len() == 1 && notes[0].line == Some(line),
+                "{text}: {notes:?}"
+            );
             assert!(notes[0].what.contains(word), "{text}: {}", notes[0].what);
         }
     }

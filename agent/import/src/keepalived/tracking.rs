@@ -20,8 +20,12 @@ const INTERVAL_MAX: f64 = 3600.0;
 /// Maximum of `fall` and `rise`.
 pub(super) const COUNT_MAX: u8 = 100;
 /// Timing of a check for something that keepalived is notified of, and that onemac has to poll.
-pub(super) const POLLING: Timing =
-    Timing { interval: Duration::from_secs(1), timeout: Duration::from_secs(1), fall: 1, rise: 1 };
+pub(super) const POLLING: Timing = Timing {
+    interval: Duration::from_secs(1),
+    timeout: Duration::from_secs(1),
+    fall: 1,
+    rise: 1,
+};
 
 /// A script, process or interface that an instance tracks.
 #[derive(Clone)]
@@ -83,16 +87,26 @@ impl Tracker {
     /// A lower priority moves nothing until that time has passed, and a recovery before then restores the priority. `fall`
     /// is raised until a failure that is short enough for that leaves the check healthy.
     pub(super) fn check(&self, master_down: Duration) -> Check {
-        let (user, Timing { interval, timeout, mut fall, rise }) = match &self.kind {
+        let (
+            user,
+            Timing {
+                interval,
+                timeout,
+                mut fall,
+                rise,
+            },
+        ) = match &self.kind {
             Kind::Script { user, timing } => (Some(user.clone()), *timing),
             // Only root sees every process if /proc is mounted with hidepid.
             Kind::Process { timing } => (Some("root".into()), *timing),
             Kind::Interface => (None, POLLING),
         };
         if self.weight > 0 {
-            let runs =
-                u8::try_from(master_down.as_millis().div_ceil(interval.as_millis())).unwrap_or(u8::MAX);
-            fall = fall.saturating_add(runs.saturating_sub(rise)).min(COUNT_MAX);
+            let runs = u8::try_from(master_down.as_millis().div_ceil(interval.as_millis()))
+                .unwrap_or(u8::MAX);
+            fall = fall
+                .saturating_add(runs.saturating_sub(rise))
+                .min(COUNT_MAX);
         }
         Check {
             interval,
@@ -100,7 +114,10 @@ impl Tracker {
             fall,
             rise,
             active_only: self.active_only,
-            ..Check::new(CheckKind::Exec { command: self.command.clone(), user })
+            ..Check::new(CheckKind::Exec {
+                command: self.command.clone(),
+                user,
+            })
         }
     }
 }
@@ -116,8 +133,14 @@ impl<'a> Reader<'a> {
         'a: 'b,
     {
         let names = group.into_iter().flat_map(members);
-        let instances: Vec<&Statement> = names.filter_map(|name| self.members.get(name).copied()).collect();
-        if instances.is_empty() { vec![instance] } else { instances }
+        let instances: Vec<&Statement> = names
+            .filter_map(|name| self.members.get(name).copied())
+            .collect();
+        if instances.is_empty() {
+            vec![instance]
+        } else {
+            instances
+        }
     }
 
     /// Returns all trackers that determine whether a node may be master for this instance. In a sync group, a failure
@@ -130,7 +153,10 @@ impl<'a> Reader<'a> {
     ) -> Vec<Tracker> {
         let instances = self.failing_together(instance, group);
         let keeps_weights = group.is_none_or(|group| {
-            group.get("sync_group_tracking_weight").or_else(|| group.get("global_tracking")).is_some()
+            group
+                .get("sync_group_tracking_weight")
+                .or_else(|| group.get("global_tracking"))
+                .is_some()
         });
         // These rules follow `vrrp_complete_instance` and `sync_group_tracking_init` in keepalived's vrrp.c.
         let bans_weights = if keeps_weights {
@@ -138,15 +164,22 @@ impl<'a> Reader<'a> {
         } else {
             Some("in a sync group's members without `sync_group_tracking_weight`")
         };
-        let of_members: Vec<Vec<Tracker>> =
-            instances.iter().map(|block| self.listed_trackers(block, bans_weights)).collect();
-        let mut trackers = group.map(|group| self.listed_trackers(group, None)).unwrap_or_default();
+        let of_members: Vec<Vec<Tracker>> = instances
+            .iter()
+            .map(|block| self.listed_trackers(block, bans_weights))
+            .collect();
+        let mut trackers = group
+            .map(|group| self.listed_trackers(group, None))
+            .unwrap_or_default();
         for tracker in trackers.iter_mut().filter(|_| is_owner) {
             tracker.weight = 0;
         }
         for mut tracker in of_members.iter().flatten().cloned() {
-            let has_it =
-                |member: &Vec<Tracker>| member.iter().any(|it| it.name == tracker.name && it.weight > 0);
+            let has_it = |member: &Vec<Tracker>| {
+                member
+                    .iter()
+                    .any(|it| it.name == tracker.name && it.weight > 0)
+            };
             tracker.ignored = match tracker.kind {
                 _ if tracker.weight == 0 => None,
                 Kind::Interface if !keeps_weights => {
@@ -155,7 +188,8 @@ impl<'a> Reader<'a> {
                 }
                 _ if is_owner => Some("it has a `weight`, which is not allowed at priority 255"),
                 _ if !of_members.iter().all(has_it) => Some(
-                    "its `weight` does not apply to all members of the sync group, and they only move together",
+                    "its `weight` does not apply to all members of the sync group, and they only \
+                     move together",
                 ),
                 _ => None,
             };
@@ -165,11 +199,19 @@ impl<'a> Reader<'a> {
         // through their checks.
         for block in instances.iter().filter(|_| !self.has_virtual_servers) {
             let own = self.interface_of(block);
-            let entries =
-                vip_entries(block).filter(|entry| !entry.words.iter().any(|word| word == "no_track"));
-            let others = entries.filter_map(device).filter(|name| Some(name) != own.as_ref());
-            let own = own.clone().filter(|_| block.get("dont_track_primary").is_none());
-            trackers.extend(own.into_iter().chain(others).map(|name| interface(block.line, &name)));
+            let entries = vip_entries(block)
+                .filter(|entry| !entry.words.iter().any(|word| word == "no_track"));
+            let others = entries
+                .filter_map(device)
+                .filter(|name| Some(name) != own.as_ref());
+            let own = own
+                .clone()
+                .filter(|_| block.get("dont_track_primary").is_none());
+            trackers.extend(
+                own.into_iter()
+                    .chain(others)
+                    .map(|name| interface(block.line, &name)),
+            );
         }
         trackers.sort_by_key(|tracker| tracker.ignored.is_some());
         let mut titles = HashSet::new();
@@ -183,8 +225,10 @@ impl<'a> Reader<'a> {
         let mut trackers = Vec::new();
         for keyword in ["track_script", "track_process", "track_interface"] {
             let mut names = HashSet::new();
-            let mut entries =
-                block.all(keyword).flat_map(|list| &list.block).filter(|it| names.insert(it.keyword()));
+            let mut entries = block
+                .all(keyword)
+                .flat_map(|list| &list.block)
+                .filter(|it| names.insert(it.keyword()));
             for entry in entries.by_ref().take(MAX_TRACKERS) {
                 trackers.extend(match keyword {
                     "track_script" => self.script(entry, bans_weights),
@@ -195,7 +239,9 @@ impl<'a> Reader<'a> {
             if let Some(entry) = entries.next() {
                 self.report_unsupported(
                     entry,
-                    format_args!("`{keyword}`: the entries after the first {MAX_TRACKERS} are skipped"),
+                    format_args!(
+                        "`{keyword}`: the entries after the first {MAX_TRACKERS} are skipped"
+                    ),
                 );
             }
         }
@@ -222,8 +268,8 @@ impl<'a> Reader<'a> {
             None => "is not defined",
         };
         let what = format!(
-            "the {keyword} `{}` {why}, so keepalived ignores it, and it was left out. If it should cause a failover, define it \
-             above this block and import again",
+            "the {keyword} `{}` {why}, so keepalived ignores it, and it was left out. If it \
+             should cause a failover, define it above this block and import again",
             entry.keyword()
         );
         self.report_ignored(entry, what);
@@ -238,8 +284,8 @@ impl<'a> Reader<'a> {
             && self.weight(entry, script.get("weight")) != 0
         {
             let what = format_args!(
-                "script {name} was left out, because keepalived ignores a script with a `weight` {place}. If it should cause a \
-                 failover, remove the `weight` and import again"
+                "script {name} was left out, because keepalived ignores a script with a `weight` \
+                 {place}. If it should cause a failover, remove the `weight` and import again"
             );
             self.report_ignored(entry, what);
             return None;
@@ -251,8 +297,12 @@ impl<'a> Reader<'a> {
         self.review_once(script);
         let path = script.get("script");
         let text = path.and_then(Statement::value).unwrap_or_default();
-        let command =
-            self.command(path.unwrap_or(script), text, &format!("script {name}"), Purpose::Tracker)?;
+        let command = self.command(
+            path.unwrap_or(script),
+            text,
+            &format!("script {name}"),
+            Purpose::Tracker,
+        )?;
         let kind = Kind::Script {
             timing: self.script_timing(script),
             user: self.user(script.get("user").and_then(Statement::value)),
@@ -267,13 +317,20 @@ impl<'a> Reader<'a> {
     }
 
     fn weight(&mut self, entry: &Statement, default: Option<&Statement>) -> i16 {
-        let weight = word_after(entry, "weight").or_else(|| default?.value()).and_then(|text| {
-            let weight = text.parse::<i16>().ok().filter(|weight| (-254..=254).contains(weight));
-            self.read(
-                entry,
-                weight.ok_or_else(|| format!("the weight `{text}` must be -254 to 254; 0 is used instead")),
-            )
-        });
+        let weight = word_after(entry, "weight")
+            .or_else(|| default?.value())
+            .and_then(|text| {
+                let weight = text
+                    .parse::<i16>()
+                    .ok()
+                    .filter(|weight| (-254..=254).contains(weight));
+                self.read(
+                    entry,
+                    weight.ok_or_else(|| {
+                        format!("the weight `{text}` must be -254 to 254; 0 is used instead")
+                    }),
+                )
+            });
         weight.unwrap_or(0)
     }
 
@@ -293,21 +350,30 @@ impl<'a> Reader<'a> {
             }
         }
         let is_bonus = (weight > 0) != is_reversed;
-        Tracker { weight: u8::try_from(weight.abs()).unwrap_or(u8::MAX), is_bonus, ..tracker }
+        Tracker {
+            weight: u8::try_from(weight.abs()).unwrap_or(u8::MAX),
+            is_bonus,
+            ..tracker
+        }
     }
 
     fn script_timing(&mut self, script: &Statement) -> Timing {
         let mut seconds = |keyword: &str, default: f64| {
-            let Some(statement) = script.get(keyword) else { return default };
-            let value =
-                statement.value().and_then(|text| text.parse::<f64>().ok()).filter(|value| *value > 0.0);
+            let Some(statement) = script.get(keyword) else {
+                return default;
+            };
+            let value = statement
+                .value()
+                .and_then(|text| text.parse::<f64>().ok())
+                .filter(|value| *value > 0.0);
             let invalid = || {
                 format!(
                     "`{}`: expected a number of seconds; {default} s is used instead",
                     statement.words.join(" ")
                 )
             };
-            self.read(statement, value.ok_or_else(invalid)).unwrap_or(default)
+            self.read(statement, value.ok_or_else(invalid))
+                .unwrap_or(default)
         };
         let interval = seconds("interval", 1.0).clamp(0.1, INTERVAL_MAX);
         let timeout = seconds("timeout", interval).clamp(0.01, INTERVAL_MAX);
@@ -318,14 +384,21 @@ impl<'a> Reader<'a> {
         };
         let (fall, rise) = (count("fall").unwrap_or(1), count("rise").unwrap_or(1));
         let time = |seconds: f64| Duration::from_millis((seconds * 1000.0).round() as u64);
-        Timing { interval: time(interval), timeout: time(timeout), fall, rise }
+        Timing {
+            interval: time(interval),
+            timeout: time(timeout),
+            fall,
+            rise,
+        }
     }
 }
 
 /// Tracks the link state. keepalived requires IFF_RUNNING, which the kernel sets in these two operational states.
 pub(super) fn interface(line: usize, name: &str) -> Tracker {
     let path = format!("/sys/class/net/{name}/operstate");
-    let command = ["/bin/grep", "-qx", "-e", "up", "-e", "unknown", &path].map(String::from).to_vec();
+    let command = ["/bin/grep", "-qx", "-e", "up", "-e", "unknown", &path]
+        .map(String::from)
+        .to_vec();
     Tracker {
         line,
         name: name.to_owned(),

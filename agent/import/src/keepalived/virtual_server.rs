@@ -23,8 +23,10 @@ impl Reader<'_> {
         let protocol = match block.get("protocol").and_then(Statement::value) {
             Some(text) if text.eq_ignore_ascii_case("SCTP") => {
                 let what = format!("virtual server {}", block.words[1..].join(" "));
-                return self
-                    .report_unsupported(block, format_args!("{what} is skipped: SCTP is not supported"));
+                return self.report_unsupported(
+                    block,
+                    format_args!("{what} is skipped: SCTP is not supported"),
+                );
             }
             Some(text) if text.eq_ignore_ascii_case("TCP") => Some(Protocol::Tcp),
             Some(text) if text.eq_ignore_ascii_case("UDP") => Some(Protocol::Udp),
@@ -47,17 +49,25 @@ impl Reader<'_> {
             }
         }
         let inhibits = |real: &Statement| {
-            real.get("inhibit_on_failure").or(block.get("inhibit_on_failure")).is_some_and(|on| !is_off(on))
+            real.get("inhibit_on_failure")
+                .or(block.get("inhibit_on_failure"))
+                .is_some_and(|on| !is_off(on))
         };
-        service.inhibit_on_failure =
-            block.all("real_server").any(inhibits) || checks.iter().all(|(_, check)| check.is_none());
+        service.inhibit_on_failure = block.all("real_server").any(inhibits)
+            || checks.iter().all(|(_, check)| check.is_none());
         let targets = self.targets(block, protocol);
         if targets.is_empty()
-            || !self.usage.add_servers(targets.len().saturating_mul(service.servers.len().max(1)))
+            || !self
+                .usage
+                .add_servers(targets.len().saturating_mul(service.servers.len().max(1)))
         {
             return;
         }
-        if protocol.is_none() && targets.iter().any(|target| matches!(target, Target::Address { .. })) {
+        if protocol.is_none()
+            && targets
+                .iter()
+                .any(|target| matches!(target, Target::Address { .. }))
+        {
             self.note_udp(block);
         }
         let own = targets.iter().find_map(|target| match target {
@@ -71,9 +81,19 @@ impl Reader<'_> {
                 Target::Address { port: 0, .. } => service.persistence.or(Some(PERSISTENCE)),
                 _ => service.persistence,
             };
-            let mut service = VirtualService { target, persistence, ..service.clone() };
+            let mut service = VirtualService {
+                target,
+                persistence,
+                ..service.clone()
+            };
             // As in keepalived, one-packet scheduling does not apply to TCP.
-            let is_tcp = matches!(target, Target::Address { protocol: Protocol::Tcp, .. });
+            let is_tcp = matches!(
+                target,
+                Target::Address {
+                    protocol: Protocol::Tcp,
+                    ..
+                }
+            );
             service.flags.retain(|flag| *flag != Flag::Ops || !is_tcp);
             self.source.services.push(service);
         }
@@ -84,8 +104,8 @@ impl Reader<'_> {
         self.source.to_fill_in.push(Note::new(
             block.line,
             format_args!(
-                "virtual server {} has no `protocol`, and keepalived defaults to UDP, so the service has `protocols: [udp]`. Change it \
-                 if you meant TCP",
+                "virtual server {} has no `protocol`, and keepalived defaults to UDP, so the \
+                 service has `protocols: [udp]`. Change it if you meant TCP",
                 block.words[1..].join(" ")
             ),
         ));
@@ -93,7 +113,13 @@ impl Reader<'_> {
 
     /// Reads the settings of a virtual server, except for its target and real servers.
     fn settings(&mut self, block: &Statement) -> VirtualService {
-        let mut service = VirtualService::new(block.line, Target::Mark { mark: 0, ipv6: false });
+        let mut service = VirtualService::new(
+            block.line,
+            Target::Mark {
+                mark: 0,
+                ipv6: false,
+            },
+        );
         if block.value() == Some("group") {
             service.name = block.word(2).map(str::to_owned);
         }
@@ -115,15 +141,16 @@ impl Reader<'_> {
                     self.report_ignored(statement, ignored(keyword, &keyword[..2]));
                     Ok(())
                 }
-                "ops" | "sh-port" | "sh-fallback" | "mh-port" | "mh-fallback" | "flag-1" | "flag-2"
-                | "flag-3" => flag(keyword).map(|flag| service.flags.push(flag)),
+                "ops" | "sh-port" | "sh-fallback" | "mh-port" | "mh-fallback" | "flag-1"
+                | "flag-2" | "flag-3" => flag(keyword).map(|flag| service.flags.push(flag)),
                 "persistence_timeout" => match value {
                     None => {
                         service.persistence = Some(PERSISTENCE);
                         Ok(())
                     }
                     value => number(value, keyword).map(|seconds| {
-                        service.persistence = Some(seconds).filter(|s| *s > 0).map(Duration::from_secs)
+                        service.persistence =
+                            Some(seconds).filter(|s| *s > 0).map(Duration::from_secs)
                     }),
                 },
                 "persistence_granularity" => netmask(value.unwrap_or_default()).map(|mask| {
@@ -143,13 +170,17 @@ impl Reader<'_> {
         }
         if let Some((sorry, _)) = service.sorry
             && let Some(statement) = block.get("sorry_server_lvs_method")
-            && block.get("lb_kind").or_else(|| block.get("lvs_method")).and_then(Statement::value)
+            && block
+                .get("lb_kind")
+                .or_else(|| block.get("lvs_method"))
+                .and_then(Statement::value)
                 != statement.value()
         {
             self.report_unsupported(
                 statement,
                 format_args!(
-                    "the sorry server {sorry} will use the same forwarding method as the real servers"
+                    "the sorry server {sorry} will use the same forwarding method as the real \
+                     servers"
                 ),
             );
         }
@@ -157,22 +188,38 @@ impl Reader<'_> {
     }
 
     fn real_server(&mut self, real: &Statement, service: &Statement) -> Option<RealServer> {
-        let (address, port) = self
-            .read(real, endpoint(real, 1).map_err(|what| format!("this real server is skipped: {what}")))?;
+        let (address, port) = self.read(
+            real,
+            endpoint(real, 1).map_err(|what| format!("this real server is skipped: {what}")),
+        )?;
         self.review(&["real_server"], real);
-        let of = |block: &Statement| ["lvs_method", "lb_kind"].iter().find_map(|k| block.get(k).cloned());
+        let of = |block: &Statement| {
+            ["lvs_method", "lb_kind"]
+                .iter()
+                .find_map(|k| block.get(k).cloned())
+        };
         let (method, tunnel) = match of(real).or_else(|| of(service)) {
             None => (Method::Nat, Tunnel::Ipip),
             Some(statement) => {
-                if statement.words.iter().any(|word| word == "csum" || word == "remcsum") {
+                if statement
+                    .words
+                    .iter()
+                    .any(|word| word == "csum" || word == "remcsum")
+                {
                     self.report_unsupported(&statement, TUNNEL_CHECKSUM_NOTE);
                 }
-                let method = self.read(&statement, parse_method(statement.value().unwrap_or_default()));
+                let method = self.read(
+                    &statement,
+                    parse_method(statement.value().unwrap_or_default()),
+                );
                 let tunnel = self.read(&statement, parse_tunnel(&statement));
                 (method.unwrap_or(Method::Nat), tunnel.unwrap_or_default())
             }
         };
-        let mut server = RealServer { tunnel, ..RealServer::new(real.line, address, port, method) };
+        let mut server = RealServer {
+            tunnel,
+            ..RealServer::new(real.line, address, port, method)
+        };
         let inherited = service.get("weight").into_iter();
         for statement in inherited.chain(&real.block) {
             let (keyword, value) = (statement.keyword(), statement.value());
@@ -191,13 +238,18 @@ impl Reader<'_> {
     fn targets(&mut self, block: &Statement, protocol: Option<Protocol>) -> Vec<Target> {
         let ipv6 = match block.get("ip_family").and_then(Statement::value) {
             Some(family) => family == "inet6",
-            None => block.all("real_server").any(|real| real.value().is_some_and(|a| a.contains(':'))),
+            None => block
+                .all("real_server")
+                .any(|real| real.value().is_some_and(|a| a.contains(':'))),
         };
         let protocol = protocol.unwrap_or(Protocol::Udp);
         if block.value() != Some("group") {
             let targets = target(&block.words[1..], protocol, ipv6);
             return self
-                .read(block, targets.map_err(|what| format!("this virtual server is skipped: {what}")))
+                .read(
+                    block,
+                    targets.map_err(|what| format!("this virtual server is skipped: {what}")),
+                )
                 .unwrap_or_default();
         }
         let name = block.word(2).unwrap_or_default();
@@ -232,7 +284,9 @@ fn parse_method(text: &str) -> Result<Method, String> {
         "NAT" => Ok(Method::Nat),
         "DR" => Ok(Method::Direct),
         "TUN" => Ok(Method::Tunnel),
-        _ => Err(format!("`{text}` is not NAT, DR or TUN; NAT is used instead")),
+        _ => Err(format!(
+            "`{text}` is not NAT, DR or TUN; NAT is used instead"
+        )),
     }
 }
 
@@ -247,8 +301,13 @@ fn parse_tunnel(statement: &Statement) -> Result<Tunnel, String> {
 /// Parses an address and an optional port, starting at the word with index `first`.
 fn endpoint(statement: &Statement, first: usize) -> Result<(IpAddr, Option<u16>), String> {
     let text = statement.word(first).unwrap_or_default();
-    let address = text.parse().map_err(|_| format!("`{text}` is not an IP address"))?;
-    let port = statement.word(first + 1).map(|port| number(Some(port), "port")).transpose()?;
+    let address = text
+        .parse()
+        .map_err(|_| format!("`{text}` is not an IP address"))?;
+    let port = statement
+        .word(first + 1)
+        .map(|port| number(Some(port), "port"))
+        .transpose()?;
     Ok((address, port))
 }
 
@@ -262,7 +321,17 @@ fn target(words: &[String], protocol: Protocol, ipv6: bool) -> Result<Vec<Target
         let ipv6 = word(2).map_or(ipv6, |family| family == "inet6");
         return Ok(vec![Target::Mark { mark, ipv6 }]);
     }
-    let port = word(1).map(|port| number(Some(port), "port")).transpose()?.unwrap_or(0);
+    let port = word(1)
+        .map(|port| number(Some(port), "port"))
+        .transpose()?
+        .unwrap_or(0);
     let addresses = addresses(word(0).unwrap_or_default())?;
-    Ok(addresses.into_iter().map(|address| Target::Address { protocol, address, port }).collect())
+    Ok(addresses
+        .into_iter()
+        .map(|address| Target::Address {
+            protocol,
+            address,
+            port,
+        })
+        .collect())
 }

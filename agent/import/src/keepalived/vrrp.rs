@@ -75,22 +75,38 @@ impl Reader<'_> {
     pub(super) fn vrrp_instance(&mut self, block: &Statement) {
         self.review(&["vrrp_instance"], block);
         let name = block.value().unwrap_or_default();
-        let group = self.sync_groups.iter().copied().find(|group| members(group).any(|it| it == name));
+        let group = self
+            .sync_groups
+            .iter()
+            .copied()
+            .find(|group| members(group).any(|it| it == name));
         let interface = self.interface_of(block);
         let state = block.get("state").and_then(Statement::value);
-        let priority = block.get("priority").and_then(|it| self.read(it, number(it.value(), "priority")));
-        let priority = priority.filter(|priority| *priority > 0).unwrap_or(match state {
-            Some("MASTER") => OWNER_PRIORITY,
-            _ => DEFAULT_PRIORITY,
-        });
+        let priority = block
+            .get("priority")
+            .and_then(|it| self.read(it, number(it.value(), "priority")));
+        let priority = priority
+            .filter(|priority| *priority > 0)
+            .unwrap_or(match state {
+                Some("MASTER") => OWNER_PRIORITY,
+                _ => DEFAULT_PRIORITY,
+            });
         let is_owner = priority == OWNER_PRIORITY;
         let is_strict = self.strict(block, is_owner);
-        let starts_as_master = if is_strict || state.is_none() { is_owner } else { state == Some("MASTER") };
-        let (preempt, preempt_delay) = self.preemption(block, starts_as_master || is_owner, is_strict);
-        let vips: Vec<Vip> =
-            vip_entries(block).filter_map(|entry| self.vip(entry, interface.as_deref())).collect();
+        let starts_as_master = if is_strict || state.is_none() {
+            is_owner
+        } else {
+            state == Some("MASTER")
+        };
+        let (preempt, preempt_delay) =
+            self.preemption(block, starts_as_master || is_owner, is_strict);
+        let vips: Vec<Vip> = vip_entries(block)
+            .filter_map(|entry| self.vip(entry, interface.as_deref()))
+            .collect();
         self.report_labels(block);
-        let source = block.get("unicast_src_ip").or_else(|| block.get("mcast_src_ip"));
+        let source = block
+            .get("unicast_src_ip")
+            .or_else(|| block.get("mcast_src_ip"));
         let source = source.and_then(|statement| self.node_address(statement, statement.value()));
         let mut peers = Vec::new();
         for entry in block.all("unicast_peer").flat_map(|list| &list.block) {
@@ -99,21 +115,36 @@ impl Reader<'_> {
         }
         if let Some(statement) = block.get("lvs_sync_daemon_interface") {
             let id = block.get("virtual_router_id").and_then(Statement::value);
-            let done =
-                self.source.general.enable_sync(statement.line, statement.value().unwrap_or_default(), id);
+            let done = self.source.general.enable_sync(
+                statement.line,
+                statement.value().unwrap_or_default(),
+                id,
+            );
             self.read(statement, done);
         }
-        let mut settings = block.block.iter().chain(group.into_iter().flat_map(|group| &group.block));
+        let mut settings = block
+            .block
+            .iter()
+            .chain(group.into_iter().flat_map(|group| &group.block));
         let has_routing_settings = settings.any(|statement| {
             statement.keyword() == "virtual_routes"
-                || statement.words.iter().any(|word| word.contains("conntrackd"))
+                || statement
+                    .words
+                    .iter()
+                    .any(|word| word.contains("conntrackd"))
         });
         self.report_routes(block);
         let adverts = self.adverts(block);
         let trackers = self.trackers(block, group, is_owner);
         let blocks = self.failing_together(block, group).into_iter().chain(group);
-        let scripts: Vec<Script> = blocks.flat_map(|block| self.notify_scripts(block)).collect();
-        if self.failing_together(block, group).iter().all(|member| vip_entries(member).next().is_none()) {
+        let scripts: Vec<Script> = blocks
+            .flat_map(|block| self.notify_scripts(block))
+            .collect();
+        if self
+            .failing_together(block, group)
+            .iter()
+            .all(|member| vip_entries(member).next().is_none())
+        {
             notify::report_without_vips(&scripts, &mut self.source);
         }
         self.instances.push(Instance {
@@ -134,18 +165,23 @@ impl Reader<'_> {
             source,
             peers,
             has_routing_settings,
-            has_virtual_mac: block.get("use_vmac").or(block.get("use_vmac_addr")).is_some()
-                || vip_entries(block).any(|entry| entry.words.iter().any(|word| word == "use_vmac")),
+            has_virtual_mac: block
+                .get("use_vmac")
+                .or(block.get("use_vmac_addr"))
+                .is_some()
+                || vip_entries(block)
+                    .any(|entry| entry.words.iter().any(|word| word == "use_vmac")),
         });
     }
 
     fn report_labels(&mut self, instance: &Statement) {
-        let (lines, labels): (Vec<usize>, Vec<&str>) =
-            vip_entries(instance).filter_map(|entry| Some((entry.line, word_after(entry, "label")?))).unzip();
+        let (lines, labels): (Vec<usize>, Vec<&str>) = vip_entries(instance)
+            .filter_map(|entry| Some((entry.line, word_after(entry, "label")?)))
+            .unzip();
         let Some(line) = lines.first() else { return };
         let what = format!(
-            "`label {}` is dropped, because onemac does not label addresses. Anything that looks for a label to find the master must \
-             run `{IS_ACTIVE}` instead",
+            "`label {}` is dropped, because onemac does not label addresses. Anything that looks \
+             for a label to find the master must run `{IS_ACTIVE}` instead",
             labels.join(", ")
         );
         self.add_placeholder_once(crate::Note::new(*line, what));
@@ -154,28 +190,49 @@ impl Reader<'_> {
     fn adverts(&mut self, block: &Statement) -> Adverts {
         let seconds = block.get("advert_int").and_then(|statement| {
             let seconds = statement.value().and_then(|text| text.parse::<f64>().ok());
-            let invalid = || "`advert_int` must be 0.01 to 255 seconds; 1 s is used instead".to_owned();
+            let invalid =
+                || "`advert_int` must be 0.01 to 255 seconds; 1 s is used instead".to_owned();
             self.read(
                 statement,
-                seconds.filter(|seconds| (0.01..=255.0).contains(seconds)).ok_or_else(invalid),
+                seconds
+                    .filter(|seconds| (0.01..=255.0).contains(seconds))
+                    .ok_or_else(invalid),
             )
         });
-        let missed =
-            block.get("down_timer_adverts").and_then(Statement::value).or(self.down_timer_adverts.as_deref());
-        let missed =
-            missed.and_then(|text| text.parse().ok()).filter(|count| (1..=100).contains(count)).unwrap_or(3);
-        let (interval, second) = (Duration::from_secs_f64(seconds.unwrap_or(1.0)), Duration::from_secs(1));
+        let missed = block
+            .get("down_timer_adverts")
+            .and_then(Statement::value)
+            .or(self.down_timer_adverts.as_deref());
+        let missed = missed
+            .and_then(|text| text.parse().ok())
+            .filter(|count| (1..=100).contains(count))
+            .unwrap_or(3);
+        let (interval, second) = (
+            Duration::from_secs_f64(seconds.unwrap_or(1.0)),
+            Duration::from_secs(1),
+        );
         if self.is_version_3(block) {
-            Adverts { interval, missed, max_skew: interval }
+            Adverts {
+                interval,
+                missed,
+                max_skew: interval,
+            }
         } else {
             // Version 2 counts in whole seconds.
-            Adverts { interval: interval.max(second), missed, max_skew: second }
+            Adverts {
+                interval: interval.max(second),
+                missed,
+                max_skew: second,
+            }
         }
     }
 
     /// IPv6 instances always use version 3.
     fn is_version_3(&self, block: &Statement) -> bool {
-        let version = block.get("version").and_then(Statement::value).or(self.version.as_deref());
+        let version = block
+            .get("version")
+            .and_then(Statement::value)
+            .or(self.version.as_deref());
         let mut vips = block.all("virtual_ipaddress").flat_map(|list| &list.block);
         version == Some("3") || vips.any(|entry| entry.keyword().contains(':'))
     }
@@ -191,29 +248,47 @@ impl Reader<'_> {
     /// Returns the highest priority of any instance with `state MASTER`. An instance with a lower priority is probably
     /// a backup for another node.
     fn master_priority(&self) -> u8 {
-        let masters =
-            self.members.values().filter(|it| it.get("state").and_then(Statement::value) == Some("MASTER"));
-        masters.filter_map(|master| master.get("priority")?.value()?.parse().ok()).max().unwrap_or(0)
+        let masters = self
+            .members
+            .values()
+            .filter(|it| it.get("state").and_then(Statement::value) == Some("MASTER"));
+        masters
+            .filter_map(|master| master.get("priority")?.value()?.parse().ok())
+            .max()
+            .unwrap_or(0)
     }
 
     fn vip(&mut self, entry: &Statement, default_interface: Option<&str>) -> Option<Vip> {
         self.one_address(entry);
         let text = entry.keyword();
-        let (address, length) =
-            text.split_once('/').map_or((text, None), |(address, it)| (address, Some(it)));
+        let (address, length) = text
+            .split_once('/')
+            .map_or((text, None), |(address, it)| (address, Some(it)));
         let address = address.parse::<IpAddr>();
-        let address =
-            self.read(entry, address.map_err(|_| format!("`{text}` is not an IP address and is skipped")))?;
+        let address = self.read(
+            entry,
+            address.map_err(|_| format!("`{text}` is not an IP address and is skipped")),
+        )?;
         let bits = if address.is_ipv4() { 32 } else { 128 };
         let length = length.and_then(|length| {
-            let length = length.parse::<u8>().ok().filter(|length| (1..=bits).contains(length));
-            let invalid =
-                || format!("`{text}`: the prefix length must be 1 to {bits}; /{bits} is used instead");
+            let length = length
+                .parse::<u8>()
+                .ok()
+                .filter(|length| (1..=bits).contains(length));
+            let invalid = || {
+                format!("`{text}`: the prefix length must be 1 to {bits}; /{bits} is used instead")
+            };
             self.read(entry, length.ok_or_else(invalid))
         });
         let is_broadcast = |length: &u8| matches!(address, IpAddr::V4(v4) if *length < 31 && v4.to_bits().trailing_ones() >= u32::from(32 - length));
         if length.as_ref().is_some_and(is_broadcast) {
-            self.report_unsupported(entry, format_args!("`{text}` is the broadcast address of its subnet, so it is imported without the prefix length"));
+            self.report_unsupported(
+                entry,
+                format_args!(
+                    "`{text}` is the broadcast address of its subnet, so it is imported without \
+                     the prefix length"
+                ),
+            );
         }
         let length = length.filter(|length| !is_broadcast(length));
         let interface = device(entry);
@@ -238,30 +313,43 @@ impl Reader<'_> {
             let seconds = delay.value().and_then(|text| text.parse::<f64>().ok());
             let seconds = seconds.filter(|seconds| (0.0..=1000.0).contains(seconds));
             let invalid = || "`preempt_delay` must be 0 to 1000 seconds and is skipped".to_owned();
-            Some(Duration::from_millis((self.read(delay, seconds.ok_or_else(invalid))? * 1000.0) as u64))
+            Some(Duration::from_millis(
+                (self.read(delay, seconds.ok_or_else(invalid))? * 1000.0) as u64,
+            ))
         });
         if is_master {
-            for (keyword, fix) in
-                [("nopreempt", "remove `preempt`"), ("preempt_delay", "add `preempt_delay`")]
-            {
-                let Some(statement) = block.get(keyword) else { continue };
+            for (keyword, fix) in [
+                ("nopreempt", "remove `preempt`"),
+                ("preempt_delay", "add `preempt_delay`"),
+            ] {
+                let Some(statement) = block.get(keyword) else {
+                    continue;
+                };
                 let what = format_args!(
-                    "keepalived ignores `{keyword}` with `state MASTER` or priority 255, so it was not imported. If you \
-                     want it to take effect, {fix} in the service"
+                    "keepalived ignores `{keyword}` with `state MASTER` or priority 255, so it \
+                     was not imported. If you want it to take effect, {fix} in the service"
                 );
                 self.add_placeholder_once(crate::Note::new(statement.line, what));
             }
             return (true, None);
         }
-        let last =
-            block.block.iter().map(Statement::keyword).rfind(|it| ["preempt", "nopreempt"].contains(it));
+        let last = block
+            .block
+            .iter()
+            .map(Statement::keyword)
+            .rfind(|it| ["preempt", "nopreempt"].contains(it));
         let preempt = last != Some("nopreempt");
-        (preempt, delay.filter(|delay| preempt && !is_strict && !delay.is_zero()))
+        (
+            preempt,
+            delay.filter(|delay| preempt && !is_strict && !delay.is_zero()),
+        )
     }
 
     /// Whether the instance is in strict mode. Adds a note if keepalived then drops packets to its VIPs.
     fn strict(&mut self, block: &Statement, is_owner: bool) -> bool {
-        let is_strict = block.get("strict_mode").map_or(self.is_strict, |mode| !is_off(mode));
+        let is_strict = block
+            .get("strict_mode")
+            .map_or(self.is_strict, |mode| !is_off(mode));
         // VRRP version 2 has no accept mode.
         let accepts = is_owner || self.is_version_3(block) && block.get("accept").is_some();
         // `no_accept` has a note of its own.
@@ -269,7 +357,8 @@ impl Reader<'_> {
             self.report_unsupported(
                 block,
                 format_args!(
-                    "in strict mode, keepalived drops packets to this instance's VIPs: {ACCEPT_MODE_NOTE}"
+                    "in strict mode, keepalived drops packets to this instance's VIPs: \
+                     {ACCEPT_MODE_NOTE}"
                 ),
             );
         }
@@ -278,19 +367,26 @@ impl Reader<'_> {
 
     fn node_address(&mut self, statement: &Statement, text: Option<&str>) -> Option<IpAddr> {
         // keepalived accepts and ignores a prefix length.
-        let text = text.and_then(|text| text.split('/').next()).unwrap_or_default();
+        let text = text
+            .and_then(|text| text.split('/').next())
+            .unwrap_or_default();
         self.read(
             statement,
-            text.parse().map_err(|_| format!("`{text}` is not an IP address; this host is skipped")),
+            text.parse()
+                .map_err(|_| format!("`{text}` is not an IP address; this host is skipped")),
         )
     }
 
     /// Adds a note for each extra address on the line of a list entry.
     fn one_address(&mut self, entry: &Statement) {
         for (before, word) in entry.words.iter().zip(&entry.words[1..]) {
-            let is_address = word.split('/').next().is_some_and(|text| text.parse::<IpAddr>().is_ok());
+            let is_address = word
+                .split('/')
+                .next()
+                .is_some_and(|text| text.parse::<IpAddr>().is_ok());
             if is_address && !["brd", "broadcast", "peer"].contains(&before.as_str()) {
-                let what = "keepalived reads only one address per line. Move it to a line of its own";
+                let what =
+                    "keepalived reads only one address per line. Move it to a line of its own";
                 self.report_ignored(entry, format_args!("`{word}` is ignored: {what}"));
             }
         }
@@ -307,12 +403,18 @@ pub(super) fn vip_entries(instance: &Statement) -> impl Iterator<Item = &Stateme
 
 /// Returns the `dev` of an address, if client traffic can arrive there.
 pub(super) fn device(entry: &Statement) -> Option<String> {
-    word_after(entry, "dev").map(strip_label).filter(|name| receives_traffic(name))
+    word_after(entry, "dev")
+        .map(strip_label)
+        .filter(|name| receives_traffic(name))
 }
 
 /// The names of a sync group's instances.
 pub(super) fn members(group: &Statement) -> impl Iterator<Item = &str> {
-    group.all("group").flat_map(|members| &members.block).flat_map(|entry| &entry.words).map(String::as_str)
+    group
+        .all("group")
+        .flat_map(|members| &members.block)
+        .flat_map(|entry| &entry.words)
+        .map(String::as_str)
 }
 
 /// Whether client traffic can arrive on this interface. Loopback, dummy and tunnel interfaces only hold addresses for

@@ -41,9 +41,13 @@ pub(super) fn calls_provider(code: &str) -> bool {
 /// the host's own address.
 pub(super) fn searches(code: &str) -> bool {
     let names_address = words(code).any(is_address);
-    let mut listings = code.lines().filter(|line| simple_commands(line).any(|words| lists_addresses(&words)));
+    let mut listings = code
+        .lines()
+        .filter(|line| simple_commands(line).any(|words| lists_addresses(&words)));
     listings.any(|line| {
-        let extracts = ["awk", "cut ", "sed ", "grep -o"].iter().any(|tool| line.contains(tool));
+        let extracts = ["awk", "cut ", "sed ", "grep -o"]
+            .iter()
+            .any(|tool| line.contains(tool));
         names_address
             || words(line).any(is_label)
             || line.contains(" to ")
@@ -57,8 +61,12 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 
 /// Whether a word could be a VIP, or part of the name of a variable that holds one.
 fn is_address(word: &str) -> bool {
-    ["vip", "vips", "virtual", "floating"].iter().any(|name| word.eq_ignore_ascii_case(name))
-        || word.parse::<IpAddr>().is_ok_and(|address| !address.is_loopback() && !address.is_unspecified())
+    ["vip", "vips", "virtual", "floating"]
+        .iter()
+        .any(|name| word.eq_ignore_ascii_case(name))
+        || word
+            .parse::<IpAddr>()
+            .is_ok_and(|address| !address.is_loopback() && !address.is_unspecified())
 }
 
 /// Whether a word looks like `eth0:1`.
@@ -71,19 +79,29 @@ fn is_label(word: &str) -> bool {
 }
 
 fn lists_addresses(words: &[&str]) -> bool {
-    let arguments = |program| Some(&words[words.iter().position(|word| base_name(word) == program)? + 1..]);
+    let arguments =
+        |program| Some(&words[words.iter().position(|word| base_name(word) == program)? + 1..]);
     if is_message(words) && !words.contains(&"$") {
         return false;
     }
     if let Some(arguments) = arguments("ip") {
-        let mut rest = arguments.iter().filter(|word| !word.starts_with('-') && !word.starts_with("inet"));
-        return rest.next().is_some_and(|object| "address".starts_with(object))
+        let mut rest = arguments
+            .iter()
+            .filter(|word| !word.starts_with('-') && !word.starts_with("inet"));
+        return rest
+            .next()
+            .is_some_and(|object| "address".starts_with(object))
             && rest.next().is_none_or(|verb| {
-                !["add", "delete", "replace", "change", "flush"].iter().any(|it| it.starts_with(verb))
+                !["add", "delete", "replace", "change", "flush"]
+                    .iter()
+                    .any(|it| it.starts_with(verb))
             });
     }
     if let Some(arguments) = arguments("ifconfig") {
-        return !arguments.iter().any(|word| ["up", "down", "netmask"].contains(word));
+        return !arguments
+            .iter()
+            .any(|word| ["up", "down", "netmask"].contains(word));
     }
-    arguments("hostname").is_some_and(|options| matches!(options, ["-I" | "--all-ip-addresses", ..]))
+    arguments("hostname")
+        .is_some_and(|options| matches!(options, ["-I" | "--all-ip-addresses", ..]))
 }

@@ -17,7 +17,8 @@ impl Servers {
         let mut servers = Servers::default();
         for mut words in commands {
             words.retain(|word| !word.starts_with('-'));
-            let Some((verb, name)) = (0..words.len()).find_map(|start| action(&words[start..])) else {
+            let Some((verb, name)) = (0..words.len()).find_map(|start| action(&words[start..]))
+            else {
                 continue;
             };
             let set = match verb {

@@ -6,8 +6,15 @@ const VIP: &str = "192.0.2.80";
 
 pub(super) fn import(texts: &[String], options: Options<'_>) -> (ClusterConfig, Imported) {
     let names = ["a", "b", "c"].map(Some);
-    let files: Vec<ConfigFile<'_>> =
-        names.into_iter().zip(texts).map(|(name, text)| ConfigFile { name, text, directory: name }).collect();
+    let files: Vec<ConfigFile<'_>> = names
+        .into_iter()
+        .zip(texts)
+        .map(|(name, text)| ConfigFile {
+            name,
+            text,
+            directory: name,
+        })
+        .collect();
     let imported = keepalived_cluster(&files, options).unwrap();
     (parse(&imported.yaml), imported)
 }
@@ -15,7 +22,14 @@ pub(super) fn import(texts: &[String], options: Options<'_>) -> (ClusterConfig, 
 /// Returns the imported config and the notes that make the import exit with status 1.
 pub(super) fn cluster(texts: &[String]) -> (ClusterConfig, String) {
     let (config, Imported { lost, unknown, .. }) = import(texts, Options::default());
-    (config, lost.iter().chain(&unknown).map(|note| note.at("f")).collect::<Vec<_>>().join("\n"))
+    (
+        config,
+        lost.iter()
+            .chain(&unknown)
+            .map(|note| note.at("f"))
+            .collect::<Vec<_>>()
+            .join("\n"),
+    )
 }
 
 pub(super) fn pair(settings: [&str; 2]) -> [String; 2] {
@@ -41,27 +55,44 @@ fn priorities_decide_order_and_preemption() {
         (["priority 120", "nopreempt"], "a b", true),
         (["state MASTER\npriority 120\nnopreempt", ""], "a b", true),
         (["", "state MASTER\npriority 100"], "b a", false),
-        (["unicast_src_ip 192.0.2.11", "unicast_src_ip 192.0.2.12"], "b a", false),
+        (
+            ["unicast_src_ip 192.0.2.11", "unicast_src_ip 192.0.2.12"],
+            "b a",
+            false,
+        ),
     ] {
         let (config, notes) = cluster(&pair(settings));
         let found = (order(&config), config.services[0].preempt, notes);
-        assert_eq!(found, (expected.into(), preempt, String::new()), "{settings:?}");
+        assert_eq!(
+            found,
+            (expected.into(), preempt, String::new()),
+            "{settings:?}"
+        );
     }
 }
 
 #[test]
 fn preempt_delay_comes_from_the_preferred_node() {
     for (settings, seconds) in [
-        (["preempt_delay 9", "priority 120\npreempt_delay 30"], Some(30)),
+        (
+            ["preempt_delay 9", "priority 120\npreempt_delay 30"],
+            Some(30),
+        ),
         (["state MASTER\npreempt_delay 30", "preempt_delay 30"], None),
     ] {
-        assert_eq!(cluster(&pair(settings)).0.services[0].preempt_delay.map(|it| it.as_secs()), seconds);
+        assert_eq!(
+            cluster(&pair(settings)).0.services[0]
+                .preempt_delay
+                .map(|it| it.as_secs()),
+            seconds
+        );
     }
 }
 
 #[test]
 fn mixed_preemption_is_reported() {
-    let (_, notes) = cluster(&["priority 150", "", ""].map(|settings| instance("one", settings, VIP)));
+    let (_, notes) =
+        cluster(&["priority 150", "", ""].map(|settings| instance("one", settings, VIP)));
     assert!(notes.contains("only some nodes preempt"), "{notes}");
 }
 
@@ -74,7 +105,11 @@ fn shared_file_is_read_for_each_host() {
         ("@^x priority 90\n@x priority 95", "x director2"),
     ] {
         let (config, notes) = cluster(&[instance("one", settings, VIP)]);
-        assert_eq!((order(&config).as_str(), notes.as_str()), (expected, ""), "{settings}");
+        assert_eq!(
+            (order(&config).as_str(), notes.as_str()),
+            (expected, ""),
+            "{settings}"
+        );
     }
     let shared = "@x priority 110\n@y priority 140";
     assert_eq!(order(&cluster(&pair([shared, shared])).0), "y x");
@@ -88,28 +123,48 @@ fn single_file_suffices_only_for_master_of_a_pair() {
         ("state BACKUP\npriority 150", false),
         ("state BACKUP\nnopreempt", false),
         ("state MASTER\npriority 150\ntrack_script {\ns\n}", false),
-        ("state MASTER\nunicast_peer {\n192.0.2.12\n192.0.2.13\n}", false),
+        (
+            "state MASTER\nunicast_peer {\n192.0.2.12\n192.0.2.13\n}",
+            false,
+        ),
     ] {
         let (_, notes) = cluster(&[script.to_owned() + &instance("one", settings, VIP)]);
-        assert_eq!(notes.contains("Pass the files of all nodes"), !is_enough, "{settings}: {notes}");
+        assert_eq!(
+            notes.contains("Pass the files of all nodes"),
+            !is_enough,
+            "{settings}: {notes}"
+        );
     }
 }
 
 #[test]
 fn missing_third_file_is_reported() {
-    let node =
-        |own, peer| format!("unicast_src_ip 192.0.2.{own}\nunicast_peer {{\n192.0.2.{peer}\n192.0.2.13\n}}");
+    let node = |own, peer| {
+        format!("unicast_src_ip 192.0.2.{own}\nunicast_peer {{\n192.0.2.{peer}\n192.0.2.13\n}}")
+    };
     let (config, notes) = cluster(&pair([&node(11, 12), &node(12, 11)]));
-    assert!(config.hosts.len() == 3 && notes.contains("more nodes than there are files"), "{notes}");
+    assert!(
+        config.hosts.len() == 3 && notes.contains("more nodes than there are files"),
+        "{notes}"
+    );
 }
 
 #[test]
 fn hosts_get_their_own_address_and_interface() {
-    let [a, b] = pair(["unicast_peer {\n192.0.2.22\n}", "unicast_peer {\n192.0.2.21\n}"]);
+    let [a, b] = pair([
+        "unicast_peer {\n192.0.2.22\n}",
+        "unicast_peer {\n192.0.2.21\n}",
+    ]);
     let (config, notes) = cluster(&[a, b.replace("eth0", "ens3")]);
-    let hosts: Vec<String> =
-        config.hosts.iter().map(|it| format!("{} {}", it.gossip.ip(), it.interface)).collect();
-    assert_eq!((hosts.join(", ").as_str(), notes.as_str()), ("192.0.2.21 eth0, 192.0.2.22 ens3", ""));
+    let hosts: Vec<String> = config
+        .hosts
+        .iter()
+        .map(|it| format!("{} {}", it.gossip.ip(), it.interface))
+        .collect();
+    assert_eq!(
+        (hosts.join(", ").as_str(), notes.as_str()),
+        ("192.0.2.21 eth0, 192.0.2.22 ens3", "")
+    );
 }
 
 #[test]
@@ -118,14 +173,22 @@ fn weights_are_compared_with_the_priority_gap() {
         (-51, "", ""),
         (51, "", ""),
         (-50, "", "only lowers the priority to 100"),
-        (20, "", "only lowers the priority to 150, and the next node has 120"),
+        (
+            20,
+            "",
+            "only lowers the priority to 150, and the next node has 120",
+        ),
         (-60, "nopreempt", "with `nopreempt`"),
     ] {
         let script = format!("vrrp_script s {{\nscript /bin/true\nweight {weight}\n}}\n");
-        let texts = ["priority 150", backup]
-            .map(|own| script.clone() + &instance("one", &format!("{own}\ntrack_script {{\ns\n}}"), VIP));
+        let texts = ["priority 150", backup].map(|own| {
+            script.clone() + &instance("one", &format!("{own}\ntrack_script {{\ns\n}}"), VIP)
+        });
         let (config, notes) = cluster(&texts);
-        assert!(notes.contains(note) && notes.is_empty() == note.is_empty(), "{weight}: {notes}");
+        assert!(
+            notes.contains(note) && notes.is_empty() == note.is_empty(),
+            "{weight}: {notes}"
+        );
         assert!(config.services[0].cut_connections);
     }
 }
@@ -134,24 +197,40 @@ fn weights_are_compared_with_the_priority_gap() {
 fn differences_between_nodes_are_reported_in_the_right_file() {
     let plain = instance("one", "", VIP);
     let balanced = |server: &str| {
-        instance("one", "", "192.0.2.1") + &virtual_server("", &format!("}}\nreal_server {server} 80 {{"))
+        instance("one", "", "192.0.2.1")
+            + &virtual_server("", &format!("}}\nreal_server {server} 80 {{"))
     };
     for (texts, note) in [
         (
-            [plain.clone(), instance("other", "", "192.0.2.80\n192.0.2.81")],
+            [
+                plain.clone(),
+                instance("other", "", "192.0.2.80\n192.0.2.81"),
+            ],
             "f:8: instance other: only some nodes have the VIP",
         ),
-        ([plain.clone(), instance("one", "", "192.0.2.81")], "f:8: instance one: no other node has its VIPs"),
         (
-            [plain.clone(), instance("one", "track_interface {\neth1\n}", VIP)],
+            [plain.clone(), instance("one", "", "192.0.2.81")],
+            "f:8: instance one: no other node has its VIPs",
+        ),
+        (
+            [
+                plain.clone(),
+                instance("one", "track_interface {\neth1\n}", VIP),
+            ],
             "f:1: instance one: the nodes track different",
         ),
         (
             [plain, instance("one", "notify /bin/x", VIP)],
             "f:1: instance one: the nodes have different notify",
         ),
-        ([instance("one", "", VIP), instance("one", "no_accept", VIP)], "f:10: `no_accept`"),
-        ([balanced("10.0.0.2"), balanced("10.0.0.3")], "f:24: this virtual server differs"),
+        (
+            [instance("one", "", VIP), instance("one", "no_accept", VIP)],
+            "f:10: `no_accept`",
+        ),
+        (
+            [balanced("10.0.0.2"), balanced("10.0.0.3")],
+            "f:24: this virtual server differs",
+        ),
         (
             [instance("one", "", "192.0.2.1"), balanced("10.0.0.3")],
             "f:15: only some nodes have this virtual server",
@@ -171,7 +250,10 @@ fn director(settings: &str, server: &str, check: &str) -> String {
 #[test]
 fn nodes_that_list_only_themselves_import_as_active_standby() {
     for (sources, servers) in [
-        (["unicast_src_ip 10.0.0.1", "unicast_src_ip 10.0.0.2"], ["10.0.0.1", "10.0.0.2"]),
+        (
+            ["unicast_src_ip 10.0.0.1", "unicast_src_ip 10.0.0.2"],
+            ["10.0.0.1", "10.0.0.2"],
+        ),
         (["", ""], ["10.0.0.1", "10.0.0.2"]),
         (["", ""], ["127.0.0.1", "127.0.0.1"]),
     ] {
@@ -181,13 +263,25 @@ fn nodes_that_list_only_themselves_import_as_active_standby() {
         ];
         let (config, notes) = cluster(&texts);
         assert_eq!((order(&config).as_str(), notes.as_str()), ("b a", ""));
-        assert!(config.services.iter().all(|it| it.mode == Mode::Single && it.backends.is_none()));
+        assert!(
+            config
+                .services
+                .iter()
+                .all(|it| it.mode == Mode::Single && it.backends.is_none())
+        );
     }
-    let (config, notes) = cluster(&["10.0.0.1", "10.0.0.2"].map(|own| director("", own, "TCP_CHECK {\n}")));
-    assert!(!config.services[0].check.is_empty() && notes.contains("onemac fails over"), "{notes}");
+    let (config, notes) =
+        cluster(&["10.0.0.1", "10.0.0.2"].map(|own| director("", own, "TCP_CHECK {\n}")));
+    assert!(
+        !config.services[0].check.is_empty() && notes.contains("onemac fails over"),
+        "{notes}"
+    );
     // One server that both nodes forward to is a different setup.
     let (config, notes) = cluster(&["10.0.0.9"; 2].map(|server| director("", server, "")));
-    assert_eq!((backends(&config.services[0]).servers.len(), notes.as_str()), (1, ""));
+    assert_eq!(
+        (backends(&config.services[0]).servers.len(), notes.as_str()),
+        (1, "")
+    );
 }
 
 #[test]
@@ -198,7 +292,10 @@ fn single_real_server_in_one_file_is_ambiguous() {
         ("unicast_src_ip 10.0.0.7", ""),
     ] {
         let (_, notes) = cluster(&[director(&format!("state MASTER\n{source}"), "10.0.0.1", "")]);
-        assert!(notes.contains(note) && notes.is_empty() == note.is_empty(), "{source}: {notes}");
+        assert!(
+            notes.contains(note) && notes.is_empty() == note.is_empty(),
+            "{source}: {notes}"
+        );
     }
 }
 
@@ -213,10 +310,22 @@ fn possible_gateway_requires_router_option() {
     ] {
         let texts = [instance(name, &format!("state MASTER\n{settings}"), vip)];
         let (config, notes) = cluster(&texts);
-        assert!(!config.router && notes.contains("--router"), "{texts:?}: {notes}");
+        assert!(
+            !config.router && notes.contains("--router"),
+            "{texts:?}: {notes}"
+        );
         for router in [true, false] {
-            let (config, imported) = import(&texts, Options { router: Some(router), ..Options::default() });
-            assert_eq!((config.router, imported.lost, imported.unknown), (router, vec![], vec![]));
+            let (config, imported) = import(
+                &texts,
+                Options {
+                    router: Some(router),
+                    ..Options::default()
+                },
+            );
+            assert_eq!(
+                (config.router, imported.lost, imported.unknown),
+                (router, vec![], vec![])
+            );
         }
     }
 }
@@ -224,14 +333,31 @@ fn possible_gateway_requires_router_option() {
 #[test]
 fn gateway_for_each_vip_is_reported() {
     let text = instance("one", "state MASTER", VIP) + &instance("two", "", "192.0.2.81");
-    let (_, imported) = import(&[text], Options { router: Some(true), ..Options::default() });
-    assert!(imported.lost.iter().any(|note| note.what.contains("cannot be divided")), "{:?}", imported.lost);
+    let (_, imported) = import(
+        &[text],
+        Options {
+            router: Some(true),
+            ..Options::default()
+        },
+    );
+    assert!(
+        imported
+            .lost
+            .iter()
+            .any(|note| note.what.contains("cannot be divided")),
+        "{:?}",
+        imported.lost
+    );
 }
 
 #[test]
 fn prefix_is_kept_where_it_provides_the_route() {
     for (source, vip, expected) in [
-        ("unicast_src_ip 192.0.2.11", "198.51.100.10/24", "[198.51.100.10/24]"),
+        (
+            "unicast_src_ip 192.0.2.11",
+            "198.51.100.10/24",
+            "[198.51.100.10/24]",
+        ),
         ("", "2001:db8::80/64", "[\"2001:db8::80/64\"]"),
         ("unicast_src_ip 192.0.2.11", "192.0.2.80/24", "[192.0.2.80]"),
         ("", "192.0.2.80/24 noprefixroute", "[192.0.2.80]"),
@@ -245,36 +371,65 @@ fn prefix_is_kept_where_it_provides_the_route() {
 
 #[test]
 fn address_owner_is_reported() {
-    let (_, notes) = cluster(&[instance("one", "priority 255\nunicast_src_ip 192.0.2.80", VIP)]);
-    assert!(notes.contains("both a VIP and a node's own address"), "{notes}");
+    let (_, notes) = cluster(&[instance(
+        "one",
+        "priority 255\nunicast_src_ip 192.0.2.80",
+        VIP,
+    )]);
+    assert!(
+        notes.contains("both a VIP and a node's own address"),
+        "{notes}"
+    );
 }
 
 #[test]
 fn paths_hidden_by_the_sandbox_are_reported() {
-    for (command, is_hidden) in
-        [("/root/check.sh", true), ("/bin/test -f /tmp/up", true), ("/opt/tmp/check /rooted", false)]
-    {
+    for (command, is_hidden) in [
+        ("/root/check.sh", true),
+        ("/bin/test -f /tmp/up", true),
+        ("/opt/tmp/check /rooted", false),
+    ] {
         let script = format!("vrrp_script s {{\nscript \"{command}\"\n}}\n");
-        let (_, notes) = cluster(&[script + &instance("one", "state MASTER\ntrack_script {\ns\n}", VIP)]);
-        assert_eq!(notes.contains("which the sandbox"), is_hidden, "{command}: {notes}");
+        let (_, notes) =
+            cluster(&[script + &instance("one", "state MASTER\ntrack_script {\ns\n}", VIP)]);
+        assert_eq!(
+            notes.contains("which the sandbox"),
+            is_hidden,
+            "{command}: {notes}"
+        );
     }
 }
 
 #[test]
 fn unknown_address_becomes_a_placeholder_that_the_parser_rejects() {
-    let (_, imported) = import(&pair(["unicast_src_ip 192.0.2.11", "priority 90"]), Options::default());
+    let (_, imported) = import(
+        &pair(["unicast_src_ip 192.0.2.11", "priority 90"]),
+        Options::default(),
+    );
     let problems = onemac_config::parse("a", &imported.yaml).unwrap_err();
-    assert!(problems.iter().count() == 1 && problems.to_string().contains("ADDRESS-OF-b"), "{problems}");
+    assert!(
+        problems.iter().count() == 1 && problems.to_string().contains("ADDRESS-OF-b"),
+        "{problems}"
+    );
 }
 
 #[test]
 fn arguments_that_differ_between_the_nodes_are_named() {
-    let (_, notes) =
-        cluster(&pair(["priority 110\nnotify_master \"/bin/up 1\"", "notify_master \"/bin/up 2\""]));
-    assert!(notes.contains("runs `/bin/up 2` as root where another runs `/bin/up 1`"), "{notes}");
+    let (_, notes) = cluster(&pair([
+        "priority 110\nnotify_master \"/bin/up 1\"",
+        "notify_master \"/bin/up 2\"",
+    ]));
+    assert!(
+        notes.contains("runs `/bin/up 2` as root where another runs `/bin/up 1`"),
+        "{notes}"
+    );
     let node = |n| {
         format!("vrrp_script s {{\nscript \"/bin/ping peer{n}\"\n}}\n")
-            + &instance("one", &format!("priority 10{n}\ntrack_script {{\ns\n}}"), VIP)
+            + &instance(
+                "one",
+                &format!("priority 10{n}\ntrack_script {{\ns\n}}"),
+                VIP,
+            )
     };
     let (_, notes) = cluster(&[node(2), node(1)]);
     assert!(
@@ -287,14 +442,27 @@ fn arguments_that_differ_between_the_nodes_are_named() {
 fn current_master_stays_first_without_preemption() {
     let [own, vip] = ["192.0.2.12", VIP].map(|text| text.parse().unwrap());
     for (first, second, name, addresses, expected) in [
-        ("nopreempt", "unicast_src_ip 192.0.2.12", "", &[own, vip][..], "b a"),
+        (
+            "nopreempt",
+            "unicast_src_ip 192.0.2.12",
+            "",
+            &[own, vip][..],
+            "b a",
+        ),
         ("nopreempt", "", "b.example.org", &[vip], "b a"),
         ("nopreempt", "", "b", &[own], "a b"),
         ("nopreempt\npreempt", "", "b", &[vip], "a b"),
     ] {
-        let options = Options { machine: crate::Machine { name, addresses }, ..Options::default() };
-        let (config, imported) = import(&pair([&format!("priority 150\n{first}"), second]), options);
+        let options = Options {
+            machine: crate::Machine { name, addresses },
+            ..Options::default()
+        };
+        let (config, imported) =
+            import(&pair([&format!("priority 150\n{first}"), second]), options);
         assert_eq!(order(&config), expected);
-        assert_eq!(imported.yaml.contains("current master"), first == "nopreempt");
+        assert_eq!(
+            imported.yaml.contains("current master"),
+            first == "nopreempt"
+        );
     }
 }

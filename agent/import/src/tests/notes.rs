@@ -6,10 +6,18 @@ use super::*;
 fn textbook_pair_gets_two_notes() {
     let node = |priority| {
         "vrrp_script s {\nscript \"pidof haproxy\"\ninterval 2\nweight 2\n}\n".to_owned()
-            + &instance("VI_1", &format!("priority {priority}\ntrack_script {{\ns\n}}"), "192.0.2.80/24")
+            + &instance(
+                "VI_1",
+                &format!("priority {priority}\ntrack_script {{\ns\n}}"),
+                "192.0.2.80/24",
+            )
     };
     let (_, imported) = nodes::import(&[101, 100].map(node), Options::default());
-    assert_eq!(imported.notes().map(|(_, notes)| notes.len()), [0, 0, 2], "{imported:?}");
+    assert_eq!(
+        imported.notes().map(|(_, notes)| notes.len()),
+        [0, 0, 2],
+        "{imported:?}"
+    );
 }
 
 #[test]
@@ -27,7 +35,11 @@ fn mail_differs_only_if_keepalived_sends_any() {
         (mail, "no_checker_emails", checked, false),
     ] {
         let text = format!("global_defs {{\n{global}\n{more}\n}}\n{rest}");
-        assert_eq!(keepalived(&text).unwrap().lost.len(), usize::from(sends), "{text}");
+        assert_eq!(
+            keepalived(&text).unwrap().lost.len(),
+            usize::from(sends),
+            "{text}"
+        );
     }
 }
 
@@ -46,14 +58,27 @@ fn tracker_that_is_not_defined_above_its_instance_is_left_out() {
 
 #[test]
 fn peer_may_have_a_prefix_length() {
-    let (config, notes) =
-        read(keepalived, &instance("one", "unicast_peer {\n192.0.2.12/24\n}", "192.0.2.80"));
-    assert_eq!((config.hosts[1].gossip.ip(), notes.as_str()), ([192, 0, 2, 12].into(), ""));
+    let (config, notes) = read(
+        keepalived,
+        &instance("one", "unicast_peer {\n192.0.2.12/24\n}", "192.0.2.80"),
+    );
+    assert_eq!(
+        (config.hosts[1].gossip.ip(), notes.as_str()),
+        ([192, 0, 2, 12].into(), "")
+    );
 }
 
 #[test]
 fn header_starts_with_the_differences() {
-    let yaml = keepalived(&instance("one", "vrf \"a\u{1}\rb\"", "192.0.2.80")).unwrap().yaml;
-    assert!(yaml.lines().nth(1).unwrap().starts_with("#   differs: `vrf a?"), "{yaml}");
+    let yaml = keepalived(&instance("one", "vrf \"a\u{1}\rb\"", "192.0.2.80"))
+        .unwrap()
+        .yaml;
+    assert!(
+        yaml.lines()
+            .nth(1)
+            .unwrap()
+            .starts_with("#   differs: `vrf a?"),
+        "{yaml}"
+    );
     parse(&yaml);
 }

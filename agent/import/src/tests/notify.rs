@@ -7,15 +7,19 @@ const SCRIPT: &str = "vrrp_script s {\nscript /bin/s\nweight -60\n}\n";
 /// Imports a file, and returns the hooks of all services and the notes.
 fn hooks(text: &str) -> (Vec<String>, String) {
     let (config, notes) = read(keepalived, text);
-    let hooks = config.services.iter().flat_map(|service| &service.role_hooks).map(|hook| {
-        let when: Vec<String> = hook.when.iter().map(ToString::to_string).collect();
-        format!(
-            "{} as {}: {}",
-            when.join(","),
-            hook.user.as_deref().unwrap_or_default(),
-            hook.command.join(" ")
-        )
-    });
+    let hooks = config
+        .services
+        .iter()
+        .flat_map(|service| &service.role_hooks)
+        .map(|hook| {
+            let when: Vec<String> = hook.when.iter().map(ToString::to_string).collect();
+            format!(
+                "{} as {}: {}",
+                when.join(","),
+                hook.user.as_deref().unwrap_or_default(),
+                hook.command.join(" ")
+            )
+        });
     (hooks.collect(), notes)
 }
 
@@ -37,8 +41,15 @@ fn each_script_gets_its_role_and_user() {
 
 #[test]
 fn general_script_gets_the_arguments_of_keepalived() {
-    let (hooks, _) = hooks(&instance("one", "priority 150\nnotify \"/bin/n -v\"", "192.0.2.1"));
-    assert_eq!((hooks.len(), hooks[0].as_str()), (4, "active as root: /bin/n -v INSTANCE one MASTER 150"));
+    let (hooks, _) = hooks(&instance(
+        "one",
+        "priority 150\nnotify \"/bin/n -v\"",
+        "192.0.2.1",
+    ));
+    assert_eq!(
+        (hooks.len(), hooks[0].as_str()),
+        (4, "active as root: /bin/n -v INSTANCE one MASTER 150")
+    );
 }
 
 #[test]
@@ -46,7 +57,10 @@ fn scripts_of_a_sync_group_and_its_members_run_once() {
     let text = instance("one", "notify_master /bin/a", "192.0.2.1")
         + &instance("two", "notify_master /bin/b", "192.0.2.2")
         + "vrrp_sync_group g {\ngroup {\none\ntwo\n}\nnotify_master /bin/g\n}\n";
-    assert_eq!(hooks(&text).0, ["a", "b", "g"].map(|name| format!("active as root: /bin/{name}")));
+    assert_eq!(
+        hooks(&text).0,
+        ["a", "b", "g"].map(|name| format!("active as root: /bin/{name}"))
+    );
 }
 
 #[test]
@@ -58,9 +72,19 @@ fn merged_instances_keep_all_scripts() {
 
 #[test]
 fn weighted_failure_runs_the_backup_script() {
-    let text =
-        SCRIPT.to_owned() + &instance("one", "track_script {\ns\n}\nnotify_backup /bin/down", "192.0.2.1");
-    assert_eq!(hooks(&text), (vec!["standby,fault as root: /bin/down".to_owned()], String::new()));
+    let text = SCRIPT.to_owned()
+        + &instance(
+            "one",
+            "track_script {\ns\n}\nnotify_backup /bin/down",
+            "192.0.2.1",
+        );
+    assert_eq!(
+        hooks(&text),
+        (
+            vec!["standby,fault as root: /bin/down".to_owned()],
+            String::new()
+        )
+    );
 }
 
 #[test]
@@ -68,14 +92,26 @@ fn reports_scripts_that_behave_differently() {
     let one = |more| instance("one", more, "192.0.2.1");
     for (text, note) in [
         (one("notify_master /root/up.sh"), "uses /root"),
-        (one("notify_master /bin/up bob staff"), "the group `staff` is ignored"),
-        (one("notify_master /bin/up --now"), "the role hooks of the service default had to be dropped"),
+        (
+            one("notify_master /bin/up bob staff"),
+            "the group `staff` is ignored",
+        ),
+        (
+            one("notify_master /bin/up --now"),
+            "the role hooks of the service default had to be dropped",
+        ),
         (
             SCRIPT.to_owned() + &one("track_script {\ns\n}\nnotify_fault /bin/page"),
             "runs the scripts for BACKUP",
         ),
-        (one("") + &instance("two", "notify_master /bin/up", ""), "routed-clouds.md"),
-        (one("notify_master /bin/up") + &virtual_server("", ""), "every host is an active director"),
+        (
+            one("") + &instance("two", "notify_master /bin/up", ""),
+            "routed-clouds.md",
+        ),
+        (
+            one("notify_master /bin/up") + &virtual_server("", ""),
+            "every host is an active director",
+        ),
     ] {
         let (_, notes) = hooks(&text);
         assert!(notes.contains(note), "{note}: {notes}");
@@ -84,26 +120,61 @@ fn reports_scripts_that_behave_differently() {
 
 #[test]
 fn first_of_repeated_scripts_counts() {
-    let text = instance("one", "notify_master /bin/first\nnotify_master /bin/second", "192.0.2.1");
-    assert_eq!(hooks(&text), (vec!["active as root: /bin/first".to_owned()], String::new()));
+    let text = instance(
+        "one",
+        "notify_master /bin/first\nnotify_master /bin/second",
+        "192.0.2.1",
+    );
+    assert_eq!(
+        hooks(&text),
+        (vec!["active as root: /bin/first".to_owned()], String::new())
+    );
 }
 
 #[test]
 fn check_of_a_server_that_hooks_start_runs_only_on_the_active_host() {
     for (script, on_master, on_backup, is_set, is_noted) in [
-        ("pidof web", "systemctl start web.service", "systemctl stop web", true, true),
-        ("pidof web", "service web restart", "/etc/init.d/web stop", true, true),
-        ("curl localhost", "systemctl start web", "systemctl stop web", false, true),
+        (
+            "pidof web",
+            "systemctl start web.service",
+            "systemctl stop web",
+            true,
+            true,
+        ),
+        (
+            "pidof web",
+            "service web restart",
+            "/etc/init.d/web stop",
+            true,
+            true,
+        ),
+        (
+            "curl localhost",
+            "systemctl start web",
+            "systemctl stop web",
+            false,
+            true,
+        ),
         ("pidof web", "systemctl start web", "true", false, true),
         ("pidof web", "systemctl restart web", "true", false, false),
     ] {
-        let settings =
-            format!("track_script {{\ns\n}}\nnotify_master \"{on_master}\"\nnotify_backup \"{on_backup}\"");
+        let settings = format!(
+            "track_script {{\ns\n}}\nnotify_master \"{on_master}\"\nnotify_backup \"{on_backup}\""
+        );
         let texts = nodes::pair([&format!("priority 110\n{settings}"), &settings]);
-        let (config, notes) =
-            nodes::cluster(&texts.map(|text| SCRIPT.replace("/bin/s", &format!("\"{script}\"")) + &text));
+        let (config, notes) = nodes::cluster(
+            &texts.map(|text| SCRIPT.replace("/bin/s", &format!("\"{script}\"")) + &text),
+        );
         let service = &config.services[0];
-        let found = (service.check[0].active_only, service.preempt, notes.contains("active_only"));
-        assert_eq!(found, (is_set, !is_set, is_noted), "{script}, {on_master}: {notes}");
+        let found = (
+            service.check[0].active_only,
+            service.preempt,
+            notes.contains("active_only"),
+        );
+        assert_eq!(
+            found,
+            (is_set, !is_set, is_noted),
+            "{script}, {on_master}: {notes}"
+        );
     }
 }

@@ -14,7 +14,10 @@ fn find_file(path: &str) -> Option<File> {
         "/etc/keepalived/probe" | "/fine" | "/plain" | "/bin/sh" => "",
         _ => return None,
     };
-    Some(File { is_executable: path != "/plain", text: Some(text.into()) })
+    Some(File {
+        is_executable: path != "/plain",
+        text: Some(text.into()),
+    })
 }
 
 #[test]
@@ -24,7 +27,10 @@ fn reports_scripts_that_would_not_work() {
         ("/fine\nuser bob", "bob, who is not in"),
         ("/needs", "tests whether keepalived is running"),
         ("/gone", "/gone does not exist on this machine"),
-        ("\"killall -0 haproxy\"", "killall does not exist on this machine"),
+        (
+            "\"killall -0 haproxy\"",
+            "killall does not exist on this machine",
+        ),
         ("/plain", "`chmod +x /plain`"),
         ("/stops", "replace that command with `exit 1`"),
         ("/sockets", "runs `ss -p`, which the sandbox"),
@@ -32,10 +38,19 @@ fn reports_scripts_that_would_not_work() {
         let text = tracking(&format!("script {script}"), "s")
             .replace("192.0.2.1", "192.0.2.7")
             .replace("eth0", "eth0\nstate MASTER");
-        let (_, imported) =
-            nodes::import(&[text], Options { find_file: Some(find_file), ..Options::default() });
-        let notes: Vec<&str> =
-            imported.lost.iter().chain(&imported.unknown).map(|note| note.what.as_str()).collect();
+        let (_, imported) = nodes::import(
+            &[text],
+            Options {
+                find_file: Some(find_file),
+                ..Options::default()
+            },
+        );
+        let notes: Vec<&str> = imported
+            .lost
+            .iter()
+            .chain(&imported.unknown)
+            .map(|note| note.what.as_str())
+            .collect();
         assert!(
             notes.len() == usize::from(!expected.is_empty()) && notes.concat().contains(expected),
             "{script}: {notes:?}"
@@ -45,14 +60,22 @@ fn reports_scripts_that_would_not_work() {
 
 fn import_pair(script: &str) -> (ClusterConfig, Imported) {
     let text = tracking(&format!("script {script}"), "s");
-    nodes::import(&[text.clone(), text], Options { find_file: Some(find_file), ..Options::default() })
+    nodes::import(
+        &[text.clone(), text],
+        Options {
+            find_file: Some(find_file),
+            ..Options::default()
+        },
+    )
 }
 
 #[test]
 fn each_node_has_its_own_copy_of_a_script() {
     let lost = import_pair("/etc/keepalived/probe").1.lost;
     assert!(
-        lost.len() == 1 && lost[0].line == Some(14) && lost[0].what.contains("onemac status --check"),
+        lost.len() == 1
+            && lost[0].line == Some(14)
+            && lost[0].what.contains("onemac status --check"),
         "{lost:?}"
     );
 }
@@ -71,17 +94,32 @@ fn default_user_is_keepalived_script_if_it_exists() {
 fn reports_weights_that_add_up() {
     let text = "vrrp_script t {\nscript /bin/b\nweight 5\n}\n".to_owned()
         + &tracking("script /bin/a\nweight 20", "s\nt");
-    assert!(read(keepalived, &text).1.contains("the weights of script s and script t no longer add up"));
+    assert!(
+        read(keepalived, &text)
+            .1
+            .contains("the weights of script s and script t no longer add up")
+    );
 }
 
 #[test]
 fn virtual_routes_come_with_hooks_that_parse() {
     let route = "virtual_routes {\nsrc 192.0.2.7 to 10.0.0.0/8 gw 192.0.2.1 no_track\n}";
     let imported = keepalived(&instance("one", route, "192.0.2.7")).unwrap();
-    let hooks: Vec<&str> = imported.lost[0].what.split('`').filter(|part| part.starts_with('{')).collect();
-    let config = parse(&format!("{}    role_hooks: [{}]\n", imported.yaml, hooks.join(", ")));
+    let hooks: Vec<&str> = imported.lost[0]
+        .what
+        .split('`')
+        .filter(|part| part.starts_with('{'))
+        .collect();
+    let config = parse(&format!(
+        "{}    role_hooks: [{}]\n",
+        imported.yaml,
+        hooks.join(", ")
+    ));
     let add = &config.services[0].role_hooks[0].command[2];
-    assert!(add.ends_with("; ip route prepend src 192.0.2.7 to 10.0.0.0/8 via 192.0.2.1"), "{add}");
+    assert!(
+        add.ends_with("; ip route prepend src 192.0.2.7 to 10.0.0.0/8 via 192.0.2.1"),
+        "{add}"
+    );
 }
 
 fn import_process(settings: &str) -> (Service, String) {
@@ -96,11 +134,23 @@ fn tracked_process_becomes_a_check() {
     for (settings, expected) in [
         ("process haproxy", "/usr/bin/env pgrep -x haproxy"),
         ("process php-fpm8.2", r"/usr/bin/env pgrep -x php-fpm8\.2"),
-        ("process /sbin/a\nfull_command", "/usr/bin/env pgrep -f ^/sbin/a( |$)"),
+        (
+            "process /sbin/a\nfull_command",
+            "/usr/bin/env pgrep -f ^/sbin/a( |$)",
+        ),
         ("process a -c b", "/usr/bin/env pgrep -f ^a -c b$"),
-        ("process a -c\nparam_match partial", "/usr/bin/env pgrep -f ^a -c( |$)"),
-        ("process a -c\nparam_match initial", "/usr/bin/env pgrep -f ^a -c"),
-        ("process a\nquorum 2\nquorum_max 4", "/bin/sh -c n=$(pgrep -c -x a); test $n -ge 2 -a $n -le 4"),
+        (
+            "process a -c\nparam_match partial",
+            "/usr/bin/env pgrep -f ^a -c( |$)",
+        ),
+        (
+            "process a -c\nparam_match initial",
+            "/usr/bin/env pgrep -f ^a -c",
+        ),
+        (
+            "process a\nquorum 2\nquorum_max 4",
+            "/bin/sh -c n=$(pgrep -c -x a); test $n -ge 2 -a $n -le 4",
+        ),
     ] {
         let (service, notes) = import_process(settings);
         assert_eq!((command(&service).as_str(), notes.as_str()), (expected, ""));
@@ -112,5 +162,8 @@ fn tracked_process_becomes_a_check() {
 fn delays_of_a_tracked_process_become_thresholds() {
     let (service, _) = import_process("process a\ndelay 2\nfork_delay 0.5");
     assert_eq!((service.check[0].fall, service.check[0].rise), (3, 2));
-    assert_eq!(import_process("process a\nweight -20").0.all_failed, AllFailed::Serve);
+    assert_eq!(
+        import_process("process a\nweight -20").0.all_failed,
+        AllFailed::Serve
+    );
 }

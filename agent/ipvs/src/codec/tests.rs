@@ -11,26 +11,55 @@ fn address(text: &str) -> IpAddr {
 }
 
 fn web() -> Key {
-    Key::Address { address: address("192.0.2.80"), protocol: Protocol::Tcp, port: 80 }
+    Key::Address {
+        address: address("192.0.2.80"),
+        protocol: Protocol::Tcp,
+        port: 80,
+    }
 }
 
 fn server(last: u8, port: u16, method: Method, weight: u32) -> Destination {
     let address = address(&format!("10.0.0.{last}"));
-    Destination { address, port, method, weight, u_threshold: 0, l_threshold: 0 }
+    Destination {
+        address,
+        port,
+        method,
+        weight,
+        u_threshold: 0,
+        l_threshold: 0,
+    }
 }
 
 /// Returns a service without persistence or destinations.
 fn plain(key: Key, scheduler: &str, flags: Flags) -> Service {
     let netmask_bits = if key.is_ipv6() { 128 } else { 32 };
     let scheduler = scheduler.into();
-    Service { key, scheduler, flags, persistence_s: None, netmask_bits, destinations: Vec::new() }
+    Service {
+        key,
+        scheduler,
+        flags,
+        persistence_s: None,
+        netmask_bits,
+        destinations: Vec::new(),
+    }
 }
 
 fn changes() -> Vec<Change> {
-    let mark = Key::Mark { mark: 7, ipv6: false };
-    let dns = Key::Address { address: address("2001:db8::53"), protocol: Protocol::Udp, port: 53 };
+    let mark = Key::Mark {
+        mark: 7,
+        ipv6: false,
+    };
+    let dns = Key::Address {
+        address: address("2001:db8::53"),
+        protocol: Protocol::Udp,
+        port: 53,
+    };
     let hashed = Flags::SCHEDULER_1.with(Flags::SCHEDULER_2);
-    let full = Destination { u_threshold: 5000, l_threshold: 4000, ..server(13, 80, Method::Route, 0) };
+    let full = Destination {
+        u_threshold: 5000,
+        l_threshold: 4000,
+        ..server(13, 80, Method::Route, 0)
+    };
     vec![
         Change::AddService(plain(web(), "wlc", Flags::default())),
         Change::AddService(plain(dns, "rr", Flags::ONE_PACKET)),
@@ -41,7 +70,10 @@ fn changes() -> Vec<Change> {
         }),
         Change::AddDestination(web(), server(12, 8080, Method::Masquerade, 3)),
         Change::EditDestination(web(), full),
-        Change::AddDestination(web(), server(14, 80, Method::Tunnel(Tunnel::Gue { port: 6080 }), 1)),
+        Change::AddDestination(
+            web(),
+            server(14, 80, Method::Tunnel(Tunnel::Gue { port: 6080 }), 1),
+        ),
         Change::DeleteService(mark),
     ]
 }
@@ -88,12 +120,20 @@ fn messages_match_ipvsadm_commands() {
              5800028006000b0002000000140001000a00000e00000000000000000000000006000200005000000800030002000000\
              08000400010000000800050000000000080006000000000005000d000100000006000e0017c00000",
         ),
-        ("ipvsadm -D -f 7", 3, "1400018006000100020000000800050007000000"),
+        (
+            "ipvsadm -D -f 7",
+            3,
+            "1400018006000100020000000800050007000000",
+        ),
     ];
     for (change, (text, command, bytes)) in changes().iter().zip(wanted) {
         assert_eq!(change.to_string(), text);
         let message = super::change(change);
-        let hex: String = message.attributes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex: String = message
+            .attributes
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
         assert_eq!((message.command, hex.as_str()), (command, bytes), "{text}");
     }
 }
@@ -113,11 +153,25 @@ fn messages_round_trip() {
         }
         // A truncated message must not cause a panic.
         for end in 0..attributes.len() {
-            let _ = (read_service(&attributes[..end]), read_destination(&attributes[..end], false));
+            let _ = (
+                read_service(&attributes[..end]),
+                read_destination(&attributes[..end], false),
+            );
         }
     }
-    let daemon = SyncDaemon { role: SyncRole::Backup, interface: "eth1".into(), id: 3 };
-    assert_eq!(read_daemon(&sync_daemon(command::NEW_DAEMON, &daemon).attributes), Some(daemon));
-    let set = Timeouts { tcp: 900, tcp_fin: 120, udp: 300 };
+    let daemon = SyncDaemon {
+        role: SyncRole::Backup,
+        interface: "eth1".into(),
+        id: 3,
+    };
+    assert_eq!(
+        read_daemon(&sync_daemon(command::NEW_DAEMON, &daemon).attributes),
+        Some(daemon)
+    );
+    let set = Timeouts {
+        tcp: 900,
+        tcp_fin: 120,
+        udp: 300,
+    };
     assert_eq!(read_timeouts(&timeouts(set).attributes), set);
 }

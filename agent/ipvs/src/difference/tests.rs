@@ -6,7 +6,11 @@ use super::*;
 use crate::table::{Flags, Method, Protocol, Traffic};
 
 fn key(port: u16) -> Key {
-    Key::Address { address: [192, 0, 2, 80].into(), protocol: Protocol::Tcp, port }
+    Key::Address {
+        address: [192, 0, 2, 80].into(),
+        protocol: Protocol::Tcp,
+        port,
+    }
 }
 
 fn server(last: u8, weight: u32) -> Destination {
@@ -27,25 +31,47 @@ fn service(port: u16, scheduler: &str, servers: &[(u8, u32)]) -> Service {
         flags: Flags::default(),
         persistence_s: None,
         netmask_bits: 32,
-        destinations: servers.iter().map(|(last, weight)| server(*last, *weight)).collect(),
+        destinations: servers
+            .iter()
+            .map(|(last, weight)| server(*last, *weight))
+            .collect(),
     }
 }
 
 /// A service whose servers have these numbers of active connections.
 fn present(service: Service, active: &[u32]) -> ServiceState {
-    let usage = active.iter().map(|active| Usage { active: *active, ..Usage::default() }).collect();
-    ServiceState { service, traffic: Traffic::default(), usage }
+    let usage = active
+        .iter()
+        .map(|active| Usage {
+            active: *active,
+            ..Usage::default()
+        })
+        .collect();
+    ServiceState {
+        service,
+        traffic: Traffic::default(),
+        usage,
+    }
 }
 
 fn commands(present: &[ServiceState], wanted: &[Service]) -> Vec<String> {
     let own = present.iter().map(|present| present.service.key).collect();
-    difference(present, wanted, &own).unwrap().iter().map(ToString::to_string).collect()
+    difference(present, wanted, &own)
+        .unwrap()
+        .iter()
+        .map(ToString::to_string)
+        .collect()
 }
 
 #[test]
 fn drains_server_before_removing_it() {
     let wanted = [service(80, "rr", &[(1, 1), (3, 1)])];
-    let table = |weight, active| [present(service(80, "wlc", &[(1, 1), (2, weight)]), &[4, active])];
+    let table = |weight, active| {
+        [present(
+            service(80, "wlc", &[(1, 1), (2, weight)]),
+            &[4, active],
+        )]
+    };
     assert_eq!(
         commands(&table(1, 1), &wanted),
         [
@@ -54,10 +80,19 @@ fn drains_server_before_removing_it() {
             "ipvsadm -e -t 192.0.2.80:80 -r 10.0.0.2:80 -g -w 0",
         ]
     );
-    let drained = [present(service(80, "rr", &[(1, 1), (2, 0), (3, 1)]), &[4, 1, 0])];
+    let drained = [present(
+        service(80, "rr", &[(1, 1), (2, 0), (3, 1)]),
+        &[4, 1, 0],
+    )];
     assert!(commands(&drained, &wanted).is_empty());
-    let empty = [present(service(80, "rr", &[(1, 1), (2, 0), (3, 1)]), &[4, 0, 0])];
-    assert_eq!(commands(&empty, &wanted), ["ipvsadm -d -t 192.0.2.80:80 -r 10.0.0.2:80"]);
+    let empty = [present(
+        service(80, "rr", &[(1, 1), (2, 0), (3, 1)]),
+        &[4, 0, 0],
+    )];
+    assert_eq!(
+        commands(&empty, &wanted),
+        ["ipvsadm -d -t 192.0.2.80:80 -r 10.0.0.2:80"]
+    );
 }
 
 #[test]
@@ -65,7 +100,10 @@ fn removes_unwanted_service_once_idle() {
     let table = |active| [present(service(80, "rr", &[(1, 1), (2, 1)]), &[active, 0])];
     assert_eq!(
         commands(&table(1), &[]),
-        ["ipvsadm -e -t 192.0.2.80:80 -r 10.0.0.1:80 -g -w 0", "ipvsadm -d -t 192.0.2.80:80 -r 10.0.0.2:80"]
+        [
+            "ipvsadm -e -t 192.0.2.80:80 -r 10.0.0.1:80 -g -w 0",
+            "ipvsadm -d -t 192.0.2.80:80 -r 10.0.0.2:80"
+        ]
     );
     assert_eq!(commands(&table(0), &[]), ["ipvsadm -D -t 192.0.2.80:80"]);
 }
@@ -74,13 +112,17 @@ fn removes_unwanted_service_once_idle() {
 fn foreign_service_is_ignored_unless_it_conflicts() {
     let table = [present(service(80, "rr", &[(1, 1)]), &[0])];
     let none = BTreeSet::new();
-    assert_eq!(difference(&table, &[service(80, "rr", &[])], &none), Err(ForeignServices(vec![key(80)])));
+    assert_eq!(
+        difference(&table, &[service(80, "rr", &[])], &none),
+        Err(ForeignServices(vec![key(80)]))
+    );
     assert_eq!(difference(&table, &[], &none), Ok(Vec::new()));
 }
 
 /// Applies a change as the kernel would, and asserts that no server in use is removed.
 fn apply(table: &mut Vec<ServiceState>, change: &Change) {
-    let at = |table: &Vec<ServiceState>, key: &Key| table.iter().position(|p| p.service.key == *key);
+    let at =
+        |table: &Vec<ServiceState>, key: &Key| table.iter().position(|p| p.service.key == *key);
     match change {
         Change::AddService(service) => {
             assert_eq!(at(table, &service.key), None);
@@ -89,7 +131,10 @@ fn apply(table: &mut Vec<ServiceState>, change: &Change) {
         Change::EditService(service) => {
             let there = at(table, &service.key).unwrap();
             let destinations = std::mem::take(&mut table[there].service.destinations);
-            table[there].service = Service { destinations, ..service.clone() };
+            table[there].service = Service {
+                destinations,
+                ..service.clone()
+            };
         }
         Change::DeleteService(key) => {
             let removed = table.remove(at(table, key).unwrap());
@@ -97,14 +142,24 @@ fn apply(table: &mut Vec<ServiceState>, change: &Change) {
         }
         Change::AddDestination(key, server) => {
             let there = at(table, key).unwrap();
-            assert!(table[there].service.destinations.iter().all(|other| other.key() != server.key()));
+            assert!(
+                table[there]
+                    .service
+                    .destinations
+                    .iter()
+                    .all(|other| other.key() != server.key())
+            );
             table[there].service.destinations.push(*server);
             table[there].usage.push(Usage::default());
         }
         Change::EditDestination(key, server) | Change::DeleteDestination(key, server) => {
             let there = at(table, key).unwrap();
             let ServiceState { service, usage, .. } = &mut table[there];
-            let index = service.destinations.iter().position(|other| other.key() == server.key()).unwrap();
+            let index = service
+                .destinations
+                .iter()
+                .position(|other| other.key() == server.key())
+                .unwrap();
             if matches!(change, Change::EditDestination(..)) {
                 service.destinations[index] = *server;
             } else {
@@ -120,9 +175,10 @@ fn services() -> impl Strategy<Value = Vec<Service>> {
     let one = (prop_oneof![Just("rr"), Just("wlc")], servers);
     proptest::collection::btree_map(1..5_u16, one, 0..4).prop_map(|services| {
         let list = services.into_iter();
-        let service = |(port, (scheduler, servers)): (u16, (&str, std::collections::BTreeMap<u8, u32>))| {
-            service(port, scheduler, &servers.into_iter().collect::<Vec<_>>())
-        };
+        let service =
+            |(port, (scheduler, servers)): (u16, (&str, std::collections::BTreeMap<u8, u32>))| {
+                service(port, scheduler, &servers.into_iter().collect::<Vec<_>>())
+            };
         list.map(service).collect()
     })
 }

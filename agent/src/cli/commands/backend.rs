@@ -15,16 +15,36 @@ use crate::util::stdout::print_json;
 
 pub fn execute(what: Backend) -> Result<()> {
     let (server, command, of) = match what {
-        Backend::List { service, json, run_dir } => return list(&run_dir, service.as_deref(), json),
+        Backend::List {
+            service,
+            json,
+            run_dir,
+        } => return list(&run_dir, service.as_deref(), json),
         Backend::Weight { server, weight, of } => (server, BackendCommand::Weight(weight), of),
-        Backend::Drain { server, wait: false, of } => (server, BackendCommand::Drain, of),
-        Backend::Drain { server, wait: true, of } => return drain_and_wait(server, of),
+        Backend::Drain {
+            server,
+            wait: false,
+            of,
+        } => (server, BackendCommand::Drain, of),
+        Backend::Drain {
+            server,
+            wait: true,
+            of,
+        } => return drain_and_wait(server, of),
         Backend::Add { server, weight, of } => (server, BackendCommand::Add(weight), of),
         Backend::Remove { server, of } => (server, BackendCommand::Remove, of),
         Backend::Reset { of } => (String::new(), BackendCommand::Reset, of),
     };
     let BackendServiceArgs { service, run_dir } = of;
-    admin::post(&run_dir, "/backend", &BackendRequest { service, server, command })
+    admin::post(
+        &run_dir,
+        "/backend",
+        &BackendRequest {
+            service,
+            server,
+            command,
+        },
+    )
 }
 
 /// Interval between polls of the agent, and how long after the command its connection counts may still be stale.
@@ -33,8 +53,11 @@ const COUNT_DELAY: Duration = Duration::from_secs(8);
 
 fn drain_and_wait(server: String, of: BackendServiceArgs) -> Result<()> {
     let BackendServiceArgs { service, run_dir } = of;
-    let request =
-        BackendRequest { service: service.clone(), server: server.clone(), command: BackendCommand::Drain };
+    let request = BackendRequest {
+        service: service.clone(),
+        server: server.clone(),
+        command: BackendCommand::Drain,
+    };
     admin::post(&run_dir, "/backend", &request)?;
     let (began, mut progress) = (Instant::now(), Progress::new());
     loop {
@@ -46,7 +69,10 @@ fn drain_and_wait(server: String, of: BackendServiceArgs) -> Result<()> {
                 drop(progress);
                 println!("{server} has no connections left");
                 if !uncounted.is_empty() {
-                    println!("note: connections through {} could not be counted", uncounted.join(", "));
+                    println!(
+                        "note: connections through {} could not be counted",
+                        uncounted.join(", ")
+                    );
                 }
                 return Ok(());
             }
@@ -57,17 +83,31 @@ fn drain_and_wait(server: String, of: BackendServiceArgs) -> Result<()> {
 }
 
 /// Returns a real server's connection count across all hosts, and the hosts that have not reported theirs.
-fn remaining_connections(status: &Status, service: Option<&str>, server: &str) -> (Option<u32>, Vec<String>) {
-    let services = || status.services.iter().filter(|s| service.is_none_or(|name| s.name == name));
+fn remaining_connections(
+    status: &Status,
+    service: Option<&str>,
+    server: &str,
+) -> (Option<u32>, Vec<String>) {
+    let services = || {
+        status
+            .services
+            .iter()
+            .filter(|s| service.is_none_or(|name| s.name == name))
+    };
     let is_it = |backend: &&messages::Backend| {
-        let port = backend.port.map(|port| match backend.address.contains(':') {
-            true => format!("[{}]:{port}", backend.address),
-            false => format!("{}:{port}", backend.address),
-        });
+        let port = backend
+            .port
+            .map(|port| match backend.address.contains(':') {
+                true => format!("[{}]:{port}", backend.address),
+                false => format!("{}:{port}", backend.address),
+            });
         backend.address == server || port.as_deref() == Some(server)
     };
     let backends = services().flat_map(|s| &s.backends).filter(is_it);
-    let left = backends.map(|backend| backend.cluster.connections).reduce(|a, b| Some(a? + b?)).flatten();
+    let left = backends
+        .map(|backend| backend.cluster.connections)
+        .reduce(|a, b| Some(a? + b?))
+        .flatten();
     (left, services().flat_map(|s| s.uncounted.clone()).collect())
 }
 
@@ -80,12 +120,16 @@ fn list(run_dir: &Path, service: Option<&str>, json: bool) -> Result<()> {
         .filter(|s| !s.backends.is_empty() && service.is_none_or(|name| s.name == name))
         .collect();
     if json {
-        let backends: BTreeMap<&str, &Vec<messages::Backend>> =
-            services.iter().map(|s| (s.name.as_str(), &s.backends)).collect();
+        let backends: BTreeMap<&str, &Vec<messages::Backend>> = services
+            .iter()
+            .map(|s| (s.name.as_str(), &s.backends))
+            .collect();
         return print_json(&backends);
     }
     match services.is_empty() {
-        true => println!("no real servers are configured; the cluster hosts serve clients directly"),
+        true => {
+            println!("no real servers are configured; the cluster hosts serve clients directly")
+        }
         false => print!("{}", backend_table::table(&services)),
     }
     Ok(())

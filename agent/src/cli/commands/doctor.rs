@@ -30,9 +30,18 @@ pub fn doctor(file: Option<&Path>, host: Option<&str>, run_dir: &Path, json: boo
 
 /// Checks this host before its first start, and prints only what needs attention.
 pub fn summarise(file: &Path, host: &str) -> Result<()> {
-    let report = runtime()?.block_on(doctor::check_before_start(file, Some(host)))?.report;
-    let passed = report.findings.iter().filter(|finding| finding.is_ok()).count();
-    println!("{}ok  {passed} checks of `onemac doctor` passed", problems_and_notes(&report));
+    let report = runtime()?
+        .block_on(doctor::check_before_start(file, Some(host)))?
+        .report;
+    let passed = report
+        .findings
+        .iter()
+        .filter(|finding| finding.is_ok())
+        .count();
+    println!(
+        "{}ok  {passed} checks of `onemac doctor` passed",
+        problems_and_notes(&report)
+    );
     verdict(&report)
 }
 
@@ -53,12 +62,23 @@ fn text(report: &Report) -> String {
 }
 
 fn problems_and_notes(report: &Report) -> String {
-    let of = |wanted: fn(&Finding) -> bool| report.findings.iter().filter(move |finding| wanted(finding));
+    let of = |wanted: fn(&Finding) -> bool| {
+        report
+            .findings
+            .iter()
+            .filter(move |finding| wanted(finding))
+    };
     let mut text = String::new();
-    for Finding { what, why, advice, .. } in of(|finding| finding.bad) {
+    for Finding {
+        what, why, advice, ..
+    } in of(|finding| finding.bad)
+    {
         text += &format!("! {what}\n  why: {why}\n  -> {advice}\n\n");
     }
-    for Finding { what, why, advice, .. } in of(|finding| !finding.bad && !finding.is_ok()) {
+    for Finding {
+        what, why, advice, ..
+    } in of(|finding| !finding.bad && !finding.is_ok())
+    {
         text += &format!("note: {what}\n  why: {why}\n  -> {advice}\n\n");
     }
     text
@@ -67,7 +87,9 @@ fn problems_and_notes(report: &Report) -> String {
 /// Describes which delivery probes arrive, for the IP versions that have a VIP.
 fn probes(ages: &Map<String, Value>, vips: &[IpAddr]) -> String {
     let versions = [("IPv4", "v4_ms", false), ("IPv6", "v6_ms", true)];
-    let versions = versions.iter().filter(|(.., is_ipv6)| vips.iter().any(|vip| vip.is_ipv6() == *is_ipv6));
+    let versions = versions
+        .iter()
+        .filter(|(.., is_ipv6)| vips.iter().any(|vip| vip.is_ipv6() == *is_ipv6));
     let mut text = String::new();
     for (receiver, seen) in ages {
         for (version, key, _) in versions.clone() {
@@ -75,7 +97,10 @@ fn probes(ages: &Map<String, Value>, vips: &[IpAddr]) -> String {
                 |sender: &&String| *sender != receiver && !seen[sender.as_str()][*key].is_number();
             let missing: Vec<&str> = ages.keys().filter(is_missing).map(String::as_str).collect();
             if !missing.is_empty() {
-                text += &format!("  {receiver} receives no {version} probes from {}\n", missing.join(", "));
+                text += &format!(
+                    "  {receiver} receives no {version} probes from {}\n",
+                    missing.join(", ")
+                );
             }
         }
     }
@@ -84,7 +109,9 @@ fn probes(ages: &Map<String, Value>, vips: &[IpAddr]) -> String {
         _ if text.is_empty() => {
             "ok  every host receives the probes that the other hosts send to the VIPs\n".into()
         }
-        _ => format!("\nThe hosts send probes to the VIPs to test that client traffic reaches them:\n{text}"),
+        _ => format!(
+            "\nThe hosts send probes to the VIPs to test that client traffic reaches them:\n{text}"
+        ),
     }
 }
 

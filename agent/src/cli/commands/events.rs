@@ -56,7 +56,15 @@ fn print(events: &[Event], json: bool) -> Result<bool> {
 
 /// Formats an event as one line: the time, `!` if it is a warning, the host and the text.
 fn line(event: &Event) -> String {
-    let time = event.time.get(..19).unwrap_or(&event.time).replace('T', " ");
-    let mark = if event.level == Level::Warning { '!' } else { ' ' };
+    let time = event
+        .time
+        .get(..19)
+        .unwrap_or(&event.time)
+        .replace('T', " ");
+    let mark = if event.level == Level::Warning {
+        '!'
+    } else {
+        ' '
+    };
     format!("{time}Z {mark} {}  {}", event.host, event.text)
 }

@@ -14,9 +14,15 @@ pub fn explain(code: Option<&str>) -> Result<()> {
         print!("{}", reference::explain(code));
         return Ok(());
     }
-    let similar: Vec<&str> = Code::all().map(|code| code.id).filter(|known| known.contains(&id)).collect();
+    let similar: Vec<&str> = Code::all()
+        .map(|code| code.id)
+        .filter(|known| known.contains(&id))
+        .collect();
     Err(match similar.len() {
-        1..=8 => usage!("unknown warning code `{code}`; similar codes: {}", similar.join(", ")),
+        1..=8 => usage!(
+            "unknown warning code `{code}`; similar codes: {}",
+            similar.join(", ")
+        ),
         _ => usage!("unknown warning code `{code}`; run `onemac explain` to list all codes"),
     })
 }

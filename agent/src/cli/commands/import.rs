@@ -4,7 +4,9 @@ mod input;
 
 use std::path::{Path, PathBuf};
 
-use onemac_import::{ConfigFile, ImportErrors, Machine, Note, Options, ipvsadm, keepalived_cluster};
+use onemac_import::{
+    ConfigFile, ImportErrors, Machine, Note, Options, ipvsadm, keepalived_cluster,
+};
 
 use self::input::{Input, copied_directory};
 use crate::cli::Import;
@@ -23,17 +25,33 @@ pub fn import(source: &Import) -> Result<()> {
     let mut input = Input::default();
     let imported = match source {
         Import::Ipvsadm { file } => ipvsadm(&input.read(file, false)?),
-        Import::Keepalived { file, peers, interface, router, no_router, link } => {
+        Import::Keepalived {
+            file,
+            peers,
+            interface,
+            router,
+            no_router,
+            link,
+        } => {
             let paths: Vec<&PathBuf> = std::iter::once(file).chain(peers).collect();
             refuse_repeated(&paths)?;
-            let texts = paths.iter().map(|path| input.read(path, true)).collect::<Result<Vec<_>>>()?;
-            let copies: Vec<Option<PathBuf>> =
-                paths.iter().map(|path| copied_directory(&std::path::absolute(path).ok()?)).collect();
-            let files = paths.iter().zip(&texts).zip(&copies).map(|((path, text), copy)| ConfigFile {
-                name: host_name(path),
-                text,
-                directory: copy.as_deref().and_then(Path::to_str),
-            });
+            let texts = paths
+                .iter()
+                .map(|path| input.read(path, true))
+                .collect::<Result<Vec<_>>>()?;
+            let copies: Vec<Option<PathBuf>> = paths
+                .iter()
+                .map(|path| copied_directory(&std::path::absolute(path).ok()?))
+                .collect();
+            let files = paths
+                .iter()
+                .zip(&texts)
+                .zip(&copies)
+                .map(|((path, text), copy)| ConfigFile {
+                    name: host_name(path),
+                    text,
+                    directory: copy.as_deref().and_then(Path::to_str),
+                });
             let machine = Machine {
                 name: &super::init::hostname().unwrap_or_default(),
                 addresses: &addresses::list(None).collect::<Vec<_>>(),
@@ -53,7 +71,10 @@ pub fn import(source: &Import) -> Result<()> {
     };
     let imported = imported.map_err(|ImportErrors(faults)| {
         let begin = if faults.len() > 1 { "\n" } else { " " };
-        usage!("nothing was imported:{begin}{}", format_notes(&input, &faults).join("\n"))
+        usage!(
+            "nothing was imported:{begin}{}",
+            format_notes(&input, &faults).join("\n")
+        )
     })?;
     print!("{}", imported.yaml);
     for (label, notes) in imported.notes() {
@@ -67,8 +88,13 @@ pub fn import(source: &Import) -> Result<()> {
     match imported.lost.len() + imported.unknown.len() {
         0 => Ok(()),
         count => Err(failed!(
-            "the imported config may not behave like the original: see the {} marked `differs` or `unknown` above",
-            if count == 1 { "line".to_owned() } else { format!("{count} lines") }
+            "the imported config may not behave like the original: see the {} marked `differs` or \
+             `unknown` above",
+            if count == 1 {
+                "line".to_owned()
+            } else {
+                format!("{count} lines")
+            }
         )),
     }
 }
@@ -82,17 +108,27 @@ fn format_notes(input: &Input, notes: &[Note]) -> Vec<String> {
             None => text,
         }
     };
-    let rest =
-        (notes.len() > MAX_NOTES).then(|| format!("{} more notes are not shown", notes.len() - MAX_NOTES));
-    notes.iter().take(MAX_NOTES).map(format).chain(rest).collect()
+    let rest = (notes.len() > MAX_NOTES)
+        .then(|| format!("{} more notes are not shown", notes.len() - MAX_NOTES));
+    notes
+        .iter()
+        .take(MAX_NOTES)
+        .map(format)
+        .chain(rest)
+        .collect()
 }
 
 /// Rejects a file that is given twice, because it would look like two nodes with equal priorities.
 fn refuse_repeated(paths: &[&PathBuf]) -> Result<()> {
-    let real: Vec<PathBuf> =
-        paths.iter().map(|path| path.canonicalize().unwrap_or_else(|_| (*path).clone())).collect();
+    let real: Vec<PathBuf> = paths
+        .iter()
+        .map(|path| path.canonicalize().unwrap_or_else(|_| (*path).clone()))
+        .collect();
     match (1..real.len()).find(|index| real[..*index].contains(&real[*index])) {
-        Some(index) => Err(usage!("{} is given twice. Pass each node's file once", paths[index].display())),
+        Some(index) => Err(usage!(
+            "{} is given twice. Pass each node's file once",
+            paths[index].display()
+        )),
         None => Ok(()),
     }
 }
@@ -113,8 +149,16 @@ mod tests {
 
     #[test]
     fn hosts_are_named_after_their_files() {
-        let paths = ["old/lb1.conf", "lb2/keepalived.conf", "/etc/keepalived/keepalived.conf", "-"];
-        assert_eq!(paths.map(|path| host_name(Path::new(path))), [Some("lb1"), Some("lb2"), None, None]);
+        let paths = [
+            "old/lb1.conf",
+            "lb2/keepalived.conf",
+            "/etc/keepalived/keepalived.conf",
+            "-",
+        ];
+        assert_eq!(
+            paths.map(|path| host_name(Path::new(path))),
+            [Some("lb1"), Some("lb2"), None, None]
+        );
     }
 
     #[test]

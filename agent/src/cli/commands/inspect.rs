@@ -31,7 +31,10 @@ pub fn check_service_exists(status: &Status, name: Option<&str>) -> Result<()> {
     let known: Vec<&str> = status.services.iter().map(|s| s.name.as_str()).collect();
     match name.filter(|name| !known.contains(name)) {
         None => Ok(()),
-        Some(name) => Err(usage!("unknown service `{name}`; the services are {}", known.join(", "))),
+        Some(name) => Err(usage!(
+            "unknown service `{name}`; the services are {}",
+            known.join(", ")
+        )),
     }
 }
 
@@ -53,7 +56,9 @@ pub fn annotated_status(run_dir: &Path) -> Result<Status> {
 /// Like [`annotated_status`], but sorted for display: live hosts first, in natural order (h2 before h10).
 pub fn sorted_status(run_dir: &Path) -> Result<Status> {
     let mut status = annotated_status(run_dir)?;
-    status.hosts.sort_by_cached_key(|host| (!host.alive, natural_sort_key(&host.name)));
+    status
+        .hosts
+        .sort_by_cached_key(|host| (!host.alive, natural_sort_key(&host.name)));
     Ok(status)
 }
 
@@ -67,10 +72,19 @@ pub fn owner_from_agent(
 ) -> Result<()> {
     let port = port.map(|port| format!("&port={port}")).unwrap_or_default();
     // Percent-encode the name, so that any input reaches the agent and gets a proper "unknown service" error.
-    let encoded = |name: &str| name.bytes().map(|byte| format!("%{byte:02X}")).collect::<String>();
-    let service = service.map(|name| format!("&service={}", encoded(name))).unwrap_or_default();
+    let encoded = |name: &str| {
+        name.bytes()
+            .map(|byte| format!("%{byte:02X}"))
+            .collect::<String>()
+    };
+    let service = service
+        .map(|name| format!("&service={}", encoded(name)))
+        .unwrap_or_default();
     // Colons are fine in a query (RFC 3986, 3.4).
-    print_owner(&query::<Owner>(run_dir, &format!("/owner?client={client}{port}{service}"))?, json)
+    print_owner(
+        &query::<Owner>(run_dir, &format!("/owner?client={client}{port}{service}"))?,
+        json,
+    )
 }
 
 /// Implements `onemac owner --config` by computing the owner from the config file.
@@ -91,9 +105,18 @@ pub fn owner_from_file(
     setup::require_port(&config, &service, port).map_err(Failure::usage)?;
     let affinity = setup::affinity(&config, &service);
     let slice = affinity.slice_of(client, port, config.slices, secrets.hash_seed());
-    let owner = core_config::table(&config, &service, &alive).owner(slice).map(String::from);
+    let owner = core_config::table(&config, &service, &alive)
+        .owner(slice)
+        .map(String::from);
     print_owner(
-        &Owner { client, service, slice, owner, claimed_by: None, not_serving: BTreeMap::new() },
+        &Owner {
+            client,
+            service,
+            slice,
+            owner,
+            claimed_by: None,
+            not_serving: BTreeMap::new(),
+        },
         json,
     )
 }
@@ -102,7 +125,10 @@ fn print_owner(owner: &Owner, json: bool) -> Result<()> {
     if json {
         return print_json(owner);
     }
-    let place = format!("{} is in slice {} of service {}", owner.client, owner.slice, owner.service);
+    let place = format!(
+        "{} is in slice {} of service {}",
+        owner.client, owner.slice, owner.service
+    );
     match (&owner.owner, &owner.claimed_by) {
         (Some(name), _) => println!("{place}, owned by {name}"),
         // This host has not joined the cluster yet.
@@ -112,8 +138,10 @@ fn print_owner(owner: &Owner, json: bool) -> Result<()> {
     for (host, why) in &owner.not_serving {
         println!("{host} is not serving {}: {why}", owner.service);
     }
-    if let Some(by) =
-        owner.claimed_by.as_ref().filter(|by| owner.owner.as_ref().is_some_and(|owner| owner != *by))
+    if let Some(by) = owner
+        .claimed_by
+        .as_ref()
+        .filter(|by| owner.owner.as_ref().is_some_and(|owner| owner != *by))
     {
         println!("the slice is being handed over and is still served by {by}");
     }

@@ -49,9 +49,12 @@ const RESTART_GRACE: Duration = Duration::from_secs(3);
 /// Executes a command.
 pub fn execute(command: Command) -> Result<()> {
     match command {
-        Command::Run { config, host, record, run_dir } => {
-            run::run(&config, host.as_deref(), record.as_deref(), &run_dir)
-        }
+        Command::Run {
+            config,
+            host,
+            record,
+            run_dir,
+        } => run::run(&config, host.as_deref(), record.as_deref(), &run_dir),
         Command::Init { cluster, config } => init::init(cluster, &config),
         Command::Join { token, config } => init::join(token, &config),
         Command::Check { file } => check(&file),
@@ -59,7 +62,13 @@ pub fn execute(command: Command) -> Result<()> {
             print!("{}", onemac_config::json_schema());
             Ok(())
         }
-        Command::Plan { file, host, alive, short, json } => {
+        Command::Plan {
+            file,
+            host,
+            alive,
+            short,
+            json,
+        } => {
             let plan = plan_of(&file, host.as_deref(), alive.as_deref())?;
             match json {
                 true => return print_json(&plan),
@@ -68,53 +77,117 @@ pub fn execute(command: Command) -> Result<()> {
             }
             Ok(())
         }
-        Command::Owner { client, port, service, config, alive, json, run_dir } => {
+        Command::Owner {
+            client,
+            port,
+            service,
+            config,
+            alive,
+            json,
+            run_dir,
+        } => {
             let client = client.to_canonical();
             match config {
-                Some(file) => inspect::owner_from_file(client, port, service, &file, alive.as_deref(), json),
+                Some(file) => {
+                    inspect::owner_from_file(client, port, service, &file, alive.as_deref(), json)
+                }
                 None => inspect::owner_from_agent(client, port, service.as_deref(), &run_dir, json),
             }
         }
-        Command::Status { check: true, service, run_dir, .. } => status::check(&run_dir, service.as_deref()),
-        Command::Status { nagios: true, service, run_dir, .. } => {
-            status::nagios(&run_dir, service.as_deref())
-        }
-        Command::Status { json, verbose, run_dir, .. } => status::status(&run_dir, json, verbose),
-        Command::Doctor { file, host, json, run_dir } => {
-            doctor::doctor(file.as_deref(), host.as_deref(), &run_dir, json)
-        }
+        Command::Status {
+            check: true,
+            service,
+            run_dir,
+            ..
+        } => status::check(&run_dir, service.as_deref()),
+        Command::Status {
+            nagios: true,
+            service,
+            run_dir,
+            ..
+        } => status::nagios(&run_dir, service.as_deref()),
+        Command::Status {
+            json,
+            verbose,
+            run_dir,
+            ..
+        } => status::status(&run_dir, json, verbose),
+        Command::Doctor {
+            file,
+            host,
+            json,
+            run_dir,
+        } => doctor::doctor(file.as_deref(), host.as_deref(), &run_dir, json),
         Command::Explain { code } => explain::explain(code.as_deref()),
         Command::Slices { json, run_dir } => slices::slices(&run_dir, json),
         Command::Top { run_dir } => top::top(&run_dir),
-        Command::Events { follow, json, run_dir } => events::events(&run_dir, follow, json),
+        Command::Events {
+            follow,
+            json,
+            run_dir,
+        } => events::events(&run_dir, follow, json),
         Command::Metrics { run_dir } => {
             let status = inspect::full_status(&run_dir)?;
-            print!("{}", metrics::text(Arc::new(status)).map_err(Failure::failed)?);
+            print!(
+                "{}",
+                metrics::text(Arc::new(status)).map_err(Failure::failed)?
+            );
             Ok(())
         }
-        Command::Drain { name: Some(name), .. } => Err(admin::ambiguous_name_error("drain", &name)),
-        Command::Resume { name: Some(name), .. } => Err(admin::ambiguous_name_error("resume", &name)),
-        Command::Drain { host, service, wait, persist, run_dir, .. } => {
-            admin::drain(&run_dir, host, service, wait, persist)
-        }
-        Command::Resume { host, service, run_dir, .. } => {
-            admin::send_admin_command(&run_dir, host, AdminCommand::Resume { service })
-        }
-        Command::Switchover { host, service, run_dir } => {
-            switchover::switchover(&run_dir, &host, service.as_deref())
-        }
-        Command::Weight { host, weight, run_dir } => {
-            admin::send_admin_command(&run_dir, Some(host), AdminCommand::Weight { weight })
-        }
+        Command::Drain {
+            name: Some(name), ..
+        } => Err(admin::ambiguous_name_error("drain", &name)),
+        Command::Resume {
+            name: Some(name), ..
+        } => Err(admin::ambiguous_name_error("resume", &name)),
+        Command::Drain {
+            host,
+            service,
+            wait,
+            persist,
+            run_dir,
+            ..
+        } => admin::drain(&run_dir, host, service, wait, persist),
+        Command::Resume {
+            host,
+            service,
+            run_dir,
+            ..
+        } => admin::send_admin_command(&run_dir, host, AdminCommand::Resume { service }),
+        Command::Switchover {
+            host,
+            service,
+            run_dir,
+        } => switchover::switchover(&run_dir, &host, service.as_deref()),
+        Command::Weight {
+            host,
+            weight,
+            run_dir,
+        } => admin::send_admin_command(&run_dir, Some(host), AdminCommand::Weight { weight }),
         Command::Backend { what } => backend::execute(what),
-        Command::Reload { force, wait, run_dir } => admin::reload(&run_dir, force, wait),
-        Command::Apply { file, force, run_dir } => apply::apply(&run_dir, &file, force),
+        Command::Reload {
+            force,
+            wait,
+            run_dir,
+        } => admin::reload(&run_dir, force, wait),
+        Command::Apply {
+            file,
+            force,
+            run_dir,
+        } => apply::apply(&run_dir, &file, force),
         Command::Restart { run_dir } => admin::restart(&run_dir),
         Command::Replay { file, all } => replay::replay(&file, all),
-        Command::Clean { left: true, run_dir } => clean_leftovers(&run_dir),
+        Command::Clean {
+            left: true,
+            run_dir,
+        } => clean_leftovers(&run_dir),
         Command::Clean { run_dir, .. } => clean(&run_dir),
-        Command::Keygen { add: Some(file), .. } => keygen::add(&file),
-        Command::Keygen { drop: Some(file), .. } => keygen::drop(&file),
+        Command::Keygen {
+            add: Some(file), ..
+        } => keygen::add(&file),
+        Command::Keygen {
+            drop: Some(file), ..
+        } => keygen::drop(&file),
         Command::Keygen { file, .. } => keygen::create(file.as_deref()),
         Command::Realserver { action } => realserver::execute(&action),
         Command::Import { source } => import::import(&source),
@@ -128,17 +201,34 @@ pub fn execute(command: Command) -> Result<()> {
 
 fn check(file: &Path) -> Result<()> {
     let config = setup::read_config(file)?;
-    let ClusterConfig { cluster, hosts, vips, slices, .. } = &config;
-    let (hosts, vips) = (pluralize(hosts.len() as u64, "host"), pluralize(vips.len() as u64, "VIP"));
-    println!("{} is valid: cluster {cluster}, {hosts}, {vips}, {slices} slices", file.display());
+    let ClusterConfig {
+        cluster,
+        hosts,
+        vips,
+        slices,
+        ..
+    } = &config;
+    let (hosts, vips) = (
+        pluralize(hosts.len() as u64, "host"),
+        pluralize(vips.len() as u64, "VIP"),
+    );
+    println!(
+        "{} is valid: cluster {cluster}, {hosts}, {vips}, {slices} slices",
+        file.display()
+    );
     for idle in config.ineffective_keys() {
         eprintln!("note: `run` and `plan` will reject {idle}");
     }
     if config.hosts.len() > 1 {
-        for service in config.services.iter().filter(|service| lacks_return_path(service)) {
+        for service in config
+            .services
+            .iter()
+            .filter(|service| lacks_return_path(service))
+        {
             eprintln!(
-                "note: service {}: with `method: nat`, each reply must return through the director that forwarded the \
-                 request; set `gateway` to the real servers' default gateway address, or set `snat: true`",
+                "note: service {}: with `method: nat`, each reply must return through the \
+                 director that forwarded the request; set `gateway` to the real servers' default \
+                 gateway address, or set `snat: true`",
                 service.name
             );
         }
@@ -154,7 +244,8 @@ fn check(file: &Path) -> Result<()> {
     if !secret.exists() {
         let secret = secret.display();
         eprintln!(
-            "note: the secret file {secret} does not exist; create it with `onemac keygen {secret}` and copy it to every host"
+            "note: the secret file {secret} does not exist; create it with `onemac keygen \
+             {secret}` and copy it to every host"
         );
     } else if let Err(why) = Secrets::load(&secret) {
         eprintln!("note: {why}");
@@ -202,8 +293,12 @@ fn clean_leftovers(run_dir: &Path) -> Result<()> {
         }
         Ok::<_, Failure>(())
     })?;
-    let Ok(_lock) = Lock::acquire() else { return Ok(()) };
-    let Ok(_run_dir_lock) = Lock::acquire_run_dir(run_dir) else { return Ok(()) };
+    let Ok(_lock) = Lock::acquire() else {
+        return Ok(());
+    };
+    let Ok(_run_dir_lock) = Lock::acquire_run_dir(run_dir) else {
+        return Ok(());
+    };
     runtime()?.block_on(kernel::clean(run_dir, &Warnings::default()))?;
     crate::director::ipvs::clean(run_dir)?;
     daemon::run_files::remove(run_dir, false);
@@ -212,7 +307,10 @@ fn clean_leftovers(run_dir: &Path) -> Result<()> {
 
 fn clean(run_dir: &Path) -> Result<()> {
     let _lock = Lock::acquire()?;
-    let _run_dir_lock = run_dir.exists().then(|| Lock::acquire_run_dir(run_dir)).transpose()?;
+    let _run_dir_lock = run_dir
+        .exists()
+        .then(|| Lock::acquire_run_dir(run_dir))
+        .transpose()?;
     let warnings = Warnings::default();
     let cleaned = runtime()?.block_on(kernel::clean(run_dir, &warnings))?;
     for warning in warnings.list() {
@@ -224,20 +322,25 @@ fn clean(run_dir: &Path) -> Result<()> {
     crate::director::saved::remove(run_dir);
     let mut removed = cleaned.addresses;
     if cleaned.device {
-        removed
-            .push(format!("interface {} and its addresses", crate::config::instance::names().vip_interface));
+        removed.push(format!(
+            "interface {} and its addresses",
+            crate::config::instance::names().vip_interface
+        ));
     }
     if cleaned.rules {
-        removed.push(format!("nftables table {}", crate::config::instance::names().table));
+        removed.push(format!(
+            "nftables table {}",
+            crate::config::instance::names().table
+        ));
     }
     for path in &cleaned.settings {
         removed.push(format!("the change to {}", path.replace('/', ".")));
     }
     if cleaned.device && !cleaned.rules {
         eprintln!(
-            "note: the nftables rules had been flushed. If the agent was older than 0.3.0, \
-             the switch may have learned the cluster MAC on this host's port; in that case, clear the entry on the \
-             switch, or the VIP may be unreachable for several minutes"
+            "note: the nftables rules had been flushed. If the agent was older than 0.3.0, the \
+             switch may have learned the cluster MAC on this host's port; in that case, clear the \
+             entry on the switch, or the VIP may be unreachable for several minutes"
         );
     }
     if (cleaned.device || cleaned.rules)
@@ -245,8 +348,8 @@ fn clean(run_dir: &Path) -> Result<()> {
         && !crate::config::instance::other_instances_exist()
     {
         eprintln!(
-            "note: {} has no record of changed sysctls; if the agent used a different --run-dir, run `onemac clean` with \
-             that directory too",
+            "note: {} has no record of changed sysctls; if the agent used a different --run-dir, \
+             run `onemac clean` with that directory too",
             run_dir.display()
         );
     }

@@ -11,7 +11,10 @@ pub struct Progress {
 impl Progress {
     pub fn new() -> Self {
         let dumb = std::env::var("TERM").is_ok_and(|term| term == "dumb");
-        Progress { in_place: stdout().is_terminal() && !dumb, last_text: String::new() }
+        Progress {
+            in_place: stdout().is_terminal() && !dumb,
+            last_text: String::new(),
+        }
     }
 
     /// Prints the progress, if the text has changed.

@@ -13,19 +13,29 @@ use crate::util::runtime::runtime;
 pub fn execute(action: &Realserver) -> Result<()> {
     let runtime = runtime()?;
     match action {
-        Realserver::Plan { of: RealserverServiceArgs { file, service, .. }, server } => {
+        Realserver::Plan {
+            of: RealserverServiceArgs { file, service, .. },
+            server,
+        } => {
             let config = setup::load_config(file)?;
             let own = runtime.block_on(own_addresses())?;
             let other = example_server(&config, service, &own).filter(|_| server.is_none());
             if let Some(other) = other {
                 eprintln!(
-                    "note: this machine is not a real server of `{service}`; showing the plan for {other} (use --server \
-                     to select another)"
+                    "note: this machine is not a real server of `{service}`; showing the plan for \
+                     {other} (use --server to select another)"
                 );
             }
             print!("{}", plan(&config, service, &own, server.or(other))?);
         }
-        Realserver::Apply { of: RealserverServiceArgs { file, service, run_dir } } => {
+        Realserver::Apply {
+            of:
+                RealserverServiceArgs {
+                    file,
+                    service,
+                    run_dir,
+                },
+        } => {
             let config = setup::load_config(file)?;
             let own = runtime.block_on(own_addresses())?;
             let plan = plan(&config, service, &own, None)?;
@@ -36,10 +46,20 @@ pub fn execute(action: &Realserver) -> Result<()> {
                 "already configured; nothing was changed",
             );
         }
-        Realserver::Clean { of: RealserverServiceArgs { file, service, run_dir } } => {
+        Realserver::Clean {
+            of:
+                RealserverServiceArgs {
+                    file,
+                    service,
+                    run_dir,
+                },
+        } => {
             // Only the cluster name is needed, so accept a configuration that an agent would reject.
             let name = full_name(&setup::read_config(file)?, service);
-            print_changes(runtime.block_on(clean(&name, run_dir))?, "nothing to clean up for this service");
+            print_changes(
+                runtime.block_on(clean(&name, run_dir))?,
+                "nothing to clean up for this service",
+            );
         }
     }
     Ok(())

@@ -60,7 +60,12 @@ fn print_step(node: &mut Node, origin: Time, now: Time, why: &str, all: bool) {
 }
 
 fn print_start(start: &StartParams) {
-    let hosts: Vec<String> = start.cluster.hosts.iter().map(|(h, w)| format!("{h}={w}")).collect();
+    let hosts: Vec<String> = start
+        .cluster
+        .hosts
+        .iter()
+        .map(|(h, w)| format!("{h}={w}"))
+        .collect();
     println!(
         "host {} of cluster {}: {}; {} slices, heartbeat {:?}, lease {:?}, partition {:?}",
         start.host,
@@ -84,17 +89,27 @@ struct Decision {
 }
 
 fn decisions(node: &mut Node) -> Vec<Decision> {
-    std::iter::from_fn(|| node.poll_action()).map(decision).collect()
+    std::iter::from_fn(|| node.poll_action())
+        .map(decision)
+        .collect()
 }
 
 fn decision(action: Action) -> Decision {
     let (text, matters) = match action {
         Action::EmitEvent(event) => (event::describe(&event).1, true),
         Action::Apply(change) => {
-            let count = |set: fn(&ServiceSlices) -> u32| change.slices.values().map(set).sum::<u32>();
-            let lease = if change.lease_until.is_some() { "under the lease" } else { "without a lease" };
-            let mut text =
-                format!("kernel, change {}: accept {} slices", change.id, count(|h| h.accepted.len()));
+            let count =
+                |set: fn(&ServiceSlices) -> u32| change.slices.values().map(set).sum::<u32>();
+            let lease = if change.lease_until.is_some() {
+                "under the lease"
+            } else {
+                "without a lease"
+            };
+            let mut text = format!(
+                "kernel, change {}: accept {} slices",
+                change.id,
+                count(|h| h.accepted.len())
+            );
             for (what, slices) in [
                 ("shared", count(|h| h.shared.len())),
                 ("inherited", count(|h| h.successor.len())),
@@ -115,11 +130,18 @@ fn decision(action: Action) -> Decision {
                 Recipients::All => "all hosts".into(),
                 Recipients::One(host) => host,
             };
-            (format!("send to {to}: {}", summarize_report(&report, report.stamp)), false)
+            (
+                format!("send to {to}: {}", summarize_report(&report, report.stamp)),
+                false,
+            )
         }
-        Action::RequestConnections { host, slices, .. } => {
-            (format!("request the connection list for {} slices from {host}", total(&slices)), true)
-        }
+        Action::RequestConnections { host, slices, .. } => (
+            format!(
+                "request the connection list for {} slices from {host}",
+                total(&slices)
+            ),
+            true,
+        ),
         Action::SaveCheckpoint(Some(_)) => ("write the checkpoint".into(), false),
         Action::SaveCheckpoint(None) => ("remove the checkpoint".into(), false),
         Action::ConfigApplied(_) => ("activate the new configuration".into(), true),
@@ -133,9 +155,17 @@ fn describe(input: &Input) -> String {
         Input::Tick => "timer".into(),
         Input::ReportsReceived(reports) => {
             let describe_report = |heard: &ReceivedReport| {
-                format!("report from {}: {}", heard.report.host, summarize_report(&heard.report, heard.stamp))
+                format!(
+                    "report from {}: {}",
+                    heard.report.host,
+                    summarize_report(&heard.report, heard.stamp)
+                )
             };
-            reports.iter().map(describe_report).collect::<Vec<_>>().join("; ")
+            reports
+                .iter()
+                .map(describe_report)
+                .collect::<Vec<_>>()
+                .join("; ")
         }
         Input::Sent { .. } => "heartbeat sent".into(),
         Input::Committed { change, ok: true } => format!("the kernel applied change {change}"),
@@ -143,14 +173,21 @@ fn describe(input: &Input) -> String {
         Input::Unauthenticated { host } => {
             format!("a datagram from the address of {host} failed authentication")
         }
-        Input::ServingWithOtherSecret { host } => format!("{host} is serving with a different secret"),
+        Input::ServingWithOtherSecret { host } => {
+            format!("{host} is serving with a different secret")
+        }
         Input::CandidateWithOtherSecret { host } => {
             format!("{host} is about to serve with a different secret")
         }
         Input::LaterIncarnation(stamp) => {
-            format!("a peer knows this host as incarnation {}", stamp.incarnation)
+            format!(
+                "a peer knows this host as incarnation {}",
+                stamp.incarnation
+            )
         }
-        Input::OtherVersion { host, part, newer, .. } => {
+        Input::OtherVersion {
+            host, part, newer, ..
+        } => {
             let which = if *newer { "a newer" } else { "an older" };
             let what = match part {
                 ServingRole::None => "is not serving",
@@ -162,10 +199,16 @@ fn describe(input: &Input) -> String {
         Input::Leave => "shutdown requested".into(),
         Input::Drain { service } => format!("operator command: drain {}", service_label(service)),
         Input::Resume { service } => format!("operator command: resume {}", service_label(service)),
-        Input::Health { service, health_failure: None } => {
+        Input::Health {
+            service,
+            health_failure: None,
+        } => {
             format!("service {service} is healthy on this host")
         }
-        Input::Health { service, health_failure: Some(why) } => {
+        Input::Health {
+            service,
+            health_failure: Some(why),
+        } => {
             format!("service {service} is unhealthy on this host: {why}")
         }
         Input::Delivery(sight) if sight.missing.is_empty() => {
@@ -173,44 +216,73 @@ fn describe(input: &Input) -> String {
         }
         Input::Delivery(sight) => {
             let hosts: Vec<&str> = sight.missing.keys().map(String::as_str).collect();
-            format!("not receiving delivery probes from {} ({:?})", hosts.join(", "), sight.arrival)
+            format!(
+                "not receiving delivery probes from {} ({:?})",
+                hosts.join(", "),
+                sight.arrival
+            )
         }
         Input::Weight(weight) => format!("operator command: set the weight to {weight}"),
         Input::ConfigInstalled => "the kernel has the new configuration".into(),
         Input::Stage(_) => "new configuration loaded".into(),
         Input::Scanned(scan) => {
-            format!("{} connections remain on slices that were handed over", scan.left.connections)
+            format!(
+                "{} connections remain on slices that were handed over",
+                scan.left.connections
+            )
         }
         Input::ConnectionsListed { host, slices, .. } => {
-            format!("{host} sent its connection list for {} slices", total(slices))
+            format!(
+                "{host} sent its connection list for {} slices",
+                total(slices)
+            )
         }
-        Input::Link { up: true } => "the VIP interface has carrier and the rules are in place".into(),
-        Input::Link { up: false } => "the VIP interface has no carrier, or the rules are not in place".into(),
+        Input::Link { up: true } => {
+            "the VIP interface has carrier and the rules are in place".into()
+        }
+        Input::Link { up: false } => {
+            "the VIP interface has no carrier, or the rules are not in place".into()
+        }
         Input::Mac(mac) => format!("the VIP interface has MAC address {}", MacAddr(*mac)),
         Input::Frame => "the VIP interface received frames".into(),
-        Input::RetiredReachability(None) => "the state of this host's network path is unknown".into(),
+        Input::RetiredReachability(None) => {
+            "the state of this host's network path is unknown".into()
+        }
         Input::RetiredReachability(Some(true)) => "this host's network path is working".into(),
         Input::RetiredReachability(Some(false)) => "this host's network path is down".into(),
         Input::RetiredInboundLoss(true) => {
             "this host loses most frames from outside the cluster, and a peer may take over".into()
         }
-        Input::RetiredInboundLoss(false) => "incoming frames arrive again, or no peer can take over".into(),
-        Input::Probes(state) => format!("this host's router probes: {}", describe_probes(state.answered)),
+        Input::RetiredInboundLoss(false) => {
+            "incoming frames arrive again, or no peer can take over".into()
+        }
+        Input::Probes(state) => format!(
+            "this host's router probes: {}",
+            describe_probes(state.answered)
+        ),
         Input::OutsideFrame { .. } => "a frame from a client or the router arrived".into(),
-        Input::IncompleteReport { host } => format!("a heartbeat from {host} arrived without its report"),
+        Input::IncompleteReport { host } => {
+            format!("a heartbeat from {host} arrived without its report")
+        }
         Input::SwitchFrame => "the VIP interface received a control frame from the switch".into(),
         Input::Renewed { .. } => "the kernel applied the lease renewal".into(),
         Input::ProbeResults(_) => "new results from the ARP and NDP probes".into(),
         Input::VipProbeReply { by: None } => "no machine answers ARP or NDP for the VIPs".into(),
-        Input::VipProbeReply { by: Some(mac) } => format!("{} answers ARP or NDP for a VIP", MacAddr(*mac)),
-        Input::Generation(generation) => format!("this host runs {}", describe_generation(*generation)),
+        Input::VipProbeReply { by: Some(mac) } => {
+            format!("{} answers ARP or NDP for a VIP", MacAddr(*mac))
+        }
+        Input::Generation(generation) => {
+            format!("this host runs {}", describe_generation(*generation))
+        }
         Input::Details { host, details } => format!(
             "{host} supports protocol {} and runs {}; its router probes: {}",
             details.protocol,
             describe_generation(details.generation),
             describe_probes(details.grade.probes)
         ),
-        Input::RetiredV8Fields(host, _) | Input::RetiredV9Fields(host, _) | Input::RetiredGrade(host, _) => {
+        Input::RetiredV8Fields(host, _)
+        | Input::RetiredV9Fields(host, _)
+        | Input::RetiredGrade(host, _) => {
             format!("part of a report from {host}")
         }
     }
@@ -225,7 +297,10 @@ fn describe_generation(generation: Option<Generation>) -> String {
 
 fn describe_probes(answered: Answered) -> String {
     let word = |result: Option<bool>| {
-        result.map_or("unknown", |is_answered| if is_answered { "answered" } else { "failing" })
+        result.map_or(
+            "unknown",
+            |is_answered| if is_answered { "answered" } else { "failing" },
+        )
     };
     format!("IPv4 {}, IPv6 {}", word(answered.v4), word(answered.v6))
 }
@@ -240,8 +315,18 @@ fn total(slices: &Claims) -> u32 {
 
 /// Summarises a report in a few words.
 fn summarize_report(report: &Report, stamp: Stamp) -> String {
-    let view = report.view.map_or_else(|| "no view".into(), |id| format!("view {id}"));
+    let view = report
+        .view
+        .map_or_else(|| "no view".into(), |id| format!("view {id}"));
     let slices = total(&report.claims);
-    let promise = if report.isolated { ", will not take over" } else { "" };
-    format!("{:?}, {view}, {slices} slices{promise} (sequence {})", report.state, stamp.seq).to_lowercase()
+    let promise = if report.isolated {
+        ", will not take over"
+    } else {
+        ""
+    };
+    format!(
+        "{:?}, {view}, {slices} slices{promise} (sequence {})",
+        report.state, stamp.seq
+    )
+    .to_lowercase()
 }

@@ -36,7 +36,8 @@ pub fn run(config: &Path, host: Option<&str>, record: Option<&Path>, run_dir: &P
     start_log(&log, journal);
     if let Err(error) = raised {
         tracing::info!(
-            "cannot get real-time priority ({error}); under heavy CPU load the agent may lose its lease"
+            "cannot get real-time priority ({error}); under heavy CPU load the agent may lose its \
+             lease"
         );
     }
     runtime()?.block_on(daemon::run(config, host, record, run_dir, log))
@@ -52,27 +53,48 @@ fn open_log() -> io::Result<(Log, bool)> {
 
 /// Parses the value of `ONEMAC_LOG` into a log filter. Returns the default filter if the value is empty or invalid.
 fn filter(requested: &str) -> Targets {
-    let parts: Vec<&str> = requested.split(',').map(str::trim).filter(|part| !part.is_empty()).collect();
+    let parts: Vec<&str> = requested
+        .split(',')
+        .map(str::trim)
+        .filter(|part| !part.is_empty())
+        .collect();
     let requested = parts.join(",").parse().ok().filter(|_| !parts.is_empty());
     // chitchat warns about every dead seed in every round, although the core already reports which hosts are alive.
     // netlink_proto logs an error for every settings notification that it cannot decode.
-    let quiet = [("chitchat", LevelFilter::ERROR), ("netlink_proto", LevelFilter::OFF)];
-    requested.unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO).with_targets(quiet))
+    let quiet = [
+        ("chitchat", LevelFilter::ERROR),
+        ("netlink_proto", LevelFilter::OFF),
+    ];
+    requested.unwrap_or_else(|| {
+        Targets::new()
+            .with_default(LevelFilter::INFO)
+            .with_targets(quiet)
+    })
 }
 
 fn start_log(log: &Log, journal: bool) {
-    let fields = if journal { LevelFilter::INFO } else { LevelFilter::OFF };
-    let filter =
-        filter(&std::env::var("ONEMAC_LOG").unwrap_or_default()).with_target(events::JOURNAL, fields);
+    let fields = if journal {
+        LevelFilter::INFO
+    } else {
+        LevelFilter::OFF
+    };
+    let filter = filter(&std::env::var("ONEMAC_LOG").unwrap_or_default())
+        .with_target(events::JOURNAL, fields);
     if journal {
-        tracing_subscriber::registry().with(filter).with(JournalLayer(log.clone())).init();
+        tracing_subscriber::registry()
+            .with(filter)
+            .with(JournalLayer(log.clone()))
+            .init();
     } else {
         let writer = log.clone();
         let lines = tracing_subscriber::fmt::layer()
             .with_writer(move || writer.clone())
             .with_ansi(io::stderr().is_terminal())
             .with_target(false);
-        tracing_subscriber::registry().with(filter).with(lines).init();
+        tracing_subscriber::registry()
+            .with(filter)
+            .with(lines)
+            .init();
     }
     // The default panic hook writes directly to standard error, which would block the exit until that output is read.
     panic::set_hook(Box::new(|panic| {
@@ -103,11 +125,19 @@ mod tests {
     fn log_filter_ignores_whitespace_and_extra_commas() {
         let most = |requested, target| {
             let levels = [Level::DEBUG, Level::INFO, Level::WARN, Level::ERROR];
-            levels.into_iter().find(|level| filter(requested).would_enable(target, level))
+            levels
+                .into_iter()
+                .find(|level| filter(requested).would_enable(target, level))
         };
         assert_eq!(most("debug,", "onemac"), Some(Level::DEBUG));
-        assert_eq!(most("warn, onemac::gossip=debug", "onemac::gossip::socket"), Some(Level::DEBUG));
-        assert_eq!(most("warn, onemac::gossip=debug", "onemac::daemon"), Some(Level::WARN));
+        assert_eq!(
+            most("warn, onemac::gossip=debug", "onemac::gossip::socket"),
+            Some(Level::DEBUG)
+        );
+        assert_eq!(
+            most("warn, onemac::gossip=debug", "onemac::daemon"),
+            Some(Level::WARN)
+        );
         for usual in ["", " ", "onemac=loud"] {
             assert_eq!(
                 [most(usual, "onemac"), most(usual, "chitchat")],

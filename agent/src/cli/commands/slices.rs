@@ -23,7 +23,10 @@ pub fn slices(run_dir: &Path, json: bool) -> Result<()> {
     if json {
         return print_json(&slices);
     }
-    let texts: Vec<String> = slices.iter().map(|(service, slices)| text(service, slices)).collect();
+    let texts: Vec<String> = slices
+        .iter()
+        .map(|(service, slices)| text(service, slices))
+        .collect();
     print!("{}", texts.join("\n"));
     Ok(())
 }
@@ -36,18 +39,28 @@ fn text(service: &str, slices: &[Slice]) -> String {
         }
     }
     let last = SYMBOLS.chars().last().unwrap_or(UNOWNED);
-    let signs: BTreeMap<&str, char> =
-        of.keys().copied().zip(SYMBOLS.chars().chain(std::iter::repeat(last))).collect();
+    let signs: BTreeMap<&str, char> = of
+        .keys()
+        .copied()
+        .zip(SYMBOLS.chars().chain(std::iter::repeat(last)))
+        .collect();
     let width = of.keys().map(|host| host.len()).max().unwrap_or(0);
 
     let mut text = format!("service {service}, {} slices\n\n", slices.len());
     for (host, mine) in &of {
         let share = mine.len() as f64 * 100.0 / slices.len() as f64;
-        text += &format!("  {}  {host:width$}  {:>5}  {share:5.1} %\n", signs[host], mine.len());
+        text += &format!(
+            "  {}  {host:width$}  {:>5}  {share:5.1} %\n",
+            signs[host],
+            mine.len()
+        );
     }
     let moving: Vec<&Slice> = slices.iter().filter(|slice| is_moving(slice)).collect();
     let unowned = slices.iter().filter(|slice| slice.owner.is_none()).count();
-    for (sign, count, what) in [(MOVING, moving.len(), "moving"), (UNOWNED, unowned, "no owner")] {
+    for (sign, count, what) in [
+        (MOVING, moving.len(), "moving"),
+        (UNOWNED, unowned, "no owner"),
+    ] {
         if count > 0 {
             text += &format!("  {sign}  {what:width$}  {count:>5}\n");
         }
@@ -59,7 +72,11 @@ fn text(service: &str, slices: &[Slice]) -> String {
         None => UNOWNED,
     };
     for row in slices.chunks(ROW) {
-        text += &format!("{:>6}  {}\n", row[0].slice, row.iter().map(sign).collect::<String>());
+        text += &format!(
+            "{:>6}  {}\n",
+            row[0].slice,
+            row.iter().map(sign).collect::<String>()
+        );
     }
     text += "\n";
     for (host, mine) in &of {
@@ -71,14 +88,18 @@ fn text(service: &str, slices: &[Slice]) -> String {
             hosts => hosts.join(", "),
         };
         let owner = slice.owner.as_deref().unwrap_or_default();
-        text += &format!("slice {} is moving to {owner}; currently served by {by}\n", slice.slice);
+        text += &format!(
+            "slice {} is moving to {owner}; currently served by {by}\n",
+            slice.slice
+        );
     }
     text
 }
 
 /// Returns whether the slice is being accepted by a host other than its owner, or is not yet accepted by any host.
 fn is_moving(slice: &Slice) -> bool {
-    slice.owner.is_some() && (slice.claimed_by.len() != 1 || slice.claimed_by.first() != slice.owner.as_ref())
+    slice.owner.is_some()
+        && (slice.claimed_by.len() != 1 || slice.claimed_by.first() != slice.owner.as_ref())
 }
 
 /// Collapses consecutive numbers into ranges, so that `1 2 3 7` becomes `1-3`, `7`.
@@ -90,13 +111,21 @@ fn ranges(numbers: &[u32]) -> Vec<String> {
             _ => parts.push((n, n)),
         }
     }
-    let part = |(a, b): &(u32, u32)| if a == b { a.to_string() } else { format!("{a}-{b}") };
+    let part = |(a, b): &(u32, u32)| {
+        if a == b {
+            a.to_string()
+        } else {
+            format!("{a}-{b}")
+        }
+    };
     parts.iter().map(part).collect()
 }
 
 /// Wraps `words` after `label`, aligning continuation lines with the first word.
 fn wrap_with_label(label: &str, words: &[String]) -> String {
-    let words = [&label[..label.len() - 1]].into_iter().chain(words.iter().map(String::as_str));
+    let words = [&label[..label.len() - 1]]
+        .into_iter()
+        .chain(words.iter().map(String::as_str));
     crate::util::names::wrap_words(words, WIDTH, label.chars().count()).join("\n") + "\n"
 }
 
@@ -137,8 +166,14 @@ mod tests {
     fn wraps_long_lines() {
         let words: Vec<String> = (0..100).map(|n| format!("{}", n * 2)).collect();
         let text = wrap_with_label("ns1  ", &words);
-        assert!(text.lines().count() > 2 && text.lines().all(|line| line.len() <= WIDTH), "{text}");
-        assert!(text.lines().skip(1).all(|line| line.starts_with("     ")), "{text}");
+        assert!(
+            text.lines().count() > 2 && text.lines().all(|line| line.len() <= WIDTH),
+            "{text}"
+        );
+        assert!(
+            text.lines().skip(1).all(|line| line.starts_with("     ")),
+            "{text}"
+        );
         assert_eq!(text.split_whitespace().skip(1).collect::<Vec<_>>(), words);
     }
 }

@@ -39,8 +39,12 @@ pub fn status(run_dir: &Path, json: bool, verbose: bool) -> Result<()> {
 /// Returns warnings about server processes on this host, which the CLI can inspect but the agent may not be able to.
 fn local_server_warnings(status: &Status) -> Vec<Warning> {
     let config = setup::load_config(&status.process.config).ok();
-    let host = config.as_ref().and_then(|config| Some((config, config.host(&status.host)?)));
-    host.map_or(Vec::new(), |(config, host)| doctor::check_servers(config, host, Some(status.process.pid)))
+    let host = config
+        .as_ref()
+        .and_then(|config| Some((config, config.host(&status.host)?)));
+    host.map_or(Vec::new(), |(config, host)| {
+        doctor::check_servers(config, host, Some(status.process.pid))
+    })
 }
 
 /// Renders the status. On a terminal it is wrapped, and unless it is `verbose`, cut to one screen.
@@ -52,7 +56,10 @@ fn text(status: &Status, screen: Option<Screen>, verbose: bool) -> String {
             .collect()
     };
     let head = layout(
-        [Verdict::of(status).to_string(), String::new()].into_iter().chain(identity(status)).collect(),
+        [Verdict::of(status).to_string(), String::new()]
+            .into_iter()
+            .chain(identity(status))
+            .collect(),
     );
     let mut services = layout(services::lines(status, verbose));
     let mut advice = layout([warning_lines(status), note_lines(status)].concat());
@@ -63,11 +70,21 @@ fn text(status: &Status, screen: Option<Screen>, verbose: bool) -> String {
     let limit = screen.filter(|screen| !verbose && screen.rows(&head) < screen.room());
     if let Some(screen) = limit {
         // The advice matters more than the end of a long list of services.
-        let room = screen.room().saturating_sub(screen.rows(&head) + screen.rows(&advice) + 2);
+        let room = screen
+            .room()
+            .saturating_sub(screen.rows(&head) + screen.rows(&advice) + 2);
         services = screen.truncate(services, room.max(screen.room() / 3));
     }
-    let mut parts =
-        vec![head, services, advice, if verbose { layout(details::lines(status)) } else { Vec::new() }];
+    let mut parts = vec![
+        head,
+        services,
+        advice,
+        if verbose {
+            layout(details::lines(status))
+        } else {
+            Vec::new()
+        },
+    ];
     parts.retain(|lines| !lines.is_empty());
     let mut lines = parts.join(&String::new());
     if let Some(screen) = limit {
@@ -79,16 +96,32 @@ fn text(status: &Status, screen: Option<Screen>, verbose: bool) -> String {
 /// Returns the lines that name the cluster and this host.
 pub fn identity(status: &Status) -> [String; 2] {
     [
-        format!("cluster {}  VIP {}", status.cluster, join_abbreviated(&status.describe_vips())),
-        format!("host    {}  {}", status.host, overview::local_activity(status)),
+        format!(
+            "cluster {}  VIP {}",
+            status.cluster,
+            join_abbreviated(&status.describe_vips())
+        ),
+        format!(
+            "host    {}  {}",
+            status.host,
+            overview::local_activity(status)
+        ),
     ]
 }
 
 /// Returns whether every host is doing what the configuration says.
 fn is_normal(status: &Status) -> bool {
-    let is_usual = |role| matches!(role, Role::Active | Role::Standby | Role::WeightZero | Role::Unused);
+    let is_usual = |role| {
+        matches!(
+            role,
+            Role::Active | Role::Standby | Role::WeightZero | Role::Unused
+        )
+    };
     Verdict::of(status).level == Level::Ok
-        && status.hosts.iter().all(|host| is_usual(overview::host_role(status, host)))
+        && status
+            .hosts
+            .iter()
+            .all(|host| is_usual(overview::host_role(status, host)))
 }
 
 fn warning_lines(status: &Status) -> Vec<String> {
@@ -98,7 +131,10 @@ fn warning_lines(status: &Status) -> Vec<String> {
         lines.extend(group.lines().map(|what| format!("! {what}")));
         lines.push(format!("  -> {}", group.remedy));
     }
-    let code = groups.first().map(|group| &group.code).filter(|code| !code.is_empty());
+    let code = groups
+        .first()
+        .map(|group| &group.code)
+        .filter(|code| !code.is_empty());
     lines.extend(code.map(|code| format!("For details, run: onemac explain {code}")));
     lines
 }

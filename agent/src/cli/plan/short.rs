@@ -9,10 +9,14 @@ use crate::util::names::join_abbreviated;
 impl Plan {
     /// Returns a summary of the interfaces, addresses and sysctls, and of what the rules do at each hook.
     pub fn to_short_text(&self) -> String {
-        let slices = self.services.iter().map(|(name, owned)| format!("{name} {}", owned.len()));
+        let slices = self
+            .services
+            .iter()
+            .map(|(name, owned)| format!("{name} {}", owned.len()));
         let slices = join_abbreviated(&slices.collect::<Vec<_>>());
         let (cluster, host, alive) = (&self.cluster, &self.host, join_abbreviated(&self.alive));
-        let mut text = format!("cluster    {cluster}, host {host}, assuming these hosts are up: {alive}\n");
+        let mut text =
+            format!("cluster    {cluster}, host {host}, assuming these hosts are up: {alive}\n");
         let mut row = |head: &str, what: &str| {
             let _ = writeln!(text, "{head:9}  {what}");
         };
@@ -25,17 +29,31 @@ impl Plan {
         }
         for (service, addresses) in &self.addresses {
             let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-            row("addresses", &format!("{} (while active for {service})", join_abbreviated(&addresses)));
+            row(
+                "addresses",
+                &format!(
+                    "{} (while active for {service})",
+                    join_abbreviated(&addresses)
+                ),
+            );
         }
         for (number, (service, by)) in self.forwarded_by.iter().enumerate() {
-            row(if number == 0 { "forwarded" } else { "" }, &format!("{service}: {by}"));
+            row(
+                if number == 0 { "forwarded" } else { "" },
+                &format!("{service}: {by}"),
+            );
         }
         let _ = writeln!(
             text,
             "\nrules      in nftables tables named {}; other tables are not changed",
             names().table
         );
-        let width = self.hooks.iter().map(|hook| hook.place.len()).max().unwrap_or(0);
+        let width = self
+            .hooks
+            .iter()
+            .map(|hook| hook.place.len())
+            .max()
+            .unwrap_or(0);
         for hook in &self.hooks {
             let _ = writeln!(text, "  {:width$}  {}", hook.place, hook.purpose);
         }
@@ -46,8 +64,13 @@ impl Plan {
                 .flatten()
                 .any(|it| name.contains(&format!(".{}.", it.name)))
         };
-        let (own, others): (Vec<_>, Vec<_>) = self.sysctls.iter().partition(|setting| made(&setting.name));
-        let _ = writeln!(text, "\nsysctls    {} on onemac's own interfaces, plus:", own.len());
+        let (own, others): (Vec<_>, Vec<_>) =
+            self.sysctls.iter().partition(|setting| made(&setting.name));
+        let _ = writeln!(
+            text,
+            "\nsysctls    {} on onemac's own interfaces, plus:",
+            own.len()
+        );
         for setting in others {
             let _ = writeln!(text, "  {} = {}", setting.name, setting.value);
         }
@@ -56,8 +79,15 @@ impl Plan {
 }
 
 fn describe_interface(link: &Link) -> String {
-    let mac = if link.relay { format!("of {} (relay mode)", link.on) } else { link.mac.clone() };
-    format!("{} ({} on {}), MAC address {mac}", link.name, link.kind, link.on)
+    let mac = if link.relay {
+        format!("of {} (relay mode)", link.on)
+    } else {
+        link.mac.clone()
+    };
+    format!(
+        "{} ({} on {}), MAC address {mac}",
+        link.name, link.kind, link.on
+    )
 }
 
 #[cfg(test)]
@@ -68,10 +98,15 @@ mod tests {
 
     #[test]
     fn plans_list_addresses_on_other_interfaces() {
-        let config = onemac_config::parse("", include_str!("../../../../examples/nat-router.yaml")).unwrap();
+        let config =
+            onemac_config::parse("", include_str!("../../../../examples/nat-router.yaml")).unwrap();
         let (host, secrets) = (&config.hosts[0], Secrets::parse(&"0".repeat(64)).unwrap());
-        let plan =
-            plan::plan(&config, host, Vec::new(), crate::director::initial_state(&config, host, &secrets));
+        let plan = plan::plan(
+            &config,
+            host,
+            Vec::new(),
+            crate::director::initial_state(&config, host, &secrets),
+        );
         assert!(plan.nft.contains("chain addresses_in_eth1"));
         for text in [plan.to_text(), plan.to_short_text()] {
             assert!(text.contains("203.0.113.80/24 on eth1"), "{text}");
@@ -80,12 +115,16 @@ mod tests {
 
     #[test]
     fn short_plan_fits_on_one_screen() {
-        let config =
-            onemac_config::parse("first.yaml", include_str!("../../../../examples/first.yaml")).unwrap();
+        let config = onemac_config::parse(
+            "first.yaml",
+            include_str!("../../../../examples/first.yaml"),
+        )
+        .unwrap();
         let host = &config.hosts[0];
         let secrets = Secrets::parse(&"0".repeat(64)).unwrap();
         let alive = config.hosts.iter().map(|host| host.name.clone()).collect();
-        let text = plan::plan(&config, host, alive, initial_state(&config, host, &secrets)).to_short_text();
+        let text = plan::plan(&config, host, alive, initial_state(&config, host, &secrets))
+            .to_short_text();
         assert!(text.lines().count() < 24, "{text}");
         for words in [
             "default 256, dns 256, web 256 (out of 1024)",

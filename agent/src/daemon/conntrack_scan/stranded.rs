@@ -20,8 +20,12 @@ impl Stranded {
     /// `vips` are the VIPs whose receiver cannot relay to this host.
     pub(super) fn new(vips: &BTreeSet<IpAddr>, node: &Node) -> Self {
         let moved = node.moving_slices().iter().filter(|_| !vips.is_empty());
-        let slices = moved.flat_map(|(service, slices)| slices.keys().map(|slice| (service.clone(), *slice)));
-        Stranded { vips: vips.clone(), slices: slices.collect() }
+        let slices = moved
+            .flat_map(|(service, slices)| slices.keys().map(|slice| (service.clone(), *slice)));
+        Stranded {
+            vips: vips.clone(),
+            slices: slices.collect(),
+        }
     }
 
     /// Resets the stranded ones among `connections`, and removes them from the list.
@@ -39,14 +43,18 @@ impl Stranded {
         let is_stranded =
             |c: &mut Connection| self.covers(all_vips, c.vip) && self.slices.contains(&slice_of(c));
         let stranded: Vec<Connection> = connections.extract_if(.., is_stranded).collect();
-        let open = stranded.iter().filter(|connection| connection.is_live()).count();
+        let open = stranded
+            .iter()
+            .filter(|connection| connection.is_live())
+            .count();
         let stranded: BTreeSet<_> = stranded.iter().map(ends).collect();
         if open == 0 {
             return;
         }
         tracing::warn!(
-            "resetting {open} connections, because the network would drop their packets on the way from the host that \
-             now receives the VIP's traffic; `onemac doctor` gives the reason"
+            "resetting {open} connections, because the network would drop their packets on the \
+             way from the host that now receives the VIP's traffic; `onemac doctor` gives the \
+             reason"
         );
         // If this fails, or the server is in a container, the new owner resets a connection when its client next sends.
         if let Err(error) =
@@ -61,7 +69,10 @@ impl Stranded {
 
     /// Returns whether the packets for a destination are lost. The clients of a gateway may use any VIP as their next hop.
     fn covers(&self, all_vips: &[IpAddr], destination: IpAddr) -> bool {
-        let mut next_hops = all_vips.iter().filter(|vip| vip.is_ipv4() == destination.is_ipv4()).peekable();
+        let mut next_hops = all_vips
+            .iter()
+            .filter(|vip| vip.is_ipv4() == destination.is_ipv4())
+            .peekable();
         self.vips.contains(&destination)
             || next_hops.peek().is_some() && next_hops.all(|vip| self.vips.contains(vip))
     }

@@ -77,8 +77,17 @@ impl Driver {
     /// Starts applying the agent's active configuration.
     pub(super) fn activate(&mut self, sources: Option<Sources>) {
         let configs = &self.agent.configs;
-        let (config, host, id) = (configs.active().clone(), configs.me.clone(), self.agent.config());
-        self.run_in_order(Ordered::Config(Box::new(ActiveConfig { config, host, id, sources })));
+        let (config, host, id) = (
+            configs.active().clone(),
+            configs.me.clone(),
+            self.agent.config(),
+        );
+        self.run_in_order(Ordered::Config(Box::new(ActiveConfig {
+            config,
+            host,
+            id,
+            sources,
+        })));
     }
 
     /// Does the work now, or after the installation if one is in progress.
@@ -92,10 +101,13 @@ impl Driver {
 
     /// Completes the installation after [`Activation::wait`] has returned, and works through the backlog.
     pub(super) async fn finish_installation(&mut self) {
-        let Some(Installation { config, task, .. }) = self.activation.installation.take() else { return };
+        let Some(Installation { config, task, .. }) = self.activation.installation.take() else {
+            return;
+        };
         if !task.is_finished() {
             tracing::error!(
-                "the kernel has not accepted the new configuration after {} s; this host gives up its slices until it does",
+                "the kernel has not accepted the new configuration after {} s; this host gives up \
+                 its slices until it does",
                 INSTALL_TIMEOUT.as_secs()
             );
             let _ = task.await;
@@ -119,26 +131,40 @@ impl Driver {
     }
 
     fn install(&mut self, new: Box<ActiveConfig>) {
-        let Some(sources) = new.sources.clone() else { return self.adopt(*new) };
+        let Some(sources) = new.sources.clone() else {
+            return self.adopt(*new);
+        };
         let wanted = initial_state(&new.config, &new.host, &self.context.secrets);
         let hosts = new.config.hosts.iter().map(|host| host.gossip.ip());
-        self.kernel.set_external_addresses(wanted.vips.clone(), hosts.collect());
+        self.kernel
+            .set_external_addresses(wanted.vips.clone(), hosts.collect());
         if self.has_rules_for(&new.config, &wanted) {
             return self.adopt(*new);
         }
         let (kernel, before) = (Arc::clone(&self.kernel), self.context.config.vips.clone());
         let task = self.kernel.links.runtime.spawn(async move {
-            kernel.change(&before, wanted, &sources).await.unwrap_or_else(|error| tracing::error!("{error}"));
+            kernel
+                .change(&before, wanted, &sources)
+                .await
+                .unwrap_or_else(|error| tracing::error!("{error}"));
         });
         let deadline = Instant::now() + INSTALL_TIMEOUT;
-        self.activation.installation = Some(Installation { config: new, task, deadline });
+        self.activation.installation = Some(Installation {
+            config: new,
+            task,
+            deadline,
+        });
     }
 
     /// Whether the rules of the previous configuration also fit `config`, whose desired state is `wanted`.
     fn has_rules_for(&self, config: &ClusterConfig, wanted: &DesiredState) -> bool {
         let before = &self.context.config;
         (&wanted.vips, &wanted.services, &wanted.interface)
-            == (&before.vips, &setup::kernel_services(before), &self.context.host.interface)
+            == (
+                &before.vips,
+                &setup::kernel_services(before),
+                &self.context.host.interface,
+            )
             && setup::forwarded_services(config) == setup::forwarded_services(before)
             && wanted.prefixes == before.vip_prefixes
             && wanted.addresses == setup::service_addresses(before)
@@ -146,7 +172,15 @@ impl Driver {
     }
 
     /// Switches the rest of the I/O layer to a configuration that the kernel is set up for.
-    fn adopt(&mut self, ActiveConfig { config, host, id, sources }: ActiveConfig) {
+    fn adopt(
+        &mut self,
+        ActiveConfig {
+            config,
+            host,
+            id,
+            sources,
+        }: ActiveConfig,
+    ) {
         (self.context.config, self.context.host) = (config, host);
         if sources.is_some() {
             self.update_network_info();

@@ -21,12 +21,22 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(50);
 impl Driver {
     fn validate_secrets(&self, new: &Secrets) -> Result<()> {
         let status = self.agent.status(clock::now());
-        secrets::validate(&self.context, new, &status, &self.transports.socket.peer_secrets())
+        secrets::validate(
+            &self.context,
+            new,
+            &status,
+            &self.transports.socket.peer_secrets(),
+        )
     }
 
     /// Loads a configuration and a secret. Nothing changes if either is invalid. A configuration under which no host
     /// would serve is also rejected, unless `force` is set.
-    pub(super) fn load(&mut self, config: ClusterConfig, secrets: Secrets, force: bool) -> Result<String> {
+    pub(super) fn load(
+        &mut self,
+        config: ClusterConfig,
+        secrets: Secrets,
+        force: bool,
+    ) -> Result<String> {
         self.agent.configs.admit(&self.agent, &config, force)?;
         self.validate_secrets(&secrets)?;
         let now = self.now();
@@ -37,13 +47,17 @@ impl Driver {
         self.transports.socket.set_keys(secrets.keys());
         self.agent.frames.set_keys(&secrets.frame_keys());
         self.context.secrets = secrets;
-        Ok(format!("{message}; {}", secrets::describe_accepted(&self.context.secrets)))
+        Ok(format!(
+            "{message}; {}",
+            secrets::describe_accepted(&self.context.secrets)
+        ))
     }
 
     /// Starts the configured health checks and real servers. `continued` is true if this agent resumes the previous
     /// agent's incarnation.
     pub fn reconfigure_services(&mut self, continued: bool) -> Result<()> {
-        self.real_servers.reconfigure(&self.context, &self.kernel, &self.path.name, continued)?;
+        self.real_servers
+            .reconfigure(&self.context, &self.kernel, &self.path.name, continued)?;
         if let Some(up) = self.links.reconfigure(&self.context.config)? {
             let now = self.now();
             self.agent.set_links(now, up);
@@ -53,9 +67,13 @@ impl Driver {
 
     /// Updates the gossip socket's peer list and persists the state that a later agent will need.
     pub fn persist_state(&mut self) {
-        self.transports.socket.set_peers(self.agent.configs.peers().into_iter().collect());
+        self.transports
+            .socket
+            .set_peers(self.agent.configs.peers().into_iter().collect());
         run_files::save_state(&self.agent, &self.context);
-        self.files.generation.store(self.agent.configs.saved_state());
+        self.files
+            .generation
+            .store(self.agent.configs.saved_state());
     }
 
     /// Handles a change in the state of the packet path.
@@ -77,15 +95,19 @@ impl Driver {
 
     /// Returns an error if a new agent would be unable to resume this incarnation.
     pub(super) fn can_restart(&self) -> Result<()> {
-        self.agent.ensure_restartable(clock::now(), setup::load_config(&self.context.file).ok())?;
+        self.agent
+            .ensure_restartable(clock::now(), setup::load_config(&self.context.file).ok())?;
         // The Debian package's postinst waits and retries if the message says "try again when".
         if self.housekeeping.roles.has_pending_hooks() {
             return Err(Failure::failed(
-                "a role hook is running, and a restart would kill it; try again when it has finished",
+                "a role hook is running, and a restart would kill it; try again when it has \
+                 finished",
             ));
         }
         if self.requests.config.is_busy() {
-            return Err(Failure::failed("the config file is being written; try again when it has finished"));
+            return Err(Failure::failed(
+                "the config file is being written; try again when it has finished",
+            ));
         }
         // A new agent would refuse to start while it conflicts with IPVS virtual services created by other software.
         if let Some(fault) = self.context.warnings.get(&IPVS_UPDATE_FAILED) {
@@ -108,7 +130,9 @@ impl Driver {
 
     /// Re-executes the binary, keeping the same incarnation. Returns only on failure.
     pub(super) async fn restart(&mut self) {
-        let Some((until, answer)) = self.requests.restart.pending.take() else { return };
+        let Some((until, answer)) = self.requests.restart.pending.take() else {
+            return;
+        };
         // A shutdown or a configuration change may have started since the request was accepted.
         if let Err(why) = self.can_restart() {
             return restart::refuse(answer, why);
@@ -137,10 +161,16 @@ impl Driver {
         let _ = answer.send(Ok("restarting".into()));
         // Give the reply time to be sent before exec closes its socket.
         tokio::time::sleep(Duration::from_millis(5)).await;
-        self.context.warnings.events().hand_over(&self.context.run_dir, true);
+        self.context
+            .warnings
+            .events()
+            .hand_over(&self.context.run_dir, true);
         self.prepare_for_another_binary().await;
         restart::execute(&self.context.binary, &self.context.host.name);
-        self.context.warnings.events().hand_over(&self.context.run_dir, false);
+        self.context
+            .warnings
+            .events()
+            .hand_over(&self.context.run_dir, false);
         // The exec failed. Restore the earlier checkpoint so that a later agent does not resume from this soon-to-be
         // stale state.
         self.files.checkpoint.save(self.agent.saved_checkpoint());

@@ -100,18 +100,25 @@ impl ConfigJobs {
 impl Driver {
     /// Reloads the configuration and the secret, and logs the result.
     pub fn reload_and_log(&mut self) {
-        self.queue_job(Job::Reload { force: false, reply: None });
+        self.queue_job(Job::Reload {
+            force: false,
+            reply: None,
+        });
     }
 
     /// Reloads the configuration and the secret for `onemac reload`.
     pub(super) fn reload(&mut self, force: bool, reply: ReplySender) {
-        self.queue_job(Job::Reload { force, reply: Some(reply) });
+        self.queue_job(Job::Reload {
+            force,
+            reply: Some(reply),
+        });
     }
 
     /// Edits the config file and loads it.
     pub(super) fn edit(&mut self, requester: Requester, edit: &Edit) {
         // A peer repeats its command until it gets the reply.
-        let is_same = |job: &Job| matches!(job, Job::Edit(from, it) if (from, it) == (&requester, edit));
+        let is_same =
+            |job: &Job| matches!(job, Job::Edit(from, it) if (from, it) == (&requester, edit));
         if !self.requests.config.queue.iter().any(is_same) {
             self.queue_job(Job::Edit(requester, edit.clone()));
         }
@@ -122,7 +129,10 @@ impl Driver {
         let files = [self.context.file.clone(), self.context.secret_path()];
         // Unlike a blocking task, a detached thread is not waited for when the agent exits.
         let spawned = crate::util::runtime::thread("sync", move || {
-            files.iter().filter_map(|file| sync(file)).for_each(|warning| tracing::warn!("{warning}"));
+            files
+                .iter()
+                .filter_map(|file| sync(file))
+                .for_each(|warning| tracing::warn!("{warning}"));
         });
         if let Err(error) = spawned {
             tracing::warn!("{error}");
@@ -137,10 +147,18 @@ impl Driver {
                 self.requests.config.undo.take_if(|_| result.is_ok());
                 result
             }
-            (DiskResult::Replaced(files, previous), Some(Job::Edit(requester, Edit::Replace(text)))) => {
+            (
+                DiskResult::Replaced(files, previous),
+                Some(Job::Edit(requester, Edit::Replace(text))),
+            ) => {
                 let (requesters, text) = (self.requests.config.requesters_of(text), text.clone());
                 let config = self.agent.configs.loaded().clone();
-                let undo = Undo { requesters, text, file: previous, config };
+                let undo = Undo {
+                    requesters,
+                    text,
+                    file: previous,
+                    config,
+                };
                 let is_repeated = self.is_repeated(requester, &undo, &files.config);
                 match self.load_files(files, true) {
                     Ok(message) if is_repeated => Ok(message),
@@ -163,7 +181,9 @@ impl Driver {
             }
             (DiskResult::Restored, _) => Ok(self.load_previous_config()),
             (DiskResult::Finished(result), _) => result.map_err(Failure::from),
-            (DiskResult::Read(_) | DiskResult::Replaced(..), _) => Err(failed!("the request was lost")),
+            (DiskResult::Read(_) | DiskResult::Replaced(..), _) => {
+                Err(failed!("the request was lost"))
+            }
         };
         if let Some(job) = self.requests.config.queue.pop_front() {
             self.finish_job(job, result);
@@ -182,7 +202,9 @@ impl Driver {
     /// Starts the disk I/O of the first job, unless it is already running.
     fn start_job(&mut self) {
         let (jobs, configs) = (&mut self.requests.config, &self.agent.configs);
-        let Some(job) = jobs.queue.front().filter(|_| jobs.running.is_empty()) else { return };
+        let Some(job) = jobs.queue.front().filter(|_| jobs.running.is_empty()) else {
+            return;
+        };
         let (file, secret) = (self.context.file.clone(), self.context.secret_path());
         match job {
             Job::Reload { .. } => jobs.spawn(move || DiskResult::Read(read(&file, &secret))),
@@ -194,13 +216,21 @@ impl Driver {
                 });
             }
             Job::Edit(requester, Edit::Rollback(text)) => {
-                let previous = jobs.undo.as_ref().filter(|undo| undo.text == *text).map(|undo| {
-                    // The previous configuration may contain a command that was deliberately removed.
-                    if matches!(requester, Requester::Host(..)) {
-                        configs.admit_from_peer(&undo.config).map_err(Refusal::Failed)?;
-                    }
-                    configs.admit(&self.agent, &undo.config, true).map(|()| undo.file.clone())
-                });
+                let previous = jobs
+                    .undo
+                    .as_ref()
+                    .filter(|undo| undo.text == *text)
+                    .map(|undo| {
+                        // The previous configuration may contain a command that was deliberately removed.
+                        if matches!(requester, Requester::Host(..)) {
+                            configs
+                                .admit_from_peer(&undo.config)
+                                .map_err(Refusal::Failed)?;
+                        }
+                        configs
+                            .admit(&self.agent, &undo.config, true)
+                            .map(|()| undo.file.clone())
+                    });
                 let text = text.clone();
                 jobs.spawn(move || roll_back(&file, &text, previous));
             }
@@ -216,10 +246,20 @@ impl Driver {
         })
     }
 
-    fn load_files(&mut self, Files { config, secrets, mut warnings }: Files, force: bool) -> Result<String> {
+    fn load_files(
+        &mut self,
+        Files {
+            config,
+            secrets,
+            mut warnings,
+        }: Files,
+        force: bool,
+    ) -> Result<String> {
         self.check_new_interfaces(&config)?;
         let message = self.load(config, secrets, force)?;
-        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        warnings
+            .iter()
+            .for_each(|warning| tracing::warn!("{warning}"));
         warnings.push(message);
         Ok(warnings.join("; "))
     }
@@ -227,17 +267,21 @@ impl Driver {
     /// Rejects an address on a missing interface, which would make its service unhealthy. An interface that the active
     /// configuration already names may be missing, so that its failure does not block other changes.
     fn check_new_interfaces(&self, config: &ClusterConfig) -> Result<()> {
-        let (known, mut wanted) =
-            (setup::service_addresses(&self.context.config), setup::service_addresses(config));
+        let (known, mut wanted) = (
+            setup::service_addresses(&self.context.config),
+            setup::service_addresses(config),
+        );
         wanted.retain(|entry| {
-            let may_serve =
-                config.service(&entry.service).is_none_or(|it| it.allows_host(&self.context.host.name));
+            let may_serve = config
+                .service(&entry.service)
+                .is_none_or(|it| it.allows_host(&self.context.host.name));
             may_serve && !known.iter().any(|it| it.interface == entry.interface)
         });
         look_up_interfaces(&mut wanted);
         match wanted.iter().find(|entry| entry.index.is_none()) {
             Some(entry) => Err(failed!(
-                "there is no interface {} on this host; create it, or correct `addresses` in service {}",
+                "there is no interface {} on this host; create it, or correct `addresses` in \
+                 service {}",
                 entry.interface,
                 entry.service
             )),
@@ -246,7 +290,13 @@ impl Driver {
     }
 
     fn load_previous_config(&mut self) -> String {
-        if let Some(config) = self.requests.config.undo.as_ref().map(|undo| undo.config.clone()) {
+        if let Some(config) = self
+            .requests
+            .config
+            .undo
+            .as_ref()
+            .map(|undo| undo.config.clone())
+        {
             let now = self.now();
             self.agent.reload(now, config);
         }
@@ -255,14 +305,21 @@ impl Driver {
 
     fn finish_job(&mut self, job: Job, result: Result<String>) {
         match (job, result) {
-            (Job::Reload { reply: Some(reply), .. }, result) => {
+            (
+                Job::Reload {
+                    reply: Some(reply), ..
+                },
+                result,
+            ) => {
                 self.process_outputs();
                 self.run_in_order(Ordered::ReloadReply(reply, result));
             }
             (Job::Reload { reply: None, .. }, Ok(message)) => tracing::info!("{message}"),
             (Job::Reload { reply: None, .. }, Err(why)) => tracing::error!("{why}"),
             (Job::Edit(requester, edit), result) => {
-                if let (Edit::Replace(text), Err(_)) | (Edit::Rollback(text), Ok(_)) = (&edit, &result) {
+                if let (Edit::Replace(text), Err(_)) | (Edit::Rollback(text), Ok(_)) =
+                    (&edit, &result)
+                {
                     self.agent.configs.forget_applied(text);
                     self.persist_state();
                 }
@@ -274,7 +331,10 @@ impl Driver {
                     why => Refusal::Failed(why.to_string()),
                 });
                 // To a peer, an error means that nothing has changed. It learns of an unknown outcome from its timeout.
-                if !matches!((&requester, &result), (Requester::Host(..), Err(Refusal::Unconfirmed(_)))) {
+                if !matches!(
+                    (&requester, &result),
+                    (Requester::Host(..), Err(Refusal::Unconfirmed(_)))
+                ) {
                     self.agent.reply(requester, result);
                 }
             }
@@ -285,7 +345,11 @@ impl Driver {
 fn read(file: &Path, secret: &Path) -> Result<Files> {
     let (config, secrets) = (setup::load_config(file)?, Secrets::load(secret)?);
     check_addresses(&config)?;
-    Ok(Files { config, secrets, warnings: [file, secret].into_iter().filter_map(sync).collect() })
+    Ok(Files {
+        config,
+        secrets,
+        warnings: [file, secret].into_iter().filter_map(sync).collect(),
+    })
 }
 
 fn replace(
@@ -300,7 +364,14 @@ fn replace(
     check_addresses(&config).map_err(refused)?;
     let (previous, mut warnings) = applied::replace(file, text, loaded)?;
     warnings.extend(sync(secret));
-    Ok(DiskResult::Replaced(Files { config, secrets, warnings }, previous))
+    Ok(DiskResult::Replaced(
+        Files {
+            config,
+            secrets,
+            warnings,
+        },
+        previous,
+    ))
 }
 
 /// Rejects a configuration that lists one of this host's own addresses in a service's `addresses`.
@@ -315,14 +386,17 @@ fn roll_back(
     text: &str,
     previous: Option<std::result::Result<Previous, Refusal>>,
 ) -> DiskResult {
-    let restore = |previous: Previous| applied::restore(file, text, &previous).map_err(Refusal::Failed);
+    let restore =
+        |previous: Previous| applied::restore(file, text, &previous).map_err(Refusal::Failed);
     match previous.map(|previous| previous.and_then(restore)) {
         Some(Ok(())) => DiskResult::Restored,
         Some(Err(why)) => DiskResult::Finished(Err(why)),
-        None if applied::contains(file, text) => DiskResult::Finished(Err(Refusal::Failed(format!(
-            "{} has the new contents, and the running agent did not write them",
-            file.display()
-        )))),
+        None if applied::contains(file, text) => {
+            DiskResult::Finished(Err(Refusal::Failed(format!(
+                "{} has the new contents, and the running agent did not write them",
+                file.display()
+            ))))
+        }
         None => DiskResult::Finished(Ok("nothing to roll back".into())),
     }
 }
@@ -330,5 +404,8 @@ fn roll_back(
 /// Syncs a file that another program has written. Returns a warning if that fails.
 fn sync(file: &Path) -> Option<String> {
     let error = durable::sync(file).err()?;
-    Some(format!("cannot sync {} to disk, so it may not survive a power cut: {error}", file.display()))
+    Some(format!(
+        "cannot sync {} to disk, so it may not survive a power cut: {error}",
+        file.display()
+    ))
 }

@@ -60,7 +60,14 @@ impl NoticeSources {
         self,
         gossip_ended: impl Future<Output = anyhow::Result<()>> + 'static,
     ) -> SelectAll<LocalBoxStream<'static, Notice>> {
-        let NoticeSources { mut bodies, frames, path, mut commits, control_requests, signals } = self;
+        let NoticeSources {
+            mut bodies,
+            frames,
+            path,
+            mut commits,
+            control_requests,
+            signals,
+        } = self;
         let paths = stream::unfold(path, async |mut path| {
             path.changed().await.ok()?;
             let state = path.borrow_and_update().clone();
@@ -69,18 +76,28 @@ impl NoticeSources {
         let no_commits = Notice::Failed(failed!("the netfilter thread exited unexpectedly"));
         let commits = stream::poll_fn(move |cx| commits.poll_recv(cx)).map(Notice::Committed);
         let no_gossip = gossip_ended.map(|ended| {
-            let why = ended.err().map_or_else(|| "unknown reason".into(), |e| format!("{e:#}"));
+            let why = ended
+                .err()
+                .map_or_else(|| "unknown reason".into(), |e| format!("{e:#}"));
             Notice::Failed(failed!("gossip has stopped: {why}"))
         });
         stream::select_all([
-            stream::poll_fn(move |cx| bodies.poll_recv(cx)).map(Notice::GossipBody).boxed_local(),
+            stream::poll_fn(move |cx| bodies.poll_recv(cx))
+                .map(Notice::GossipBody)
+                .boxed_local(),
             queue(frames).map(Notice::Frame).boxed_local(),
             paths.boxed_local(),
             commits.chain(stream::iter([no_commits])).boxed_local(),
             queue(control_requests).map(Notice::Request).boxed_local(),
-            caught(signals.hangup).map(|()| Notice::Hangup).boxed_local(),
-            caught(signals.terminate).map(|()| Notice::Terminate).boxed_local(),
-            caught(signals.interrupt).map(|()| Notice::Terminate).boxed_local(),
+            caught(signals.hangup)
+                .map(|()| Notice::Hangup)
+                .boxed_local(),
+            caught(signals.terminate)
+                .map(|()| Notice::Terminate)
+                .boxed_local(),
+            caught(signals.interrupt)
+                .map(|()| Notice::Terminate)
+                .boxed_local(),
             no_gossip.into_stream().boxed_local(),
         ])
     }

@@ -18,25 +18,71 @@ use crate::util::clock;
 impl Driver {
     /// Runs the work that follows every loop iteration.
     pub(super) async fn finish_iteration(&mut self) {
-        let Self { probes, context, agent, path, kernel, .. } = self;
-        agent.faults = context.warnings.client_affecting().iter().map(ClientFault::encode).collect();
+        let Self {
+            probes,
+            context,
+            agent,
+            path,
+            kernel,
+            ..
+        } = self;
+        agent.faults = context
+            .warnings
+            .client_affecting()
+            .iter()
+            .map(ClientFault::encode)
+            .collect();
         let seen = probes.tick(clock::now(), context, agent, path, kernel);
         seen.into_iter().for_each(|input| self.handle(input));
         let now = self.now();
-        self.probes.check_reachability(now, &self.context, &mut self.agent, &self.path, &self.kernel);
+        self.probes.check_reachability(
+            now,
+            &self.context,
+            &mut self.agent,
+            &self.path,
+            &self.kernel,
+        );
         self.process_outputs();
         if !self.activation.is_installing() {
-            self.relay.update_routes(clock::now(), &self.context, &self.agent, &self.path, &self.kernel);
+            self.relay.update_routes(
+                clock::now(),
+                &self.context,
+                &self.agent,
+                &self.path,
+                &self.kernel,
+            );
         }
-        self.relay.tick(clock::now(), &self.context, &self.agent, &self.path, &self.kernel);
-        let Self { relay, context, agent, probes, connections, .. } = self;
-        relay.apply_test_results(clock::now(), context, agent, probes, &mut connections.scanner);
+        self.relay.tick(
+            clock::now(),
+            &self.context,
+            &self.agent,
+            &self.path,
+            &self.kernel,
+        );
+        let Self {
+            relay,
+            context,
+            agent,
+            probes,
+            connections,
+            ..
+        } = self;
+        relay.apply_test_results(
+            clock::now(),
+            context,
+            agent,
+            probes,
+            &mut connections.scanner,
+        );
         self.connections.scanner.schedule_if_needed(&self.agent);
         self.store_persistent_drain();
         self.run_housekeeping();
         self.transports.publish_if_stable(clock::now()).await;
         if !self.activation.is_installing()
-            && self.requests.restart.is_due(clock::now(), self.agent.is_settled())
+            && self
+                .requests
+                .restart
+                .is_due(clock::now(), self.agent.is_settled())
         {
             self.restart().await;
         }
@@ -47,31 +93,43 @@ impl Driver {
             match output {
                 Output::Report(_, outgoing) => {
                     let at = clock::now();
-                    if self.transports.send_report(at, outgoing, &self.agent.frames, &self.path.name) {
+                    if self.transports.send_report(
+                        at,
+                        outgoing,
+                        &self.agent.frames,
+                        &self.path.name,
+                    ) {
                         self.handle(Input::Sent { at });
                     }
                 }
                 Output::Unicast(unicast) => self.transports.send_unicast(&unicast),
                 Output::TooLarge => {
-                    tracing::error!("this host's heartbeat is too large to send, so its lease will expire")
+                    tracing::error!(
+                        "this host's heartbeat is too large to send, so its lease will expire"
+                    )
                 }
                 Output::Command(host, id, command) => {
                     self.send_sealed(&host, &PeerMessage::Command { id, command })
                 }
-                Output::Reply(requester, result) => self.run_in_order(Ordered::Reply(requester, result)),
+                Output::Reply(requester, result) => {
+                    self.run_in_order(Ordered::Reply(requester, result))
+                }
                 Output::Edit(requester, edit) => self.edit(requester, &edit),
                 Output::ConfigApplied(sources) => self.activate(sources),
                 Output::SavedStateChanged => self.persist_state(),
                 Output::Ignored(host) => tracing::warn!(
-                    "ignoring heartbeats from {host}, which has this cluster's secret but is not in the configuration; \
-                     add it to the config file and run `onemac apply`, or stop its agent"
+                    "ignoring heartbeats from {host}, which has this cluster's secret but is not \
+                     in the configuration; add it to the config file and run `onemac apply`, or \
+                     stop its agent"
                 ),
                 Output::Action(action) => self.act(action),
             }
         }
         self.files.record(&mut self.agent, &self.context);
         if !self.activation.is_installing() {
-            self.housekeeping.roles.update(&self.context, &self.agent, self.path.up);
+            self.housekeeping
+                .roles
+                .update(&self.context, &self.agent, self.path.up);
         }
     }
 
@@ -85,11 +143,18 @@ impl Driver {
                 self.kernel.netfilter.set_lease(Some(lease_until));
                 self.requests.restart.renewed = true;
             }
-            Action::RequestConnections { host, round, slices } => {
-                self.transports.send(&host, &PeerMessage::ListConnections { round, slices });
+            Action::RequestConnections {
+                host,
+                round,
+                slices,
+            } => {
+                self.transports
+                    .send(&host, &PeerMessage::ListConnections { round, slices });
             }
             Action::SaveCheckpoint(checkpoint) => {
-                self.files.checkpoint.save_and_warn_if_slow(self.context.config.timing.heartbeat, checkpoint);
+                self.files
+                    .checkpoint
+                    .save_and_warn_if_slow(self.context.config.timing.heartbeat, checkpoint);
             }
             Action::EmitEvent(event) => {
                 if let Event::AdminChange { host: None, .. } = event {
@@ -103,11 +168,19 @@ impl Driver {
 
     /// Sends a change of slice states to the kernel.
     pub(super) fn apply(&mut self, change: Change) {
-        self.housekeeping.counts.commit_started(clock::now(), &change);
-        self.relay.prepare_change(&self.context, &self.agent, &self.kernel.netfilter);
+        self.housekeeping
+            .counts
+            .commit_started(clock::now(), &change);
+        self.relay
+            .prepare_change(&self.context, &self.agent, &self.kernel.netfilter);
         let mac_of = |host: &str| self.agent.peer_mac(host);
         let services = slice_states::services(&self.context.config, &change.slices, &mac_of);
-        let elsewhere = self.connections.lists.remote_connections(&change.slices).copied().collect();
+        let elsewhere = self
+            .connections
+            .lists
+            .remote_connections(&change.slices)
+            .copied()
+            .collect();
         self.kernel.netfilter.change(change.id, services, elsewhere);
     }
 
@@ -118,7 +191,12 @@ impl Driver {
         self.transports.frame_watch.wake_if_silent(now);
         self.transports.excuse_new_hosts(&self.agent);
         self.housekeeping.report_shares(now, &self.agent);
-        if self.housekeeping.systemd.due().is_some_and(|due| now >= due) {
+        if self
+            .housekeeping
+            .systemd
+            .due()
+            .is_some_and(|due| now >= due)
+        {
             let line = match self.stop_wait(now) {
                 Some(wait) => wait.to_string(),
                 None => self.snapshot().status_line(),
@@ -129,8 +207,12 @@ impl Driver {
                 state == HostState::Leaving || self.relay.is_lingering(now),
             );
         }
-        if self.housekeeping.tick(now, &self.context, &self.kernel, &self.agent) {
-            self.transports.update_rejection_counts(now, &mut self.agent.frames);
+        if self
+            .housekeeping
+            .tick(now, &self.context, &self.kernel, &self.agent)
+        {
+            self.transports
+                .update_rejection_counts(now, &mut self.agent.frames);
             self.files.checkpoint.retry_write();
             if self.agent.abandoned_slices().is_empty() {
                 let wait = self.stop_wait(now);
@@ -138,21 +220,34 @@ impl Driver {
             }
             let problems = self.snapshot().probe_problems(&self.agent.status(now));
             let is_held_down = self.agent.grade_of(&self.context.host.name).is_held_down;
-            self.housekeeping.fault_log.update(now, is_held_down, &problems);
+            self.housekeeping
+                .fault_log
+                .update(now, is_held_down, &problems);
         }
     }
 
     fn stop_wait(&self, now: Time) -> Option<StopWait> {
-        let (is_relaying, has_systemd) =
-            (self.relay.is_lingering(now), self.housekeeping.systemd.is_present());
-        StopWait::current(now, &self.agent, self.open_connections(), is_relaying, has_systemd)
+        let (is_relaying, has_systemd) = (
+            self.relay.is_lingering(now),
+            self.housekeeping.systemd.is_present(),
+        );
+        StopWait::current(
+            now,
+            &self.agent,
+            self.open_connections(),
+            is_relaying,
+            has_systemd,
+        )
     }
 
     /// Returns the connections of clients that have moved to other hosts, as of the last conntrack scan.
     fn open_connections(&self) -> LiveConnections {
         let (moving, mut open) = (self.agent.moving_slices(), LiveConnections::default());
         for ((service, slice), connections) in self.connections.scanner.live.iter().flatten() {
-            if moving.get(service).is_some_and(|slices| slices.contains_key(slice)) {
+            if moving
+                .get(service)
+                .is_some_and(|slices| slices.contains_key(slice))
+            {
                 open.merge(connections);
             }
         }
@@ -162,14 +257,23 @@ impl Driver {
     /// Returns whether the agent has left the cluster, or must exit before systemd kills it.
     pub(super) fn should_exit(&mut self) -> bool {
         let now = clock::now();
-        let state = if self.relay.is_lingering(now) { HostState::Leaving } else { self.agent.state() };
-        let is_late = state == HostState::Leaving && self.housekeeping.systemd.is_stop_timeout_imminent(now);
+        let state = if self.relay.is_lingering(now) {
+            HostState::Leaving
+        } else {
+            self.agent.state()
+        };
+        let is_late =
+            state == HostState::Leaving && self.housekeeping.systemd.is_stop_timeout_imminent(now);
         if is_late {
             tracing::warn!(
-                "exiting now because systemd's stop timeout is about to expire; the remaining connections will break"
+                "exiting now because systemd's stop timeout is about to expire; the remaining \
+                 connections will break"
             );
         }
-        let is_forced = self.requests.exit_by.is_some_and(|deadline| now >= deadline);
+        let is_forced = self
+            .requests
+            .exit_by
+            .is_some_and(|deadline| now >= deadline);
         let has_left = state == HostState::Left && !self.activation.is_installing();
         if has_left && !self.agent.abandoned_slices().is_empty() {
             let is_interrupted = self.requests.exit_by.is_some();

@@ -40,16 +40,22 @@ impl Driver {
             ControlRequest::Backend(request, answer) => {
                 let result = self.real_servers.apply_command(&self.context, request);
                 if result.is_ok() {
-                    let (message, peers) = (self.real_servers.changes_message(), self.agent.configs.peers());
-                    peers.values().for_each(|host| self.transports.send(host, &message));
+                    let (message, peers) = (
+                        self.real_servers.changes_message(),
+                        self.agent.configs.peers(),
+                    );
+                    peers
+                        .values()
+                        .for_each(|host| self.transports.send(host, &message));
                 }
                 drop(answer.send(result));
             }
             ControlRequest::Command(CommandRequest { host, command }, answer) => {
                 let now = self.now();
-                self.requests
-                    .commands
-                    .insert(self.agent.submit_command(now, host.as_deref(), command), answer);
+                self.requests.commands.insert(
+                    self.agent.submit_command(now, host.as_deref(), command),
+                    answer,
+                );
             }
             ControlRequest::Reload(force, answer) => self.reload(force, answer),
             ControlRequest::Restart(answer) => match self.can_restart() {
@@ -84,7 +90,10 @@ impl Driver {
             Requester::Host(host, id) => {
                 self.send_sealed(
                     &host,
-                    &PeerMessage::Reply { id, result: result.map_err(|why| why.to_string()) },
+                    &PeerMessage::Reply {
+                        id,
+                        result: result.map_err(|why| why.to_string()),
+                    },
                 );
             }
             Requester::Operator(id) => match (self.requests.commands.remove(&id), result) {
@@ -105,7 +114,13 @@ impl Driver {
         if !self.agent.supports(host, Capability::SealedMessages) {
             return self.transports.send(host, message);
         }
-        for sealed in self.context.secrets.frame_keys().iter().filter_map(|key| Sealed::new(message, key)) {
+        for sealed in self
+            .context
+            .secrets
+            .frame_keys()
+            .iter()
+            .filter_map(|key| Sealed::new(message, key))
+        {
             self.transports.send(host, &PeerMessage::Sealed(sealed));
         }
     }
@@ -113,18 +128,30 @@ impl Driver {
     /// Starts a graceful shutdown in response to a signal.
     pub(super) fn leave(&mut self) {
         let now = self.now();
-        self.housekeeping.systemd.stopping(now, self.context.config.timing.stop_timeout());
+        self.housekeeping
+            .systemd
+            .stopping(now, self.context.config.timing.stop_timeout());
         if let Some(cost) = quorum_loss_warning(&self.agent.configs, &self.agent.status(now)) {
-            tracing::warn!("{}; to cancel the shutdown, run `onemac resume`; {}", cost.what, cost.advice);
+            tracing::warn!(
+                "{}; to cancel the shutdown, run `onemac resume`; {}",
+                cost.what,
+                cost.advice
+            );
         }
-        self.agent.leave(now, self.housekeeping.systemd.is_present());
+        self.agent
+            .leave(now, self.housekeeping.systemd.is_present());
     }
 
     /// Handles a second termination signal. Returns `Break` if the agent must exit immediately.
     ///
     /// A host that only waits for its connections still leaves in order, so that the others do not report it as down.
     pub(super) fn stop_now(&mut self) -> ControlFlow<()> {
-        if self.agent.own_claims().values().any(|slices| !slices.is_empty()) {
+        if self
+            .agent
+            .own_claims()
+            .values()
+            .any(|slices| !slices.is_empty())
+        {
             tracing::warn!(
                 "received a second termination signal; exiting before another host has taken over"
             );
@@ -139,8 +166,12 @@ impl Driver {
 
     /// Sends all real server changes to the next host in the rotation.
     pub(super) fn sync_next_host(&mut self) {
-        if let Some(host) = self.real_servers.next_peer(self.agent.configs.peers().into_values().collect()) {
-            self.transports.send(&host, &self.real_servers.changes_message());
+        if let Some(host) = self
+            .real_servers
+            .next_peer(self.agent.configs.peers().into_values().collect())
+        {
+            self.transports
+                .send(&host, &self.real_servers.changes_message());
         }
     }
 
@@ -148,7 +179,8 @@ impl Driver {
     pub(super) fn notify_directors(&mut self) {
         for message in self.real_servers.take_messages() {
             let peers = self.agent.configs.peers().into_values();
-            let directors = peers.filter(|host| self.agent.supports(host, Capability::RealServerMessages));
+            let directors =
+                peers.filter(|host| self.agent.supports(host, Capability::RealServerMessages));
             directors.for_each(|host| self.transports.send(&host, &message));
         }
     }
@@ -163,15 +195,20 @@ impl Driver {
                     true => tracing::info!("{description}"),
                     false => {
                         tracing::debug!(
-                            "{description}; ignored, because it expired while this agent was stalled"
+                            "{description}; ignored, because it expired while this agent was \
+                             stalled"
                         )
                     }
                 }
             }
             PeerMessage::Reply { id, result } => self.agent.handle_reply(&from, id, result),
             PeerMessage::Sealed(sealed) => {
-                if let Some(message) =
-                    self.context.secrets.frame_keys().iter().find_map(|key| sealed.open(key))
+                if let Some(message) = self
+                    .context
+                    .secrets
+                    .frame_keys()
+                    .iter()
+                    .find_map(|key| sealed.open(key))
                 {
                     self.handle_peer_message(from, message);
                 }
@@ -180,12 +217,19 @@ impl Driver {
             PeerMessage::Shares(shares) => self.real_servers.record_shares(&from, shares),
             PeerMessage::RealServers(changes) => self.real_servers.merge_changes(&from, changes),
             PeerMessage::ListConnections { round, slices } => {
-                if self.connections.lists.request(&self.agent, now, from, round, slices) {
+                if self
+                    .connections
+                    .lists
+                    .request(&self.agent, now, from, round, slices)
+                {
                     self.connections.scanner.expedite();
                 }
             }
             PeerMessage::Connections(list) => {
-                if let Some(input) = self.connections.handle_list(&self.context, &self.agent, from, list) {
+                if let Some(input) =
+                    self.connections
+                        .handle_list(&self.context, &self.agent, from, list)
+                {
                     self.handle(input);
                 }
             }
@@ -193,9 +237,22 @@ impl Driver {
     }
 
     pub(super) fn snapshot(&self) -> Snapshot<'_> {
-        let Driver { agent, context, path, transports, probes, checks, real_servers, housekeeping, .. } =
-            self;
-        let (now, scanner, xdp) = (clock::now(), &self.connections.scanner, self.kernel.xdp.status());
+        let Driver {
+            agent,
+            context,
+            path,
+            transports,
+            probes,
+            checks,
+            real_servers,
+            housekeeping,
+            ..
+        } = self;
+        let (now, scanner, xdp) = (
+            clock::now(),
+            &self.connections.scanner,
+            self.kernel.xdp.status(),
+        );
         Snapshot {
             now,
             context,

@@ -13,8 +13,13 @@ impl Driver {
     pub(super) async fn stop_roles(&mut self) {
         self.housekeeping.roles.stop(&self.context);
         let waiting = format!(
-            "waiting for role hooks to finish, for at most {} s; `systemctl kill --signal=KILL {}` ends the wait and the hooks",
-            self.housekeeping.roles.pending_timeout().as_secs_f64().ceil(),
+            "waiting for role hooks to finish, for at most {} s; `systemctl kill --signal=KILL \
+             {}` ends the wait and the hooks",
+            self.housekeeping
+                .roles
+                .pending_timeout()
+                .as_secs_f64()
+                .ceil(),
             names().unit
         );
         if self.housekeeping.roles.has_pending_hooks() {
@@ -22,7 +27,9 @@ impl Driver {
         }
         while self.housekeeping.roles.has_pending_hooks() {
             // Keep systemd's watchdog from killing the agent, and the hook with it.
-            self.housekeeping.systemd.notify(clock::now(), waiting.clone(), true);
+            self.housekeeping
+                .systemd
+                .notify(clock::now(), waiting.clone(), true);
             tokio::time::sleep(POLL).await;
             self.housekeeping.roles.stop(&self.context);
         }

@@ -37,7 +37,10 @@ impl Counters {
         }
         if !wanted.counters {
             self.latest = None;
-        } else if self.latest.is_none_or(|latest| now.since(latest.at) >= POLL_INTERVAL) {
+        } else if self
+            .latest
+            .is_none_or(|latest| now.since(latest.at) >= POLL_INTERVAL)
+        {
             self.pending = Some((now, netfilter.probe_counters(wanted.trace)));
         }
         self.latest
@@ -46,5 +49,9 @@ impl Counters {
 
 fn reading(at: Time, Traces { probed, traced_for }: Traces) -> CounterReading {
     let [v4, v6] = probed.map(|ProbeArrivals { interface, input }| ProbeAges { interface, input });
-    CounterReading { at, ages: PerVersion { v4, v6 }, traced_for }
+    CounterReading {
+        at,
+        ages: PerVersion { v4, v6 },
+        traced_for,
+    }
 }

@@ -72,8 +72,9 @@ impl Probes {
             counters: Counters::default(),
             tap: Tap::default(),
             relay_io: RelayTestIo::default(),
-            flooding_config: (context.config.link != Link::Relay)
-                .then(|| std::path::absolute(&context.file).unwrap_or_else(|_| context.file.clone())),
+            flooding_config: (context.config.link != Link::Relay).then(|| {
+                std::path::absolute(&context.file).unwrap_or_else(|_| context.file.clone())
+            }),
             resolution: ResolutionProbes::default(),
             prober: Prober::default(),
         }
@@ -98,16 +99,21 @@ impl Probes {
     /// which is all that relay mode needs.
     pub fn is_reachable_without_frames(&self, now: Time, host: &str) -> bool {
         let timeout = self.monitor.history().silence_timeout() * 3;
-        let has_probes = |version| self.age(now, host, version).is_some_and(|age| age < timeout);
+        let has_probes = |version| {
+            self.age(now, host, version)
+                .is_some_and(|age| age < timeout)
+        };
         self.flooding_config.is_none() && IpVersion::BOTH.into_iter().any(has_probes)
             || self.monitor.relay.routed_peers().any(|peer| peer == host)
     }
 
     /// Returns the next probe deadline for which a heartbeat would not wake the event loop anyway.
     pub fn due(&self, context: &Context, agent: &Agent) -> Option<Time> {
-        let tick =
-            (context.config.timing.heartbeat > TICK_INTERVAL / 2).then(|| self.monitor.next_deadline());
-        tick.into_iter().chain(agent.reachability.next_deadline()).min()
+        let tick = (context.config.timing.heartbeat > TICK_INTERVAL / 2)
+            .then(|| self.monitor.next_deadline());
+        tick.into_iter()
+            .chain(agent.reachability.next_deadline())
+            .min()
     }
 
     /// Sends the probes that are due and reads the received ones. Returns inputs for the core. Never blocks.
@@ -119,11 +125,22 @@ impl Probes {
         path: &PathState,
         kernel: &Kernel,
     ) -> Vec<Input> {
-        let Self { resolution, own, monitor, .. } = self;
+        let Self {
+            resolution,
+            own,
+            monitor,
+            ..
+        } = self;
         own.refresh(now, &path.name);
         // Run this first, so that when a host's probes resume after a stall, its replies have already been processed.
-        let mut inputs =
-            resolution.tick(&ProbeContext { now, context, agent, path, own, seen: monitor.history() });
+        let mut inputs = resolution.tick(&ProbeContext {
+            now,
+            context,
+            agent,
+            path,
+            own,
+            seen: monitor.history(),
+        });
         if now >= self.monitor.next_deadline() {
             inputs.extend(self.poll_delivery(now, context, agent, path, kernel));
         }
@@ -144,19 +161,34 @@ impl Probes {
         }
         self.monitor.relay.shares_gossip_interface = self.own.contains(context.host.gossip.ip());
         self.monitor.begin_tick(now, agent, path.up);
-        self.sockets.open(now, &config.vips, self.monitor.config().port, &context.warnings);
+        self.sockets.open(
+            now,
+            &config.vips,
+            self.monitor.config().port,
+            &context.warnings,
+        );
         if peers(now, config, agent).any(|(_, mac)| !self.from.contains(&MacAddr(mac))) {
-            self.from.extend(peers(now, config, agent).map(|(_, mac)| MacAddr(mac)));
+            self.from
+                .extend(peers(now, config, agent).map(|(_, mac)| MacAddr(mac)));
             kernel.netfilter.allow_probes_from(self.from.clone());
         }
         let mut received = self.sockets.read(&context.secrets.keys());
         if config.link == Link::Relay && !(path.up && self.read_test_packets(now, config, agent)) {
             // The packets that these probes announce may have arrived unseen.
-            received.iter_mut().flat_map(|probe| &mut probe.relay).for_each(|fields| fields.sent = None);
+            received
+                .iter_mut()
+                .flat_map(|probe| &mut probe.relay)
+                .for_each(|fields| fields.sent = None);
         }
-        received.iter().for_each(|probe| self.monitor.record(now, agent, probe));
+        received
+            .iter()
+            .for_each(|probe| self.monitor.record(now, agent, probe));
         self.warn_about_loss(agent, &context.warnings);
-        if self.send_socket.as_ref().is_none_or(|socket| !socket.is_bound_to(path.index)) {
+        if self
+            .send_socket
+            .as_ref()
+            .is_none_or(|socket| !socket.is_bound_to(path.index))
+        {
             // Use protocol 0, because the socket is only used for sending.
             self.send_socket = PacketSocket::open(path.index, 0).ok();
         }
@@ -179,37 +211,68 @@ impl Probes {
     fn read_test_packets(&mut self, now: Time, config: &ClusterConfig, node: &Node) -> bool {
         self.relay_io.refresh(now, &config.vips);
         let port = self.monitor.config().port;
-        self.monitor.relay.ports = relay::ports_to_test(config, &self.relay_io.listening_ports(), port);
-        let Some(packets) = self.relay_io.read() else { return false };
-        for relay_test::Received { sender, version, packet, client_port } in packets {
+        self.monitor.relay.ports =
+            relay::ports_to_test(config, &self.relay_io.listening_ports(), port);
+        let Some(packets) = self.relay_io.read() else {
+            return false;
+        };
+        for relay_test::Received {
+            sender,
+            version,
+            packet,
+            client_port,
+        } in packets
+        {
             if let Some((host, _)) = peers(now, config, node).find(|(_, mac)| *mac == sender) {
-                self.monitor.relay.record_packet(host, version, packet, client_port);
+                self.monitor
+                    .relay
+                    .record_packet(host, version, packet, client_port);
             }
         }
         true
     }
 
     fn send(&mut self, now: Time, round: Round, context: &Context, node: &Node, path: &PathState) {
-        let (Some(socket), config) = (&self.send_socket, &context.config) else { return };
+        let (Some(socket), config) = (&self.send_socket, &context.config) else {
+            return;
+        };
         // Ignore errors. If the queue is full or the interface is down, the other hosts should see the probe as lost.
         let send = |frame: Option<Vec<u8>>| drop(frame.map(|frame| socket.send(&frame)));
         let (port, keys) = (self.monitor.config().port, context.secrets.keys());
-        let size = if round.is_large { self.own.frame_size() } else { 0 };
+        let size = if round.is_large {
+            self.own.frame_size()
+        } else {
+            0
+        };
         let syn_acks = self.monitor.relay.take_syn_acks();
         for probe in round.probes {
-            let Some(&vip) = config.vips.iter().find(|vip| vip.is_ipv6() == probe.v6) else { continue };
+            let Some(&vip) = config.vips.iter().find(|vip| vip.is_ipv6() == probe.v6) else {
+                continue;
+            };
             let version = version_of(&vip);
-            let Some(source) = self.own.address(version, &config.vips) else { continue };
+            let Some(source) = self.own.address(version, &config.vips) else {
+                continue;
+            };
             let send_test = |mac, request, packet| {
-                send(relay_test::frame((path.mac, mac), vip, port, request, packet));
+                send(relay_test::frame(
+                    (path.mac, mac),
+                    vip,
+                    port,
+                    request,
+                    packet,
+                ));
             };
             let send_probe = |mac, probe: &Probe| {
                 let [from, to] = [source, vip].map(|address| SocketAddr::new(address, port));
-                send(probe::frame((path.mac, mac), from, to, &probe::sign(probe, &keys)).map(|mut frame| {
-                    // Pad the frame. The receiver discards everything after the IP packet.
-                    frame.resize(frame.len().max(size), 0);
-                    frame
-                }));
+                send(
+                    probe::frame((path.mac, mac), from, to, &probe::sign(probe, &keys)).map(
+                        |mut frame| {
+                            // Pad the frame. The receiver discards everything after the IP packet.
+                            frame.resize(frame.len().max(size), 0);
+                            frame
+                        },
+                    ),
+                );
             };
             if config.link != Link::Relay {
                 send_probe(config.mac.octets(), &probe);
@@ -221,9 +284,19 @@ impl Probes {
             for (host, mac) in peers(now, config, node) {
                 let fields = self.monitor.relay.poll_fields(host, version);
                 if let Some(request) = fields.sent {
-                    request.step.packets().iter().for_each(|packet| send_test(mac, request, *packet));
+                    request
+                        .step
+                        .packets()
+                        .iter()
+                        .for_each(|packet| send_test(mac, request, *packet));
                 }
-                send_probe(mac, &Probe { relay: Some(fields), ..probe.clone() });
+                send_probe(
+                    mac,
+                    &Probe {
+                        relay: Some(fields),
+                        ..probe.clone()
+                    },
+                );
             }
         }
     }
@@ -239,6 +312,9 @@ fn peers<'a>(
     config: &'a ClusterConfig,
     node: &'a Node,
 ) -> impl Iterator<Item = (&'a str, [u8; 6])> {
-    let peers = config.hosts.iter().filter(move |host| node.probing_peer(now, &host.name).is_some());
+    let peers = config
+        .hosts
+        .iter()
+        .filter(move |host| node.probing_peer(now, &host.name).is_some());
     peers.filter_map(|host| Some((host.name.as_str(), node.peer_mac(&host.name)?)))
 }

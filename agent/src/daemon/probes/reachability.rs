@@ -62,16 +62,24 @@ impl Probes {
                 agent.reachability.handle_client_frame(frame);
             }
         }
-        let probes = if agent.is_probing_due(now) { agent.probe(now) } else { Vec::new() };
+        let probes = if agent.is_probing_due(now) {
+            agent.probe(now)
+        } else {
+            Vec::new()
+        };
         for probe in probes {
             let own = self.own.address(version_of(&probe.target), &config.vips);
             let from = own.map(|own| (MacAddr(path.mac), own));
-            self.resolution.send(from.and_then(|from| request(from, probe.target, probe.mac.map(MacAddr))));
+            self.resolution
+                .send(from.and_then(|from| request(from, probe.target, probe.mac.map(MacAddr))));
         }
         let is_wanted = agent.wants_client_frames(now);
-        self.prober.clients.take_if(|socket| !is_wanted || !socket.is_bound_to(path.index));
+        self.prober
+            .clients
+            .take_if(|socket| !is_wanted || !socket.is_bound_to(path.index));
         if is_wanted && self.prober.clients.is_none() {
-            self.prober.clients = tap::open_with_requests(path.index, tap::client_mac(config, path.mac)).ok();
+            self.prober.clients =
+                tap::open_with_requests(path.index, tap::client_mac(config, path.mac)).ok();
         }
     }
 
@@ -89,13 +97,17 @@ impl Probes {
         self.prober.next_update = now + UPDATE;
         let mut routers = targets::routers(config, kernel.return_path.next_hops());
         // Routers may ignore a probe from outside their subnet, which would look like an outage.
-        routers.retain(|router| self.own.is_on_link(*router) || !targets::is_in_vip_subnet(config, *router));
+        routers.retain(|router| {
+            self.own.is_on_link(*router) || !targets::is_in_vip_subnet(config, *router)
+        });
         let [v4, v6] = IpVersion::BOTH.map(|version| {
             path.carrier
                 && versions(&config.vips).contains(&version)
                 && self.own.address(version, &config.vips).is_some()
         });
-        agent.reachability.set_routers(&routers, PerVersion { v4, v6 });
+        agent
+            .reachability
+            .set_routers(&routers, PerVersion { v4, v6 });
     }
 }
 
@@ -106,7 +118,11 @@ fn client_frame(
     config: &ClusterConfig,
     own: &LocalAddresses,
 ) -> Option<ClientFrame> {
-    let mac = frame.get(6..)?.first_chunk().copied().filter(|mac| *mac != own_mac)?;
+    let mac = frame
+        .get(6..)?
+        .first_chunk()
+        .copied()
+        .filter(|mac| *mac != own_mac)?;
     let sender = match (parse_request(frame), frame.get(12..14)?) {
         (Some(((_, sender), target)), _) => config.vips.contains(&target).then_some(sender)?,
         _ if !tap::is_client_frame(frame, own_mac, config, own) => return None,
@@ -114,6 +130,7 @@ fn client_frame(
         (_, [0x86, 0xdd]) => IpAddr::from(*frame.get(22..)?.first_chunk::<16>()?),
         _ => return None,
     };
-    let neighbour = Some(sender).filter(|it| own.is_on_link(*it) && !targets::is_member(config, *it));
+    let neighbour =
+        Some(sender).filter(|it| own.is_on_link(*it) && !targets::is_member(config, *it));
     Some(ClientFrame { mac, neighbour })
 }

@@ -55,7 +55,9 @@ impl RelayTestIo {
         let (mut received, mut buffer) = (Vec::new(), [0; relay_test::LENGTH]);
         if let Some(socket) = &self.socket {
             for _ in 0..READ_MAX {
-                let Ok(Some(length)) = socket.try_receive(&mut buffer) else { break };
+                let Ok(Some(length)) = socket.try_receive(&mut buffer) else {
+                    break;
+                };
                 received.extend(relay_test::parse(&buffer[..length]));
             }
             if socket.is_bound_to(index) {
@@ -81,15 +83,34 @@ fn open(index: u32) -> std::io::Result<PacketSocket> {
 }
 
 /// Returns the TCP ports to test, starting with those that a firewall outside the host is most likely to admit.
-pub(super) fn ports_to_test(config: &ClusterConfig, listening: &[u16], probe_port: u16) -> Vec<u16> {
-    let services = || config.services.iter().filter(|service| service.protocols.contains(&Protocol::Tcp));
-    let is_configured = |port: &u16| services().flat_map(|it| &it.ports).any(|range| range.contains(*port));
-    let (served, mut others): (Vec<u16>, Vec<u16>) = listening.iter().copied().partition(is_configured);
+pub(super) fn ports_to_test(
+    config: &ClusterConfig,
+    listening: &[u16],
+    probe_port: u16,
+) -> Vec<u16> {
+    let services = || {
+        config
+            .services
+            .iter()
+            .filter(|service| service.protocols.contains(&Protocol::Tcp))
+    };
+    let is_configured = |port: &u16| {
+        services()
+            .flat_map(|it| &it.ports)
+            .any(|range| range.contains(*port))
+    };
+    let (served, mut others): (Vec<u16>, Vec<u16>) =
+        listening.iter().copied().partition(is_configured);
     // Intrusion detection systems take an interest in repeated connections to SSH.
     others.sort_by_key(|port| *port == 22);
     let configured = services().filter_map(|service| service.probe_port(None));
     let mut ports = Vec::new();
-    for port in served.into_iter().chain(configured).chain(others).chain([probe_port]) {
+    for port in served
+        .into_iter()
+        .chain(configured)
+        .chain(others)
+        .chain([probe_port])
+    {
         if ports.len() < PORTS_MAX && !ports.contains(&port) {
             ports.push(port);
         }
@@ -107,6 +128,9 @@ mod tests {
                     hosts: [{ name: a, gossip: '192.0.2.1:7946', interface: eth0 }]\n\
                     services: [{ name: web, ports: [80, 443] }, { name: vpn, ports: [1194], protocols: [udp] }]";
         let config = onemac_config::parse("a.yaml", text).unwrap();
-        assert_eq!(ports_to_test(&config, &[22, 443, 9100], 7946), [443, 80, 9100, 22, 7946]);
+        assert_eq!(
+            ports_to_test(&config, &[22, 443, 9100], 7946),
+            [443, 80, 9100, 22, 7946]
+        );
     }
 }

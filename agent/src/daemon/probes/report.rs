@@ -18,27 +18,41 @@ use crate::observe::warnings::Warnings;
 impl Probes {
     /// Returns the time since the last probe from `host`, in milliseconds.
     pub fn seen_ms(&self, now: Time, host: &str) -> PerVersion<Option<u64>> {
-        let ms = |version| self.age(now, host, version).map(|age| age.as_millis() as u64);
-        PerVersion { v4: ms(IpVersion::V4), v6: ms(IpVersion::V6) }
+        let ms = |version| {
+            self.age(now, host, version)
+                .map(|age| age.as_millis() as u64)
+        };
+        PerVersion {
+            v4: ms(IpVersion::V4),
+            v6: ms(IpVersion::V6),
+        }
     }
 
     /// Returns the worst result of the relay test for the packets that `host` relays to this host, as the status names
     /// it. Returns `None` if there is none yet.
     pub fn relay_test(&self, now: Time, host: &str) -> Option<String> {
-        let outcomes = IpVersion::BOTH.map(|version| self.monitor.relay.outcome(now, host, version));
+        let outcomes =
+            IpVersion::BOTH.map(|version| self.monitor.relay.outcome(now, host, version));
         let cause = |outcome: &Outcome| match outcome {
             Outcome::Passed => None,
             Outcome::Failed { cause, .. } => Some(*cause),
         };
         let worst = outcomes.iter().flatten().filter_map(cause).min();
-        outcomes.iter().any(Option::is_some).then(|| worst.map_or("passed", |cause| cause.as_str()).into())
+        outcomes
+            .iter()
+            .any(Option::is_some)
+            .then(|| worst.map_or("passed", |cause| cause.as_str()).into())
     }
 
     /// Returns whether, in relay mode, machines may still be sending VIP traffic to `host`.
     pub fn has_vip_traffic(&self, now: Time, host: &str, me: &str) -> bool {
         let tests = &self.monitor.relay;
         self.flooding_config.is_none()
-            && if host == me { !tests.is_idle } else { tests.peer_has_traffic(now, host) }
+            && if host == me {
+                !tests.is_idle
+            } else {
+                tests.peer_has_traffic(now, host)
+            }
     }
 
     /// Returns which hosts receive probes from which others. The row for `me` uses local data, and the other rows come
@@ -53,17 +67,28 @@ impl Probes {
         let sees = |by: &HostStatus, of: &HostStatus| {
             let seen_ms = match by.name == me {
                 true => self.seen_ms(now, &of.name),
-                false => PerVersion { v4: by.heard_ms, v6: by.heard_ms },
+                false => PerVersion {
+                    v4: by.heard_ms,
+                    v6: by.heard_ms,
+                },
             };
             let age_ms = |version| {
                 let counts = by.alive && of.alive && versions.contains(&version);
-                seen_ms.get(version).filter(|_| counts && by.report.delivery.receives_from(&of.name, version))
+                seen_ms
+                    .get(version)
+                    .filter(|_| counts && by.report.delivery.receives_from(&of.name, version))
             };
-            ProbeAges { v4_ms: age_ms(IpVersion::V4), v6_ms: age_ms(IpVersion::V6) }
+            ProbeAges {
+                v4_ms: age_ms(IpVersion::V4),
+                v6_ms: age_ms(IpVersion::V6),
+            }
         };
         let row = |by: &HostStatus| {
             let others = core.hosts.iter().filter(|of| of.name != by.name);
-            (by.name.clone(), others.map(|of| (of.name.clone(), sees(by, of))).collect())
+            (
+                by.name.clone(),
+                others.map(|of| (of.name.clone(), sees(by, of))).collect(),
+            )
         };
         core.hosts.iter().map(row).collect()
     }
@@ -73,14 +98,21 @@ impl Probes {
         let port = self.monitor.config().port;
         let alive = || core.hosts.iter().filter(|host| host.alive);
         let receives_no_probes = |by: &HostStatus, version| {
-            let lost = matches!(by.report.delivery.arrival, Arrival::Unknown | Arrival::Nothing);
-            lost && alive()
-                .all(|of| of.name == by.name || !by.report.delivery.receives_from(&of.name, version))
+            let lost = matches!(
+                by.report.delivery.arrival,
+                Arrival::Unknown | Arrival::Nothing
+            );
+            lost && alive().all(|of| {
+                of.name == by.name || !by.report.delivery.receives_from(&of.name, version)
+            })
         };
-        let reaches_no_host = |version: &IpVersion| alive().all(|by| receives_no_probes(by, *version));
+        let reaches_no_host =
+            |version: &IpVersion| alive().all(|by| receives_no_probes(by, *version));
         // If no host receives probes, no individual host is marked as having a delivery failure.
         let no_host_reached = alive().nth(1).is_some()
-            && super::versions(&self.monitor.config().vips).iter().any(reaches_no_host);
+            && super::versions(&self.monitor.config().vips)
+                .iter()
+                .any(reaches_no_host);
         let is_relay_mode = self.flooding_config.is_none();
         let no_host_reached = no_host_reached.then(|| match self.flooding_config.clone() {
             Some(config_file) => ProbeFault::NoHostReached { config_file },
@@ -94,18 +126,32 @@ impl Probes {
         };
         let problem = |status: &HostStatus| {
             let host = status.name.clone();
-            Some(match (status.report.no_delivery, status.report.delivery.arrival) {
-                (true, Arrival::Dropped) => ProbeFault::DroppedOnHost { host },
-                (true, _) if node.grade_of(&host).has_fault() => ProbeFault::DroppedOnHost { host },
-                (true, _) => match alone {
-                    Some(alone) => ProbeFault::ClusterMacLearned { host, receiver: alone.clone() },
-                    None => ProbeFault::HostNotReached { host, is_relay_mode },
+            Some(
+                match (status.report.no_delivery, status.report.delivery.arrival) {
+                    (true, Arrival::Dropped) => ProbeFault::DroppedOnHost { host },
+                    (true, _) if node.grade_of(&host).has_fault() => {
+                        ProbeFault::DroppedOnHost { host }
+                    }
+                    (true, _) => match alone {
+                        Some(alone) => ProbeFault::ClusterMacLearned {
+                            host,
+                            receiver: alone.clone(),
+                        },
+                        None => ProbeFault::HostNotReached {
+                            host,
+                            is_relay_mode,
+                        },
+                    },
+                    (false, Arrival::Filtered) => ProbeFault::ProbesFiltered { host, port },
+                    _ => return None,
                 },
-                (false, Arrival::Filtered) => ProbeFault::ProbesFiltered { host, port },
-                _ => return None,
-            })
+            )
         };
-        alive().filter_map(problem).chain(no_host_reached).map(Condition::Probe).collect()
+        alive()
+            .filter_map(problem)
+            .chain(no_host_reached)
+            .map(Condition::Probe)
+            .collect()
     }
 
     /// Warns about intermittent packet loss, which gossip tolerates but which affects clients.

@@ -47,7 +47,9 @@ impl Sockets {
             return;
         }
         for version in super::versions(vips) {
-            let Some(vip) = vips.iter().find(|vip| version_of(vip) == version) else { continue };
+            let Some(vip) = vips.iter().find(|vip| version_of(vip) == version) else {
+                continue;
+            };
             let at = SocketAddr::new(*vip, port);
             if self.open.contains_key(&at) {
                 continue;
@@ -59,7 +61,10 @@ impl Sockets {
                 }
                 Err(error) => {
                     self.next_try = now + RETRY_INTERVAL;
-                    warnings.raise(LocalFault::ProbeSocketFailed { address: at, error: error.to_string() });
+                    warnings.raise(LocalFault::ProbeSocketFailed {
+                        address: at,
+                        error: error.to_string(),
+                    });
                 }
             }
         }
@@ -103,7 +108,9 @@ fn listen(at: SocketAddr) -> io::Result<UdpSocket> {
 fn subnets_of(interfaces: [&str; 2]) -> Vec<IpNet> {
     let all = nix::ifaddrs::getifaddrs().into_iter().flatten();
     all.filter(|it| interfaces.contains(&it.interface_name.as_str()))
-        .filter_map(|it| IpNet::with_netmask(addresses::ip(&it.address?)?, addresses::ip(&it.netmask?)?).ok())
+        .filter_map(|it| {
+            IpNet::with_netmask(addresses::ip(&it.address?)?, addresses::ip(&it.netmask?)?).ok()
+        })
         .collect()
 }
 
@@ -125,14 +132,20 @@ impl LocalAddresses {
             return;
         }
         (self.next, self.of) = (now + ADDRESS_REFRESH_INTERVAL, device.to_owned());
-        let (found, subnets, device) =
-            (Arc::clone(&self.found), Arc::clone(&self.subnets), device.to_owned());
+        let (found, subnets, device) = (
+            Arc::clone(&self.found),
+            Arc::clone(&self.subnets),
+            device.to_owned(),
+        );
         tokio::task::spawn_blocking(move || {
             let present = subnets_of([&device, &crate::config::instance::names().vip_interface]);
             *subnets.lock() = present;
             let read = std::fs::read_to_string(format!("/sys/class/net/{device}/mtu")).ok();
-            let (v4, mut v6): (Vec<_>, Vec<_>) = addresses::list(Some(&device)).partition(IpAddr::is_ipv4);
-            v6.sort_by_key(|address| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local()));
+            let (v4, mut v6): (Vec<_>, Vec<_>) =
+                addresses::list(Some(&device)).partition(IpAddr::is_ipv4);
+            v6.sort_by_key(
+                |address| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local()),
+            );
             let (found, mtu) = &mut *found.lock();
             *mtu = read.and_then(|text| text.trim().parse().ok()).unwrap_or(0);
             // Keep sending from an address even after it is removed. Otherwise the other hosts would mistake the
@@ -147,22 +160,39 @@ impl LocalAddresses {
 
     /// Returns whether an address is one of this host's own on the service interface.
     pub(super) fn contains(&self, address: IpAddr) -> bool {
-        self.found.lock().0.get(version_of(&address)).contains(&address)
+        self.found
+            .lock()
+            .0
+            .get(version_of(&address))
+            .contains(&address)
     }
 
     /// Returns whether an address belongs to an on-link neighbour rather than a client behind a router.
     pub(super) fn is_on_link(&self, address: IpAddr) -> bool {
-        self.subnets.lock().iter().any(|subnet| subnet.contains(&address))
+        self.subnets
+            .lock()
+            .iter()
+            .any(|subnet| subnet.contains(&address))
     }
 
     /// Returns the interface's maximum frame size, excluding any VLAN tag, or 0 if it is unknown.
     pub(super) fn frame_size(&self) -> usize {
         let mtu = self.found.lock().1;
-        if mtu > 0 { mtu.min(FRAME_MAX) + ETHERNET } else { 0 }
+        if mtu > 0 {
+            mtu.min(FRAME_MAX) + ETHERNET
+        } else {
+            0
+        }
     }
 
     /// Returns a local address of the given IP version that is not a VIP.
     pub(super) fn address(&self, version: IpVersion, vips: &[IpAddr]) -> Option<IpAddr> {
-        self.found.lock().0.get(version).iter().find(|address| !vips.contains(address)).copied()
+        self.found
+            .lock()
+            .0
+            .get(version)
+            .iter()
+            .find(|address| !vips.contains(address))
+            .copied()
     }
 }

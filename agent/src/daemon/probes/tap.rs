@@ -14,7 +14,9 @@ use super::sockets::LocalAddresses;
 use crate::gossip::probe;
 use crate::kernel::PathState;
 use crate::kernel::packet::PacketSocket;
-use crate::kernel::packet_filter::{REQUEST, SOLICITATION, arp_or_icmpv6, capture, jump_if_equal, load};
+use crate::kernel::packet_filter::{
+    REQUEST, SOLICITATION, arp_or_icmpv6, capture, jump_if_equal, load,
+};
 
 #[derive(Default)]
 pub(super) struct Tap {
@@ -31,7 +33,12 @@ impl Tap {
         config: &ClusterConfig,
         own: &LocalAddresses,
     ) -> Option<PerVersion<bool>> {
-        if self.socket.take_if(|socket| !wanted || !socket.is_bound_to(path.index)).is_some() || !wanted {
+        if self
+            .socket
+            .take_if(|socket| !wanted || !socket.is_bound_to(path.index))
+            .is_some()
+            || !wanted
+        {
             return None;
         }
         if self.socket.is_none() {
@@ -43,11 +50,16 @@ impl Tap {
             .ok();
         }
         let mut arrived = PerVersion::default();
-        for frame in
-            frames(self.socket.as_ref()?).iter().filter(|frame| is_client_frame(frame, path.mac, config, own))
+        for frame in frames(self.socket.as_ref()?)
+            .iter()
+            .filter(|frame| is_client_frame(frame, path.mac, config, own))
         {
             let is_ipv6 = frame.get(12..14) == Some(&(libc::ETH_P_IPV6 as u16).to_be_bytes()[..]);
-            *if is_ipv6 { &mut arrived.v6 } else { &mut arrived.v4 } = true;
+            *if is_ipv6 {
+                &mut arrived.v6
+            } else {
+                &mut arrived.v4
+            } = true;
         }
         Some(arrived)
     }
@@ -55,7 +67,11 @@ impl Tap {
 
 /// Returns the MAC address at which client frames reach this host.
 pub(super) fn client_mac(config: &ClusterConfig, own_mac: [u8; 6]) -> [u8; 6] {
-    if config.link == Link::Relay { own_mac } else { config.mac.octets() }
+    if config.link == Link::Relay {
+        own_mac
+    } else {
+        config.mac.octets()
+    }
 }
 
 /// Returns whether a frame carries a client's packet. In relay mode, the host's own traffic has the same MAC address, so
@@ -111,9 +127,19 @@ mod tests {
     fn relay_clients_send_to_a_vip_at_the_hosts_own_mac() {
         let text = "cluster: a\nsecret_file: s\nlink: relay\nvips: [192.0.2.53]\n\
                     hosts: [{ name: a, gossip: '192.0.2.1:7946', interface: eth0 }]";
-        let (config, own_mac) = (onemac_config::parse("a.yaml", text).unwrap(), [2, 0, 0, 0, 0, 1]);
+        let (config, own_mac) = (
+            onemac_config::parse("a.yaml", text).unwrap(),
+            [2, 0, 0, 0, 0, 1],
+        );
         let is_client = |mac: [u8; 6], last: u8| {
-            let frame = [&mac[..], &[2; 6], &[0x08, 0x00, 0x45], &[0; 15], &[192, 0, 2, last]].concat();
+            let frame = [
+                &mac[..],
+                &[2; 6],
+                &[0x08, 0x00, 0x45],
+                &[0; 15],
+                &[192, 0, 2, last],
+            ]
+            .concat();
             is_client_frame(&frame, own_mac, &config, &LocalAddresses::default())
         };
         assert!(is_client(own_mac, 53));

@@ -7,13 +7,19 @@ use onemac_core::node::Node;
 
 /// Whether a MAC address belongs to another host of the cluster.
 pub(super) fn is_host(config: &ClusterConfig, node: &Node, mac: [u8; 6]) -> bool {
-    config.hosts.iter().any(|host| node.peer_mac(&host.name) == Some(mac))
+    config
+        .hosts
+        .iter()
+        .any(|host| node.peer_mac(&host.name) == Some(mac))
 }
 
 /// Returns whether an address belongs to a host or a real server, or is a VIP. Such a machine may fail together with a
 /// host, or sit behind the same broken link, so its replies say nothing about the path to the clients.
 pub(super) fn is_member(config: &ClusterConfig, address: IpAddr) -> bool {
-    let backends = config.services.iter().filter_map(|service| service.backends.as_ref());
+    let backends = config
+        .services
+        .iter()
+        .filter_map(|service| service.backends.as_ref());
     let mut servers = backends.flat_map(|backends| &backends.servers);
     config.vips.contains(&address)
         || config.hosts.iter().any(|host| host.gossip.ip() == address)
@@ -22,7 +28,10 @@ pub(super) fn is_member(config: &ClusterConfig, address: IpAddr) -> bool {
 
 /// Returns whether an address is in the subnet of an IPv4 VIP that has a prefix length.
 pub(super) fn is_in_vip_subnet(config: &ClusterConfig, address: IpAddr) -> bool {
-    let mut subnets = config.vip_prefixes.iter().flat_map(|(vip, length)| ipnet::IpNet::new(*vip, *length));
+    let mut subnets = config
+        .vip_prefixes
+        .iter()
+        .flat_map(|(vip, length)| ipnet::IpNet::new(*vip, *length));
     address.is_ipv4() && subnets.any(|subnet| subnet.contains(&address))
 }
 

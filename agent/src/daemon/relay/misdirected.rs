@@ -19,11 +19,28 @@ pub struct Misdirected {
 }
 
 impl Misdirected {
-    pub fn tick(&mut self, config: &ClusterConfig, node: &Node, path: &PathState, netfilter: &Netfilter) {
-        let is_member = |name: &&str| node.live_report(name).is_some_and(|it| it.state != HostState::Left);
-        let peers: Vec<&str> = config.hosts.iter().map(|host| host.name.as_str()).filter(is_member).collect();
-        let mut macs: BTreeSet<_> =
-            peers.iter().filter_map(|name| node.peer_mac(name)).map(MacAddr).collect();
+    pub fn tick(
+        &mut self,
+        config: &ClusterConfig,
+        node: &Node,
+        path: &PathState,
+        netfilter: &Netfilter,
+    ) {
+        let is_member = |name: &&str| {
+            node.live_report(name)
+                .is_some_and(|it| it.state != HostState::Left)
+        };
+        let peers: Vec<&str> = config
+            .hosts
+            .iter()
+            .map(|host| host.name.as_str())
+            .filter(is_member)
+            .collect();
+        let mut macs: BTreeSet<_> = peers
+            .iter()
+            .filter_map(|name| node.peer_mac(name))
+            .map(MacAddr)
+            .collect();
         // The kernel must know a host before it hands a slice over. Its packets would otherwise be sent back to it.
         if !macs.is_subset(&self.peers) {
             self.peers.extend(&macs);
@@ -34,7 +51,10 @@ impl Misdirected {
             return;
         }
         macs.insert(MacAddr(path.mac));
-        if peers.iter().any(|name| !node.supports(name, Capability::MisdirectedRelay)) {
+        if peers
+            .iter()
+            .any(|name| !node.supports(name, Capability::MisdirectedRelay))
+        {
             macs.clear();
         }
         if self.relaying.as_ref() != Some(&macs) {

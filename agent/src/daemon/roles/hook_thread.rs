@@ -45,16 +45,29 @@ impl HookThread {
         if !continued {
             let _ = fs::remove_file(&file);
         }
-        let completed = Completed { roles: files::read(&file).unwrap_or_default(), file };
+        let completed = Completed {
+            roles: files::read(&file).unwrap_or_default(),
+            file,
+        };
         let inherited = completed.parse();
         let ((queue, transitions), (report, finished)) = (channel(), channel());
-        thread("role-hooks", move || run_all(&transitions, &report, &addresses, completed))?;
-        Ok((HookThread { queue, finished, pending: VecDeque::new() }, inherited))
+        thread("role-hooks", move || {
+            run_all(&transitions, &report, &addresses, completed)
+        })?;
+        Ok((
+            HookThread {
+                queue,
+                finished,
+                pending: VecDeque::new(),
+            },
+            inherited,
+        ))
     }
 
     pub fn queue(&mut self, transition: Transition) {
         let timeout: Duration = transition.hooks.iter().map(|hook| hook.timeout).sum();
-        self.pending.extend(self.queue.send(transition).is_ok().then_some(timeout));
+        self.pending
+            .extend(self.queue.send(transition).is_ok().then_some(timeout));
     }
 
     pub fn poll(&mut self) -> Option<Finished> {
@@ -82,20 +95,33 @@ fn run_all(
         tracing::warn!("role hooks will run at the agent's real-time priority: {error}");
     }
     for transition in transitions {
-        let Transition { service, role, hooks, .. } = &transition;
+        let Transition {
+            service,
+            role,
+            hooks,
+            ..
+        } = &transition;
         completed.set(service, None);
         addresses.wait_until_settled(service);
         let mut failure = None;
         for hook in hooks {
             let runtime = runtime().map_err(|error| error.to_string());
-            let result = runtime.and_then(|runtime| runtime.block_on(run_role_hook(hook, service, *role)));
-            let program =
-                hook.command.iter().find(|word| *word != "/usr/bin/env").cloned().unwrap_or_default();
+            let result =
+                runtime.and_then(|runtime| runtime.block_on(run_role_hook(hook, service, *role)));
+            let program = hook
+                .command
+                .iter()
+                .find(|word| *word != "/usr/bin/env")
+                .cloned()
+                .unwrap_or_default();
             failure = failure.or(result.err().map(|error| (program, error)));
         }
         // After a failure, the next agent tries again.
         completed.set(service, failure.is_none().then_some(*role));
-        let _ = report.send(Finished { transition, failure });
+        let _ = report.send(Finished {
+            transition,
+            failure,
+        });
     }
 }
 
@@ -108,12 +134,16 @@ struct Completed {
 impl Completed {
     fn parse(&self) -> BTreeMap<String, Role> {
         let role = |word: &str| Role::ALL.iter().copied().find(|role| role.as_str() == word);
-        self.roles.iter().filter_map(|(service, word)| Some((service.clone(), role(word)?))).collect()
+        self.roles
+            .iter()
+            .filter_map(|(service, word)| Some((service.clone(), role(word)?)))
+            .collect()
     }
 
     fn set(&mut self, service: &str, role: Option<Role>) {
         self.roles.remove(service);
-        self.roles.extend(role.map(|role| (service.to_owned(), role.to_string())));
+        self.roles
+            .extend(role.map(|role| (service.to_owned(), role.to_string())));
         // Without the file, the next agent runs the hooks again. With an outdated one, it might skip them.
         if files::write(&self.file, &self.roles).is_err() {
             let _ = fs::remove_file(&self.file);

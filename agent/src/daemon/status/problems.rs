@@ -20,7 +20,10 @@ use crate::observe::conditions::Condition;
 
 impl Snapshot<'_> {
     pub(super) fn problems(&self, core: &CoreStatus, lease_ms: u64) -> Vec<Problem> {
-        let detector = Detector { snapshot: self, core };
+        let detector = Detector {
+            snapshot: self,
+            core,
+        };
         let conditions = [
             Vec::from_iter(detector.hold()),
             detector.config_mismatches(),
@@ -36,7 +39,11 @@ impl Snapshot<'_> {
             detector.pending_config(),
             detector.rejected_messages(),
         ];
-        conditions.into_iter().flatten().map(Problem::from).collect()
+        conditions
+            .into_iter()
+            .flatten()
+            .map(Problem::from)
+            .collect()
     }
 }
 
@@ -48,11 +55,17 @@ struct Detector<'a> {
 
 impl Detector<'_> {
     fn peers(&self) -> impl Iterator<Item = &HostStatus> {
-        self.core.hosts.iter().filter(|host| host.name != self.snapshot.context.host.name)
+        self.core
+            .hosts
+            .iter()
+            .filter(|host| host.name != self.snapshot.context.host.name)
     }
 
     fn peer_names(&self, matches: impl Fn(&HostStatus) -> bool) -> Vec<String> {
-        self.peers().filter(|host| matches(host)).map(|host| host.name.clone()).collect()
+        self.peers()
+            .filter(|host| matches(host))
+            .map(|host| host.name.clone())
+            .collect()
     }
 
     fn gossip_port(&self) -> u16 {
@@ -85,6 +98,9 @@ impl Detector<'_> {
 }
 
 /// Builds a condition for `hosts`, or returns `None` if the list is empty.
-fn about_hosts(hosts: Vec<String>, condition: impl FnOnce(Vec<String>) -> Condition) -> Option<Condition> {
+fn about_hosts(
+    hosts: Vec<String>,
+    condition: impl FnOnce(Vec<String>) -> Condition,
+) -> Option<Condition> {
     (!hosts.is_empty()).then(|| condition(hosts))
 }

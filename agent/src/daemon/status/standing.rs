@@ -15,13 +15,22 @@ use crate::observe::conditions::Unhealthy;
 
 /// Returns the ports and protocols of a service, such as `80/tcp`.
 pub fn ports(service: &Service) -> Vec<String> {
-    let protocols: Vec<&str> = service.protocols.iter().map(|protocol| protocol.as_str()).collect();
+    let protocols: Vec<&str> = service
+        .protocols
+        .iter()
+        .map(|protocol| protocol.as_str())
+        .collect();
     let protocols = protocols.join("+");
     let range = |&PortRange { first, last }: &PortRange| match first == last {
         true => format!("{first}/{protocols}"),
         false => format!("{first}-{last}/{protocols}"),
     };
-    service.ports.iter().map(range).chain(service.portless.iter().map(ToString::to_string)).collect()
+    service
+        .ports
+        .iter()
+        .map(range)
+        .chain(service.portless.iter().map(ToString::to_string))
+        .collect()
 }
 
 /// Returns the ports that a service's checks test, if they leave some of its ports untested. What a command tests is
@@ -31,15 +40,33 @@ pub fn checked_ports(service: &Service) -> Vec<u16> {
         CheckKind::Exec { .. } => None,
         _ => check.port.or(service.probe_port(None)),
     };
-    let checked: BTreeSet<u16> = service.check.iter().map(port).collect::<Option<_>>().unwrap_or_default();
-    let mut ports = service.ports.iter().flat_map(|range| range.first..=range.last);
-    if ports.all(|port| checked.contains(&port)) { Vec::new() } else { Vec::from_iter(checked) }
+    let checked: BTreeSet<u16> = service
+        .check
+        .iter()
+        .map(port)
+        .collect::<Option<_>>()
+        .unwrap_or_default();
+    let mut ports = service
+        .ports
+        .iter()
+        .flat_map(|range| range.first..=range.last);
+    if ports.all(|port| checked.contains(&port)) {
+        Vec::new()
+    } else {
+        Vec::from_iter(checked)
+    }
 }
 
 impl Snapshot<'_> {
-    pub(super) fn eligibility_by_service(&self, host: &HostStatus) -> BTreeMap<String, ServiceEligibility> {
+    pub(super) fn eligibility_by_service(
+        &self,
+        host: &HostStatus,
+    ) -> BTreeMap<String, ServiceEligibility> {
         let services = setup::services(&self.context.config);
-        services.into_iter().map(|s| (s.clone(), self.eligibility(host, &s))).collect()
+        services
+            .into_iter()
+            .map(|s| (s.clone(), self.eligibility(host, &s)))
+            .collect()
     }
 
     /// Returns the latest health check error for a service on a host, if the service is unhealthy there.
@@ -53,7 +80,8 @@ impl Snapshot<'_> {
     /// Returns whether a host may serve a service and, if not, why.
     pub(super) fn eligibility(&self, host: &HostStatus, service: &str) -> ServiceEligibility {
         use Exclusion::{
-            Absent, Check, Drained, HeldDown, LinkedService, NoDelivery, NotListed, Off, Standby, WeightZero,
+            Absent, Check, Drained, HeldDown, LinkedService, NoDelivery, NotListed, Off, Standby,
+            WeightZero,
         };
         // A newly started incarnation has no view yet.
         let exclusion = host.ineligible.get(service).copied().map(exclusion);
@@ -73,9 +101,10 @@ impl Snapshot<'_> {
             Some(NoDelivery) => Some("the host cannot receive or reply to VIP traffic".into()),
             Some(Check) => health.or_else(|| Some("unhealthy".into())),
             Some(LinkedService) => Some(self.linked_reason(host, service)),
-            Some(HeldDown) => {
-                Some("held down after repeated pauses or network faults; it returns automatically".into())
-            }
+            Some(HeldDown) => Some(
+                "held down after repeated pauses or network faults; it returns automatically"
+                    .into(),
+            ),
             Some(Standby) => Some("standby (another host is active)".into()),
             None => health
                 .or_else(|| excluded(host, service).map(|excluded| format!("the host {excluded}")))
@@ -90,15 +119,36 @@ impl Snapshot<'_> {
             why,
             excluded: exclusion,
             check: Some(self.check_state(host, service, reason)),
-            moving: Some(host.report.moving.get(service).filter(|_| host.alive).map_or(0, SliceSet::len)),
+            moving: Some(
+                host.report
+                    .moving
+                    .get(service)
+                    .filter(|_| host.alive)
+                    .map_or(0, SliceSet::len),
+            ),
         }
     }
 
-    fn check_state(&self, host: &HostStatus, service: &str, reason: Option<&Unhealthy>) -> CheckState {
-        let is_active = host.report.claims.get(service).is_some_and(|slices| !slices.is_empty());
+    fn check_state(
+        &self,
+        host: &HostStatus,
+        service: &str,
+        reason: Option<&Unhealthy>,
+    ) -> CheckState {
+        let is_active = host
+            .report
+            .claims
+            .get(service)
+            .is_some_and(|slices| !slices.is_empty());
         let is_checked = self.context.config.service(service).is_some_and(|service| {
-            service.check.iter().any(|check| is_active || !check.active_only)
-                || service.backends.iter().any(|backends| backends.check.is_some())
+            service
+                .check
+                .iter()
+                .any(|check| is_active || !check.active_only)
+                || service
+                    .backends
+                    .iter()
+                    .any(|backends| backends.check.is_some())
         });
         match reason {
             Some(Unhealthy::Pending) => CheckState::Pending,
@@ -116,7 +166,9 @@ impl Snapshot<'_> {
             _ if host.alive && host.report.config != self.agent.config() => {
                 "the host has a different configuration".into()
             }
-            State::Serving | State::Draining => "the host is not a member of the cluster yet".into(),
+            State::Serving | State::Draining => {
+                "the host is not a member of the cluster yet".into()
+            }
             state => format!("the host is {state}"),
         }
     }
@@ -125,10 +177,14 @@ impl Snapshot<'_> {
     fn linked_reason(&self, host: &HostStatus, service: &str) -> String {
         let config = &self.context.config;
         let leader = |name: &str| {
-            config.service(name).and_then(|it| it.follows.clone()).unwrap_or_else(|| name.into())
+            config
+                .service(name)
+                .and_then(|it| it.follows.clone())
+                .unwrap_or_else(|| name.into())
         };
         let services = setup::services(config).into_iter();
-        let mut linked = services.filter(|other| other != service && leader(other) == leader(service));
+        let mut linked =
+            services.filter(|other| other != service && leader(other) == leader(service));
         let reason = linked.find_map(|other| {
             let state = match host.report.health_failures.get(&other) {
                 _ if host.report.drained.contains(&other) => "drained",
@@ -136,7 +192,10 @@ impl Snapshot<'_> {
                 Some(_) => "not active",
                 None => return None,
             };
-            Some(format!("it moves together with {other}, which is {state} on {}", host.name))
+            Some(format!(
+                "it moves together with {other}, which is {state} on {}",
+                host.name
+            ))
         });
         reason.unwrap_or_else(|| "it moves together with another service".into())
     }
@@ -175,6 +234,12 @@ mod tests {
         assert_eq!(checked("443", "{ type: http, port: 8080 }"), [8080]);
         assert!(checked("80", "{ type: http }").is_empty());
         assert!(checked("80, 443", "[{ type: http }, { type: tcp, port: 443 }]").is_empty());
-        assert!(checked("80, 443", "[{ type: http }, { type: exec, command: [/bin/true] }]").is_empty());
+        assert!(
+            checked(
+                "80, 443",
+                "[{ type: http }, { type: exec, command: [/bin/true] }]"
+            )
+            .is_empty()
+        );
     }
 }

@@ -18,7 +18,12 @@ const CRONTABS: [&str; 6] = [
     "var/spool/cron/tabs",
 ];
 /// Directories whose scripts cron runs.
-const SCRIPTS: [&str; 4] = ["etc/cron.hourly", "etc/cron.daily", "etc/cron.weekly", "etc/cron.monthly"];
+const SCRIPTS: [&str; 4] = [
+    "etc/cron.hourly",
+    "etc/cron.daily",
+    "etc/cron.weekly",
+    "etc/cron.monthly",
+];
 
 pub fn check(report: &mut Report, root: &Path, is_migration: bool) {
     for (place, analysis) in jobs(root) {
@@ -28,7 +33,8 @@ pub fn check(report: &mut Report, root: &Path, is_migration: bool) {
             report.add(
                 analysis.controls_keepalived,
                 format!("{name} tests, stops or starts keepalived"),
-                "keepalived does not run after the cutover, and would compete for the VIPs if it were started",
+                "keepalived does not run after the cutover, and would compete for the VIPs if it \
+                 were started",
                 "disable the job; to cause a failover, use a `check` instead",
             );
         }
@@ -39,12 +45,20 @@ pub fn check(report: &mut Report, root: &Path, is_migration: bool) {
 fn jobs(root: &Path) -> Vec<(String, Analysis)> {
     let mut jobs = Vec::new();
     for path in CRONTABS.iter().flat_map(|path| files(root.join(path))) {
-        let text = find_program(&path).and_then(|file| file.text).unwrap_or_default();
+        let text = find_program(&path)
+            .and_then(|file| file.text)
+            .unwrap_or_default();
         for (number, line) in (1..).zip(text.lines()) {
-            if line.trim_start().starts_with(|c: char| c.is_ascii_digit() || "*@".contains(c)) {
+            if line
+                .trim_start()
+                .starts_with(|c: char| c.is_ascii_digit() || "*@".contains(c))
+            {
                 // The schedule and the user do not disturb the search.
                 let command = ["/bin/sh", "-c", line].map(String::from);
-                jobs.push((format!("{path}:{number}"), analyse(&command, Some(find_program))));
+                jobs.push((
+                    format!("{path}:{number}"),
+                    analyse(&command, Some(find_program)),
+                ));
             }
         }
     }
@@ -56,8 +70,13 @@ fn jobs(root: &Path) -> Vec<(String, Analysis)> {
 
 /// Returns the entries of a directory, or else the path itself.
 fn files(path: PathBuf) -> Vec<String> {
-    let Ok(entries) = fs::read_dir(&path) else { return vec![path.display().to_string()] };
-    let mut paths: Vec<String> = entries.flatten().map(|entry| entry.path().display().to_string()).collect();
+    let Ok(entries) = fs::read_dir(&path) else {
+        return vec![path.display().to_string()];
+    };
+    let mut paths: Vec<String> = entries
+        .flatten()
+        .map(|entry| entry.path().display().to_string())
+        .collect();
     paths.sort();
     paths
 }
@@ -69,7 +88,10 @@ mod tests {
     #[test]
     fn finds_jobs_that_look_for_the_vip_or_start_keepalived() {
         let root = tempfile::tempdir().unwrap();
-        let (script, search) = (root.path().join("backup"), "ip a | grep -q 192.0.2.80 && backup");
+        let (script, search) = (
+            root.path().join("backup"),
+            "ip a | grep -q 192.0.2.80 && backup",
+        );
         fs::write(&script, search).unwrap();
         fs::create_dir_all(root.path().join("etc/cron.d")).unwrap();
         let lines = format!(
@@ -80,7 +102,13 @@ mod tests {
         fs::write(root.path().join("etc/cron.d/jobs"), lines).unwrap();
         let mut report = Report::default();
         check(&mut report, root.path(), true);
-        let found = report.findings.iter().map(|it| (it.bad, &it.what.split_once("jobs:").unwrap().1[..1]));
-        assert_eq!(found.collect::<Vec<_>>(), [(true, "2"), (true, "3"), (true, "5")]);
+        let found = report
+            .findings
+            .iter()
+            .map(|it| (it.bad, &it.what.split_once("jobs:").unwrap().1[..1]));
+        assert_eq!(
+            found.collect::<Vec<_>>(),
+            [(true, "2"), (true, "3"), (true, "5")]
+        );
     }
 }

@@ -17,8 +17,8 @@ use crate::kernel::sysctl;
 pub async fn check(report: &mut Report, site: &Site<'_>, local: &[IpAddr], is_migration: bool) {
     let (config, interface) = (site.config, &site.host.interface);
     if let Some(platform) = platform::detect(interface) {
-        let names_link =
-            fs::read_to_string(site.file).is_ok_and(|text| text.lines().any(|it| it.starts_with("link:")));
+        let names_link = fs::read_to_string(site.file)
+            .is_ok_and(|text| text.lines().any(|it| it.starts_with("link:")));
         check_platform(report, config, platform, is_migration, names_link);
     }
     if config.link != Link::Relay {
@@ -35,7 +35,10 @@ pub async fn check(report: &mut Report, site: &Site<'_>, local: &[IpAddr], is_mi
         );
     }
     for (vip, length) in config.vip_prefixes.iter().filter(|(vip, _)| vip.is_ipv4()) {
-        if !local.iter().any(|own| !config.vips.contains(own) && common_bits(*vip, *own) >= *length) {
+        if !local
+            .iter()
+            .any(|own| !config.vips.contains(own) && common_bits(*vip, *own) >= *length)
+        {
             report.add(
                 is_migration,
                 format!("this host has no address of its own in the subnet of {vip}/{length}"),
@@ -55,7 +58,12 @@ fn check_platform(
     names_link: bool,
 ) {
     let Platform { name, network } = platform;
-    let leaders = || config.services.iter().filter(|it| it.follows.is_none() && it.mode != Mode::Off);
+    let leaders = || {
+        config
+            .services
+            .iter()
+            .filter(|it| it.follows.is_none() && it.mode != Mode::Off)
+    };
     let has_one_active_host = leaders().count() == 1 && leaders().all(|it| it.mode == Mode::Single);
     let has_hook = config.services.iter().any(|it| !it.role_hooks.is_empty());
     let is_relay = config.link == Link::Relay;
@@ -63,15 +71,23 @@ fn check_platform(
         report.add(
             is_migration && !(is_relay && has_one_active_host),
             format!("this machine runs on {name}, which routes each address to one machine"),
-            "that needs `link: relay`, one active host for all services, and a role hook that moves the address",
+            "that needs `link: relay`, one active host for all services, and a role hook that \
+             moves the address",
             "follow docs/how-to/routed-clouds.md",
         );
     } else if !is_relay {
         report.add(
             is_migration && !names_link,
-            format!("this machine runs on {name}, which by default does not flood the VIP's traffic to every host"),
-            format!("with `link: {}`, clients would then get no reply", config.link),
-            "set `link: relay`; or set up flooding as docs/getting-started/switches.md describes, and write that mode in `link`",
+            format!(
+                "this machine runs on {name}, which by default does not flood the VIP's traffic \
+                 to every host"
+            ),
+            format!(
+                "with `link: {}`, clients would then get no reply",
+                config.link
+            ),
+            "set `link: relay`; or set up flooding as docs/getting-started/switches.md describes, \
+             and write that mode in `link`",
         );
     } else if *network == Network::Filtered && !has_one_active_host {
         report.note(
@@ -101,8 +117,15 @@ mod tests {
             let text = format!(
                 "cluster: a\nsecret_file: key\nvips: [192.0.2.80]\nhosts: [{{ name: a, gossip: 192.0.2.11:7953, interface: eth0 }}]\n{more}"
             );
-            let (config, mut report) = (onemac_config::parse("a", &text).unwrap(), Report::default());
-            check_platform(&mut report, &config, &Platform { name: "X", network }, true, !more.is_empty());
+            let (config, mut report) =
+                (onemac_config::parse("a", &text).unwrap(), Report::default());
+            check_platform(
+                &mut report,
+                &config,
+                &Platform { name: "X", network },
+                true,
+                !more.is_empty(),
+            );
             assert_eq!(report.findings.first().map(|it| it.bad), is_bad, "{more}");
         }
     }

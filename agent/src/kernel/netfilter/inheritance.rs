@@ -15,8 +15,14 @@ pub(super) fn merge_forwards(mut known: Vec<Forward>, wanted: &[Forward]) -> Vec
 }
 
 /// Gives a service the routes that it had before or, if it is new, those of a service whose traffic it takes over.
-pub(super) fn inherit_routes(before: &[Service], service: &mut Service, sources: Option<&BTreeSet<String>>) {
-    let mut names = [&service.name].into_iter().chain(sources.into_iter().flatten());
+pub(super) fn inherit_routes(
+    before: &[Service],
+    service: &mut Service,
+    sources: Option<&BTreeSet<String>>,
+) {
+    let mut names = [&service.name]
+        .into_iter()
+        .chain(sources.into_iter().flatten());
     if let Some(former) = names.find_map(|name| before.iter().find(|s| s.name == *name)) {
         service.routes.clone_from(&former.routes);
     }
@@ -30,7 +36,9 @@ pub(super) fn inherited(
 ) -> BTreeMap<u32, SliceState> {
     let of = |name: &String| before.iter().find(|s| s.name == *name);
     let former = of(&service.name);
-    let Some(sources) = sources else { return former.map(|s| s.slices.clone()).unwrap_or_default() };
+    let Some(sources) = sources else {
+        return former.map(|s| s.slices.clone()).unwrap_or_default();
+    };
     let others: Vec<&Service> = sources.iter().filter_map(of).collect();
     match (former, &others[..]) {
         (None, [one]) => {
@@ -38,13 +46,18 @@ pub(super) fn inherited(
                 SliceState::Successor => SliceState::Shared,
                 other => other,
             };
-            one.slices.iter().map(|(slice, state)| (*slice, listed_no_more(*state))).collect()
+            one.slices
+                .iter()
+                .map(|(slice, state)| (*slice, listed_no_more(*state)))
+                .collect()
         }
         _ if !service.tracked => BTreeMap::new(),
         _ => {
             let all = others.into_iter().chain(former).flat_map(|s| &s.slices);
             let lived = all.filter(|(_, state)| **state != SliceState::Foreign);
-            lived.map(|(slice, _)| (*slice, SliceState::Moving)).collect()
+            lived
+                .map(|(slice, _)| (*slice, SliceState::Moving))
+                .collect()
         }
     }
 }

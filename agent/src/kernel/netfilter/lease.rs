@@ -62,7 +62,11 @@ impl LeaseHandle {
         shared: Shared,
         requests: mpsc::Sender<Request>,
     ) -> Result<Self, Error> {
-        let terms = DesiredLease { until, renewal: Some(wanted.into()), ..DesiredLease::default() };
+        let terms = DesiredLease {
+            until,
+            renewal: Some(wanted.into()),
+            ..DesiredLease::default()
+        };
         let terms = Arc::new(Mutex::new(terms));
         let (calls, inbox) = mpsc::channel();
         let (opened, open) = mpsc::channel();
@@ -86,7 +90,10 @@ impl LeaseHandle {
             };
             lease.serve(&inbox);
         };
-        thread::Builder::new().name("lease".into()).spawn(serve).map_err(Error::Open)?;
+        thread::Builder::new()
+            .name("lease".into())
+            .spawn(serve)
+            .map_err(Error::Open)?;
         open.recv().unwrap_or(Ok(()))?;
         Ok(LeaseHandle { terms, calls })
     }
@@ -153,7 +160,10 @@ impl LeaseThread {
                 Call::Flush(answer) => Some(answer),
                 Call::Update => None,
             };
-            let waiting = std::iter::once(first).chain(calls.try_iter()).filter_map(waits).last();
+            let waiting = std::iter::once(first)
+                .chain(calls.try_iter())
+                .filter_map(waits)
+                .last();
             let installs = self.terms.lock().installs;
             match (self.reconcile(), waiting) {
                 (outcome, Some(answer)) => drop(answer.send(outcome)),
@@ -176,17 +186,25 @@ impl LeaseThread {
             queue_check(&self.requests, &self.shared.check_queued);
             return Ok(());
         };
-        let Some((lease, until)) = until.and_then(|until| Some((remaining_lease(until)?, until))) else {
+        let Some((lease, until)) = until.and_then(|until| Some((remaining_lease(until)?, until)))
+        else {
             if std::mem::take(&mut self.may_have_lease) {
-                self.rules.drop_lease().inspect_err(|_| self.may_have_lease = true)?;
+                self.rules
+                    .drop_lease()
+                    .inspect_err(|_| self.may_have_lease = true)?;
             }
             return Ok(());
         };
         self.may_have_lease = true;
-        match self.rules.extend(Renewal { lease: Some(lease), ..renewal.clone() }) {
+        match self.rules.extend(Renewal {
+            lease: Some(lease),
+            ..renewal.clone()
+        }) {
             Ok(renewed) => {
                 let early = renewal.early_expiry(lease, renewed);
-                self.shared.renewed.store((until - early).0, Ordering::Release);
+                self.shared
+                    .renewed
+                    .store((until - early).0, Ordering::Release);
                 self.warn_if_using_transactions(renewed, &renewal.interface);
                 if let Some(vip) = renewal.keepalive_vip {
                     // Without this packet, local clients are sent to other hosts.
@@ -199,7 +217,11 @@ impl LeaseThread {
             }
             // No repair is needed. The rules are unchanged, and no packets arrive while the interface is down.
             Err(error @ Error::InterfaceDown { .. }) => {
-                self.shared.warnings.raise(KernelFault::RenewalInterfaceDown { error: error.to_string() });
+                self.shared
+                    .warnings
+                    .raise(KernelFault::RenewalInterfaceDown {
+                        error: error.to_string(),
+                    });
                 Ok(())
             }
             Err(error @ Error::LeaseRemoved) => {
@@ -217,11 +239,19 @@ impl LeaseThread {
     /// Warns if many consecutive renewals needed a transaction. An occasional one is normal, for example when the wall
     /// clock is set or a lease is shortened.
     fn warn_if_using_transactions(&mut self, renewed: Renewed, device: &str) {
-        self.commits = if renewed == Renewed::ByCommit { self.commits + 1 } else { 0 };
+        self.commits = if renewed == Renewed::ByCommit {
+            self.commits + 1
+        } else {
+            0
+        };
         if self.commits < COMMITS {
             return self.shared.warnings.clear(&LEASE_RENEWAL_DEGRADED);
         }
-        self.shared.warnings.raise(KernelFault::RenewalNeedsTransactions { interface: device.into() });
+        self.shared
+            .warnings
+            .raise(KernelFault::RenewalNeedsTransactions {
+                interface: device.into(),
+            });
     }
 
     /// Logs wall clock steps. A forward step expires the lease early, until this renewal. After a backward step, the
@@ -252,7 +282,10 @@ pub(super) fn remaining_lease(until: Time) -> Option<Lease> {
     // The kernel uses whole milliseconds, so round down to be safe.
     let timeout = Duration::from_millis(left.as_millis() as u64);
     let deadline_unix_ns = unix_ns.saturating_add(left.as_nanos() as u64);
-    (!timeout.is_zero()).then_some(Lease { timeout, deadline_unix_ns })
+    (!timeout.is_zero()).then_some(Lease {
+        timeout,
+        deadline_unix_ns,
+    })
 }
 
 fn clock_offset() -> i128 {

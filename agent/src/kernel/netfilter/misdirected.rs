@@ -28,7 +28,12 @@ pub(super) struct MisdirectedTraffic {
 
 impl MisdirectedTraffic {
     pub(super) fn new(now: Time) -> Self {
-        MisdirectedTraffic { counts_from: now + JOINING, has_served: false, ended: None, quiet: None }
+        MisdirectedTraffic {
+            counts_from: now + JOINING,
+            has_served: false,
+            ended: None,
+            quiet: None,
+        }
     }
 
     /// Returns the sender to warn about. `senders` has the time since each one's last packet.
@@ -42,8 +47,12 @@ impl MisdirectedTraffic {
             (self.has_served, self.counts_from) = (true, now + ANNOUNCING);
         }
         let is_relapse = self.ended.is_some_and(|at| now.since(at) < RELAPSE);
-        let quiet = self.quiet.unwrap_or(if is_relapse { Duration::MAX } else { QUIET });
-        let found = senders.iter().find(|(_, age)| *age < quiet.min(now.since(self.counts_from)));
+        let quiet = self
+            .quiet
+            .unwrap_or(if is_relapse { Duration::MAX } else { QUIET });
+        let found = senders
+            .iter()
+            .find(|(_, age)| *age < quiet.min(now.since(self.counts_from)));
         if found.is_none() && self.quiet.is_some() {
             (self.ended, self.counts_from) = (Some(now), self.counts_from.max(now));
         }
@@ -61,8 +70,15 @@ mod tests {
         let mut traffic = MisdirectedTraffic::new(Time::default());
         let warns = |second: &u64| {
             let age = (0..10).find(|age| second.checked_sub(*age).is_some_and(&sends));
-            let senders = Vec::from_iter(age.map(|age| (MacAddr([2; 6]), Duration::from_secs(age))));
-            traffic.update(Time::from_millis(second * 1000), *second >= serves_from, &senders).is_some()
+            let senders =
+                Vec::from_iter(age.map(|age| (MacAddr([2; 6]), Duration::from_secs(age))));
+            traffic
+                .update(
+                    Time::from_millis(second * 1000),
+                    *second >= serves_from,
+                    &senders,
+                )
+                .is_some()
         };
         (0..60).filter(warns).collect()
     }
@@ -84,6 +100,9 @@ mod tests {
 
     #[test]
     fn slow_sender_does_not_make_the_warning_flap() {
-        assert_eq!(warned(0, |second| second % 8 == 0), Vec::from_iter((8..11).chain(16..60)));
+        assert_eq!(
+            warned(0, |second| second % 8 == 0),
+            Vec::from_iter((8..11).chain(16..60))
+        );
     }
 }

@@ -11,7 +11,9 @@ use std::time::Duration;
 use onemac_core::node::Sources;
 use onemac_core::time::Time;
 use onemac_rules::netlink::{Error, Netfilter as Rules};
-use onemac_rules::{DesiredState, Lease, MAX_REMOTE_CONNECTIONS, Service, SliceState, Token, ruleset};
+use onemac_rules::{
+    DesiredState, Lease, MAX_REMOTE_CONNECTIONS, Service, SliceState, Token, ruleset,
+};
 use tokio::sync::mpsc as async_mpsc;
 
 use super::inheritance::{inherit_routes, inherited, merge_forwards};
@@ -71,18 +73,29 @@ impl State {
         let left_lease = left.as_ref().and_then(|left| left.lease);
         // Reuse the token only if the lease is active. Otherwise another process may know it, for example from a saved
         // ruleset loaded at boot.
-        let token = left.as_ref().filter(|left| left.lease.and_then(lease_expiry).is_some());
-        wanted.token = token.and_then(|left| left.token).unwrap_or_else(random_token);
+        let token = left
+            .as_ref()
+            .filter(|left| left.lease.and_then(lease_expiry).is_some());
+        wanted.token = token
+            .and_then(|left| left.token)
+            .unwrap_or_else(random_token);
         if let Some(mut left) = left {
-            left.services.retain(|name, _| wanted.services.iter().any(|s| s.name == *name));
-            leftover =
-                Leftover { services: left.services.clone(), lease_until: left.lease.and_then(lease_expiry) };
+            left.services
+                .retain(|name, _| wanted.services.iter().any(|s| s.name == *name));
+            leftover = Leftover {
+                services: left.services.clone(),
+                lease_until: left.lease.and_then(lease_expiry),
+            };
             wanted.remote_connections = left.elsewhere;
             if let Some(probes) = &mut wanted.probes {
                 (probes.hosts, probes.relaying) = (left.hosts, left.relaying);
             }
             for service in &mut wanted.services {
-                service.slices = left.services.get(&service.name).cloned().unwrap_or_default();
+                service.slices = left
+                    .services
+                    .get(&service.name)
+                    .cloned()
+                    .unwrap_or_default();
                 if let Some(routes) = &mut service.routes {
                     *routes = left.routes.remove(&service.name).unwrap_or_default();
                 }
@@ -101,11 +114,20 @@ impl State {
         // Leave the rules untouched if they already match.
         if left_lease.is_none() || !rules.verify(&ruleset(&wanted))?.is_empty() {
             let lease = lease_until.and_then(lease::remaining_lease);
-            let ruleset = ruleset(&DesiredState { lease, ..wanted.clone() });
+            let ruleset = ruleset(&DesiredState {
+                lease,
+                ..wanted.clone()
+            });
             rules.install_in_batches(&ruleset)?;
         }
         sieve.sync(&wanted);
-        let lease = LeaseHandle::start(&wanted, lease_until, rules.commits(), shared.clone(), requests)?;
+        let lease = LeaseHandle::start(
+            &wanted,
+            lease_until,
+            rules.commits(),
+            shared.clone(),
+            requests,
+        )?;
         let (traced, watch, refused) = (None, None, None);
         let misdirected = MisdirectedTraffic::new(clock::now());
         let state = State {
@@ -139,11 +161,19 @@ impl State {
         while let Some(request) = queue.pop_front().or_else(|| inbox.recv().ok()) {
             queue.extend(inbox.try_iter());
             match request {
-                Request::Change { change, services, elsewhere } => {
+                Request::Change {
+                    change,
+                    services,
+                    elsewhere,
+                } => {
                     let ok = self.change(services, elsewhere);
                     let _ = committed.send(Committed { change, ok });
                 }
-                Request::Rebase { wanted, sources, done } => drop(done.send(self.rebase(*wanted, &sources))),
+                Request::Rebase {
+                    wanted,
+                    sources,
+                    done,
+                } => drop(done.send(self.rebase(*wanted, &sources))),
                 Request::InternalInterfaces(devices) => {
                     self.update_rules(|wanted| wanted.internal_interfaces = devices);
                     self.shared.state_changed.notify_one();
@@ -155,12 +185,16 @@ impl State {
                 Request::Forward(_) if is_forward_superseded(&queue) => {}
                 // The configuration may have changed since the request was sent.
                 Request::Forward(forwards) => {
-                    self.update_rules(|wanted| wanted.forwards = merge_forwards(forwards, &wanted.forwards));
+                    self.update_rules(|wanted| {
+                        wanted.forwards = merge_forwards(forwards, &wanted.forwards)
+                    });
                 }
                 // Routes are urgent during a handover, so do not spend a transaction on outdated ones.
                 Request::Routes(_) if matches!(queue.front(), Some(Request::Routes(_))) => {}
                 Request::Routes(routes) => self.set_routes(routes),
-                Request::PacketsToRelay { done } => drop(done.send(self.rules.packets_to_relay().ok())),
+                Request::PacketsToRelay { done } => {
+                    drop(done.send(self.rules.packets_to_relay().ok()))
+                }
                 // The hosts are set together with the routes.
                 Request::AllowProbesFrom(_) if self.wanted.is_relay_mode() => {}
                 Request::AllowProbesFrom(hosts) => {
@@ -174,7 +208,10 @@ impl State {
                 }
                 Request::RelayingHosts(hosts) => {
                     let from = self.wanted.clone();
-                    self.wanted.probes.iter_mut().for_each(|probes| probes.relaying.clone_from(&hosts));
+                    self.wanted
+                        .probes
+                        .iter_mut()
+                        .for_each(|probes| probes.relaying.clone_from(&hosts));
                     if self.wanted != from {
                         self.write(&from);
                     }
@@ -190,10 +227,15 @@ impl State {
                     self.check();
                     self.check_local_dnat();
                     if let Some(done) = done {
-                        self.traced.take_if(|(_, requested_at)| clock::now().since(*requested_at) >= TRACED);
+                        self.traced.take_if(|(_, requested_at)| {
+                            clock::now().since(*requested_at) >= TRACED
+                        });
                         self.trace(self.traced.is_some());
                         self.check_misdirected();
-                        let not_routed = self.rules.unrouted_destinations(&self.wanted).unwrap_or_default();
+                        let not_routed = self
+                            .rules
+                            .unrouted_destinations(&self.wanted)
+                            .unwrap_or_default();
                         let _ = done.send(RulesState {
                             refused: self.refused.clone(),
                             repairs: self.repairs,
@@ -226,20 +268,29 @@ impl State {
         wanted.has_local_dnat = self.wanted.has_local_dnat;
         wanted.is_network_routed = self.wanted.is_network_routed;
         // The current forwards have more up-to-date real server state than the configuration.
-        wanted.forwards = merge_forwards(std::mem::take(&mut self.wanted.forwards), &wanted.forwards);
+        wanted.forwards =
+            merge_forwards(std::mem::take(&mut self.wanted.forwards), &wanted.forwards);
         if let Some((new, old)) = wanted.probes.as_mut().zip(self.wanted.probes.take()) {
             (new.hosts, new.relaying, new.traced) = (old.hosts, old.relaying, old.traced);
         }
         self.wanted = wanted;
         // Send only the differences if possible. After a replacement, the check that follows every commit reads the
         // rules back.
-        self.install_with(|rules, wanted| match installed.map(|from| rules.update(&from, wanted)) {
-            Some(Ok(true)) => Ok(()),
-            _ => rules.replace(wanted),
-        })
+        self.install_with(
+            |rules, wanted| match installed.map(|from| rules.update(&from, wanted)) {
+                Some(Ok(true)) => Ok(()),
+                _ => rules.replace(wanted),
+            },
+        )
     }
 
-    fn set_routes(&mut self, Routes { hosts, mut services }: Routes) {
+    fn set_routes(
+        &mut self,
+        Routes {
+            hosts,
+            mut services,
+        }: Routes,
+    ) {
         let from = self.wanted.clone();
         if let Some(probes) = &mut self.wanted.probes {
             probes.hosts = hosts;
@@ -254,7 +305,9 @@ impl State {
 
     fn change(&mut self, mut services: Vec<Service>, elsewhere: BTreeSet<(IpAddr, u16)>) -> bool {
         let from = self.wanted.clone();
-        services.iter_mut().for_each(|service| inherit_routes(&from.services, service, None));
+        services
+            .iter_mut()
+            .for_each(|service| inherit_routes(&from.services, service, None));
         (self.wanted.services, self.wanted.remote_connections) = (services, elsewhere);
         self.wanted.just_moved =
             !self.wanted.moves_connections() && (from.just_moved || from.moves_connections());
@@ -266,9 +319,14 @@ impl State {
         {
             return self.repair(&error);
         }
-        let both: BTreeSet<_> =
-            self.wanted.remote_connections.union(&from.remote_connections).copied().collect();
-        if both.len() > self.wanted.remote_connections.len() && both.len() <= MAX_REMOTE_CONNECTIONS {
+        let both: BTreeSet<_> = self
+            .wanted
+            .remote_connections
+            .union(&from.remote_connections)
+            .copied()
+            .collect();
+        if both.len() > self.wanted.remote_connections.len() && both.len() <= MAX_REMOTE_CONNECTIONS
+        {
             self.stays = Some(std::mem::replace(&mut self.wanted.remote_connections, both));
         }
         let done = self.write(&from);
@@ -282,8 +340,8 @@ impl State {
                 ),
                 Err(error) => tracing::warn!(
                     "cannot close the connections of service {}: {error} (the kernel needs \
-                     CONFIG_INET_DIAG_DESTROY); their packets are dropped, and the server will time them \
-                     out",
+                     CONFIG_INET_DIAG_DESTROY); their packets are dropped, and the server will \
+                     time them out",
                     service.name
                 ),
             }
@@ -297,15 +355,28 @@ impl State {
             let now = clock::now();
             self.traced = Some((self.traced.map_or(now, |(since, _)| since), now));
         }
-        let traced_for = self.traced.map_or(Duration::ZERO, |(since, _)| clock::now().since(since));
-        Some(Traces { probed: self.rules.probe_arrivals().ok()?, traced_for })
+        let traced_for = self
+            .traced
+            .map_or(Duration::ZERO, |(since, _)| clock::now().since(since));
+        Some(Traces {
+            probed: self.rules.probe_arrivals().ok()?,
+            traced_for,
+        })
     }
 
     /// Adds or removes the chain that traces delivery probes.
     fn trace(&mut self, traced: bool) {
-        if self.wanted.probes.as_ref().is_some_and(|probes| probes.traced != traced) {
+        if self
+            .wanted
+            .probes
+            .as_ref()
+            .is_some_and(|probes| probes.traced != traced)
+        {
             let from = self.wanted.clone();
-            self.wanted.probes.iter_mut().for_each(|probes| probes.traced = traced);
+            self.wanted
+                .probes
+                .iter_mut()
+                .for_each(|probes| probes.traced = traced);
             self.write(&from);
         }
     }
@@ -355,8 +426,10 @@ impl State {
         self.sieve.renew(self.wanted.longest_lease);
         if self.stays.is_some() || self.wanted.just_moved {
             let from = self.wanted.clone();
-            self.wanted.remote_connections =
-                self.stays.take().unwrap_or_else(|| from.remote_connections.clone());
+            self.wanted.remote_connections = self
+                .stays
+                .take()
+                .unwrap_or_else(|| from.remote_connections.clone());
             self.wanted.just_moved = false;
             self.write(&from);
         }
@@ -365,7 +438,9 @@ impl State {
 
     fn publish_addresses(&self) {
         let now = Fenced::new(&self.wanted, self.refused.is_none());
-        self.shared.fenced.send_if_modified(|known| std::mem::replace(known, now) != *known);
+        self.shared
+            .fenced
+            .send_if_modified(|known| std::mem::replace(known, now) != *known);
     }
 
     /// Adds the rules for published ports when they become necessary. They then stay, so that a host with thousands of
@@ -378,18 +453,30 @@ impl State {
 
     /// Warns about machines that send client packets to this host's own MAC address.
     fn check_misdirected(&mut self) {
-        let Ok(mut senders) = self.rules.misdirected_senders() else { return };
+        let Ok(mut senders) = self.rules.misdirected_senders() else {
+            return;
+        };
         // Ignore cluster hosts, which relay packets for slices that are being handed over.
-        senders
-            .retain(|(mac, _)| self.wanted.probes.as_ref().is_none_or(|probes| !probes.hosts.contains(mac)));
-        let Some(first) = self.misdirected.update(clock::now(), self.lease.lease().is_some(), &senders)
+        senders.retain(|(mac, _)| {
+            self.wanted
+                .probes
+                .as_ref()
+                .is_none_or(|probes| !probes.hosts.contains(mac))
+        });
+        let Some(first) =
+            self.misdirected
+                .update(clock::now(), self.lease.lease().is_some(), &senders)
         else {
             return self.shared.warnings.clear(&MISDIRECTED_TRAFFIC);
         };
         self.shared.warnings.raise(ClientFault::Misdirected {
             sender: first.0,
             cluster_mac: self.wanted.cluster_mac.0,
-            is_relayed: self.wanted.probes.as_ref().is_some_and(|probes| !probes.relaying.is_empty()),
+            is_relayed: self
+                .wanted
+                .probes
+                .as_ref()
+                .is_some_and(|probes| !probes.relaying.is_empty()),
         });
     }
 }
@@ -426,7 +513,9 @@ fn random_token() -> Token {
 /// Returns whether the queue has another real server update before the next slice change. Updates after that change do
 /// not count, because newly acquired slices need the servers that were current at the time.
 fn is_forward_superseded(queue: &VecDeque<Request>) -> bool {
-    let mut soon = queue.iter().take_while(|request| !matches!(request, Request::Change { .. }));
+    let mut soon = queue
+        .iter()
+        .take_while(|request| !matches!(request, Request::Change { .. }));
     soon.any(|request| matches!(request, Request::Forward(_)))
 }
 

@@ -24,9 +24,15 @@ pub(super) struct Watch {
 impl Watch {
     /// Starts the listener thread. Logs a warning and returns `None` on failure.
     pub(super) fn start(requests: mpsc::Sender<Request>, queued: Arc<AtomicBool>) -> Option<Self> {
-        let watch = Watch { socket: Arc::new(open().map_err(warn).ok()?), requests, queued };
+        let watch = Watch {
+            socket: Arc::new(open().map_err(warn).ok()?),
+            requests,
+            queued,
+        };
         let listener = watch.clone();
-        crate::util::runtime::thread("netfilter-watch", move || listener.listen()).map_err(warn).ok()?;
+        crate::util::runtime::thread("netfilter-watch", move || listener.listen())
+            .map_err(warn)
+            .ok()?;
         Some(watch)
     }
 
@@ -50,11 +56,17 @@ pub(super) fn queue_check(requests: &mpsc::Sender<Request>, queued: &AtomicBool)
 /// Runs one of our own commits with the watch unsubscribed. If there is any listener, the kernel allocates a page for
 /// each changed element and holds all of them until the commit finishes. On success, queues a check to cover anything
 /// that others committed in the meantime.
-pub(super) fn unwatched<T, E>(watch: Option<&Watch>, commit: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+pub(super) fn unwatched<T, E>(
+    watch: Option<&Watch>,
+    commit: impl FnOnce() -> Result<T, E>,
+) -> Result<T, E> {
     let Some(watch) = watch else { return commit() };
     let _ = watch.socket.drop_membership(NFTABLES_GROUP);
     let outcome = commit();
-    watch.socket.add_membership(NFTABLES_GROUP).unwrap_or_else(warn);
+    watch
+        .socket
+        .add_membership(NFTABLES_GROUP)
+        .unwrap_or_else(warn);
     if outcome.is_ok() {
         queue_check(&watch.requests, &watch.queued);
     }
@@ -70,6 +82,7 @@ fn open() -> io::Result<Socket> {
 
 fn warn(error: impl std::fmt::Display) {
     tracing::warn!(
-        "cannot subscribe to nftables changes, so the agent checks its rules only once a second: {error}"
+        "cannot subscribe to nftables changes, so the agent checks its rules only once a second: \
+         {error}"
     );
 }

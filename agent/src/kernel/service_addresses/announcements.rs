@@ -28,21 +28,35 @@ pub(super) struct Sender {
 
 impl Sender {
     pub(super) fn new(interface: &Interface, service: Option<&Interface>) -> Option<Self> {
-        let port = |it: &Interface| it.lower.filter(|_| it.kind == Some(InfoKind::Vlan)).unwrap_or(it.index);
+        let port = |it: &Interface| {
+            it.lower
+                .filter(|_| it.kind == Some(InfoKind::Vlan))
+                .unwrap_or(it.index)
+        };
         let mac = interface.mac.filter(|_| interface.carrier)?;
         let other_port = Some(port(interface)).filter(|it| Some(*it) != service.map(port));
-        Some(Sender { index: interface.index, name: interface.name.clone(), mac, other_port })
+        Some(Sender {
+            index: interface.index,
+            name: interface.name.clone(),
+            mac,
+            other_port,
+        })
     }
 
-    fn announce(&self, address: IpAddr, sockets: &mut BTreeMap<u32, PacketSocket>) -> io::Result<()> {
+    fn announce(
+        &self,
+        address: IpAddr,
+        sockets: &mut BTreeMap<u32, PacketSocket>,
+    ) -> io::Result<()> {
         let socket = match sockets.entry(self.index) {
             Entry::Occupied(open) => open.into_mut(),
             Entry::Vacant(missing) => missing.insert(PacketSocket::open(self.index, 0)?),
         };
         // The kernel's own advertisements follow the same setting.
-        let is_router =
-            sysctl::read(&format!("net/ipv6/conf/{}/forwarding", self.name)).is_ok_and(|it| it != 0);
-        let frame = announcement(self.mac, address, self.mac).and_then(|it| with_router_flag(it, is_router));
+        let is_router = sysctl::read(&format!("net/ipv6/conf/{}/forwarding", self.name))
+            .is_ok_and(|it| it != 0);
+        let frame = announcement(self.mac, address, self.mac)
+            .and_then(|it| with_router_flag(it, is_router));
         socket.send(&frame.unwrap_or_default())
     }
 }
@@ -60,7 +74,8 @@ pub(super) struct Announcements {
 impl Announcements {
     /// Sets the addresses that this host has. Those that are new, or whose interface has changed, are announced.
     pub(super) fn set(&mut self, now: Time, held: BTreeMap<IpAddr, Sender>) {
-        self.schedules.retain(|address, (sender, _)| held.get(address) == Some(sender));
+        self.schedules
+            .retain(|address, (sender, _)| held.get(address) == Some(sender));
         for (address, sender) in held {
             if let Entry::Vacant(new) = self.schedules.entry(address) {
                 new.insert((sender, Announcer::default())).1.restart(now);
@@ -76,7 +91,11 @@ impl Announcements {
     }
 
     pub(super) fn are_pending(&self) -> bool {
-        !self.queue.is_empty() || self.schedules.values().any(|(_, schedule)| schedule.is_running())
+        !self.queue.is_empty()
+            || self
+                .schedules
+                .values()
+                .any(|(_, schedule)| schedule.is_running())
     }
 
     pub(super) fn send_due(&mut self, now: Time) {
@@ -97,10 +116,16 @@ impl Announcements {
         }
         let mut due = Vec::new();
         for address in std::mem::take(&mut self.queue) {
-            let Some((sender, _)) = self.schedules.get(&address) else { continue };
+            let Some((sender, _)) = self.schedules.get(&address) else {
+                continue;
+            };
             let may_send = match sender.other_port {
                 _ if address.is_ipv6() => true,
-                Some(port) => self.budgets.entry(port).or_default().spend(now, BACKGROUND + ROUTER_PROBES),
+                Some(port) => self
+                    .budgets
+                    .entry(port)
+                    .or_default()
+                    .spend(now, BACKGROUND + ROUTER_PROBES),
                 None => arp_budget::try_spend(SERIES),
             };
             if may_send {
@@ -118,17 +143,36 @@ mod tests {
     use super::*;
 
     fn interface(index: u32) -> Interface {
-        Interface { index, mac: Some(MacAddr([2; 6])), carrier: true, ..Interface::default() }
+        Interface {
+            index,
+            mac: Some(MacAddr([2; 6])),
+            carrier: true,
+            ..Interface::default()
+        }
     }
 
     #[test]
     fn every_address_is_announced_before_any_is_repeated() {
         let mut announcements = Announcements::default();
-        let held = (1..=12).map(|n| ([203, 0, 113, n].into(), Sender::new(&interface(3), None).unwrap()));
+        let held = (1..=12).map(|n| {
+            (
+                [203, 0, 113, n].into(),
+                Sender::new(&interface(3), None).unwrap(),
+            )
+        });
         announcements.set(Time::from_millis(0), held.collect());
-        let [first, early, second] = [0, 500, 1100].map(|ms| announcements.take_due(Time::from_millis(ms)));
+        let [first, early, second] =
+            [0, 500, 1100].map(|ms| announcements.take_due(Time::from_millis(ms)));
         assert_eq!((first.len(), early.len()), (9, 0));
-        assert_eq!(first.into_iter().chain(second).take(12).collect::<BTreeMap<_, _>>().len(), 12);
+        assert_eq!(
+            first
+                .into_iter()
+                .chain(second)
+                .take(12)
+                .collect::<BTreeMap<_, _>>()
+                .len(),
+            12
+        );
         announcements.set(Time::from_millis(2000), BTreeMap::new());
         assert_eq!(announcements.take_due(Time::from_millis(3000)), []);
         assert!(!announcements.are_pending());
@@ -136,9 +180,15 @@ mod tests {
 
     #[test]
     fn vlans_share_the_budget_of_their_port() {
-        let vlan =
-            |index, lower| Interface { kind: Some(InfoKind::Vlan), lower: Some(lower), ..interface(index) };
+        let vlan = |index, lower| Interface {
+            kind: Some(InfoKind::Vlan),
+            lower: Some(lower),
+            ..interface(index)
+        };
         let port = |it| Sender::new(&it, Some(&vlan(10, 2))).unwrap().other_port;
-        assert_eq!([vlan(11, 2), interface(2), vlan(12, 3)].map(port), [None, None, Some(3)]);
+        assert_eq!(
+            [vlan(11, 2), interface(2), vlan(12, 3)].map(port),
+            [None, None, Some(3)]
+        );
     }
 }

@@ -19,36 +19,59 @@ pub async fn on_this_host(addresses: &[ServiceAddress]) -> Result<Vec<AddressFau
         return Ok(Vec::new());
     }
     let inventory = Inventory::read().await?;
-    Ok(addresses.iter().filter_map(|entry| inventory.local_conflict(entry)).collect())
+    Ok(addresses
+        .iter()
+        .filter_map(|entry| inventory.local_conflict(entry))
+        .collect())
 }
 
 /// Fails if this host already has one of the addresses, because the rules of a standby would cut it off.
 pub async fn ensure_none_on_this_host(addresses: &[ServiceAddress]) -> Result<()> {
-    on_this_host(addresses).await?.first().map_or(Ok(()), |fault| Err(Failure::failed(fault)))
+    on_this_host(addresses)
+        .await?
+        .first()
+        .map_or(Ok(()), |fault| Err(Failure::failed(fault)))
 }
 
 /// Returns the conflicts with other machines before this host's agent has started. There are none while the cluster is
 /// serving, because its active host may be the one that replies.
 pub async fn before_start(wanted: &DesiredState) -> Result<Vec<AddressFault>> {
     let found = probe(wanted, &wanted.addresses).await?;
-    let is_foreign =
-        !found.is_empty() && !matches!(conflict::ensure_no_address_conflict(wanted).await, Ok(Some(_)));
+    let is_foreign = !found.is_empty()
+        && !matches!(
+            conflict::ensure_no_address_conflict(wanted).await,
+            Ok(Some(_))
+        );
     Ok(if is_foreign { found } else { Vec::new() })
 }
 
 /// Returns a conflict for each of these addresses that another machine replies for.
-pub(super) async fn probe(wanted: &DesiredState, addresses: &[ServiceAddress]) -> Result<Vec<AddressFault>> {
+pub(super) async fn probe(
+    wanted: &DesiredState,
+    addresses: &[ServiceAddress],
+) -> Result<Vec<AddressFault>> {
     if addresses.is_empty() {
         return Ok(Vec::new());
     }
     let inventory = Inventory::read().await?;
     let mut networks = Vec::new();
-    for name in addresses.iter().map(|it| &it.interface).collect::<BTreeSet<_>>() {
-        let Some(interface_mac) = inventory.interface(name).filter(|it| it.carrier).and_then(|it| it.mac)
+    for name in addresses
+        .iter()
+        .map(|it| &it.interface)
+        .collect::<BTreeSet<_>>()
+    {
+        let Some(interface_mac) = inventory
+            .interface(name)
+            .filter(|it| it.carrier)
+            .and_then(|it| it.mac)
         else {
             continue;
         };
-        let vips = addresses.iter().filter(|it| it.interface == *name).map(|it| it.address).collect();
+        let vips = addresses
+            .iter()
+            .filter(|it| it.interface == *name)
+            .map(|it| it.address)
+            .collect();
         // Without services the state is never in relay mode, which does not apply to that network.
         networks.push(DesiredState {
             interface: name.clone(),
@@ -62,7 +85,11 @@ pub(super) async fn probe(wanted: &DesiredState, addresses: &[ServiceAddress]) -
     let mut found = Vec::new();
     for (network, holders) in networks.iter().zip(replies) {
         // A second interface of this host on the same segment replies too.
-        for (address, mac) in holders.others.into_iter().filter(|(_, mac)| !inventory.is_own_mac(*mac)) {
+        for (address, mac) in holders
+            .others
+            .into_iter()
+            .filter(|(_, mac)| !inventory.is_own_mac(*mac))
+        {
             found.push(AddressFault::OnOtherMachine {
                 address,
                 mac: mac.0,

@@ -39,8 +39,11 @@ struct Assigned {
 
 impl Assigned {
     fn is(&self, entry: &ServiceAddress) -> bool {
-        (self.address.addr(), self.address.prefix_len(), Some(self.message.header.index))
-            == (entry.address, entry.prefix_length, entry.index)
+        (
+            self.address.addr(),
+            self.address.prefix_len(),
+            Some(self.message.header.index),
+        ) == (entry.address, entry.prefix_length, entry.index)
     }
 }
 
@@ -48,19 +51,32 @@ impl Inventory {
     pub(super) async fn read() -> Result<Self> {
         let handle = rtnl::connect()?;
         let interfaces = list_interfaces(&handle).await?;
-        let messages: Vec<AddressMessage> =
-            handle.address().get().execute().try_collect().await.map_err(cannot!("list the addresses"))?;
+        let messages: Vec<AddressMessage> = handle
+            .address()
+            .get()
+            .execute()
+            .try_collect()
+            .await
+            .map_err(cannot!("list the addresses"))?;
         let mark = mark();
         let parse = |message: AddressMessage| {
             Some(Assigned {
                 address: IpNet::new(address_of(&message)?, message.header.prefix_len).ok()?,
-                interface: interfaces.iter().find(|it| it.index == message.header.index)?.name.clone(),
+                interface: interfaces
+                    .iter()
+                    .find(|it| it.index == message.header.index)?
+                    .name
+                    .clone(),
                 is_ours: message.attributes.contains(&mark),
                 message,
             })
         };
         let addresses = messages.into_iter().filter_map(parse).collect();
-        Ok(Inventory { handle, interfaces, addresses })
+        Ok(Inventory {
+            handle,
+            interfaces,
+            addresses,
+        })
     }
 
     pub(super) fn interface(&self, name: &str) -> Option<&Interface> {
@@ -78,7 +94,10 @@ impl Inventory {
 
     /// Returns the conflict if something else has added this address to any interface.
     pub(super) fn local_conflict(&self, entry: &ServiceAddress) -> Option<AddressFault> {
-        let found = self.addresses.iter().find(|it| !it.is_ours && it.address.addr() == entry.address)?;
+        let found = self
+            .addresses
+            .iter()
+            .find(|it| !it.is_ours && it.address.addr() == entry.address)?;
         Some(AddressFault::OnThisHost {
             address: entry.address,
             prefix: found.address.prefix_len(),
@@ -87,13 +106,23 @@ impl Inventory {
     }
 
     /// Adds an address, which can be used at once.
-    pub(super) async fn add(&self, entry: &ServiceAddress, index: u32) -> std::result::Result<(), Errno> {
-        let mut request = self.handle.address().add(index, entry.address, entry.prefix_length);
+    pub(super) async fn add(
+        &self,
+        entry: &ServiceAddress,
+        index: u32,
+    ) -> std::result::Result<(), Errno> {
+        let mut request = self
+            .handle
+            .address()
+            .add(index, entry.address, entry.prefix_length);
         let attributes = &mut request.message_mut().attributes;
         attributes.retain(|it| !matches!(it, AddressAttribute::Broadcast(_)));
         attributes.push(mark());
         if entry.address.is_ipv6() {
-            let mut own = self.others_on(index).filter(|it| it.address.addr().is_ipv6()).peekable();
+            let mut own = self
+                .others_on(index)
+                .filter(|it| it.address.addr().is_ipv6())
+                .peekable();
             // The host's own connections should not depend on an address that moves.
             if own.peek().is_some() {
                 let mut deprecated = CacheInfo::default();
@@ -102,7 +131,8 @@ impl Inventory {
             }
             // The kernel would leave a second route to the subnet behind when the address is removed.
             let has_route = own.any(|it| {
-                it.address.prefix_len() == entry.prefix_length && it.address.contains(&entry.address)
+                it.address.prefix_len() == entry.prefix_length
+                    && it.address.contains(&entry.address)
             });
             let mut flags = AddressFlags::Nodad;
             flags.set(AddressFlags::Noprefixroute, has_route);
@@ -114,7 +144,11 @@ impl Inventory {
     /// Removes the agent's addresses other than these, and returns their descriptions.
     pub(super) async fn remove_except(&self, kept: &[ServiceAddress]) -> Result<Vec<String>> {
         let mut results = Vec::new();
-        for found in self.addresses.iter().filter(|it| it.is_ours && !kept.iter().any(|entry| it.is(entry))) {
+        for found in self
+            .addresses
+            .iter()
+            .filter(|it| it.is_ours && !kept.iter().any(|entry| it.is(entry)))
+        {
             results.push(self.remove(found).await);
         }
         results.into_iter().collect()
@@ -128,14 +162,23 @@ impl Inventory {
         if needs_promotion {
             sysctl::write(&promotion, 1)?;
         }
-        let removed = self.handle.address().del(found.message.clone()).execute().await;
+        let removed = self
+            .handle
+            .address()
+            .del(found.message.clone())
+            .execute()
+            .await;
         if needs_promotion {
             sysctl::write(&promotion, 0)?;
         }
         let what = format!("address {} on {}", found.address, found.interface);
         match removed {
             Err(error) if !matches!(errno(&error), Errno::EADDRNOTAVAIL | Errno::ENODEV) => {
-                Err(netlink_failure(&format!("remove the {what}"), &error, "remove it with `ip address del`"))
+                Err(netlink_failure(
+                    &format!("remove the {what}"),
+                    &error,
+                    "remove it with `ip address del`",
+                ))
             }
             _ => Ok(what),
         }
@@ -144,9 +187,9 @@ impl Inventory {
     /// Returns the global addresses of an interface that the agent has not added.
     fn others_on(&self, index: u32) -> impl Iterator<Item = &Assigned> {
         let wanted = (index, AddressScope::Universe);
-        self.addresses
-            .iter()
-            .filter(move |it| !it.is_ours && (it.message.header.index, it.message.header.scope) == wanted)
+        self.addresses.iter().filter(move |it| {
+            !it.is_ours && (it.message.header.index, it.message.header.scope) == wanted
+        })
     }
 }
 
@@ -156,7 +199,9 @@ fn mark() -> AddressAttribute {
 
 /// Returns the metric for the instance with this suffix.
 fn metric(suffix: &str) -> u32 {
-    let hash = suffix.bytes().fold(0u32, |hash, byte| hash.wrapping_mul(131).wrapping_add(byte.into()));
+    let hash = suffix.bytes().fold(0u32, |hash, byte| {
+        hash.wrapping_mul(131).wrapping_add(byte.into())
+    });
     METRIC + hash % 1_000_000_007
 }
 

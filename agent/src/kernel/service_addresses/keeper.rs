@@ -66,14 +66,21 @@ impl AddressKeeper {
 
     /// Blocks until the addresses of a service have followed its slices.
     pub fn wait_until_settled(&self, service: &str) {
-        if !self.fenced.borrow().all.iter().any(|it| it.service == service) {
+        if !self
+            .fenced
+            .borrow()
+            .all
+            .iter()
+            .any(|it| it.service == service)
+        {
             return;
         }
         let (done, settled) = std::sync::mpsc::channel();
         let _ = self.requests.send(Request::Settle(done));
         if settled.recv_timeout(TIMEOUT).is_err() {
             tracing::warn!(
-                "the addresses of service {service} have not been updated yet; its hooks run regardless"
+                "the addresses of service {service} have not been updated yet; its hooks run \
+                 regardless"
             );
         }
     }
@@ -107,14 +114,27 @@ struct Task {
 }
 
 impl Task {
-    async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Request>, mut rules: watch::Receiver<Fenced>) {
+    async fn run(
+        mut self,
+        mut inbox: mpsc::UnboundedReceiver<Request>,
+        mut rules: watch::Receiver<Fenced>,
+    ) {
         let mut tick = interval(CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut events, mut is_idle) = (None, false);
         loop {
-            events = if is_idle { None } else { events.or_else(|| Events::open().ok()) };
+            events = if is_idle {
+                None
+            } else {
+                events.or_else(|| Events::open().ok())
+            };
             let indexes: Vec<u32> = self.fenced.all.iter().filter_map(|it| it.index).collect();
-            let names: Vec<&str> = self.fenced.all.iter().map(|it| it.interface.as_str()).collect();
+            let names: Vec<&str> = self
+                .fenced
+                .all
+                .iter()
+                .map(|it| it.interface.as_str())
+                .collect();
             let mut waiting = None;
             tokio::select! {
                 _ = tick.tick(), if !is_idle => {}
@@ -151,7 +171,9 @@ impl Task {
             let _ = self.kernel.netfilter.check().await;
         }
         let fenced = rules.borrow_and_update().clone();
-        self.kernel.return_path.ignore_default_route(!fenced.all.is_empty());
+        self.kernel
+            .return_path
+            .ignore_default_route(!fenced.all.is_empty());
         if fenced == self.fenced {
             return;
         }
@@ -159,15 +181,23 @@ impl Task {
         self.probe = JoinSet::new();
         // A takeover does not wait for a probe, which a switch with ARP suppression may answer for the failed host.
         let mut new = fenced.active.clone();
-        new.retain(|entry| !self.fenced.all.iter().any(|known| known.address == entry.address));
+        new.retain(|entry| {
+            !self
+                .fenced
+                .all
+                .iter()
+                .any(|known| known.address == entry.address)
+        });
         for fault in probe(&self.kernel, &new).await.unwrap_or_default() {
             if let AddressFault::OnOtherMachine { address, .. } = fault {
                 self.withheld.insert(address);
                 self.conflicts.insert(address, fault);
             }
         }
-        self.conflicts.retain(|address, _| fenced.active.iter().any(|it| it.address == *address));
-        self.withheld.retain(|address| self.conflicts.contains_key(address));
+        self.conflicts
+            .retain(|address, _| fenced.active.iter().any(|it| it.address == *address));
+        self.withheld
+            .retain(|address| self.conflicts.contains_key(address));
         self.fenced = fenced;
     }
 
@@ -181,11 +211,17 @@ impl Task {
         }
         let result = timeout(TIMEOUT, self.reconcile(&path.service.name)).await;
         let result = result.unwrap_or_else(|_| Err(failed!("the kernel has not replied")));
-        let fault =
-            result.unwrap_or_else(|error| Some(AddressFault::NotUpdated { error: error.to_string() }));
+        let fault = result.unwrap_or_else(|error| {
+            Some(AddressFault::NotUpdated {
+                error: error.to_string(),
+            })
+        });
         let fault = fault.or_else(|| self.conflicts.values().next().cloned());
         let is_ok = fault.is_none();
-        kernel.warnings.set(&SERVICE_ADDRESS_FAILED, fault.map(ClientFault::ServiceAddress));
+        kernel.warnings.set(
+            &SERVICE_ADDRESS_FAILED,
+            fault.map(ClientFault::ServiceAddress),
+        );
         self.announcements.send_due(clock::now());
         self.schedule_probe();
         is_ok
@@ -198,12 +234,17 @@ impl Task {
         for address in removed.iter().flatten() {
             tracing::info!("removed the {address}");
         }
-        let mut fault = self.fenced.all.iter().find_map(|entry| inventory.local_conflict(entry));
+        let mut fault = self
+            .fenced
+            .all
+            .iter()
+            .find_map(|entry| inventory.local_conflict(entry));
         let (before, mut senders) = (std::mem::take(&mut self.held), BTreeMap::new());
         for entry in &self.fenced.active {
             // A missing link makes the service unhealthy, which has its own warning.
             let interface = inventory.interface(&entry.interface);
-            let Some(interface) = interface.filter(|it| it.up && Some(it.index) == entry.index) else {
+            let Some(interface) = interface.filter(|it| it.up && Some(it.index) == entry.index)
+            else {
                 continue;
             };
             if self.withheld.contains(&entry.address) {
@@ -215,9 +256,13 @@ impl Task {
                     continue;
                 }
                 if before.contains(entry) {
-                    let what =
-                        format!("another program removed the address {entry}; the agent has restored it");
-                    self.kernel.warnings.events().emit(NewEvent::warning(Kind::Repaired, what));
+                    let what = format!(
+                        "another program removed the address {entry}; the agent has restored it"
+                    );
+                    self.kernel
+                        .warnings
+                        .events()
+                        .emit(NewEvent::warning(Kind::Repaired, what));
                 } else {
                     tracing::info!("added the address {entry}");
                 }
@@ -235,7 +280,10 @@ impl Task {
         if active.is_empty() || !self.probe.is_empty() {
             return;
         }
-        let (kernel, entry) = (Arc::clone(&self.kernel), active[self.probe_count % active.len()].clone());
+        let (kernel, entry) = (
+            Arc::clone(&self.kernel),
+            active[self.probe_count % active.len()].clone(),
+        );
         self.probe_count += 1;
         self.probe.spawn(async move {
             sleep(PROBE_PAUSE).await;
@@ -260,8 +308,13 @@ async fn probe(kernel: &Kernel, addresses: &[ServiceAddress]) -> Result<Vec<Addr
 
 fn not_added(entry: &ServiceAddress, errno: Errno) -> AddressFault {
     if errno == Errno::EACCES && entry.address.is_ipv6() {
-        AddressFault::Ipv6Disabled { address: entry.address, interface: entry.interface.clone() }
+        AddressFault::Ipv6Disabled {
+            address: entry.address,
+            interface: entry.interface.clone(),
+        }
     } else {
-        AddressFault::NotUpdated { error: format!("cannot add {entry}: {}", errno.desc()) }
+        AddressFault::NotUpdated {
+            error: format!("cannot add {entry}: {}", errno.desc()),
+        }
     }
 }

@@ -29,18 +29,31 @@ pub struct Fenced {
 impl Fenced {
     /// Without its rules, a host is active for no address.
     pub(super) fn new(wanted: &DesiredState, is_installed: bool) -> Self {
-        let active = wanted.addresses.iter().filter(|it| is_installed && wanted.is_active_for(it));
-        Fenced { all: wanted.addresses.clone(), active: active.cloned().collect() }
+        let active = wanted
+            .addresses
+            .iter()
+            .filter(|it| is_installed && wanted.is_active_for(it));
+        Fenced {
+            all: wanted.addresses.clone(),
+            active: active.cloned().collect(),
+        }
     }
 }
 
 /// Updates the index of each address's interface, and returns whether one has changed.
 pub fn look_up_interfaces(addresses: &mut [ServiceAddress]) -> bool {
     let mut has_changed = false;
-    for ServiceAddress { interface, index, .. } in addresses {
+    for ServiceAddress {
+        interface, index, ..
+    } in addresses
+    {
         // The kernel runs modprobe whenever it is asked for the index of a missing interface.
-        let exists = Path::new("/proc/sys/net/ipv4/conf").join(interface.as_str()).exists();
-        let found = exists.then(|| if_nametoindex(interface.as_str()).ok()).flatten();
+        let exists = Path::new("/proc/sys/net/ipv4/conf")
+            .join(interface.as_str())
+            .exists();
+        let found = exists
+            .then(|| if_nametoindex(interface.as_str()).ok())
+            .flatten();
         has_changed |= std::mem::replace(index, found) != found;
     }
     has_changed

@@ -11,27 +11,51 @@ use super::text::Text;
 /// Why an entry of a service's `addresses` does not work. It is sent to peers, so only append variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AddressFault {
-    OnThisHost { address: IpAddr, prefix: u8, interface: String },
-    OnOtherMachine { address: IpAddr, mac: [u8; 6], interface: String },
-    Ipv6Disabled { address: IpAddr, interface: String },
-    NotUpdated { error: String },
+    OnThisHost {
+        address: IpAddr,
+        prefix: u8,
+        interface: String,
+    },
+    OnOtherMachine {
+        address: IpAddr,
+        mac: [u8; 6],
+        interface: String,
+    },
+    Ipv6Disabled {
+        address: IpAddr,
+        interface: String,
+    },
+    NotUpdated {
+        error: String,
+    },
 }
 
 impl AddressFault {
     pub fn text(&self) -> Text {
         match self {
-            Self::OnThisHost { address, prefix, interface } => Text::new(
+            Self::OnThisHost {
+                address,
+                prefix,
+                interface,
+            } => Text::new(
                 format!(
-                    "{address} is in a service's `addresses`, but something else has already added it to {interface}"
+                    "{address} is in a service's `addresses`, but something else has already \
+                     added it to {interface}"
                 ),
                 format!(
-                    "if it is this host's own address, choose another one; otherwise stop the program that manages it, \
-                     such as keepalived, or run `ip address del {address}/{prefix} dev {interface}`"
+                    "if it is this host's own address, choose another one; otherwise stop the \
+                     program that manages it, such as keepalived, or run `ip address del \
+                     {address}/{prefix} dev {interface}`"
                 ),
             ),
-            Self::OnOtherMachine { address, mac, interface } => Text::new(
+            Self::OnOtherMachine {
+                address,
+                mac,
+                interface,
+            } => Text::new(
                 format!(
-                    "{address} is in a service's `addresses`, but the machine {} on {interface} uses it",
+                    "{address} is in a service's `addresses`, but the machine {} on {interface} \
+                     uses it",
                     MacAddr(*mac)
                 ),
                 "remove the address from that machine, or choose another one",
@@ -42,7 +66,8 @@ impl AddressFault {
             ),
             Self::NotUpdated { error } => Text::new(
                 format!("the services' `addresses` cannot be updated ({error})"),
-                "check `ip address`; the agent keeps retrying, and `onemac drain` moves the addresses to another host",
+                "check `ip address`; the agent keeps retrying, and `onemac drain` moves the \
+                 addresses to another host",
             ),
         }
     }
@@ -63,12 +88,29 @@ mod tests {
     fn address_faults_keep_their_wire_format() {
         let (name, address) = (|| "e".to_owned(), [192, 0, 2, 1].into());
         let cases: [(_, &[u8]); 4] = [
-            (OnThisHost { address, prefix: 24, interface: name() }, b"\0\0\xc0\0\x02\x01\x18\x01e"),
             (
-                OnOtherMachine { address, mac: *b"sender", interface: name() },
+                OnThisHost {
+                    address,
+                    prefix: 24,
+                    interface: name(),
+                },
+                b"\0\0\xc0\0\x02\x01\x18\x01e",
+            ),
+            (
+                OnOtherMachine {
+                    address,
+                    mac: *b"sender",
+                    interface: name(),
+                },
                 b"\x01\0\xc0\0\x02\x01sender\x01e",
             ),
-            (Ipv6Disabled { address, interface: name() }, b"\x02\0\xc0\0\x02\x01\x01e"),
+            (
+                Ipv6Disabled {
+                    address,
+                    interface: name(),
+                },
+                b"\x02\0\xc0\0\x02\x01\x01e",
+            ),
             (NotUpdated { error: name() }, b"\x03\x01e"),
         ];
         for (fault, bytes) in cases {

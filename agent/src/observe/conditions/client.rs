@@ -21,8 +21,9 @@ use crate::util::addresses::IPV6_MTU;
 
 const LOSS_CAUSES: &str =
     "the cable, the switch port (including its MTU) and the NIC error counters (`ip -s link`)";
-const CONNTRACK_ADVICE: &str = "raise the sysctl net.netfilter.nf_conntrack_max, or set `track: never` for busy \
-    services; until then, `onemac drain` sends new clients to the other hosts (`conntrack -S` counts the drops)";
+const CONNTRACK_ADVICE: &str = "raise the sysctl net.netfilter.nf_conntrack_max, or set `track: \
+                                never` for busy services; until then, `onemac drain` sends new \
+                                clients to the other hosts (`conntrack -S` counts the drops)";
 
 /// A fault that affects this host's clients or soon will. It is critical, and every host shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,8 +94,15 @@ pub enum Ipv6Fault {
 /// A VIP that is configured on another interface of this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LocalConflict {
-    OtherInstance { vip: IpAddr, interface: String },
-    OtherInterface { vip: IpAddr, prefix: u8, interface: String },
+    OtherInstance {
+        vip: IpAddr,
+        interface: String,
+    },
+    OtherInterface {
+        vip: IpAddr,
+        prefix: u8,
+        interface: String,
+    },
 }
 
 impl ClientFault {
@@ -120,10 +128,16 @@ impl ClientFault {
         match self {
             Self::Ipv6Unavailable(fault) => {
                 let Text { what, advice } = fault.text();
-                Text::new(format!("{what}, so this host serves no IPv6 clients"), advice)
+                Text::new(
+                    format!("{what}, so this host serves no IPv6 clients"),
+                    advice,
+                )
             }
             Self::ConntrackFull { max } => Text::new(
-                format!("the conntrack table is full ({max} entries), so this host drops new connections"),
+                format!(
+                    "the conntrack table is full ({max} entries), so this host drops new \
+                     connections"
+                ),
                 CONNTRACK_ADVICE,
             ),
             Self::ConntrackNearlyFull { max } => Text::new(
@@ -132,15 +146,21 @@ impl ClientFault {
             ),
             Self::Firewall { first, others, .. } => {
                 let Text { what, advice } = first.text();
-                let more = if *others > 0 { format!(" (and {others} more)") } else { String::new() };
+                let more = if *others > 0 {
+                    format!(" (and {others} more)")
+                } else {
+                    String::new()
+                };
                 Text::new(what + &more, format!("{advice}; see `onemac doctor`"))
             }
             Self::GossipAddressMissing { address } => Text::new(
                 format!(
-                    "this host no longer has its gossip address {address}, which the other hosts use to reach it"
+                    "this host no longer has its gossip address {address}, which the other hosts \
+                     use to reach it"
                 ),
-                "restore the address and make it permanent (a static address or a DHCP reservation); do not restart \
-                 the agent until then, because it cannot start without it",
+                "restore the address and make it permanent (a static address or a DHCP \
+                 reservation); do not restart the agent until then, because it cannot start \
+                 without it",
             ),
             Self::InboundLoss => Text::new(
                 "some packets sent to this host are being lost, which also affects clients",
@@ -150,75 +170,105 @@ impl ClientFault {
                 let hosts = hosts.join(" and ");
                 Text::new(
                     format!(
-                        "some packets sent by {hosts} are being lost, which also affects replies to clients"
+                        "some packets sent by {hosts} are being lost, which also affects replies \
+                         to clients"
                     ),
                     format!(
-                        "check {LOSS_CAUSES} on {hosts}; `onemac drain --host NAME` sends new clients to other hosts"
+                        "check {LOSS_CAUSES} on {hosts}; `onemac drain --host NAME` sends new \
+                         clients to other hosts"
                     ),
                 )
             }
-            Self::Misdirected { sender, cluster_mac, is_relayed } => Text::new(
+            Self::Misdirected {
+                sender,
+                cluster_mac,
+                is_relayed,
+            } => Text::new(
                 format!(
-                    "{} sends VIP traffic to this host's own MAC address instead of the cluster MAC, so {}",
+                    "{} sends VIP traffic to this host's own MAC address instead of the cluster \
+                     MAC, so {}",
                     MacAddr(*sender),
                     match is_relayed {
-                        true => "this host has to relay it, and all of those clients depend on this host",
+                        true =>
+                            "this host has to relay it, and all of those clients depend on this \
+                             host",
                         false => "the clients of the other hosts get no reply",
                     }
                 ),
                 format!(
-                    "clear the ARP and neighbour entries for the VIPs on that machine, which is probably a \
-                     router; a static entry must point to {}, and no route to a VIP may use this host as its \
-                     next hop",
+                    "clear the ARP and neighbour entries for the VIPs on that machine, which is \
+                     probably a router; a static entry must point to {}, and no route to a VIP \
+                     may use this host as its next hop",
                     MacAddr(*cluster_mac)
                 ),
             ),
-            Self::ReversePathFilter { interface, reply_interface } => Text::new(
+            Self::ReversePathFilter {
+                interface,
+                reply_interface,
+            } => Text::new(
                 format!(
-                    "{interface} has strict reverse path filtering (rp_filter is 1), but replies to remote clients are \
-                     routed through {reply_interface}, so this host drops the IPv4 requests of those clients"
+                    "{interface} has strict reverse path filtering (rp_filter is 1), but replies \
+                     to remote clients are routed through {reply_interface}, so this host drops \
+                     the IPv4 requests of those clients"
                 ),
                 format!(
-                    "run `sysctl -w net/ipv4/conf/{interface}/rp_filter=2`, or route the replies to clients through \
-                     {interface}"
+                    "run `sysctl -w net/ipv4/conf/{interface}/rp_filter=2`, or route the replies \
+                     to clients through {interface}"
                 ),
             ),
             Self::ServiceAddress(fault) => fault.text(),
             Self::VipConflict(conflict) => Text::new(
                 conflict.to_string(),
-                "remove the VIP from that interface, because it draws clients away from the cluster",
+                "remove the VIP from that interface, because it draws clients away from the \
+                 cluster",
             ),
-            Self::ReturnPathLost { is_ipv6, interface, missing } => {
+            Self::ReturnPathLost {
+                is_ipv6,
+                interface,
+                missing,
+            } => {
                 let version = if *is_ipv6 { "IPv6" } else { "IPv4" };
                 let lost = match missing {
                     Missing::Address => format!("{interface} has lost its {version} address"),
                     Missing::LinkLocalAddress => {
                         format!("{interface} has no link-local address (fe80::)")
                     }
-                    Missing::DefaultRoute => format!("this host has lost its {version} default route"),
+                    Missing::DefaultRoute => {
+                        format!("this host has lost its {version} default route")
+                    }
                 };
                 Text::new(
                     format!("{lost}, so it cannot reply to all {version} clients"),
-                    "restore it (compare `ip address` and `ip route` with another host), or restart this host's \
-                     networking; if you removed it on purpose, run `onemac restart`",
+                    "restore it (compare `ip address` and `ip route` with another host), or \
+                     restart this host's networking; if you removed it on purpose, run `onemac \
+                     restart`",
                 )
             }
             Self::RoleHookFailed { service, role } => Text::new(
                 format!(
-                    "the `{role}` hook of service {service} failed, so its server may be in the wrong state"
+                    "the `{role}` hook of service {service} failed, so its server may be in the \
+                     wrong state"
                 ),
-                "run `onemac status` for the error, and `journalctl -u onemac` for the hook's output",
+                "run `onemac status` for the error, and `journalctl -u onemac` for the hook's \
+                 output",
             ),
-            Self::RelayedPacketsDropped { cause, hosts, services } => relay::dropped(*cause, hosts, services),
+            Self::RelayedPacketsDropped {
+                cause,
+                hosts,
+                services,
+            } => relay::dropped(*cause, hosts, services),
             Self::TrafficNotMoved { is_relayed: false } => Text::new(
-                "the network routes VIP traffic to this host, which is not active, so those clients get no reply",
-                "move the floating address by running the command of the `active` role hook on the active host",
+                "the network routes VIP traffic to this host, which is not active, so those \
+                 clients get no reply",
+                "move the floating address by running the command of the `active` role hook on \
+                 the active host",
             ),
             Self::TrafficNotMoved { is_relayed: true } => Text::new(
-                "VIP traffic still arrives at this host although it is out of service, so those clients would lose \
-                 service if it were switched off",
-                "the router has probably ignored the gratuitous ARP: clear its ARP and neighbour entries for the VIPs, \
-                 or wait until they expire; if a route or a cloud's floating address points to this host, move it",
+                "VIP traffic still arrives at this host although it is out of service, so those \
+                 clients would lose service if it were switched off",
+                "the router has probably ignored the gratuitous ARP: clear its ARP and neighbour \
+                 entries for the VIPs, or wait until they expire; if a route or a cloud's \
+                 floating address points to this host, move it",
             ),
         }
     }
@@ -234,11 +284,15 @@ impl Ipv6Fault {
             Self::Disabled { interface } => (
                 format!("IPv6 is disabled on {interface}, but the cluster has an IPv6 VIP"),
                 format!(
-                    "run `sysctl -w net/ipv6/conf/{interface}/disable_ipv6=0` or boot without `ipv6.disable=1`"
+                    "run `sysctl -w net/ipv6/conf/{interface}/disable_ipv6=0` or boot without \
+                     `ipv6.disable=1`"
                 ),
             ),
         };
-        Text::new(what, format!("{first}, then restore the interface's IPv6 address"))
+        Text::new(
+            what,
+            format!("{first}, then restore the interface's IPv6 address"),
+        )
     }
 }
 
@@ -254,14 +308,18 @@ impl fmt::Display for LocalConflict {
         match self {
             Self::OtherInstance { vip, interface } => write!(
                 f,
-                "VIP {vip} is already used by another instance on this host; remove it from one of the two config \
-                 files; {}",
+                "VIP {vip} is already used by another instance on this host; remove it from one \
+                 of the two config files; {}",
                 describe_owner(interface)
             ),
-            Self::OtherInterface { vip, prefix, interface } => write!(
+            Self::OtherInterface {
+                vip,
+                prefix,
+                interface,
+            } => write!(
                 f,
-                "VIP {vip} is already configured on interface {interface} of this host, which would take all of its \
-                 traffic; run `ip addr del {vip}/{prefix} dev {interface}`"
+                "VIP {vip} is already configured on interface {interface} of this host, which \
+                 would take all of its traffic; run `ip addr del {vip}/{prefix} dev {interface}`"
             ),
         }
     }

@@ -48,43 +48,66 @@ impl FirewallFault {
     /// Returns the service whose clients are all dropped, if any.
     pub fn blocked_service(&self) -> Option<&String> {
         match self {
-            Self::Drops { traffic: Traffic::Requests { service }, details, .. }
-                if !details.is_further_port =>
-            {
-                Some(service)
-            }
+            Self::Drops {
+                traffic: Traffic::Requests { service },
+                details,
+                ..
+            } if !details.is_further_port => Some(service),
             _ => None,
         }
     }
 
     pub fn text(&self) -> Text {
         match self {
-            Self::Drops { traffic, protocol, to: (address, port), interface, tracked, details } => {
-                let ports = details.last_port.map_or(port.to_string(), |last| format!("{port}-{last}"));
+            Self::Drops {
+                traffic,
+                protocol,
+                to: (address, port),
+                interface,
+                tracked,
+                details,
+            } => {
+                let ports = details
+                    .last_port
+                    .map_or(port.to_string(), |last| format!("{port}-{last}"));
                 let packets = match traffic {
                     Traffic::Gossip { host, from } => {
-                        format!("gossip from {host} ({from} to {})", SocketAddr::new(*address, *port))
+                        format!(
+                            "gossip from {host} ({from} to {})",
+                            SocketAddr::new(*address, *port)
+                        )
                     }
                     Traffic::Requests { service } => {
                         format!("every client of {service} ({protocol} {ports} at {address})")
                     }
-                    Traffic::Replies => format!("the replies to clients of {protocol} {ports} at {address}"),
+                    Traffic::Replies => {
+                        format!("the replies to clients of {protocol} {ports} at {address}")
+                    }
                 };
-                let states =
-                    if *tracked { "" } else { ", without `ct state new`: these packets are untracked" };
+                let states = if *tracked {
+                    ""
+                } else {
+                    ", without `ct state new`: these packets are untracked"
+                };
                 let mut fix = match traffic {
-                    Traffic::Replies => format!("add a rule that accepts `{protocol} sport {ports}`{states}"),
+                    Traffic::Replies => {
+                        format!("add a rule that accepts `{protocol} sport {ports}`{states}")
+                    }
                     // An interface without a zone gives an empty name, which stands for the default zone.
                     _ if details.is_firewalld => format!(
                         "run `firewall-cmd --permanent --add-port={ports}/{protocol} \
-                         --zone=$(firewall-cmd --get-zone-of-interface={interface})` and `firewall-cmd --reload`"
+                         --zone=$(firewall-cmd --get-zone-of-interface={interface})` and \
+                         `firewall-cmd --reload`"
                     ),
                     _ => format!(
-                        "add a rule that accepts `iifname \"{interface}\" {protocol} dport {ports}`{states}"
+                        "add a rule that accepts `iifname \"{interface}\" {protocol} dport \
+                         {ports}`{states}"
                     ),
                 };
                 if details.is_further_port {
-                    fix += &format!("; or, if no client needs it, remove {ports} from the service's `ports`");
+                    fix += &format!(
+                        "; or, if no client needs it, remove {ports} from the service's `ports`"
+                    );
                 }
                 Text::new(
                     format!("the firewall of this host drops {packets}"),

@@ -44,68 +44,103 @@ pub(super) fn text(reason: &HoldReason, context: &HoldContext) -> Text {
         |why: String, advice: &str| Text::new(format!("this host is not serving: {why}"), advice);
     match reason {
         HoldReason::Listening { missing } if missing.is_empty() => Text::new(
-            "this host is starting up and waiting for the other hosts to acknowledge its heartbeats",
+            "this host is starting up and waiting for the other hosts to acknowledge its \
+             heartbeats",
             "no action is needed; it will start serving shortly",
         ),
         HoldReason::Listening { missing } => Text::new(
-            format!("this host is starting up and waiting for a heartbeat from {}", missing.join(", ")),
+            format!(
+                "this host is starting up and waiting for a heartbeat from {}",
+                missing.join(", ")
+            ),
             "no action is needed; it stops waiting after twice the failure detection time",
         ),
         HoldReason::Unconfirmed { hosts } => not_serving(
-            format!("its heartbeats have not been acknowledged by {}", hosts.join(", ")),
-            "if this persists, packets sent by this host are being lost; check its cable, switch port and outbound firewall rules",
+            format!(
+                "its heartbeats have not been acknowledged by {}",
+                hosts.join(", ")
+            ),
+            "if this persists, packets sent by this host are being lost; check its cable, switch \
+             port and outbound firewall rules",
         ),
         HoldReason::Config { hosts } => not_serving(
-            format!("{} running with a different configuration{}", hosts_with_verb(hosts), differing(&context.differing_keys)),
+            format!(
+                "{} running with a different configuration{}",
+                hosts_with_verb(hosts),
+                differing(&context.differing_keys)
+            ),
             APPLY_CONFIG,
         ),
         HoldReason::Version { hosts } => not_serving(
-            format!("{} serving with an incompatible protocol version", hosts_with_verb(hosts)),
-            "upgrade all hosts to the same release; the upgraded hosts take over when you stop the last host of the old release",
+            format!(
+                "{} serving with an incompatible protocol version",
+                hosts_with_verb(hosts)
+            ),
+            "upgrade all hosts to the same release; the upgraded hosts take over when you stop \
+             the last host of the old release",
         ),
         HoldReason::Secret { hosts } => not_serving(
-            format!("{} using a different cluster secret", hosts_with_verb(hosts)),
-            "copy the correct secret file to this host and run `systemctl restart onemac`; if this host already has the new \
-             secret, update the other hosts instead",
+            format!(
+                "{} using a different cluster secret",
+                hosts_with_verb(hosts)
+            ),
+            "copy the correct secret file to this host and run `systemctl restart onemac`; if \
+             this host already has the new secret, update the other hosts instead",
         ),
         HoldReason::Minority { missing } => not_serving(
-            format!("it has no quorum because it cannot reach {}", missing.join(", ")),
-            "start those hosts or restore connectivity to them; `partition: majority` in the configuration requires a quorum",
+            format!(
+                "it has no quorum because it cannot reach {}",
+                missing.join(", ")
+            ),
+            "start those hosts or restore connectivity to them; `partition: majority` in the \
+             configuration requires a quorum",
         ),
         HoldReason::NoLink if context.no_carrier => not_serving(
             format!("{interface} has no carrier"),
-            "check the cable, switch port and bond; this host rejoins automatically when the link is back",
+            "check the cable, switch port and bond; this host rejoins automatically when the link \
+             is back",
         ),
         HoldReason::NoLink => not_serving(
             "its link is down, or its interfaces or nftables rules are not in place".into(),
-            "if no other warning names the cause, check the cable, switch port and bond; this host rejoins automatically",
+            "if no other warning names the cause, check the cable, switch port and bond; this \
+             host rejoins automatically",
         ),
         HoldReason::Isolated => {
-            let since = context.silent_s.map(|seconds| format!(" for {seconds} s")).unwrap_or_default();
+            let since = context
+                .silent_s
+                .map(|seconds| format!(" for {seconds} s"))
+                .unwrap_or_default();
             not_serving(
                 format!("{interface} has received no traffic from any other machine{since}"),
-                "check the cable, switch port and VLAN; this host rejoins automatically when it receives traffic again",
+                "check the cable, switch port and VLAN; this host rejoins automatically when it \
+                 receives traffic again",
             )
         }
         HoldReason::HeldDown => not_serving(
-            "it lost connectivity or responded too slowly, and is held down until its connection has been stable for a while".into(),
+            "it lost connectivity or responded too slowly, and is held down until its connection \
+             has been stable for a while"
+                .into(),
             match context.partitioned {
                 true => host_down_advice(true, false),
                 false => {
-                    "check the cable, and the switch port for errors or congestion; this host rejoins automatically, after a \
-                     delay that grows with each failure"
+                    "check the cable, and the switch port for errors or congestion; this host \
+                     rejoins automatically, after a delay that grows with each failure"
                 }
             },
         ),
         HoldReason::AddressTaken { mac } => not_serving(
-            format!("another machine ({}) is already answering for the VIP", MacAddr(*mac)),
-            "if that machine belongs to this cluster, compare the `cluster` names and secret files and check the network between \
-             the hosts; otherwise remove the VIP from it or choose another VIP. This host starts serving once the conflict is gone",
+            format!(
+                "another machine ({}) is already answering for the VIP",
+                MacAddr(*mac)
+            ),
+            "if that machine belongs to this cluster, compare the `cluster` names and secret \
+             files and check the network between the hosts; otherwise remove the VIP from it or \
+             choose another VIP. This host starts serving once the conflict is gone",
         ),
         HoldReason::NameTaken => not_serving(
             "another machine is using the same host name".into(),
-            "give each machine a unique hostname or `--host` value and restart the renamed agent; this host then rejoins \
-             automatically",
+            "give each machine a unique hostname or `--host` value and restart the renamed agent; \
+             this host then rejoins automatically",
         ),
     }
 }

@@ -13,24 +13,68 @@ use crate::util::container::Environment;
 /// A fault that a subsystem of this agent reports through [`crate::observe::warnings`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LocalFault {
-    HeartbeatSocketFailed { interface: String, error: String },
-    HeartbeatNotSent { interface: String, error: String },
-    ProbeSocketFailed { address: SocketAddr, error: String },
+    HeartbeatSocketFailed {
+        interface: String,
+        error: String,
+    },
+    HeartbeatNotSent {
+        interface: String,
+        error: String,
+    },
+    ProbeSocketFailed {
+        address: SocketAddr,
+        error: String,
+    },
     SecretReused,
-    RunDirectorySlow { took: Duration },
-    CheckpointNotSaved { file: PathBuf, error: String },
-    CheckpointStale { file: PathBuf, error: String, removal_error: String },
-    OverridesNotSaved { error: String },
-    RecordingStopped { file: PathBuf, cause: RecordingFailure },
-    MemoryNotLocked { error: String, environment: Environment },
+    RunDirectorySlow {
+        took: Duration,
+    },
+    CheckpointNotSaved {
+        file: PathBuf,
+        error: String,
+    },
+    CheckpointStale {
+        file: PathBuf,
+        error: String,
+        removal_error: String,
+    },
+    OverridesNotSaved {
+        error: String,
+    },
+    RecordingStopped {
+        file: PathBuf,
+        cause: RecordingFailure,
+    },
+    MemoryNotLocked {
+        error: String,
+        environment: Environment,
+    },
     LogBlocked,
-    LogLinesDropped { count: u64 },
-    EventHookFailed { error: String, undelivered: u64 },
-    RoleHookFailed { service: String, role: Role, program: String, error: String },
-    MetricsUnavailable { error: String },
-    IpvsUpdateFailed { error: String },
-    IpvsTimeoutsNotSet { error: String },
-    IpvsSyncFailed { error: String },
+    LogLinesDropped {
+        count: u64,
+    },
+    EventHookFailed {
+        error: String,
+        undelivered: u64,
+    },
+    RoleHookFailed {
+        service: String,
+        role: Role,
+        program: String,
+        error: String,
+    },
+    MetricsUnavailable {
+        error: String,
+    },
+    IpvsUpdateFailed {
+        error: String,
+    },
+    IpvsTimeoutsNotSet {
+        error: String,
+    },
+    IpvsSyncFailed {
+        error: String,
+    },
     ConnectionTableFull,
 }
 
@@ -75,30 +119,31 @@ impl LocalFault {
             ),
             Self::HeartbeatNotSent { interface, error } => Text::new(
                 format!("cannot send layer 2 heartbeats on {interface}: {error}"),
-                "check `ip link` (the MTU must be at least 1280); until then this host's heartbeats travel only \
-                 by gossip",
+                "check `ip link` (the MTU must be at least 1280); until then this host's \
+                 heartbeats travel only by gossip",
             ),
             Self::ProbeSocketFailed { address, error } => Text::new(
                 format!("cannot listen for delivery probes on {address}: {error}"),
-                "stop the program that uses this UDP port on the VIP, or choose another gossip port; until then \
-                 this host cannot tell whether VIP traffic reaches it",
+                "stop the program that uses this UDP port on the VIP, or choose another gossip \
+                 port; until then this host cannot tell whether VIP traffic reaches it",
             ),
             Self::SecretReused => Text::new(
-                "another cluster on this segment uses the same secret; this host ignores its messages",
+                "another cluster on this segment uses the same secret; this host ignores its \
+                 messages",
                 "give that cluster its own secret with `onemac keygen`",
             ),
             Self::RunDirectorySlow { took } => Text::new(
                 format!(
-                    "a write to the run directory took {} ms; if one takes longer than the lease, this host loses its \
-                     slices",
+                    "a write to the run directory took {} ms; if one takes longer than the lease, \
+                     this host loses its slices",
                     took.as_millis()
                 ),
                 "put the run directory on a tmpfs such as /run (see --run-dir)",
             ),
             Self::CheckpointNotSaved { file, error } => Text::new(
                 format!(
-                    "cannot write the checkpoint {}: {error}; after a restart, the agent will have to rejoin the \
-                     cluster as a new incarnation",
+                    "cannot write the checkpoint {}: {error}; after a restart, the agent will \
+                     have to rejoin the cluster as a new incarnation",
                     file.display()
                 ),
                 format!(
@@ -106,10 +151,14 @@ impl LocalFault {
                     directory(file)
                 ),
             ),
-            Self::CheckpointStale { file, error, removal_error } => Text::new(
+            Self::CheckpointStale {
+                file,
+                error,
+                removal_error,
+            } => Text::new(
                 format!(
-                    "cannot write the checkpoint {}: {error}; the existing checkpoint is out of date and cannot be \
-                     removed: {removal_error}",
+                    "cannot write the checkpoint {}: {error}; the existing checkpoint is out of \
+                     date and cannot be removed: {removal_error}",
                     file.display()
                 ),
                 format!(
@@ -120,8 +169,8 @@ impl LocalFault {
             ),
             Self::OverridesNotSaved { error } => Text::new(
                 format!(
-                    "cannot save this host's drain and weight settings, so they will be lost when the agent restarts: \
-                     {error}"
+                    "cannot save this host's drain and weight settings, so they will be lost when \
+                     the agent restarts: {error}"
                 ),
                 "free space in the run directory, then repeat the command",
             ),
@@ -133,18 +182,21 @@ impl LocalFault {
                 };
                 Text::new(
                     format!("recording to {} has stopped: {cause}", file.display()),
-                    "start the agent with a --record file on a faster disk, or one with more free space",
+                    "start the agent with a --record file on a faster disk, or one with more free \
+                     space",
                 )
             }
             Self::MemoryNotLocked { error, environment } => Text::new(
                 format!(
-                    "the agent's memory is not locked ({error}), so under memory pressure it may stall and lose its lease"
+                    "the agent's memory is not locked ({error}), so under memory pressure it may \
+                     stall and lose its lease"
                 ),
                 environment.memory_lock_advice(),
             ),
             Self::LogBlocked => Text::new(
                 "the agent is dropping log lines because the log destination is blocked or closed",
-                "check the journal (`systemctl status systemd-journald`), or the program or disk that receives the log",
+                "check the journal (`systemctl status systemd-journald`), or the program or disk \
+                 that receives the log",
             ),
             Self::LogLinesDropped { count } => Text::new(
                 format!("{count} log lines were dropped; logging has resumed"),
@@ -152,22 +204,30 @@ impl LocalFault {
             ),
             Self::EventHookFailed { error, undelivered } => Text::new(
                 format!(
-                    "the `on_event` command is failing: {error}; {undelivered} events have not been delivered"
+                    "the `on_event` command is failing: {error}; {undelivered} events have not \
+                     been delivered"
                 ),
-                "test the command by hand, with a line from `onemac events --json` on its standard input",
+                "test the command by hand, with a line from `onemac events --json` on its \
+                 standard input",
             ),
-            Self::RoleHookFailed { service, role, program, error } => Text::new(
+            Self::RoleHookFailed {
+                service,
+                role,
+                program,
+                error,
+            } => Text::new(
                 format!("the `{role}` hook of service {service} failed: {program}: {error}"),
                 "fix the cause, then run `onemac restart` to run the hook again",
             ),
             Self::MetricsUnavailable { error } => Text::new(
                 format!("metrics and the status page are unavailable: {error}"),
-                "check `metrics.listen` in the configuration, and use `ss -ltnp` to see whether the port is taken; \
-                 the agent retries every five seconds",
+                "check `metrics.listen` in the configuration, and use `ss -ltnp` to see whether \
+                 the port is taken; the agent retries every five seconds",
             ),
             Self::IpvsUpdateFailed { error } => Text::new(
                 format!(
-                    "cannot update the IPVS table, so connections may not reach the right real servers: {error}"
+                    "cannot update the IPVS table, so connections may not reach the right real \
+                     servers: {error}"
                 ),
                 "inspect the table with `ipvsadm -Ln`; the agent keeps retrying",
             ),
@@ -177,16 +237,16 @@ impl LocalFault {
             ),
             Self::IpvsSyncFailed { error } => Text::new(
                 format!(
-                    "connections are not being synchronised to the other directors, and will break if this host \
-                     fails: {error}"
+                    "connections are not being synchronised to the other directors, and will \
+                     break if this host fails: {error}"
                 ),
                 "check the `sync` section of the configuration; the agent keeps retrying",
             ),
             Self::ConnectionTableFull => Text::new(
-                "this director's connection table is nearly full; connections that do not fit can break when real \
-                 servers or weights change",
-                "add a director, or add memory to this host (the table is sized from the memory size at the first \
-                 start after a boot)",
+                "this director's connection table is nearly full; connections that do not fit can \
+                 break when real servers or weights change",
+                "add a director, or add memory to this host (the table is sized from the memory \
+                 size at the first start after a boot)",
             ),
         }
     }

@@ -55,19 +55,35 @@ use crate::config::secret::SecretId;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
     /// This host is running but must not serve. `outage` is set if no other host is serving either.
-    Held { reason: HoldReason, context: HoldContext, outage: bool },
+    Held {
+        reason: HoldReason,
+        context: HoldContext,
+        outage: bool,
+    },
     /// The kernel has stopped accepting VIP traffic although the host should be serving.
     LeaseExpired,
     /// The hosts have disagreed about the membership for too long.
     NoAgreement { hosts: Vec<String> },
     /// A peer's heartbeats have stopped. `partitioned` is set if at least half of the cluster is silent, and `serving`
     /// is set if this host is serving.
-    HostDown { host: String, silent_s: u64, partitioned: bool, serving: bool },
+    HostDown {
+        host: String,
+        silent_s: u64,
+        partitioned: bool,
+        serving: bool,
+    },
     /// A peer has stopped without being drained and has not come back. `is_overdue` is set once a reboot no longer
     /// explains that.
-    HostLeft { host: String, absent_s: u64, is_overdue: bool },
+    HostLeft {
+        host: String,
+        absent_s: u64,
+        is_overdue: bool,
+    },
     /// No heartbeat has ever arrived from these peers.
-    NeverSeen { hosts: Vec<String>, gossip_port: u16 },
+    NeverSeen {
+        hosts: Vec<String>,
+        gossip_port: u16,
+    },
     /// These peers are up but have not finished joining.
     Joining { hosts: Vec<String> },
     /// These peers acknowledge heartbeats too slowly. Each is listed with its delay in milliseconds.
@@ -77,7 +93,10 @@ pub enum Condition {
     /// Only small frames reach these peers.
     SmallMtu { hosts: Vec<String> },
     /// These peers are reachable by gossip but not on the VIP's segment.
-    NotOnSegment { hosts: Vec<String>, interface: String },
+    NotOnSegment {
+        hosts: Vec<String>,
+        interface: String,
+    },
     /// These peers use an incompatible protocol version.
     ProtocolMismatch { hosts: Vec<String> },
     /// Datagrams from these peers fail authentication.
@@ -93,9 +112,15 @@ pub enum Condition {
     /// Authenticated messages could not be decoded recently.
     UndecodableMessages { count: u64 },
     /// These peers run with a configuration that differs in `keys`.
-    ConfigMismatch { hosts: Vec<String>, keys: Vec<String> },
+    ConfigMismatch {
+        hosts: Vec<String>,
+        keys: Vec<String>,
+    },
     /// These hosts take part in gossip but are missing from this host's configuration.
-    UnlistedHosts { hosts: Vec<String>, keys: Vec<String> },
+    UnlistedHosts {
+        hosts: Vec<String>,
+        keys: Vec<String>,
+    },
     /// This host has loaded a new configuration, but these peers have not.
     ConfigPendingOnPeers { hosts: Vec<String> },
     /// These peers have loaded a new configuration, but this host has not.
@@ -105,11 +130,24 @@ pub enum Condition {
     /// No host is eligible to serve a service.
     ServiceUnserved { service: String },
     /// A host that was taken out of service keeps serving because no other host can.
-    LastResort { host: String, service: String, excluded: Excluded },
+    LastResort {
+        host: String,
+        service: String,
+        excluded: Excluded,
+    },
     /// A service's health check is failing on a host.
-    ServiceUnhealthy { service: String, host: String, reason: String, failover: Failover },
+    ServiceUnhealthy {
+        service: String,
+        host: String,
+        reason: String,
+        failover: Failover,
+    },
     /// A real server's health check is failing.
-    RealServerUnhealthy { service: String, server: String, reason: String },
+    RealServerUnhealthy {
+        service: String,
+        server: String,
+        reason: String,
+    },
     /// A subsystem of this agent has a fault.
     Local(LocalFault),
     /// This host's packet path has a fault.
@@ -117,7 +155,10 @@ pub enum Condition {
     /// This host has a fault that affects its clients.
     Client(ClientFault),
     /// These peers report a fault that affects their clients.
-    Peer { hosts: Vec<String>, fault: ReportedFault },
+    Peer {
+        hosts: Vec<String>,
+        fault: ReportedFault,
+    },
     /// The probes reveal a fault in the network.
     Probe(ProbeFault),
     /// A server on this host is not set up for the VIPs.
@@ -125,9 +166,17 @@ pub enum Condition {
     /// The configuration is valid but risky. The text comes from the config crate, which `onemac check` also uses.
     ConfigAdvice(Text),
     /// A secret rotation is in progress. `accepted` lists this host's secrets, newest first.
-    SecretRotation { accepted: Vec<SecretId>, file: String, stage: RotationStage },
+    SecretRotation {
+        accepted: Vec<SecretId>,
+        file: String,
+        stage: RotationStage,
+    },
     /// These peers run an older release, which supports only `cluster_protocol`.
-    MixedVersions { hosts: Vec<String>, cluster_protocol: u8, own_protocol: u8 },
+    MixedVersions {
+        hosts: Vec<String>,
+        cluster_protocol: u8,
+        own_protocol: u8,
+    },
     /// Without this host, the `remaining` hosts would have no quorum. `one_suffices` is set if starting just one of the
     /// `absent` hosts would restore it.
     LeavingLosesQuorum {
@@ -184,7 +233,9 @@ pub enum Severity {
 impl Condition {
     pub fn code(&self) -> &'static Code {
         match self {
-            Self::Held { reason, context, .. } => hold::code(reason, context),
+            Self::Held {
+                reason, context, ..
+            } => hold::code(reason, context),
             Self::LeaseExpired => &cluster::LEASE_EXPIRED,
             Self::NoAgreement { .. } => &cluster::NO_AGREEMENT,
             Self::HostDown { .. } => &cluster::HOST_DOWN,
@@ -201,7 +252,9 @@ impl Condition {
             Self::UndecodableMessages { .. } => &config::MESSAGES_UNDECODABLE,
             Self::ConfigMismatch { .. } => &config::CONFIG_MISMATCH,
             Self::UnlistedHosts { .. } => &config::HOST_NOT_IN_CONFIG,
-            Self::ConfigPendingOnPeers { .. } | Self::ConfigPendingHere { .. } => &config::CONFIG_PENDING,
+            Self::ConfigPendingOnPeers { .. } | Self::ConfigPendingHere { .. } => {
+                &config::CONFIG_PENDING
+            }
             Self::ConfigFileChanged { .. } => &config::CONFIG_FILE_CHANGED,
             Self::ServiceUnserved { .. } => &service::SERVICE_UNSERVED,
             Self::LastResort { .. } => &service::LAST_RESORT,
@@ -222,10 +275,17 @@ impl Condition {
 
     pub fn severity(&self) -> Severity {
         match self {
-            Self::ServiceUnhealthy { failover: Failover::Moved, .. }
-            | Self::Client(ClientFault::Misdirected { is_relayed: true, .. }) => Severity::Warning,
+            Self::ServiceUnhealthy {
+                failover: Failover::Moved,
+                ..
+            }
+            | Self::Client(ClientFault::Misdirected {
+                is_relayed: true, ..
+            }) => Severity::Warning,
             Self::Held { outage: true, .. }
-            | Self::HostDown { partitioned: true, .. }
+            | Self::HostDown {
+                partitioned: true, ..
+            }
             | Self::LeaseExpired
             | Self::Client(_)
             | Self::ServiceUnserved { .. }
@@ -233,7 +293,9 @@ impl Condition {
             Self::Probe(fault) if fault.is_critical() => Severity::Critical,
             Self::MixedVersions { .. }
             | Self::LeavingLosesQuorum { .. }
-            | Self::HostLeft { is_overdue: false, .. }
+            | Self::HostLeft {
+                is_overdue: false, ..
+            }
             | Self::ConfigFileChanged { .. }
             | Self::Server(_)
             | Self::ConfigAdvice(_) => Severity::Notice,
@@ -248,7 +310,9 @@ impl Condition {
             Self::Local(LocalFault::OverridesNotSaved { .. }) => Slot::OVERRIDES,
             Self::Local(LocalFault::HeartbeatNotSent { .. }) => Slot::HEARTBEAT_SENDING,
             Self::Kernel(KernelFault::ResponderFailed { .. }) => Slot::RESPONDER,
-            Self::Client(ClientFault::ReturnPathLost { is_ipv6, .. }) => Slot::return_path(*is_ipv6),
+            Self::Client(ClientFault::ReturnPathLost { is_ipv6, .. }) => {
+                Slot::return_path(*is_ipv6)
+            }
             _ => self.code().into(),
         }
     }

@@ -38,33 +38,48 @@ impl ReportedFault {
         if encoded.is_empty() {
             return text.iter().cloned().map(Self::Text).collect();
         }
-        encoded.iter().map(|bytes| postcard::from_bytes(bytes).map_or(Self::Unknown, Self::Known)).collect()
+        encoded
+            .iter()
+            .map(|bytes| postcard::from_bytes(bytes).map_or(Self::Unknown, Self::Known))
+            .collect()
     }
 
     /// Returns one condition for each fault that peers report and this host does not have. Faults are compared by their
     /// text, because that is all that older hosts send.
-    pub fn group<'a>(peers: impl Iterator<Item = (&'a str, Vec<Self>)>, own: &[Self]) -> Vec<Condition> {
+    pub fn group<'a>(
+        peers: impl Iterator<Item = (&'a str, Vec<Self>)>,
+        own: &[Self],
+    ) -> Vec<Condition> {
         let mut groups: BTreeMap<Text, (Self, Vec<String>)> = BTreeMap::new();
         for (host, faults) in peers {
             for fault in faults {
-                let (_, hosts) = groups.entry(fault.describe()).or_insert((fault, Vec::new()));
+                let (_, hosts) = groups
+                    .entry(fault.describe())
+                    .or_insert((fault, Vec::new()));
                 hosts.push(host.into());
                 // Several unknown faults of one host are shown as one.
                 hosts.dedup();
             }
         }
         // The hooks of two hosts fail separately, so this host's failure must not hide a peer's.
-        for fault in own.iter().filter(|it| !matches!(it, Self::Known(ClientFault::RoleHookFailed { .. }))) {
+        for fault in own
+            .iter()
+            .filter(|it| !matches!(it, Self::Known(ClientFault::RoleHookFailed { .. })))
+        {
             groups.remove(&fault.describe());
         }
-        groups.into_values().map(|(fault, hosts)| Condition::Peer { hosts, fault }).collect()
+        groups
+            .into_values()
+            .map(|(fault, hosts)| Condition::Peer { hosts, fault })
+            .collect()
     }
 
     fn describe(&self) -> Text {
         match self {
             Self::Known(fault) => fault.text(),
             Self::Unknown => Text::new(
-                "a newer release reports a fault that affects clients, which this release cannot describe",
+                "a newer release reports a fault that affects clients, which this release cannot \
+                 describe",
                 "run `onemac status`",
             ),
             Self::Text(Fault { what, advice }) => Text::new(what, advice),
@@ -99,7 +114,11 @@ mod tests {
     fn faults_keep_their_wire_format() {
         use ClientFault::*;
         let (name, vip) = (|| "e".to_owned(), [192, 0, 2, 1].into());
-        let firewall = |first| Firewall { first, others: 2, blocked_services: Vec::new() };
+        let firewall = |first| Firewall {
+            first,
+            others: 2,
+            blocked_services: Vec::new(),
+        };
         let drops = |traffic| {
             let (protocol, interface) = ("udp".into(), name());
             firewall(FirewallFault::Drops {
@@ -111,89 +130,176 @@ mod tests {
                 details: Default::default(),
             })
         };
-        let lost = |missing| ReturnPathLost { is_ipv6: true, interface: name(), missing };
-        let dropped = |cause| RelayedPacketsDropped { cause, hosts: vec![name()], services: Vec::new() };
+        let lost = |missing| ReturnPathLost {
+            is_ipv6: true,
+            interface: name(),
+            missing,
+        };
+        let dropped = |cause| RelayedPacketsDropped {
+            cause,
+            hosts: vec![name()],
+            services: Vec::new(),
+        };
         let cases: [(ClientFault, &[u8]); 25] = [
-            (Ipv6Unavailable(Ipv6Fault::SmallMtu { interface: name(), mtu: 100 }), b"\0\0\x01e\x64"),
-            (Ipv6Unavailable(Ipv6Fault::Disabled { interface: name() }), b"\0\x01\x01e"),
+            (
+                Ipv6Unavailable(Ipv6Fault::SmallMtu {
+                    interface: name(),
+                    mtu: 100,
+                }),
+                b"\0\0\x01e\x64",
+            ),
+            (
+                Ipv6Unavailable(Ipv6Fault::Disabled { interface: name() }),
+                b"\0\x01\x01e",
+            ),
             (ConntrackFull { max: 128 }, b"\x01\x80\x01"),
             (ConntrackNearlyFull { max: 5 }, b"\x02\x05"),
             (
-                drops(Traffic::Gossip { host: name(), from: vip }),
+                drops(Traffic::Gossip {
+                    host: name(),
+                    from: vip,
+                }),
                 b"\x03\0\0\x01e\0\xc0\0\x02\x01\x03udp\0\xc0\0\x02\x01\x35\x01e\x01\x02",
             ),
             (
                 drops(Traffic::Requests { service: name() }),
                 b"\x03\0\x01\x01e\x03udp\0\xc0\0\x02\x01\x35\x01e\x01\x02",
             ),
-            (drops(Traffic::Replies), b"\x03\0\x02\x03udp\0\xc0\0\x02\x01\x35\x01e\x01\x02"),
             (
-                firewall(FirewallFault::PublishedPortsUntracked { ports: vec![name()] }),
+                drops(Traffic::Replies),
+                b"\x03\0\x02\x03udp\0\xc0\0\x02\x01\x35\x01e\x01\x02",
+            ),
+            (
+                firewall(FirewallFault::PublishedPortsUntracked {
+                    ports: vec![name()],
+                }),
                 b"\x03\x01\x01\x01e\x02",
             ),
-            (GossipAddressMissing { address: vip }, b"\x04\0\xc0\0\x02\x01"),
-            (InboundLoss, b"\x05"),
-            (LossFrom { hosts: vec![name()] }, b"\x06\x01\x01e"),
             (
-                Misdirected { sender: *b"sender", cluster_mac: *b"shared", is_relayed: true },
+                GossipAddressMissing { address: vip },
+                b"\x04\0\xc0\0\x02\x01",
+            ),
+            (InboundLoss, b"\x05"),
+            (
+                LossFrom {
+                    hosts: vec![name()],
+                },
+                b"\x06\x01\x01e",
+            ),
+            (
+                Misdirected {
+                    sender: *b"sender",
+                    cluster_mac: *b"shared",
+                    is_relayed: true,
+                },
                 b"\x07sendershared\x01",
             ),
-            (ReversePathFilter { interface: name(), reply_interface: "r".into() }, b"\x08\x01e\x01r"),
             (
-                VipConflict(LocalConflict::OtherInstance { vip, interface: name() }),
+                ReversePathFilter {
+                    interface: name(),
+                    reply_interface: "r".into(),
+                },
+                b"\x08\x01e\x01r",
+            ),
+            (
+                VipConflict(LocalConflict::OtherInstance {
+                    vip,
+                    interface: name(),
+                }),
                 b"\x09\0\0\xc0\0\x02\x01\x01e",
             ),
             (
-                VipConflict(LocalConflict::OtherInterface { vip, prefix: 24, interface: name() }),
+                VipConflict(LocalConflict::OtherInterface {
+                    vip,
+                    prefix: 24,
+                    interface: name(),
+                }),
                 b"\x09\x01\0\xc0\0\x02\x01\x18\x01e",
             ),
             (lost(Missing::Address), b"\x0a\x01\x01e\0"),
             (lost(Missing::LinkLocalAddress), b"\x0a\x01\x01e\x01"),
             (lost(Missing::DefaultRoute), b"\x0a\x01\x01e\x02"),
-            (RoleHookFailed { service: name(), role: "r".into() }, b"\x0b\x01e\x01r"),
+            (
+                RoleHookFailed {
+                    service: name(),
+                    role: "r".into(),
+                },
+                b"\x0b\x01e\x01r",
+            ),
             (dropped(Cause::Routed), b"\x0c\0\x01\x01e\0"),
             (dropped(Cause::SourceFilter), b"\x0c\x01\x01\x01e\0"),
             (dropped(Cause::TcpBlocked), b"\x0c\x02\x01\x01e\0"),
             (dropped(Cause::StatefulFirewall), b"\x0c\x03\x01\x01e\0"),
             (TrafficNotMoved { is_relayed: true }, b"\x0d\x01"),
-            (ServiceAddress(AddressFault::NotUpdated { error: name() }), b"\x0e\x03\x01e"),
+            (
+                ServiceAddress(AddressFault::NotUpdated { error: name() }),
+                b"\x0e\x03\x01e",
+            ),
         ];
         for (fault, bytes) in cases {
             assert_eq!(fault.encode(), bytes, "{fault:?}");
-            assert_eq!(ReportedFault::list(&[bytes.into()], &[]), [ReportedFault::Known(fault)]);
+            assert_eq!(
+                ReportedFault::list(&[bytes.into()], &[]),
+                [ReportedFault::Known(fault)]
+            );
         }
     }
 
     #[test]
     fn unknown_fault_does_not_hide_the_others() {
-        let faults = ReportedFault::list(&[vec![100, 1, 2], ClientFault::InboundLoss.encode()], &[]);
-        assert_eq!(faults, [ReportedFault::Unknown, ReportedFault::Known(ClientFault::InboundLoss)]);
+        let faults =
+            ReportedFault::list(&[vec![100, 1, 2], ClientFault::InboundLoss.encode()], &[]);
+        assert_eq!(
+            faults,
+            [
+                ReportedFault::Unknown,
+                ReportedFault::Known(ClientFault::InboundLoss)
+            ]
+        );
     }
 
     #[test]
     fn peers_with_the_same_fault_are_grouped() {
         let loss = ReportedFault::Known(ClientFault::InboundLoss);
         let full = ReportedFault::Known(ClientFault::ConntrackFull { max: 1 });
-        let peers = [("b", vec![loss.clone(), full.clone()]), ("c", vec![loss.clone()])];
+        let peers = [
+            ("b", vec![loss.clone(), full.clone()]),
+            ("c", vec![loss.clone()]),
+        ];
         assert_eq!(
             ReportedFault::group(peers.into_iter(), &[full]),
-            [Condition::Peer { hosts: vec!["b".into(), "c".into()], fault: loss }]
+            [Condition::Peer {
+                hosts: vec!["b".into(), "c".into()],
+                fault: loss
+            }]
         );
     }
 
     #[test]
     fn advice_names_only_the_host_to_repair() {
-        let advice = |fault| ReportedFault::Known(fault).text(&["reporter".into()]).advice;
+        let advice = |fault| {
+            ReportedFault::Known(fault)
+                .text(&["reporter".into()])
+                .advice
+        };
         assert!(advice(ClientFault::InboundLoss).starts_with("on reporter: "));
-        let outbound = advice(ClientFault::LossFrom { hosts: vec!["sender".into()] });
-        assert!(outbound.contains("on sender") && !outbound.contains("reporter"), "{outbound}");
+        let outbound = advice(ClientFault::LossFrom {
+            hosts: vec!["sender".into()],
+        });
+        assert!(
+            outbound.contains("on sender") && !outbound.contains("reporter"),
+            "{outbound}"
+        );
     }
 
     #[test]
     fn text_is_used_only_without_encoded_faults() {
         let (fault, hosts) = (ClientFault::InboundLoss, ["b".to_owned()]);
         let text = [Fault::from(fault.clone())];
-        let (old, new) = (ReportedFault::list(&[], &text), ReportedFault::list(&[fault.encode()], &text));
+        let (old, new) = (
+            ReportedFault::list(&[], &text),
+            ReportedFault::list(&[fault.encode()], &text),
+        );
         assert_eq!(old[0].text(&hosts), new[0].text(&hosts));
         assert_eq!(new, [ReportedFault::Known(fault)]);
     }

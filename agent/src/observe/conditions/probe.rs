@@ -13,8 +13,10 @@ use super::text::Text;
 
 /// The firewall of an unrelated virtual machine gets flooded packets too, and sends its rejections from their
 /// destination MAC address.
-const NEIGHBOUR_FIREWALL: &str = "another guest's firewall that rejects the flooded packets makes the switch learn the \
-    cluster MAC (on Proxmox, find the port with `bridge fdb`, and change that guest's input policy from REJECT to DROP)";
+const NEIGHBOUR_FIREWALL: &str = "another guest's firewall that rejects the flooded packets makes \
+                                  the switch learn the cluster MAC (on Proxmox, find the port \
+                                  with `bridge fdb`, and change that guest's input policy from \
+                                  REJECT to DROP)";
 
 /// A network fault that is derived from the probe results of all hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,7 +46,11 @@ pub enum ProbeFault {
         cluster_mac: MacAddr,
     },
     /// A router does not respond to the hosts in `unanswered`.
-    GatewayUnreachable { router: String, unanswered: Vec<String>, answered: Vec<String> },
+    GatewayUnreachable {
+        router: String,
+        unanswered: Vec<String>,
+        answered: Vec<String>,
+    },
 }
 
 impl ProbeFault {
@@ -65,7 +71,9 @@ impl ProbeFault {
 
     pub(super) fn is_critical(&self) -> bool {
         match self {
-            Self::NoHostReached { .. } | Self::HostsIsolated { .. } | Self::ForeignHost { .. } => true,
+            Self::NoHostReached { .. } | Self::HostsIsolated { .. } | Self::ForeignHost { .. } => {
+                true
+            }
             Self::GatewayUnreachable { answered, .. } => answered.is_empty(),
             _ => false,
         }
@@ -74,101 +82,137 @@ impl ProbeFault {
     pub(super) fn text(&self) -> Text {
         match self {
             Self::NoHostReached { config_file } => Text::new(
-                "no host receives the probes sent to the cluster MAC, so clients may be unable to reach the VIP; either \
-                 the network does not flood, or the switch has learned the cluster MAC on another machine's port",
+                "no host receives the probes sent to the cluster MAC, so clients may be unable to \
+                 reach the VIP; either the network does not flood, or the switch has learned the \
+                 cluster MAC on another machine's port",
                 format!(
-                    "if the network cannot flood (VMware, Hyper-V, OpenStack), use `link: relay`: {}; otherwise enable \
-                     unknown-unicast flooding on the switch, or forward the group of `link: multicast` or `igmp` (see \
-                     docs/getting-started/switches.md); {NEIGHBOUR_FIREWALL}; each host also needs its own address of the VIP's IP \
+                    "if the network cannot flood (VMware, Hyper-V, OpenStack), use `link: relay`: \
+                     {}; otherwise enable unknown-unicast flooding on the switch, or forward the \
+                     group of `link: multicast` or `igmp` (see docs/getting-started/switches.md); \
+                     {NEIGHBOUR_FIREWALL}; each host also needs its own address of the VIP's IP \
                      version on the VIP interface",
                     relay::switch_to_relay_mode(config_file)
                 ),
             ),
             Self::HostsIsolated { port } => Text::new(
-                "the hosts do not receive each other's probes, so relayed packets are probably lost too",
+                "the hosts do not receive each other's probes, so relayed packets are probably \
+                 lost too",
                 format!(
-                    "turn off port isolation between the hosts, and allow UDP port {port} to the VIPs in the \
-                     hypervisor's firewall or the security group; each host also needs its own address of the VIP's IP \
-                     version on the VIP interface; in a routed cloud, follow docs/how-to/routed-clouds.md"
+                    "turn off port isolation between the hosts, and allow UDP port {port} to the \
+                     VIPs in the hypervisor's firewall or the security group; each host also \
+                     needs its own address of the VIP's IP version on the VIP interface; in a \
+                     routed cloud, follow docs/how-to/routed-clouds.md"
                 ),
             ),
             Self::RelayUnavailable { cause, hosts } => relay::unavailable(*cause, hosts),
-            Self::HostNotReached { host, is_relay_mode } => Text::new(
-                format!("{host} is not receiving VIP traffic, or only part of it, although other hosts are"),
+            Self::HostNotReached {
+                host,
+                is_relay_mode,
+            } => Text::new(
+                format!(
+                    "{host} is not receiving VIP traffic, or only part of it, although other \
+                     hosts are"
+                ),
                 match is_relay_mode {
-                    true => "check its switch port for filters, port isolation or a wrong VLAN, or in a routed cloud, \
-                             follow docs/how-to/routed-clouds.md; other hosts are serving its clients in the meantime"
+                    true => "check its switch port for filters, port isolation or a wrong VLAN, \
+                             or in a routed cloud, follow docs/how-to/routed-clouds.md; other \
+                             hosts are serving its clients in the meantime"
                         .into(),
                     false => format!(
-                        "enable unknown-unicast flooding on its switch port, and check for filters, storm control or a \
-                         wrong VLAN; {NEIGHBOUR_FIREWALL}; other hosts are serving its clients in the meantime"
+                        "enable unknown-unicast flooding on its switch port, and check for \
+                         filters, storm control or a wrong VLAN; {NEIGHBOUR_FIREWALL}; other \
+                         hosts are serving its clients in the meantime"
                     ),
                 },
             ),
             Self::ClusterMacLearned { host, receiver } => Text::new(
                 format!(
-                    "{host} is not receiving VIP traffic; only {receiver} is, so the switch has probably learned the \
-                     cluster MAC on the port of {receiver}"
+                    "{host} is not receiving VIP traffic; only {receiver} is, so the switch has \
+                     probably learned the cluster MAC on the port of {receiver}"
                 ),
                 format!(
-                    "clear that entry from the switch's MAC table, or wait a few minutes for it to age out; do not \
-                     drain or stop {receiver} until then; if the entry comes back, {NEIGHBOUR_FIREWALL}"
+                    "clear that entry from the switch's MAC table, or wait a few minutes for it \
+                     to age out; do not drain or stop {receiver} until then; if the entry comes \
+                     back, {NEIGHBOUR_FIREWALL}"
                 ),
             ),
             Self::DroppedOnHost { host } => Text::new(
                 format!(
-                    "{host} cannot serve some or all clients: either its replies have no route or are lost on the way, or \
-                     VIP traffic reaches {host}, but is dropped there before the firewall's input chain"
+                    "{host} cannot serve some or all clients: either its replies have no route or \
+                     are lost on the way, or VIP traffic reaches {host}, but is dropped there \
+                     before the firewall's input chain"
                 ),
-                "if another warning names a lost route or address on that host, restore it; otherwise check its cable \
-                 and switch port for packet loss, and then its routes, reverse path filtering (rp_filter or `fib` rules) and \
-                 other prerouting rules; other hosts are serving its clients in the meantime",
+                "if another warning names a lost route or address on that host, restore it; \
+                 otherwise check its cable and switch port for packet loss, and then its routes, \
+                 reverse path filtering (rp_filter or `fib` rules) and other prerouting rules; \
+                 other hosts are serving its clients in the meantime",
             ),
             Self::ProbesFiltered { host, port } => Text::new(
                 format!(
-                    "a firewall on {host} drops delivery probes, so the cluster cannot tell whether VIP traffic \
-                     reaches {host}"
+                    "a firewall on {host} drops delivery probes, so the cluster cannot tell \
+                     whether VIP traffic reaches {host}"
                 ),
-                format!("on that host, allow UDP port {port} on the VIP interface, including to the VIPs"),
+                format!(
+                    "on that host, allow UDP port {port} on the VIP interface, including to the \
+                     VIPs"
+                ),
             ),
             Self::ForeignHost { vip, mac } => Text::new(
                 format!("a machine outside the cluster ({mac}) is answering for the VIP {vip}"),
-                "remove the VIP from that machine, because it draws clients away from the cluster (on a real \
-                 server, run `onemac realserver apply`); then clear the router's ARP entry for the VIP",
+                "remove the VIP from that machine, because it draws clients away from the cluster \
+                 (on a real server, run `onemac realserver apply`); then clear the router's ARP \
+                 entry for the VIP",
             ),
-            Self::RepliesBlocked { host, missed_by, version, proxy, cluster_mac } => {
+            Self::RepliesBlocked {
+                host,
+                missed_by,
+                version,
+                proxy,
+                cluster_mac,
+            } => {
                 let (protocol, guard) = match version {
                     IpVersion::V4 => ("ARP", "dynamic ARP inspection"),
                     IpVersion::V6 => ("neighbour discovery", "neighbour discovery inspection"),
                 };
                 let effect = match proxy {
                     Some(proxy) => format!("{proxy} is replying on its behalf"),
-                    None => {
-                        "no other host can reply on its behalf, so clients may be unable to resolve the VIP"
-                            .into()
-                    }
+                    None => "no other host can reply on its behalf, so clients may be unable to \
+                             resolve the VIP"
+                        .into(),
                 };
                 Text::new(
-                    format!("{protocol} replies from {host} do not reach {}; {effect}", missed_by.join(", ")),
                     format!(
-                        "its switch port or hypervisor is probably dropping replies that advertise a MAC address other \
-                         than the sender's ({guard}); allow {cluster_mac} for the VIPs on that port"
+                        "{protocol} replies from {host} do not reach {}; {effect}",
+                        missed_by.join(", ")
+                    ),
+                    format!(
+                        "its switch port or hypervisor is probably dropping replies that \
+                         advertise a MAC address other than the sender's ({guard}); allow \
+                         {cluster_mac} for the VIPs on that port"
                     ),
                 )
             }
-            Self::GatewayUnreachable { router, answered, .. } if answered.is_empty() => Text::new(
+            Self::GatewayUnreachable {
+                router, answered, ..
+            } if answered.is_empty() => Text::new(
                 format!("router {router} is not responding to any host"),
-                "test the VIP from a client behind it; if that works, the router only ignores or rate-limits ARP \
-                 and neighbour solicitations; otherwise check the router and the path to it",
+                "test the VIP from a client behind it; if that works, the router only ignores or \
+                 rate-limits ARP and neighbour solicitations; otherwise check the router and the \
+                 path to it",
             ),
-            Self::GatewayUnreachable { router, unanswered, answered } => Text::new(
+            Self::GatewayUnreachable {
+                router,
+                unanswered,
+                answered,
+            } => Text::new(
                 format!(
                     "router {router} is not responding reliably to {}, although it responds to {}",
                     unanswered.join(", "),
                     answered.join(", ")
                 ),
-                "check the cable, switch port and bond members of the affected host. If it has lost the router \
-                 completely, other hosts have taken over its clients; otherwise run `onemac drain` on it",
+                "check the cable, switch port and bond members of the affected host. If it has \
+                 lost the router completely, other hosts have taken over its clients; otherwise \
+                 run `onemac drain` on it",
             ),
         }
     }

@@ -9,8 +9,10 @@ const WIDTH: usize = 80;
 pub fn list() -> String {
     let width = Code::all().map(|code| code.id.len()).max().unwrap_or(0);
     let section = |(heading, codes): &(&str, &[&Code])| {
-        let rows: String =
-            codes.iter().map(|code| format!("  {:width$}  {}\n", code.id, code.title)).collect();
+        let rows: String = codes
+            .iter()
+            .map(|code| format!("  {:width$}  {}\n", code.id, code.title))
+            .collect();
         format!("{heading}:\n{rows}")
     };
     SECTIONS.iter().map(section).collect::<Vec<_>>().join("\n")
@@ -20,7 +22,13 @@ pub fn list() -> String {
 pub fn explain(code: &Code) -> String {
     let paragraph = |text: &str| wrap_words(text.split(' '), WIDTH, 0).join("\n");
     let action = format!("What to do: {}", code.action);
-    format!("{}: {}\n\n{}\n\n{}\n", code.id, code.title, paragraph(code.meaning), paragraph(&action))
+    format!(
+        "{}: {}\n\n{}\n\n{}\n",
+        code.id,
+        code.title,
+        paragraph(code.meaning),
+        paragraph(&action)
+    )
 }
 
 #[cfg(test)]
@@ -46,13 +54,26 @@ that explains why the local host is not serving has the kind `holds back` instea
         let mut page = INTRODUCTION.to_owned();
         for (heading, codes) in SECTIONS {
             page += &format!("\n## {heading}\n\n| Code | Summary | `kind` |\n|---|---|---|\n");
-            for Code { id, title, kinds, .. } in *codes {
+            for Code {
+                id, title, kinds, ..
+            } in *codes
+            {
                 let kinds: Vec<String> = kinds.iter().map(|kind| format!("`{kind}`")).collect();
                 page += &format!("| [`{id}`](#{id}) | {title} | {} |\n", kinds.join(", "));
             }
-            for Code { id, meaning, action, .. } in *codes {
+            for Code {
+                id,
+                meaning,
+                action,
+                ..
+            } in *codes
+            {
                 let action = format!("**What to do:** {action}");
-                page += &format!("\n### {id}\n\n{}\n\n{}\n", paragraph(meaning), paragraph(&action));
+                page += &format!(
+                    "\n### {id}\n\n{}\n\n{}\n",
+                    paragraph(meaning),
+                    paragraph(&action)
+                );
             }
         }
         page

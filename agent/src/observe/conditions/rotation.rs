@@ -22,8 +22,16 @@ pub enum RotationStage {
 /// of its secret file.
 pub(super) fn text(accepted: &[SecretId], file: &str, stage: &RotationStage) -> Text {
     let ids: Vec<String> = accepted.iter().map(ToString::to_string).collect();
-    let (new, old) = (ids.first().map_or("", String::as_str), ids.last().map_or("", String::as_str));
-    let only = |hosts: &[String]| format!("only {new}, but two secrets are accepted on {}", hosts.join(", "));
+    let (new, old) = (
+        ids.first().map_or("", String::as_str),
+        ids.last().map_or("", String::as_str),
+    );
+    let only = |hosts: &[String]| {
+        format!(
+            "only {new}, but two secrets are accepted on {}",
+            hosts.join(", ")
+        )
+    };
     let both = |progress: String| format!("{new} (new) and {old} (old); {progress}");
     let copy_to = |hosts: &[String]| {
         format!(
@@ -35,21 +43,29 @@ pub(super) fn text(accepted: &[SecretId], file: &str, stage: &RotationStage) -> 
         RotationStage::NotLoadedHere { hosts } => (
             only(hosts),
             format!(
-                "copy the secret file from {} to {file} on this host (mode 0600), then run `onemac reload` here",
+                "copy the secret file from {} to {file} on this host (mode 0600), then run \
+                 `onemac reload` here",
                 hosts.join(", ")
             ),
         ),
-        RotationStage::NotLoadedOnPeers { hosts } => {
-            (both(format!("{new} has not been loaded on {} yet", hosts.join(", "))), copy_to(hosts))
-        }
+        RotationStage::NotLoadedOnPeers { hosts } => (
+            both(format!(
+                "{new} has not been loaded on {} yet",
+                hosts.join(", ")
+            )),
+            copy_to(hosts),
+        ),
         RotationStage::OldInUse { hosts } => (
             both(format!("{old} is still used by {}", hosts.join(", "))),
-            format!("this usually clears within a second; if it persists, {}", copy_to(hosts)),
+            format!(
+                "this usually clears within a second; if it persists, {}",
+                copy_to(hosts)
+            ),
         ),
         RotationStage::ReadyToDrop { down } => {
             let mut advice = format!(
-                "run `onemac keygen --drop {file}`, copy the file to every host (mode 0600), then run \
-                 `onemac reload` on every host"
+                "run `onemac keygen --drop {file}`, copy the file to every host (mode 0600), then \
+                 run `onemac reload` on every host"
             );
             if !down.is_empty() {
                 advice += &format!(
@@ -61,5 +77,8 @@ pub(super) fn text(accepted: &[SecretId], file: &str, stage: &RotationStage) -> 
         }
         RotationStage::NotDroppedOnPeers { hosts } => (only(hosts), copy_to(hosts)),
     };
-    Text::new(format!("secret rotation in progress: this host accepts {accepts}"), advice)
+    Text::new(
+        format!("secret rotation in progress: this host accepts {accepts}"),
+        advice,
+    )
 }

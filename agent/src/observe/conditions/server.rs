@@ -10,11 +10,24 @@ use super::text::Text;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServerFault {
     /// A process listens on these addresses and ports, but not on the VIP.
-    NotOnVip { program: String, vip: IpAddr, addresses: Vec<IpAddr>, ports: Vec<(u16, Protocol)> },
+    NotOnVip {
+        program: String,
+        vip: IpAddr,
+        addresses: Vec<IpAddr>,
+        ports: Vec<(u16, Protocol)>,
+    },
     /// A UDP server replies from the host's own address.
-    WrongSource { program: String, vip: IpAddr, port: u16 },
+    WrongSource {
+        program: String,
+        vip: IpAddr,
+        port: u16,
+    },
     /// A dnsmasq is restricted to the service interface.
-    RestrictedToInterface { program: String, interface: String, macvlan: String },
+    RestrictedToInterface {
+        program: String,
+        interface: String,
+        macvlan: String,
+    },
     /// The sysctl `nf_conntrack_{setting}` is below `least_s`.
     ConntrackTimeoutTooShort {
         protocol: Protocol,
@@ -28,11 +41,18 @@ pub enum ServerFault {
 impl ServerFault {
     pub fn text(&self) -> Text {
         match self {
-            Self::NotOnVip { program, vip, addresses, ports } => {
+            Self::NotOnVip {
+                program,
+                vip,
+                addresses,
+                ports,
+            } => {
                 let mut addresses: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
                 addresses.sort();
-                let ports: Vec<String> =
-                    ports.iter().map(|(port, protocol)| format!("{port}/{protocol}")).collect();
+                let ports: Vec<String> = ports
+                    .iter()
+                    .map(|(port, protocol)| format!("{port}/{protocol}"))
+                    .collect();
                 let s = if ports.len() == 1 { "" } else { "s" };
                 Text::new(
                     format!(
@@ -40,14 +60,15 @@ impl ServerFault {
                         addresses.join(" and "),
                         ports.join(", ")
                     ),
-                    "configure it to listen on all addresses or on the VIP; if it binds the addresses that exist when \
-                     it starts, restart it while the agent is running",
+                    "configure it to listen on all addresses or on the VIP; if it binds the \
+                     addresses that exist when it starts, restart it while the agent is running",
                 )
             }
             Self::WrongSource { program, vip, port } => Text::new(
                 format!(
-                    "{program} listens on the wildcard address for UDP port {port} and ignores the destination of each \
-                     request, so it replies from this host's own address and clients discard the replies"
+                    "{program} listens on the wildcard address for UDP port {port} and ignores \
+                     the destination of each request, so it replies from this host's own address \
+                     and clients discard the replies"
                 ),
                 match program.as_str() {
                     "openvpn" => "add `multihome` to its configuration".to_owned(),
@@ -57,24 +78,40 @@ impl ServerFault {
                     _ => format!("configure it to listen on {vip} explicitly"),
                 },
             ),
-            Self::RestrictedToInterface { program, interface, macvlan } => Text::new(
+            Self::RestrictedToInterface {
+                program,
+                interface,
+                macvlan,
+            } => Text::new(
                 format!(
-                    "{program} is restricted to interface {interface}, but the VIPs are on {macvlan}, so it rejects \
-                     TCP queries to them, and with `bind-dynamic` or `bind-interfaces` UDP queries too"
+                    "{program} is restricted to interface {interface}, but the VIPs are on \
+                     {macvlan}, so it rejects TCP queries to them, and with `bind-dynamic` or \
+                     `bind-interfaces` UDP queries too"
                 ),
                 format!(
-                    "add `interface={macvlan}` to the configuration of dnsmasq, keep `interface={interface}`, and \
-                     restart it"
+                    "add `interface={macvlan}` to the configuration of dnsmasq, keep \
+                     `interface={interface}`, and restart it"
                 ),
             ),
-            Self::ConntrackTimeoutTooShort { protocol, setting, timeout_s, least_s, usual_s } => Text::new(
+            Self::ConntrackTimeoutTooShort {
+                protocol,
+                setting,
+                timeout_s,
+                least_s,
+                usual_s,
+            } => Text::new(
                 format!(
-                    "conntrack forgets a {} that is idle for {timeout_s} s, and it then breaks when its slice moves",
-                    if *protocol == Protocol::Tcp { "connection" } else { "UDP session" }
+                    "conntrack forgets a {} that is idle for {timeout_s} s, and it then breaks \
+                     when its slice moves",
+                    if *protocol == Protocol::Tcp {
+                        "connection"
+                    } else {
+                        "UDP session"
+                    }
                 ),
                 format!(
-                    "run `sysctl -w net.netfilter.nf_conntrack_{setting}={usual_s}`; it must be at least {least_s} \
-                     to outlast the interval of keepalives"
+                    "run `sysctl -w net.netfilter.nf_conntrack_{setting}={usual_s}`; it must be \
+                     at least {least_s} to outlast the interval of keepalives"
                 ),
             ),
         }

@@ -10,10 +10,21 @@ impl Condition {
         match self {
             Self::HostDown { host, .. } => Some(Subject::host(host, state)),
             Self::ServiceUnserved { service } => Some(Subject::service(service, state)),
-            Self::ServiceUnhealthy { service, host: on, reason, .. }
-            | Self::RealServerUnhealthy { service, server: on, reason } => {
-                Some(Subject::service(service, state).on(on).with_reason(Some(reason.clone())))
+            Self::ServiceUnhealthy {
+                service,
+                host: on,
+                reason,
+                ..
             }
+            | Self::RealServerUnhealthy {
+                service,
+                server: on,
+                reason,
+            } => Some(
+                Subject::service(service, state)
+                    .on(on)
+                    .with_reason(Some(reason.clone())),
+            ),
             _ => None,
         }
     }
@@ -36,9 +47,14 @@ impl From<Condition> for Problem {
 impl From<Condition> for Warning {
     fn from(condition: Condition) -> Self {
         let blocked_services = match &condition {
-            Condition::Client(ClientFault::Firewall { blocked_services, .. }) => blocked_services.clone(),
+            Condition::Client(ClientFault::Firewall {
+                blocked_services, ..
+            }) => blocked_services.clone(),
             _ => Vec::new(),
         };
-        Warning { blocked_services, ..Problem::from(condition).into() }
+        Warning {
+            blocked_services,
+            ..Problem::from(condition).into()
+        }
     }
 }

@@ -9,7 +9,9 @@ use crate::observe::status::Warning;
 /// Returns the machine-readable fields of a condition, as `onemac status --json` prints them.
 fn fields(condition: Condition) -> Value {
     let mut json = serde_json::to_value(Warning::from(condition)).unwrap();
-    json.as_object_mut().unwrap().retain(|key, _| key != "what" && key != "do");
+    json.as_object_mut()
+        .unwrap()
+        .retain(|key, _| key != "what" && key != "do");
     json
 }
 
@@ -18,19 +20,30 @@ fn codes_are_unique_and_kebab_case() {
     let mut seen = BTreeSet::new();
     for Code { id, .. } in Code::all() {
         assert!(seen.insert(id), "{id} is listed twice");
-        assert!(id.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-'), "{id}");
+        assert!(
+            id.chars()
+                .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-'),
+            "{id}"
+        );
     }
 }
 
 #[test]
 fn kind_and_subject_keep_the_values_of_release_0_2() {
-    let down = Condition::HostDown { host: "b".into(), silent_s: 3, partitioned: false, serving: true };
+    let down = Condition::HostDown {
+        host: "b".into(),
+        silent_s: 3,
+        partitioned: false,
+        serving: true,
+    };
     assert_eq!(
         fields(down),
         json!({ "code": "host-down", "kind": "gone", "about": { "on": "b", "state": "gone" } })
     );
     assert_eq!(
-        fields(Condition::ServiceUnserved { service: "web".into() }),
+        fields(Condition::ServiceUnserved {
+            service: "web".into()
+        }),
         json!({
             "code": "service-unserved", "kind": "served by no host", "urgent": true,
             "about": { "service": "web", "state": "served by no host" },
@@ -38,15 +51,25 @@ fn kind_and_subject_keep_the_values_of_release_0_2() {
     );
     let (service, server, reason) = ("web".into(), "192.0.2.21".into(), "refused".into());
     assert_eq!(
-        fields(Condition::RealServerUnhealthy { service, server, reason }),
+        fields(Condition::RealServerUnhealthy {
+            service,
+            server,
+            reason
+        }),
         json!({
             "code": "real-server-unhealthy", "kind": "ill",
             "about": { "service": "web", "on": "192.0.2.21", "state": "ill", "why": "refused" },
         })
     );
-    let reason = HoldReason::Secret { hosts: vec!["b".into()] };
+    let reason = HoldReason::Secret {
+        hosts: vec!["b".into()],
+    };
     assert_eq!(
-        fields(Condition::Held { reason, context: HoldContext::default(), outage: true }),
+        fields(Condition::Held {
+            reason,
+            context: HoldContext::default(),
+            outage: true
+        }),
         json!({ "code": "secret-mismatch", "kind": "holds back", "urgent": true })
     );
 }
@@ -55,10 +78,20 @@ fn kind_and_subject_keep_the_values_of_release_0_2() {
 fn unhealthy_service_is_critical_unless_clients_fail_over() {
     let severity = |failover| {
         let (service, host, reason) = ("web".into(), "b".into(), "refused".into());
-        Condition::ServiceUnhealthy { service, host, reason, failover }.severity()
+        Condition::ServiceUnhealthy {
+            service,
+            host,
+            reason,
+            failover,
+        }
+        .severity()
     };
     assert_eq!(severity(Failover::Moved), Severity::Warning);
-    for failover in [Failover::HealthyHostDrained, Failover::NoHealthyHost, Failover::Unserved] {
+    for failover in [
+        Failover::HealthyHostDrained,
+        Failover::NoHealthyHost,
+        Failover::Unserved,
+    ] {
         assert_eq!(severity(failover), Severity::Critical);
     }
 }
@@ -66,20 +99,39 @@ fn unhealthy_service_is_critical_unless_clients_fail_over() {
 #[test]
 fn local_warnings_keep_the_kinds_of_release_0_2() {
     let (error, interface) = (String::new, || "eth0".to_owned());
-    let lost =
-        |is_ipv6| ClientFault::ReturnPathLost { is_ipv6, interface: interface(), missing: Missing::Address };
+    let lost = |is_ipv6| ClientFault::ReturnPathLost {
+        is_ipv6,
+        interface: interface(),
+        missing: Missing::Address,
+    };
     let cases: [(Condition, _, _); 6] = [
         (lost(false).into(), "way back of IPv4", true),
         (lost(true).into(), "way back of IPv6", true),
-        (KernelFault::PacketPathFailed { error: error() }.into(), "path", false),
-        (KernelFault::ResponderFailed { error: error() }.into(), "responder", false),
         (
-            LocalFault::HeartbeatSocketFailed { interface: interface(), error: error() }.into(),
+            KernelFault::PacketPathFailed { error: error() }.into(),
+            "path",
+            false,
+        ),
+        (
+            KernelFault::ResponderFailed { error: error() }.into(),
+            "responder",
+            false,
+        ),
+        (
+            LocalFault::HeartbeatSocketFailed {
+                interface: interface(),
+                error: error(),
+            }
+            .into(),
             "beacon",
             false,
         ),
         (
-            LocalFault::HeartbeatNotSent { interface: interface(), error: error() }.into(),
+            LocalFault::HeartbeatNotSent {
+                interface: interface(),
+                error: error(),
+            }
+            .into(),
             "beacon sending",
             false,
         ),
@@ -92,9 +144,18 @@ fn local_warnings_keep_the_kinds_of_release_0_2() {
 
 #[test]
 fn firewall_warning_lists_the_blocked_services() {
-    let first = FirewallFault::PublishedPortsUntracked { ports: vec!["80/tcp".into()] };
+    let first = FirewallFault::PublishedPortsUntracked {
+        ports: vec!["80/tcp".into()],
+    };
     assert_eq!(
-        fields(ClientFault::Firewall { first, others: 1, blocked_services: vec!["web".into()] }.into()),
+        fields(
+            ClientFault::Firewall {
+                first,
+                others: 1,
+                blocked_services: vec!["web".into()]
+            }
+            .into()
+        ),
         json!({ "code": "firewall-drops-traffic", "kind": "firewall", "urgent": true, "blocked_services": ["web"] })
     );
 }
@@ -102,9 +163,20 @@ fn firewall_warning_lists_the_blocked_services() {
 /// Hosts running release 0.2.0 send and compare exactly these strings.
 #[test]
 fn health_reasons_keep_their_wire_format() {
-    assert_eq!(Unhealthy::decode("its check has no result yet"), Unhealthy::Pending);
-    assert_eq!(Unhealthy::decode("it is well, and waits for `preempt_delay`"), Unhealthy::PreemptDelay);
-    let faults = [Unhealthy::Pending, Unhealthy::PreemptDelay, Unhealthy::Flapping, "refused".into()]
-        .map(|reason| Unhealthy::decode(&reason.encode()).is_fault());
+    assert_eq!(
+        Unhealthy::decode("its check has no result yet"),
+        Unhealthy::Pending
+    );
+    assert_eq!(
+        Unhealthy::decode("it is well, and waits for `preempt_delay`"),
+        Unhealthy::PreemptDelay
+    );
+    let faults = [
+        Unhealthy::Pending,
+        Unhealthy::PreemptDelay,
+        Unhealthy::Flapping,
+        "refused".into(),
+    ]
+    .map(|reason| Unhealthy::decode(&reason.encode()).is_fault());
     assert_eq!(faults, [false, false, true, true]);
 }

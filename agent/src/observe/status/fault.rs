@@ -22,17 +22,30 @@ pub struct Subject {
 impl Subject {
     /// Creates a subject for a service as a whole, on any host.
     pub fn service(name: &str, state: &str) -> Self {
-        Subject { service: Some(name.into()), on: None, state: state.into(), why: None }
+        Subject {
+            service: Some(name.into()),
+            on: None,
+            state: state.into(),
+            why: None,
+        }
     }
 
     /// Creates a subject for an entire host.
     pub fn host(name: &str, state: &str) -> Self {
-        Subject { service: None, on: Some(name.into()), state: state.into(), why: None }
+        Subject {
+            service: None,
+            on: Some(name.into()),
+            state: state.into(),
+            why: None,
+        }
     }
 
     /// Narrows the subject to one host or real server.
     pub fn on(self, place: &str) -> Self {
-        Subject { on: Some(place.into()), ..self }
+        Subject {
+            on: Some(place.into()),
+            ..self
+        }
     }
 
     pub fn with_reason(self, why: Option<String>) -> Self {
@@ -84,17 +97,45 @@ impl Warning {
     /// Creates a warning with arbitrary text, to test how warnings are displayed.
     pub fn example(what: impl Into<String>, advice: impl Into<String>) -> Self {
         let (code, what, advice) = ("other".into(), what.into(), advice.into());
-        Problem { code, what, advice, kind: String::new(), urgent: false, about: None }.into()
+        Problem {
+            code,
+            what,
+            advice,
+            kind: String::new(),
+            urgent: false,
+            about: None,
+        }
+        .into()
     }
 }
 
 impl From<Problem> for Warning {
-    fn from(Problem { code, what, advice, kind, urgent, about }: Problem) -> Self {
-        Warning { code, what, advice, kind, urgent, about, blocked_services: Vec::new() }
+    fn from(
+        Problem {
+            code,
+            what,
+            advice,
+            kind,
+            urgent,
+            about,
+        }: Problem,
+    ) -> Self {
+        Warning {
+            code,
+            what,
+            advice,
+            kind,
+            urgent,
+            about,
+            blocked_services: Vec::new(),
+        }
     }
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+#[allow(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes a reference"
+)]
 fn is_false(value: &bool) -> bool {
     !value
 }

@@ -26,7 +26,13 @@ pub enum State {
 
 impl State {
     /// The states that the local host can be in.
-    pub const LOCAL: [State; 5] = [Self::Joining, Self::Serving, Self::Draining, Self::Leaving, Self::Left];
+    pub const LOCAL: [State; 5] = [
+        Self::Joining,
+        Self::Serving,
+        Self::Draining,
+        Self::Leaving,
+        Self::Left,
+    ];
 }
 
 impl From<HostState> for State {
@@ -88,8 +94,15 @@ mod tests {
     fn released_names_are_kept() {
         let local = ["joining", "serving", "draining", "leaving", "left"];
         assert_eq!(json!(State::LOCAL), json!(local));
-        assert_eq!(State::LOCAL.map(|state| state.to_string()), local, "these are metric labels");
-        assert_eq!(json!([State::Down, State::Unknown]), json!(["gone", "unknown"]));
+        assert_eq!(
+            State::LOCAL.map(|state| state.to_string()),
+            local,
+            "these are metric labels"
+        );
+        assert_eq!(
+            json!([State::Down, State::Unknown]),
+            json!(["gone", "unknown"])
+        );
         for mode in Mode::ALL {
             assert_eq!(json!(ServiceMode::from(*mode)), mode.as_str());
         }

@@ -26,5 +26,8 @@ pub fn example() -> DesiredState {
         entry(ADDRESS6, "wan+1", Some(0)),
         entry([198, 51, 100, 80], "missing", None),
     ];
-    DesiredState { addresses, ..dual_stack() }
+    DesiredState {
+        addresses,
+        ..dual_stack()
+    }
 }

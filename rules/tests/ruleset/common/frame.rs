@@ -31,10 +31,20 @@ pub fn icmp6(from: Ipv6Addr, kind: u8, body: &[u8]) -> Vec<u8> {
 
 /// Builds a TCP segment from an IPv4 client to the VIP.
 pub fn tcp4(from: Ipv4Addr, ports: (u16, u16), flags: u8, payload: &[u8]) -> Vec<u8> {
-    tcp_packet((from, ports.0).into(), (VIP4, ports.1).into(), flags, payload)
+    tcp_packet(
+        (from, ports.0).into(),
+        (VIP4, ports.1).into(),
+        flags,
+        payload,
+    )
 }
 
 /// Builds a TCP segment from an IPv6 client to the VIP.
 pub fn tcp6(from: Ipv6Addr, ports: (u16, u16), flags: u8, payload: &[u8]) -> Vec<u8> {
-    tcp_packet((from, ports.0).into(), (VIP6, ports.1).into(), flags, payload)
+    tcp_packet(
+        (from, ports.0).into(),
+        (VIP6, ports.1).into(),
+        flags,
+        payload,
+    )
 }

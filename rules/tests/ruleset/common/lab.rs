@@ -40,7 +40,9 @@ pub struct Threads {
 impl Drop for Threads {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
-        self.threads.drain(..).for_each(|thread| drop(thread.join()));
+        self.threads
+            .drain(..)
+            .for_each(|thread| drop(thread.join()));
     }
 }
 
@@ -76,25 +78,66 @@ impl Lab {
         let switch = netns();
         switch.run(|| {
             std::fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1").unwrap();
-            run("ip", &["link", "add", "br0", "type", "bridge", "mcast_snooping", "0"]);
+            run(
+                "ip",
+                &[
+                    "link",
+                    "add",
+                    "br0",
+                    "type",
+                    "bridge",
+                    "mcast_snooping",
+                    "0",
+                ],
+            );
             run("ip", &["link", "set", "br0", "up"]);
         });
         let client = netns();
         plug(&switch, &client, "c", CLIENT_MAC);
         client.run(|| {
             for n in 0..CLIENTS {
-                run("ip", &["address", "add", &format!("{}/24", client4(n)), "dev", INTERFACE]);
-                run("ip", &["address", "add", &format!("{}/64", client6(n)), "dev", INTERFACE, "nodad"]);
+                run(
+                    "ip",
+                    &[
+                        "address",
+                        "add",
+                        &format!("{}/24", client4(n)),
+                        "dev",
+                        INTERFACE,
+                    ],
+                );
+                run(
+                    "ip",
+                    &[
+                        "address",
+                        "add",
+                        &format!("{}/64", client6(n)),
+                        "dev",
+                        INTERFACE,
+                        "nodad",
+                    ],
+                );
             }
         });
-        let host = |name: &'static str, n: u8, state| Host::new(&switch, name, n, all(state, tracked));
-        let (a, b) = (host("a", 0xa, SliceState::Own), host("b", 0xb, SliceState::Foreign));
-        Self { a, b, client, switch }
+        let host =
+            |name: &'static str, n: u8, state| Host::new(&switch, name, n, all(state, tracked));
+        let (a, b) = (
+            host("a", 0xa, SliceState::Own),
+            host("b", 0xb, SliceState::Foreign),
+        );
+        Self {
+            a,
+            b,
+            client,
+            switch,
+        }
     }
 
     /// Returns the MAC addresses that the switch has learned, with their ports.
     pub fn learned(&self) -> Vec<(String, String)> {
-        let text = self.switch.run(|| run("bridge", &["fdb", "show", "br", "br0"]));
+        let text = self
+            .switch
+            .run(|| run("bridge", &["fdb", "show", "br", "br0"]));
         let entry = |line: &str| {
             let words: Vec<&str> = line.split(' ').collect();
             (!line.contains("permanent")).then(|| (words[0].to_owned(), words[2].to_owned()))
@@ -105,17 +148,28 @@ impl Lab {
 
 /// Connects a namespace to the switch with a veth pair.
 fn plug(switch: &Netns, to: &Netns, name: &str, mac: MacAddr) {
-    let (port, path, mac) = (format!("p{name}"), to.path().display().to_string(), mac.to_string());
+    let (port, path, mac) = (
+        format!("p{name}"),
+        to.path().display().to_string(),
+        mac.to_string(),
+    );
     switch.run(move || {
         let peer = ["peer", "name", INTERFACE, "address", &mac, "netns", &path];
-        run("ip", &[&["link", "add", &port, "type", "veth"][..], &peer].concat());
+        run(
+            "ip",
+            &[&["link", "add", &port, "type", "veth"][..], &peer].concat(),
+        );
         run("ip", &["link", "set", &port, "master", "br0", "up"]);
     });
     to.run(|| {
         // Neighbour solicitations need a link-local source address, which duplicate address detection would delay by a
         // second.
         for setting in ["accept_dad", "dad_transmits"] {
-            std::fs::write(format!("/proc/sys/net/ipv6/conf/{INTERFACE}/{setting}"), "0").unwrap();
+            std::fs::write(
+                format!("/proc/sys/net/ipv6/conf/{INTERFACE}/{setting}"),
+                "0",
+            )
+            .unwrap();
         }
         run("ip", &["link", "set", INTERFACE, "up"]);
     });
@@ -135,18 +189,47 @@ impl Host {
         let rules = ruleset(&wanted);
         netns.run(move || {
             Netfilter::open().unwrap().install(&rules).unwrap();
-            run("ip", &["address", "add", &format!("192.0.2.{n}/24"), "dev", INTERFACE]);
-            run("ip", &["address", "add", &format!("2001:db8::{n:x}/64"), "dev", INTERFACE, "nodad"]);
+            run(
+                "ip",
+                &[
+                    "address",
+                    "add",
+                    &format!("192.0.2.{n}/24"),
+                    "dev",
+                    INTERFACE,
+                ],
+            );
+            run(
+                "ip",
+                &[
+                    "address",
+                    "add",
+                    &format!("2001:db8::{n:x}/64"),
+                    "dev",
+                    INTERFACE,
+                    "nodad",
+                ],
+            );
             let shared = "onemac0";
             let mac = CLUSTER_MAC.to_string();
             let device = ["link", "add", shared, "link", INTERFACE, "address", &mac];
-            run("ip", &[&device[..], &["type", "macvlan", "mode", "private"]].concat());
+            run(
+                "ip",
+                &[&device[..], &["type", "macvlan", "mode", "private"]].concat(),
+            );
             for setting in sysctl::for_interfaces(INTERFACE, shared, true, true, tracked) {
-                std::fs::write(format!("/proc/sys/{}", setting.path), setting.value.to_string()).unwrap();
+                std::fs::write(
+                    format!("/proc/sys/{}", setting.path),
+                    setting.value.to_string(),
+                )
+                .unwrap();
             }
             run("ip", &["link", "set", shared, "up"]);
             run("ip", &["address", "add", "192.0.2.53/32", "dev", shared]);
-            run("ip", &["address", "add", "2001:db8::53/128", "dev", shared, "nodad"]);
+            run(
+                "ip",
+                &["address", "add", "2001:db8::53/128", "dev", shared, "nodad"],
+            );
             // The interface sends nothing until it is up, not even replies.
             wait_until(|| run("ip", &["link", "show", shared]).contains("state UP"));
         });
@@ -158,7 +241,12 @@ impl Host {
             }
             servers
         });
-        Self { netns, mac, wanted, _servers: servers }
+        Self {
+            netns,
+            mac,
+            wanted,
+            _servers: servers,
+        }
     }
 
     /// Reinstalls the same rules, as an agent does when it takes over. If `more` is set, also adds a VIP and a service.
@@ -167,10 +255,15 @@ impl Host {
         if more {
             wanted.vips.push(Ipv4Addr::new(192, 0, 2, 54).into());
             let ports = Some(vec![(onemac_rules::Protocol::Tcp, 25)]);
-            wanted.services.push(Service { name: "mail".into(), ports, ..wanted.services[0].clone() });
+            wanted.services.push(Service {
+                name: "mail".into(),
+                ports,
+                ..wanted.services[0].clone()
+            });
         }
         let rules = ruleset(&wanted);
-        self.netns.run(move || Netfilter::open().unwrap().install(&rules).unwrap());
+        self.netns
+            .run(move || Netfilter::open().unwrap().install(&rules).unwrap());
     }
 
     /// Sets the state of all slices.
@@ -181,18 +274,29 @@ impl Host {
     /// Sets the state of all slices, and lists the connections of these clients as being on another host.
     pub fn set_state_with_remote(&mut self, state: SliceState, remote_connections: &[SocketAddr]) {
         let services = vec![all(state, self.wanted.services[0].tracked)];
-        let remote_connections =
-            remote_connections.iter().map(|client| (client.ip(), client.port())).collect();
-        let to = DesiredState { services, remote_connections, ..self.wanted.clone() };
+        let remote_connections = remote_connections
+            .iter()
+            .map(|client| (client.ip(), client.port()))
+            .collect();
+        let to = DesiredState {
+            services,
+            remote_connections,
+            ..self.wanted.clone()
+        };
         let from = std::mem::replace(&mut self.wanted, to.clone());
         let to = DesiredState { lease: None, ..to };
-        self.netns.run(move || Netfilter::open().unwrap().change(&from, &to).unwrap());
+        self.netns
+            .run(move || Netfilter::open().unwrap().change(&from, &to).unwrap());
     }
 }
 
 /// Returns the echo server's address in the client's IP version.
 pub fn vip(of: IpAddr) -> SocketAddr {
-    let vip = if of.is_ipv4() { IpAddr::from(VIP4) } else { VIP6.into() };
+    let vip = if of.is_ipv4() {
+        IpAddr::from(VIP4)
+    } else {
+        VIP6.into()
+    };
     SocketAddr::new(vip, PORT)
 }
 
@@ -227,7 +331,9 @@ fn serve_datagrams(servers: &mut Threads, host: u8, at: SocketAddr) {
     servers.threads.push(thread::spawn(move || {
         let mut buffer = [0; 1500];
         while !stop.load(Ordering::Relaxed) {
-            let Ok((len, from)) = socket.recv_from(&mut buffer[1..]) else { continue };
+            let Ok((len, from)) = socket.recv_from(&mut buffer[1..]) else {
+                continue;
+            };
             buffer[0] = host;
             let _ = socket.send_to(&buffer[..=len], from);
         }
@@ -250,7 +356,9 @@ fn serve_connections(servers: &mut Threads, host: u8, at: SocketAddr) {
                 Err(_) => thread::sleep(Duration::from_millis(1)),
             }
         }
-        threads.into_iter().for_each(|thread| thread.join().unwrap());
+        threads
+            .into_iter()
+            .for_each(|thread| thread.join().unwrap());
     }));
 }
 

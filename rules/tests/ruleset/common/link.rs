@@ -40,7 +40,11 @@ impl Link {
         sched_setaffinity(Pid::from_raw(0), &one).unwrap();
         for device in [INTERFACE, "far"] {
             // The kernel's own IPv6 chatter would be counted.
-            std::fs::write(format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6"), "1").unwrap();
+            std::fs::write(
+                format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6"),
+                "1",
+            )
+            .unwrap();
             run("ip", &["link", "set", device, "up"]);
         }
         // Frames sent before the kernel has detected the carrier are silently dropped.
@@ -67,8 +71,12 @@ impl Link {
              ether saddr {sentinel} counter comment \"sentinel\"\n}}\n}}\n"
         );
         nft_load(&observer, &[]).unwrap();
-        let senders = ["far", INTERFACE].map(|device| Injector::open_in_current_netns(device).unwrap());
-        Self { senders, sentinels: [0, 0] }
+        let senders =
+            ["far", INTERFACE].map(|device| Injector::open_in_current_netns(device).unwrap());
+        Self {
+            senders,
+            sentinels: [0, 0],
+        }
     }
 
     /// Whether a frame that arrives on the service interface gets past the rules.
@@ -106,7 +114,9 @@ impl Link {
     pub fn send_all(&mut self, frames: &[&[u8]]) {
         for turn in frames.chunks(64) {
             let (last, first) = turn.split_last().unwrap();
-            first.iter().for_each(|frame| self.send(Direction::In, frame));
+            first
+                .iter()
+                .for_each(|frame| self.send(Direction::In, frame));
             self.send_and_wait(Direction::In, last);
         }
     }
@@ -121,7 +131,8 @@ impl Link {
         nft_load(&observer, &[]).unwrap();
         self.send_all(frames);
         let listed = run("nft", &["list", "set", "netdev", "passed", "passed"]);
-        let number = |n: &usize| listed.contains(&format!("02:00:00:01:{:02x}:{:02x}", n >> 8, n & 0xff));
+        let number =
+            |n: &usize| listed.contains(&format!("02:00:00:01:{:02x}:{:02x}", n >> 8, n & 0xff));
         (0..frames.len()).filter(number).collect()
     }
 
@@ -129,7 +140,14 @@ impl Link {
         let sent = self.senders[way as usize].send(frame);
         // Sending returns ENOBUFS if an egress rule drops the frame.
         let dropped = |error: &std::io::Error| error.raw_os_error() == Some(libc::ENOBUFS);
-        sent.or_else(|e| if e.downcast_ref().is_some_and(dropped) { Ok(()) } else { Err(e) }).unwrap();
+        sent.or_else(|e| {
+            if e.downcast_ref().is_some_and(dropped) {
+                Ok(())
+            } else {
+                Err(e)
+            }
+        })
+        .unwrap();
     }
 }
 
@@ -145,6 +163,16 @@ pub fn observed_count(way: Direction, kind: &str) -> u64 {
         Direction::Out => "out",
     };
     let text = run("nft", &["list", "chain", "netdev", "observer", chain]);
-    let line = text.lines().find(|l| l.contains(&format!("comment \"{kind}\""))).unwrap();
-    line.split_once("packets ").unwrap().1.split(' ').next().unwrap().parse().unwrap()
+    let line = text
+        .lines()
+        .find(|l| l.contains(&format!("comment \"{kind}\"")))
+        .unwrap();
+    line.split_once("packets ")
+        .unwrap()
+        .1
+        .split(' ')
+        .next()
+        .unwrap()
+        .parse()
+        .unwrap()
 }

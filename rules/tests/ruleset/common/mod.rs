@@ -17,8 +17,8 @@ use std::{
 };
 
 use onemac_rules::{
-    Affinity, DesiredState, Forward, Forwarding, Gateway, Lease, MacAddr, Persistence, Probes, Protocol,
-    RealServer, ServerLocation, Service, SliceState, Token, gateway_mac,
+    Affinity, DesiredState, Forward, Forwarding, Gateway, Lease, MacAddr, Persistence, Probes,
+    Protocol, RealServer, ServerLocation, Service, SliceState, Token, gateway_mac,
 };
 use onemac_testkit::{Netns, command};
 
@@ -44,7 +44,12 @@ impl RunInNamespace for Netns {
 /// Runs the test in a thread with a new network namespace that has [`INTERFACE`].
 pub fn in_namespace<T: Send>(test: impl FnOnce() -> T + Send) -> T {
     Netns::new().unwrap().run(|| {
-        run("ip", &["link", "add", INTERFACE, "type", "veth", "peer", "name", "far"]);
+        run(
+            "ip",
+            &[
+                "link", "add", INTERFACE, "type", "veth", "peer", "name", "far",
+            ],
+        );
         run("ip", &["link", "set", INTERFACE, "up"]);
         test()
     })
@@ -120,7 +125,11 @@ pub fn wanted(vips: &[&str]) -> DesiredState {
 
 /// Returns a copy of `wanted` with different services and no lease, so that applying it leaves the running lease alone.
 pub fn with_services(wanted: &DesiredState, services: impl Into<Vec<Service>>) -> DesiredState {
-    DesiredState { services: services.into(), lease: None, ..wanted.clone() }
+    DesiredState {
+        services: services.into(),
+        lease: None,
+        ..wanted.clone()
+    }
 }
 
 /// Returns a catch-all service with connection tracking that owns no slices.
@@ -131,12 +140,20 @@ pub fn catch_all() -> Service {
 /// Returns a catch-all service with all slices in the given state.
 pub fn all(state: SliceState, tracked: bool) -> Service {
     let slices = (0..64).map(|n| (n, state)).collect();
-    Service { slices, ..Service::catch_all("default", tracked) }
+    Service {
+        slices,
+        ..Service::catch_all("default", tracked)
+    }
 }
 
 /// Returns a DNS, a web and a catch-all service. Each has one slice in every state, starting at a different slice.
 pub fn services() -> Vec<Service> {
-    let slices = |first: u32| (0..).zip(ALL_STATES).map(|(n, state)| ((first + n) % 16, state)).collect();
+    let slices = |first: u32| {
+        (0..)
+            .zip(ALL_STATES)
+            .map(|(n, state)| ((first + n) % 16, state))
+            .collect()
+    };
     vec![
         Service {
             ports: Some(vec![(Protocol::Udp, 53)]),
@@ -144,17 +161,28 @@ pub fn services() -> Vec<Service> {
             ..Service::catch_all("dns", false)
         },
         Service {
-            ports: Some(vec![(Protocol::Tcp, 80), (Protocol::Tcp, 443), (Protocol::Udp, 443)]),
+            ports: Some(vec![
+                (Protocol::Tcp, 80),
+                (Protocol::Tcp, 443),
+                (Protocol::Udp, 443),
+            ]),
             slices: slices(5),
             ..Service::catch_all("web", true)
         },
-        Service { slices: slices(10), ..catch_all() },
+        Service {
+            slices: slices(10),
+            ..catch_all()
+        },
     ]
 }
 
 /// Returns real servers for two of the [`services`], one using direct routing and one using NAT.
 pub fn forwards() -> Vec<Forward> {
-    let server = |name: &str, id, at| RealServer { name: name.into(), id, at };
+    let server = |name: &str, id, at| RealServer {
+        name: name.into(),
+        id,
+        at,
+    };
     let address = |address: &str, port, masquerade| ServerLocation::Address {
         address: address.parse().unwrap(),
         port,
@@ -184,13 +212,20 @@ pub fn forwards() -> Vec<Forward> {
                 server("10.0.0.1_8080", 1, address("10.0.0.1", Some(8080), true)),
                 server("10.0.0.2", 2, address("10.0.0.2", None, false)),
                 server("local", 3, ServerLocation::Local),
-                server("2001.db8.1..1_8080", 4, address("2001:db8:1::1", Some(8080), true)),
+                server(
+                    "2001.db8.1..1_8080",
+                    4,
+                    address("2001:db8:1::1", Some(8080), true),
+                ),
                 server("2001.db8.1..2", 5, address("2001:db8:1::2", None, false)),
                 server("local_8080", 6, ServerLocation::LocalPort(8080)),
             ],
             slots4: vec![0, 1, 2, 1, 5],
             slots6: vec![3, 2, 4],
-            persistence: Some(Persistence { time: Duration::from_secs(300), keeping: vec![0, 2, 3] }),
+            persistence: Some(Persistence {
+                time: Duration::from_secs(300),
+                keeping: vec![0, 2, 3],
+            }),
         },
     ]
 }
@@ -216,16 +251,27 @@ pub fn gateway() -> Gateway {
         interface_mac: MacAddr([2, 0, 0, 0, 1, 1]),
         macvlan: "onemac1".into(),
         mac: gateway_mac(CLUSTER_MAC),
-        addresses: vec!["10.0.0.254".parse().unwrap(), "2001:db8:1::fe".parse().unwrap()],
+        addresses: vec![
+            "10.0.0.254".parse().unwrap(),
+            "2001:db8:1::fe".parse().unwrap(),
+        ],
     }
 }
 
 /// Creates the interfaces that the rules refer to, other than the service interface.
 pub fn create_interfaces(wanted: &DesiredState) {
-    let pair =
-        |one: &str, other: &str| run("ip", &["link", "add", one, "type", "veth", "peer", "name", other]);
-    let others: BTreeSet<_> =
-        wanted.addresses.iter().filter(|it| it.index.is_some()).map(|it| &it.interface).collect();
+    let pair = |one: &str, other: &str| {
+        run(
+            "ip",
+            &["link", "add", one, "type", "veth", "peer", "name", other],
+        )
+    };
+    let others: BTreeSet<_> = wanted
+        .addresses
+        .iter()
+        .filter(|it| it.index.is_some())
+        .map(|it| &it.interface)
+        .collect();
     for (n, name) in others.into_iter().enumerate() {
         pair(name, &format!("other{n}"));
     }
@@ -251,8 +297,17 @@ pub fn by_address() -> DesiredState {
         service("mail", &[(Protocol::Tcp, 25)], false, &["192.0.2.54"]),
         catch_all(),
     ];
-    let vips = ["192.0.2.53", "192.0.2.54", "192.0.2.55", "2001:db8::53", "2001:db8::54"];
-    DesiredState { services, ..wanted(&vips) }
+    let vips = [
+        "192.0.2.53",
+        "192.0.2.54",
+        "192.0.2.55",
+        "2001:db8::53",
+        "2001:db8::54",
+    ];
+    DesiredState {
+        services,
+        ..wanted(&vips)
+    }
 }
 
 /// MAC address of another host.
@@ -273,7 +328,10 @@ pub const ALL_STATES: [SliceState; 8] = [
 /// Returns IPv4 and IPv6 connections that are on another host.
 pub fn remote_connections() -> BTreeSet<(IpAddr, u16)> {
     let clients = ["198.51.100.7", "198.51.100.8", "2001:db8:1::7"];
-    clients.iter().flat_map(|a| [(a.parse().unwrap(), 4000), (a.parse().unwrap(), 61_001)]).collect()
+    clients
+        .iter()
+        .flat_map(|a| [(a.parse().unwrap(), 4000), (a.parse().unwrap(), 61_001)])
+        .collect()
 }
 
 /// The maximum lease duration used by [`wanted`].
@@ -287,7 +345,10 @@ pub fn lease() -> Lease {
 /// Returns a lease that starts now.
 pub fn lease_for(timeout: Duration) -> Lease {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    Lease { timeout, deadline_unix_ns: (now + timeout).as_nanos() as u64 }
+    Lease {
+        timeout,
+        deadline_unix_ns: (now + timeout).as_nanos() as u64,
+    }
 }
 
 /// Returns the token that identifies the host's own renewal frames.
@@ -297,7 +358,10 @@ pub fn token() -> Token {
 
 /// Returns a lease with a fixed deadline at the end of 2096, so that it always renders the same.
 fn fixed_lease() -> Lease {
-    Lease { timeout: MAX_LEASE, deadline_unix_ns: 4_007_750_399_123_456_789 }
+    Lease {
+        timeout: MAX_LEASE,
+        deadline_unix_ns: 4_007_750_399_123_456_789,
+    }
 }
 
 /// Returns named states that together use every feature of the ruleset.
@@ -323,7 +387,11 @@ pub fn example_states() -> Vec<(&'static str, DesiredState)> {
                 slices: 16,
                 services: vec![catch_all().owning([1, 6, 11])],
                 lease: None,
-                indexes: onemac_rules::Indexes { interface: 2, macvlan_on_bridge: Some(5), macvlan: 5 },
+                indexes: onemac_rules::Indexes {
+                    interface: 2,
+                    macvlan_on_bridge: Some(5),
+                    macvlan: 5,
+                },
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
@@ -335,7 +403,11 @@ pub fn example_states() -> Vec<(&'static str, DesiredState)> {
                 internal_interfaces: [1].into(),
                 has_local_dnat: true,
                 is_network_routed: true,
-                indexes: onemac_rules::Indexes { interface: 2, macvlan_on_bridge: Some(5), macvlan: 5 },
+                indexes: onemac_rules::Indexes {
+                    interface: 2,
+                    macvlan_on_bridge: Some(5),
+                    macvlan: 5,
+                },
                 services: vec![Service {
                     routes: Some(Default::default()),
                     cut: true,
@@ -373,7 +445,10 @@ pub fn example_states() -> Vec<(&'static str, DesiredState)> {
                     .into(),
                     ..catch_all()
                 }],
-                lease: Some(Lease { timeout: Duration::from_millis(800), ..fixed_lease() }),
+                lease: Some(Lease {
+                    timeout: Duration::from_millis(800),
+                    ..fixed_lease()
+                }),
                 longest_lease: Duration::from_millis(800),
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
@@ -405,7 +480,10 @@ pub fn example_states() -> Vec<(&'static str, DesiredState)> {
                 services: vec![
                     Service {
                         ports: Some(Vec::new()),
-                        vips: vec!["192.0.2.54".parse().unwrap(), "2001:db8::53".parse().unwrap()],
+                        vips: vec![
+                            "192.0.2.54".parse().unwrap(),
+                            "2001:db8::53".parse().unwrap(),
+                        ],
                         slices: (0..16).map(|slice| (slice, SliceState::Own)).collect(),
                         ..Service::catch_all("second", true)
                     },
@@ -422,8 +500,15 @@ pub fn example_states() -> Vec<(&'static str, DesiredState)> {
                 slices: 16,
                 services: services()
                     .into_iter()
-                    .zip([Affinity::Network, Affinity::ClientPort, Affinity::ClientPort])
-                    .map(|(service, affinity)| Service { affinity, ..service })
+                    .zip([
+                        Affinity::Network,
+                        Affinity::ClientPort,
+                        Affinity::ClientPort,
+                    ])
+                    .map(|(service, affinity)| Service {
+                        affinity,
+                        ..service
+                    })
                     .collect(),
                 ..wanted(&["192.0.2.53", "192.0.2.54", "2001:db8::53", "2001:db8::54"])
             },
@@ -469,7 +554,14 @@ pub fn example_states() -> Vec<(&'static str, DesiredState)> {
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
-        ("addresses", DesiredState { lease: Some(fixed_lease()), slices: 16, ..by_address() }),
+        (
+            "addresses",
+            DesiredState {
+                lease: Some(fixed_lease()),
+                slices: 16,
+                ..by_address()
+            },
+        ),
         // A multicast cluster MAC, which no interface can have.
         (
             "igmp",
@@ -503,7 +595,10 @@ pub fn example_states() -> Vec<(&'static str, DesiredState)> {
                 services: services()
                     .into_iter()
                     .map(|service| match service.name.as_str() {
-                        "web" => Service { ports: Some(vec![(Protocol::Tcp, 80)]), ..service },
+                        "web" => Service {
+                            ports: Some(vec![(Protocol::Tcp, 80)]),
+                            ..service
+                        },
                         _ => service,
                     })
                     .collect(),
@@ -527,7 +622,9 @@ pub fn example_states() -> Vec<(&'static str, DesiredState)> {
                     },
                 ],
                 gateway: Some(gateway()),
-                test_clients: ["192.0.0.8", "100::8"].map(|client| client.parse().unwrap()).into(),
+                test_clients: ["192.0.0.8", "100::8"]
+                    .map(|client| client.parse().unwrap())
+                    .into(),
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
             },
         ),
@@ -541,7 +638,10 @@ pub fn example_states() -> Vec<(&'static str, DesiredState)> {
                 forwards: forwards()
                     .into_iter()
                     .skip(1)
-                    .map(|forward| Forward { method: Forwarding::Ipvs { mark: None }, ..forward })
+                    .map(|forward| Forward {
+                        method: Forwarding::Ipvs { mark: None },
+                        ..forward
+                    })
                     .collect(),
                 gateway: Some(gateway()),
                 ..wanted(&["192.0.2.53", "2001:db8::53"])
@@ -557,7 +657,10 @@ pub fn example_states() -> Vec<(&'static str, DesiredState)> {
                 forwards: forwards()
                     .into_iter()
                     .zip(["dns", "ns"])
-                    .map(|(forward, service)| Forward { service: service.into(), ..forward })
+                    .map(|(forward, service)| Forward {
+                        service: service.into(),
+                        ..forward
+                    })
                     .collect(),
                 ..by_address()
             },

@@ -48,28 +48,53 @@ impl Host {
             remote_connections: listed(),
             ..wanted(&["192.0.2.53", "2001:db8::53"])
         };
-        run("ip", &["link", "set", INTERFACE, "address", &INTERFACE_MAC.to_string()]);
+        run(
+            "ip",
+            &[
+                "link",
+                "set",
+                INTERFACE,
+                "address",
+                &INTERFACE_MAC.to_string(),
+            ],
+        );
         let mut netfilter = Netfilter::open().unwrap();
         netfilter.install(&ruleset(&wanted)).unwrap();
         let wire = Link::new(&wanted);
         // IPv6 must be enabled for packets to the host itself. Without an address, the kernel sends little traffic of
         // its own.
         for (setting, value) in [("addr_gen_mode", "1"), ("disable_ipv6", "0")] {
-            std::fs::write(format!("/proc/sys/net/ipv6/conf/{INTERFACE}/{setting}"), value).unwrap();
+            std::fs::write(
+                format!("/proc/sys/net/ipv6/conf/{INTERFACE}/{setting}"),
+                value,
+            )
+            .unwrap();
         }
         let mac = CLUSTER_MAC.to_string();
         run(
             "ip",
             &[
-                "link", "add", "onemac0", "link", INTERFACE, "address", &mac, "type", "macvlan", "mode",
-                "private",
+                "link", "add", "onemac0", "link", INTERFACE, "address", &mac, "type", "macvlan",
+                "mode", "private",
             ],
         );
         run("ip", &["link", "set", "onemac0", "up"]);
         run("ip", &["address", "add", "192.0.2.53/32", "dev", "onemac0"]);
-        run("ip", &["address", "add", "2001:db8::53/128", "dev", "onemac0", "nodad"]);
+        run(
+            "ip",
+            &[
+                "address",
+                "add",
+                "2001:db8::53/128",
+                "dev",
+                "onemac0",
+                "nodad",
+            ],
+        );
         // The kernel adds the route for an IPv6 address after a short delay.
-        lab::wait_until(|| run("ip", &["-6", "route", "show", "table", "local"]).contains("2001:db8::53"));
+        lab::wait_until(|| {
+            run("ip", &["-6", "route", "show", "table", "local"]).contains("2001:db8::53")
+        });
         let (probe, own) = (onemac_rules::MacAddr(PROBE_MAC), INTERFACE_MAC);
         nft_load(
             &format!(
@@ -84,15 +109,22 @@ impl Host {
             &[],
         )
         .unwrap();
-        Self { wire, netfilter, wanted, misdirected: false }
+        Self {
+            wire,
+            netfilter,
+            wanted,
+            misdirected: false,
+        }
     }
 
     /// Raises the fingerprint timeouts beyond the duration of any test. Some are only 100 ms, and on a busy machine
     /// more than that can pass between two test packets.
     pub fn extend_fingerprint_timeouts(&self) {
         let text = ruleset(&self.wanted).to_nft();
-        let longer =
-            ["100ms", "1s"].map(|time| format!("timeout {time}\n")).iter().fold(text, |text, short| {
+        let longer = ["100ms", "1s"]
+            .map(|time| format!("timeout {time}\n"))
+            .iter()
+            .fold(text, |text, short| {
                 assert!(text.contains(short), "no set has {short:?}");
                 text.replace(short, "timeout 1h\n")
             });
@@ -104,12 +136,23 @@ impl Host {
         let before = counters();
         self.wire.send_and_wait(Direction::In, frame);
         // The relayed frames reach the far end before this sentinel does.
-        self.wire.send_and_wait(Direction::Out, &ethernet(BROADCAST, SENTINEL_MAC, ETH_TEST, &[0; 46]));
+        self.wire.send_and_wait(
+            Direction::Out,
+            &ethernet(BROADCAST, SENTINEL_MAC, ETH_TEST, &[0; 46]),
+        );
         let after = counters();
         let more = |what: &str| after[what] - before[what];
-        assert_eq!(more("marked"), 0, "the mark was not taken away: {frame:02x?}");
+        assert_eq!(
+            more("marked"),
+            0,
+            "the mark was not taken away: {frame:02x?}"
+        );
         self.misdirected = more("astray") > 0;
-        assert_eq!(more("unmasked"), 0, "sent on in somebody else's name: {frame:02x?}");
+        assert_eq!(
+            more("unmasked"),
+            0,
+            "sent on in somebody else's name: {frame:02x?}"
+        );
         match (more("in"), more("relayed")) {
             (1, 0) => Accepted,
             (0, 1) => Relayed,
@@ -122,14 +165,20 @@ impl Host {
     pub fn count_accepted(&mut self, frames: &[&[u8]]) -> u64 {
         let before = counters()["in"];
         let (last, first) = frames.split_last().unwrap();
-        first.iter().for_each(|frame| self.wire.send(Direction::In, frame));
+        first
+            .iter()
+            .for_each(|frame| self.wire.send(Direction::In, frame));
         self.wire.send_and_wait(Direction::In, last);
         counters()["in"] - before
     }
 
     /// Checks whether a frame of any kind gets past the interface's rules.
     pub fn passes(&mut self, frame: &[u8]) -> Outcome {
-        if self.wire.passes_in(frame) { Accepted } else { Dropped }
+        if self.wire.passes_in(frame) {
+            Accepted
+        } else {
+            Dropped
+        }
     }
 }
 
@@ -157,38 +206,69 @@ pub fn direct(kind: u16, packet: &[u8]) -> Vec<u8> {
 /// Flushes conntrack and the packet fingerprints.
 pub fn flush_state() {
     run("conntrack", &["-F"]);
-    let flushes =
-        ["came_early", "came_flooded", "came_relayed"].map(|set| format!("flush set netdev onemac {set}"));
+    let flushes = ["came_early", "came_flooded", "came_relayed"]
+        .map(|set| format!("flush set netdev onemac {set}"));
     run("nft", &[&flushes.join("; ")]);
 }
 
 /// Adds the known connections to conntrack.
 pub fn add_known_connections() {
-    for (client, vip) in [(CLIENT4.to_string(), "192.0.2.53"), (CLIENT6.to_string(), "2001:db8::53")] {
-        let ends = format!("-s {client} -d {vip} --sport {} --dport {}", KNOWN.0, KNOWN.1);
+    for (client, vip) in [
+        (CLIENT4.to_string(), "192.0.2.53"),
+        (CLIENT6.to_string(), "2001:db8::53"),
+    ] {
+        let ends = format!(
+            "-s {client} -d {vip} --sport {} --dport {}",
+            KNOWN.0, KNOWN.1
+        );
         let state = "-I -p tcp --state ESTABLISHED --timeout 600 -u SEEN_REPLY,ASSURED";
-        run("conntrack", &format!("{state} {ends}").split(' ').collect::<Vec<_>>());
+        run(
+            "conntrack",
+            &format!("{state} {ends}").split(' ').collect::<Vec<_>>(),
+        );
     }
 }
 
 /// Returns the clients of the known and unknown connections, to be listed as being on another host.
 fn listed() -> BTreeSet<(IpAddr, u16)> {
     let clients = [IpAddr::from(CLIENT4), CLIENT6.into()];
-    clients.iter().flat_map(|client| [(*client, KNOWN.0), (*client, UNKNOWN.0)]).collect()
+    clients
+        .iter()
+        .flat_map(|client| [(*client, KNOWN.0), (*client, UNKNOWN.0)])
+        .collect()
 }
 
 /// Returns packets whose connections are not listed as being on another host, although their address or port matches an
 /// entry.
 pub fn unlisted() -> Vec<(&'static str, u16, Vec<u8>)> {
-    let (other4, other6) = (Ipv4Addr::new(198, 51, 100, 8), Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 8));
+    let (other4, other6) = (
+        Ipv4Addr::new(198, 51, 100, 8),
+        Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 8),
+    );
     let datagram = udp(UNKNOWN.0, UNKNOWN.1, &[ACK; 20]);
     vec![
         ("orphaned", ETH_IP, tcp4(CLIENT4, ORPHANED, ACK, &[])),
         ("orphaned", ETH_IP6, tcp6(CLIENT6, ORPHANED, ACK, &[])),
-        ("another's with such a port", ETH_IP, tcp4(other4, UNKNOWN, ACK, &[])),
-        ("another's with such a port", ETH_IP6, tcp6(other6, UNKNOWN, ACK, &[])),
-        ("datagram with such a port", ETH_IP, ip4(CLIENT4, VIP4, UDP, 0, &datagram)),
-        ("datagram with such a port", ETH_IP6, ip6(CLIENT6, VIP6, UDP, &datagram)),
+        (
+            "another's with such a port",
+            ETH_IP,
+            tcp4(other4, UNKNOWN, ACK, &[]),
+        ),
+        (
+            "another's with such a port",
+            ETH_IP6,
+            tcp6(other6, UNKNOWN, ACK, &[]),
+        ),
+        (
+            "datagram with such a port",
+            ETH_IP,
+            ip4(CLIENT4, VIP4, UDP, 0, &datagram),
+        ),
+        (
+            "datagram with such a port",
+            ETH_IP6,
+            ip6(CLIENT6, VIP6, UDP, &datagram),
+        ),
     ]
 }
 

@@ -13,12 +13,21 @@ use onemac_explore::step::FaultKind;
 const MAX_STATES: usize = 2_000_000;
 
 fn config(faults: u8, kinds: &[FaultKind], commands: bool) -> Config {
-    Config { faults, kinds: kinds.to_vec(), commands, ..Config::default() }
+    Config {
+        faults,
+        kinds: kinds.to_vec(),
+        commands,
+        ..Config::default()
+    }
 }
 
 /// Returns a search of three hosts with one fault and no commands.
 fn three_hosts(schedule: Schedule, kinds: &[FaultKind]) -> Config {
-    Config { hosts: 3, schedule, ..config(1, kinds, false) }
+    Config {
+        hosts: 3,
+        schedule,
+        ..config(1, kinds, false)
+    }
 }
 
 fn assert_invariants_hold(config: &Config) -> Outcome {
@@ -32,11 +41,21 @@ fn assert_invariants_hold(config: &Config) -> Outcome {
 
 /// Returns the invariant that is violated without the rule.
 fn assert_mutation_detected(rule: Mutation, config: Config) -> Invariant {
-    let config = Config { mutation: Some(rule), ..config };
+    let config = Config {
+        mutation: Some(rule),
+        ..config
+    };
     let outcome = search(&config, Order::DepthFirst, MAX_STATES, |_| {});
-    let Some((violation, path)) = outcome.violation else { panic!("{rule:?} went unnoticed: {outcome:?}") };
+    let Some((violation, path)) = outcome.violation else {
+        panic!("{rule:?} went unnoticed: {outcome:?}")
+    };
     let trace = describe_path(&config, &path);
-    assert!(trace.last().is_some_and(|line| line.contains(&violation.to_string())), "{trace:?}");
+    assert!(
+        trace
+            .last()
+            .is_some_and(|line| line.contains(&violation.to_string())),
+        "{trace:?}"
+    );
     violation.invariant
 }
 
@@ -55,7 +74,10 @@ fn invariants_hold_during_handover_and_reversal() {
 
 #[test]
 fn invariants_hold_with_delayed_reports_and_changes() {
-    assert_invariants_hold(&Config { max_delay: 1, ..config(0, &[], false) });
+    assert_invariants_hold(&Config {
+        max_delay: 1,
+        ..config(0, &[], false)
+    });
 }
 
 #[test]
@@ -66,7 +88,11 @@ fn invariants_hold_with_any_single_fault() {
 
 #[test]
 fn invariants_hold_with_two_report_or_kernel_faults() {
-    assert_invariants_hold(&config(2, &[FaultKind::Loss, FaultKind::Duplicate, FaultKind::Rejection], false));
+    assert_invariants_hold(&config(
+        2,
+        &[FaultKind::Loss, FaultKind::Duplicate, FaultKind::Rejection],
+        false,
+    ));
 }
 
 #[test]
@@ -102,13 +128,23 @@ fn detects_claims_released_before_kernel_update() {
 #[test]
 fn detects_missing_guards_after_pause() {
     let config = config(2, &[FaultKind::Pause, FaultKind::Cut], false);
-    let config = Config { schedule: Schedule::Fixed, once: true, ..config };
-    assert_eq!(assert_mutation_detected(Mutation::NoGuards, config), Invariant::SingleOwner);
+    let config = Config {
+        schedule: Schedule::Fixed,
+        once: true,
+        ..config
+    };
+    assert_eq!(
+        assert_mutation_detected(Mutation::NoGuards, config),
+        Invariant::SingleOwner
+    );
 }
 
 #[test]
 fn detects_lease_renewal_without_acknowledgements() {
-    assert_mutation_detected(Mutation::NoAcknowledgements, config(1, &[FaultKind::Cut], false));
+    assert_mutation_detected(
+        Mutation::NoAcknowledgements,
+        config(1, &[FaultKind::Cut], false),
+    );
 }
 
 #[test]
@@ -120,13 +156,20 @@ fn three_hosts_survive_any_single_fault() {
 #[test]
 fn three_hosts_with_majority_policy_survive_partition() {
     let config = three_hosts(Schedule::Fixed, &[FaultKind::Partition]);
-    assert_invariants_hold(&Config { partition: Partition::Majority, ..config });
+    assert_invariants_hold(&Config {
+        partition: Partition::Majority,
+        ..config
+    });
 }
 
 #[test]
 #[ignore = "slow; test-env/test --all runs it"]
 fn three_hosts_hand_over_in_every_order_of_reads() {
-    assert_invariants_hold(&Config { hosts: 3, schedule: Schedule::Reads, ..config(0, &[], true) });
+    assert_invariants_hold(&Config {
+        hosts: 3,
+        schedule: Schedule::Reads,
+        ..config(0, &[], true)
+    });
 }
 
 #[test]
@@ -138,12 +181,18 @@ fn three_hosts_survive_lost_report_in_every_order() {
 #[test]
 fn detects_unannounced_takeover_from_quorum() {
     let config = three_hosts(Schedule::Fixed, &[FaultKind::Inbound]);
-    assert_eq!(assert_mutation_detected(Mutation::TakesOverUnannounced, config), Invariant::SingleOwner);
+    assert_eq!(
+        assert_mutation_detected(Mutation::TakesOverUnannounced, config),
+        Invariant::SingleOwner
+    );
 }
 
 /// The same fault, but the owner disregards the announcement. This rule affects nothing but the quorum lease.
 #[test]
 fn detects_quorum_lease_that_ignores_announcement() {
     let config = three_hosts(Schedule::Fixed, &[FaultKind::Inbound]);
-    assert_eq!(assert_mutation_detected(Mutation::IgnoreLoneHosts, config), Invariant::SingleOwner);
+    assert_eq!(
+        assert_mutation_detected(Mutation::IgnoreLoneHosts, config),
+        Invariant::SingleOwner
+    );
 }

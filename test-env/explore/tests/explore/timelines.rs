@@ -14,8 +14,14 @@ use onemac_explore::world::World;
 
 const OWNER: u8 = 0;
 const PEER: u8 = 1;
-const TO_PEER: NetworkFault = NetworkFault::Cut(Link { from: OWNER, to: PEER });
-const TO_OWNER: NetworkFault = NetworkFault::Cut(Link { from: PEER, to: OWNER });
+const TO_PEER: NetworkFault = NetworkFault::Cut(Link {
+    from: OWNER,
+    to: PEER,
+});
+const TO_OWNER: NetworkFault = NetworkFault::Cut(Link {
+    from: PEER,
+    to: OWNER,
+});
 
 /// Length of a run in ticks, which covers a restart, the listening period and a takeover.
 const TICKS: u8 = 50;
@@ -32,8 +38,16 @@ struct Pair {
 impl Pair {
     fn new(mutation: Option<Mutation>) -> Pair {
         let (schedule, kinds) = (Schedule::Fixed, FaultKind::all(2));
-        let mut store =
-            Store::new(Config { schedule, mutation, faults: 3, kinds, ..Config::default() }, false);
+        let mut store = Store::new(
+            Config {
+                schedule,
+                mutation,
+                faults: 3,
+                kinds,
+                ..Config::default()
+            },
+            false,
+        );
         let start = World::settled(&mut store).expect("the pair settles");
         assert_eq!(start.owners(&store), [OWNER]);
         Pair { store, start }
@@ -42,11 +56,21 @@ impl Pair {
     fn has_split_brain(&mut self, timeline: &Timeline) -> bool {
         let (store, mut world) = (&mut self.store, self.start);
         for tick in 0..TICKS {
-            let mut planned = timeline.iter().filter(|(at, _)| *at == tick).map(|&(_, step)| step);
+            let mut planned = timeline
+                .iter()
+                .filter(|(at, _)| *at == tick)
+                .map(|&(_, step)| step);
             loop {
-                let step = planned.next().or_else(|| world.next_routine_step(store)).unwrap_or(Step::Tick);
+                let step = planned
+                    .next()
+                    .or_else(|| world.next_routine_step(store))
+                    .unwrap_or(Step::Tick);
                 if let Err(violation) = world.step(store, step, &mut None) {
-                    assert_eq!(violation.invariant, Invariant::SingleOwner, "{violation}: {timeline:?}");
+                    assert_eq!(
+                        violation.invariant,
+                        Invariant::SingleOwner,
+                        "{violation}: {timeline:?}"
+                    );
                 }
                 if world.owners(store).len() > 1 {
                     return true;
@@ -62,7 +86,8 @@ impl Pair {
 
 fn assert_rule_prevents_split_brain(rule: Mutation, mut timelines: impl Iterator<Item = Timeline>) {
     let (mut intact, mut mutated) = (Pair::new(None), Pair::new(Some(rule)));
-    let is_prevented = |timeline| mutated.has_split_brain(&timeline) && !intact.has_split_brain(&timeline);
+    let is_prevented =
+        |timeline| mutated.has_split_brain(&timeline) && !intact.has_split_brain(&timeline);
     assert!(timelines.any(is_prevented), "{rule:?} went unnoticed");
 }
 

@@ -66,8 +66,14 @@ pub struct BlastRadiusChecker {
 
 impl BlastRadiusChecker {
     pub(super) fn new(config: &Config, plan: &[PlannedFault]) -> Self {
-        let all: HostSet = if config.hosts < 64 { (1 << config.hosts) - 1 } else { HostSet::MAX };
-        let culprits = plan.iter().fold(all, |hosts, p| hosts & p.fault.culprits(all));
+        let all: HostSet = if config.hosts < 64 {
+            (1 << config.hosts) - 1
+        } else {
+            HostSet::MAX
+        };
+        let culprits = plan
+            .iter()
+            .fold(all, |hosts, p| hosts & p.fault.culprits(all));
         let leaves = |p: &PlannedFault| matches!(p.fault, Fault::Leave { .. });
         // The operator has been warned that leaving like this causes a loss of quorum.
         let some_leave = plan.iter().filter(|p| leaves(p)).count() > 1;
@@ -79,26 +85,57 @@ impl BlastRadiusChecker {
             && (some_leave || is_pair && plan.iter().any(affects_first));
         let of = match plan {
             [] => RunClass::None,
-            _ if config.has_unsupported_release() || config.router == Router::RateLimited => RunClass::None,
-            // Such a host may cost the others their leases once, which `pauses` checks.
-            _ if plan.iter().any(|p| matches!(p.fault, Fault::Freeze { stops_clock: true, .. })) => {
+            _ if config.has_unsupported_release() || config.router == Router::RateLimited => {
                 RunClass::None
             }
-            _ if silences || config.kind == RunKind::Admin || has_overlapping_faults(config, plan) => {
+            // Such a host may cost the others their leases once, which `pauses` checks.
+            _ if plan.iter().any(|p| {
+                matches!(
+                    p.fault,
+                    Fault::Freeze {
+                        stops_clock: true,
+                        ..
+                    }
+                )
+            }) =>
+            {
+                RunClass::None
+            }
+            _ if silences
+                || config.kind == RunKind::Admin
+                || has_overlapping_faults(config, plan) =>
+            {
                 RunClass::None
             }
             _ if plan.iter().all(|p| p.fault.is_benign()) => RunClass::Operator,
             _ if is_pair && cannot_tell_who_failed(config, plan) => RunClass::None,
-            _ if culprits.count_ones() == 1 => RunClass::SingleHost(culprits.trailing_zeros() as usize),
+            _ if culprits.count_ones() == 1 => {
+                RunClass::SingleHost(culprits.trailing_zeros() as usize)
+            }
             _ => RunClass::None,
         };
         let t = config.timing;
         // A host that has just lost the majority reports that before it takes over any slices.
-        let notice = if some_leave { t.silence_timeout() } else { Duration::ZERO };
-        let (bound, gap) =
-            (on_slowest_clock(t.expiry() + t.heartbeat * 6), on_slowest_clock(t.heartbeat * 2 + notice));
-        let costly = plan.iter().filter(|p| is_late_both_ways(config, &p.fault)).count();
-        BlastRadiusChecker { of, costly, bound, gap, ..BlastRadiusChecker::default() }
+        let notice = if some_leave {
+            t.silence_timeout()
+        } else {
+            Duration::ZERO
+        };
+        let (bound, gap) = (
+            on_slowest_clock(t.expiry() + t.heartbeat * 6),
+            on_slowest_clock(t.heartbeat * 2 + notice),
+        );
+        let costly = plan
+            .iter()
+            .filter(|p| is_late_both_ways(config, &p.fault))
+            .count();
+        BlastRadiusChecker {
+            of,
+            costly,
+            bound,
+            gap,
+            ..BlastRadiusChecker::default()
+        }
     }
 
     /// Records that a fault or operator action is about to start or end. Activates the check if the cluster was fully
@@ -106,14 +143,19 @@ impl BlastRadiusChecker {
     pub fn on_disturbance(&mut self, world: &World) {
         self.stirred = world.now;
         let is_settled = |host: &Host| {
-            host.node.as_ref().is_none_or(|node| node.is_settled()) && !host.kernel.has_pending_changes()
+            host.node.as_ref().is_none_or(|node| node.is_settled())
+                && !host.kernel.has_pending_changes()
         };
         self.moves_meet = !world.hosts.iter().all(is_settled);
         if self.of != RunClass::None && world.counts.faults.is_empty() && is_converged(world) {
             self.armed = true;
-            self.first = self.faulty_host().map(|lone| involved_slices(world, lone)).unwrap_or_default();
+            self.first = self
+                .faulty_host()
+                .map(|lone| involved_slices(world, lone))
+                .unwrap_or_default();
             self.whole = (1 << world.hosts.len()) - 1;
-            self.unserved = vec![None; (world.cluster.slices as usize) * world.cluster.services.len()];
+            self.unserved =
+                vec![None; (world.cluster.slices as usize) * world.cluster.services.len()];
         }
     }
 
@@ -141,7 +183,12 @@ impl BlastRadiusChecker {
     }
 
     fn record_violation(&mut self, at: SimTime, severity: Severity, text: String) {
-        let violation = Violation { at, severity, property: self.property(), text };
+        let violation = Violation {
+            at,
+            severity,
+            property: self.property(),
+            text,
+        };
         self.found.get_or_insert(violation);
     }
 
@@ -180,8 +227,8 @@ impl BlastRadiusChecker {
 
     /// Checks the slices. This happens after every kernel change if no host is faulty, and periodically otherwise.
     pub(super) fn check(&mut self, world: &World, moved: WorldChange) -> Result<(), Violation> {
-        let is_due =
-            moved == WorldChange::Time || moved != WorldChange::Nothing && self.of == RunClass::Operator;
+        let is_due = moved == WorldChange::Time
+            || moved != WorldChange::Nothing && self.of == RunClass::Operator;
         if !self.armed || !is_due {
             return Ok(());
         }
@@ -193,7 +240,10 @@ impl BlastRadiusChecker {
         }
         let open = |host: &Host| host.kernel.is_lease_valid(host.clock.read(world.now));
         for (i, host) in world.hosts.iter().enumerate() {
-            let serves = host.node.as_ref().is_some_and(|node| node.state() == HostState::Serving);
+            let serves = host
+                .node
+                .as_ref()
+                .is_some_and(|node| node.state() == HostState::Serving);
             if self.is_protected(i) && host.node.is_some() && !open(host) {
                 self.record_violation(
                     world.now,
@@ -215,15 +265,24 @@ impl BlastRadiusChecker {
                 served = served.or(serves);
             }
         }
-        let touches = self.faulty_host().map(|lone| involved_slices(world, lone)).unwrap_or_default();
-        self.lone = self.lone.minus(&served).or(&touches.and(&served)).or(&self.first);
+        let touches = self
+            .faulty_host()
+            .map(|lone| involved_slices(world, lone))
+            .unwrap_or_default();
+        self.lone = self
+            .lone
+            .minus(&served)
+            .or(&touches.and(&served))
+            .or(&self.first);
         // A host can only learn from its peers that client traffic does not reach it.
         let bound = match self.faulty_host().map(|lone| &world.hosts[lone]) {
             Some(h) if h.replies_lost_since.is_some() || h.ipv6_replies_lost > 0 => {
                 cut_off_bound(&world.config)
             }
             // Acknowledgements that still get through keep the lease alive, so the host hands over and its last one expires.
-            Some(h) if (1..1000).contains(&h.uplink_loss) => cut_off_bound(&world.config) + self.bound,
+            Some(h) if (1..1000).contains(&h.uplink_loss) => {
+                cut_off_bound(&world.config) + self.bound
+            }
             Some(h) if h.no_delivery + h.no_ipv6_delivery > 0 => {
                 world.delivery_timeout() + on_slowest_clock(world.config.timing.heartbeat * 12)
             }
@@ -237,8 +296,8 @@ impl BlastRadiusChecker {
                 self.kept.insert(slice as u32);
                 continue;
             }
-            let could_be =
-                could_be_served.get_or_insert_with(|| world.could_be_served_without(self.faulty_host()));
+            let could_be = could_be_served
+                .get_or_insert_with(|| world.could_be_served_without(self.faulty_host()));
             if !could_be[slice / world.cluster.slices as usize] {
                 self.unserved[slice] = None;
                 self.kept.remove(slice as u32);
@@ -246,14 +305,23 @@ impl BlastRadiusChecker {
             }
             let is_lones = self.lone.contains(slice as u32) || touches.contains(slice as u32);
             // A planned move must not interrupt service.
-            let is_planned =
-                self.of == RunClass::Operator && !self.moves_meet && self.kept.contains(slice as u32);
+            let is_planned = self.of == RunClass::Operator
+                && !self.moves_meet
+                && self.kept.contains(slice as u32);
             let gap = if is_planned { 0 } else { self.gap };
             let (since, is_lones) = *self.unserved[slice].get_or_insert((world.now, is_lones));
-            let (since, bound) = if is_lones { (since.max(self.stirred), bound) } else { (since, gap) };
+            let (since, bound) = if is_lones {
+                (since.max(self.stirred), bound)
+            } else {
+                (since, gap)
+            };
             if world.now.saturating_sub(since) >= bound {
                 let ms = (world.now - since) / crate::clock::MS;
-                let whose = if is_lones { "the faulty host's" } else { "another's" };
+                let whose = if is_lones {
+                    "the faulty host's"
+                } else {
+                    "another's"
+                };
                 self.record_violation(
                     world.now,
                     Severity::TimeBound,
@@ -278,7 +346,12 @@ fn cannot_tell_who_failed(config: &Config, plan: &[PlannedFault]) -> bool {
     let stops_receiving = |p: &PlannedFault| {
         matches!(
             p.fault,
-            Fault::CannotReceive { .. } | Fault::Port { .. } | Fault::Uplink { inbound_loss: 1.., .. }
+            Fault::CannotReceive { .. }
+                | Fault::Port { .. }
+                | Fault::Uplink {
+                    inbound_loss: 1..,
+                    ..
+                }
         )
     };
     !has_witness && plan.iter().any(stops_receiving)
@@ -287,8 +360,9 @@ fn cannot_tell_who_failed(config: &Config, plan: &[PlannedFault]) -> bool {
 /// Returns whether a host's frames are delayed by more than 0.4 leases in both directions. Its report that it is held
 /// down may then arrive after its notice period has ended, so the other hosts may lose their leases once.
 fn is_late_both_ways(config: &Config, fault: &Fault) -> bool {
-    let is_late =
-        |d: &Impairment| (d.late_ms + d.jitter_ms + d.burst_ms) * MS > nanos(config.timing.lease) * 2 / 5;
+    let is_late = |d: &Impairment| {
+        (d.late_ms + d.jitter_ms + d.burst_ms) * MS > nanos(config.timing.lease) * 2 / 5
+    };
     matches!(fault, Fault::Port { into, out, .. } if is_late(into) && is_late(out))
 }
 
@@ -298,16 +372,25 @@ fn is_late_both_ways(config: &Config, fault: &Fault) -> bool {
 /// - A configuration is staged while the previous one may not have taken effect yet.
 fn has_overlapping_faults(config: &Config, plan: &[PlannedFault]) -> bool {
     let soon = 2 * nanos(config.timing.lease);
-    let is_trouble = |p: &&PlannedFault| !p.fault.is_benign() && !matches!(p.fault, Fault::Start { .. });
-    let troubles: Vec<(SimTime, SimTime)> =
-        plan.iter().filter(is_trouble).map(|p| (p.at, p.at + p.fault.duration_ms() * MS)).collect();
+    let is_trouble =
+        |p: &&PlannedFault| !p.fault.is_benign() && !matches!(p.fault, Fault::Start { .. });
+    let troubles: Vec<(SimTime, SimTime)> = plan
+        .iter()
+        .filter(is_trouble)
+        .map(|p| (p.at, p.at + p.fault.duration_ms() * MS))
+        .collect();
     let staged = plan.iter().filter_map(|p| match p.fault {
-        Fault::Stage { config: cluster_config, .. } => Some((p.at, cluster_config)),
+        Fault::Stage {
+            config: cluster_config,
+            ..
+        } => Some((p.at, cluster_config)),
         _ => None,
     });
     let staged: Vec<(SimTime, u8)> = staged.collect();
     troubles.windows(2).any(|pair| pair[1].0 < pair[0].1 + soon)
-        || staged.windows(2).any(|pair| pair[0].1 != pair[1].1 && pair[1].0 < pair[0].0 + soon)
+        || staged
+            .windows(2)
+            .any(|pair| pair[0].1 != pair[1].1 && pair[1].0 < pair[0].0 + soon)
 }
 
 /// Returns the slices that a host accepts or that are being handed over to or from it.
@@ -315,7 +398,13 @@ fn involved_slices(world: &World, host: usize) -> Mask {
     let holds = &world.hosts[host].kernel.holds;
     let mut all = holds.accepted.or(&holds.incoming);
     for (i, other) in world.hosts.iter().enumerate() {
-        for (to, slices) in other.kernel.holds.relaying.iter().filter(|(to, _)| i == host || *to == host) {
+        for (to, slices) in other
+            .kernel
+            .holds
+            .relaying
+            .iter()
+            .filter(|(to, _)| i == host || *to == host)
+        {
             debug_assert!(*to != i);
             all = all.or(slices);
         }

@@ -63,12 +63,19 @@ impl Liveness {
         if world.now - self.since < nanos(world.config.timing.heartbeat) {
             return Ok(());
         }
-        let unserved = if is_covered(world) { unserved(world) } else { Vec::new() };
+        let unserved = if is_covered(world) {
+            unserved(world)
+        } else {
+            Vec::new()
+        };
         if unserved.is_empty() {
             (self.since, self.is_overdue) = (world.now, false);
         } else if !self.is_overdue && world.now - self.since > bound(world) {
             self.is_overdue = true;
-            let text = format!("slices {unserved:?} are unserved for {} ms", (world.now - self.since) / MS);
+            let text = format!(
+                "slices {unserved:?} are unserved for {} ms",
+                (world.now - self.since) / MS
+            );
             return Err(Violation {
                 at: world.now,
                 severity: Severity::TimeBound,
@@ -100,7 +107,13 @@ fn is_healthy(world: &World, host: &Host) -> bool {
 
 /// Returns whether two hosts have the same secret, protocol version and config, so that they can serve together.
 fn are_compatible(a: &Host, b: &Host) -> bool {
-    let side = |host: &Host| (host.uses_old_secret, host.version, host.node.as_ref().map(|it| it.config()));
+    let side = |host: &Host| {
+        (
+            host.uses_old_secret,
+            host.version,
+            host.node.as_ref().map(|it| it.config()),
+        )
+    };
     side(a) == side(b)
 }
 
@@ -111,13 +124,21 @@ fn are_compatible(a: &Host, b: &Host) -> bool {
 /// idle network if they have never learned of a machine outside the cluster.
 fn is_reachable(world: &World, host: &Host) -> bool {
     host.uplink_loss > 0 && !world.has_probe_target(host)
-        || !host.has_broken_client_path() && (host.port.0.loss < UNUSABLE_LOSS || !world.can_probe(host))
+        || !host.has_broken_client_path()
+            && (host.port.0.loss < UNUSABLE_LOSS || !world.can_probe(host))
 }
 
 /// Returns the slices that a healthy host could serve and that no reachable host serves.
 fn unserved(world: &World) -> Vec<u32> {
-    let (serves, slices, all) = (world.served_slices(), world.config.slices, 0..world.hosts.len());
-    let reachable = || all.clone().filter(|host| is_reachable(world, &world.hosts[*host]));
+    let (serves, slices, all) = (
+        world.served_slices(),
+        world.config.slices,
+        0..world.hosts.len(),
+    );
+    let reachable = || {
+        all.clone()
+            .filter(|host| is_reachable(world, &world.hosts[*host]))
+    };
     let served = reachable().fold(Mask::default(), |served, host| served.or(&serves[host]));
     if served.len() == slices * world.config.services.len() as u32 {
         return Vec::new();
@@ -125,7 +146,10 @@ fn unserved(world: &World) -> Vec<u32> {
     // Hosts that cannot agree with a serving host must stand by, even if a service's `hosts` are all among them.
     let is_serving = |host: &usize| !serves[*host].is_empty();
     let serving = all.clone().find(is_serving).map(|host| &world.hosts[host]);
-    let mut healthy = all.clone().filter(|host| is_healthy(world, &world.hosts[*host])).peekable();
+    let mut healthy = all
+        .clone()
+        .filter(|host| is_healthy(world, &world.hosts[*host]))
+        .peekable();
     let first = healthy.peek().map(|host| &world.hosts[*host]);
     let Some(side) = serving.or(first) else {
         return Vec::new();
@@ -133,11 +157,14 @@ fn unserved(world: &World) -> Vec<u32> {
     let is_blocked_by = |host: usize, other: usize| {
         let h = &world.hosts[other];
         let loses_frames_unknowingly = h.port != Default::default() && !world.can_probe(h);
-        h.node.as_ref().is_some_and(|agent| agent.state().is_serving())
+        h.node
+            .as_ref()
+            .is_some_and(|agent| agent.state().is_serving())
             && (world.network.is_cut(host, other) || loses_frames_unknowingly)
     };
     let can_agree = |host: &usize| {
-        are_compatible(side, &world.hosts[*host]) && !reachable().any(|other| is_blocked_by(*host, other))
+        are_compatible(side, &world.hosts[*host])
+            && !reachable().any(|other| is_blocked_by(*host, other))
     };
     let servable = servable(world, &healthy.filter(can_agree).collect::<Vec<_>>());
     servable
@@ -149,7 +176,10 @@ fn unserved(world: &World) -> Vec<u32> {
 
 /// Returns the indexes of the services that the config allows these hosts to serve without the others.
 fn servable(world: &World, hosts: &[usize]) -> Vec<u32> {
-    let Some(agent) = hosts.first().and_then(|host| world.hosts[*host].node.as_ref()) else {
+    let Some(agent) = hosts
+        .first()
+        .and_then(|host| world.hosts[*host].node.as_ref())
+    else {
         return Vec::new();
     };
     let cluster = agent.configs.start_params().cluster;
@@ -158,26 +188,49 @@ fn servable(world: &World, hosts: &[usize]) -> Vec<u32> {
         Partition::Majority => largest_quorum(world, &cluster, hosts),
     };
     let mut members = world.members(|host| hosts.contains(&host));
-    members.values_mut().for_each(|member| (member.eligible, member.no_delivery) = (true, false));
-    members.values_mut().for_each(|member| member.set_last_resort());
+    members
+        .values_mut()
+        .for_each(|member| (member.eligible, member.no_delivery) = (true, false));
+    members
+        .values_mut()
+        .for_each(|member| member.set_last_resort());
     let has_owner = |service: &Service| service.table(&cluster, &members).owner(0).is_some();
-    cluster.services.iter().zip(0..).filter(|(service, _)| has_owner(service)).map(|(_, i)| i).collect()
+    cluster
+        .services
+        .iter()
+        .zip(0..)
+        .filter(|(service, _)| has_owner(service))
+        .map(|(_, i)| i)
+        .collect()
 }
 
 /// Returns the largest quorum among these hosts whose links to each other all work, or no hosts if there is none.
 fn largest_quorum(world: &World, cluster: &Cluster, hosts: &[usize]) -> Vec<usize> {
     let is_quorum = |group: &Vec<usize>| {
-        Partition::Majority.allows_serving(cluster, |host| index(host).is_some_and(|it| group.contains(&it)))
+        Partition::Majority.allows_serving(cluster, |host| {
+            index(host).is_some_and(|it| group.contains(&it))
+        })
     };
     let has_link = |a: usize, b: usize| world.network.impairments(a, b).is_empty();
     // Grow a group from each host. This is exact for the cuts that persistent runs use.
     let group_of = |first: &usize| {
-        hosts.iter().filter(|host| *host != first).fold(vec![*first], |mut group, host| {
-            if group.iter().all(|member| has_link(*member, *host) && has_link(*host, *member)) {
-                group.push(*host);
-            }
-            group
-        })
+        hosts
+            .iter()
+            .filter(|host| *host != first)
+            .fold(vec![*first], |mut group, host| {
+                if group
+                    .iter()
+                    .all(|member| has_link(*member, *host) && has_link(*host, *member))
+                {
+                    group.push(*host);
+                }
+                group
+            })
     };
-    hosts.iter().map(group_of).filter(is_quorum).max_by_key(Vec::len).unwrap_or_default()
+    hosts
+        .iter()
+        .map(group_of)
+        .filter(is_quorum)
+        .max_by_key(Vec::len)
+        .unwrap_or_default()
 }

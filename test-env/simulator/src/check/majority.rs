@@ -31,7 +31,8 @@ impl Majority {
         }
         let all = world.hosts.len();
         let since = world.now.saturating_sub(self.lease);
-        let fresh = |other: usize| other == host || world.knowledge.last_report_time(host, other) >= since;
+        let fresh =
+            |other: usize| other == host || world.knowledge.last_report_time(host, other) >= since;
         let count = (0..all).filter(|&h| fresh(h)).count();
         // Host 0 sorts first by name, because there are at most ten hosts.
         if count * 2 > all || count * 2 == all && fresh(0) {
@@ -41,7 +42,10 @@ impl Majority {
             at: world.now,
             severity: Severity::Safety,
             property: "a minority holds nothing",
-            text: format!("{} accepts, with news of {count} of {all} hosts", name(host)),
+            text: format!(
+                "{} accepts, with news of {count} of {all} hosts",
+                name(host)
+            ),
         })
     }
 }

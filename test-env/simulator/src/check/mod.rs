@@ -106,7 +106,10 @@ impl Observer for Checks {
     }
 
     fn on_publish(&mut self, world: &World, host: usize, report: &Report) {
-        self.found = self.found.take().or(claims::check_published_report(world, host, report));
+        self.found = self
+            .found
+            .take()
+            .or(claims::check_published_report(world, host, report));
     }
 
     fn on_connections_cut(&mut self, host: usize, cut: &Mask, now: SimTime) {
@@ -115,7 +118,10 @@ impl Observer for Checks {
     }
 
     fn on_connections_reset(&mut self, host: usize, reset: &Mask, now: SimTime) {
-        self.found = self.found.take().or(self.pauses.on_connections_lost(host, reset, now));
+        self.found = self
+            .found
+            .take()
+            .or(self.pauses.on_connections_lost(host, reset, now));
     }
 
     fn tolerated_overlaps(&self) -> ToleratedOverlaps {

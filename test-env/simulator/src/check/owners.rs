@@ -56,7 +56,8 @@ impl OwnershipChecker {
                     continue;
                 }
                 overlap = true;
-                let is_partitioned = || both.iter().all(|slice| self.is_excused(world, slice, a, b));
+                let is_partitioned =
+                    || both.iter().all(|slice| self.is_excused(world, slice, a, b));
                 if has_outdated_lease(world, [a, b]) || self.excuses && is_partitioned() {
                     continue;
                 }
@@ -65,7 +66,11 @@ impl OwnershipChecker {
                     at: world.now,
                     severity: Severity::Safety,
                     property: "never two owners",
-                    text: format!("{} and {} both accept {slices:?}", name(a.min(b)), name(a.max(b))),
+                    text: format!(
+                        "{} and {} both accept {slices:?}",
+                        name(a.min(b)),
+                        name(a.max(b))
+                    ),
                 });
             }
         }
@@ -92,8 +97,11 @@ impl OwnershipChecker {
             }
             let of_service = i as u32 * world.config.slices..(i as u32 + 1) * world.config.slices;
             let one = |mask: &Mask| of_service.clone().find(|slice| mask.contains(*slice));
-            let serving: Vec<(usize, u32)> =
-                serves.iter().enumerate().filter_map(|(host, mask)| Some((host, one(mask)?))).collect();
+            let serving: Vec<(usize, u32)> = serves
+                .iter()
+                .enumerate()
+                .filter_map(|(host, mask)| Some((host, one(mask)?)))
+                .collect();
             for (j, &(a, of_a)) in serving.iter().enumerate() {
                 for &(b, of_b) in &serving[j + 1..] {
                     if has_outdated_lease(world, [a, b])
@@ -121,17 +129,26 @@ impl OwnershipChecker {
     /// Returns whether the hosts responsible for `a` and `b` serving a slice were partitioned from each other. The
     /// responsible host is the serving host itself if it accepts the slice, and otherwise the host that relays it.
     fn is_excused(&self, world: &World, slice: u32, a: usize, b: usize) -> bool {
-        let (for_a, for_b) = (world.responsible_hosts(slice, a), world.responsible_hosts(slice, b));
+        let (for_a, for_b) = (
+            world.responsible_hosts(slice, a),
+            world.responsible_hosts(slice, b),
+        );
         are_partitioned(world, &for_a, &for_b)
     }
 }
 
 /// Returns whether one of two hosts has woken up with a stopped clock, and the lease that it had then has not ended yet.
 fn has_outdated_lease(world: &World, hosts: [usize; 2]) -> bool {
-    hosts.iter().any(|host| world.now <= world.hosts[*host].outdated_lease_until)
+    hosts
+        .iter()
+        .any(|host| world.now <= world.hosts[*host].outdated_lease_until)
 }
 
 /// Returns whether every host in `these` is partitioned from every host in `those`.
 fn are_partitioned(world: &World, these: &[usize], those: &[usize]) -> bool {
-    these.iter().all(|&x| those.iter().all(|&y| world.knowledge.is_tolerated(x, y, world.now)))
+    these.iter().all(|&x| {
+        those
+            .iter()
+            .all(|&y| world.knowledge.is_tolerated(x, y, world.now))
+    })
 }

@@ -38,11 +38,25 @@ impl Pauses {
         let end = |it: &PlannedFault| it.at + it.fault.duration_ms() * MS;
         let mut series = plan.chunk_by(|a, b| b.at < end(a) + 1000 * MS);
         let are_short = series.all(|it| end(&it[it.len() - 1]) - it[0].at <= TOLERATED_MS * MS);
-        let stopped = plan.iter().filter(|it| matches!(it.fault, Fault::Freeze { stops_clock: true, .. }));
+        let stopped = plan.iter().filter(|it| {
+            matches!(
+                it.fault,
+                Fault::Freeze {
+                    stops_clock: true,
+                    ..
+                }
+            )
+        });
         let waits = connection_tracking(&files::file(config, 0).config).reset_after;
         let mut protected = Mask::default();
-        for (_, index) in config.services.iter().zip(0..).filter(|(it, _)| waits.contains_key(&it.name)) {
-            (index * config.slices..(index + 1) * config.slices).for_each(|slice| protected.insert(slice));
+        for (_, index) in config
+            .services
+            .iter()
+            .zip(0..)
+            .filter(|(it, _)| waits.contains_key(&it.name))
+        {
+            (index * config.slices..(index + 1) * config.slices)
+                .for_each(|slice| protected.insert(slice));
         }
         Pauses {
             frozen: Some((host, first.at)),
@@ -75,7 +89,12 @@ impl Pauses {
         })
     }
 
-    pub(super) fn on_connections_lost(&self, host: usize, lost: &Mask, now: SimTime) -> Option<Violation> {
+    pub(super) fn on_connections_lost(
+        &self,
+        host: usize,
+        lost: &Mask,
+        now: SimTime,
+    ) -> Option<Violation> {
         let (frozen, _) = self.frozen?;
         let slices: Vec<u32> = lost.and(&self.protected).iter().collect();
         (!slices.is_empty() && (host != frozen || self.are_short)).then(|| Violation {

@@ -29,7 +29,8 @@ pub(super) fn check(world: &World) -> Result<(), Violation> {
                     && world.knowledge.could_not_know(o, i, other.kernel.decided)
             };
             let names_it = |agent: &Agent| agent.configs.active().host(&name(i)).is_some();
-            let is_unheard_of = || host.node.is_none() && other.node.as_ref().is_some_and(|a| !names_it(a));
+            let is_unheard_of =
+                || host.node.is_none() && other.node.as_ref().is_some_and(|a| !names_it(a));
             if both.is_empty()
                 || world.now <= other.outdated_lease_until.max(host.outdated_lease_until)
                 || is_unheard_of()

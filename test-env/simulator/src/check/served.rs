@@ -29,9 +29,13 @@ impl Served {
         if self.was_free && world.config.kind != RunKind::Admin {
             return Ok(());
         }
-        let served = world.served_slices().iter().fold(Mask::default(), |all, one| all.or(one));
+        let served = world
+            .served_slices()
+            .iter()
+            .fold(Mask::default(), |all, one| all.or(one));
         if !self.was_free && !served.is_empty() {
-            let text = "the cluster has begun to serve while another machine has its address".into();
+            let text =
+                "the cluster has begun to serve while another machine has its address".into();
             return Err(Violation {
                 at: world.now,
                 severity: Severity::Safety,
@@ -40,12 +44,26 @@ impl Served {
             });
         }
         let all = world.config.slices * world.config.services.len() as u32;
-        let stays = |host: &Host| host.node.as_ref().is_some_and(|agent| agent.state() != HostState::Leaving);
-        match world.hosts.iter().position(stays).filter(|_| served.len() < all && self.was_free) {
-            Some(host) if !self.is_overdue && world.now - self.since > world.config.recovery_bound() => {
+        let stays = |host: &Host| {
+            host.node
+                .as_ref()
+                .is_some_and(|agent| agent.state() != HostState::Leaving)
+        };
+        match world
+            .hosts
+            .iter()
+            .position(stays)
+            .filter(|_| served.len() < all && self.was_free)
+        {
+            Some(host)
+                if !self.is_overdue && world.now - self.since > world.config.recovery_bound() =>
+            {
                 self.is_overdue = true;
                 let (unserved, ms) = (all - served.len(), (world.now - self.since) / MS);
-                let text = format!("{unserved} slices are unserved for {ms} ms, though {} runs", name(host));
+                let text = format!(
+                    "{unserved} slices are unserved for {ms} ms, though {} runs",
+                    name(host)
+                );
                 return Err(Violation {
                     at: world.now,
                     severity: Severity::TimeBound,

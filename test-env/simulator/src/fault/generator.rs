@@ -33,11 +33,23 @@ pub fn plan(config: &Config) -> Vec<PlannedFault> {
             break some;
         }
     };
-    let families: Vec<FaultFamily> =
-        all.iter().enumerate().filter(|(i, _)| families & (1 << i) != 0).map(|(_, f)| *f).collect();
-    let (least, most) = if config.kind == RunKind::AnyFault { (4, 24) } else { (1, 8) };
+    let families: Vec<FaultFamily> = all
+        .iter()
+        .enumerate()
+        .filter(|(i, _)| families & (1 << i) != 0)
+        .map(|(_, f)| *f)
+        .collect();
+    let (least, most) = if config.kind == RunKind::AnyFault {
+        (4, 24)
+    } else {
+        (1, 8)
+    };
     let from = config.quiet_ms();
-    let mut dealer = PlanGenerator { rng, config: config.clone(), plan: Vec::new() };
+    let mut dealer = PlanGenerator {
+        rng,
+        config: config.clone(),
+        plan: Vec::new(),
+    };
     for _ in 0..dealer.rng.between(least, most) {
         let at = (from + dealer.rng.below(config.fault_phase_ms - from)) * MS;
         let family = dealer.rng.pick(&families);
@@ -95,8 +107,12 @@ const SINGLE_HOST: [FaultFamily; 16] = [
     PlanGenerator::restart,
 ];
 
-const OPERATOR: [FaultFamily; 4] =
-    [PlanGenerator::leave, PlanGenerator::commands, PlanGenerator::reload, PlanGenerator::restart];
+const OPERATOR: [FaultFamily; 4] = [
+    PlanGenerator::leave,
+    PlanGenerator::commands,
+    PlanGenerator::reload,
+    PlanGenerator::restart,
+];
 
 const ADMIN: [FaultFamily; 7] = [
     PlanGenerator::power_cut,
@@ -151,7 +167,8 @@ impl PlanGenerator {
         }
         let other: HostSet = 1 << self.host();
         let side = self.rng.between(1, all - 1);
-        self.rng.pick(&[(one, other), out, into, (side, !side & all)])
+        self.rng
+            .pick(&[(one, other), out, into, (side, !side & all)])
     }
 
     fn crash(&mut self, at: SimTime) {
@@ -164,27 +181,51 @@ impl PlanGenerator {
                 2 => Incarnation::OtherConfig,
                 _ => Incarnation::Later,
             };
-            let ms = if self.rng.chance(300) { self.rng.between(1, 100) } else { self.random_duration_ms() };
+            let ms = if self.rng.chance(300) {
+                self.rng.between(1, 100)
+            } else {
+                self.random_duration_ms()
+            };
             let at = at + ms * MS;
             self.add(at, Fault::Start { host, incarnation });
             if self.rng.chance(200) {
                 // Pause the agent while it is joining.
                 let at = at + self.rng.below(nanos(self.config.timing.expiry()));
                 let ms = self.rng.between(1, self.lease_ms());
-                self.add(at, Fault::Pause { host, ms, kernel_continues: true });
+                self.add(
+                    at,
+                    Fault::Pause {
+                        host,
+                        ms,
+                        kernel_continues: true,
+                    },
+                );
             }
         }
     }
 
     fn pause(&mut self, at: SimTime) {
         let ms = self.random_duration_ms();
-        let together = if self.rng.chance(100) { self.config.hosts } else { 1 };
+        let together = if self.rng.chance(100) {
+            self.config.hosts
+        } else {
+            1
+        };
         for _ in 0..together {
             let (host, kernel_goes_on) = (self.host(), self.rng.chance(500));
             // The choice takes nothing from the random stream of the plan.
             let fault = match pauses::QUEUES.get(ms as usize % 8) {
-                Some(&queue) if !kernel_goes_on => Fault::Freeze { host, ms, stops_clock: false, queue },
-                _ => Fault::Pause { host, ms, kernel_continues: kernel_goes_on },
+                Some(&queue) if !kernel_goes_on => Fault::Freeze {
+                    host,
+                    ms,
+                    stops_clock: false,
+                    queue,
+                },
+                _ => Fault::Pause {
+                    host,
+                    ms,
+                    kernel_continues: kernel_goes_on,
+                },
             };
             self.add(at, fault);
         }
@@ -197,13 +238,27 @@ impl PlanGenerator {
         match self.rng.below(3) {
             _ if self.config.kind != RunKind::AnyFault => {}
             0 => {}
-            1 => self.add(at, Fault::Cut { from: to, to: from, ms }),
+            1 => self.add(
+                at,
+                Fault::Cut {
+                    from: to,
+                    to: from,
+                    ms,
+                },
+            ),
             _ => {
                 // Cut the reverse direction later and for a different duration, so that the two sides see different
                 // states.
                 let at = at + self.rng.below(nanos(self.config.timing.lease) * 5 / 4);
                 let ms = self.random_duration_ms();
-                self.add(at, Fault::Cut { from: to, to: from, ms });
+                self.add(
+                    at,
+                    Fault::Cut {
+                        from: to,
+                        to: from,
+                        ms,
+                    },
+                );
             }
         }
     }
@@ -213,18 +268,36 @@ impl PlanGenerator {
         let loss = self.rng.pick(&[0, 10, 100, 300]);
         let doubles = self.rng.pick(&[0, 50, 300]);
         let slow_ms = self.rng.pick(&[8, 60, 200, lease * 2]);
-        self.add(at, Fault::DegradedNetwork { loss, duplicates: doubles, slow_ms });
+        self.add(
+            at,
+            Fault::DegradedNetwork {
+                loss,
+                duplicates: doubles,
+                slow_ms,
+            },
+        );
     }
 
     fn kernel(&mut self, at: SimTime) {
         let host = self.host();
         let fault = match self.rng.below(8) {
             0..3 => {
-                let (slow_ms, refuses) = (self.rng.pick(&[3, 20, 80]), self.rng.pick(&[0, 100, 500]));
-                Fault::Kernel { host, slow_ms, refuses }
+                let (slow_ms, refuses) =
+                    (self.rng.pick(&[3, 20, 80]), self.rng.pick(&[0, 100, 500]));
+                Fault::Kernel {
+                    host,
+                    slow_ms,
+                    refuses,
+                }
             }
-            3..5 => Fault::KernelStuck { host, ms: self.random_duration_ms() },
-            5..7 => Fault::NoRenewals { host, ms: self.random_duration_ms() },
+            3..5 => Fault::KernelStuck {
+                host,
+                ms: self.random_duration_ms(),
+            },
+            5..7 => Fault::NoRenewals {
+                host,
+                ms: self.random_duration_ms(),
+            },
             _ => Fault::WallClock { host },
         };
         self.add(at, fault);
@@ -235,13 +308,26 @@ impl PlanGenerator {
         self.add(at, Fault::Leave { host });
         if self.rng.chance(700) {
             let at = at + self.random_duration_ms() * MS;
-            self.add(at, Fault::Start { host, incarnation: Incarnation::Later });
+            self.add(
+                at,
+                Fault::Start {
+                    host,
+                    incarnation: Incarnation::Later,
+                },
+            );
         }
     }
 
     fn unplug(&mut self, at: SimTime) {
         let (host, ms, gossip_too) = (self.host(), self.random_duration_ms(), self.rng.chance(700));
-        self.add(at, Fault::Unplug { host, ms, gossip_too });
+        self.add(
+            at,
+            Fault::Unplug {
+                host,
+                ms,
+                gossip_too,
+            },
+        );
     }
 
     fn commands(&mut self, at: SimTime) {
@@ -270,7 +356,14 @@ impl PlanGenerator {
 
     fn delivery_failure(&mut self, at: SimTime) {
         let (host, ms, by_nobody) = (self.host(), self.random_duration_ms(), self.rng.chance(500));
-        self.add(at, Fault::NoDelivery { host, ms, peer_frames_too: by_nobody });
+        self.add(
+            at,
+            Fault::NoDelivery {
+                host,
+                ms,
+                peer_frames_too: by_nobody,
+            },
+        );
     }
 
     fn link(&mut self, at: SimTime) {
@@ -279,9 +372,27 @@ impl PlanGenerator {
         let loss = self.rng.pick(&[0, 0, 100, 500]);
         let late_ms = self.rng.pick(&[20, 100, lease / 3, lease]);
         let ms = self.random_duration_ms() * 2;
-        self.add(at, Fault::Link { from, to, loss, late_ms, ms });
+        self.add(
+            at,
+            Fault::Link {
+                from,
+                to,
+                loss,
+                late_ms,
+                ms,
+            },
+        );
         if self.rng.chance(500) {
-            self.add(at, Fault::Link { from: to, to: from, loss, late_ms, ms });
+            self.add(
+                at,
+                Fault::Link {
+                    from: to,
+                    to: from,
+                    loss,
+                    late_ms,
+                    ms,
+                },
+            );
         }
     }
 
@@ -290,13 +401,29 @@ impl PlanGenerator {
     fn size_limit(&mut self, at: SimTime) {
         let (from, to) = self.links();
         let (bytes, ms) = (self.rng.between(450, 1000), self.random_duration_ms());
-        self.add(at, Fault::SizeLimit { from, to, bytes, ms });
+        self.add(
+            at,
+            Fault::SizeLimit {
+                from,
+                to,
+                bytes,
+                ms,
+            },
+        );
     }
 
     fn port(&mut self, at: SimTime) {
         let (host, ms) = (self.host(), self.random_duration_ms() * 3);
         let (into, out) = (self.impairment(), self.impairment());
-        self.add(at, Fault::Port { host, into, out, ms });
+        self.add(
+            at,
+            Fault::Port {
+                host,
+                into,
+                out,
+                ms,
+            },
+        );
     }
 
     /// Returns a single random impairment, or no impairment.
@@ -304,12 +431,30 @@ impl PlanGenerator {
         let lease = self.lease_ms();
         let none = Impairment::default();
         match self.rng.below(9) {
-            0 => Impairment { loss: self.rng.pick(&[100, 500, 970, 1000]), ..none },
-            1 => Impairment { late_ms: self.rng.between(1, lease), ..none },
-            2 => Impairment { jitter_ms: self.rng.between(1, lease), ..none },
-            3 => Impairment { burst_ms: self.rng.between(1, lease * 3 / 2), ..none },
-            4 => Impairment { largest: self.rng.between(450, 1000), ..none },
-            5 => Impairment { no_datagrams: true, ..none },
+            0 => Impairment {
+                loss: self.rng.pick(&[100, 500, 970, 1000]),
+                ..none
+            },
+            1 => Impairment {
+                late_ms: self.rng.between(1, lease),
+                ..none
+            },
+            2 => Impairment {
+                jitter_ms: self.rng.between(1, lease),
+                ..none
+            },
+            3 => Impairment {
+                burst_ms: self.rng.between(1, lease * 3 / 2),
+                ..none
+            },
+            4 => Impairment {
+                largest: self.rng.between(450, 1000),
+                ..none
+            },
+            5 => Impairment {
+                no_datagrams: true,
+                ..none
+            },
             _ => none,
         }
     }
@@ -329,7 +474,13 @@ impl PlanGenerator {
             let at = at + self.rng.below(ms) * MS;
             self.add(at, Fault::Kill { host });
             let at = at + self.rng.between(1, self.lease_ms() / 2) * MS;
-            self.add(at, Fault::Start { host, incarnation: Incarnation::Same });
+            self.add(
+                at,
+                Fault::Start {
+                    host,
+                    incarnation: Incarnation::Same,
+                },
+            );
         }
     }
 
@@ -394,7 +545,11 @@ impl PlanGenerator {
         let at = (from + self.rng.below(self.config.fault_phase_ms - from)) * MS;
         let (host, ms) = (self.host(), self.random_duration_ms() * 2);
         let fault = match self.rng.below(4) {
-            0 => Fault::NoDelivery { host, ms, peer_frames_too: false },
+            0 => Fault::NoDelivery {
+                host,
+                ms,
+                peer_frames_too: false,
+            },
             1 if self.config.is_dual_stack => Fault::NoIpv6Delivery { host, ms },
             // Without a router, a host cannot detect that its replies are being lost.
             2 if self.config.router.is_dependable() => {
@@ -410,10 +565,18 @@ impl PlanGenerator {
     fn foreign_machines(&mut self) {
         let mut rng = SimRng::new(self.config.seed, 11);
         let from = self.config.quiet_ms();
-        let at =
-            if rng.chance(300) { from } else { from + rng.below(self.config.fault_phase_ms - from) } * MS;
+        let at = if rng.chance(300) {
+            from
+        } else {
+            from + rng.below(self.config.fault_phase_ms - from)
+        } * MS;
         match rng.below(6) {
-            0 => self.add(at, Fault::ForeignOwner { ms: rng.between(1, self.lease_ms() * 6) }),
+            0 => self.add(
+                at,
+                Fault::ForeignOwner {
+                    ms: rng.between(1, self.lease_ms() * 6),
+                },
+            ),
             roll @ (1 | 2) => {
                 self.add(
                     at,
@@ -429,14 +592,24 @@ impl PlanGenerator {
 
     /// Plans a config file change on some hosts, with or without a reload.
     fn files(&mut self, at: SimTime) {
-        let (config, gets_it) = (self.rng.below(NO_OP_CHANGE.into()) as u8, self.rng.pick(&[300, 700, 1000]));
-        let (gap, reloads) = (self.rng.pick(&[1, 20, self.lease_ms()]) * MS, self.rng.chance(700));
+        let (config, gets_it) = (
+            self.rng.below(NO_OP_CHANGE.into()) as u8,
+            self.rng.pick(&[300, 700, 1000]),
+        );
+        let (gap, reloads) = (
+            self.rng.pick(&[1, 20, self.lease_ms()]) * MS,
+            self.rng.chance(700),
+        );
         for host in 0..self.config.hosts {
             let at = at + self.rng.below(gap);
             if self.rng.chance(gets_it) {
                 self.add(
                     at,
-                    if reloads { Fault::Stage { host, config } } else { Fault::Edit { host, config } },
+                    if reloads {
+                        Fault::Stage { host, config }
+                    } else {
+                        Fault::Edit { host, config }
+                    },
                 );
             }
         }
@@ -453,7 +626,14 @@ impl PlanGenerator {
         let (one, all, in_order) = (self.host(), self.rng.chance(300), self.rng.chance(600));
         for host in (0..self.config.hosts).filter(|host| all || *host == one) {
             let at = at + self.rng.below(50) * MS;
-            self.add(at, if in_order { Fault::Leave { host } } else { Fault::Kill { host } });
+            self.add(
+                at,
+                if in_order {
+                    Fault::Leave { host }
+                } else {
+                    Fault::Kill { host }
+                },
+            );
             let (at, incarnation) = (
                 at + self.random_duration_ms() * MS,
                 self.rng.pick(&[Incarnation::Same, Incarnation::Later]),
@@ -474,7 +654,13 @@ impl PlanGenerator {
         for host in 0..self.config.hosts {
             self.add(at, Fault::PowerCut { host });
             let at = at + self.random_duration_ms() * MS;
-            self.add(at, Fault::Start { host, incarnation: Incarnation::Later });
+            self.add(
+                at,
+                Fault::Start {
+                    host,
+                    incarnation: Incarnation::Later,
+                },
+            );
         }
     }
 

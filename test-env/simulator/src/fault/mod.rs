@@ -26,38 +26,75 @@ pub enum Fault {
     /// The agent crashes, while its kernel keeps running.
     Kill { host: usize },
     /// An agent is started on a host that has none running.
-    Start { host: usize, incarnation: Incarnation },
+    Start {
+        host: usize,
+        incarnation: Incarnation,
+    },
     /// The agent is asked to leave gracefully.
     Leave { host: usize },
     /// An operator issues a command for a host. It is issued on that host or, in an admin run, often on the next one.
     Command { host: usize, command: AdminCommand },
     /// The health check fails for the service with the given index.
-    Unhealthy { host: usize, service: usize, ms: u64 },
+    Unhealthy {
+        host: usize,
+        service: usize,
+        ms: u64,
+    },
     /// The agent is not scheduled, as with SIGSTOP or on an overloaded machine. The kernel may continue to process its
     /// requests.
-    Pause { host: usize, ms: u64, kernel_continues: bool },
+    Pause {
+        host: usize,
+        ms: u64,
+        kernel_continues: bool,
+    },
     /// The hypervisor freezes the whole host, and possibly its clock. It keeps the first `queue` packets for it and drops the rest.
-    Freeze { host: usize, ms: u64, stops_clock: bool, queue: usize },
+    Freeze {
+        host: usize,
+        ms: u64,
+        stops_clock: bool,
+        queue: usize,
+    },
     /// All packets from some hosts to others are lost.
     Cut { from: HostSet, to: HostSet, ms: u64 },
     /// The link between two switches loses frames on their way to the `far` hosts, and optionally all that they send. The router
     /// and the other hosts are on the near switch.
-    Uplink { far: HostSet, inbound_loss: u64, blocks_outbound: bool, ms: u64 },
+    Uplink {
+        far: HostSet,
+        inbound_loss: u64,
+        blocks_outbound: bool,
+        ms: u64,
+    },
     /// From now on, the network loses and duplicates packets, and delays one in ten by up to `slow_ms`.
-    DegradedNetwork { loss: u64, duplicates: u64, slow_ms: u64 },
+    DegradedNetwork {
+        loss: u64,
+        duplicates: u64,
+        slow_ms: u64,
+    },
     /// From now on, a kernel takes up to `slow_ms` to apply a change and rejects some changes.
-    Kernel { host: usize, slow_ms: u64, refuses: u64 },
+    Kernel {
+        host: usize,
+        slow_ms: u64,
+        refuses: u64,
+    },
     /// A kernel stops applying changes.
     KernelStuck { host: usize, ms: u64 },
     /// The service interface loses its carrier. This also affects gossip if it uses the same interface.
-    Unplug { host: usize, ms: u64, gossip_too: bool },
+    Unplug {
+        host: usize,
+        ms: u64,
+        gossip_too: bool,
+    },
     /// A host receives neither datagrams nor client frames.
     CannotReceive { host: usize, ms: u64 },
     /// A host cannot send datagrams or frames, but still receives them.
     CannotSend { host: usize, ms: u64 },
     /// Client frames do not reach a host, but gossip does. With `by_nobody`, the other hosts' frames do not reach it
     /// either, and gossip uses a different network.
-    NoDelivery { host: usize, ms: u64, peer_frames_too: bool },
+    NoDelivery {
+        host: usize,
+        ms: u64,
+        peer_frames_too: bool,
+    },
     /// IPv6 client frames do not reach a host.
     NoIpv6Delivery { host: usize, ms: u64 },
     /// A host loses its IPv4 default route, and its agent notices.
@@ -73,11 +110,27 @@ pub enum Fault {
     /// A kernel rejects lease renewals but accepts all other changes.
     NoRenewals { host: usize, ms: u64 },
     /// Individual links lose some packets and delay the rest by `late_ms`.
-    Link { from: HostSet, to: HostSet, loss: u64, late_ms: u64, ms: u64 },
+    Link {
+        from: HostSet,
+        to: HostSet,
+        loss: u64,
+        late_ms: u64,
+        ms: u64,
+    },
     /// Messages larger than `bytes` are lost.
-    SizeLimit { from: HostSet, to: HostSet, bytes: u64, ms: u64 },
+    SizeLimit {
+        from: HostSet,
+        to: HostSet,
+        bytes: u64,
+        ms: u64,
+    },
     /// A host's switch port impairs inbound and outbound packets independently.
-    Port { host: usize, into: Impairment, out: Impairment, ms: u64 },
+    Port {
+        host: usize,
+        into: Impairment,
+        out: Impairment,
+        ms: u64,
+    },
     /// Old reports from host `of` are delivered to host `to` again, in their original order.
     Replay { of: usize, to: usize, ms: u64 },
     /// A host's wall clock jumps forward. Its kernel accepts no traffic until the agent sets a new lease expiry time.
@@ -123,7 +176,11 @@ impl Fault {
 
     /// Returns the name of the fault's kind.
     pub fn kind(&self) -> String {
-        format!("{self:?}").split(' ').next().unwrap_or_default().into()
+        format!("{self:?}")
+            .split(' ')
+            .next()
+            .unwrap_or_default()
+            .into()
     }
 
     /// Returns the hosts that could each be the sole cause of the fault. The set is empty if no single host can be.
@@ -179,7 +236,10 @@ impl Fault {
             self,
             Fault::Cut { .. }
                 | Fault::Uplink { .. }
-                | Fault::Unplug { gossip_too: true, .. }
+                | Fault::Unplug {
+                    gossip_too: true,
+                    ..
+                }
                 | Fault::CannotReceive { .. }
                 | Fault::CannotSend { .. }
                 | Fault::Link { .. }
@@ -200,7 +260,10 @@ impl Fault {
                 | Fault::Stage { .. }
                 | Fault::ForeignCluster { .. }
                 | Fault::ForeignOwner { .. }
-                | Fault::Start { incarnation: Incarnation::Later, .. }
+                | Fault::Start {
+                    incarnation: Incarnation::Later,
+                    ..
+                }
         )
     }
 

@@ -24,31 +24,54 @@ pub(super) struct RelayChecker {
 
 impl RelayChecker {
     pub(super) fn check(&mut self, world: &World) -> Result<(), Violation> {
-        let fail = |severity, property, text| Err(Violation { at: world.now, severity, property, text });
+        let fail = |severity, property, text| {
+            Err(Violation {
+                at: world.now,
+                severity,
+                property,
+                text,
+            })
+        };
         let all = world.config.slices * world.config.services.len() as u32;
-        let flooded = world.served_slices().iter().fold(Mask::default(), |all, one| all.or(one));
+        let flooded = world
+            .served_slices()
+            .iter()
+            .fold(Mask::default(), |all, one| all.or(one));
         self.flooding_serves_since =
             (flooded.len() == all).then(|| self.flooding_serves_since.unwrap_or(world.now));
         let is_overdue = world.now > self.excused_until
-            && self.flooding_serves_since.is_some_and(|since| world.now > since + FAILOVER_MARGIN);
+            && self
+                .flooding_serves_since
+                .is_some_and(|since| world.now > since + FAILOVER_MARGIN);
         self.serves_all = true;
         for (vip, address) in VIPS.iter().enumerate() {
             for host in world.answering_hosts(vip) {
-                let (h, text) = (&world.hosts[host], format!("ns{host} answers for {address}"));
+                let (h, text) = (
+                    &world.hosts[host],
+                    format!("ns{host} answers for {address}"),
+                );
                 let is_requested = h.kernel.has_pending_renewal();
                 if !h.kernel.is_lease_valid(h.clock.read(world.now)) && !is_requested {
                     return fail(Severity::Safety, "no answer without a lease", text);
                 }
-                if self.receivers.as_ref().is_some_and(|receivers| !receivers[vip].contains(&host)) {
+                if self
+                    .receivers
+                    .as_ref()
+                    .is_some_and(|receivers| !receivers[vip].contains(&host))
+                {
                     return fail(Severity::Disruption, "a restart moves no VIP", text);
                 }
             }
             let cached = world.neighbours.entries[vip].map(|(host, _)| host);
             for slice in 0..all {
-                let Trace { accepted_by, loops } =
-                    cached.map(|host| trace(world, host, slice)).unwrap_or_default();
+                let Trace { accepted_by, loops } = cached
+                    .map(|host| trace(world, host, slice))
+                    .unwrap_or_default();
                 let text = || {
-                    format!("slice {slice} of {address}, sent to {cached:?}, is accepted by {accepted_by:?}")
+                    format!(
+                        "slice {slice} of {address}, sent to {cached:?}, is accepted by \
+                         {accepted_by:?}"
+                    )
                 };
                 let is_lost = accepted_by.is_empty();
                 self.serves_all &= !is_lost;
@@ -57,7 +80,11 @@ impl RelayChecker {
                 } else if accepted_by.len() > 1 {
                     return fail(Severity::Safety, "no duplicate", text());
                 } else if is_lost && self.is_planned && flooded.contains(slice) {
-                    return fail(Severity::Disruption, "planned operations lose nothing", text());
+                    return fail(
+                        Severity::Disruption,
+                        "planned operations lose nothing",
+                        text(),
+                    );
                 } else if is_lost && is_overdue {
                     return fail(Severity::TimeBound, "served after a failover", text());
                 }

@@ -77,10 +77,14 @@ pub fn run(
         checker: RelayChecker::default(),
     };
     run.world.trace = tell.then(Vec::new);
-    let scenario = rng.pick(&[Drain, Stop, Stop, Restart, PowerCut, PowerCut, PowerCut, Crash, Pause]);
+    let scenario = rng.pick(&[
+        Drain, Stop, Stop, Restart, PowerCut, PowerCut, PowerCut, Crash, Pause,
+    ]);
     let violation = run.execute(scenario, &mut rng).err();
-    let describe =
-        |it: Violation| Violation { text: format!("{scenario:?}, {hosts} hosts: {}", it.text), ..it };
+    let describe = |it: Violation| Violation {
+        text: format!("{scenario:?}, {hosts} hosts: {}", it.text),
+        ..it
+    };
     (run.world.trace.unwrap_or_default(), violation.map(describe))
 }
 
@@ -96,7 +100,11 @@ impl Run {
         self.advance(rng.between(2000, 10_000) * MS, |_, _| false)?;
         let receivers = [0, 1].map(|vip| self.world.answering_hosts(vip));
         let any = rng.below(self.world.hosts.len() as u64) as usize;
-        let host = receivers[0].first().copied().filter(|_| rng.chance(700)).unwrap_or(any);
+        let host = receivers[0]
+            .first()
+            .copied()
+            .filter(|_| rng.chance(700))
+            .unwrap_or(any);
         let ignored = rng.pick(&[0, 0, 0, 1500, 3000, 7000, 60_000]) * MS;
         self.world.neighbours.ignores_until = self.world.now + ignored;
         self.checker.excused_until = self.world.now
@@ -105,19 +113,30 @@ impl Run {
                 _ if ignored < LAST_ANNOUNCEMENT => ignored + ANNOUNCEMENT_GAP,
                 _ => ENTRY_LIFETIME + 200 * MS,
             };
-        self.checker.is_planned = matches!(scenario, Scenario::Drain | Scenario::Stop | Scenario::Restart);
+        self.checker.is_planned = matches!(
+            scenario,
+            Scenario::Drain | Scenario::Stop | Scenario::Restart
+        );
         match scenario {
             Scenario::Restart => {
                 self.checker.receivers = Some(receivers);
                 self.world.inject_fault(Fault::Restart { host });
             }
-            Scenario::Pause => {
-                self.world.inject_fault(Fault::Pause { host, ms: 2000, kernel_continues: true })
-            }
+            Scenario::Pause => self.world.inject_fault(Fault::Pause {
+                host,
+                ms: 2000,
+                kernel_continues: true,
+            }),
             Scenario::Drain => {
-                self.world.inject_fault(Fault::Command { host, command: AdminCommand::Drain });
+                self.world.inject_fault(Fault::Command {
+                    host,
+                    command: AdminCommand::Drain,
+                });
                 self.advance(3000 * MS, |_, _| false)?;
-                self.world.inject_fault(Fault::Command { host, command: AdminCommand::Resume });
+                self.world.inject_fault(Fault::Command {
+                    host,
+                    command: AdminCommand::Resume,
+                });
             }
             Scenario::Stop => self.remove_and_start(host, Fault::Leave { host })?,
             Scenario::PowerCut => self.remove_and_start(host, Fault::PowerCut { host })?,
@@ -132,7 +151,10 @@ impl Run {
         self.settle(|world| world.hosts[host].node.is_none())?;
         self.advance(500 * MS, |_, _| false)?;
         self.checker.is_planned = true;
-        self.world.inject_fault(Fault::Start { host, incarnation: Incarnation::Later });
+        self.world.inject_fault(Fault::Start {
+            host,
+            incarnation: Incarnation::Later,
+        });
         Ok(())
     }
 
@@ -144,11 +166,20 @@ impl Run {
             return Ok(());
         }
         let (at, text) = (self.world.now, describe_divergence(&self.world));
-        Err(Violation { at, severity: Severity::PermanentOutage, property: "the cluster settles", text })
+        Err(Violation {
+            at,
+            severity: Severity::PermanentOutage,
+            property: "the cluster settles",
+            text,
+        })
     }
 
     /// Runs for `time` or until `is_done`, which is also told whether every client is served.
-    fn advance(&mut self, time: SimTime, is_done: impl Fn(&World, bool) -> bool) -> Result<bool, Violation> {
+    fn advance(
+        &mut self,
+        time: SimTime,
+        is_done: impl Fn(&World, bool) -> bool,
+    ) -> Result<bool, Violation> {
         let (Run { world, checker }, mut result) = (self, Ok(()));
         let ended = world.run(world.now + time, |world| {
             result = checker.check(world);

@@ -28,7 +28,16 @@ struct Frame {
 /// Traces a SYN that the router sends to `host`. The slice is numbered across all services.
 pub(super) fn trace(world: &World, host: usize, slice: u32) -> Trace {
     let mut trace = Trace::default();
-    trace.visit(world, host, slice, Frame { from: None, is_copy: false, hops: 0 });
+    trace.visit(
+        world,
+        host,
+        slice,
+        Frame {
+            from: None,
+            is_copy: false,
+            hops: 0,
+        },
+    );
     trace
 }
 
@@ -40,10 +49,23 @@ impl Trace {
             return;
         }
         let (kernel, slices) = (&world.hosts[host].kernel, world.config.slices);
-        let (service, slice) = (&world.config.services[(bit / slices) as usize].name, bit % slices);
-        let state = kernel.holds.requested.get(service).map_or(SliceState::Foreign, |held| held.state(slice));
-        let route = kernel.routes.services.get(service).and_then(|routes| routes.get(&slice));
-        let is_from_peer = frame.from.is_some_and(|from| kernel.routes.hosts.contains(&mac(from)))
+        let (service, slice) = (
+            &world.config.services[(bit / slices) as usize].name,
+            bit % slices,
+        );
+        let state = kernel
+            .holds
+            .requested
+            .get(service)
+            .map_or(SliceState::Foreign, |held| held.state(slice));
+        let route = kernel
+            .routes
+            .services
+            .get(service)
+            .and_then(|routes| routes.get(&slice));
+        let is_from_peer = frame
+            .from
+            .is_some_and(|from| kernel.routes.hosts.contains(&mac(from)))
             && !world.is_mutated(Mutation::RelayTwice);
         let has_lease = kernel.is_lease_valid(world.hosts[host].clock.read(world.now));
         let owner = match state {
@@ -53,7 +75,16 @@ impl Trace {
         };
         let send = |trace: &mut Self, to: [u8; 6], is_copy| {
             if let Some(to) = (0..world.hosts.len()).find(|host| mac(*host) == to) {
-                trace.visit(world, to, bit, Frame { from: Some(host), is_copy, hops: frame.hops + 1 });
+                trace.visit(
+                    world,
+                    to,
+                    bit,
+                    Frame {
+                        from: Some(host),
+                        is_copy,
+                        hops: frame.hops + 1,
+                    },
+                );
             }
         };
         // The chain for a host's own slices neither sends copies nor looks at the tag.

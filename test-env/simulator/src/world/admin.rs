@@ -15,7 +15,10 @@ use crate::name::name;
 impl World {
     /// Returns a file by its number.
     pub fn file(&mut self, number: u8) -> HashedConfig {
-        self.files.entry(number).or_insert_with(|| files::file(&self.config, number)).clone()
+        self.files
+            .entry(number)
+            .or_insert_with(|| files::file(&self.config, number))
+            .clone()
     }
 
     /// Issues a command for a host. A paused agent does not receive it.
@@ -47,8 +50,13 @@ impl World {
     pub fn reload(&mut self, host: usize, config: &ClusterConfig, meant: bool) {
         let h = &mut self.hosts[host];
         let now = h.clock.read(self.now);
-        let Some(agent) = h.node.as_mut().filter(|_| h.paused_until <= self.now) else { return };
-        let said = agent.configs.admit(agent, config, meant).map(|()| agent.reload(now, config.clone()));
+        let Some(agent) = h.node.as_mut().filter(|_| h.paused_until <= self.now) else {
+            return;
+        };
+        let said = agent
+            .configs
+            .admit(agent, config, meant)
+            .map(|()| agent.reload(now, config.clone()));
         self.log(|| format!("{} reloads: {said:?}", name(host)));
         self.follow_up(host);
     }
@@ -56,16 +64,26 @@ impl World {
     /// Sends a config file to all hosts that one host can hear. Unlike `onemac apply`, this does not roll back if a
     /// host rejects it.
     pub(super) fn apply(&mut self, host: usize, number: u8) {
-        let command = Shipped::Apply { config: self.file(number).config.to_yaml(), force: false };
+        let command = Shipped::Apply {
+            config: self.file(number).config.to_yaml(),
+            force: false,
+        };
         for to in 0..self.hosts.len() {
-            self.step(host, |agent, now| agent.submit_command(now, Some(&name(to)), command.clone()));
+            self.step(host, |agent, now| {
+                agent.submit_command(now, Some(&name(to)), command.clone())
+            });
         }
     }
 
     /// Writes a config file that an agent has accepted, and reloads it.
     pub(super) fn edit(&mut self, host: usize, asker: Requester, edit: &Edit) {
-        let is_it = |(_, file): &(&u8, &HashedConfig)| *edit == Edit::Replace(file.config.to_yaml());
-        let (number, file) = self.files.iter().find(is_it).expect("the admin applies only the run's files");
+        let is_it =
+            |(_, file): &(&u8, &HashedConfig)| *edit == Edit::Replace(file.config.to_yaml());
+        let (number, file) = self
+            .files
+            .iter()
+            .find(is_it)
+            .expect("the admin applies only the run's files");
         let h = &mut self.hosts[host];
         h.file = *number;
         if let Some(agent) = &mut h.node {
@@ -76,17 +94,28 @@ impl World {
 
     /// Records which hosts are unknown to an agent's socket.
     pub(super) fn update_unknown_peers(&mut self, host: usize) {
-        let peers =
-            self.hosts[host].node.as_ref().map(|agent: &Agent| agent.configs.peers()).unwrap_or_default();
-        let is_unknown = |other: &usize| *other != host && !peers.values().any(|peer| *peer == name(*other));
-        let all = if peers.len() + 1 < self.hosts.len() { self.hosts.len() } else { 0 };
+        let peers = self.hosts[host]
+            .node
+            .as_ref()
+            .map(|agent: &Agent| agent.configs.peers())
+            .unwrap_or_default();
+        let is_unknown =
+            |other: &usize| *other != host && !peers.values().any(|peer| *peer == name(*other));
+        let all = if peers.len() + 1 < self.hosts.len() {
+            self.hosts.len()
+        } else {
+            0
+        };
         self.hosts[host].unknown = (0..all).filter(is_unknown).collect();
     }
 
     /// Returns the number of the newest installed config file that lists all hosts.
     pub(super) fn newest_file(&self) -> u8 {
         let files = self.hosts.iter().map(|h| h.file);
-        files.filter(|number| !(FEWER_HOSTS..=NO_OP_CHANGE).contains(number)).max().unwrap_or_default()
+        files
+            .filter(|number| !(FEWER_HOSTS..=NO_OP_CHANGE).contains(number))
+            .max()
+            .unwrap_or_default()
     }
 
     /// Makes the newest complete config file the one that all hosts are expected to have.

@@ -16,7 +16,11 @@ impl World {
         if h.kernel.is_lease_valid(h.clock.read(self.now)) {
             return;
         }
-        let lost = if self.keeps_paused_connections { self.reset_connections(host) } else { h.kernel.alive };
+        let lost = if self.keeps_paused_connections {
+            self.reset_connections(host)
+        } else {
+            h.kernel.alive
+        };
         self.counts.connection_losses += u64::from(!lost.is_empty());
         if self.keeps_paused_connections && !lost.is_empty() {
             self.observer.on_connections_reset(host, &lost, self.now);
@@ -39,7 +43,9 @@ impl World {
             .filter(|(i, other)| *i != host && has_lease(other))
             .filter(|(_, other)| self.now > other.outdated_lease_until);
         let states = others.flat_map(|(_, other)| other.kernel.current_and_queued(&self.config));
-        states.fold(Mask::default(), |reset, states| reset.or(&states.resets_of(&kernel.alive, host, kernel)))
+        states.fold(Mask::default(), |reset, states| {
+            reset.or(&states.resets_of(&kernel.alive, host, kernel))
+        })
     }
 
     /// Opens and closes connections, and lets agents scan conntrack.
@@ -50,11 +56,19 @@ impl World {
             // A leaving host waits for its last connection to close, which takes forever in runs where connections
             // never close.
             let leaves = self.hosts[host].is_leaving() && self.config.connections_end > 0;
-            let least = if leaves { CONNECTIONS_CLOSE_PERMILLE } else { 0 };
+            let least = if leaves {
+                CONNECTIONS_CLOSE_PERMILLE
+            } else {
+                0
+            };
             let gone = self.rng.chance(self.config.connections_end.max(least));
             let kernel = &mut self.hosts[host].kernel;
             // Connections in slices that are neither accepted nor moving are refused and permanently lost.
-            let reached = kernel.holds.accepted.or(&kernel.holds.connections).or(&kernel.holds.incoming);
+            let reached = kernel
+                .holds
+                .accepted
+                .or(&kernel.holds.connections)
+                .or(&kernel.holds.incoming);
             let cut = kernel.alive.minus(&reached);
             if !cut.is_empty() {
                 self.counts.connection_losses += 1;
@@ -66,9 +80,14 @@ impl World {
                 kernel.alive = Mask::default();
             }
             let moves = |h: &super::Host| {
-                h.node.as_ref().is_some_and(|n| n.moving_slices().values().any(|slices| !slices.is_empty()))
+                h.node
+                    .as_ref()
+                    .is_some_and(|n| n.moving_slices().values().any(|slices| !slices.is_empty()))
             };
-            if moves(&self.hosts[host]) && self.hosts[host].is_running(self.now) && self.rng.chance(200) {
+            if moves(&self.hosts[host])
+                && self.hosts[host].is_running(self.now)
+                && self.rng.chance(200)
+            {
                 self.scan_conntrack(host);
             }
         }
@@ -77,11 +96,21 @@ impl World {
     fn scan_conntrack(&mut self, host: usize) {
         let h = &self.hosts[host];
         let slices = self.config.slices;
-        let of = |i: usize| h.kernel.alive.iter().filter(move |bit| bit / slices == i as u32);
+        let of = |i: usize| {
+            h.kernel
+                .alive
+                .iter()
+                .filter(move |bit| bit / slices == i as u32)
+        };
         let services = self.config.services.iter().enumerate();
-        let alive: Claims =
-            services.map(|(i, s)| (s.name.clone(), of(i).map(|bit| bit % slices).collect())).collect();
-        let scan = ConntrackScan { at: h.clock.read(self.now), alive, ..ConntrackScan::default() };
+        let alive: Claims = services
+            .map(|(i, s)| (s.name.clone(), of(i).map(|bit| bit % slices).collect()))
+            .collect();
+        let scan = ConntrackScan {
+            at: h.clock.read(self.now),
+            alive,
+            ..ConntrackScan::default()
+        };
         self.feed(host, Input::Scanned(scan));
     }
 }

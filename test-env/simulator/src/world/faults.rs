@@ -11,7 +11,10 @@ use crate::network::Impairment;
 impl World {
     /// Injects a fault immediately, in addition to the plan.
     pub fn inject_fault(&mut self, fault: Fault) {
-        self.plan.push(PlannedFault { at: self.now, fault });
+        self.plan.push(PlannedFault {
+            at: self.now,
+            fault,
+        });
         self.start_fault(self.plan.len() - 1);
     }
 
@@ -30,18 +33,35 @@ impl World {
             Fault::Start { host, incarnation } => self.start(host, incarnation),
             Fault::Leave { host } => self.operator(host, Input::Leave),
             Fault::Command { host, command } => self.command(host, command),
-            Fault::Pause { host, ms, kernel_continues } => self.pause(host, ms, kernel_continues),
-            Fault::Freeze { host, ms, stops_clock, queue } => {
+            Fault::Pause {
+                host,
+                ms,
+                kernel_continues,
+            } => self.pause(host, ms, kernel_continues),
+            Fault::Freeze {
+                host,
+                ms,
+                stops_clock,
+                queue,
+            } => {
                 self.pause(host, ms, false);
                 let h = &mut self.hosts[host];
                 (h.kernel.is_frozen, h.queue_room) = (h.node.is_some(), queue);
                 h.clock_stopped_at = Some(self.now).filter(|_| stops_clock && h.kernel.is_frozen);
             }
-            Fault::DegradedNetwork { loss, duplicates, slow_ms } => {
+            Fault::DegradedNetwork {
+                loss,
+                duplicates,
+                slow_ms,
+            } => {
                 (self.network.loss, self.network.duplicates) = (loss, duplicates);
                 self.network.slow_us = slow_ms * 1000;
             }
-            Fault::Kernel { host, slow_ms, refuses } => {
+            Fault::Kernel {
+                host,
+                slow_ms,
+                refuses,
+            } => {
                 let kernel = &mut self.hosts[host].kernel;
                 (kernel.slow_ms, kernel.refuses) = (slow_ms, refuses);
             }
@@ -65,7 +85,9 @@ impl World {
             Fault::Edit { host, config } => self.hosts[host].file = config,
             Fault::Stage { host, config } => self.stage(host, config, false),
             Fault::Apply { host, config } => self.apply(host, config),
-            Fault::ForeignCluster { named, has_secret } => self.start_foreign_cluster(named, has_secret),
+            Fault::ForeignCluster { named, has_secret } => {
+                self.start_foreign_cluster(named, has_secret)
+            }
             Fault::Upgrade { host } => self.upgrade(host),
             Fault::Restart { host } => self.restart(host, self.hosts[host].agent),
             _ => self.set_fault_active(&fault, true),
@@ -85,36 +107,86 @@ impl World {
         let count = |faults: &mut u32| *faults = if begins { *faults + 1 } else { *faults - 1 };
         let none = Impairment::default();
         match *fault {
-            Fault::Cut { from, to, .. } => self.link(from, to, Impairment { loss: 1000, ..none }, begins),
-            Fault::Uplink { far, inbound_loss, blocks_outbound, .. } => {
-                for (_, h) in self.hosts.iter_mut().enumerate().filter(|(host, _)| far & (1 << host) != 0) {
-                    (h.uplink_loss, h.uplink_blocks) =
-                        if begins { (inbound_loss, blocks_outbound) } else { (0, false) };
+            Fault::Cut { from, to, .. } => {
+                self.link(from, to, Impairment { loss: 1000, ..none }, begins)
+            }
+            Fault::Uplink {
+                far,
+                inbound_loss,
+                blocks_outbound,
+                ..
+            } => {
+                for (_, h) in self
+                    .hosts
+                    .iter_mut()
+                    .enumerate()
+                    .filter(|(host, _)| far & (1 << host) != 0)
+                {
+                    (h.uplink_loss, h.uplink_blocks) = if begins {
+                        (inbound_loss, blocks_outbound)
+                    } else {
+                        (0, false)
+                    };
                 }
                 if inbound_loss > 0 {
-                    self.link(!far, far, Impairment { loss: inbound_loss, ..none }, begins);
+                    self.link(
+                        !far,
+                        far,
+                        Impairment {
+                            loss: inbound_loss,
+                            ..none
+                        },
+                        begins,
+                    );
                 }
                 if blocks_outbound {
                     self.link(far, !far, Impairment { loss: 1000, ..none }, begins);
                 }
             }
-            Fault::Link { from, to, loss, late_ms, .. } => {
-                self.link(from, to, Impairment { loss, late_ms, ..none }, begins)
-            }
-            Fault::SizeLimit { from, to, bytes, .. } => {
-                self.link(from, to, Impairment { largest: bytes, ..none }, begins)
-            }
-            Fault::Port { host, into, out, .. } => {
-                self.hosts[host].port = if begins { (into, out) } else { (none, none) }
-            }
-            Fault::Unplug { host, gossip_too, .. } => self.plug(host, !begins, gossip_too),
+            Fault::Link {
+                from,
+                to,
+                loss,
+                late_ms,
+                ..
+            } => self.link(
+                from,
+                to,
+                Impairment {
+                    loss,
+                    late_ms,
+                    ..none
+                },
+                begins,
+            ),
+            Fault::SizeLimit {
+                from, to, bytes, ..
+            } => self.link(
+                from,
+                to,
+                Impairment {
+                    largest: bytes,
+                    ..none
+                },
+                begins,
+            ),
+            Fault::Port {
+                host, into, out, ..
+            } => self.hosts[host].port = if begins { (into, out) } else { (none, none) },
+            Fault::Unplug {
+                host, gossip_too, ..
+            } => self.plug(host, !begins, gossip_too),
             Fault::Unhealthy { host, service, .. } => {
                 count(&mut self.hosts[host].health_failures[service]);
                 self.report_health(host, service);
             }
             Fault::CannotReceive { host, .. } => count(&mut self.hosts[host].cannot_receive),
             Fault::CannotSend { host, .. } => count(&mut self.hosts[host].cannot_send),
-            Fault::NoDelivery { host, peer_frames_too, .. } => {
+            Fault::NoDelivery {
+                host,
+                peer_frames_too,
+                ..
+            } => {
                 let h = &mut self.hosts[host];
                 [&mut h.no_delivery]
                     .into_iter()
@@ -150,12 +222,19 @@ impl World {
         let is_unhealthy = self.hosts[host].health_failures[service] > 0;
         let service = self.config.services[service].name.clone();
         let known = |node: &Node| node.as_member().unhealthy.contains(&service);
-        if self.hosts[host].node.as_ref().is_none_or(|node| known(node) == is_unhealthy) {
+        if self.hosts[host]
+            .node
+            .as_ref()
+            .is_none_or(|node| known(node) == is_unhealthy)
+        {
             return;
         }
         self.operator(
             host,
-            Input::Health { service, health_failure: is_unhealthy.then(|| "the check fails".into()) },
+            Input::Health {
+                service,
+                health_failure: is_unhealthy.then(|| "the check fails".into()),
+            },
         );
     }
 
@@ -182,7 +261,10 @@ impl World {
 
     fn plug(&mut self, host: usize, up: bool, gossip_too: bool) {
         let h = &mut self.hosts[host];
-        for reasons in [&mut h.cannot_receive, &mut h.cannot_send].into_iter().filter(|_| gossip_too) {
+        for reasons in [&mut h.cannot_receive, &mut h.cannot_send]
+            .into_iter()
+            .filter(|_| gossip_too)
+        {
             *reasons = if up { *reasons - 1 } else { *reasons + 1 };
         }
         h.plugs = if up { h.plugs - 1 } else { h.plugs + 1 };
@@ -223,7 +305,12 @@ impl World {
         });
         self.schedule(self.now, Event::Client);
         let newest = self.newest_file();
-        let version = self.hosts.iter().map(|h| h.version).max().unwrap_or_default();
+        let version = self
+            .hosts
+            .iter()
+            .map(|h| h.version)
+            .max()
+            .unwrap_or_default();
         for host in 0..self.config.hosts {
             self.heal_host(host);
             self.restore_host(host, newest, version);
@@ -241,8 +328,19 @@ impl World {
         h.kernel.no_renewals_until = 0;
         h.no_checkpoint_until = 0;
         let busy = !h.kernel.queue.is_empty();
-        (h.cannot_receive, h.cannot_send, h.no_delivery, h.off_segment, h.plugs) = (0, 0, 0, 0, 0);
-        (h.no_ipv6_delivery, h.no_return_path, h.probes_lost, h.replies_lost_since) = (0, 0, 0, None);
+        (
+            h.cannot_receive,
+            h.cannot_send,
+            h.no_delivery,
+            h.off_segment,
+            h.plugs,
+        ) = (0, 0, 0, 0, 0);
+        (
+            h.no_ipv6_delivery,
+            h.no_return_path,
+            h.probes_lost,
+            h.replies_lost_since,
+        ) = (0, 0, 0, None);
         h.ipv6_replies_lost = 0;
         (h.port, h.uplink_loss, h.uplink_blocks) = Default::default();
         h.unplugged = false;

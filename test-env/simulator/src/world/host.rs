@@ -162,8 +162,16 @@ impl Host {
         let fast_ppm = rng.below(2 * drift_ppm + 1) as i64 - drift_ppm as i64;
         let origin = rng.between(1_000, 1_000_000) * MS;
         Host {
-            clock: Clock { origin, fast_ppm, stopped: 0 },
-            kernel: Kernel { late: rng.below(11) * MS, slow_ms: 3, ..Kernel::default() },
+            clock: Clock {
+                origin,
+                fast_ppm,
+                stopped: 0,
+            },
+            kernel: Kernel {
+                late: rng.below(11) * MS,
+                slow_ms: 3,
+                ..Kernel::default()
+            },
             kernel_continues: true,
             version: VERSION,
             ..Host::default()
@@ -199,7 +207,9 @@ impl Host {
 
     /// Whether the agent is handing its slices over.
     pub fn is_leaving(&self) -> bool {
-        self.node.as_ref().is_some_and(|n| n.state() == HostState::Leaving)
+        self.node
+            .as_ref()
+            .is_some_and(|n| n.state() == HostState::Leaving)
     }
 
     /// Removes the previous agent's checkpoint and the operator overrides that it saved for its successor.
@@ -219,16 +229,33 @@ impl World {
         if self.hosts[host].node.is_some() {
             return;
         }
-        let file =
-            self.file(if kind == Incarnation::OtherConfig { NO_OP_CHANGE } else { self.hosts[host].file });
+        let file = self.file(if kind == Incarnation::OtherConfig {
+            NO_OP_CHANGE
+        } else {
+            self.hosts[host].file
+        });
         let run_files = std::mem::take(&mut self.hosts[host].run_files);
-        let RunFiles { in_force, kept, decided } =
-            if kind == Incarnation::Same { run_files } else { RunFiles::default() };
+        let RunFiles {
+            in_force,
+            kept,
+            decided,
+        } = if kind == Incarnation::Same {
+            run_files
+        } else {
+            RunFiles::default()
+        };
         // After a crash, the active configuration stays in effect and the file is loaded as if by a reload.
-        let in_force = in_force.filter(|_| !self.hosts[host].other_config).unwrap_or_else(|| file.clone());
-        let Some(me) = in_force.config.host(&name(host)).cloned() else { return };
+        let in_force = in_force
+            .filter(|_| !self.hosts[host].other_config)
+            .unwrap_or_else(|| file.clone());
+        let Some(me) = in_force.config.host(&name(host)).cloned() else {
+            return;
+        };
         let unread = Some(file).filter(|file| file.full_id != in_force.full_id);
-        let kept = SavedState { history: Some(self.hosts[host].history), ..kept };
+        let kept = SavedState {
+            history: Some(self.hosts[host].history),
+            ..kept
+        };
         let configs = Configs::new(in_force, SECRET, me, String::new(), kept);
         self.log(|| format!("{} starts", name(host)));
         self.flush_kernel_queue(host);
@@ -264,7 +291,8 @@ impl World {
             ..configs.start_params()
         };
         let mut node = Node::start(start, now);
-        let earlier_behaviour = (c.protocol(host) < PROTOCOL_VERSION).then_some(Mutation::NoPromise);
+        let earlier_behaviour =
+            (c.protocol(host) < PROTOCOL_VERSION).then_some(Mutation::NoPromise);
         if let Some(rule) = c.mutation.or(earlier_behaviour) {
             node.disable_rule(rule);
         }
@@ -279,7 +307,11 @@ impl World {
         h.deaths_known_since = self.now;
         h.uses_old_secret = h.has_old_secret;
         h.unauthenticated_from.clear();
-        let secret = if h.uses_old_secret { OLD_SECRET } else { SECRET };
+        let secret = if h.uses_old_secret {
+            OLD_SECRET
+        } else {
+            SECRET
+        };
         let frames = Frames::new(&configs.active().cluster, &[secret], mac);
         let mut agent = Agent::new(now, node, configs, frames, run);
         agent.exchange.set_dedicated_network(c.own_network);
@@ -336,9 +368,13 @@ impl World {
     pub(super) fn stop_agent(&mut self, host: usize) {
         self.log(|| format!("{} ends", name(host)));
         self.observer.on_agent_exit(host);
-        let Some(agent) = self.remove_agent(host) else { return };
+        let Some(agent) = self.remove_agent(host) else {
+            return;
+        };
         let h = &mut self.hosts[host];
-        h.checkpoint = agent.exit_checkpoint().filter(|_| agent.lease_until > Some(h.clock.read(self.now)));
+        h.checkpoint = agent
+            .exit_checkpoint()
+            .filter(|_| agent.lease_until > Some(h.clock.read(self.now)));
         if h.checkpoint.is_none() {
             h.run_files.in_force = None;
             self.queue_kernel_request(host, KernelRequest::Clear);
@@ -352,8 +388,11 @@ impl World {
         h.greatest_incarnation = h.greatest_incarnation.max(agent.incarnation());
         h.history = agent.configs.saved_state().history.unwrap_or_default();
         let in_force = Some(agent.configs.active_with_digests().clone());
-        h.run_files =
-            RunFiles { in_force, kept: agent.configs.saved_state().clone(), decided: agent.overrides() };
+        h.run_files = RunFiles {
+            in_force,
+            kept: agent.configs.saved_state().clone(),
+            decided: agent.overrides(),
+        };
         (h.wake, h.lists) = (None, ConnectionLists::default());
         h.socket.clear();
         h.pending_inputs.clear();
@@ -373,7 +412,10 @@ impl World {
     }
 
     pub(super) fn schedule_kernel(&mut self, host: usize) {
-        let takes = self.rng.between(200, self.hosts[host].kernel.slow_ms * 1000) * 1000;
+        let takes = self
+            .rng
+            .between(200, self.hosts[host].kernel.slow_ms * 1000)
+            * 1000;
         let h = &mut self.hosts[host];
         h.kernel_turn += 1;
         let turn = h.kernel_turn;
@@ -402,7 +444,9 @@ impl World {
             self.schedule(until + takes, Event::Kernel { host, turn });
             return WorldChange::Nothing;
         }
-        let Some((agent, work)) = h.kernel.queue.pop_front() else { return WorldChange::Nothing };
+        let Some((agent, work)) = h.kernel.queue.pop_front() else {
+            return WorldChange::Nothing;
+        };
         if !h.kernel.queue.is_empty() {
             self.schedule_kernel(host);
         }
@@ -410,18 +454,26 @@ impl World {
         self.drop_connections_if_expired(host);
         let h = &mut self.hosts[host];
         // Use the newer lease from a later request if there is one, as the agent's netfilter thread does.
-        let newer =
-            h.kernel.queue.iter().rev().filter(|(by, _)| *by == agent).find_map(|(_, work)| work.lease());
+        let newer = h
+            .kernel
+            .queue
+            .iter()
+            .rev()
+            .filter(|(by, _)| *by == agent)
+            .find_map(|(_, work)| work.lease());
         match work {
             KernelRequest::Renew(_) if newer.is_some() => {}
-            KernelRequest::Configure => self.deliver_kernel_reply(host, agent, Input::ConfigInstalled),
+            KernelRequest::Configure => {
+                self.deliver_kernel_reply(host, agent, Input::ConfigInstalled)
+            }
             KernelRequest::Routes(routes) => h.kernel.routes = routes,
             KernelRequest::Clear => {
                 h.kernel.routes = Routes::default();
                 (h.kernel.holds, h.kernel.lease_until) = (InstalledSlices::default(), Time(0));
             }
             KernelRequest::Renew(until) => {
-                let refused = self.now < h.kernel.no_renewals_until || self.rng.chance(h.kernel.refuses);
+                let refused =
+                    self.now < h.kernel.no_renewals_until || self.rng.chance(h.kernel.refuses);
                 if !refused {
                     (h.kernel.lease_until, h.kernel.jumped) = (until, false);
                     self.deliver_kernel_reply(host, agent, Input::Renewed { until });
@@ -433,8 +485,12 @@ impl World {
                 // A change that is reported as failed may still have been applied, with only the reply lost.
                 if !refused || self.rng.chance(200) {
                     let c = &self.config;
-                    h.kernel.holds =
-                        InstalledSlices::from_states(&change.slices, elsewhere, &c.services, c.slices);
+                    h.kernel.holds = InstalledSlices::from_states(
+                        &change.slices,
+                        elsewhere,
+                        &c.services,
+                        c.slices,
+                    );
                     h.kernel.decided = decided;
                     h.kernel.lease_until = lease_until.unwrap_or_default();
                     h.kernel.jumped = false;
@@ -445,7 +501,14 @@ impl World {
                     let takes = self.kernel_latency(host);
                     self.knowledge.record_kernel_delay(host, self.now, takes);
                 }
-                self.deliver_kernel_reply(host, agent, Input::Committed { change: change.id, ok: !refused });
+                self.deliver_kernel_reply(
+                    host,
+                    agent,
+                    Input::Committed {
+                        change: change.id,
+                        ok: !refused,
+                    },
+                );
                 if let Some(until) = lease_until.filter(|_| !refused) {
                     self.deliver_kernel_reply(host, agent, Input::Renewed { until });
                 }
@@ -480,8 +543,11 @@ impl World {
         }
         // Use a fixed schedule, as the real binary does, so that a frame that arrives slightly early still counts.
         let heartbeat = h.clock.to_real_duration(self.config.timing.heartbeat);
-        h.frames_from =
-            if self.now < h.frames_from + heartbeat { h.frames_from } else { self.now } + heartbeat;
+        h.frames_from = if self.now < h.frames_from + heartbeat {
+            h.frames_from
+        } else {
+            self.now
+        } + heartbeat;
         match h.paused_until > self.now {
             true => h.pending_inputs.push(Input::Frame),
             false => self.feed(host, Input::Frame),
@@ -496,15 +562,22 @@ impl World {
         }
         let awake = h.paused_until <= self.now;
         let h = &self.hosts[host];
-        let settled = h.node.as_ref().is_some_and(|node| node.is_settled()) && h.kernel.queue.is_empty();
+        let settled =
+            h.node.as_ref().is_some_and(|node| node.is_settled()) && h.kernel.queue.is_empty();
         if !awake || !settled {
             let again = self.now + nanos(self.config.timing.heartbeat) / 4;
             return self.schedule(again, Event::Restart { host, agent });
         }
         let file = ClusterConfig::clone(&self.file(h.file).config);
         let h = &self.hosts[host];
-        let (now, file) = (h.clock.read(self.now), Some(file).filter(|_| !h.other_config));
-        if h.node.as_ref().is_some_and(|agent| agent.ensure_restartable(now, file).is_err()) {
+        let (now, file) = (
+            h.clock.read(self.now),
+            Some(file).filter(|_| !h.other_config),
+        );
+        if h.node
+            .as_ref()
+            .is_some_and(|agent| agent.ensure_restartable(now, file).is_err())
+        {
             return;
         }
         if let Some(checkpoint) = h.node.as_ref().and_then(|node| node.checkpoint()) {
@@ -513,7 +586,13 @@ impl World {
         self.crash_agent(host);
         self.hosts[host].restarting = true;
         let at = self.now + self.rng.between(5, 30) * MS;
-        self.schedule(at, Event::Start { host, incarnation: Incarnation::Same });
+        self.schedule(
+            at,
+            Event::Start {
+                host,
+                incarnation: Incarnation::Same,
+            },
+        );
     }
 
     /// Writes an agent's checkpoint, or schedules a retry if that fails.
@@ -531,11 +610,18 @@ impl World {
 
     pub(super) fn retry_checkpoint(&mut self, host: usize, agent: u64) {
         let h = &self.hosts[host];
-        let Some(node) = h.node.as_ref().filter(|_| h.agent == agent && h.checkpoint_failed) else { return };
+        let Some(node) = h
+            .node
+            .as_ref()
+            .filter(|_| h.agent == agent && h.checkpoint_failed)
+        else {
+            return;
+        };
         match h.paused_until > self.now {
-            true => {
-                self.schedule(h.paused_until + CHECKPOINT_RETRY_DELAY, Event::RetryCheckpoint { host, agent })
-            }
+            true => self.schedule(
+                h.paused_until + CHECKPOINT_RETRY_DELAY,
+                Event::RetryCheckpoint { host, agent },
+            ),
             false => self.save_checkpoint(host, node.saved_checkpoint()),
         }
     }
@@ -557,13 +643,26 @@ impl World {
         self.knowledge.record_resume(host, self.now, takes);
         let (answers, socket) = {
             let h = &mut self.hosts[host];
-            (std::mem::take(&mut h.pending_inputs), std::mem::take(&mut h.socket))
+            (
+                std::mem::take(&mut h.pending_inputs),
+                std::mem::take(&mut h.socket),
+            )
         };
         let order = self.rng.below(6);
-        for what in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]][order as usize] {
+        for what in [
+            [0, 1, 2],
+            [0, 2, 1],
+            [1, 0, 2],
+            [1, 2, 0],
+            [2, 0, 1],
+            [2, 1, 0],
+        ][order as usize]
+        {
             match what {
                 0 => self.feed(host, Input::Tick),
-                1 => answers.iter().for_each(|answer| self.feed(host, answer.clone())),
+                1 => answers
+                    .iter()
+                    .for_each(|answer| self.feed(host, answer.clone())),
                 _ => self.receive(host, socket.clone()),
             }
         }

@@ -25,8 +25,16 @@ const SCAN_US: u64 = 5_000;
 
 impl World {
     /// Returns the connections on other hosts that this host's kernel needs to know about.
-    pub(super) fn remote_connections(&self, host: usize, slices: &SliceStates) -> RemoteConnections {
-        self.hosts[host].lists.remote_connections(slices).copied().collect()
+    pub(super) fn remote_connections(
+        &self,
+        host: usize,
+        slices: &SliceStates,
+    ) -> RemoteConnections {
+        self.hosts[host]
+            .lists
+            .remote_connections(slices)
+            .copied()
+            .collect()
     }
 
     /// Sends an agent's request for a connection list to another host.
@@ -48,14 +56,26 @@ impl World {
         let h = &mut self.hosts[host];
         let Some(node) = &h.node else { return };
         let now = h.clock.read(self.now);
-        if !h.lists.request(node, now, name(by), ask.round, ask.slices.clone()) {
+        if !h
+            .lists
+            .request(node, now, name(by), ask.round, ask.slices.clone())
+        {
             return;
         }
         self.drop_connections_if_expired(host);
         let kernel = &self.hosts[host].kernel;
-        let newest =
-            kernel.alive.iter().map(|slice| ((host, slice), kernel.newest_connection(slice))).collect();
-        let (agent, seen) = (self.hosts[host].agent, ScanResult { at: self.now, newest });
+        let newest = kernel
+            .alive
+            .iter()
+            .map(|slice| ((host, slice), kernel.newest_connection(slice)))
+            .collect();
+        let (agent, seen) = (
+            self.hosts[host].agent,
+            ScanResult {
+                at: self.now,
+                newest,
+            },
+        );
         let at = self.now + self.rng.between(100, SCAN_US) * 1000;
         self.schedule(at, Event::ScanFinished { host, agent, seen });
     }
@@ -63,7 +83,9 @@ impl World {
     /// Sends the connection lists after a scan, using one message per service.
     pub(super) fn finish_scan(&mut self, host: usize, agent: u64, seen: ScanResult) {
         let h = &mut self.hosts[host];
-        let Some(node) = h.node.as_ref().filter(|_| h.agent == agent) else { return };
+        let Some(node) = h.node.as_ref().filter(|_| h.agent == agent) else {
+            return;
+        };
         if h.paused_until > self.now {
             let at = h.paused_until + 1;
             return self.schedule(at, Event::ScanFinished { host, agent, seen });
@@ -71,8 +93,18 @@ impl World {
         for (by, round, wanted) in h.lists.take_requests(node, h.clock.read(seen.at)) {
             for (service, slices) in wanted {
                 let connections = self.service_connections(&service, &slices, &seen.newest);
-                self.log(|| format!("{} lists for {by}: {round:?} {service}: {slices:?}", name(host)));
-                let list = Rc::new(List { round, service, slices, connections });
+                self.log(|| {
+                    format!(
+                        "{} lists for {by}: {round:?} {service}: {slices:?}",
+                        name(host)
+                    )
+                });
+                let list = Rc::new(List {
+                    round,
+                    service,
+                    slices,
+                    connections,
+                });
                 self.send_to(host, &by, Content::List(list));
             }
         }
@@ -85,9 +117,16 @@ impl World {
         slices: &SliceSet,
         newest: &[NewestConnection],
     ) -> BTreeMap<u32, Vec<NewestConnection>> {
-        let place = self.config.services.iter().position(|s| s.name == service).unwrap_or_default();
+        let place = self
+            .config
+            .services
+            .iter()
+            .position(|s| s.name == service)
+            .unwrap_or_default();
         let first = place as u32 * self.config.slices;
-        let found = newest.iter().filter_map(|found| Some((found.0.1.checked_sub(first)?, vec![*found])));
+        let found = newest
+            .iter()
+            .filter_map(|found| Some((found.0.1.checked_sub(first)?, vec![*found])));
         found.filter(|(slice, _)| slices.contains(*slice)).collect()
     }
 
@@ -96,7 +135,14 @@ impl World {
         let h = &mut self.hosts[host];
         let Some(node) = &h.node else { return };
         let kept = h.lists.handle_list(node, name(from), list.clone());
-        self.log(|| format!("{} gets a list of {}: {:?} {kept:?}", name(host), name(from), list.round));
+        self.log(|| {
+            format!(
+                "{} gets a list of {}: {:?} {kept:?}",
+                name(host),
+                name(from),
+                list.round
+            )
+        });
         match kept {
             StoreOutcome::Stored(input) => {
                 self.counts.lists += 1;
@@ -121,7 +167,9 @@ impl World {
             Decision::HostDown { host: gone, .. } => {
                 let Some(gone) = index(gone) else { return };
                 h.down_hosts.insert(gone);
-                let Some(last) = h.latest_reports.get(&gone) else { return };
+                let Some(last) = h.latest_reports.get(&gone) else {
+                    return;
+                };
                 let died = slices_with_connections(last, &self.config.services, self.config.slices);
                 h.orphaned = h.orphaned.or(&died);
                 h.deaths_known_since = self.now;
@@ -144,17 +192,28 @@ impl World {
     fn slices_without_resets(&self, h: &Host) -> Mask {
         let holds = &h.kernel.holds;
         let mut silent = holds.silent;
-        let listed_by_the_dead = holds.elsewhere.keys().filter(|(of, _)| h.down_hosts.contains(of));
+        let listed_by_the_dead = holds
+            .elsewhere
+            .keys()
+            .filter(|(of, _)| h.down_hosts.contains(of));
         listed_by_the_dead.for_each(|&(_, slice)| silent.insert(slice));
         let silent = silent.and(&h.orphaned);
         if silent.is_empty() {
             return silent;
         }
-        let unnoticed = |other: usize| self.hosts[other].node.is_none() && !h.down_hosts.contains(&other);
-        let missing =
-            h.latest_reports.iter().filter(|&(&other, _)| unnoticed(other)).map(|(_, last)| &last.moving);
+        let unnoticed =
+            |other: usize| self.hosts[other].node.is_none() && !h.down_hosts.contains(&other);
+        let missing = h
+            .latest_reports
+            .iter()
+            .filter(|&(&other, _)| unnoticed(other))
+            .map(|(_, last)| &last.moving);
         missing.fold(silent, |silent, moving| {
-            silent.minus(&Mask::from_claims(moving, &self.config.services, self.config.slices))
+            silent.minus(&Mask::from_claims(
+                moving,
+                &self.config.services,
+                self.config.slices,
+            ))
         })
     }
 }
@@ -171,10 +230,15 @@ pub struct ScanResult {
 fn slices_with_connections(report: &Report, services: &[Service], slices: u32) -> Mask {
     report
         .connection_slices()
-        .fold(Mask::default(), |mask, claims| mask.or(&Mask::from_claims(claims, services, slices)))
+        .fold(Mask::default(), |mask, claims| {
+            mask.or(&Mask::from_claims(claims, services, slices))
+        })
 }
 
 fn describe_claims(claims: &Claims) -> String {
     let list = |slices: &SliceSet| slices.iter().collect::<Vec<_>>();
-    claims.iter().map(|(service, slices)| format!("{service}: {:?}; ", list(slices))).collect()
+    claims
+        .iter()
+        .map(|(service, slices)| format!("{service}: {:?}; ", list(slices)))
+        .collect()
 }

@@ -21,12 +21,22 @@ impl World {
         self.with_observer(|observer, world| observer.on_publish(world, host, report));
         self.hosts[host].report_times.insert(report.stamp, self.now);
         let agent = self.hosts[host].node.iter().filter(|_| outgoing.broadcast);
-        let frames =
-            agent.flat_map(|agent| outgoing.messages.iter().flat_map(|message| agent.frames.sign(message)));
+        let frames = agent.flat_map(|agent| {
+            outgoing
+                .messages
+                .iter()
+                .flat_map(|message| agent.frames.sign(message))
+        });
         for frame in frames.map(Rc::from).collect::<Vec<_>>() {
             self.record(host, &frame);
             for other in (0..self.config.hosts).filter(|other| *other != host) {
-                self.send(other, Datagram { from: host, content: Content::Frame(Rc::clone(&frame)) });
+                self.send(
+                    other,
+                    Datagram {
+                        from: host,
+                        content: Content::Frame(Rc::clone(&frame)),
+                    },
+                );
             }
         }
         let messages: Vec<Rc<[u8]>> = outgoing.messages.into_iter().map(Rc::from).collect();
@@ -45,11 +55,24 @@ impl World {
     }
 
     fn send_messages(&mut self, from: usize, to: usize, messages: &[Rc<[u8]>]) {
-        let agents = (self.hosts[from].agent, self.hosts[from].agents.get(&to).copied().unwrap_or_default());
+        let agents = (
+            self.hosts[from].agent,
+            self.hosts[from]
+                .agents
+                .get(&to)
+                .copied()
+                .unwrap_or_default(),
+        );
         for bytes in messages {
             // Until the handshake has completed, a greeting is sent instead of the message.
             let bytes = Some(Rc::clone(bytes)).filter(|_| agents.1 != 0);
-            self.send(to, Datagram { from, content: Content::Datagram { agents, bytes } });
+            self.send(
+                to,
+                Datagram {
+                    from,
+                    content: Content::Datagram { agents, bytes },
+                },
+            );
         }
     }
 
@@ -61,8 +84,17 @@ impl World {
         if is_ours {
             h.agents.insert(from, agents.0);
         } else {
-            let content = Content::Datagram { agents: (h.agent, agents.0), bytes: None };
-            self.send(from, Datagram { from: host, content });
+            let content = Content::Datagram {
+                agents: (h.agent, agents.0),
+                bytes: None,
+            };
+            self.send(
+                from,
+                Datagram {
+                    from: host,
+                    content,
+                },
+            );
         }
         is_ours
     }
@@ -83,21 +115,37 @@ impl World {
                 }
                 Content::ConnectionRequest(ask) => self.handle_list_request(host, from, &ask),
                 Content::List(list) => self.handle_list(host, from, &list),
-                Content::Command(id, command) => {
-                    self.step(host, |agent, now| agent.handle_forwarded_command(now, name(from), id, command))
-                }
+                Content::Command(id, command) => self.step(host, |agent, now| {
+                    agent.handle_forwarded_command(now, name(from), id, command)
+                }),
                 Content::Reply(id, result) => {
                     self.step(host, |agent, _| agent.handle_reply(&name(from), id, result))
                 }
             }
         }
         let h = &mut self.hosts[host];
-        let Some(agent) = h.node.as_mut().filter(|_| messages.len() + frames.len() > 0) else { return };
+        let Some(agent) = h
+            .node
+            .as_mut()
+            .filter(|_| messages.len() + frames.len() > 0)
+        else {
+            return;
+        };
         let now = h.clock.read(self.now);
         agent.set_recording(true);
-        let framed = agent.frames.read(now, &frames).into_iter().map(|message| (Via::Frame, message));
-        agent
-            .receive(now, framed.chain(messages.iter().map(|(from, bytes)| (Via::Datagram(from), &**bytes))));
+        let framed = agent
+            .frames
+            .read(now, &frames)
+            .into_iter()
+            .map(|message| (Via::Frame, message));
+        agent.receive(
+            now,
+            framed.chain(
+                messages
+                    .iter()
+                    .map(|(from, bytes)| (Via::Datagram(from), &**bytes)),
+            ),
+        );
         let inputs = agent.take_recording();
         agent.set_recording(false);
         for (_, input) in inputs {
@@ -108,7 +156,10 @@ impl World {
 
     /// Notifies an agent of a datagram signed with a different secret, with the same rate limit as the real socket.
     fn fails_authentication(&mut self, host: usize, from: usize) {
-        let due = self.hosts[host].unauthenticated_from.entry(from).or_default();
+        let due = self.hosts[host]
+            .unauthenticated_from
+            .entry(from)
+            .or_default();
         if self.now >= *due {
             *due = self.now + nanos(onemac_core::node::UNAUTHENTICATED_INTERVAL);
             self.feed(host, Input::Unauthenticated { host: name(from) });
@@ -120,13 +171,19 @@ impl World {
         match input {
             Input::ReportsReceived(reports) => {
                 for heard in reports {
-                    let Some(of) = index(&heard.report.host) else { continue };
+                    let Some(of) = index(&heard.report.host) else {
+                        continue;
+                    };
                     self.update_knowledge(host, of, heard.stamp);
                     self.log(|| format!("  {} hears {} {:?}", name(host), name(of), heard.stamp));
-                    self.hosts[host].latest_reports.insert(of, Arc::clone(&heard.report));
+                    self.hosts[host]
+                        .latest_reports
+                        .insert(of, Arc::clone(&heard.report));
                 }
             }
-            Input::OtherVersion { host: of, stamp, .. } => {
+            Input::OtherVersion {
+                host: of, stamp, ..
+            } => {
                 self.log(|| format!("  {} hears another version: {of} {stamp:?}", name(host)));
                 if let Some(of) = index(&of) {
                     self.update_knowledge(host, of, stamp);
@@ -139,7 +196,8 @@ impl World {
     fn update_knowledge(&mut self, host: usize, of: usize, stamp: Stamp) {
         let takes = self.kernel_latency(host);
         if let Some(&said) = self.hosts[of].report_times.get(&stamp) {
-            self.knowledge.record_update(host, of, (stamp.incarnation, said), self.now, takes);
+            self.knowledge
+                .record_update(host, of, (stamp.incarnation, said), self.now, takes);
         }
     }
 
@@ -159,7 +217,10 @@ impl World {
         let all = nanos(self.config.timing.heartbeat) / 3;
         let gap = all.min(ms * MS) / (records.len() as u64 + 1);
         for (i, bytes) in records.into_iter().enumerate() {
-            let datagram = Datagram { from: of, content: Content::Frame(bytes) };
+            let datagram = Datagram {
+                from: of,
+                content: Content::Frame(bytes),
+            };
             self.schedule(self.now + gap * i as u64, Event::Arrive { to, datagram });
         }
     }

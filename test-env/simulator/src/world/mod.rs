@@ -56,7 +56,10 @@ enum Event {
     /// The planned fault with this index ends.
     EndFault(usize),
     /// An agent starts.
-    Start { host: usize, incarnation: Incarnation },
+    Start {
+        host: usize,
+        incarnation: Incarnation,
+    },
     /// An agent with a pending restart checks whether it can restart now.
     Restart { host: usize, agent: u64 },
     /// A client frame reaches all hosts.
@@ -64,9 +67,17 @@ enum Event {
     /// The hosts send delivery probes and read the ones they have received.
     Probes,
     /// A reply to a probe arrives, from the router or the usual client, or else from the other client.
-    Reply { host: usize, agent: u64, from: IpAddr },
+    Reply {
+        host: usize,
+        agent: u64,
+        from: IpAddr,
+    },
     /// A host's ARP frame for the VIP with this index reaches the router.
-    Arp { host: usize, vip: usize, is_gratuitous: bool },
+    Arp {
+        host: usize,
+        vip: usize,
+        is_gratuitous: bool,
+    },
     /// An agent's timer fires.
     Wake { host: usize, agent: u64 },
     /// An agent resumes after a pause.
@@ -78,7 +89,11 @@ enum Event {
     /// An agent reads its socket.
     Read { host: usize },
     /// An agent has finished a conntrack scan for a request.
-    ScanFinished { host: usize, agent: u64, seen: ScanResult },
+    ScanFinished {
+        host: usize,
+        agent: u64,
+        seen: ScanResult,
+    },
     /// A kernel has applied the first request in its queue.
     Kernel { host: usize, turn: u64 },
     /// The periodic invariant checks run.
@@ -214,7 +229,9 @@ impl World {
         let mut rng = SimRng::new(config.seed, 3);
         let first = files::file(&config, 0);
         let cluster = core_config::cluster(&first.config, first.full_id);
-        let mut hosts: Vec<Host> = (0..config.hosts).map(|_| Host::new(&mut rng, config.drift_ppm)).collect();
+        let mut hosts: Vec<Host> = (0..config.hosts)
+            .map(|_| Host::new(&mut rng, config.drift_ppm))
+            .collect();
         for host in &mut hosts {
             host.health_failures = vec![0; config.services.len()];
         }
@@ -263,7 +280,13 @@ impl World {
         };
         for host in 0..self.config.hosts {
             let at = self.rng.below(apart) * MS;
-            self.schedule(at, Event::Start { host, incarnation: Incarnation::Later });
+            self.schedule(
+                at,
+                Event::Start {
+                    host,
+                    incarnation: Incarnation::Later,
+                },
+            );
         }
         for i in 0..self.plan.len() {
             self.schedule(self.plan[i].at, Event::Fault(i));
@@ -279,21 +302,35 @@ impl World {
 
     fn schedule(&mut self, at: SimTime, event: Event) {
         self.number += 1;
-        self.queue.push(Reverse(Queued { at, number: self.number, event }));
+        self.queue.push(Reverse(Queued {
+            at,
+            number: self.number,
+            event,
+        }));
     }
 
     /// Appends a line to the trace.
     pub fn log(&mut self, line: impl FnOnce() -> String) {
         if let Some(story) = &mut self.trace {
-            story.push(format!("{:>9.3} ms  {}", self.now as f64 / MS as f64, line()));
+            story.push(format!(
+                "{:>9.3} ms  {}",
+                self.now as f64 / MS as f64,
+                line()
+            ));
         }
     }
 
     /// Runs the simulation until `end` or until `done`, which is called periodically, returns `true`. Stops early on an
     /// invariant violation.
-    pub fn run(&mut self, end: SimTime, mut done: impl FnMut(&World) -> bool) -> Result<bool, Violation> {
+    pub fn run(
+        &mut self,
+        end: SimTime,
+        mut done: impl FnMut(&World) -> bool,
+    ) -> Result<bool, Violation> {
         while self.queue.peek().is_some_and(|q| q.0.at <= end) {
-            let Some(Reverse(next)) = self.queue.pop() else { break };
+            let Some(Reverse(next)) = self.queue.pop() else {
+                break;
+            };
             self.now = next.at;
             let moved = self.handle_event(next.event);
             if moved == WorldChange::Nothing && !self.observer.is_due() {
@@ -321,7 +358,11 @@ impl World {
                 self.step_foreign_machines();
             }
             Event::Reply { host, agent, from } => self.reply(host, agent, from),
-            Event::Arp { host, vip, is_gratuitous } => return self.receive_arp(host, vip, is_gratuitous),
+            Event::Arp {
+                host,
+                vip,
+                is_gratuitous,
+            } => return self.receive_arp(host, vip, is_gratuitous),
             Event::Wake { host, agent } => self.wake(host, agent),
             Event::Resume { host } => self.resume(host),
             Event::RetryCheckpoint { host, agent } => self.retry_checkpoint(host, agent),
@@ -392,7 +433,11 @@ impl World {
         let late = self.rng.below(self.late_us) * 1000;
         let h = &mut self.hosts[host];
         let Some(node) = &h.node else { return };
-        let due = node.reachability.next_deadline().into_iter().fold(node.next_deadline(), Time::min);
+        let due = node
+            .reachability
+            .next_deadline()
+            .into_iter()
+            .fold(node.next_deadline(), Time::min);
         let due = h.clock.to_real_time(due).max(self.now + 1);
         if h.wake.is_none_or(|wake| wake > due + late && due < wake) {
             h.wake = Some(due + late);
@@ -405,14 +450,24 @@ impl World {
     fn carry_out(&mut self, host: usize) -> bool {
         let mut sent = false;
         let now = self.hosts[host].clock.read(self.now);
-        while let Some(output) = self.hosts[host].node.as_mut().and_then(|agent| agent.poll(now)) {
+        while let Some(output) = self.hosts[host]
+            .node
+            .as_mut()
+            .and_then(|agent| agent.poll(now))
+        {
             match output {
                 Output::Action(action) => self.act(host, action),
                 Output::Report(report, outgoing) => sent |= self.publish(host, &report, outgoing),
                 Output::Unicast(unicast) => self.unicast(host, unicast),
-                Output::Command(to, id, command) => self.send_to(host, &to, Content::Command(id, command)),
+                Output::Command(to, id, command) => {
+                    self.send_to(host, &to, Content::Command(id, command))
+                }
                 Output::Reply(Requester::Host(to, id), said) => {
-                    self.send_to(host, &to, Content::Reply(id, said.map_err(|why| why.to_string())));
+                    self.send_to(
+                        host,
+                        &to,
+                        Content::Reply(id, said.map_err(|why| why.to_string())),
+                    );
                 }
                 Output::Reply(Requester::Operator(_), said) => {
                     self.log(|| format!("{} answers {said:?}", name(host)))
@@ -422,7 +477,9 @@ impl World {
                     self.update_unknown_peers(host);
                     self.queue_kernel_request(host, KernelRequest::Configure);
                 }
-                Output::ConfigApplied(None) | Output::SavedStateChanged => self.update_unknown_peers(host),
+                Output::ConfigApplied(None) | Output::SavedStateChanged => {
+                    self.update_unknown_peers(host)
+                }
                 Output::TooLarge | Output::Ignored(_) => {}
             }
         }
@@ -434,8 +491,15 @@ impl World {
             Action::Publish { .. } | Action::ConfigApplied(_) => {}
             Action::Apply(change) => {
                 self.log(|| {
-                    let lines = change.slices.iter().map(|(service, held)| describe_slices(service, held));
-                    format!("{} asks its kernel for {}", name(host), lines.collect::<String>())
+                    let lines = change
+                        .slices
+                        .iter()
+                        .map(|(service, held)| describe_slices(service, held));
+                    format!(
+                        "{} asks its kernel for {}",
+                        name(host),
+                        lines.collect::<String>()
+                    )
                 });
                 self.prepare_relay_change(host);
                 let elsewhere = self.remote_connections(host, &change.slices);
@@ -444,20 +508,28 @@ impl World {
             Action::Renew { lease_until } => {
                 let h = &mut self.hosts[host];
                 let clock = h.clock;
-                if h.node.as_ref().is_some_and(|agent| agent.configs.active().hosts.len() == 1) {
+                if h.node
+                    .as_ref()
+                    .is_some_and(|agent| agent.configs.active().hosts.len() == 1)
+                {
                     // The configuration has no other host that could take over, so every step counts as a heartbeat.
                     h.last_sent = clock.read(self.now);
                 }
                 self.log(|| {
                     let until = clock.to_real_time(lease_until) as f64 / MS as f64;
-                    format!("  {} asks its kernel for a lease until {until:.3} ms", name(host))
+                    format!(
+                        "  {} asks its kernel for a lease until {until:.3} ms",
+                        name(host)
+                    )
                 });
                 self.queue_kernel_request(host, KernelRequest::Renew(lease_until));
             }
             Action::SaveCheckpoint(checkpoint) => self.save_checkpoint(host, checkpoint),
-            Action::RequestConnections { host: of, round, slices } => {
-                self.request_list(host, &of, ConnectionRequest { round, slices })
-            }
+            Action::RequestConnections {
+                host: of,
+                round,
+                slices,
+            } => self.request_list(host, &of, ConnectionRequest { round, slices }),
             Action::EmitEvent(event) => {
                 self.counts.lost_leases += u64::from(event.is_lost_lease());
                 self.counts.moves += u64::from(matches!(event, Decision::SlicesMoved { .. }));
@@ -491,15 +563,30 @@ impl World {
         let sent = self.now;
         let port = |world: &mut Self, at| {
             let (out, into) = (&world.hosts[from].port.1, &world.hosts[to].port.0);
-            let mut way = [out].into_iter().chain(world.network.impairments(from, to)).chain([into]);
-            way.try_fold(at, |at, damage| damage.delivery_time(&mut world.rng, at, &datagram.content))
+            let mut way = [out]
+                .into_iter()
+                .chain(world.network.impairments(from, to))
+                .chain([into]);
+            way.try_fold(at, |at, damage| {
+                damage.delivery_time(&mut world.rng, at, &datagram.content)
+            })
         };
         if self.rng.chance(self.network.duplicates) {
             // The duplicate may be stuck in a queue and arrive much later.
-            let later = if self.rng.chance(200) { self.rng.below(3000) * MS } else { 0 };
+            let later = if self.rng.chance(200) {
+                self.rng.below(3000) * MS
+            } else {
+                0
+            };
             let at = sent + self.network.random_delay(&mut self.rng) + later;
             if let Some(at) = port(self, at) {
-                self.schedule(at, Event::Arrive { to, datagram: datagram.clone() });
+                self.schedule(
+                    at,
+                    Event::Arrive {
+                        to,
+                        datagram: datagram.clone(),
+                    },
+                );
             }
         }
         if !self.rng.chance(self.network.loss) {
@@ -522,14 +609,20 @@ impl World {
         }
         let h = &mut self.hosts[to];
         if h.kernel.is_frozen {
-            let Some(room) = h.queue_room.checked_sub(1) else { return };
+            let Some(room) = h.queue_room.checked_sub(1) else {
+                return;
+            };
             h.queue_room = room;
         }
         if !frame && self.hosts[to].unknown.contains(&datagram.from) {
             return;
         }
         let h = &mut self.hosts[to];
-        let rest = if frame { h.batch_until.saturating_sub(self.now) } else { 0 };
+        let rest = if frame {
+            h.batch_until.saturating_sub(self.now)
+        } else {
+            0
+        };
         let wait = rest.max(self.config.reads_every_ms * MS);
         if h.paused_until > self.now || wait > 0 {
             h.socket.push(datagram);
@@ -539,7 +632,10 @@ impl World {
             return;
         }
         if frame && self.config.reads_together {
-            h.batch_until = self.now + h.node.as_ref().map_or(0, |agent| nanos(agent.batch_delay()));
+            h.batch_until = self.now
+                + h.node
+                    .as_ref()
+                    .map_or(0, |agent| nanos(agent.batch_delay()));
         }
         self.receive(to, vec![datagram]);
     }

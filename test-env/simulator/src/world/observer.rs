@@ -37,7 +37,13 @@ pub struct Violation {
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "at {:.3} ms: {}: {}", self.at as f64 / MS as f64, self.property, self.text)
+        write!(
+            f,
+            "at {:.3} ms: {}: {}",
+            self.at as f64 / MS as f64,
+            self.property,
+            self.text
+        )
     }
 }
 
@@ -120,7 +126,10 @@ impl World {
     }
 
     /// Calls the observer with the world.
-    pub(super) fn with_observer<T>(&mut self, look: impl FnOnce(&mut dyn Observer, &World) -> T) -> T {
+    pub(super) fn with_observer<T>(
+        &mut self,
+        look: impl FnOnce(&mut dyn Observer, &World) -> T,
+    ) -> T {
         let mut observer = std::mem::replace(&mut self.observer, Box::new(NoopObserver));
         let seen = look(&mut *observer, self);
         self.observer = observer;

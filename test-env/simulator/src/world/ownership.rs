@@ -17,15 +17,23 @@ impl World {
         let suffice = self.config.partition.allows_serving(&self.cluster, counts);
         let members = self.members(|host| Some(host) != lone);
         let takes = |service: &Service| service.table(&self.cluster, &members).owner(0).is_some();
-        self.cluster.services.iter().map(|service| suffice && takes(service)).collect()
+        self.cluster
+            .services
+            .iter()
+            .map(|service| suffice && takes(service))
+            .collect()
     }
 
     /// Returns a view's members for the running hosts that `counts` selects, based on their actual state rather than
     /// their reports.
     pub fn members(&self, counts: impl Fn(usize) -> bool) -> BTreeMap<String, Member> {
         let unhealthy = |host: &Host| {
-            let failing =
-                self.config.services.iter().zip(&host.health_failures).filter(|(_, reasons)| **reasons > 0);
+            let failing = self
+                .config
+                .services
+                .iter()
+                .zip(&host.health_failures)
+                .filter(|(_, reasons)| **reasons > 0);
             failing.map(|(service, _)| service.name.clone()).collect()
         };
         let member = |host: &Host| {
@@ -37,15 +45,24 @@ impl World {
             })
         };
         let hosts = self.hosts.iter().enumerate().filter(|(i, _)| counts(*i));
-        hosts.filter_map(|(i, host)| Some((name(i), member(host)?))).collect()
+        hosts
+            .filter_map(|(i, host)| Some((name(i), member(host)?)))
+            .collect()
     }
 
     /// Returns the slices for which each host currently serves new flows, whether its kernel accepts them directly or
     /// relayed from another host.
     pub fn served_slices(&self) -> Vec<Mask> {
         let open = |host: &&Host| host.kernel.is_lease_valid(host.clock.read(self.now));
-        let mut serves: Vec<Mask> = (0..self.hosts.len()).map(|h| self.accepted_slices(h)).collect();
-        for (to, slices) in self.hosts.iter().filter(open).flat_map(|h| &h.kernel.holds.relaying) {
+        let mut serves: Vec<Mask> = (0..self.hosts.len())
+            .map(|h| self.accepted_slices(h))
+            .collect();
+        for (to, slices) in self
+            .hosts
+            .iter()
+            .filter(open)
+            .flat_map(|h| &h.kernel.holds.relaying)
+        {
             let other = &self.hosts[*to];
             if open(&other) {
                 serves[*to] = serves[*to].or(&slices.and(&other.kernel.holds.incoming));
@@ -68,7 +85,12 @@ impl World {
                 .iter()
                 .any(|(to, slices)| *to == host && slices.contains(slice))
         };
-        self.hosts.iter().enumerate().filter(|(_, other)| sends(other)).map(|(i, _)| i).collect()
+        self.hosts
+            .iter()
+            .enumerate()
+            .filter(|(_, other)| sends(other))
+            .map(|(i, _)| i)
+            .collect()
     }
 
     /// Returns the slices that a host's kernel currently accepts directly.

@@ -35,7 +35,12 @@ pub(super) struct DeliveryProbes {
 impl DeliveryProbes {
     pub(super) fn new(now: Time, agent: &Agent) -> Self {
         let monitor = DeliveryMonitor::new(now, probe_config(agent));
-        DeliveryProbes { monitor, socket: Vec::new(), counters: None, is_tap_open: false }
+        DeliveryProbes {
+            monitor,
+            socket: Vec::new(),
+            counters: None,
+            is_tap_open: false,
+        }
     }
 }
 
@@ -47,7 +52,12 @@ impl World {
     /// Returns how long a host may take to report a delivery failure. The last probe may be read one tick after it
     /// arrives, and the timeout is only checked once per tick.
     pub fn delivery_timeout(&self) -> SimTime {
-        let history = ProbeHistory::new(Time::default(), self.hosts.len(), 2, self.config.timing.lease);
+        let history = ProbeHistory::new(
+            Time::default(),
+            self.hosts.len(),
+            2,
+            self.config.timing.lease,
+        );
         on_slowest_clock(history.silence_timeout() + TICK_INTERVAL * 2)
     }
 
@@ -74,27 +84,54 @@ impl World {
     fn tick_delivery_monitor(&mut self, host: usize) {
         let h = &mut self.hosts[host];
         let (now, v4) = (h.clock.read(self.now), h.receives_client_traffic());
-        let clients = PerVersion { v4, v6: v4 && h.no_ipv6_delivery == 0 };
-        let (Some(agent), Some(probes)) = (&h.node, &mut h.probes) else { return };
-        let DeliveryProbes { monitor, socket, counters, is_tap_open } = probes;
+        let clients = PerVersion {
+            v4,
+            v6: v4 && h.no_ipv6_delivery == 0,
+        };
+        let (Some(agent), Some(probes)) = (&h.node, &mut h.probes) else {
+            return;
+        };
+        let DeliveryProbes {
+            monitor,
+            socket,
+            counters,
+            is_tap_open,
+        } = probes;
         if now < monitor.next_deadline() {
             return;
         }
         monitor.reconfigure(now, probe_config(agent));
         monitor.begin_tick(now, agent, true);
-        socket.drain(..).for_each(|probe| monitor.record(now, agent, &probe));
+        socket
+            .drain(..)
+            .for_each(|probe| monitor.record(now, agent, &probe));
         let round = monitor.poll_round(now, agent);
         let wanted = monitor.wanted_evidence(now, agent);
         let was_tap_open = std::mem::replace(is_tap_open, wanted.client_frames);
         // The simulated faults drop probes before they reach the host, so its counters see none of them.
-        let reading = wanted.counters.then(|| CounterReading { at: now, ..CounterReading::default() });
+        let reading = wanted.counters.then(|| CounterReading {
+            at: now,
+            ..CounterReading::default()
+        });
         let evidence = Evidence {
             counters: std::mem::replace(counters, reading).filter(|_| wanted.counters),
-            client_frames: is_tap_open.then(|| if was_tap_open { clients } else { PerVersion::default() }),
-            cannot_serve: PerVersion { v4: h.no_return_path > 0, v6: false },
+            client_frames: is_tap_open.then(|| {
+                if was_tap_open {
+                    clients
+                } else {
+                    PerVersion::default()
+                }
+            }),
+            cannot_serve: PerVersion {
+                v4: h.no_return_path > 0,
+                v6: false,
+            },
         };
         let input = monitor.assess(now, agent, &evidence);
-        round.into_iter().flat_map(|round| round.probes).for_each(|probe| self.flood(host, &Rc::new(probe)));
+        round
+            .into_iter()
+            .flat_map(|round| round.probes)
+            .for_each(|probe| self.flood(host, &Rc::new(probe)));
         if let Some(input) = input {
             self.feed(host, input);
         }
@@ -103,7 +140,10 @@ impl World {
     /// Delivers a probe to every other host that client traffic of its IP version reaches.
     fn flood(&mut self, from: usize, probe: &Rc<Probe>) {
         let sender = &self.hosts[from];
-        if !sender.can_send_frames() || sender.probes_lost > 0 || probe.v6 && sender.ipv6_replies_lost > 0 {
+        if !sender.can_send_frames()
+            || sender.probes_lost > 0
+            || probe.v6 && sender.ipv6_replies_lost > 0
+        {
             return;
         }
         let outbound_loss = sender.port.1.loss;
@@ -116,8 +156,10 @@ impl World {
                 && [outbound_loss, receiver.port.0.loss]
                     .iter()
                     .all(|loss| *loss == 0 || !self.rng.chance(*loss));
-            if let Some(probes) =
-                receiver.probes.as_mut().filter(|it| arrives && it.socket.len() < SOCKET_CAPACITY)
+            if let Some(probes) = receiver
+                .probes
+                .as_mut()
+                .filter(|it| arrives && it.socket.len() < SOCKET_CAPACITY)
             {
                 probes.socket.push(Rc::clone(probe));
             }
@@ -127,7 +169,10 @@ impl World {
     /// Returns whether a host is held down, because it reports a delivery failure or has not been free of faults for
     /// long enough.
     pub fn is_held_down(&self, host: usize) -> bool {
-        self.hosts[host].node.as_ref().is_some_and(|node| node.has_delivery_failure() || !node.is_stable())
+        self.hosts[host]
+            .node
+            .as_ref()
+            .is_some_and(|node| node.has_delivery_failure() || !node.is_stable())
     }
 }
 

@@ -11,8 +11,10 @@ use crate::name::name;
 use crate::relay::Mutation;
 
 /// The VIPs of a relay run. There are two, so that different hosts receive them.
-pub const VIPS: [IpAddr; 2] =
-    [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 53)), IpAddr::V4(Ipv4Addr::new(192, 0, 2, 54))];
+pub const VIPS: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(192, 0, 2, 53)),
+    IpAddr::V4(Ipv4Addr::new(192, 0, 2, 54)),
+];
 /// Age at which the router starts to send ARP requests for an entry. It uses the entry until one is answered.
 pub const ENTRY_LIFETIME: SimTime = 20_000 * MS;
 
@@ -28,7 +30,9 @@ pub struct NeighbourCache {
 impl World {
     /// Returns whether this is a relay run with the given mutation.
     pub fn is_mutated(&self, mutation: Mutation) -> bool {
-        self.config.relay.is_some_and(|relay| relay.mutation == Some(mutation))
+        self.config
+            .relay
+            .is_some_and(|relay| relay.mutation == Some(mutation))
     }
 
     /// Returns the hosts that would answer an ARP request for a VIP. A paused agent counts, because it answers from
@@ -43,15 +47,21 @@ impl World {
             };
             h.node.is_some() && vips.contains(&VIPS[vip])
         };
-        (0..self.hosts.len()).filter(|host| answers(&self.hosts[*host])).collect()
+        (0..self.hosts.len())
+            .filter(|host| answers(&self.hosts[*host]))
+            .collect()
     }
 
     /// Does what the daemon does for relay mode after each step of an agent.
     pub(super) fn tick_relay(&mut self, host: usize) {
-        let (is_silent, exits_at_once) =
-            (self.is_mutated(Mutation::NoAnnouncements), self.is_mutated(Mutation::NoLingering));
+        let (is_silent, exits_at_once) = (
+            self.is_mutated(Mutation::NoAnnouncements),
+            self.is_mutated(Mutation::NoLingering),
+        );
         let h = &mut self.hosts[host];
-        let (Some(agent), Some(role)) = (&h.node, &mut h.relay) else { return };
+        let (Some(agent), Some(role)) = (&h.node, &mut h.relay) else {
+            return;
+        };
         let now = h.clock.read(self.now);
         let routes = role.tick(now, agent);
         h.own_vips = role.own_vips(agent);
@@ -74,7 +84,9 @@ impl World {
     pub(super) fn prepare_relay_change(&mut self, host: usize) {
         let is_skipped = self.is_mutated(Mutation::LateRoutes);
         let h = &mut self.hosts[host];
-        let (Some(agent), Some(role), false) = (&h.node, &mut h.relay, is_skipped) else { return };
+        let (Some(agent), Some(role), false) = (&h.node, &mut h.relay, is_skipped) else {
+            return;
+        };
         if let Some(routes) = role.routes_before_change(agent) {
             self.queue_kernel_request(host, KernelRequest::Routes(routes));
         }
@@ -84,21 +96,43 @@ impl World {
     pub(super) fn route_client_frames(&mut self) -> Vec<usize> {
         for vip in 0..VIPS.len() {
             if self.neighbours.entries[vip].is_none_or(|(_, at)| self.now >= at + ENTRY_LIFETIME) {
-                self.answering_hosts(vip).into_iter().for_each(|host| self.send_arp(host, vip, false));
+                self.answering_hosts(vip)
+                    .into_iter()
+                    .for_each(|host| self.send_arp(host, vip, false));
             }
         }
-        let hosts: Vec<usize> = self.neighbours.entries.iter().flatten().map(|(host, _)| *host).collect();
-        hosts.iter().for_each(|host| self.hosts[*host].kernel.client_frames += 1);
+        let hosts: Vec<usize> = self
+            .neighbours
+            .entries
+            .iter()
+            .flatten()
+            .map(|(host, _)| *host)
+            .collect();
+        hosts
+            .iter()
+            .for_each(|host| self.hosts[*host].kernel.client_frames += 1);
         hosts
     }
 
     fn send_arp(&mut self, host: usize, vip: usize, is_gratuitous: bool) {
         let at = self.now + self.network.random_delay(&mut self.rng);
-        self.schedule(at, Event::Arp { host, vip, is_gratuitous });
+        self.schedule(
+            at,
+            Event::Arp {
+                host,
+                vip,
+                is_gratuitous,
+            },
+        );
     }
 
     /// Updates the router's cache. The last frame to arrive wins.
-    pub(super) fn receive_arp(&mut self, host: usize, vip: usize, is_gratuitous: bool) -> WorldChange {
+    pub(super) fn receive_arp(
+        &mut self,
+        host: usize,
+        vip: usize,
+        is_gratuitous: bool,
+    ) -> WorldChange {
         if is_gratuitous && self.now < self.neighbours.ignores_until {
             return WorldChange::Nothing;
         }

@@ -45,7 +45,8 @@ impl World {
     /// Returns whether client frames reach the hosts' network. On a flat network, other clients remain when one
     /// neighbour is unplugged.
     pub fn has_clients(&self) -> bool {
-        self.config.frames_every_ms > 0 && (self.router.down == 0 || self.config.router == Router::None)
+        self.config.frames_every_ms > 0
+            && (self.router.down == 0 || self.config.router == Router::None)
     }
 
     /// Returns whether a host knows a running machine outside the cluster.
@@ -56,7 +57,10 @@ impl World {
     /// Returns whether a host knows a machine outside the cluster, running or not.
     pub fn has_probe_target(&self, host: &Host) -> bool {
         self.config.router != Router::None
-            || host.node.as_ref().is_some_and(|agent| agent.reachability.has_target())
+            || host
+                .node
+                .as_ref()
+                .is_some_and(|agent| agent.reachability.has_target())
     }
 
     /// Delivers a client frame to every reachable host, or in relay mode to the hosts in the neighbour cache.
@@ -65,12 +69,16 @@ impl World {
         if !self.has_clients() {
             return;
         }
-        let (address, mac) = if self.router.down == 0 { (ADDRESS, MAC) } else { (OTHER_ADDRESS, OTHER_MAC) };
+        let (address, mac) = if self.router.down == 0 {
+            (ADDRESS, MAC)
+        } else {
+            (OTHER_ADDRESS, OTHER_MAC)
+        };
         let neighbour = (self.config.router == Router::None).then_some(address.into());
         let frame = ClientFrame { mac, neighbour };
         let recipients = self.config.relay.map(|_| self.route_client_frames());
-        for host in
-            (0..self.hosts.len()).filter(|host| recipients.as_ref().is_none_or(|it| it.contains(host)))
+        for host in (0..self.hosts.len())
+            .filter(|host| recipients.as_ref().is_none_or(|it| it.contains(host)))
         {
             let h = &mut self.hosts[host];
             if !h.receives_client_traffic() || self.rng.chance(h.port.0.loss.max(h.uplink_loss)) {
@@ -81,8 +89,10 @@ impl World {
                 continue;
             }
             let now = h.clock.read(self.now);
-            if let Some(agent) =
-                h.node.as_mut().filter(|it| !h.kernel.is_frozen && it.wants_client_frames(now))
+            if let Some(agent) = h
+                .node
+                .as_mut()
+                .filter(|it| !h.kernel.is_frozen && it.wants_client_frames(now))
             {
                 agent.reachability.handle_client_frame(frame);
             }
@@ -93,15 +103,34 @@ impl World {
     /// Sets an agent's probe targets and passes its probe results on to its peers.
     pub(super) fn update_targets(&mut self, host: usize) {
         let h = &mut self.hosts[host];
-        let Some(agent) = h.node.as_mut().filter(|_| h.paused_until <= self.now) else { return };
-        let routers: &[IpAddr] =
-            if self.config.router == Router::None { &[] } else { &[ADDRESS.into(), IPV6_ADDRESS] };
-        let can_probe = PerVersion { v4: !h.unplugged, v6: !h.unplugged && self.config.is_dual_stack };
+        let Some(agent) = h.node.as_mut().filter(|_| h.paused_until <= self.now) else {
+            return;
+        };
+        let routers: &[IpAddr] = if self.config.router == Router::None {
+            &[]
+        } else {
+            &[ADDRESS.into(), IPV6_ADDRESS]
+        };
+        let can_probe = PerVersion {
+            v4: !h.unplugged,
+            v6: !h.unplugged && self.config.is_dual_stack,
+        };
         agent.reachability.set_routers(routers, can_probe);
         let known = &agent.probe_results_for(&name(host)).routers;
-        if !agent.reachability.router_states().map(|(_, replies)| replies).eq(known.values().copied()) {
-            let routers = agent.reachability.router_states().map(|(at, replies)| (at.to_string(), replies));
-            let findings = ProbeResults { routers: routers.collect(), ..ProbeResults::default() };
+        if !agent
+            .reachability
+            .router_states()
+            .map(|(_, replies)| replies)
+            .eq(known.values().copied())
+        {
+            let routers = agent
+                .reachability
+                .router_states()
+                .map(|(at, replies)| (at.to_string(), replies));
+            let findings = ProbeResults {
+                routers: routers.collect(),
+                ..ProbeResults::default()
+            };
             self.feed(host, Input::ProbeResults(Box::new(findings)));
         } else if agent.is_probing_due(h.clock.read(self.now)) {
             self.follow_up(host);
@@ -112,7 +141,9 @@ impl World {
     pub(super) fn send_probes(&mut self, host: usize) {
         let h = &mut self.hosts[host];
         let now = h.clock.read(self.now);
-        let Some(agent) = h.node.as_mut().filter(|agent| agent.is_probing_due(now)) else { return };
+        let Some(agent) = h.node.as_mut().filter(|agent| agent.is_probing_due(now)) else {
+            return;
+        };
         for probe in agent.probe(now) {
             self.counts.router_probes += u64::from(probe.target.is_ipv4());
             let h = &self.hosts[host];
@@ -123,10 +154,21 @@ impl World {
                 && h.off_segment == 0
                 && (target.is_ipv4() || h.ipv6_replies_lost == 0);
             let frame = Content::Frame(Rc::from([0; 64]));
-            let there = out.delivery_time(&mut self.rng, self.now, &frame).filter(|_| is_connected);
+            let there = out
+                .delivery_time(&mut self.rng, self.now, &frame)
+                .filter(|_| is_connected);
             let replied = there.filter(|at| self.target_replies(target, host, *at));
-            if let Some(at) = replied.and_then(|at| into.delivery_time(&mut self.rng, at + MS, &frame)) {
-                self.schedule(at, Event::Reply { host, agent, from: target });
+            if let Some(at) =
+                replied.and_then(|at| into.delivery_time(&mut self.rng, at + MS, &frame))
+            {
+                self.schedule(
+                    at,
+                    Event::Reply {
+                        host,
+                        agent,
+                        from: target,
+                    },
+                );
             }
         }
     }
@@ -138,7 +180,10 @@ impl World {
             // The rate limits apply to ARP.
             _ if target.is_ipv6() => return true,
             Router::Plain | Router::None => return true,
-            Router::LimitsEachSource => (&mut self.hosts[host].arp_limit_full_at, LIMIT_FOR_EACH_SOURCE),
+            Router::LimitsEachSource => (
+                &mut self.hosts[host].arp_limit_full_at,
+                LIMIT_FOR_EACH_SOURCE,
+            ),
             Router::RateLimited => (&mut self.router.full_at, LIMIT),
         };
         let has_token = *full_at < at + interval * burst;
@@ -157,7 +202,11 @@ impl World {
             && (!h.kernel.is_frozen || h.queue_room > 0)
             && (h.uplink_loss == 0 || !self.rng.chance(h.uplink_loss));
         if let Some(agent) = h.node.as_mut().filter(|_| is_received) {
-            let mac = if from == IpAddr::from(OTHER_ADDRESS) { OTHER_MAC } else { MAC };
+            let mac = if from == IpAddr::from(OTHER_ADDRESS) {
+                OTHER_MAC
+            } else {
+                MAC
+            };
             agent.reachability.handle_reply(from, mac);
             self.notify_frame(host);
         }

@@ -9,12 +9,26 @@ use onemac_sim::world::World;
 
 /// Returns the probe results of a host that misses the IPv4 probes from these hosts.
 fn misses(hosts: &[usize], arrival: Arrival) -> Delivery {
-    let unseen = hosts.iter().map(|host| (name(*host), PerVersion { v4: true, v6: false }));
-    Delivery { missing: unseen.collect(), arrival }
+    let unseen = hosts.iter().map(|host| {
+        (
+            name(*host),
+            PerVersion {
+                v4: true,
+                v6: false,
+            },
+        )
+    });
+    Delivery {
+        missing: unseen.collect(),
+        arrival,
+    }
 }
 
 fn world_with_probe_results(sights: &[Delivery]) -> World {
-    let mut world = converged_cluster(&Config { probes: false, ..config(sights.len(), Partition::Serve) });
+    let mut world = converged_cluster(&Config {
+        probes: false,
+        ..config(sights.len(), Partition::Serve)
+    });
     for (host, sight) in sights.iter().enumerate() {
         world.feed(host, Input::Delivery(sight.clone()));
     }
@@ -35,31 +49,76 @@ fn delivery_failure_requires_a_peer_that_receives_probes() {
         (of_three(Filtered), &[true, true, true]),
         (of_three(Clients), &[true, true, true]),
         // One host's probes are lost in transit.
-        (vec![sees(), one_misses_all.clone(), one_misses_all], &[true, true, true]),
+        (
+            vec![sees(), one_misses_all.clone(), one_misses_all],
+            &[true, true, true],
+        ),
         // No host receives any probe.
         (
-            vec![misses(&[1, 2], Unknown), misses(&[0, 2], Unknown), misses(&[0, 1], Unknown)],
+            vec![
+                misses(&[1, 2], Unknown),
+                misses(&[0, 2], Unknown),
+                misses(&[0, 1], Unknown),
+            ],
             &[true, true, true],
         ),
         // Two of three hosts receive no probes, so the third one serves.
-        (vec![misses(&[1, 2], Unknown), misses(&[0, 2], Unknown), sees()], &[false, false, true]),
+        (
+            vec![misses(&[1, 2], Unknown), misses(&[0, 2], Unknown), sees()],
+            &[false, false, true],
+        ),
         // With two hosts, client frames break the tie.
-        (vec![misses(&[1], Nothing), Delivery { arrival: Clients, ..sees() }], &[false, true]),
-        (vec![misses(&[1], Clients), Delivery { arrival: Clients, ..sees() }], &[true, true]),
-        (vec![misses(&[1], Nothing), Delivery { arrival: Nothing, ..sees() }], &[true, true]),
+        (
+            vec![
+                misses(&[1], Nothing),
+                Delivery {
+                    arrival: Clients,
+                    ..sees()
+                },
+            ],
+            &[false, true],
+        ),
+        (
+            vec![
+                misses(&[1], Clients),
+                Delivery {
+                    arrival: Clients,
+                    ..sees()
+                },
+            ],
+            &[true, true],
+        ),
+        (
+            vec![
+                misses(&[1], Nothing),
+                Delivery {
+                    arrival: Nothing,
+                    ..sees()
+                },
+            ],
+            &[true, true],
+        ),
         (vec![misses(&[1], Dropped), sees()], &[false, true]),
-        (vec![misses(&[1], Nothing), misses(&[0], Nothing)], &[true, true]),
+        (
+            vec![misses(&[1], Nothing), misses(&[0], Nothing)],
+            &[true, true],
+        ),
     ] {
         let owned = owned(&world_with_probe_results(&sights));
         let serving: Vec<bool> = owned.iter().map(|slices| *slices > 0).collect();
-        assert_eq!((serving, owned.iter().sum::<u32>()), (serve.to_vec(), 16), "{sights:?}");
+        assert_eq!(
+            (serving, owned.iter().sum::<u32>()),
+            (serve.to_vec(), 16),
+            "{sights:?}"
+        );
     }
 }
 
 #[test]
 fn host_regains_its_share_after_delivery_recovers() {
     let blind = misses(&[1, 2], Arrival::Unknown);
-    let mut world = world_with_probe_results(&[blind.clone(), Delivery::default(), Delivery::default()]);
+    let mut world =
+        world_with_probe_results(&[blind.clone(), Delivery::default(), Delivery::default()]);
     assert!(status(&world, 1).hosts[0].report.no_delivery);
     for (sight, ms, serves) in [
         (Delivery::default(), 1500, false),
@@ -70,6 +129,10 @@ fn host_regains_its_share_after_delivery_recovers() {
     ] {
         world.feed(0, Input::Delivery(sight));
         advance(&mut world, ms);
-        assert_eq!(!world.accepted_slices(0).is_empty(), serves, "after {ms} ms");
+        assert_eq!(
+            !world.accepted_slices(0).is_empty(),
+            serves,
+            "after {ms} ms"
+        );
     }
 }

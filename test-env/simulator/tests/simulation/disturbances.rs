@@ -25,7 +25,11 @@ fn clusters(hosts: usize, first_seed: u64) -> impl Iterator<Item = (World, usize
             reads_together: true,
             frames_every_ms: if bit(1) { 0 } else { 100 },
             is_dual_stack: bit(2),
-            router: if bit(3) { Router::LimitsEachSource } else { Router::Plain },
+            router: if bit(3) {
+                Router::LimitsEachSource
+            } else {
+                Router::Plain
+            },
             ..config(hosts, Partition::Serve)
         };
         if seed.is_multiple_of(3) {
@@ -33,21 +37,37 @@ fn clusters(hosts: usize, first_seed: u64) -> impl Iterator<Item = (World, usize
         }
         config
     };
-    (first_seed..).map(variant).filter(|it| it.protocol(0) == it.protocol(1)).map(|config| {
-        let mut world = converged_cluster(&config);
-        advance(&mut world, config.seed * 137 % 1000);
-        world.counts = Default::default();
-        (world, config.seed as usize % 2)
-    })
+    (first_seed..)
+        .map(variant)
+        .filter(|it| it.protocol(0) == it.protocol(1))
+        .map(|config| {
+            let mut world = converged_cluster(&config);
+            advance(&mut world, config.seed * 137 % 1000);
+            world.counts = Default::default();
+            (world, config.seed as usize % 2)
+        })
 }
 
 fn pause(host: usize, ms: u64, queue: usize) -> Fault {
-    Fault::Freeze { host, ms, stops_clock: false, queue }
+    Fault::Freeze {
+        host,
+        ms,
+        stops_clock: false,
+        queue,
+    }
 }
 
 fn loss(host: usize, ms: u64, inbound: u64, outbound: u64) -> Fault {
-    let lossy = |loss| Impairment { loss, ..Impairment::default() };
-    Fault::Port { host, into: lossy(inbound), out: lossy(outbound), ms }
+    let lossy = |loss| Impairment {
+        loss,
+        ..Impairment::default()
+    };
+    Fault::Port {
+        host,
+        into: lossy(inbound),
+        out: lossy(outbound),
+        ms,
+    }
 }
 
 /// Returns every kind of pause and interruption.
@@ -55,7 +75,12 @@ fn disturbances(host: usize, ms: u64) -> [Fault; 6] {
     [
         pause(host, ms, 0),
         pause(host, ms, usize::MAX),
-        Fault::Freeze { host, ms, stops_clock: true, queue: 0 },
+        Fault::Freeze {
+            host,
+            ms,
+            stops_clock: true,
+            queue: 0,
+        },
         loss(host, ms, 1000, 1000),
         loss(host, ms, 1000, 0),
         loss(host, ms, 0, 1000),
@@ -63,7 +88,9 @@ fn disturbances(host: usize, ms: u64) -> [Fault; 6] {
 }
 
 fn incarnations(world: &World) -> Vec<u64> {
-    (0..world.hosts.len()).map(|host| node(world, host).incarnation()).collect()
+    (0..world.hosts.len())
+        .map(|host| node(world, host).incarnation())
+        .collect()
 }
 
 /// Returns, for each kind of disturbance, the number of runs in which it changed anything.
@@ -98,8 +125,15 @@ fn limit_is_between_half_a_lease_and_a_lease() {
             println!("{hosts} hosts, {ms} ms: changes in {changes:?} of 32 runs");
             changes == [0; 6]
         };
-        let limit = (350..=800).step_by(50).take_while(tolerates).last().unwrap_or(0);
-        assert!((HALF_A_LEASE_MS..800).contains(&limit), "{hosts} hosts: {limit} ms");
+        let limit = (350..=800)
+            .step_by(50)
+            .take_while(tolerates)
+            .last()
+            .unwrap_or(0);
+        assert!(
+            (HALF_A_LEASE_MS..800).contains(&limit),
+            "{hosts} hosts: {limit} ms"
+        );
     }
 }
 
@@ -123,7 +157,11 @@ fn stalling_peer_does_not_stop_the_healthy_host() {
             }
         }
     }
-    assert!(stops.is_empty(), "the healthy host stopped in {} of {runs} runs: {stops:?}", stops.len());
+    assert!(
+        stops.is_empty(),
+        "the healthy host stopped in {} of {runs} runs: {stops:?}",
+        stops.len()
+    );
 }
 
 #[test]
@@ -140,10 +178,16 @@ fn host_that_runs_only_briefly_between_stalls_keeps_its_connections() {
 /// The standby's last reports acknowledge nothing new, so it might be about to take over, and the active host has to stop.
 #[test]
 fn host_that_a_failing_peer_has_stopped_is_not_held_down_and_gets_its_role_back() {
-    for (mut world, _) in clusters(2, 0).filter(|(it, _)| it.config.services[0].mode != Mode::Shared).take(8)
+    for (mut world, _) in clusters(2, 0)
+        .filter(|(it, _)| it.config.services[0].mode != Mode::Shared)
+        .take(8)
     {
         // Make the less preferred host active.
-        world.inject_fault(Fault::Unhealthy { host: 0, service: 0, ms: 1000 });
+        world.inject_fault(Fault::Unhealthy {
+            host: 0,
+            service: 0,
+            ms: 1000,
+        });
         advance(&mut world, 3000);
         for _ in 0..3 {
             let before = incarnations(&world)[1];
@@ -151,7 +195,11 @@ fn host_that_a_failing_peer_has_stopped_is_not_held_down_and_gets_its_role_back(
             advance(&mut world, 550);
             world.inject_fault(pause(0, 1000, 0));
             advance(&mut world, 2000);
-            assert_ne!(incarnations(&world)[1], before, "the scenario must end the lease");
+            assert_ne!(
+                incarnations(&world)[1],
+                before,
+                "the scenario must end the lease"
+            );
             assert_eq!(owned(&world), [0, 16], "seed {}", world.config.seed);
             assert!(!world.is_held_down(1));
         }
@@ -161,10 +209,16 @@ fn host_that_a_failing_peer_has_stopped_is_not_held_down_and_gets_its_role_back(
 /// The paused host rejoins within milliseconds, while the standby's kernel is still applying the takeover.
 #[test]
 fn standby_that_has_become_active_keeps_the_role() {
-    for (mut world, _) in clusters(2, 0).filter(|(it, _)| it.config.services[0].mode != Mode::Shared).take(12)
+    for (mut world, _) in clusters(2, 0)
+        .filter(|(it, _)| it.config.services[0].mode != Mode::Shared)
+        .take(12)
     {
         let standby = usize::from(owned(&world)[0] > 0);
-        world.inject_fault(Fault::Kernel { host: standby, slow_ms: 80, refuses: 0 });
+        world.inject_fault(Fault::Kernel {
+            host: standby,
+            slow_ms: 80,
+            refuses: 0,
+        });
         world.inject_fault(pause(1 - standby, 810, 0));
         let is_active = |world: &World| !node(world, standby).own_claims()["default"].is_empty();
         assert_eq!(world.run(world.now + 2000 * MS, is_active), Ok(true));
@@ -176,15 +230,23 @@ fn standby_that_has_become_active_keeps_the_role() {
 /// The fourth pause holds the second host down too. If it rejoined before saying so, it would displace the first one for a moment.
 #[test]
 fn each_of_several_pauses_moves_the_role_at_most_once() {
-    for (mut world, _) in clusters(2, 0).filter(|(it, _)| it.config.services[0].mode != Mode::Shared).take(12)
+    for (mut world, _) in clusters(2, 0)
+        .filter(|(it, _)| it.config.services[0].mode != Mode::Shared)
+        .take(12)
     {
         for round in 1..=4 {
             let standby = usize::from(owned(&world)[0] > 0);
             world.inject_fault(pause(1 - standby, 810, usize::MAX));
-            let is_active = |world: &World| !node(world, standby).own_claims()["default"].is_empty();
+            let is_active =
+                |world: &World| !node(world, standby).own_claims()["default"].is_empty();
             assert_eq!(world.run(world.now + 2000 * MS, is_active), Ok(true));
             let has_lost_role = world.run(world.now + 4000 * MS, |world| !is_active(world));
-            assert_eq!(has_lost_role, Ok(false), "pause {round} with seed {}", world.config.seed);
+            assert_eq!(
+                has_lost_role,
+                Ok(false),
+                "pause {round} with seed {}",
+                world.config.seed
+            );
         }
     }
 }
@@ -207,14 +269,26 @@ fn loss_that_tcp_survives_rarely_breaks_connections() {
         broken.len(),
         stopped.len()
     );
-    assert!(broken.len().max(stopped.len()) <= RUNS / 100, "broken: {broken:?}, stopped: {stopped:?}");
+    assert!(
+        broken.len().max(stopped.len()) <= RUNS / 100,
+        "broken: {broken:?}, stopped: {stopped:?}"
+    );
 }
 
 /// Returns whether the other hosts keep their leases while the first one receives its frames in bursts.
 fn majority_survives_bursts(config: &Config, burst_ms: u64) -> bool {
-    let mut world = converged_cluster(&Config { seed: burst_ms, frames_every_ms: 0, ..config.clone() });
+    let mut world = converged_cluster(&Config {
+        seed: burst_ms,
+        frames_every_ms: 0,
+        ..config.clone()
+    });
     let (before, out) = (incarnations(&world), Impairment::default());
-    world.inject_fault(Fault::Port { host: 0, into: Impairment { burst_ms, ..out }, out, ms: 15_000 });
+    world.inject_fault(Fault::Port {
+        host: 0,
+        into: Impairment { burst_ms, ..out },
+        out,
+        ms: 15_000,
+    });
     advance(&mut world, 15_000);
     incarnations(&world)[1..] == before[1..]
 }
@@ -223,10 +297,17 @@ fn majority_survives_bursts(config: &Config, burst_ms: u64) -> bool {
 fn host_that_receives_in_bursts_costs_a_majority_no_lease() {
     let intervals_ms = || (300..=2500).step_by(100);
     // Without a router, the grades are equal, so the host does not yield.
-    let flat = Config { router: Router::None, ..config(4, Partition::Serve) };
+    let flat = Config {
+        router: Router::None,
+        ..config(4, Partition::Serve)
+    };
     for config in [&config(3, Partition::Serve), &flat] {
         for ms in intervals_ms() {
-            assert!(majority_survives_bursts(config, ms), "{} hosts, bursts every {ms} ms", config.hosts);
+            assert!(
+                majority_survives_bursts(config, ms),
+                "{} hosts, bursts every {ms} ms",
+                config.hosts
+            );
         }
     }
     let rejoins_at_once = flat.with_mutation(Mutation::NoHoldDown);
@@ -237,9 +318,21 @@ fn host_that_receives_in_bursts_costs_a_majority_no_lease() {
 #[test]
 fn host_with_a_slow_link_leaves_the_view_instead_of_handing_over() {
     for (mut world, host) in clusters(4, 0).take(8) {
-        let slow = Impairment { late_ms: 300, ..Impairment::default() };
-        world.inject_fault(Fault::Port { host, into: slow, out: slow, ms: 10_000 });
-        assert_eq!(world.run(world.now + 2000 * MS, |world| node(world, host).is_isolated()), Ok(true));
+        let slow = Impairment {
+            late_ms: 300,
+            ..Impairment::default()
+        };
+        world.inject_fault(Fault::Port {
+            host,
+            into: slow,
+            out: slow,
+            ms: 10_000,
+        });
+        assert_eq!(
+            world.run(world.now + 2000 * MS, |world| node(world, host)
+                .is_isolated()),
+            Ok(true)
+        );
     }
 }
 
@@ -254,7 +347,10 @@ fn failover_during_a_promise_waits_for_the_notice() {
         advance(&mut world, 1740);
         assert!(node(&world, host).is_peer_alive(&format!("ns{}", 1 - host)));
         assert_eq!(
-            world.run(world.now + ((250 + 1740) * 3 / 2 - 1740) * MS, |world| owned(world)[host] == 16),
+            world.run(
+                world.now + ((250 + 1740) * 3 / 2 - 1740) * MS,
+                |world| owned(world)[host] == 16
+            ),
             Ok(true)
         );
     }

@@ -15,7 +15,8 @@ use onemac_sim::fault::{AdminCommand, Fault, Incarnation, PlannedFault};
 use onemac_sim::name::name;
 use onemac_sim::network::Impairment;
 use onemac_sim::scenarios::{
-    advance, at, bits, config, converged_cluster, crashed_cluster, cut, node, owned, two_sides, violations,
+    advance, at, bits, config, converged_cluster, crashed_cluster, cut, node, owned, two_sides,
+    violations,
 };
 use onemac_sim::world::{Violation, World};
 
@@ -24,7 +25,12 @@ const BOTH: [Partition; 2] = [Partition::Serve, Partition::Majority];
 fn assert_no_violations(seeds: u64, plan: &[PlannedFault], config: &Config) {
     let broken = violations(seeds, None, plan, config);
     let first = broken.first().map(ToString::to_string).unwrap_or_default();
-    assert!(broken.is_empty(), "{:?}: {} of {seeds} runs: {first}", config.partition, broken.len());
+    assert!(
+        broken.is_empty(),
+        "{:?}: {} of {seeds} runs: {first}",
+        config.partition,
+        broken.len()
+    );
 }
 
 /// Checks only that no slice has two owners. This is for plans where nothing else is guaranteed.
@@ -32,7 +38,12 @@ fn assert_no_split_brain(seeds: u64, plan: &[PlannedFault], config: &Config) {
     let mut broken = violations(seeds, None, plan, config);
     broken.retain(|v| v.property == "never two owners");
     let first = broken.first().map(ToString::to_string).unwrap_or_default();
-    assert!(broken.is_empty(), "{:?}: {} of {seeds} runs: {first}", config.partition, broken.len());
+    assert!(
+        broken.is_empty(),
+        "{:?}: {} of {seeds} runs: {first}",
+        config.partition,
+        broken.len()
+    );
 }
 
 fn converges_within(world: &mut World, ms: u64) -> bool {
@@ -42,14 +53,19 @@ fn converges_within(world: &mut World, ms: u64) -> bool {
 #[test]
 fn restart_preserves_incarnation() {
     for policy in BOTH {
-        assert_no_violations(50, &[at(4000, Fault::Restart { host: 1 })], &config(3, policy));
+        assert_no_violations(
+            50,
+            &[at(4000, Fault::Restart { host: 1 })],
+            &config(3, policy),
+        );
     }
 }
 
 #[test]
 fn rolling_restart_preserves_all_incarnations() {
-    let plan: Vec<PlannedFault> =
-        (0..5).map(|host| at(4000 + 500 * host as u64, Fault::Restart { host })).collect();
+    let plan: Vec<PlannedFault> = (0..5)
+        .map(|host| at(4000 + 500 * host as u64, Fault::Restart { host }))
+        .collect();
     for policy in BOTH {
         assert_no_violations(20, &plan, &config(5, policy));
     }
@@ -58,21 +74,33 @@ fn rolling_restart_preserves_all_incarnations() {
 #[test]
 fn fails_over_when_kernel_rejects_renewals() {
     for policy in BOTH {
-        assert_no_violations(50, &[at(4000, Fault::NoRenewals { host: 1, ms: 4000 })], &config(4, policy));
+        assert_no_violations(
+            50,
+            &[at(4000, Fault::NoRenewals { host: 1, ms: 4000 })],
+            &config(4, policy),
+        );
     }
 }
 
 #[test]
 fn fails_over_when_kernel_hangs() {
     for policy in BOTH {
-        assert_no_violations(50, &[at(4000, Fault::KernelStuck { host: 1, ms: 4000 })], &config(4, policy));
+        assert_no_violations(
+            50,
+            &[at(4000, Fault::KernelStuck { host: 1, ms: 4000 })],
+            &config(4, policy),
+        );
     }
 }
 
 #[test]
 fn receive_failure_affects_only_the_faulty_host() {
     for policy in BOTH {
-        assert_no_violations(50, &[at(4000, Fault::CannotReceive { host: 0, ms: 4000 })], &config(5, policy));
+        assert_no_violations(
+            50,
+            &[at(4000, Fault::CannotReceive { host: 0, ms: 4000 })],
+            &config(5, policy),
+        );
     }
 }
 
@@ -81,10 +109,19 @@ fn receive_failure_affects_only_the_faulty_host() {
 #[test]
 #[ignore = "slow; test-env/test --all runs it"]
 fn receive_failure_on_joining_host_causes_no_disruption() {
-    for (policy, ms) in BOTH.into_iter().flat_map(|policy| [600, 830, 860, 2000].map(|ms| (policy, ms))) {
+    for (policy, ms) in BOTH
+        .into_iter()
+        .flat_map(|policy| [600, 830, 860, 2000].map(|ms| (policy, ms)))
+    {
         let plan = [
             at(500, Fault::Kill { host: 0 }),
-            at(600, Fault::Start { host: 0, incarnation: Incarnation::OtherConfig }),
+            at(
+                600,
+                Fault::Start {
+                    host: 0,
+                    incarnation: Incarnation::OtherConfig,
+                },
+            ),
             at(6000, Fault::CannotReceive { host: 0, ms }),
         ];
         assert_no_violations(50, &plan, &config(5, policy));
@@ -95,8 +132,10 @@ fn receive_failure_on_joining_host_causes_no_disruption() {
 #[test]
 fn restart_during_receive_failure_affects_only_the_faulty_host() {
     for ms in (50..800).step_by(50) {
-        let plan =
-            [at(4000, Fault::CannotReceive { host: 1, ms: 2000 }), at(4000 + ms, Fault::Restart { host: 1 })];
+        let plan = [
+            at(4000, Fault::CannotReceive { host: 1, ms: 2000 }),
+            at(4000 + ms, Fault::Restart { host: 1 }),
+        ];
         assert_no_violations(10, &plan, &config(4, Partition::Serve));
     }
 }
@@ -104,7 +143,11 @@ fn restart_during_receive_failure_affects_only_the_faulty_host() {
 #[test]
 fn send_failure_affects_only_the_faulty_host() {
     for policy in BOTH {
-        assert_no_violations(50, &[at(4000, Fault::CannotSend { host: 0, ms: 4000 })], &config(5, policy));
+        assert_no_violations(
+            50,
+            &[at(4000, Fault::CannotSend { host: 0, ms: 4000 })],
+            &config(5, policy),
+        );
     }
 }
 
@@ -112,7 +155,11 @@ fn send_failure_affects_only_the_faulty_host() {
 #[test]
 fn receiving_only_client_traffic_affects_only_the_faulty_host() {
     for policy in BOTH {
-        assert_no_violations(50, &[at(4000, cut(&[1, 2, 3, 4], &[0], 4000))], &config(5, policy));
+        assert_no_violations(
+            50,
+            &[at(4000, cut(&[1, 2, 3, 4], &[0], 4000))],
+            &config(5, policy),
+        );
     }
 }
 
@@ -121,11 +168,32 @@ fn receiving_only_client_traffic_affects_only_the_faulty_host() {
 fn joining_host_that_misses_large_reports_causes_no_disruption() {
     let plan = [
         at(4000, Fault::Kill { host: 0 }),
-        at(5500, Fault::SizeLimit { from: bits(&[1, 2, 3, 4]), to: bits(&[0]), bytes: 182, ms: 4000 }),
-        at(6000, Fault::Start { host: 0, incarnation: Incarnation::Later }),
+        at(
+            5500,
+            Fault::SizeLimit {
+                from: bits(&[1, 2, 3, 4]),
+                to: bits(&[0]),
+                bytes: 182,
+                ms: 4000,
+            },
+        ),
+        at(
+            6000,
+            Fault::Start {
+                host: 0,
+                incarnation: Incarnation::Later,
+            },
+        ),
     ];
     for policy in BOTH {
-        assert_no_violations(50, &plan, &Config { fault_phase_ms: 10_000, ..config(5, policy) });
+        assert_no_violations(
+            50,
+            &plan,
+            &Config {
+                fault_phase_ms: 10_000,
+                ..config(5, policy)
+            },
+        );
     }
 }
 
@@ -134,17 +202,28 @@ fn joining_host_that_misses_large_reports_causes_no_disruption() {
 fn failover_succeeds_while_a_peer_cannot_receive() {
     for policy in BOTH {
         for seed in 0..20 {
-            let config = Config { seed, ..config(5, policy) };
+            let config = Config {
+                seed,
+                ..config(5, policy)
+            };
             let mut world = converged_cluster(&config);
             world.hosts[0].cannot_receive = 1;
-            assert_eq!(world.run(world.now + 3000 * MS, |_| false), Ok(false), "{policy:?}, seed {seed}");
+            assert_eq!(
+                world.run(world.now + 3000 * MS, |_| false),
+                Ok(false),
+                "{policy:?}, seed {seed}"
+            );
             world.kill(2);
             let all_served = |w: &World| {
                 (1..5).map(|h| w.accepted_slices(h).len()).sum::<u32>() == config.slices
                     && w.accepted_slices(0).is_empty()
             };
             let within = world.now + config.recovery_bound();
-            assert_eq!(world.run(within, all_served), Ok(true), "{policy:?}, seed {seed}");
+            assert_eq!(
+                world.run(within, all_served),
+                Ok(true),
+                "{policy:?}, seed {seed}"
+            );
         }
     }
 }
@@ -157,7 +236,12 @@ fn host_that_hears_both_sides_does_not_vote_for_one() {
 #[test]
 fn reload_causes_no_disruption() {
     for gap_ms in [0, 1, 5, 300] {
-        let stage = |host: usize| at(4000 + gap_ms * host as u64, Fault::Stage { host, config: 1 });
+        let stage = |host: usize| {
+            at(
+                4000 + gap_ms * host as u64,
+                Fault::Stage { host, config: 1 },
+            )
+        };
         let plan: Vec<PlannedFault> = (0..6).map(stage).collect();
         for policy in BOTH {
             assert_no_violations(30, &plan, &config(6, policy));
@@ -170,20 +254,43 @@ fn reload_causes_no_disruption() {
 #[test]
 fn newly_started_host_does_not_trigger_config_switch() {
     let stage = |ms, host| at(ms, Fault::Stage { host, config: 1 });
-    let start = Fault::Start { host: 1, incarnation: Incarnation::Later };
-    let mut plan = vec![at(3000, Fault::Leave { host: 1 }), stage(5000, 0), at(5100, start), stage(5102, 1)];
+    let start = Fault::Start {
+        host: 1,
+        incarnation: Incarnation::Later,
+    };
+    let mut plan = vec![
+        at(3000, Fault::Leave { host: 1 }),
+        stage(5000, 0),
+        at(5100, start),
+        stage(5102, 1),
+    ];
     plan.extend((2..6).map(|host| stage(7000, host)));
     for policy in BOTH {
-        assert_no_violations(50, &plan, &Config { kind: RunKind::Operator, ..config(6, policy) });
+        assert_no_violations(
+            50,
+            &plan,
+            &Config {
+                kind: RunKind::Operator,
+                ..config(6, policy)
+            },
+        );
     }
 }
 
 /// Cases that would lose quorum are not tested, because the operator is warned beforehand and accepts the outage.
 #[test]
 fn graceful_leave_does_not_disrupt_peers() {
-    for (policy, hosts) in [(Partition::Serve, 2), (Partition::Serve, 3), (Partition::Majority, 3)] {
+    for (policy, hosts) in [
+        (Partition::Serve, 2),
+        (Partition::Serve, 3),
+        (Partition::Majority, 3),
+    ] {
         for host in 0..hosts {
-            assert_no_violations(20, &[at(4000, Fault::Leave { host })], &config(hosts, policy));
+            assert_no_violations(
+                20,
+                &[at(4000, Fault::Leave { host })],
+                &config(hosts, policy),
+            );
         }
     }
 }
@@ -207,21 +314,37 @@ fn drains_and_weight_changes_cause_no_disruption() {
 /// A host is excluded while it is silent. It is then heard again before it takes over, but still cannot receive.
 #[test]
 fn lease_ends_when_peer_returns_without_acknowledging() {
-    let plan = [at(4000, cut(&[0], &[1], 3000)), at(4000, cut(&[1], &[0], 650))];
+    let plan = [
+        at(4000, cut(&[0], &[1], 3000)),
+        at(4000, cut(&[1], &[0], 650)),
+    ];
     assert_no_violations(100, &plan, &config(2, Partition::Serve));
 }
 
 fn with_timing(heartbeat_ms: u64, lease_ms: u64, hosts: usize) -> Config {
     let ms = Duration::from_millis;
-    let timing = Timing { heartbeat: ms(heartbeat_ms), lease: ms(lease_ms) };
-    Config { timing, ..config(hosts, Partition::Serve) }
+    let timing = Timing {
+        heartbeat: ms(heartbeat_ms),
+        lease: ms(lease_ms),
+    };
+    Config {
+        timing,
+        ..config(hosts, Partition::Serve)
+    }
 }
 
 #[test]
 fn one_way_failure_with_short_leases_causes_no_split_brain() {
     for (loss, heartbeat_ms, lease_ms) in [(0, 50, 250), (100, 100, 500), (300, 50, 250)] {
         let plan = [
-            at(3500, Fault::DegradedNetwork { loss, duplicates: 0, slow_ms: 8 }),
+            at(
+                3500,
+                Fault::DegradedNetwork {
+                    loss,
+                    duplicates: 0,
+                    slow_ms: 8,
+                },
+            ),
             at(4000, cut(&[0], &[1], 2000)),
         ];
         assert_no_split_brain(200, &plan, &with_timing(heartbeat_ms, lease_ms, 2));
@@ -234,8 +357,23 @@ fn joining_host_does_not_take_over_before_it_is_heard() {
     let plan = [
         at(1000, Fault::Kill { host: 1 }),
         at(4900, cut(&[0], &[1], 4000)),
-        at(4900, Fault::Link { from: bits(&[1]), to: bits(&[0]), loss: 0, late_ms: 100, ms: 4000 }),
-        at(5000, Fault::Start { host: 1, incarnation: Incarnation::Later }),
+        at(
+            4900,
+            Fault::Link {
+                from: bits(&[1]),
+                to: bits(&[0]),
+                loss: 0,
+                late_ms: 100,
+                ms: 4000,
+            },
+        ),
+        at(
+            5000,
+            Fault::Start {
+                host: 1,
+                incarnation: Incarnation::Later,
+            },
+        ),
     ];
     assert_no_violations(50, &plan, &config(2, Partition::Serve));
 }
@@ -247,8 +385,23 @@ fn joining_host_does_not_require_shortening_a_lease() {
     let plan = [
         at(1000, Fault::Kill { host: 1 }),
         at(4900, cut(&[0], &[1], 4000)),
-        at(4900, Fault::Link { from: bits(&[1]), to: bits(&[0]), loss: 0, late_ms: 300, ms: 250 }),
-        at(5000, Fault::Start { host: 1, incarnation: Incarnation::Later }),
+        at(
+            4900,
+            Fault::Link {
+                from: bits(&[1]),
+                to: bits(&[0]),
+                loss: 0,
+                late_ms: 300,
+                ms: 250,
+            },
+        ),
+        at(
+            5000,
+            Fault::Start {
+                host: 1,
+                incarnation: Incarnation::Later,
+            },
+        ),
         at(5140, Fault::KernelStuck { host: 0, ms: 800 }),
     ];
     assert_no_violations(100, &plan, &config(2, Partition::Serve));
@@ -258,11 +411,31 @@ fn joining_host_does_not_require_shortening_a_lease() {
 #[test]
 fn stale_checkpoint_causes_no_split_brain() {
     let plan = [
-        at(4000, Fault::NoCheckpoint { host: 0, ms: 4000, removed: false }),
-        at(4100, Fault::Unplug { host: 0, ms: 50, gossip_too: false }),
+        at(
+            4000,
+            Fault::NoCheckpoint {
+                host: 0,
+                ms: 4000,
+                removed: false,
+            },
+        ),
+        at(
+            4100,
+            Fault::Unplug {
+                host: 0,
+                ms: 50,
+                gossip_too: false,
+            },
+        ),
         at(4500, Fault::Kill { host: 2 }),
         at(6500, Fault::Kill { host: 0 }),
-        at(6600, Fault::Start { host: 0, incarnation: Incarnation::Same }),
+        at(
+            6600,
+            Fault::Start {
+                host: 0,
+                incarnation: Incarnation::Same,
+            },
+        ),
     ];
     for policy in BOTH {
         assert_no_violations(100, &plan, &config(4, policy));
@@ -274,17 +447,36 @@ fn stale_checkpoint_causes_no_split_brain() {
 fn replayed_reports_from_failed_host_do_not_block_agreement() {
     for policy in BOTH {
         for seed in 0..20 {
-            let config = Config { seed, ..config(3, policy) };
+            let config = Config {
+                seed,
+                ..config(3, policy)
+            };
             let plan = [
                 at(4000, Fault::Kill { host: 2 }),
                 at(6500, Fault::Kill { host: 1 }),
-                at(8000, Fault::Start { host: 1, incarnation: Incarnation::Later }),
-                at(8001, Fault::Replay { of: 2, to: 1, ms: 9000 }),
+                at(
+                    8000,
+                    Fault::Start {
+                        host: 1,
+                        incarnation: Incarnation::Later,
+                    },
+                ),
+                at(
+                    8001,
+                    Fault::Replay {
+                        of: 2,
+                        to: 1,
+                        ms: 9000,
+                    },
+                ),
             ];
             let mut world = World::new(config.clone(), &plan, Checks::new(&config, &plan));
             assert_eq!(world.run(8100 * MS, |_| false), Ok(false));
             let within = (config.recovery_bound() / MS) as u64;
-            assert!(converges_within(&mut world, within), "{policy:?}, seed {seed}");
+            assert!(
+                converges_within(&mut world, within),
+                "{policy:?}, seed {seed}"
+            );
         }
     }
 }
@@ -296,7 +488,14 @@ fn delayed_reports_from_failed_host_cause_no_disruption() {
     let plan = [
         at(4000, Fault::CannotSend { host: 2, ms: 1000 }),
         at(4700, Fault::Kill { host: 2 }),
-        at(7000, Fault::Replay { of: 2, to: 0, ms: 500 }),
+        at(
+            7000,
+            Fault::Replay {
+                of: 2,
+                to: 0,
+                ms: 500,
+            },
+        ),
     ];
     for policy in BOTH {
         assert_no_violations(50, &plan, &config(4, policy));
@@ -310,13 +509,18 @@ fn delayed_reports_from_failed_host_cause_no_disruption() {
 fn leaving_host_with_connections_does_not_block_agreement() {
     for all_anew in [false, true] {
         // With the other policy, ns3 would serve the clients on its side in the meantime.
-        let mut world = converged_cluster(&Config { connections_end: 0, ..config(5, Partition::Majority) });
+        let mut world = converged_cluster(&Config {
+            connections_end: 0,
+            ..config(5, Partition::Majority)
+        });
         world.inject_fault(Fault::Leave { host: 3 });
         advance(&mut world, 1000);
         world.inject_fault(cut(&[3], &[0, 1, 2, 4], 2000));
         world.inject_fault(cut(&[0, 1, 2, 4], &[3], 2000));
         advance(&mut world, 1500);
-        [0, 1, 2, 4].into_iter().for_each(|host| world.inject_fault(Fault::Stage { host, config: 1 }));
+        [0, 1, 2, 4]
+            .into_iter()
+            .for_each(|host| world.inject_fault(Fault::Stage { host, config: 1 }));
         advance(&mut world, 2000);
         world.kill(4);
         if all_anew {
@@ -324,7 +528,11 @@ fn leaving_host_with_connections_does_not_block_agreement() {
             (0..3).for_each(|host| world.start(host, Incarnation::Later));
         }
         advance(&mut world, 4000);
-        assert_eq!(owned(&world).iter().sum::<u32>(), 16, "all anew: {all_anew}");
+        assert_eq!(
+            owned(&world).iter().sum::<u32>(),
+            16,
+            "all anew: {all_anew}"
+        );
     }
 }
 
@@ -356,13 +564,47 @@ fn leases_survive_delayed_last_report_from_failed_host() {
 fn returning_host_causes_no_disruption() {
     type Away = fn(u64) -> Vec<PlannedFault>;
     let ways: [(&str, Away); 7] = [
-        ("mute", |ms| vec![at(4000, Fault::CannotSend { host: 1, ms })]),
-        ("deaf", |ms| vec![at(4000, Fault::CannotReceive { host: 1, ms })]),
-        ("unplugged", |ms| vec![at(4000, Fault::Unplug { host: 1, ms, gossip_too: true })]),
-        ("unplugged but for gossip", |ms| vec![at(4000, Fault::Unplug { host: 1, ms, gossip_too: false })]),
-        ("stopped", |ms| vec![at(4000, Fault::Pause { host: 1, ms, kernel_continues: true })]),
+        ("mute", |ms| {
+            vec![at(4000, Fault::CannotSend { host: 1, ms })]
+        }),
+        ("deaf", |ms| {
+            vec![at(4000, Fault::CannotReceive { host: 1, ms })]
+        }),
+        ("unplugged", |ms| {
+            vec![at(
+                4000,
+                Fault::Unplug {
+                    host: 1,
+                    ms,
+                    gossip_too: true,
+                },
+            )]
+        }),
+        ("unplugged but for gossip", |ms| {
+            vec![at(
+                4000,
+                Fault::Unplug {
+                    host: 1,
+                    ms,
+                    gossip_too: false,
+                },
+            )]
+        }),
+        ("stopped", |ms| {
+            vec![at(
+                4000,
+                Fault::Pause {
+                    host: 1,
+                    ms,
+                    kernel_continues: true,
+                },
+            )]
+        }),
         ("killed", |ms| {
-            let start = Fault::Start { host: 1, incarnation: Incarnation::Same };
+            let start = Fault::Start {
+                host: 1,
+                incarnation: Incarnation::Same,
+            };
             vec![at(4000, Fault::Kill { host: 1 }), at(4000 + ms, start)]
         }),
         ("deaf, then heard again", |ms| {
@@ -376,21 +618,36 @@ fn returning_host_causes_no_disruption() {
     for policy in BOTH {
         for (way, faults) in ways {
             for ms in (50..1500).step_by(40) {
-                let found =
-                    violations(4, None, &faults(ms), &Config { fault_phase_ms: 6500, ..config(3, policy) });
+                let found = violations(
+                    4,
+                    None,
+                    &faults(ms),
+                    &Config {
+                        fault_phase_ms: 6500,
+                        ..config(3, policy)
+                    },
+                );
                 let told = |first: &Violation| format!("{policy:?}, {way} for {ms} ms: {first}");
                 broken.extend(found.first().map(told));
             }
         }
     }
-    assert!(broken.is_empty(), "{} times:\n{}", broken.len(), broken.join("\n"));
+    assert!(
+        broken.is_empty(),
+        "{} times:\n{}",
+        broken.len(),
+        broken.join("\n")
+    );
 }
 
 /// All other hosts have failed and there is little client traffic. The host must not conclude that it is isolated.
 #[test]
 fn last_host_serves_with_little_client_traffic() {
     for frames_every_ms in [100, 500, 2000] {
-        let config = Config { frames_every_ms, ..config(2, Partition::Serve) };
+        let config = Config {
+            frames_every_ms,
+            ..config(2, Partition::Serve)
+        };
         assert_no_violations(20, &[at(4000, Fault::Kill { host: 0 })], &config);
     }
 }
@@ -401,12 +658,23 @@ fn ignores_reports_from_unconfigured_hosts() {
     let mut world = converged_cluster(&config(3, Partition::Serve));
     let config = world.cluster.config;
     for seq in 1..100 {
-        let stamp = Stamp { incarnation: 5, seq };
-        let report = Arc::new(Report::minimal("stranger".into(), stamp, config, HostState::Serving));
+        let stamp = Stamp {
+            incarnation: 5,
+            seq,
+        };
+        let report = Arc::new(Report::minimal(
+            "stranger".into(),
+            stamp,
+            config,
+            HostState::Serving,
+        ));
         (0..3).for_each(|host| {
             world.feed(
                 host,
-                Input::ReportsReceived(vec![ReceivedReport::for_receiver(&name(host), Arc::clone(&report))]),
+                Input::ReportsReceived(vec![ReceivedReport::for_receiver(
+                    &name(host),
+                    Arc::clone(&report),
+                )]),
             )
         });
         assert!(is_converged(&world));
@@ -417,12 +685,24 @@ fn ignores_reports_from_unconfigured_hosts() {
 #[test]
 fn cluster_survives_maximum_incarnation_number() {
     let mut world = converged_cluster(&config(3, Partition::Serve));
-    let stamp = Stamp { incarnation: u64::MAX, seq: 1 };
+    let stamp = Stamp {
+        incarnation: u64::MAX,
+        seq: 1,
+    };
     let config = world.cluster.config;
-    let report = Arc::new(Report::minimal("ns0".into(), stamp, config, HostState::Serving));
-    world.feed(0, Input::ReportsReceived(vec![ReceivedReport::for_receiver(&name(0), report)]));
-    let others_serve =
-        |w: &World| w.accepted_slices(1).len() + w.accepted_slices(2).len() == 16 || is_converged(w);
+    let report = Arc::new(Report::minimal(
+        "ns0".into(),
+        stamp,
+        config,
+        HostState::Serving,
+    ));
+    world.feed(
+        0,
+        Input::ReportsReceived(vec![ReceivedReport::for_receiver(&name(0), report)]),
+    );
+    let others_serve = |w: &World| {
+        w.accepted_slices(1).len() + w.accepted_slices(2).len() == 16 || is_converged(w)
+    };
     assert_eq!(world.run(world.now + 4000 * MS, others_serve), Ok(true));
 }
 
@@ -432,31 +712,105 @@ fn cluster_survives_maximum_incarnation_number() {
 fn impaired_port_affects_only_its_own_host() {
     let none = Impairment::default();
     let damages = [
-        ("receives 3 % of its frames", Impairment { loss: 970, ..none }, none),
+        (
+            "receives 3 % of its frames",
+            Impairment { loss: 970, ..none },
+            none,
+        ),
         (
             "is 300 ms late in each direction",
-            Impairment { late_ms: 300, ..none },
-            Impairment { late_ms: 300, ..none },
+            Impairment {
+                late_ms: 300,
+                ..none
+            },
+            Impairment {
+                late_ms: 300,
+                ..none
+            },
         ),
-        ("answers 600 ms late", none, Impairment { late_ms: 600, ..none }),
-        ("hears 600 ms late", Impairment { late_ms: 600, ..none }, none),
-        ("gets its frames in one burst a second", Impairment { burst_ms: 1000, ..none }, none),
+        (
+            "answers 600 ms late",
+            none,
+            Impairment {
+                late_ms: 600,
+                ..none
+            },
+        ),
+        (
+            "hears 600 ms late",
+            Impairment {
+                late_ms: 600,
+                ..none
+            },
+            none,
+        ),
+        (
+            "gets its frames in one burst a second",
+            Impairment {
+                burst_ms: 1000,
+                ..none
+            },
+            none,
+        ),
         (
             "is late by 0 to 400 ms",
-            Impairment { jitter_ms: 400, ..none },
-            Impairment { jitter_ms: 400, ..none },
+            Impairment {
+                jitter_ms: 400,
+                ..none
+            },
+            Impairment {
+                jitter_ms: 400,
+                ..none
+            },
         ),
-        ("gets no large frames", Impairment { largest: 450, ..none }, none),
-        ("gets no datagrams", Impairment { no_datagrams: true, ..none }, none),
+        (
+            "gets no large frames",
+            Impairment {
+                largest: 450,
+                ..none
+            },
+            none,
+        ),
+        (
+            "gets no datagrams",
+            Impairment {
+                no_datagrams: true,
+                ..none
+            },
+            none,
+        ),
         ("receives nothing", Impairment { loss: 1000, ..none }, none),
         ("sends nothing", none, Impairment { loss: 1000, ..none }),
     ];
-    let config = Config { kind: RunKind::SingleHost(1), ..config(4, Partition::Serve) };
+    let config = Config {
+        kind: RunKind::SingleHost(1),
+        ..config(4, Partition::Serve)
+    };
     let mut broken = Vec::new();
     for (what, into, out) in damages {
-        let plan = [at(4000, Fault::Port { host: 1, into, out, ms: 12_000 })];
-        let found = violations(50, None, &plan, &Config { fault_phase_ms: 18_000, ..config.clone() });
-        broken.extend(found.first().map(|first| format!("{what}: {} of 50: {first:?}", found.len())));
+        let plan = [at(
+            4000,
+            Fault::Port {
+                host: 1,
+                into,
+                out,
+                ms: 12_000,
+            },
+        )];
+        let found = violations(
+            50,
+            None,
+            &plan,
+            &Config {
+                fault_phase_ms: 18_000,
+                ..config.clone()
+            },
+        );
+        broken.extend(
+            found
+                .first()
+                .map(|first| format!("{what}: {} of 50: {first:?}", found.len())),
+        );
     }
     assert!(broken.is_empty(), "{}", broken.join("\n"));
 }
@@ -465,14 +819,33 @@ fn impaired_port_affects_only_its_own_host() {
 /// arrives when the lease that it revokes has almost expired.
 #[test]
 fn host_delayed_by_a_lease_does_not_disrupt_majority() {
-    let config = Config { kind: RunKind::SingleHost(1), fault_phase_ms: 9000, ..config(4, Partition::Serve) };
-    let late = |late_ms| Impairment { late_ms, ..Impairment::default() };
+    let config = Config {
+        kind: RunKind::SingleHost(1),
+        fault_phase_ms: 9000,
+        ..config(4, Partition::Serve)
+    };
+    let late = |late_ms| Impairment {
+        late_ms,
+        ..Impairment::default()
+    };
     let mut broken = Vec::new();
     for into in [250, 330, 360, 390, 1000] {
         for out in [250, 425, 450, 475] {
-            let plan = [at(4000, Fault::Port { host: 1, into: late(into), out: late(out), ms: 4000 })];
+            let plan = [at(
+                4000,
+                Fault::Port {
+                    host: 1,
+                    into: late(into),
+                    out: late(out),
+                    ms: 4000,
+                },
+            )];
             let found = violations(7, None, &plan, &config);
-            broken.extend(found.first().map(|first| format!("{into} and {out} ms: {first:?}")));
+            broken.extend(
+                found
+                    .first()
+                    .map(|first| format!("{into} and {out} ms: {first:?}")),
+            );
         }
     }
     assert!(broken.is_empty(), "{}", broken.join("\n"));
@@ -485,14 +858,20 @@ fn foreign_cluster_causes_no_disruption() {
     for has_secret in [true, false] {
         let mut world = converged_cluster(&config(3, Partition::Serve));
         let incarnation = node(&world, 0).incarnation();
-        world.inject_fault(Fault::ForeignCluster { named: 0, has_secret });
+        world.inject_fault(Fault::ForeignCluster {
+            named: 0,
+            has_secret,
+        });
         world.kill(1);
         advance(&mut world, 3000);
         world.start(1, Incarnation::Later);
         assert_eq!(world.run(world.now + 3000 * MS, is_converged), Ok(true));
         assert_eq!(node(&world, 0).incarnation(), incarnation);
         assert_eq!(
-            world.hosts[2].node.as_mut().map(|agent| agent.frames.take_secret_reuse_detected()),
+            world.hosts[2]
+                .node
+                .as_mut()
+                .map(|agent| agent.frames.take_secret_reuse_detected()),
             Some(has_secret)
         );
     }
@@ -515,11 +894,30 @@ fn waits_for_foreign_owner_and_fails_over_on_lost_replies() {
 /// router to reveal its fault, it may be the one that serves afterwards.
 #[test]
 fn cluster_recovers_from_bidirectional_delay() {
-    let bursts = |burst_ms| Impairment { burst_ms, ..Impairment::default() };
-    let plan = [at(4000, Fault::Port { host: 1, into: bursts(687), out: bursts(535), ms: 60_000 })];
+    let bursts = |burst_ms| Impairment {
+        burst_ms,
+        ..Impairment::default()
+    };
+    let plan = [at(
+        4000,
+        Fault::Port {
+            host: 1,
+            into: bursts(687),
+            out: bursts(535),
+            ms: 60_000,
+        },
+    )];
     for seed in 60..100 {
-        let router = if seed % 2 == 1 { Router::Plain } else { Router::LimitsEachSource };
-        let config = Config { seed, router, ..config(4, Partition::Serve) };
+        let router = if seed % 2 == 1 {
+            Router::Plain
+        } else {
+            Router::LimitsEachSource
+        };
+        let config = Config {
+            seed,
+            router,
+            ..config(4, Partition::Serve)
+        };
         let mut world = World::new(config.clone(), &plan, Checks::new(&config, &plan));
         advance(&mut world, 12_000);
         for _ in 0..20 {

@@ -23,7 +23,13 @@ fn series(seeds: u64) -> Series {
 #[test]
 #[ignore = "slow; test-env/test --all runs it"]
 fn invariants_hold_in_two_thousand_runs() {
-    let summary = run_all(&Series { max_violations: 20, ..series(2000) }, |_| {});
+    let summary = run_all(
+        &Series {
+            max_violations: 20,
+            ..series(2000)
+        },
+        |_| {},
+    );
     assert_eq!(summary.violations, []);
     assert_eq!(summary.runs, 2000);
     // Verify the fault coverage: there must be many faults of every kind, and partitions with an owner on each side.
@@ -35,8 +41,14 @@ fn invariants_hold_in_two_thousand_runs() {
         "RepliesLost" | "Uplink" => *count > 15,
         _ => *count > 30,
     };
-    assert!(counts.faults.values().sum::<u64>() > 20_000 && summary.excused.times > 5, "{counts:?}");
-    assert!(counts.faults.len() == 37 && counts.faults.iter().all(is_frequent), "{counts:?}");
+    assert!(
+        counts.faults.values().sum::<u64>() > 20_000 && summary.excused.times > 5,
+        "{counts:?}"
+    );
+    assert!(
+        counts.faults.len() == 37 && counts.faults.iter().all(is_frequent),
+        "{counts:?}"
+    );
     // There must also be enough runs in which a fault may affect only one host.
     assert!(counts.impact_checked > 280, "{counts:?}");
 }
@@ -46,26 +58,48 @@ fn invariants_hold_in_two_thousand_runs() {
 #[test]
 fn invariants_hold_in_admin_runs() {
     for from in [10_000, 26_000] {
-        let summary = run_all(&Series { from, runs: Runs::Admin, ..series(250) }, |_| {});
+        let summary = run_all(
+            &Series {
+                from,
+                runs: Runs::Admin,
+                ..series(250)
+            },
+            |_| {},
+        );
         assert_eq!((summary.violations, summary.runs), (vec![], 250));
     }
 }
 
 #[test]
 fn pauses_cost_no_connections() {
-    let summary = run_all(&Series { runs: Runs::Pauses, ..series(300) }, |_| {});
+    let summary = run_all(
+        &Series {
+            runs: Runs::Pauses,
+            ..series(300)
+        },
+        |_| {},
+    );
     assert_eq!((summary.violations, summary.runs), (vec![], 300));
 }
 
 #[test]
 fn cluster_is_safe_and_recovers_behind_a_rate_limited_router() {
-    let summary = run_all(&Series { runs: Runs::RateLimited, ..series(100) }, |_| {});
+    let summary = run_all(
+        &Series {
+            runs: Runs::RateLimited,
+            ..series(100)
+        },
+        |_| {},
+    );
     assert_eq!((summary.violations, summary.runs), (vec![], 100));
 }
 
 #[test]
 fn majority_policy_never_allows_split_brain() {
-    let all = Series { partition: Some(Partition::Majority), ..series(300) };
+    let all = Series {
+        partition: Some(Partition::Majority),
+        ..series(300)
+    };
     let summary = run_all(&all, |_| {});
     assert_eq!((summary.violations, summary.excused.times), (vec![], 0));
 }

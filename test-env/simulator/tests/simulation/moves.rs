@@ -16,7 +16,12 @@ fn drain(world: &mut World, host: usize) {
 }
 
 fn relays(world: &World, host: usize) -> bool {
-    world.hosts[host].kernel.holds.relaying.iter().any(|(_, slices)| !slices.is_empty())
+    world.hosts[host]
+        .kernel
+        .holds
+        .relaying
+        .iter()
+        .any(|(_, slices)| !slices.is_empty())
 }
 
 /// The same packet may be in flight to both hosts.
@@ -43,8 +48,15 @@ fn moving_slice_is_redirected_when_next_owner_changes() {
         advance(&mut world, ms);
         drain(&mut world, 1);
         advance(&mut world, 1500);
-        assert_eq!(owned(&world), [0, 0, SLICES], "{ms} ms after the first drain");
-        assert!((0..3).all(|host| !relays(&world, host)), "{ms} ms after the first drain");
+        assert_eq!(
+            owned(&world),
+            [0, 0, SLICES],
+            "{ms} ms after the first drain"
+        );
+        assert!(
+            (0..3).all(|host| !relays(&world, host)),
+            "{ms} ms after the first drain"
+        );
     }
 }
 
@@ -63,7 +75,10 @@ fn host_reports_single_mode_service_until_released() {
     let gave_up_early = |w: &World| !w.accepted_slices(0).is_empty() && !holds(w, 0);
     assert_eq!(world.run(world.now + 1500 * MS, gave_up_early), Ok(false));
     let second = owned(&world).iter().position(|&owned| owned == SLICES);
-    assert_eq!([0, 1, 2].map(|host| holds(&world, host)), [0, 1, 2].map(|host| Some(host) == second));
+    assert_eq!(
+        [0, 1, 2].map(|host| holds(&world, host)),
+        [0, 1, 2].map(|host| Some(host) == second)
+    );
 }
 
 /// On one side of a partition, ns1 relays slices to ns2, which requests them from its kernel, reports that to ns1, and
@@ -72,14 +87,25 @@ fn host_reports_single_mode_service_until_released() {
 #[test]
 fn relayed_slice_counts_as_claimed_by_its_receiver() {
     let config = config(3, Partition::Serve);
-    let plan = [at(3000, cut(&[0], &[1, 2], 9999)), at(3000, cut(&[1, 2], &[0], 9999))];
+    let plan = [
+        at(3000, cut(&[0], &[1, 2], 9999)),
+        at(3000, cut(&[1, 2], &[0], 9999)),
+    ];
     let mut world = World::new(config.clone(), &plan, Checks::new(&config, &plan));
     assert_eq!(world.run(5000 * MS, |_| false), Ok(false));
-    world.inject_fault(Fault::Kernel { host: 2, slow_ms: 150, refuses: 0 });
+    world.inject_fault(Fault::Kernel {
+        host: 2,
+        slow_ms: 150,
+        refuses: 0,
+    });
     drain(&mut world, 1);
     assert_eq!(world.run(6000 * MS, |w| relays(w, 1)), Ok(true));
     advance(&mut world, 120);
-    world.inject_fault(Fault::Pause { host: 2, ms: 700, kernel_continues: true });
+    world.inject_fault(Fault::Pause {
+        host: 2,
+        ms: 700,
+        kernel_continues: true,
+    });
     world.network.clear_faults();
     advance(&mut world, 200);
     assert!(owned(&world)[0] <= SLICES / 2);

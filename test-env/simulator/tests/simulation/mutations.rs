@@ -34,27 +34,55 @@ const TESTED_ELSEWHERE: [&str; 15] = [
 fn scenario(rule: &str) -> Option<(Vec<PlannedFault>, Config)> {
     match rule {
         "votes" => Some((two_sides(), config(5, Partition::Majority))),
-        "confirmed-renewals" => {
-            Some((vec![at(4000, Fault::NoRenewals { host: 1, ms: 4000 })], config(4, Partition::Serve)))
-        }
-        "deaf-unawaited" => {
-            Some((vec![at(4000, Fault::CannotReceive { host: 1, ms: 4000 })], config(4, Partition::Serve)))
-        }
+        "confirmed-renewals" => Some((
+            vec![at(4000, Fault::NoRenewals { host: 1, ms: 4000 })],
+            config(4, Partition::Serve),
+        )),
+        "deaf-unawaited" => Some((
+            vec![at(4000, Fault::CannotReceive { host: 1, ms: 4000 })],
+            config(4, Partition::Serve),
+        )),
         "promise" => {
-            let freeze = |ms| Fault::Freeze { host: 1, ms, stops_clock: false, queue: 0 };
-            let config = Config { kind: RunKind::Pauses(1), ..config(2, Partition::Serve) };
+            let freeze = |ms| Fault::Freeze {
+                host: 1,
+                ms,
+                stops_clock: false,
+                queue: 0,
+            };
+            let config = Config {
+                kind: RunKind::Pauses(1),
+                ..config(2, Partition::Serve)
+            };
             Some((vec![at(4000, freeze(340)), at(4390, freeze(600))], config))
         }
         // ns0 crashes with a lease that relies on the promise, and ns1 has heard nothing from it since before its pause.
         "promise-notice" => {
-            let pause = Fault::Freeze { host: 1, ms: 200, stops_clock: false, queue: 0 };
-            let plan =
-                vec![at(4000, cut(&[0], &[1], 3000)), at(4100, pause), at(4530, Fault::Kill { host: 0 })];
+            let pause = Fault::Freeze {
+                host: 1,
+                ms: 200,
+                stops_clock: false,
+                queue: 0,
+            };
+            let plan = vec![
+                at(4000, cut(&[0], &[1], 3000)),
+                at(4100, pause),
+                at(4530, Fault::Kill { host: 0 }),
+            ];
             Some((plan, config(2, Partition::Serve)))
         }
         "blindness" => {
-            let fault = Fault::NoDelivery { host: 1, ms: 3_600_000, peer_frames_too: false };
-            Some((vec![at(4000, fault)], Config { kind: RunKind::Persistent, ..config(3, Partition::Serve) }))
+            let fault = Fault::NoDelivery {
+                host: 1,
+                ms: 3_600_000,
+                peer_frames_too: false,
+            };
+            Some((
+                vec![at(4000, fault)],
+                Config {
+                    kind: RunKind::Persistent,
+                    ..config(3, Partition::Serve)
+                },
+            ))
         }
         _ => None,
     }
@@ -64,11 +92,38 @@ fn scenario(rule: &str) -> Option<(Vec<PlannedFault>, Config)> {
 /// keeps relaying new connections to the new incarnation.
 fn restart_during_relay() -> (Vec<PlannedFault>, Config) {
     let plan = vec![
-        at(1480, Fault::Pause { host: 0, ms: 2726, kernel_continues: true }),
-        at(3177, Fault::NoCheckpoint { host: 0, ms: 1418, removed: true }),
-        at(3463, Fault::Kernel { host: 1, slow_ms: 80, refuses: 100 }),
+        at(
+            1480,
+            Fault::Pause {
+                host: 0,
+                ms: 2726,
+                kernel_continues: true,
+            },
+        ),
+        at(
+            3177,
+            Fault::NoCheckpoint {
+                host: 0,
+                ms: 1418,
+                removed: true,
+            },
+        ),
+        at(
+            3463,
+            Fault::Kernel {
+                host: 1,
+                slow_ms: 80,
+                refuses: 100,
+            },
+        ),
         at(4258, Fault::Kill { host: 0 }),
-        at(4562, Fault::Start { host: 0, incarnation: Incarnation::Same }),
+        at(
+            4562,
+            Fault::Start {
+                host: 0,
+                incarnation: Incarnation::Same,
+            },
+        ),
     ];
     (plan, Config::from_seed(81_001_673, Some(2), None))
 }
@@ -76,7 +131,11 @@ fn restart_during_relay() -> (Vec<PlannedFault>, Config) {
 /// Returns whether any run violates an invariant when this rule is disabled.
 fn is_detected(rule: &str, mutation: Mutation) -> bool {
     if let Some((plan, config)) = scenario(rule) {
-        let mut runs = (0..100).map(|seed| Config { seed, mutation: Some(mutation), ..config.clone() });
+        let mut runs = (0..100).map(|seed| Config {
+            seed,
+            mutation: Some(mutation),
+            ..config.clone()
+        });
         return runs.any(|config| run(&config, &plan, false).violation.is_some());
     }
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -86,7 +145,11 @@ fn is_detected(rule: &str, mutation: Mutation) -> bool {
         seeds: SEEDS,
         hosts: None,
         partition: None,
-        runs: if ["catching-up", "reset-wait"].contains(&rule) { Runs::Pauses } else { Runs::Mixed },
+        runs: if ["catching-up", "reset-wait"].contains(&rule) {
+            Runs::Pauses
+        } else {
+            Runs::Mixed
+        },
         mutation,
         threads,
         max_violations: 1,
@@ -96,9 +159,15 @@ fn is_detected(rule: &str, mutation: Mutation) -> bool {
 
 fn assert_detected(which: impl Fn(&str) -> bool) {
     let rules = RULES.iter().filter(|(rule, _)| which(rule));
-    let unnoticed: Vec<&str> =
-        rules.filter(|(rule, mutation)| !is_detected(rule, *mutation)).map(|(rule, _)| *rule).collect();
-    assert!(unnoticed.is_empty(), "nothing breaks without {}", unnoticed.join(", "));
+    let unnoticed: Vec<&str> = rules
+        .filter(|(rule, mutation)| !is_detected(rule, *mutation))
+        .map(|(rule, _)| *rule)
+        .collect();
+    assert!(
+        unnoticed.is_empty(),
+        "nothing breaks without {}",
+        unnoticed.join(", ")
+    );
 }
 
 #[test]
@@ -114,7 +183,10 @@ fn random_runs_detect_remaining_disabled_rules() {
 
 #[test]
 fn scenarios_pass_with_all_rules_enabled() {
-    for (plan, config) in RULES.iter().filter_map(|(rule, _)| scenario(rule)).chain([restart_during_relay()])
+    for (plan, config) in RULES
+        .iter()
+        .filter_map(|(rule, _)| scenario(rule))
+        .chain([restart_during_relay()])
     {
         assert_eq!(violations(100, None, &plan, &config), []);
     }
@@ -133,6 +205,11 @@ fn shortened_plan_violates_the_same_invariant() {
         .unwrap();
     let (short, again) = shorten(&config, &faults, &violation);
     assert_eq!(again.property, violation.property);
-    assert!(short.len() < faults.len(), "{} of {} faults", short.len(), faults.len());
+    assert!(
+        short.len() < faults.len(),
+        "{} of {} faults",
+        short.len(),
+        faults.len()
+    );
     assert_eq!(run(&config, &short, false).violation, Some(again));
 }

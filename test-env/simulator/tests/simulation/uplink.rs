@@ -13,20 +13,35 @@ const FOREVER: u64 = 3_600_000;
 /// Returns clusters that have been running for long enough to know their router.
 fn clusters(hosts: usize, router: Router) -> impl Iterator<Item = World> {
     (0..5).map(move |seed| {
-        let mut world = converged_cluster(&Config { seed, router, ..config(hosts, Partition::Serve) });
+        let mut world = converged_cluster(&Config {
+            seed,
+            router,
+            ..config(hosts, Partition::Serve)
+        });
         advance(&mut world, 8000 + seed * 200);
         world
     })
 }
 
 fn no_frames_to(far: &[usize]) -> Fault {
-    Fault::Uplink { far: bits(far), inbound_loss: 1000, blocks_outbound: false, ms: FOREVER }
+    Fault::Uplink {
+        far: bits(far),
+        inbound_loss: 1000,
+        blocks_outbound: false,
+        ms: FOREVER,
+    }
 }
 
 /// Asserts that the hosts in `serving` own all slices within `ms`, and keep them.
 fn assert_served_by(world: &mut World, serving: &[usize], ms: u64) {
-    let is_served = |world: &World| serving.iter().map(|host| owned(world)[*host]).sum::<u32>() == 16;
-    assert_eq!(world.run(world.now + ms * MS, is_served), Ok(true), "{:?}", world.config);
+    let is_served =
+        |world: &World| serving.iter().map(|host| owned(world)[*host]).sum::<u32>() == 16;
+    assert_eq!(
+        world.run(world.now + ms * MS, is_served),
+        Ok(true),
+        "{:?}",
+        world.config
+    );
     advance(world, 2000);
     assert_eq!(
         world.run(world.now + 30_000 * MS, |world| !is_served(world)),
@@ -57,14 +72,26 @@ fn quorum_yields_when_nothing_reaches_its_switch() {
 
 #[test]
 fn quorum_yields_when_few_frames_reach_its_switch() {
-    let lossy = Fault::Uplink { far: bits(&[0, 1]), inbound_loss: 900, blocks_outbound: false, ms: FOREVER };
+    let lossy = Fault::Uplink {
+        far: bits(&[0, 1]),
+        inbound_loss: 900,
+        blocks_outbound: false,
+        ms: FOREVER,
+    };
     let plan = [at(10_000, lossy)];
     // Seed 7 would include release 0.1, which publishes no probe results.
     for seed in 0..7 {
-        let config = Config { seed, ..config(3, Partition::Serve) };
+        let config = Config {
+            seed,
+            ..config(3, Partition::Serve)
+        };
         let mut world = World::new(config.clone(), &plan, Checks::new(&config, &plan));
         advance(&mut world, 30_000);
-        assert_eq!(world.run(60_000 * MS, |world| owned(world) != [0, 0, 16]), Ok(false), "seed {seed}");
+        assert_eq!(
+            world.run(60_000 * MS, |world| owned(world) != [0, 0, 16]),
+            Ok(false),
+            "seed {seed}"
+        );
     }
 }
 
@@ -73,10 +100,20 @@ fn hosts_behind_a_failed_uplink_yield_to_a_peer_that_boots_later() {
     let plan = [
         at(8000, Fault::PowerCut { host: 2 }),
         at(13_000, no_frames_to(&[0, 1])),
-        at(13_000, Fault::Start { host: 2, incarnation: Incarnation::Later }),
+        at(
+            13_000,
+            Fault::Start {
+                host: 2,
+                incarnation: Incarnation::Later,
+            },
+        ),
     ];
     for seed in 0..4 {
-        let config = Config { seed, kind: RunKind::Persistent, ..config(3, Partition::Serve) };
+        let config = Config {
+            seed,
+            kind: RunKind::Persistent,
+            ..config(3, Partition::Serve)
+        };
         let mut world = World::new(config.clone(), &plan, Checks::new(&config, &plan));
         advance(&mut world, 28_000);
         assert_eq!(owned(&world), [0, 0, 16], "seed {seed}");

@@ -5,7 +5,9 @@ use onemac_core::report::{PROTOCOL_VERSION, ServingRole, Stamp};
 use onemac_sim::config::Config;
 use onemac_sim::fault::{Fault, Incarnation};
 use onemac_sim::name::name;
-use onemac_sim::scenarios::{advance, config, converged_cluster, crashed_cluster, node, owned, status};
+use onemac_sim::scenarios::{
+    advance, config, converged_cluster, crashed_cluster, node, owned, status,
+};
 use onemac_sim::world::World;
 
 const SLICES: u32 = 16;
@@ -15,15 +17,28 @@ fn serve() -> Config {
 }
 
 fn start(world: &mut World, hosts: &[usize]) {
-    hosts.iter().for_each(|host| world.start(*host, Incarnation::Later));
+    hosts
+        .iter()
+        .for_each(|host| world.start(*host, Incarnation::Later));
 }
 
 /// For `ms` milliseconds, feeds `hosts` reports saying that ns2 uses a different version and has this role.
 fn feed_other_version(world: &mut World, hosts: &[usize], part: ServingRole, newer: bool, ms: u64) {
     for _ in 0..ms / 100 {
-        let stamp = Stamp { incarnation: 1, seq: world.now };
+        let stamp = Stamp {
+            incarnation: 1,
+            seq: world.now,
+        };
         for host in hosts {
-            world.feed(*host, Input::OtherVersion { host: name(2), stamp, part, newer });
+            world.feed(
+                *host,
+                Input::OtherVersion {
+                    host: name(2),
+                    stamp,
+                    part,
+                    newer,
+                },
+            );
         }
         advance(world, 100);
     }
@@ -31,7 +46,10 @@ fn feed_other_version(world: &mut World, hosts: &[usize], part: ServingRole, new
 
 /// Returns a host's current role and the number of slices that it accepts.
 fn role_and_slice_count(world: &World, host: usize) -> (ServingRole, u32) {
-    (node(world, host).report().serving_role(), world.accepted_slices(host).len())
+    (
+        node(world, host).report().serving_role(),
+        world.accepted_slices(host).len(),
+    )
 }
 
 #[test]
@@ -47,11 +65,20 @@ fn joining_host_waits_for_serving_peers_and_newer_candidates() {
         world.has_unmodelled_machines = true;
         start(&mut world, &[0, 1]);
         feed_other_version(&mut world, &[0, 1], part, newer, 3000);
-        let expected = waits.then(|| HoldReason::Version { hosts: [name(2)].into() });
+        let expected = waits.then(|| HoldReason::Version {
+            hosts: [name(2)].into(),
+        });
         for host in 0..2 {
-            assert_eq!(status(&world, host).hold, expected, "{part:?}, newer: {newer}");
+            assert_eq!(
+                status(&world, host).hold,
+                expected,
+                "{part:?}, newer: {newer}"
+            );
         }
-        assert_eq!(owned(&world).iter().sum::<u32>(), if waits { 0 } else { SLICES });
+        assert_eq!(
+            owned(&world).iter().sum::<u32>(),
+            if waits { 0 } else { SLICES }
+        );
         // The hosts with the other version are now down.
         advance(&mut world, 3000);
         assert_eq!(owned(&world).iter().sum::<u32>(), SLICES);
@@ -70,9 +97,18 @@ fn older_version_yields_to_a_newer_one_that_serves_or_is_about_to() {
         [1, 2].into_iter().for_each(|host| world.kill(host));
         advance(&mut world, 2000);
         feed_other_version(&mut world, &[0], part, newer, 2000);
-        assert_eq!(world.accepted_slices(0).is_empty(), !stays, "{part:?}, newer: {newer}");
+        assert_eq!(
+            world.accepted_slices(0).is_empty(),
+            !stays,
+            "{part:?}, newer: {newer}"
+        );
         advance(&mut world, 3000);
-        assert_eq!(world.accepted_slices(0).len(), SLICES, "{:?}", status(&world, 0));
+        assert_eq!(
+            world.accepted_slices(0).len(),
+            SLICES,
+            "{:?}",
+            status(&world, 0)
+        );
     }
 }
 
@@ -95,9 +131,20 @@ fn leaving_host_yields_to_newer_version() {
 fn ignores_other_version_from_unconfigured_host() {
     let mut world = converged_cluster(&config(2, Partition::Serve));
     let incarnation = node(&world, 0).incarnation();
-    let stamp = Stamp { incarnation: 1, seq: 1 };
+    let stamp = Stamp {
+        incarnation: 1,
+        seq: 1,
+    };
     for host in ["nobody".into(), name(0)] {
-        world.feed(0, Input::OtherVersion { host, stamp, part: ServingRole::Serving, newer: true });
+        world.feed(
+            0,
+            Input::OtherVersion {
+                host,
+                stamp,
+                part: ServingRole::Serving,
+                newer: true,
+            },
+        );
     }
     advance(&mut world, 2000);
     assert_eq!(node(&world, 0).incarnation(), incarnation);
@@ -116,7 +163,10 @@ fn waiting_host_announces_candidacy_for_one_expiry() {
             assert_eq!(role_and_slice_count(&world, 0), (ServingRole::Candidate, 0));
         }
         feed_other_version(&mut world, &[0], ServingRole::None, newer, 400);
-        assert_eq!(role_and_slice_count(&world, 0), (ServingRole::Serving, SLICES));
+        assert_eq!(
+            role_and_slice_count(&world, 0),
+            (ServingRole::Serving, SLICES)
+        );
     }
 }
 
@@ -131,7 +181,11 @@ fn short_pause_does_not_expire_peers_of_other_version() {
             start(&mut world, &[0]);
             advance(&mut world, offset);
             feed_other_version(&mut world, &[0], ServingRole::Serving, false, 5000);
-            world.inject_fault(Fault::Pause { host: 0, ms, kernel_continues: true });
+            world.inject_fault(Fault::Pause {
+                host: 0,
+                ms,
+                kernel_continues: true,
+            });
             advance(&mut world, ms);
             for _ in 0..3 {
                 advance(&mut world, 5);
@@ -161,7 +215,10 @@ fn run_both_versions(world: &mut World, ms: u64) -> (u32, u32) {
         advance(world, 20);
         let owned = owned(world);
         accepted = (owned[0] + owned[1], owned[2]);
-        assert!(accepted.0 == 0 || accepted.1 == 0, "both versions serve: {owned:?}");
+        assert!(
+            accepted.0 == 0 || accepted.1 == 0,
+            "both versions serve: {owned:?}"
+        );
     }
     accepted
 }
@@ -176,7 +233,11 @@ fn different_versions_never_serve_simultaneously() {
             run_both_versions(&mut world, later);
             start(&mut world, second);
             let (old, new) = run_both_versions(&mut world, 4000);
-            assert_eq!(old + new, SLICES, "{second:?} start {later} ms later: nobody serves");
+            assert_eq!(
+                old + new,
+                SLICES,
+                "{second:?} start {later} ms later: nobody serves"
+            );
         }
     }
 }
@@ -195,7 +256,11 @@ fn majority_does_not_wait_forever_for_newer_minority() {
 fn does_not_wait_for_newer_version_that_cannot_serve() {
     let mut world = two_versions(Partition::Serve);
     start(&mut world, &[0, 1, 2]);
-    world.inject_fault(Fault::Unplug { host: 2, ms: 10_000, gossip_too: false });
+    world.inject_fault(Fault::Unplug {
+        host: 2,
+        ms: 10_000,
+        gossip_too: false,
+    });
     assert_eq!(run_both_versions(&mut world, 9500), (SLICES, 0));
     assert_eq!(run_both_versions(&mut world, 4000), (SLICES, 0));
 }
@@ -213,7 +278,11 @@ fn last_host_of_a_version_hands_over_when_stopped() {
         run_both_versions(&mut world, 300);
         world.feed(leaver, Input::Resume { service: None });
         run_both_versions(&mut world, 6000);
-        assert_eq!(owned(&world).iter().sum::<u32>(), SLICES, "ns{leaver} leaves");
+        assert_eq!(
+            owned(&world).iter().sum::<u32>(),
+            SLICES,
+            "ns{leaver} leaves"
+        );
     }
 }
 
@@ -221,7 +290,11 @@ fn last_host_of_a_version_hands_over_when_stopped() {
 fn faults_are_sent_as_text_only_to_peers_that_need_it_and_end_with_the_fault() {
     for (protocol, needs_text) in [(8, true), (9, false), (PROTOCOL_VERSION, false)] {
         let mut world = converged_cluster(&config(2, Partition::Serve));
-        world.hosts[1].node.as_mut().expect("ns1 is running").emulate_protocol(protocol);
+        world.hosts[1]
+            .node
+            .as_mut()
+            .expect("ns1 is running")
+            .emulate_protocol(protocol);
         advance(&mut world, 2000);
         for count in [1, 0] {
             let agent = world.hosts[0].node.as_mut().expect("ns0 is running");

@@ -24,16 +24,31 @@ const RESET_TARGET_MS: f64 = 1000.0;
 #[derive(Args)]
 pub struct Options {
     /// Number of long-lived connections.
-    #[arg(long, value_name = "N", default_value_t = 2000, default_value_if("quick", "true", "300"))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 2000,
+        default_value_if("quick", "true", "300")
+    )]
     connections: usize,
     /// New connections per second.
     #[arg(long, value_name = "N", default_value_t = 100)]
     newcomers: u32,
     /// Number of operations (drain, resume, reload and so on).
-    #[arg(long, value_name = "N", default_value_t = 40, default_value_if("quick", "true", "10"))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 40,
+        default_value_if("quick", "true", "10")
+    )]
     moves: usize,
     /// Queries per second.
-    #[arg(long, value_name = "N", default_value_t = 10_000, default_value_if("quick", "true", "2000"))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 10_000,
+        default_value_if("quick", "true", "2000")
+    )]
     queries: u32,
     /// Number of hosts.
     #[arg(long, value_name = "N", default_value_t = 4)]
@@ -64,11 +79,18 @@ impl Options {
     }
 
     fn load(&self, connections: usize) -> Load {
-        Load { interval: Duration::from_millis(self.every), ..Load::with_connections(connections) }
+        Load {
+            interval: Duration::from_millis(self.every),
+            ..Load::with_connections(connections)
+        }
     }
 
     fn traffic(&self) -> Traffic {
-        Traffic { load: self.load(self.connections), newcomers: self.newcomers, seed: self.seed }
+        Traffic {
+            load: self.load(self.connections),
+            newcomers: self.newcomers,
+            seed: self.seed,
+        }
     }
 }
 
@@ -79,7 +101,11 @@ fn kind(name: &str) -> Result<Kind> {
 }
 
 pub fn run(options: Options) -> Result<ExitCode> {
-    let kinds = if options.kinds.is_empty() { &Kind::ALL[..] } else { &options.kinds };
+    let kinds = if options.kinds.is_empty() {
+        &Kind::ALL[..]
+    } else {
+        &options.kinds
+    };
     let script = Script::random(options.seed, options.hosts, options.moves, kinds);
     if options.script {
         print!("{script}");
@@ -92,17 +118,38 @@ pub fn run(options: Options) -> Result<ExitCode> {
     }
     if options.should_run("failure") {
         // The second run covers the case where other hosts hold connections in the failed host's slices.
-        let drained = [Operation::Drain(3), Operation::Drain(1), Operation::Resume(3)];
-        for (before, when) in [(&[][..], ""), (&drained, " whose slices have connections on other hosts")] {
+        let drained = [
+            Operation::Drain(3),
+            Operation::Drain(1),
+            Operation::Resume(3),
+        ];
+        for (before, when) in [
+            (&[][..], ""),
+            (&drained, " whose slices have connections on other hosts"),
+        ] {
             // Keep the total number of connections the same in both runs.
             let crowds = 1 + before.len();
-            let traffic = Traffic { load: options.load(options.connections / crowds), ..options.traffic() };
-            let report =
-                trial::run_host_failure(&Plan::hosts(options.hosts).default_timing(), before, traffic)?;
+            let traffic = Traffic {
+                load: options.load(options.connections / crowds),
+                ..options.traffic()
+            };
+            let report = trial::run_host_failure(
+                &Plan::hosts(options.hosts).default_timing(),
+                before,
+                traffic,
+            )?;
             say!("\nFailure of a host{when}: {report}");
             let reset_ms = report.slowest_reset_after_wait.as_millis() as f64;
-            say!("{}", Target::new("slowest reset in ms", reset_ms, RESET_TARGET_MS));
-            failures.extend(report.ensure_clients_reset(usize::MAX).err().map(|error| error.to_string()));
+            say!(
+                "{}",
+                Target::new("slowest reset in ms", reset_ms, RESET_TARGET_MS)
+            );
+            failures.extend(
+                report
+                    .ensure_clients_reset(usize::MAX)
+                    .err()
+                    .map(|error| error.to_string()),
+            );
         }
     }
     if options.should_run("dns") {
@@ -111,13 +158,24 @@ pub fn run(options: Options) -> Result<ExitCode> {
     for failure in &failures {
         eprintln!("Failed: {failure}");
     }
-    Ok(if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if failures.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn moves(options: &Options, script: &Script) -> Result<Vec<String>> {
-    let Options { connections, newcomers, hosts, seed, .. } = options;
+    let Options {
+        connections,
+        newcomers,
+        hosts,
+        seed,
+        ..
+    } = options;
     say!(
-        "{connections} connections, {newcomers} new ones per second, {hosts} hosts, {} operations (seed {seed})\n{COLUMN_HEADERS}",
+        "{connections} connections, {newcomers} new ones per second, {hosts} hosts, {} operations \
+         (seed {seed})\n{COLUMN_HEADERS}",
         script.moves.len()
     );
     let mut failures = Vec::new();
@@ -127,7 +185,11 @@ fn moves(options: &Options, script: &Script) -> Result<Vec<String>> {
         options.traffic(),
         |row| {
             say!("{row}");
-            failures.extend(row.ensure_no_disruption().err().map(|error| error.to_string()));
+            failures.extend(
+                row.ensure_no_disruption()
+                    .err()
+                    .map(|error| error.to_string()),
+            );
             Ok(())
         },
     )?;
@@ -137,23 +199,33 @@ fn moves(options: &Options, script: &Script) -> Result<Vec<String>> {
 
 /// Reports the number of queries sent and lost for each kind of operation.
 fn queries(options: &Options, script: &Script) -> Result<Vec<String>> {
-    say!("\n{} queries per second during {} operations", options.queries, script.moves.len());
+    say!(
+        "\n{} queries per second during {} operations",
+        options.queries,
+        script.moves.len()
+    );
     let mut by_kind: BTreeMap<Kind, (u32, u64, u64)> = BTreeMap::new();
     let mut failures = Vec::new();
     let calm = |counts| {
         say!("{:<32} {counts}", "baseline");
         Ok(())
     };
-    trial::run_queries(&Plan::hosts(options.hosts).default_timing(), script, options.queries, calm, |row| {
-        let (what, counts) = (row.done.operation, row.counts);
-        say!("{:<32} {counts}", what.to_string());
-        let (times, sent, lost) = by_kind.entry(what.kind()).or_default();
-        (*times, *sent, *lost) = (*times + 1, *sent + counts.sent, *lost + counts.lost);
-        if row.must_be_lossless() && counts.lost > 0 {
-            failures.push(format!("{what}: {} queries lost", counts.lost));
-        }
-        Ok(())
-    })?;
+    trial::run_queries(
+        &Plan::hosts(options.hosts).default_timing(),
+        script,
+        options.queries,
+        calm,
+        |row| {
+            let (what, counts) = (row.done.operation, row.counts);
+            say!("{:<32} {counts}", what.to_string());
+            let (times, sent, lost) = by_kind.entry(what.kind()).or_default();
+            (*times, *sent, *lost) = (*times + 1, *sent + counts.sent, *lost + counts.lost);
+            if row.must_be_lossless() && counts.lost > 0 {
+                failures.push(format!("{what}: {} queries lost", counts.lost));
+            }
+            Ok(())
+        },
+    )?;
     say!("\n{:<8} {:>5} {:>9} {:>7}", "kind", "times", "sent", "lost");
     for (kind, (times, sent, lost)) in by_kind {
         say!("{kind:<8} {times:>5} {sent:>9} {lost:>7}");

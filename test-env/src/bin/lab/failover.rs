@@ -21,7 +21,11 @@ const FAILING_SERVER: u8 = SERVERS + 1;
 /// The ports of [`numbered`] and of [`EchoServer`].
 const PORTS: [(&str, u16); 2] = [("udp", 7007), ("tcp", 7008)];
 /// Queries that show when every client is served again.
-const QUERY_LOAD: numbered::Load = numbered::Load { v4: 50, v6: 0, interval: Duration::from_millis(10) };
+const QUERY_LOAD: numbered::Load = numbered::Load {
+    v4: 50,
+    v6: 0,
+    interval: Duration::from_millis(10),
+};
 /// Multiplier for the query interval on an emulated machine, which is slower.
 const EMULATION_SLOWDOWN: u32 = 10;
 /// Time that IPVS needs to synchronise connections to the other directors.
@@ -62,9 +66,11 @@ impl Engine {
                 gateway,
                 (ForwardingMethod::Masqueraded, "nat with snat"),
             ],
-            Self::Ipvs => {
-                [(ForwardingMethod::Direct, "direct"), (ForwardingMethod::Tunnel, "tunnel"), gateway]
-            }
+            Self::Ipvs => [
+                (ForwardingMethod::Direct, "direct"),
+                (ForwardingMethod::Tunnel, "tunnel"),
+                gateway,
+            ],
         }
     }
 
@@ -73,7 +79,12 @@ impl Engine {
         match self {
             Self::Nft => vec![onemac("mh", false), Directors::Keepalived],
             Self::Ipvs => {
-                vec![onemac("wlc", true), onemac("mh", false), onemac("sh", false), Directors::Keepalived]
+                vec![
+                    onemac("wlc", true),
+                    onemac("mh", false),
+                    onemac("sh", false),
+                    Directors::Keepalived,
+                ]
             }
         }
     }
@@ -112,7 +123,12 @@ pub struct Options {
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     runs: u16,
     /// Number of long-lived connections.
-    #[arg(long, value_name = "N", default_value_t = 500, default_value_if("quick", "true", "60"))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 500,
+        default_value_if("quick", "true", "60")
+    )]
     connections: usize,
     /// Forwarding engine, for both onemac and keepalived.
     #[arg(long, value_enum, default_value = "nft")]
@@ -134,21 +150,26 @@ pub struct Options {
 impl Options {
     /// Returns the number of real servers in the configuration.
     fn configured_servers(&self) -> u8 {
-        if self.changes { FAILING_SERVER } else { SERVERS }
+        if self.changes {
+            FAILING_SERVER
+        } else {
+            SERVERS
+        }
     }
 }
 
 pub fn run(options: Options) -> Result<()> {
     if options.engine == Engine::Ipvs && !std::fs::exists("/proc/net/ip_vs")? {
         bail!(
-            "this kernel has no IPVS. Run the benchmark in the virtual machine: test-env/vm -- test-env/vm.d/failover"
+            "this kernel has no IPVS. Run the benchmark in the virtual machine: test-env/vm -- \
+             test-env/vm.d/failover"
         );
     }
     let _line = progress::show();
     if !options.json {
         say!(
-            "Two directors, {} real servers, {} connections. One director loses power. Median of {} runs, worst \
-             in brackets\n{:<21}{:<36}{:>14}",
+            "Two directors, {} real servers, {} connections. One director loses power. Median of \
+             {} runs, worst in brackets\n{:<21}{:<36}{:>14}",
             options.configured_servers(),
             options.connections,
             options.runs,
@@ -185,7 +206,10 @@ pub fn run(options: Options) -> Result<()> {
                 && way != ForwardingMethod::Masqueraded
                 && matches!(directors, Directors::Onemac { .. })
             {
-                failures.push(format!("{called}, {}: {lost} connections lost", figures.directors));
+                failures.push(format!(
+                    "{called}, {}: {lost} connections lost",
+                    figures.directors
+                ));
             }
         }
     }
@@ -196,8 +220,14 @@ pub fn run(options: Options) -> Result<()> {
 impl Directors {
     fn name(self) -> String {
         match self {
-            Self::Onemac { scheduler, sync: true } => format!("onemac, {scheduler} with sync"),
-            Self::Onemac { scheduler, sync: false } => format!("onemac, {scheduler}"),
+            Self::Onemac {
+                scheduler,
+                sync: true,
+            } => format!("onemac, {scheduler} with sync"),
+            Self::Onemac {
+                scheduler,
+                sync: false,
+            } => format!("onemac, {scheduler}"),
             Self::Keepalived => "keepalived".into(),
         }
     }
@@ -215,14 +245,28 @@ impl Measurements {
             (_, 0) => String::new(),
             some => format!("; the failed server had {}", count(some)),
         };
-        format!("{:<21}{:<36}{:>14}{of_dead_server}", self.way, self.directors, count(of(&|cut| cut.lost)))
+        format!(
+            "{:<21}{:<36}{:>14}{of_dead_server}",
+            self.way,
+            self.directors,
+            count(of(&|cut| cut.lost))
+        )
     }
 }
 
 /// Measures one power cut. Each cut uses a new lab, so both directors start from a clean state.
-fn cut(options: &Options, method: ForwardingMethod, directors: Directors) -> Result<PowerCutResult> {
+fn cut(
+    options: &Options,
+    method: ForwardingMethod,
+    directors: Directors,
+) -> Result<PowerCutResult> {
     let (engine, connections) = (options.engine, options.connections);
-    let lab = Lab::build(&plan(engine, method, directors, options.configured_servers()))?;
+    let lab = Lab::build(&plan(
+        engine,
+        method,
+        directors,
+        options.configured_servers(),
+    ))?;
     let by_themselves = matches!(method, ForwardingMethod::Direct | ForwardingMethod::Tunnel);
     let server = |number| match by_themselves {
         true => RealServer::start(&lab, number),
@@ -251,7 +295,12 @@ fn cut(options: &Options, method: ForwardingMethod, directors: Directors) -> Res
                 Engine::Ipvs => Forwarder::Ipvs,
             };
             let adverts = Duration::from_secs(1);
-            Keepalived { adverts, method, forwarder }.start(lab.hosts(), &servers, PORTS)?
+            Keepalived {
+                adverts,
+                method,
+                forwarder,
+            }
+            .start(lab.hosts(), &servers, PORTS)?
         }
         Directors::Onemac { .. } => {
             lab.start_agents()?;
@@ -261,9 +310,18 @@ fn cut(options: &Options, method: ForwardingMethod, directors: Directors) -> Res
         }
     };
 
-    let pace = if engine == Engine::Ipvs { EMULATION_SLOWDOWN } else { 1 };
-    let asking =
-        Clients::start(lab.clients(), numbered::Load { interval: QUERY_LOAD.interval * pace, ..QUERY_LOAD })?;
+    let pace = if engine == Engine::Ipvs {
+        EMULATION_SLOWDOWN
+    } else {
+        1
+    };
+    let asking = Clients::start(
+        lab.clients(),
+        numbered::Load {
+            interval: QUERY_LOAD.interval * pace,
+            ..QUERY_LOAD
+        },
+    )?;
     let usual = Load::with_connections(connections);
     let load = Load {
         only_v4: true,
@@ -276,8 +334,11 @@ fn cut(options: &Options, method: ForwardingMethod, directors: Directors) -> Res
     if engine == Engine::Ipvs {
         sleep(SYNC_DELAY);
     }
-    let served =
-        |since| lab.wait_until("every client is served", TIMEOUT, || Ok(asking.all_answered_since(since)));
+    let served = |since| {
+        lab.wait_until("every client is served", TIMEOUT, || {
+            Ok(asking.all_answered_since(since))
+        })
+    };
     served(Instant::now())?;
     if matches!(directors, Directors::Onemac { .. }) {
         // On a busy machine, a director may have released its slices in the meantime.
@@ -293,29 +354,47 @@ fn cut(options: &Options, method: ForwardingMethod, directors: Directors) -> Res
     served(Instant::now())?;
     // A connection that has not recovered by the deadline is reported as stalled.
     let _ = poll_until(2 * RECOVERY_TIMEOUT, || {
-        Ok(crowd.connections().iter().all(|one| one.ended.is_some() || one.current_wait < OUTAGE_THRESHOLD))
+        Ok(crowd
+            .connections()
+            .iter()
+            .all(|one| one.ended.is_some() || one.current_wait < OUTAGE_THRESHOLD))
     });
-    let (of_dead_server, others): (Vec<_>, Vec<_>) =
-        crowd.connections().into_iter().partition(|one| one.host == Some(FAILING_SERVER));
+    let (of_dead_server, others): (Vec<_>, Vec<_>) = crowd
+        .connections()
+        .into_iter()
+        .partition(|one| one.host == Some(FAILING_SERVER));
     asking.stop()?;
     Ok(PowerCutResult {
-        lost: others.iter().filter(|one| one.ended.is_some() || one.current_wait > RECOVERY_TIMEOUT).count(),
+        lost: others
+            .iter()
+            .filter(|one| one.ended.is_some() || one.current_wait > RECOVERY_TIMEOUT)
+            .count(),
         of_dead_server: of_dead_server.len(),
     })
 }
 
 /// Changes the real servers of the long-lived connections through both directors, then disconnects one server.
 fn change(lab: &Lab, servers: &[RealServer]) -> Result<()> {
-    let changes =
-        [(1, "weight", 0, Some("5")), (2, "drain", 1, None), (2, "add", 4, None), (1, "remove", 2, None)];
+    let changes = [
+        (1, "weight", 0, Some("5")),
+        (2, "drain", 1, None),
+        (2, "add", 4, None),
+        (1, "remove", 2, None),
+    ];
     for (host, command, server, weight) in changes {
         let server = servers[server].v4().to_string();
-        let arguments = [&["backend", command, &server][..], weight.as_slice(), &["--service", "lasting"]];
+        let arguments = [
+            &["backend", command, &server][..],
+            weight.as_slice(),
+            &["--service", "lasting"],
+        ];
         let done = lab.host(host).onemac(&arguments.concat())?;
         ensure!(done.code == 0, "{done:?}");
         sleep(CHANGE_INTERVAL);
     }
-    lab.switch().netns().ip(&format!("link set s{FAILING_SERVER} down"))?;
+    lab.switch()
+        .netns()
+        .ip(&format!("link set s{FAILING_SERVER} down"))?;
     sleep(CHANGE_INTERVAL);
     Ok(())
 }
@@ -336,23 +415,29 @@ fn plan(engine: Engine, way: ForwardingMethod, directors: Directors, servers: u8
     let (method, network) = match way {
         ForwardingMethod::Direct => ("method: direct", "192.0.2"),
         ForwardingMethod::Tunnel => ("method: tunnel", "192.0.2"),
-        ForwardingMethod::Gateway => {
-            ("method: nat, gateway: { address: 10.77.0.254, interface: eth1 }", "10.77.0")
-        }
+        ForwardingMethod::Gateway => (
+            "method: nat, gateway: { address: 10.77.0.254, interface: eth1 }",
+            "10.77.0",
+        ),
         ForwardingMethod::Masqueraded => ("method: nat, snat: true", "10.77.0"),
     };
-    let servers: Vec<String> =
-        (1..=servers).map(|number| format!("{{ address: {network}.{} }}", 150 + number)).collect();
+    let servers: Vec<String> = (1..=servers)
+        .map(|number| format!("{{ address: {network}.{} }}", 150 + number))
+        .collect();
     let service = |name: &str, port: u16, protocol: &str| {
         format!(
-            "  - {{ name: {name}, ports: [{port}], protocols: [{protocol}], backends: {{ engine: {}, scheduler: {by}, \
-             {method}, check: {{ type: tcp, port: 7008 }}, servers: [{}] }} }}\n",
+            "  - {{ name: {name}, ports: [{port}], protocols: [{protocol}], backends: {{ engine: \
+             {}, scheduler: {by}, {method}, check: {{ type: tcp, port: 7008 }}, servers: [{}] }} \
+             }}\n",
             engine.name(),
             servers.join(", ")
         )
     };
-    plan.config.more +=
-        &format!("services:\n{}{}", service("asking", 7007, "udp"), service("lasting", 7008, "tcp"));
+    plan.config.more += &format!(
+        "services:\n{}{}",
+        service("asking", 7007, "udp"),
+        service("lasting", 7008, "tcp")
+    );
     plan
 }
 
@@ -361,12 +446,16 @@ fn wait_healthy(lab: &Lab) -> Result<()> {
         for host in lab.hosts() {
             let status = host.status()?;
             let services = status["services"].as_array().context("no services")?;
-            let mut backends = services.iter().filter_map(|service| service["backends"].as_array()).flatten();
+            let mut backends = services
+                .iter()
+                .filter_map(|service| service["backends"].as_array())
+                .flatten();
             if backends.any(|backend| backend["healthy"] != true) {
                 return Ok(false);
             }
         }
         Ok(true)
     };
-    lab.wait_until("the servers to be healthy", TIMEOUT, healthy).map(drop)
+    lab.wait_until("the servers to be healthy", TIMEOUT, healthy)
+        .map(drop)
 }

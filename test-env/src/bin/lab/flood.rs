@@ -12,7 +12,11 @@ use onemac_test_env::watch::CpuUsage;
 use onemac_test_env::{AgentOptions, Host, Lab, Plan};
 use onemac_testkit::{progress, say};
 
-const LOAD: Load = Load { v4: 25, v6: 25, interval: Duration::from_millis(100) };
+const LOAD: Load = Load {
+    v4: 25,
+    v6: 25,
+    interval: Duration::from_millis(100),
+};
 
 /// Measures the CPU time that an agent spends on junk, forged and replayed datagrams. No lease may expire.
 #[derive(Args)]
@@ -35,23 +39,36 @@ pub fn run(options: Options) -> Result<()> {
     lab.wait_settled()?;
     let victim = lab.host(1);
     let kinds = kinds(&lab, victim, AgentOptions::default(), lab.host(2))?;
-    let (names, mut frames): (Vec<_>, Vec<_>) =
-        kinds.into_iter().map(|kind| (kind.name, kind.frames)).unzip();
+    let (names, mut frames): (Vec<_>, Vec<_>) = kinds
+        .into_iter()
+        .map(|kind| (kind.name, kind.frames))
+        .unzip();
     frames.push(interleave(&frames));
     frames.insert(0, Vec::new());
     let names = ["none"].into_iter().chain(names).chain(["all kinds mixed"]);
 
-    let lives = |lab: &Lab| lab.hosts().iter().map(Host::incarnation).collect::<Result<Vec<_>>>();
+    let lives = |lab: &Lab| {
+        lab.hosts()
+            .iter()
+            .map(Host::incarnation)
+            .collect::<Result<Vec<_>>>()
+    };
     let before = lives(&lab)?;
     say!(
-        "| frames sent to one agent | per second | share of a CPU | gossip dropped | queries lost | leases |\n|---|---|---|---|---|---|"
+        "| frames sent to one agent | per second | share of a CPU | gossip dropped | queries lost \
+         | leases |\n|---|---|---|---|---|---|"
     );
     for (name, frames) in names.zip(frames) {
         let clients = Clients::start(lab.clients(), LOAD)?;
-        let (ran, dropped, began) = (CpuUsage::for_agent(victim)?.ran, drops(victim)?, Instant::now());
+        let (ran, dropped, began) = (
+            CpuUsage::for_agent(victim)?.ran,
+            drops(victim)?,
+            Instant::now(),
+        );
         let flood = Flood::start(lab.neighbour(), frames, rate)?;
         progress::sleep_with_progress(name, span);
-        let share = (CpuUsage::for_agent(victim)?.ran - ran).as_secs_f64() / began.elapsed().as_secs_f64();
+        let share =
+            (CpuUsage::for_agent(victim)?.ran - ran).as_secs_f64() / began.elapsed().as_secs_f64();
         let sent = flood.stop()?;
         let results = clients.stop()?;
         results.ensure_no_duplicates(name)?;
@@ -60,7 +77,11 @@ pub fn run(options: Options) -> Result<()> {
             drops(victim)? - dropped,
             results.lost(),
             results.sent(),
-            if lives(&lab)? == before { "kept" } else { "EXPIRED" }
+            if lives(&lab)? == before {
+                "kept"
+            } else {
+                "EXPIRED"
+            }
         );
     }
     if lives(&lab)? != before {
@@ -72,6 +93,13 @@ pub fn run(options: Options) -> Result<()> {
 /// Returns the number of datagrams dropped because the gossip socket's buffer was full.
 fn drops(host: &Host) -> Result<u64> {
     let table = host.netns().run("cat", &["/proc/net/udp"])?;
-    let gossip = table.lines().find(|line| line.contains(":1F0A ")).context("no gossip socket")?;
-    Ok(gossip.split_whitespace().last().context("an empty line")?.parse()?)
+    let gossip = table
+        .lines()
+        .find(|line| line.contains(":1F0A "))
+        .context("no gossip socket")?;
+    Ok(gossip
+        .split_whitespace()
+        .last()
+        .context("an empty line")?
+        .parse()?)
 }

@@ -6,12 +6,21 @@ use onemac_test_env::addr;
 /// and hides the cluster MAC in outgoing frames. `own_mac` is the interface's address, and `sets` are further
 /// declarations.
 pub fn table(own_mac: &str, matches: &[String], sets: &str, accept: &str) -> String {
-    let slices: Vec<String> = (0..1024).map(|slice| format!("{slice} : goto leased")).collect();
+    let slices: Vec<String> = (0..1024)
+        .map(|slice| format!("{slice} : goto leased"))
+        .collect();
     let lookup = |matching: &String| {
-        let family = if matching.starts_with("ip6") { "ip6" } else { "ip" };
+        let family = if matching.starts_with("ip6") {
+            "ip6"
+        } else {
+            "ip"
+        };
         format!("{matching} jhash {family} saddr mod 1024 seed 0x1 vmap @slices\n")
     };
-    let (slices, lookups) = (slices.join(", "), matches.iter().map(lookup).collect::<String>());
+    let (slices, lookups) = (
+        slices.join(", "),
+        matches.iter().map(lookup).collect::<String>(),
+    );
     format!(
         "table netdev floor {{
             {sets}

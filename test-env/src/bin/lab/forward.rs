@@ -37,10 +37,20 @@ pub struct Options {
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
     /// Frames per round.
-    #[arg(long, value_name = "N", default_value_t = 20_000, default_value_if("quick", "true", "2000"))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 20_000,
+        default_value_if("quick", "true", "2000")
+    )]
     frames: usize,
     /// New connections per round of requests.
-    #[arg(long, value_name = "N", default_value_t = 200, default_value_if("quick", "true", "20"))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 200,
+        default_value_if("quick", "true", "20")
+    )]
     connections: usize,
     /// Smoke test: three short rounds.
     #[arg(long)]
@@ -63,30 +73,72 @@ fn requests(options: &Options) -> Result<()> {
     set_up_manual_director(&shared_by_hand, MANUAL_SHARED_DIRECTOR, &server, true)?;
     // A hardware switch floods frames for free, but this bridge would charge each copy to the sending thread.
     for port in ["lan", "s1", "s2", "s3"] {
-        lab.switch().netns().ip(&format!("link set {port} type bridge_slave flood off"))?;
+        lab.switch()
+            .netns()
+            .ip(&format!("link set {port} type bridge_slave flood off"))?;
     }
-    let listen = |port| server.netns().within(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?));
+    let listen = |port| {
+        server
+            .netns()
+            .within(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?))
+    };
     let (direct, nat) = (listen(DIRECT)?, listen(NAT)?);
     lab.start_agents()?;
     lab.wait_settled()?;
     let ways = [
         ("no director", (server.v4(), DIRECT).into(), &direct),
-        ("direct, plain nft", (MANUAL_DIRECTOR, DIRECT).into(), &direct),
-        ("direct, floor", (MANUAL_SHARED_DIRECTOR, DIRECT).into(), &direct),
+        (
+            "direct, plain nft",
+            (MANUAL_DIRECTOR, DIRECT).into(),
+            &direct,
+        ),
+        (
+            "direct, floor",
+            (MANUAL_SHARED_DIRECTOR, DIRECT).into(),
+            &direct,
+        ),
         ("direct, onemac", (addr::VIP4, DIRECT).into(), &direct),
-        ("nat with snat, plain nft", (MANUAL_DIRECTOR, NAT).into(), &nat),
-        ("nat with snat, floor", (MANUAL_SHARED_DIRECTOR, NAT).into(), &nat),
+        (
+            "nat with snat, plain nft",
+            (MANUAL_DIRECTOR, NAT).into(),
+            &nat,
+        ),
+        (
+            "nat with snat, floor",
+            (MANUAL_SHARED_DIRECTOR, NAT).into(),
+            &nat,
+        ),
         ("nat with snat, onemac", (addr::VIP4, NAT).into(), &nat),
     ];
     let ends = ways.map(|(_, at, listener)| (at, listener));
-    let all = time_requests(lab.clients(), &ends, options.rounds.into(), options.connections)?;
-    say!("{:<28}{:>24}{:>24}", "ns, and relative speed", "per request", "per new connection");
+    let all = time_requests(
+        lab.clients(),
+        &ends,
+        options.rounds.into(),
+        options.connections,
+    )?;
+    say!(
+        "{:<28}{:>24}{:>24}",
+        "ns, and relative speed",
+        "per request",
+        "per new connection"
+    );
     let cell = |ns: &[f64], straight: &[f64]| {
-        let speed = median(straight.iter().zip(ns).map(|(straight, ns)| straight / ns).collect());
+        let speed = median(
+            straight
+                .iter()
+                .zip(ns)
+                .map(|(straight, ns)| straight / ns)
+                .collect(),
+        );
         format!("{:.0}  {speed:.3}", median(ns.to_vec()))
     };
     for ((name, ..), way) in ways.iter().zip(&all) {
-        say!("{name:<28}{:>24}{:>24}", cell(&way.open, &all[0].open), cell(&way.new, &all[0].new));
+        say!(
+            "{name:<28}{:>24}{:>24}",
+            cell(&way.open, &all[0].open),
+            cell(&way.new, &all[0].new)
+        );
     }
     Ok(())
 }
@@ -103,9 +155,13 @@ fn set_up_manual_director(
     let (own, mac, to) = (director.mac(), server.mac(), server.v4());
     let forward = format!("ether daddr set {mac} ether saddr set {own} fwd to eth0");
     let direct = if is_shared {
-        let set = "set connections { type ipv4_addr . inet_service; size 65536; flags dynamic; timeout 1m; }";
+        let set = "set connections { type ipv4_addr . inet_service; size 65536; flags dynamic; \
+                   timeout 1m; }";
         let remember = "update @connections { ip saddr . tcp sport }";
-        let accept = format!("tcp dport {DIRECT} {remember} {forward}; {}", floor::deliver(&own));
+        let accept = format!(
+            "tcp dport {DIRECT} {remember} {forward}; {}",
+            floor::deliver(&own)
+        );
         floor::table(&own, &[format!("ip daddr {address}")], set, &accept)
     } else {
         format!(
@@ -121,9 +177,16 @@ fn set_up_manual_director(
             chain out {{ type nat hook postrouting priority srcnat; ct status dnat masquerade; }}
         }}"
     );
-    server.netns().ip(&format!("addr add {address}/32 dev lo"))?;
-    director.netns().ip(&format!("addr add {address}/32 dev eth0"))?;
-    director.netns().sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv4.conf.all.rp_filter", "2")])?;
+    server
+        .netns()
+        .ip(&format!("addr add {address}/32 dev lo"))?;
+    director
+        .netns()
+        .ip(&format!("addr add {address}/32 dev eth0"))?;
+    director.netns().sysctl(&[
+        ("net.ipv4.ip_forward", "1"),
+        ("net.ipv4.conf.all.rp_filter", "2"),
+    ])?;
     director.netns().run("nft", &[&rules]).map(drop)
 }
 
@@ -131,14 +194,24 @@ fn set_up_manual_director(
 fn packets(options: &Options) -> Result<()> {
     let gateway = "method: nat, gateway: { address: 10.77.0.254, interface: eth1 }";
     let lab = Lab::build(&plan(gateway, "10.77.0.152", "check: { type: tcp },"))?;
-    let servers = [RealServer::start(&lab, 1)?, RealServer::start_behind_directors(&lab, 2)?];
+    let servers = [
+        RealServer::start(&lab, 1)?,
+        RealServer::start_behind_directors(&lab, 2)?,
+    ];
     servers[0].assign_vips()?;
-    let _direct = Server::start(servers[0].netns(), "s1", &[addr::VIP4.into(), servers[0].v4()], DIRECT)?;
+    let _direct = Server::start(
+        servers[0].netns(),
+        "s1",
+        &[addr::VIP4.into(), servers[0].v4()],
+        DIRECT,
+    )?;
     let _nat = Server::start(servers[1].netns(), "s2", &[servers[1].v4()], NAT)?;
     lab.start_agents()?;
     lab.wait_settled()?;
     // The synthetic segments do not have the sequence numbers of the real connections.
-    lab.host(1).netns().sysctl(&[("net.netfilter.nf_conntrack_tcp_be_liberal", "1")])?;
+    lab.host(1)
+        .netns()
+        .sysctl(&[("net.netfilter.nf_conntrack_tcp_be_liberal", "1")])?;
     let connections = [DIRECT, NAT].map(|port| open_connections(&lab, port));
     let [direct, nat] = connections;
     let (direct, nat) = (direct?, nat?);
@@ -148,7 +221,12 @@ fn packets(options: &Options) -> Result<()> {
     let kind = |name, port: &str, end, frames| TrafficKind::new(switch, name, port, end, frames);
     let port = lab.host(1).port();
     let mut kinds = [
-        kind("baseline (send and drop)", "bare0", "bare", segments(&direct, DIRECT)?)?,
+        kind(
+            "baseline (send and drop)",
+            "bare0",
+            "bare",
+            segments(&direct, DIRECT)?,
+        )?,
         kind("direct, TCP", &port, "direct", segments(&direct, DIRECT)?)?,
         kind("nat, TCP", &port, "nat", segments(&nat, NAT)?)?,
         kind("direct, UDP", &port, "direct", datagrams(DIRECT))?,
@@ -172,22 +250,33 @@ fn print_results(kinds: &[TrafficKind; 5]) {
         );
     }
     for (what, direct, nat) in [("TCP", &rest[0], &rest[1]), ("UDP", &rest[2], &rest[3])] {
-        let ratio =
-            |direct: Vec<f64>, nat: Vec<f64>| median(direct.iter().zip(nat).map(|(d, n)| d / n).collect());
+        let ratio = |direct: Vec<f64>, nat: Vec<f64>| {
+            median(direct.iter().zip(nat).map(|(d, n)| d / n).collect())
+        };
         let net = ratio(direct.forwarding_cost(bare), nat.forwarding_cost(bare));
-        say!("{}", Target::new(format!("{what}, cost of direct relative to nat"), net, TARGET));
+        say!(
+            "{}",
+            Target::new(
+                format!("{what}, cost of direct relative to nat"),
+                net,
+                TARGET
+            )
+        );
     }
 }
 
 /// Returns a plan with one director and one service per method. `nat` holds the config keys of the NAT service, and
 /// `behind` is the address of its real server.
 fn plan(nat: &str, behind: &str, check: &str) -> Plan {
-    let mut plan = Plan { gossip_network: true, ..Plan::hosts(1).lease("2s") };
+    let mut plan = Plan {
+        gossip_network: true,
+        ..Plan::hosts(1).lease("2s")
+    };
     plan.config.vips = vec![addr::VIP4.into()];
     let service = |name: &str, port: u16, method: &str, server: &str| {
         format!(
-            "  - {{ name: {name}, ports: [{port}], protocols: [udp, tcp], backends: {{ engine: nft, {method}, \
-             {check} servers: [{{ address: {server} }}] }} }}\n"
+            "  - {{ name: {name}, ports: [{port}], protocols: [udp, tcp], backends: {{ engine: \
+             nft, {method}, {check} servers: [{{ address: {server} }}] }} }}\n"
         )
     };
     plan.config.more = format!(
@@ -204,7 +293,10 @@ fn open_connections(lab: &Lab, port: u16) -> Result<Vec<TcpStream>> {
     let mut all = Vec::new();
     for client in client_v4(CLIENTS) {
         lab.wait_until("a connection", TIMEOUT, || {
-            all.push(lab.clients().within(|| connect_from(client, vip, Duration::from_secs(2)))?);
+            all.push(
+                lab.clients()
+                    .within(|| connect_from(client, vip, Duration::from_secs(2)))?,
+            );
             Ok(true)
         })?;
     }
@@ -218,12 +310,16 @@ fn framed(packet: &[u8]) -> Vec<u8> {
 
 fn segments(connections: &[TcpStream], port: u16) -> Result<Vec<Vec<u8>>> {
     let vip = SocketAddr::new(addr::VIP4.into(), port);
-    connections.iter().map(|one| Ok(framed(&tcp_packet(one.local_addr()?, vip, ACK, &[])))).collect()
+    connections
+        .iter()
+        .map(|one| Ok(framed(&tcp_packet(one.local_addr()?, vip, ACK, &[]))))
+        .collect()
 }
 
 fn datagrams(port: u16) -> Vec<Vec<u8>> {
     let vip = SocketAddr::new(addr::VIP4.into(), port);
-    let datagram = |client: IpAddr| framed(&udp_packet(SocketAddr::new(client, 4000), vip, &[0x11; 12]));
+    let datagram =
+        |client: IpAddr| framed(&udp_packet(SocketAddr::new(client, 4000), vip, &[0x11; 12]));
     client_v4(CLIENTS).into_iter().map(datagram).collect()
 }
 
@@ -235,5 +331,8 @@ fn sinks(servers: &[RealServer; 2]) -> [Sink; 2] {
         port: port.into(),
         frames: format!("ether daddr {} ip saddr 198.18.0.0/22", server.mac()),
     };
-    [end("direct", "h1", &servers[0]), end("nat", "g1", &servers[1])]
+    [
+        end("direct", "h1", &servers[0]),
+        end("nat", "g1", &servers[1]),
+    ]
 }

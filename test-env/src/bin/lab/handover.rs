@@ -19,7 +19,11 @@ use crate::target::Target;
 /// Number of hosts in the cluster.
 const HOSTS: u8 = 4;
 /// A few clients with a short query interval, so that gaps are measured with a resolution of 5 ms.
-const LOAD: Load = Load { v4: 32, v6: 32, interval: Duration::from_millis(5) };
+const LOAD: Load = Load {
+    v4: 32,
+    v6: 32,
+    interval: Duration::from_millis(5),
+};
 /// Quiet period before and after each handover.
 const QUIET_PERIOD: Duration = Duration::from_millis(400);
 /// Targets for the longest outage of any client: the median and the worst case over all handovers.
@@ -65,7 +69,14 @@ pub struct Options {
 }
 
 pub fn run(options: Options) -> Result<()> {
-    let Options { runs, quick, json, verbose, faults, only } = options;
+    let Options {
+        runs,
+        quick,
+        json,
+        verbose,
+        faults,
+        only,
+    } = options;
     let _line = progress::show();
     if faults || only.is_some() {
         return measure_faults(&only.unwrap_or_default(), json, verbose);
@@ -73,19 +84,44 @@ pub fn run(options: Options) -> Result<()> {
     let runs = if quick { 1 } else { runs.into() };
     let figures = measure(runs, verbose)?;
     for figures in &figures {
-        let Measurements { moved, median_ms, worst_ms, calm_ms, lost, answered_twice, .. } = *figures;
+        let Measurements {
+            moved,
+            median_ms,
+            worst_ms,
+            calm_ms,
+            lost,
+            answered_twice,
+            ..
+        } = *figures;
         if json {
             say!("{}", serde_json::to_string(figures)?);
         } else {
             say!(
-                "{moved}, {runs} runs: {lost} queries lost, {answered_twice} duplicate replies; longest gap without a \
-                 handover {calm_ms:.1} ms"
+                "{moved}, {runs} runs: {lost} queries lost, {answered_twice} duplicate replies; \
+                 longest gap without a handover {calm_ms:.1} ms"
             );
-            say!("{}", Target::new(format!("{moved}, median outage in ms"), median_ms, TARGET_MEDIAN_MS));
-            say!("{}", Target::new(format!("{moved}, worst outage in ms"), worst_ms, TARGET_WORST_MS));
+            say!(
+                "{}",
+                Target::new(
+                    format!("{moved}, median outage in ms"),
+                    median_ms,
+                    TARGET_MEDIAN_MS
+                )
+            );
+            say!(
+                "{}",
+                Target::new(
+                    format!("{moved}, worst outage in ms"),
+                    worst_ms,
+                    TARGET_WORST_MS
+                )
+            );
         }
     }
-    ensure!(figures.iter().all(|figures| figures.answered_twice == 0), "queries were answered twice");
+    ensure!(
+        figures.iter().all(|figures| figures.answered_twice == 0),
+        "queries were answered twice"
+    );
     Ok(())
 }
 
@@ -115,7 +151,8 @@ fn measure(runs: usize, verbose: bool) -> Result<[Measurements; 2]> {
         joins.watch(&lab, verbose, |clients| {
             host.start_agent()?;
             let served = || Ok(clients.served_by(u8::try_from(number)?) > 0);
-            lab.wait_until("the new host serves", Duration::from_secs(60), served).map(drop)
+            lab.wait_until("the new host serves", Duration::from_secs(60), served)
+                .map(drop)
         })?;
     }
     Ok([leaves.into_measurements(), joins.into_measurements()])
@@ -131,10 +168,21 @@ struct HandoverStats {
 
 impl HandoverStats {
     fn new(moved: &'static str) -> Self {
-        Self { moved, silences: Vec::new(), calm: Duration::ZERO, lost: 0, twice: 0 }
+        Self {
+            moved,
+            silences: Vec::new(),
+            calm: Duration::ZERO,
+            lost: 0,
+            twice: 0,
+        }
     }
 
-    fn watch(&mut self, lab: &Lab, verbose: bool, act: impl FnOnce(&Clients) -> Result<()>) -> Result<()> {
+    fn watch(
+        &mut self,
+        lab: &Lab,
+        verbose: bool,
+        act: impl FnOnce(&Clients) -> Result<()>,
+    ) -> Result<()> {
         let clients = Clients::start(lab.clients(), LOAD)?;
         let started = Instant::now();
         let served = || Ok(clients.all_answered_since(started));
@@ -162,9 +210,18 @@ impl HandoverStats {
             );
             for (silence, host) in results.outages(moved, ended, Duration::from_millis(20)) {
                 let at = results.unix_time(silence.from).as_secs_f64() % 60.0;
-                say!("  {} {:?} from {at:.6} s until h{}", silence.client, silence.length, host.unwrap_or(0));
+                say!(
+                    "  {} {:?} from {at:.6} s until h{}",
+                    silence.client,
+                    silence.length,
+                    host.unwrap_or(0)
+                );
             }
-            for host in lab.hosts().iter().filter(|_| ms(silence.length) > TARGET_MEDIAN_MS) {
+            for host in lab
+                .hosts()
+                .iter()
+                .filter(|_| ms(silence.length) > TARGET_MEDIAN_MS)
+            {
                 say!("{}:\n{}", host.name(), host.agent_log(12));
             }
         }
@@ -177,7 +234,11 @@ impl HandoverStats {
 
     fn into_measurements(mut self) -> Measurements {
         self.silences.sort_unstable();
-        let silence_ms: Vec<f64> = self.silences.iter().map(|silence| ms(silence.length)).collect();
+        let silence_ms: Vec<f64> = self
+            .silences
+            .iter()
+            .map(|silence| ms(silence.length))
+            .collect();
         let count = silence_ms.len();
         Measurements {
             moved: self.moved,
@@ -198,7 +259,14 @@ fn ms(span: Duration) -> f64 {
 /// Runs each fault once, and prints a table.
 fn measure_faults(only: &str, json: bool, verbose: bool) -> Result<()> {
     if !json {
-        say!("{:<55} {:>9} {:>8} {:>6} {:>5}", "fault", "outage", "sent", "lost", "dups");
+        say!(
+            "{:<55} {:>9} {:>8} {:>6} {:>5}",
+            "fault",
+            "outage",
+            "sent",
+            "lost",
+            "dups"
+        );
     }
     for fault in FAULTS.iter().filter(|fault| fault.name.contains(only)) {
         progress::set_message(fault.name);
@@ -215,7 +283,8 @@ fn measure_faults(only: &str, json: bool, verbose: bool) -> Result<()> {
             );
         }
         let silence_ms = ms(outcome.silence.length);
-        let (name, sent, lost, twice) = (fault.name, outcome.sent, outcome.lost, outcome.duplicates);
+        let (name, sent, lost, twice) =
+            (fault.name, outcome.sent, outcome.lost, outcome.duplicates);
         if json {
             let line = serde_json::json!({
                 "fault": name, "silence_ms": silence_ms, "sent": sent, "lost": lost, "answered_twice": twice

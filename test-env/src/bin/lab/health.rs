@@ -78,14 +78,34 @@ pub fn run(options: Options) -> Result<()> {
         say!("{}", serde_json::to_string(&summary)?);
         return Ok(());
     }
-    let CrashSummary { per_second, lost_calm, crashes, ratio, worst } = summary;
+    let CrashSummary {
+        per_second,
+        lost_calm,
+        crashes,
+        ratio,
+        worst,
+    } = summary;
     say!("{runs} DNS server crashes at {per_second} queries/s ({lost_calm} lost without a crash)");
-    for CrashResult { lost, share, allowed } in crashes {
-        say!("  {lost} lost, {allowed:.0} allowed; the host had {:.1} % of the clients", share * 100.0);
+    for CrashResult {
+        lost,
+        share,
+        allowed,
+    } in crashes
+    {
+        say!(
+            "  {lost} lost, {allowed:.0} allowed; the host had {:.1} % of the clients",
+            share * 100.0
+        );
     }
     say!("The allowed loss is the host's traffic during {FALL} health checks and one view change.");
-    say!("{}", Target::new("median loss, relative to the allowed loss", ratio, 1.0));
-    say!("{}", Target::new("worst loss, relative to the allowed loss", worst, 1.0));
+    say!(
+        "{}",
+        Target::new("median loss, relative to the allowed loss", ratio, 1.0)
+    );
+    say!(
+        "{}",
+        Target::new("worst loss, relative to the allowed loss", worst, 1.0)
+    );
     Ok(())
 }
 
@@ -96,17 +116,25 @@ fn start() -> Result<Lab> {
     let mut plan = Plan::hosts(HOSTS).lease("3s");
     let interval = INTERVAL.as_millis();
     let check = format!(
-        "type: dns, query: example.org, record: TXT, interval: {interval}ms, timeout: {interval}ms, fall: {FALL}, rise: 2"
+        "type: dns, query: example.org, record: TXT, interval: {interval}ms, timeout: \
+         {interval}ms, fall: {FALL}, rise: 2"
     );
-    plan.config.more =
-        format!("services:\n  - {{ name: dns, ports: [53], protocols: [udp, tcp], check: {{ {check} }} }}\n");
+    plan.config.more = format!(
+        "services:\n  - {{ name: dns, ports: [53], protocols: [udp, tcp], check: {{ {check} }} \
+         }}\n"
+    );
     let lab = Lab::start(&plan)?;
     wait_all_healthy(&lab)?;
     Ok(lab)
 }
 
 /// Kills each DNS server in turn under load, and waits each time until the other hosts serve all clients.
-fn measure_crashes(lab: &Lab, runs: usize, per_second: f64, span: Duration) -> Result<CrashSummary> {
+fn measure_crashes(
+    lab: &Lab,
+    runs: usize,
+    per_second: f64,
+    span: Duration,
+) -> Result<CrashSummary> {
     let per_second = per_second as u32;
     let lost_calm = load(Dnsperf::start(lab, per_second)?, span, || Ok(()))?.lost;
     let noticed = INTERVAL.mul_f64(JITTER) * FALL + VIEW_CHANGE;
@@ -127,7 +155,8 @@ fn measure_crashes(lab: &Lab, runs: usize, per_second: f64, span: Duration) -> R
             // measured.
             sleep(noticed);
             let lost_all = || Ok(owned_slices(&victim.status()?)? == 0);
-            lab.wait_until("the others to serve", TIMEOUT, lost_all).map(drop)
+            lab.wait_until("the others to serve", TIMEOUT, lost_all)
+                .map(drop)
         })?;
         let sent_per_second = counts.sent as f64 / counts.span.as_secs_f64();
         crashes.push(CrashResult {
@@ -141,7 +170,13 @@ fn measure_crashes(lab: &Lab, runs: usize, per_second: f64, span: Duration) -> R
     let ratios: Vec<f64> = crashes.iter().map(ratio).collect();
     let ratio = median(ratios.clone());
     let worst = ratios.into_iter().reduce(f64::max).context("no runs")?;
-    Ok(CrashSummary { per_second, lost_calm, crashes, ratio, worst })
+    Ok(CrashSummary {
+        per_second,
+        lost_calm,
+        crashes,
+        ratio,
+        worst,
+    })
 }
 
 /// Counts queries for the whole of `span`, and runs `act` after the first quarter of it.
@@ -157,7 +192,10 @@ fn wait_all_healthy(lab: &Lab) -> Result<()> {
     lab.wait_until("every host to have its share", TIMEOUT, || {
         for host in lab.hosts() {
             let status = host.status()?;
-            ensure!(status["view"]["agreed"] == true && status["services"][0]["healthy"] == true, "{status}");
+            ensure!(
+                status["view"]["agreed"] == true && status["services"][0]["healthy"] == true,
+                "{status}"
+            );
         }
         Ok(true)
     })?;

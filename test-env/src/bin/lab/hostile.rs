@@ -17,7 +17,8 @@ use onemac_test_env::hostile::{
 use onemac_test_env::machine::backlog_drops;
 use onemac_test_env::numbered::{Clients, Load};
 use onemac_test_env::watch::{
-    CpuUsage, ProblemCounts, StallMonitor, cpu_percentages, log_length, logged_since, mean, set_niceness,
+    CpuUsage, ProblemCounts, StallMonitor, cpu_percentages, log_length, logged_since, mean,
+    set_niceness,
 };
 use onemac_test_env::{AgentOptions, Host, Lab, Plan};
 use onemac_testkit::{progress, say};
@@ -57,14 +58,26 @@ enum Stressor {
 
 impl Stressor {
     /// The default stressors. `swap` is excluded because swapping slows down more than just the agents.
-    const DEFAULT: [Self; 6] = [Self::Hogs, Self::Memory, Self::Logs, Self::Systemd, Self::Junk, Self::Rules];
+    const DEFAULT: [Self; 6] = [
+        Self::Hogs,
+        Self::Memory,
+        Self::Logs,
+        Self::Systemd,
+        Self::Junk,
+        Self::Rules,
+    ];
 }
 
 /// Runs a cluster with default timing on an overloaded machine. No lease may expire, and no query may be answered twice.
 #[derive(Args)]
 pub struct Options {
     /// Duration in seconds.
-    #[arg(long, value_name = "N", default_value_t = 600, default_value_if("quick", "true", "20"))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 600,
+        default_value_if("quick", "true", "20")
+    )]
     seconds: u64,
     /// Run for 20 seconds only.
     #[arg(long)]
@@ -131,8 +144,13 @@ struct Measurements {
 impl Measurements {
     /// Lost queries and stalls are left out, because they depend on the speed of the machine.
     fn is_correct(&self) -> bool {
-        [self.false_deaths, self.false_yields, self.leases_expired, self.rejoined, self.answered_twice]
-            == [0; 5]
+        [
+            self.false_deaths,
+            self.false_yields,
+            self.leases_expired,
+            self.rejoined,
+            self.answered_twice,
+        ] == [0; 5]
             && self.agents_swapped_kib == 0
             && self.in_the_end == "agreed"
     }
@@ -140,11 +158,16 @@ impl Measurements {
 
 impl fmt::Display for Measurements {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let stressors = if self.stressors.is_empty() { "calm".to_owned() } else { self.stressors.join("+") };
+        let stressors = if self.stressors.is_empty() {
+            "calm".to_owned()
+        } else {
+            self.stressors.join("+")
+        };
         writeln!(
             out,
-            "{stressors}, {:.0} s: {} leases expired, {} hosts wrongly declared down, {} needless releases, {} stalls, \
-             {} hosts rejoined, {} of {} queries lost, {} duplicate replies; final state: {}",
+            "{stressors}, {:.0} s: {} leases expired, {} hosts wrongly declared down, {} needless \
+             releases, {} stalls, {} hosts rejoined, {} of {} queries lost, {} duplicate replies; \
+             final state: {}",
             self.seconds,
             self.leases_expired,
             self.false_deaths,
@@ -158,8 +181,9 @@ impl fmt::Display for Measurements {
         )?;
         write!(
             out,
-            "  longest client outage {} ms; an agent used {:.1} % of a CPU (maximum {:.1} %) and waited for one \
-             {:.1} % of the time; longest machine stall {} ms; the machine dropped {} frames",
+            "  longest client outage {} ms; an agent used {:.1} % of a CPU (maximum {:.1} %) and \
+             waited for one {:.1} % of the time; longest machine stall {} ms; the machine dropped \
+             {} frames",
             self.longest_silence_ms,
             self.agent_cpu_percent,
             self.agent_cpu_percent_max,
@@ -170,7 +194,9 @@ impl fmt::Display for Measurements {
         for (what, count) in [("queries lost", self.lost), ("stalls", self.stalls)] {
             write!(out, "\n  {}", Target::new(what, count as f64, 0.0))?;
         }
-        self.notes.iter().try_for_each(|note| write!(out, "\n  {note}"))
+        self.notes
+            .iter()
+            .try_for_each(|note| write!(out, "\n  {note}"))
     }
 }
 
@@ -179,9 +205,14 @@ pub fn run(options: Options) -> Result<ExitCode> {
         write_memory(bytes);
     }
     let _line = progress::show();
-    let stressors = options.only.iter().filter(|stressor| **stressor != Stressor::Calm);
+    let stressors = options
+        .only
+        .iter()
+        .filter(|stressor| **stressor != Stressor::Calm);
     let rounds: Vec<Vec<Stressor>> = match options.each {
-        true => std::iter::once(Vec::new()).chain(stressors.map(|stressor| vec![*stressor])).collect(),
+        true => std::iter::once(Vec::new())
+            .chain(stressors.map(|stressor| vec![*stressor]))
+            .collect(),
         false => vec![stressors.copied().collect()],
     };
     let mut good = true;
@@ -196,12 +227,19 @@ pub fn run(options: Options) -> Result<ExitCode> {
     if !good {
         eprintln!("Failed: the load has disrupted the cluster.");
     }
-    Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if good {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn stressor_names(stressors: &[Stressor]) -> Vec<String> {
-    let all = Stressor::value_variants().iter().filter(|stressor| stressors.contains(stressor));
-    all.filter_map(|stressor| Some(stressor.to_possible_value()?.get_name().to_owned())).collect()
+    let all = Stressor::value_variants()
+        .iter()
+        .filter(|stressor| stressors.contains(stressor));
+    all.filter_map(|stressor| Some(stressor.to_possible_value()?.get_name().to_owned()))
+        .collect()
 }
 
 fn measure(options: &Options, stressors: &[Stressor]) -> Result<Measurements> {
@@ -209,58 +247,105 @@ fn measure(options: &Options, stressors: &[Stressor]) -> Result<Measurements> {
     set_niceness(0)?;
     let lab = Lab::build(&Plan::hosts(options.hosts).default_timing())?;
     lab.start_responders()?;
-    let earlier = does(Stressor::Junk).then(|| earlier_run(&lab)).transpose()?;
+    let earlier = does(Stressor::Junk)
+        .then(|| earlier_run(&lab))
+        .transpose()?;
     let taps = earlier.is_some().then(|| Taps::start(&lab)).transpose()?;
     let victim = lab.host(VICTIM);
-    let pipe = does(Stressor::Logs).then(|| LogPipe::open(&victim.agent_log_path())).transpose()?;
-    let supervisor =
-        does(Stressor::Systemd).then(|| Supervisor::listen(&victim.dir().join("notify"))).transpose()?;
+    let pipe = does(Stressor::Logs)
+        .then(|| LogPipe::open(&victim.agent_log_path()))
+        .transpose()?;
+    let supervisor = does(Stressor::Systemd)
+        .then(|| Supervisor::listen(&victim.dir().join("notify")))
+        .transpose()?;
     for host in lab.hosts() {
         let mut surroundings = AgentOptions::default();
         if host.name() == victim.name() {
-            surroundings.errors = pipe.as_ref().map(LogPipe::write_end).transpose()?.map(Into::into);
-            surroundings.environment.extend(supervisor.as_ref().map(Supervisor::environment));
+            surroundings.errors = pipe
+                .as_ref()
+                .map(LogPipe::write_end)
+                .transpose()?
+                .map(Into::into);
+            surroundings
+                .environment
+                .extend(supervisor.as_ref().map(Supervisor::environment));
         }
         host.start_agent_with(surroundings)?;
     }
     lab.settles_within(TIMEOUT)?;
     // The agents are already running, so the higher priority applies only to the observers and stressors started below.
     set_niceness(-20)?;
-    let junk =
-        earlier.zip(taps).map(|(earlier, taps)| junk_frames(&lab, &earlier, &taps.finish()?)).transpose()?;
+    let junk = earlier
+        .zip(taps)
+        .map(|(earlier, taps)| junk_frames(&lab, &earlier, &taps.finish()?))
+        .transpose()?;
     // Warm up first, because the first packets between machines are lost until their neighbour entries are resolved.
     let started = Instant::now();
-    let load = Load { v4: CLIENTS, v6: CLIENTS, interval: Duration::from_millis(options.pause) };
+    let load = Load {
+        v4: CLIENTS,
+        v6: CLIENTS,
+        interval: Duration::from_millis(options.pause),
+    };
     let acquainted = Clients::start(lab.clients(), load)?;
-    lab.wait_until("every client is served", TIMEOUT, || Ok(acquainted.all_answered_since(started)))?;
+    lab.wait_until("every client is served", TIMEOUT, || {
+        Ok(acquainted.all_answered_since(started))
+    })?;
     acquainted.stop()?;
     let clients = Clients::start(lab.clients(), load)?;
 
     // Skip the lines that were logged during startup.
-    let logged = lab.hosts().iter().map(log_length).collect::<Result<Vec<_>>>()?;
-    let lives = lab.hosts().iter().map(Host::incarnation).collect::<Result<Vec<_>>>()?;
-    let before = lab.hosts().iter().map(CpuUsage::for_agent).collect::<Result<Vec<_>>>()?;
+    let logged = lab
+        .hosts()
+        .iter()
+        .map(log_length)
+        .collect::<Result<Vec<_>>>()?;
+    let lives = lab
+        .hosts()
+        .iter()
+        .map(Host::incarnation)
+        .collect::<Result<Vec<_>>>()?;
+    let before = lab
+        .hosts()
+        .iter()
+        .map(CpuUsage::for_agent)
+        .collect::<Result<Vec<_>>>()?;
     let from = Instant::now();
     let stills = StallMonitor::start()?;
     let dropped = backlog_drops()?;
     let mut notes = Vec::new();
 
-    let hogs = does(Stressor::Hogs).then(|| CpuHogs::start(&lab)).transpose()?;
-    let pressure = match does(Stressor::Memory).then(|| MemoryPressure::start(&lab)).transpose() {
+    let hogs = does(Stressor::Hogs)
+        .then(|| CpuHogs::start(&lab))
+        .transpose()?;
+    let pressure = match does(Stressor::Memory)
+        .then(|| MemoryPressure::start(&lab))
+        .transpose()
+    {
         Ok(pressure) => pressure,
         Err(error) => {
             notes.push(format!("memory: NOT RUN: {error:#}"));
             None
         }
     };
-    notes.extend(pressure.as_ref().map(|pressure| format!("memory: {}", pressure.description)));
-    let swapping = does(Stressor::Swap).then(|| Swapping::start(&lab)).transpose()?;
+    notes.extend(
+        pressure
+            .as_ref()
+            .map(|pressure| format!("memory: {}", pressure.description)),
+    );
+    let swapping = does(Stressor::Swap)
+        .then(|| Swapping::start(&lab))
+        .transpose()?;
     pipe.as_ref().map(LogPipe::stall).transpose()?;
     if let Some(supervisor) = &supervisor {
-        notes.push(format!("systemd: {} messages before it stalled", supervisor.received()));
+        notes.push(format!(
+            "systemd: {} messages before it stalled",
+            supervisor.received()
+        ));
         supervisor.stall();
     }
-    let flood = junk.map(|frames| Flood::start(lab.neighbour(), frames, options.junk)).transpose()?;
+    let flood = junk
+        .map(|frames| Flood::start(lab.neighbour(), frames, options.junk))
+        .transpose()?;
     let rules = does(Stressor::Rules).then(|| ForeignRules::start(&lab, ADDRESSES));
     let mut orders = 0;
     let all_loose = Instant::now();
@@ -280,7 +365,11 @@ fn measure(options: &Options, stressors: &[Stressor]) -> Result<Measurements> {
         }
     }
 
-    let after = lab.hosts().iter().map(CpuUsage::for_agent).collect::<Result<Vec<_>>>()?;
+    let after = lab
+        .hosts()
+        .iter()
+        .map(CpuUsage::for_agent)
+        .collect::<Result<Vec<_>>>()?;
     let to = Instant::now();
     if let Some(flood) = flood {
         notes.push(format!("junk: {} frames per second", flood.stop()?));
@@ -288,15 +377,22 @@ fn measure(options: &Options, stressors: &[Stressor]) -> Result<Measurements> {
     if let Some(rules) = rules {
         let rounds = rules.stop()?;
         notes.push(format!(
-            "rules: loaded and listed {} times, {} failed{}; slowest load {} ms, slowest list {} ms",
+            "rules: loaded and listed {} times, {} failed{}; slowest load {} ms, slowest list {} \
+             ms",
             rounds.done,
             rounds.failed,
-            rounds.first_error.map(|why| format!(" ({why})")).unwrap_or_default(),
+            rounds
+                .first_error
+                .map(|why| format!(" ({why})"))
+                .unwrap_or_default(),
             rounds.slowest_load.as_millis(),
             rounds.slowest_list.as_millis()
         ));
     }
-    let swapped = swapping.as_ref().map(|swapping| swapping.stats(&lab)).transpose()?;
+    let swapped = swapping
+        .as_ref()
+        .map(|swapping| swapping.stats(&lab))
+        .transpose()?;
     notes.extend(swapped.map(|swapped| format!("swap: {swapped}")));
     drop((hogs, pressure, swapping));
     let machine_stood_still_ms = stills.longest()?.as_millis();
@@ -305,11 +401,18 @@ fn measure(options: &Options, stressors: &[Stressor]) -> Result<Measurements> {
     // The log reader and the supervisor are still stalled, and the cluster must converge regardless.
     let in_the_end = match lab.hosts().iter().find(|host| !is_responsive(host)) {
         Some(host) => format!("the agent of {} does not respond", host.name()),
-        None => lab.settles_within(TIMEOUT).map_or_else(|why| format!("{why:#}"), |()| "agreed".to_owned()),
+        None => lab
+            .settles_within(TIMEOUT)
+            .map_or_else(|why| format!("{why:#}"), |()| "agreed".to_owned()),
     };
     // An agent that does not respond is counted as having restarted.
     let goes_on = |(host, life): &(&Host, &u64)| host.incarnation().is_ok_and(|now| now == **life);
-    let rejoined = lab.hosts().iter().zip(&lives).filter(|of| !goes_on(of)).count();
+    let rejoined = lab
+        .hosts()
+        .iter()
+        .zip(&lives)
+        .filter(|of| !goes_on(of))
+        .count();
     if let Some(pipe) = &pipe {
         // Let the agent write the log lines that it has buffered so far.
         pipe.resume();
@@ -341,7 +444,11 @@ fn measure(options: &Options, stressors: &[Stressor]) -> Result<Measurements> {
         sent: results.sent(),
         lost: results.lost(),
         answered_twice: results.duplicates().len(),
-        longest_silence_ms: results.longest_outage(from, to).context("no clients")?.length.as_millis(),
+        longest_silence_ms: results
+            .longest_outage(from, to)
+            .context("no clients")?
+            .length
+            .as_millis(),
         agent_cpu_percent: mean(&ran),
         agent_cpu_percent_max: ran.iter().copied().fold(0.0, f64::max),
         agent_waits_percent: mean(&waited),
@@ -359,7 +466,9 @@ fn earlier_run(lab: &Lab) -> Result<Recording> {
     lab.start_agents()?;
     lab.wait_settled()?;
     let recording = taps.finish()?;
-    lab.hosts().iter().try_for_each(|host| host.stop_agent().map(drop))?;
+    lab.hosts()
+        .iter()
+        .try_for_each(|host| host.stop_agent().map(drop))?;
     Ok(recording)
 }
 

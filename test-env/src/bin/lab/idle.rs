@@ -21,7 +21,12 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 #[derive(Args)]
 pub struct Options {
     /// Duration of each measurement.
-    #[arg(long, value_name = "N", default_value_t = 30, default_value_if("quick", "true", "1"))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 30,
+        default_value_if("quick", "true", "1")
+    )]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
     /// Number of hosts in the larger cluster.
@@ -43,7 +48,13 @@ struct Group {
 
 pub fn run(options: Options) -> Result<()> {
     let _line = progress::show();
-    say!("{:<44}{:>12}{:>12}{:>12}", "per host", "% of a CPU", "relative", "wake-ups/s");
+    say!(
+        "{:<44}{:>12}{:>12}{:>12}",
+        "per host",
+        "% of a CPU",
+        "relative",
+        "wake-ups/s"
+    );
     let reference = pairs(&options)?;
     if !options.quick {
         larger_cluster(&options, reference)?;
@@ -53,14 +64,21 @@ pub fn run(options: Options) -> Result<()> {
 
 fn larger_cluster(options: &Options, reference: f64) -> Result<()> {
     let (lab, startup) = cluster(options.hosts)?;
-    measure(options, &[agents("onemac, larger cluster", &lab, None)?], Some(reference))?;
+    measure(
+        options,
+        &[agents("onemac, larger cluster", &lab, None)?],
+        Some(reference),
+    )?;
     let (before, began) = (traffic(lab.host(1))?, Instant::now());
-    progress::sleep_with_progress("measuring the traffic", Duration::from_secs(options.seconds));
+    progress::sleep_with_progress(
+        "measuring the traffic",
+        Duration::from_secs(options.seconds),
+    );
     let (after, span) = (traffic(lab.host(1))?, began.elapsed().as_secs_f64());
     let [sent, received] = [0, 1].map(|n| (after[n] - before[n]) / span / 1024.0);
     say!(
-        "{} agents agreed {:.1} s after starting together. One of them sends {sent:.1} KiB/s and receives \
-         {received:.1} KiB/s.",
+        "{} agents agreed {:.1} s after starting together. One of them sends {sent:.1} KiB/s and \
+         receives {received:.1} KiB/s.",
         options.hosts,
         startup.as_secs_f64()
     );
@@ -84,7 +102,11 @@ fn pairs(options: &Options) -> Result<f64> {
         cluster(2)?.0,
     );
     let one_active = Vrrp::every(100).start(one_way.hosts())?;
-    let both_active = Vrrp { both_active: true, ..Vrrp::every(100) }.start(two_way.hosts())?;
+    let both_active = Vrrp {
+        both_active: true,
+        ..Vrrp::every(100)
+    }
+    .start(two_way.hosts())?;
     let keepalived = |name, started: &[Process]| Group {
         name,
         hosts: started.len(),
@@ -95,8 +117,16 @@ fn pairs(options: &Options) -> Result<f64> {
         keepalived("keepalived, 100 ms adverts", &one_active),
         keepalived("keepalived, both hosts active for one VIP", &both_active),
         agents("onemac", &ours, None)?,
-        agents("  of which renewing the kernel's lease", &ours, Some("lease"))?,
-        agents("  of which checking interfaces and sysctls", &ours, Some("devices"))?,
+        agents(
+            "  of which renewing the kernel's lease",
+            &ours,
+            Some("lease"),
+        )?,
+        agents(
+            "  of which checking interfaces and sysctls",
+            &ours,
+            Some("devices"),
+        )?,
     ];
     measure(options, &groups, None)
 }
@@ -113,8 +143,18 @@ fn cluster(hosts: u8) -> Result<(Lab, Duration)> {
 }
 
 fn agents(name: &'static str, lab: &Lab, thread: Option<&'static str>) -> Result<Group> {
-    let processes = lab.hosts().iter().map(Host::agent_pid).collect::<Option<_>>().context("no agent")?;
-    Ok(Group { name, hosts: lab.hosts().len(), processes, thread })
+    let processes = lab
+        .hosts()
+        .iter()
+        .map(Host::agent_pid)
+        .collect::<Option<_>>()
+        .context("no agent")?;
+    Ok(Group {
+        name,
+        hosts: lab.hosts().len(),
+        processes,
+        thread,
+    })
 }
 
 /// Prints the usage of each group relative to `reference`, which defaults to the first group. Returns the reference.
@@ -130,7 +170,10 @@ fn measure(options: &Options, groups: &[Group], mut reference: Option<f64>) -> R
         let [ns, wake_ups] = [0, 1].map(|n| (after[n] - before[n]) / span / group.hosts as f64);
         let percent = ns / 1e7;
         let relative = percent / *reference.get_or_insert(percent);
-        say!("{:<44}{percent:>12.3}{relative:>12.2}{wake_ups:>12.0}", group.name);
+        say!(
+            "{:<44}{percent:>12.3}{relative:>12.2}{wake_ups:>12.0}",
+            group.name
+        );
     }
     reference.context("nothing was measured")
 }
@@ -141,9 +184,17 @@ impl Group {
         let (mut total, mut processes) = ([0.0; 2], self.processes.clone());
         while let Some(process) = processes.pop() {
             let children = fs::read_to_string(format!("/proc/{process}/task/{process}/children"))?;
-            processes.extend(children.split_whitespace().flat_map(str::parse).map(Pid::from_raw));
+            processes.extend(
+                children
+                    .split_whitespace()
+                    .flat_map(str::parse)
+                    .map(Pid::from_raw),
+            );
             let usage = CpuUsage::for_threads(process, self.thread)?;
-            total = [total[0] + usage.ran.as_nanos() as f64, total[1] + usage.wake_ups as f64];
+            total = [
+                total[0] + usage.ran.as_nanos() as f64,
+                total[1] + usage.wake_ups as f64,
+            ];
         }
         Ok(total)
     }

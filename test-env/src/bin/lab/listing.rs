@@ -51,16 +51,25 @@ pub struct Options {
 }
 
 pub fn run(options: Options) -> Result<()> {
-    let Options { elements, runs, quick, json } = options;
+    let Options {
+        elements,
+        runs,
+        quick,
+        json,
+    } = options;
     let _line = progress::show();
-    let (elements, runs) = if quick { (20_000, 3) } else { (elements, runs.into()) };
+    let (elements, runs) = if quick {
+        (20_000, 3)
+    } else {
+        (elements, runs.into())
+    };
     let figures = measure(elements, runs)?;
     if json {
         say!("{}", serde_json::to_string(&figures)?);
     } else {
         say!(
-            "`nft list ruleset` with a set of {} elements: {:.0} ms without an agent, {:.0} ms with one; \
-             medians of {}, {} transactions meanwhile",
+            "`nft list ruleset` with a set of {} elements: {:.0} ms without an agent, {:.0} ms \
+             with one; medians of {}, {} transactions meanwhile",
             figures.elements,
             figures.without_ms,
             figures.with_ms,
@@ -69,10 +78,18 @@ pub fn run(options: Options) -> Result<()> {
         );
         say!(
             "{}",
-            Target::new("listing time, relative to a host without an agent", figures.ratio, MAX_RATIO)
+            Target::new(
+                "listing time, relative to a host without an agent",
+                figures.ratio,
+                MAX_RATIO
+            )
         );
     }
-    ensure!(figures.given_up == 0, "{} listings did not finish within {LIMIT:?}", figures.given_up);
+    ensure!(
+        figures.given_up == 0,
+        "{} listings did not finish within {LIMIT:?}",
+        figures.given_up
+    );
     Ok(())
 }
 
@@ -84,7 +101,9 @@ fn measure(elements: u32, runs: usize) -> Result<Measurements> {
     }
     // This agent owns all slices, because the other host runs no agent.
     with.start_agent()?;
-    lab.wait_until("the host serves", LIMIT, || Ok(with.status().is_ok_and(|s| s["state"] == "serving")))?;
+    lab.wait_until("the host serves", LIMIT, || {
+        Ok(with.status().is_ok_and(|s| s["state"] == "serving"))
+    })?;
     sleep(Duration::from_secs(2));
     let before = generation(with.netns())?;
     let (mut took, mut given_up) = ([Vec::new(), Vec::new()], 0);
@@ -118,14 +137,18 @@ fn measure(elements: u32, runs: usize) -> Result<Measurements> {
 }
 
 fn load(host: &Host, elements: u32) -> Result<()> {
-    let all: Vec<String> = (0..elements).map(|n| Ipv4Addr::from(0x0a00_0000 + n).to_string()).collect();
+    let all: Vec<String> = (0..elements)
+        .map(|n| Ipv4Addr::from(0x0a00_0000 + n).to_string())
+        .collect();
     let file = host.dir().join("foreign.nft");
     let all = all.join(", ");
     std::fs::write(
         &file,
         format!("table ip foreign {{ set s {{ type ipv4_addr; elements = {{ {all} }}; }}; }}\n"),
     )?;
-    host.netns().run("nft", &["-f", &file.display().to_string()]).map(drop)
+    host.netns()
+        .run("nft", &["-f", &file.display().to_string()])
+        .map(drop)
 }
 
 /// Returns the duration of one listing, or `None` if it timed out.
@@ -149,5 +172,10 @@ fn list(host: &Host) -> Result<Option<Duration>> {
 }
 
 fn median_ms(times: Vec<Duration>) -> f64 {
-    median(times.iter().map(|time| time.as_secs_f64() * 1000.0).collect())
+    median(
+        times
+            .iter()
+            .map(|time| time.as_secs_f64() * 1000.0)
+            .collect(),
+    )
 }

@@ -19,7 +19,12 @@ use crate::floor;
 #[derive(Args)]
 pub struct Options {
     /// Number of rounds.
-    #[arg(long, value_name = "N", default_value_t = 21, default_value_if("quick", "true", "1"))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 21,
+        default_value_if("quick", "true", "1")
+    )]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     runs: u16,
     /// Smoke test: one round.
@@ -68,13 +73,24 @@ pub fn run(options: Options) -> Result<()> {
     }
     let lab = Lab::build(&plan)?;
     let host = lab.host(1);
-    let servers = [("shared", (addr::VIP4, addr::VIP6)), ("own", (host.v4(), host.v6()))];
-    let all: Vec<IpAddr> = servers.iter().flat_map(|(_, (v4, v6))| [(*v4).into(), (*v6).into()]).collect();
+    let servers = [
+        ("shared", (addr::VIP4, addr::VIP6)),
+        ("own", (host.v4(), host.v6())),
+    ];
+    let all: Vec<IpAddr> = servers
+        .iter()
+        .flat_map(|(_, (v4, v6))| [(*v4).into(), (*v6).into()])
+        .collect();
     host.start_nameserver_at(&all)?;
     addresses(&lab, "add", "nodad")?;
     // A hardware switch floods frames for free, but this bridge would spend the machine's CPU time on the copy.
-    lab.switch().netns().ip("link set lan type bridge_slave flood off")?;
-    let vips = [format!("ip daddr {}", addr::VIP4), format!("ip6 daddr {}", addr::VIP6)];
+    lab.switch()
+        .netns()
+        .ip("link set lan type bridge_slave flood off")?;
+    let vips = [
+        format!("ip daddr {}", addr::VIP4),
+        format!("ip6 daddr {}", addr::VIP6),
+    ];
     let minimal = floor::table(&host.mac(), &vips, "", &floor::deliver(&host.mac())) + CONNTRACK;
     Dnsperf::start(&lab, 1000)?.stop()?;
     let mut order = [Setup::Nothing, Setup::Conntrack, Setup::Floor, Setup::Agent];
@@ -89,27 +105,45 @@ pub fn run(options: Options) -> Result<()> {
                 Setup::Floor => Some(minimal.as_str()),
                 Setup::Nothing | Setup::Agent => None,
             };
-            rules.map(|rules| host.netns().run("nft", &[rules])).transpose()?;
+            rules
+                .map(|rules| host.netns().run("nft", &[rules]))
+                .transpose()?;
             for ((_, addresses), rates) in servers.iter().zip(&mut rates) {
                 rates[with as usize].push(rate(&lab, *addresses)?);
             }
-            rules.map(|_| host.netns().run("nft", &["flush ruleset"])).transpose()?;
+            rules
+                .map(|_| host.netns().run("nft", &["flush ruleset"]))
+                .transpose()?;
         }
         // Start each round with the setting that the previous round ended with.
         order.reverse();
     }
     for ((address, _), [without, tracked, floor, with]) in servers.iter().zip(rates) {
-        let ratio_of =
-            |rates: &[f64]| median(rates.iter().zip(&without).map(|(rate, bare)| rate / bare).collect());
+        let ratio_of = |rates: &[f64]| {
+            median(
+                rates
+                    .iter()
+                    .zip(&without)
+                    .map(|(rate, bare)| rate / bare)
+                    .collect(),
+            )
+        };
         let [ratio, ratio_of_conntrack, ratio_of_floor] =
             [&with, &tracked, &floor].map(|rates| ratio_of(rates));
         let (without_agent, with_agent) = (median(without), median(with));
-        let rates = Rates { address, without_agent, with_agent, ratio, ratio_of_conntrack, ratio_of_floor };
+        let rates = Rates {
+            address,
+            without_agent,
+            with_agent,
+            ratio,
+            ratio_of_conntrack,
+            ratio_of_floor,
+        };
         match options.json {
             true => say!("{}", serde_json::to_string(&rates)?),
             false => say!(
-                "{:<8} {:>7.0} queries/s without an agent, {:>7.0} with one (ratio {:.3}; with conntrack alone {:.3}; \
-                 with conntrack and minimal rules {:.3})",
+                "{:<8} {:>7.0} queries/s without an agent, {:>7.0} with one (ratio {:.3}; with \
+                 conntrack alone {:.3}; with conntrack and minimal rules {:.3})",
                 rates.address,
                 rates.without_agent,
                 rates.with_agent,
@@ -155,7 +189,9 @@ fn addresses(lab: &Lab, action: &str, flag: &str) -> Result<()> {
 fn rate(lab: &Lab, servers: (Ipv4Addr, Ipv6Addr)) -> Result<f64> {
     // The load continues for just over a second after the request to stop. Many short rounds cancel out changes in the
     // machine's speed better than a few long ones.
-    let rate = Dnsperf::start_unthrottled_at(lab, servers)?.stop()?.per_second()?;
+    let rate = Dnsperf::start_unthrottled_at(lab, servers)?
+        .stop()?
+        .per_second()?;
     ensure!(rate > 0.0, "no replies from {servers:?}");
     Ok(rate)
 }

@@ -37,11 +37,21 @@ struct Path {
 #[derive(Args)]
 pub struct Options {
     /// Rounds per forwarding path.
-    #[arg(long, value_name = "N", default_value_t = 31, default_value_if("quick", "true", "3"))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 31,
+        default_value_if("quick", "true", "3")
+    )]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
     /// Frames per round.
-    #[arg(long, value_name = "N", default_value_t = 20_000, default_value_if("quick", "true", "2000"))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 20_000,
+        default_value_if("quick", "true", "2000")
+    )]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     frames: u32,
     /// Smoke test: three rounds of 2,000 frames.
@@ -65,17 +75,41 @@ pub fn run(options: Options) -> Result<()> {
     };
     create_sinks(switch, &paths.iter().map(sink).collect::<Vec<_>>())?;
 
-    let families =
-        [("IPv4", client_v4(CLIENTS), addr::VIP4.into()), ("IPv6", client_v6(CLIENTS), addr::VIP6.into())];
+    let families = [
+        ("IPv4", client_v4(CLIENTS), addr::VIP4.into()),
+        ("IPv6", client_v6(CLIENTS), addr::VIP6.into()),
+    ];
     let baseline = datagrams(REFERENCE_MAC, &families[0].1, families[0].2);
-    let mut kinds = vec![TrafficKind::new(switch, "baseline (send and drop)", "bare0", "bare", baseline)?];
+    let mut kinds = vec![TrafficKind::new(
+        switch,
+        "baseline (send and drop)",
+        "bare0",
+        "bare",
+        baseline,
+    )?];
     for (family, clients, vip) in &families {
-        for Path { name, input: (port, to), output } in &paths {
+        for Path {
+            name,
+            input: (port, to),
+            output,
+        } in &paths
+        {
             let name = format!("{family}, {name}");
-            kinds.push(TrafficKind::new(switch, &name, port, output, datagrams(to, clients, *vip))?);
+            kinds.push(TrafficKind::new(
+                switch,
+                &name,
+                port,
+                output,
+                datagrams(to, clients, *vip),
+            )?);
         }
     }
-    measure_rounds(switch, &mut kinds, options.rounds.into(), options.frames as usize)?;
+    measure_rounds(
+        switch,
+        &mut kinds,
+        options.rounds.into(),
+        options.frames as usize,
+    )?;
     print_results(&kinds[0], &kinds[1..], paths.len());
     Ok(())
 }
@@ -97,9 +131,12 @@ fn paths(lab: &Lab) -> Result<Vec<Path>> {
         )
     };
     let slices = lab.config().slices;
-    let owners: Vec<String> = (0..slices).map(|slice| format!("{slice} : {}", owner.mac())).collect();
+    let owners: Vec<String> = (0..slices)
+        .map(|slice| format!("{slice} : {}", owner.mac()))
+        .collect();
     let map = format!(
-        "map owners {{ typeof numgen inc mod {slices} : ether daddr; size {slices}; elements = {{ {} }}; }}",
+        "map owners {{ typeof numgen inc mod {slices} : ether daddr; size {slices}; elements = {{ \
+         {} }}; }}",
         owners.join(", ")
     );
     let lookup = |ip: &str| format!("jhash {ip} saddr mod {slices} seed 1 map @owners");
@@ -109,8 +146,14 @@ fn paths(lab: &Lab) -> Result<Vec<Path>> {
     let references = [
         ("IP forwarding", None),
         ("IP forwarding with conntrack", Some(stateful.to_owned())),
-        ("one fwd rule, fixed next hop", Some(ingress("", &for_vips(&owner.mac(), &owner.mac())))),
-        ("one fwd rule, hash and map", Some(ingress(&map, &for_vips(&lookup("ip"), &lookup("ip6"))))),
+        (
+            "one fwd rule, fixed next hop",
+            Some(ingress("", &for_vips(&owner.mac(), &owner.mac()))),
+        ),
+        (
+            "one fwd rule, hash and map",
+            Some(ingress(&map, &for_vips(&lookup("ip"), &lookup("ip6")))),
+        ),
     ];
     let mut paths = Vec::new();
     for (number, (name, rules)) in references.into_iter().enumerate() {
@@ -120,15 +163,31 @@ fn paths(lab: &Lab) -> Result<Vec<Path>> {
         if let Some(rules) = rules {
             machine.run("nft", &[&rules])?;
         }
-        paths.push(Path { name, input: (input, REFERENCE_MAC.into()), output });
+        paths.push(Path {
+            name,
+            input: (input, REFERENCE_MAC.into()),
+            output,
+        });
     }
-    paths.insert(1, Path { name: "onemac relay", input: (relay.port(), relay.mac()), output: relay.port() });
+    paths.insert(
+        1,
+        Path {
+            name: "onemac relay",
+            input: (relay.port(), relay.mac()),
+            output: relay.port(),
+        },
+    );
     Ok(paths)
 }
 
 /// Makes `machine` a router with the cheapest settings, which routes the VIPs to `next_hop`. It has two interfaces,
 /// because a router that forwards on the same interface also does the work of ICMP redirects.
-fn connect_router(switch: &Netns, machine: &Netns, ports: [&str; 2], next_hop: &Host) -> Result<()> {
+fn connect_router(
+    switch: &Netns,
+    machine: &Netns,
+    ports: [&str; 2],
+    next_hop: &Host,
+) -> Result<()> {
     machine.sysctl(&[
         ("net.ipv4.ip_forward", "1"),
         ("net.ipv6.conf.all.forwarding", "1"),
@@ -141,11 +200,14 @@ fn connect_router(switch: &Netns, machine: &Netns, ports: [&str; 2], next_hop: &
          link add {output} type veth peer name eth1 netns {name}\nlink set {output} up"
     ))?;
     machine.ip("link set eth0 up\nlink set eth1 up\naddr add 203.0.113.9/24 dev eth0")?;
-    let routes: [(IpAddr, IpAddr); 2] =
-        [(addr::VIP4.into(), next_hop.v4().into()), (addr::VIP6.into(), next_hop.v6().into())];
+    let routes: [(IpAddr, IpAddr); 2] = [
+        (addr::VIP4.into(), next_hop.v4().into()),
+        (addr::VIP6.into(), next_hop.v6().into()),
+    ];
     for (vip, via) in routes {
         machine.ip(&format!(
-            "neigh add {via} lladdr {} dev eth1 nud permanent\nroute add {vip} via {via} dev eth1 onlink",
+            "neigh add {via} lladdr {} dev eth1 nud permanent\nroute add {vip} via {via} dev eth1 \
+             onlink",
             next_hop.mac()
         ))?;
     }
@@ -153,22 +215,47 @@ fn connect_router(switch: &Netns, machine: &Netns, ports: [&str; 2], next_hop: &
 }
 
 fn datagrams(to: &str, clients: &[IpAddr], vip: IpAddr) -> Vec<Vec<u8>> {
-    let packet = |&client| udp_packet(SocketAddr::new(client, 4000), SocketAddr::new(vip, PORT), &[0x11; 32]);
-    clients.iter().map(|client| ethernet_ip(mac(to), mac(addr::ROUTER_MAC), &packet(client))).collect()
+    let packet = |&client| {
+        udp_packet(
+            SocketAddr::new(client, 4000),
+            SocketAddr::new(vip, PORT),
+            &[0x11; 32],
+        )
+    };
+    clients
+        .iter()
+        .map(|client| ethernet_ip(mac(to), mac(addr::ROUTER_MAC), &packet(client)))
+        .collect()
 }
 
 /// Prints one block of `paths` rows for each address family.
 fn print_results(bare: &TrafficKind, kinds: &[TrafficKind], paths: usize) {
-    say!("{:<38}{:>14}{:>18}{:>28}", "", "ns per packet", "forwarding only", "relative to IP forwarding");
+    say!(
+        "{:<38}{:>14}{:>18}{:>28}",
+        "",
+        "ns per packet",
+        "forwarding only",
+        "relative to IP forwarding"
+    );
     say!("{:<38}{:>14.0}", bare.name, median(bare.ns.clone()));
     for family in kinds.chunks(paths) {
         let routed = family[0].forwarding_cost(bare);
         let ratio = |kind: &TrafficKind| {
-            median(kind.forwarding_cost(bare).iter().zip(&routed).map(|(own, routed)| own / routed).collect())
+            median(
+                kind.forwarding_cost(bare)
+                    .iter()
+                    .zip(&routed)
+                    .map(|(own, routed)| own / routed)
+                    .collect(),
+            )
         };
         for kind in family {
             let (all, net) = (median(kind.ns.clone()), median(kind.forwarding_cost(bare)));
-            say!("{:<38}{all:>14.0}{net:>18.0}{:>28.2}", kind.name, ratio(kind));
+            say!(
+                "{:<38}{all:>14.0}{net:>18.0}{:>28.2}",
+                kind.name,
+                ratio(kind)
+            );
         }
         let description = format!("{}, relative to IP forwarding", family[1].name);
         say!("{}", Target::new(description, ratio(&family[1]), TARGET));

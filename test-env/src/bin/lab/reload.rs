@@ -15,7 +15,11 @@ use onemac_testkit::{progress, say};
 
 use crate::target::Target;
 
-const LOAD: Load = Load { v4: 50, v6: 50, interval: Duration::from_millis(100) };
+const LOAD: Load = Load {
+    v4: 50,
+    v6: 50,
+    interval: Duration::from_millis(100),
+};
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Target for the duration of `onemac apply`.
 const TARGET_MS: f64 = 1000.0;
@@ -45,7 +49,9 @@ pub fn run(options: Options) -> Result<()> {
         fs::write(&file, plan.config.to_string())?;
         // Only the reload is measured, so the router has to have resolved the VIPs before.
         let (warm_up, started) = (Clients::start(lab.clients(), LOAD)?, Instant::now());
-        lab.wait_until("every client is served", TIMEOUT, || Ok(warm_up.all_answered_since(started)))?;
+        lab.wait_until("every client is served", TIMEOUT, || {
+            Ok(warm_up.all_answered_since(started))
+        })?;
         warm_up.stop()?;
         let clients = Clients::start(lab.clients(), LOAD)?;
         sleep(Duration::from_secs(3));
@@ -60,8 +66,19 @@ pub fn run(options: Options) -> Result<()> {
         let results = clients.stop()?;
         results.ensure_no_duplicates("while a service was added")?;
         let size = format!("{services} services with {slices} slices");
-        say!("{size}: an unchanged service lost {} of {} queries", results.lost(), results.sent());
-        say!("{}", Target::new(format!("{size}, apply in ms"), took.as_millis() as f64, TARGET_MS));
+        say!(
+            "{size}: an unchanged service lost {} of {} queries",
+            results.lost(),
+            results.sent()
+        );
+        say!(
+            "{}",
+            Target::new(
+                format!("{size}, apply in ms"),
+                took.as_millis() as f64,
+                TARGET_MS
+            )
+        );
         lost += results.lost();
     }
     ensure!(lost == 0, "an unchanged service lost {lost} queries");

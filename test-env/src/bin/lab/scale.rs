@@ -34,7 +34,12 @@ pub struct Options {
     #[arg(long, value_name = "PERCENT", default_value_t = 3, value_parser = clap::value_parser!(u32).range(2..=100))]
     quota: u32,
     /// Measurements per cluster.
-    #[arg(long, value_name = "N", default_value_t = 3, default_value_if("quick", "true", "1"))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        default_value_if("quick", "true", "1")
+    )]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     runs: u16,
     /// Smoke test: up to two hosts.
@@ -76,10 +81,19 @@ pub fn run(options: Options) -> Result<()> {
             progress::set_stage(
                 name,
                 hosts.into(),
-                options.hosts.iter().max().map_or(1, |most| usize::from(*most)),
+                options
+                    .hosts
+                    .iter()
+                    .max()
+                    .map_or(1, |most| usize::from(*most)),
             );
             let active = if setup == Setup::Keepalived { 1 } else { hosts };
-            let rate = measure(&options, setup, hosts, Some(capacity * OVERLOAD * f64::from(active)))?;
+            let rate = measure(
+                &options,
+                setup,
+                hosts,
+                Some(capacity * OVERLOAD * f64::from(active)),
+            )?;
             let speedup = rate / *one_host.get_or_insert(rate);
             match options.json {
                 true => {
@@ -93,13 +107,19 @@ pub fn run(options: Options) -> Result<()> {
                         })?
                     )
                 }
-                false => say!("{name:<18}{hosts:>3} hosts{rate:>9.0} queries/s{speedup:>7.2} times one host"),
+                false => say!(
+                    "{name:<18}{hosts:>3} hosts{rate:>9.0} queries/s{speedup:>7.2} times one host"
+                ),
             }
             if active == 4 && !options.json {
                 let shortfall = (100.0 * (1.0 - speedup / 4.0)).max(0.0).round();
                 say!(
                     "{}",
-                    Target::new(format!("{name}, percent below linear scaling"), shortfall, MAX_SHORTFALL)
+                    Target::new(
+                        format!("{name}, percent below linear scaling"),
+                        shortfall,
+                        MAX_SHORTFALL
+                    )
                 );
             }
         }
@@ -110,17 +130,29 @@ pub fn run(options: Options) -> Result<()> {
 /// Returns the median number of replies per second at the `offered` query rate, or in a closed loop if it is `None`.
 fn measure(options: &Options, setup: Setup, hosts: u8, offered: Option<f64>) -> Result<f64> {
     let plan = Plan::hosts(hosts).default_timing();
-    let lab = Lab::build(&if setup == Setup::Relay { plan.link("relay") } else { plan })?;
+    let lab = Lab::build(&if setup == Setup::Relay {
+        plan.link("relay")
+    } else {
+        plan
+    })?;
     lab.start_nameservers()?;
     let _keepalived = match setup {
-        Setup::Keepalived => Vrrp { dual_stack: true, ..Vrrp::every(100) }.start(lab.hosts())?,
-        _ => lab.start_agents().and_then(|()| lab.wait_settled()).map(|_| Vec::new())?,
+        Setup::Keepalived => Vrrp {
+            dual_stack: true,
+            ..Vrrp::every(100)
+        }
+        .start(lab.hosts())?,
+        _ => lab
+            .start_agents()
+            .and_then(|()| lab.wait_settled())
+            .map(|_| Vec::new())?,
     };
     // Resolve the neighbours first.
     Dnsperf::start(&lab, 1000)?.stop()?;
     let limit = |host: &Host| {
         let server = host.nameserver_pid().context("no DNS server")?;
-        let group = Cgroup::with_cpu_quota(&format!("{}{}", lab.prefix(), host.name()), options.quota)?;
+        let group =
+            Cgroup::with_cpu_quota(&format!("{}{}", lab.prefix(), host.name()), options.quota)?;
         group.add(server).map(|()| group)
     };
     let _quotas = lab.hosts().iter().map(limit).collect::<Result<Vec<_>>>()?;

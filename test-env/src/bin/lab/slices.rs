@@ -46,9 +46,18 @@ enum Method {
 
 pub fn run(options: Options) -> Result<()> {
     let _line = progress::show();
-    say!("{:<16}{:>14}{:>16}{:>12}", "ns per packet", "IPVS alone", "with onemac", "overhead");
+    say!(
+        "{:<16}{:>14}{:>16}{:>12}",
+        "ns per packet",
+        "IPVS alone",
+        "with onemac",
+        "overhead"
+    );
     let all = [Method::Direct, Method::Tunnel, Method::Nat];
-    for method in all.into_iter().filter(|method| options.only.is_none_or(|only| only == *method)) {
+    for method in all
+        .into_iter()
+        .filter(|method| options.only.is_none_or(|only| only == *method))
+    {
         measure(method, &options).with_context(|| method.name())?;
     }
     Ok(())
@@ -94,41 +103,88 @@ fn measure(method: Method, options: &Options) -> Result<()> {
     create_sinks(switch, &sinks(method, &server))?;
     let to_vip = |to: Mac, vip| frames(to, |client| (client, SocketAddr::new(vip, PORT)));
     let mut kinds = vec![
-        TrafficKind::new(switch, "bare", "bare0", "bare", to_vip(mac(addr::CLUSTER_MAC), addr::VIP4.into()))?,
-        TrafficKind::new(switch, "", "h3", "to3", to_vip(mac(&typed.mac()), MANUAL_VIP.into()))?,
-        TrafficKind::new(switch, "", "h1", "to1", to_vip(mac(addr::CLUSTER_MAC), addr::VIP4.into()))?,
+        TrafficKind::new(
+            switch,
+            "bare",
+            "bare0",
+            "bare",
+            to_vip(mac(addr::CLUSTER_MAC), addr::VIP4.into()),
+        )?,
+        TrafficKind::new(
+            switch,
+            "",
+            "h3",
+            "to3",
+            to_vip(mac(&typed.mac()), MANUAL_VIP.into()),
+        )?,
+        TrafficKind::new(
+            switch,
+            "",
+            "h1",
+            "to1",
+            to_vip(mac(addr::CLUSTER_MAC), addr::VIP4.into()),
+        )?,
     ];
     if method == Method::Nat {
         let answers = |to: Mac| frames(to, |client| (SocketAddr::new(server.v4(), PORT), client));
         let [own, shared] = [(typed.netns(), "eth1"), (sliced.netns(), "onemac1")].map(mac_of);
-        kinds.push(TrafficKind::new(switch, ", replies", "g3", "back3", answers(own?))?);
-        kinds.push(TrafficKind::new(switch, ", replies", "g1", "back1", answers(shared?))?);
+        kinds.push(TrafficKind::new(
+            switch,
+            ", replies",
+            "g3",
+            "back3",
+            answers(own?),
+        )?);
+        kinds.push(TrafficKind::new(
+            switch,
+            ", replies",
+            "g1",
+            "back1",
+            answers(shared?),
+        )?);
     }
     measure_rounds(switch, &mut kinds, options.rounds.into(), options.frames)?;
 
-    let [bare, rest @ ..] = &kinds[..] else { bail!("nothing was measured") };
+    let [bare, rest @ ..] = &kinds[..] else {
+        bail!("nothing was measured")
+    };
     let cost = |pair: &[TrafficKind]| {
         let [typed, sliced] = [&pair[0], &pair[1]].map(|kind| kind.forwarding_cost(bare));
-        let more = median(sliced.iter().zip(&typed).map(|(sliced, typed)| sliced / typed - 1.0).collect());
+        let more = median(
+            sliced
+                .iter()
+                .zip(&typed)
+                .map(|(sliced, typed)| sliced / typed - 1.0)
+                .collect(),
+        );
         let what = format!("{}{}", method.name(), pair[0].name);
         let [typed, sliced] = [typed, sliced].map(median);
-        say!("{what:<16}{typed:>14.0}{sliced:>16.0}{:>10.0} %", more * 100.0);
+        say!(
+            "{what:<16}{typed:>14.0}{sliced:>16.0}{:>10.0} %",
+            more * 100.0
+        );
     };
     rest.chunks_exact(2).for_each(cost);
     Ok(())
 }
 
 fn plan(method: Method) -> Plan {
-    let mut plan = Plan { gossip_network: true, ..Plan::hosts(3).default_timing() };
+    let mut plan = Plan {
+        gossip_network: true,
+        ..Plan::hosts(3).default_timing()
+    };
     plan.config.vips = vec![addr::VIP4.into()];
     let (how, server) = match method {
         Method::Direct => ("direct".to_owned(), "192.0.2.151"),
         Method::Tunnel => ("tunnel".to_owned(), "192.0.2.151"),
-        Method::Nat => (format!("nat, gateway: {{ address: {GATEWAY4}, interface: eth1 }}"), "10.77.0.151"),
+        Method::Nat => (
+            format!("nat, gateway: {{ address: {GATEWAY4}, interface: eth1 }}"),
+            "10.77.0.151",
+        ),
     };
     plan.config.more = format!(
-        "services:\n  - {{ name: web, ports: [{PORT}], backends: {{ engine: ipvs, scheduler: rr, method: {how}, servers: \
-         [{{ address: {server} }}] }} }}\n"
+        "services:\n  - {{ name: web, ports: [{PORT}], backends: {{ engine: ipvs, scheduler: rr, \
+         method: {how}, servers: [{{ address: {server} }}] }} }}\n"
     );
     plan
 }
@@ -145,7 +201,9 @@ fn configure_ipvs_manually(host: &Host, method: Method, server: &RealServer) -> 
         Method::Nat => "-m",
     };
     netns.run("ipvsadm", &["-A", "-t", &service, "-s", "rr"])?;
-    netns.run("ipvsadm", &["-a", "-t", &service, "-r", &server, how]).map(drop)
+    netns
+        .run("ipvsadm", &["-a", "-t", &service, "-r", &server, how])
+        .map(drop)
 }
 
 /// Returns sinks that drop the packets forwarded by the two hosts at their switch ports. The agent's health checks
@@ -160,7 +218,10 @@ fn sinks(method: Method, server: &RealServer) -> Vec<Sink> {
     match method {
         Method::Direct => vec![end("to1", "h1", &to_server), end("to3", "h3", &to_server)],
         Method::Tunnel => {
-            vec![end("to1", "h1", "ip protocol 4"), end("to3", "h3", "ip protocol 4")]
+            vec![
+                end("to1", "h1", "ip protocol 4"),
+                end("to3", "h3", "ip protocol 4"),
+            ]
         }
         Method::Nat => {
             let back = "ip daddr 198.18.0.0/22";
@@ -184,5 +245,7 @@ fn frames(to: Mac, ends: impl Fn(SocketAddr) -> (SocketAddr, SocketAddr)) -> Vec
 }
 
 fn mac_of((netns, device): (&Netns, &str)) -> Result<Mac> {
-    Ok(mac(netns.run("cat", &[&format!("/sys/class/net/{device}/address")])?.trim()))
+    Ok(mac(netns
+        .run("cat", &[&format!("/sys/class/net/{device}/address")])?
+        .trim()))
 }

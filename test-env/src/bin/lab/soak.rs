@@ -26,7 +26,12 @@ pub struct Options {
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
     /// CPU limit for the whole run, in percent of one CPU.
-    #[arg(long, value_name = "PERCENT", default_value_t = 18, default_value_if("quick", "true", "100"))]
+    #[arg(
+        long,
+        value_name = "PERCENT",
+        default_value_t = 18,
+        default_value_if("quick", "true", "100")
+    )]
     cpu: u32,
     /// Print each event.
     #[arg(long)]
@@ -37,15 +42,29 @@ pub fn run(options: Options) -> Result<ExitCode> {
     let _line = progress::show();
     let (whole, period) = match options.quick {
         true => (Duration::from_secs(45), Duration::from_secs(15)),
-        false => (Duration::from_secs(60 * options.minutes), Duration::from_secs(300)),
+        false => (
+            Duration::from_secs(60 * options.minutes),
+            Duration::from_secs(300),
+        ),
     };
     let lab = Lab::build(&plan())?;
-    let mut soak = Soak::start(&lab, options.seed, f64::from(options.cpu) / 100.0, options.verbose)?;
-    while let Some(left) = whole.checked_sub(soak.elapsed()).filter(|left| !left.is_zero()) {
+    let mut soak = Soak::start(
+        &lab,
+        options.seed,
+        f64::from(options.cpu) / 100.0,
+        options.verbose,
+    )?;
+    while let Some(left) = whole
+        .checked_sub(soak.elapsed())
+        .filter(|left| !left.is_zero())
+    {
         soak.run_period(period.min(left))?;
     }
     let (done, failures) = soak.finish();
-    let done: Vec<String> = done.iter().map(|(what, times)| format!("{what} {times}")).collect();
+    let done: Vec<String> = done
+        .iter()
+        .map(|(what, times)| format!("{what} {times}"))
+        .collect();
     say!("Events: {}", done.join(", "));
     for failure in &failures {
         eprintln!("Failed: {failure}");

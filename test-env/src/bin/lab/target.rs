@@ -16,7 +16,11 @@ pub struct Target {
 
 impl Target {
     pub fn new(description: impl Into<String>, measured: f64, at_most: f64) -> Self {
-        Self { description: description.into(), measured, at_most }
+        Self {
+            description: description.into(),
+            measured,
+            at_most,
+        }
     }
 
     pub fn is_met(&self) -> bool {
@@ -28,7 +32,11 @@ impl fmt::Display for Target {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verdict = if self.is_met() { "Met" } else { "MISSED" };
         let measured = (self.measured * 1e3).round() / 1e3;
-        write!(out, "{verdict}: {}: {measured} (target: at most {})", self.description, self.at_most)
+        write!(
+            out,
+            "{verdict}: {}: {measured} (target: at most {})",
+            self.description, self.at_most
+        )
     }
 }
 
@@ -40,7 +48,10 @@ mod tests {
     fn shows_result_target_and_verdict() {
         let line = |measured| Target::new("outage in ms", measured, 20.0).to_string();
         assert_eq!(line(20.0), "Met: outage in ms: 20 (target: at most 20)");
-        assert_eq!(line(20.12345), "MISSED: outage in ms: 20.123 (target: at most 20)");
+        assert_eq!(
+            line(20.12345),
+            "MISSED: outage in ms: 20.123 (target: at most 20)"
+        );
         assert!(line(f64::NAN).starts_with("MISSED"));
     }
 }

@@ -38,7 +38,12 @@ fn script() -> Script {
     ];
     let mut moves = vec![Operation::Upgrade(1), Operation::Upgrade(2)];
     moves.extend(mixed);
-    moves.extend([Operation::Upgrade(3), Operation::Upgrade(4), Operation::Drain(2), Operation::Resume(2)]);
+    moves.extend([
+        Operation::Upgrade(3),
+        Operation::Upgrade(4),
+        Operation::Drain(2),
+        Operation::Resume(2),
+    ]);
     moves.extend([
         Operation::Upgrade(4),
         Operation::Upgrade(1),
@@ -58,7 +63,14 @@ fn queries(plan: &Plan, script: &Script, per_second: u32) -> Result<(Results, Du
     lab.wait_settled()?;
     let interval = Duration::from_millis(100);
     let each = u16::try_from(per_second / 20)?;
-    let clients = Clients::start(lab.clients(), Load { v4: each, v6: each, interval })?;
+    let clients = Clients::start(
+        lab.clients(),
+        Load {
+            v4: each,
+            v6: each,
+            interval,
+        },
+    )?;
     let began = Instant::now();
     for what in &script.moves {
         operator.perform(*what, None)?;
@@ -73,20 +85,37 @@ pub fn run(options: Options) -> Result<ExitCode> {
         interval: Duration::from_millis(100),
         ..Connections::with_connections(options.connections)
     };
-    let traffic = Traffic { load, newcomers: 100, seed: script.seed };
+    let traffic = Traffic {
+        load,
+        newcomers: 100,
+        seed: script.seed,
+    };
     let mut missed = Vec::new();
 
     say!("{} connections\n{COLUMN_HEADERS}", options.connections);
     let report = trial::run_operations(&plan, &script, traffic, |row| {
         say!("{row}");
-        missed.extend(row.ensure_no_disruption().err().map(|error| error.to_string()));
+        missed.extend(
+            row.ensure_no_disruption()
+                .err()
+                .map(|error| error.to_string()),
+        );
         Ok(())
     })?;
     say!("Final state: {report}");
 
-    let death = trial::run_host_failure(&plan, &[Operation::Upgrade(1), Operation::Upgrade(3)], traffic)?;
+    let death = trial::run_host_failure(
+        &plan,
+        &[Operation::Upgrade(1), Operation::Upgrade(3)],
+        traffic,
+    )?;
     say!("\nFailure of a host with the old release in a mixed cluster: {death}");
-    missed.extend(death.ensure_clients_reset(0).err().map(|error| error.to_string()));
+    missed.extend(
+        death
+            .ensure_clients_reset(0)
+            .err()
+            .map(|error| error.to_string()),
+    );
 
     let (results, took) = queries(&plan, &script, options.queries)?;
     say!(
@@ -95,9 +124,18 @@ pub fn run(options: Options) -> Result<ExitCode> {
         took.as_secs_f64(),
         results.lost()
     );
-    missed.extend(results.ensure_no_duplicates("an upgrade").err().map(|error| error.to_string()));
+    missed.extend(
+        results
+            .ensure_no_duplicates("an upgrade")
+            .err()
+            .map(|error| error.to_string()),
+    );
     for goal in &missed {
         eprintln!("Target missed: {goal}");
     }
-    Ok(if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if missed.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }

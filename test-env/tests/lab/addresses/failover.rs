@@ -34,10 +34,16 @@ fn recreated_interface_gets_its_addresses_and_its_fence() -> Result<()> {
     h1.netns().ip("link del eth1")?;
     pair.wait_for("h2")?;
     let doctor = h1.onemac(&["doctor"])?;
-    ensure!(doctor.stdout.contains("there is no interface eth1"), "{doctor:?}");
+    ensure!(
+        doctor.stdout.contains("there is no interface eth1"),
+        "{doctor:?}"
+    );
     // The rules must be repairable without the interface.
     h1.netns().run("nft", &["flush ruleset"])?;
-    pair.lab.wait_until("the rules to be restored", PATIENCE, || h1.has_chain("arrival"))?;
+    pair.lab
+        .wait_until("the rules to be restored", PATIENCE, || {
+            h1.has_chain("arrival")
+        })?;
     plug(&pair.lab, "replaced", h1.netns())?;
     pair.wait_for("h1")?;
     h1.kill_agent();
@@ -52,8 +58,16 @@ fn addresses_return_after_a_split_brain() -> Result<()> {
     let pair = TwoNetworks::build(false)?;
     pair.start(ADDRESSES)?;
     pair.lab.switch().partition(&["h1"], &["h2"], "")?;
-    let is_reported = || Ok(pair.lab.host(2).agent_status()?.to_string().contains("service-address-failed"));
-    pair.lab.wait_until("h2 to report the conflict", PATIENCE, is_reported)?;
+    let is_reported = || {
+        Ok(pair
+            .lab
+            .host(2)
+            .agent_status()?
+            .to_string()
+            .contains("service-address-failed"))
+    };
+    pair.lab
+        .wait_until("h2 to report the conflict", PATIENCE, is_reported)?;
     pair.lab.switch().heal_partition()?;
     pair.wait_for_removal(pair.lab.host(2))?;
     pair.wait_for("h1").map(drop)
@@ -66,10 +80,13 @@ fn router_without_an_own_upstream_address_switches_back_and_forth() -> Result<()
     let pair = TwoNetworks::build(true)?;
     let (lab, h1) = (&pair.lab, pair.lab.host(1));
     for host in lab.hosts() {
-        host.netns().ip("route del default\naddr flush dev eth1 scope global")?;
+        host.netns()
+            .ip("route del default\naddr flush dev eth1 scope global")?;
     }
     let route = format!("command: [/bin/ip, route, replace, default, via, {OUTSIDE4}]");
-    pair.start(&format!("{ADDRESSES}, role_hooks: [{{ when: [active], {route} }}]"))?;
+    pair.start(&format!(
+        "{ADDRESSES}, role_hooks: [{{ when: [active], {route} }}]"
+    ))?;
     let wait_for_route = |host: &Host| {
         lab.wait_until("the hook to add the route", PATIENCE, || {
             Ok(!host.netns().ip("route show default")?.is_empty())
@@ -84,11 +101,18 @@ fn router_without_an_own_upstream_address_switches_back_and_forth() -> Result<()
     pair.wait_for("h2")?;
     wait_for_route(lab.host(2))?;
     let has_let_go = || Ok(h1.agent_status()?["services"][0]["moving"] == 0);
-    lab.wait_until("h1 to give up the connection, whose replies go to h2", PATIENCE, has_let_go)?;
+    lab.wait_until(
+        "h1 to give up the connection, whose replies go to h2",
+        PATIENCE,
+        has_let_go,
+    )?;
     run(h1, &["resume"])?;
     pair.wait_for("h1")?;
     wait_for_route(h1)?;
     let log = fs::read_to_string(h1.agent_log_path())?;
-    ensure!(!log.contains("return-path-lost") && !log.contains("service-address-failed"), "{log}");
+    ensure!(
+        !log.contains("return-path-lost") && !log.contains("service-address-failed"),
+        "{log}"
+    );
     Ok(())
 }

@@ -23,7 +23,8 @@ impl Disk {
         File::create(disk.0.with_extension("img"))?.set_len(320 << 20)?;
         disk.run("mkfs.xfs -q $0.img")?;
         disk.run("mount -o loop $0.img $0").context(
-            "this test needs a loop device (CONFIG_BLK_DEV_LOOP, /dev/loop*) and XFS (CONFIG_XFS_FS)",
+            "this test needs a loop device (CONFIG_BLK_DEV_LOOP, /dev/loop*) and XFS \
+             (CONFIG_XFS_FS)",
         )?;
         fs::write(host.dir().join("cluster.yaml.former"), "")?;
         for name in ["cluster.yaml", "cluster.yaml.former", "secret.key"] {
@@ -42,8 +43,15 @@ impl Disk {
     }
 
     fn run(&self, script: &str) -> Result<()> {
-        let output = Command::new("sh").args(["-c", script]).arg(&self.0).output()?;
-        ensure!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+        let output = Command::new("sh")
+            .args(["-c", script])
+            .arg(&self.0)
+            .output()?;
+        ensure!(
+            output.status.success(),
+            "{script}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         Ok(())
     }
 }
@@ -80,8 +88,10 @@ fn send_command(host: &Host, command: &Value) -> Result<UnixStream> {
     let body = json!({ "order": command }).to_string();
     let mut stream = UnixStream::connect(host.run_dir().join("control.sock"))?;
     stream.set_read_timeout(Some(Duration::from_secs(60)))?;
-    let headers =
-        format!("host: localhost\r\ncontent-type: application/json\r\ncontent-length: {}", body.len());
+    let headers = format!(
+        "host: localhost\r\ncontent-type: application/json\r\ncontent-length: {}",
+        body.len()
+    );
     stream.write_all(format!("POST /order HTTP/1.0\r\n{headers}\r\n\r\n{body}").as_bytes())?;
     // A round trip through the event loop keeps the next command from overtaking this one.
     host.agent_status()?;
@@ -113,23 +123,39 @@ fn confirmed_changes_survive_a_power_cut() -> Result<()> {
     let (old, new) = (read(lab.host(2).config_path())?, with_weight(&lab, 3));
     fs::write(disks[0].0.join("draft"), &new)?;
     fs::rename(disks[0].0.join("draft"), disks[0].0.join("cluster.yaml"))?;
-    let applied = lab.host(1).onemac(&["apply", &lab.host(1).config_path().display().to_string()])?;
+    let applied = lab
+        .host(1)
+        .onemac(&["apply", &lab.host(1).config_path().display().to_string()])?;
     ensure!(applied.code == 0, "{applied:?}");
     cut_power()?;
     for host in lab.hosts() {
-        ensure!(read(host.config_path())? == new, "{} has lost the new file", host.name());
+        ensure!(
+            read(host.config_path())? == new,
+            "{} has lost the new file",
+            host.name()
+        );
     }
     ensure!(read(disks[1].0.join("cluster.yaml.former"))? == old);
     start(&lab)?;
 
     let secrets = disks.each_ref().map(|disk| disk.0.join("secret.key"));
-    ensure!(Command::new(binary()?).args(["keygen", "--add"]).arg(&secrets[0]).output()?.status.success());
+    ensure!(
+        Command::new(binary()?)
+            .args(["keygen", "--add"])
+            .arg(&secrets[0])
+            .output()?
+            .status
+            .success()
+    );
     let rotated = read(&secrets[0])?;
     fs::copy(&secrets[0], secrets[1].with_extension("new"))?;
     fs::rename(secrets[1].with_extension("new"), &secrets[1])?;
     ensure!(lab.host(2).onemac(&["reload"])?.code == 0);
     cut_power()?;
-    ensure!(read(&secrets[0])? == rotated && read(&secrets[1])? == rotated, "a host has lost the new secret");
+    ensure!(
+        read(&secrets[0])? == rotated && read(&secrets[1])? == rotated,
+        "a host has lost the new secret"
+    );
     start(&lab)
 }
 
@@ -143,16 +169,27 @@ fn stalled_disk_keeps_the_lease_and_leaves_the_outcome_unknown() -> Result<()> {
     disk.run("fsfreeze --freeze $0")?;
     let applied = apply(&lab, &with_weight(&lab, 3))?;
     ensure!(
-        applied.code == 1 && applied.stderr.contains("The outcome is unknown: h2 may have"),
+        applied.code == 1
+            && applied
+                .stderr
+                .contains("The outcome is unknown: h2 may have"),
         "{applied:?}"
     );
     let after = host.status()?;
-    ensure!(after["incarnation"] == before["incarnation"] && owned_slices(&after)? > 0, "{after}");
+    ensure!(
+        after["incarnation"] == before["incarnation"] && owned_slices(&after)? > 0,
+        "{after}"
+    );
 
     // The write completes, and then the rollback that was queued behind it. A reload waits for both.
     disk.run("fsfreeze --unfreeze $0")?;
-    lab.wait_until("a reload", Duration::from_secs(30), || Ok(host.onemac(&["reload"])?.code == 0))?;
-    ensure!(read(disk.0.join("cluster.yaml.former"))? == old, "the write has not happened");
+    lab.wait_until("a reload", Duration::from_secs(30), || {
+        Ok(host.onemac(&["reload"])?.code == 0)
+    })?;
+    ensure!(
+        read(disk.0.join("cluster.yaml.former"))? == old,
+        "the write has not happened"
+    );
     ensure!(read(host.config_path())? == old && host.status()?["staged"].is_null());
     Ok(())
 }
@@ -172,14 +209,25 @@ fn apply_is_rolled_back_after_the_local_disk_stalls() -> Result<()> {
     let store = json!({ "apply": { "definition": new, "force": false } });
     let roll_back = json!({ "takeback": { "definition": new } });
     ensure_confirmed(send_command(lab.host(2), &store)?)?;
-    let _attempts = [send_command(host, &store)?, send_command(host, &store)?, send_command(host, &store)?];
+    let _attempts = [
+        send_command(host, &store)?,
+        send_command(host, &store)?,
+        send_command(host, &store)?,
+    ];
     let rollback = send_command(host, &roll_back)?;
     disk.run("fsfreeze --unfreeze $0")?;
     ensure_confirmed(rollback)?;
     ensure_confirmed(send_command(lab.host(2), &roll_back)?)?;
-    ensure!(read(disk.0.join("cluster.yaml.former"))? == old, "the write has not happened");
+    ensure!(
+        read(disk.0.join("cluster.yaml.former"))? == old,
+        "the write has not happened"
+    );
     for host in lab.hosts() {
-        ensure!(read(host.config_path())? == old, "{} has kept the new file", host.name());
+        ensure!(
+            read(host.config_path())? == old,
+            "{} has kept the new file",
+            host.name()
+        );
     }
     Ok(())
 }
@@ -192,16 +240,29 @@ fn apply_keeps_permissions_and_drafts() -> Result<()> {
     chown(&file, Some(4241), Some(4242))?;
     fs::set_permissions(&file, Permissions::from_mode(0o640))?;
     let drafts = ["new", "yaml.new"].map(|extension| file.with_extension(extension));
-    drafts.iter().try_for_each(|draft| fs::write(draft, "draft"))?;
+    drafts
+        .iter()
+        .try_for_each(|draft| fs::write(draft, "draft"))?;
     start(&lab)?;
     let applied = apply(&lab, &with_weight(&lab, 3))?;
-    ensure!(applied.code == 0 && !applied.stdout.contains("chown"), "{applied:?}");
+    ensure!(
+        applied.code == 0 && !applied.stdout.contains("chown"),
+        "{applied:?}"
+    );
     let access = |path: &Path| fs::metadata(path).map(|it| (it.uid(), it.gid(), it.mode() & 0o777));
     for path in [&file, &file.with_extension("yaml.former")] {
-        ensure!(access(path)? == (4241, 4242, 0o640), "{}: {:?}", path.display(), access(path));
+        ensure!(
+            access(path)? == (4241, 4242, 0o640),
+            "{}: {:?}",
+            path.display(),
+            access(path)
+        );
     }
     for name in ["definition.json", "applied.json"] {
-        ensure!(access(&host.run_dir().join(name))?.2 == 0o600, "{name} is not private");
+        ensure!(
+            access(&host.run_dir().join(name))?.2 == 0o600,
+            "{name} is not private"
+        );
     }
     ensure!(read(&drafts[0])? == "draft" && read(&drafts[1])? == "draft");
 
@@ -209,9 +270,15 @@ fn apply_keeps_permissions_and_drafts() -> Result<()> {
     let secret = host.dir().join("secret.key");
     chown(&secret, None, Some(4242))?;
     let mut keygen = Command::new("setpriv");
-    keygen.arg("--bounding-set=-chown").arg(binary()?).args(["keygen", "--add"]).arg(&secret);
+    keygen
+        .arg("--bounding-set=-chown")
+        .arg(binary()?)
+        .args(["keygen", "--add"])
+        .arg(&secret);
     let output = keygen.output()?;
-    ensure!(output.status.success() && String::from_utf8(output.stderr)?.contains("run `chown 0:4242 "));
+    ensure!(
+        output.status.success() && String::from_utf8(output.stderr)?.contains("run `chown 0:4242 ")
+    );
     Ok(())
 }
 
@@ -227,8 +294,13 @@ fn rollback_never_restores_an_older_backup() -> Result<()> {
     for text in [&active, &copied] {
         fs::write(lab.host(2).config_path(), text)?;
         let refused = apply(&lab, text)?;
-        ensure!(refused.code == 1 && refused.stderr.contains("not applied on any host"), "{refused:?}");
-        ensure!(read(lab.host(2).config_path())? == *text && read(lab.host(1).config_path())? == active);
+        ensure!(
+            refused.code == 1 && refused.stderr.contains("not applied on any host"),
+            "{refused:?}"
+        );
+        ensure!(
+            read(lab.host(2).config_path())? == *text && read(lab.host(1).config_path())? == active
+        );
         ensure!(lab.host(2).status()?["staged"].is_null());
     }
     Ok(())

@@ -16,8 +16,10 @@ fn vip_is_never_the_source_of_the_hosts_own_connections() -> Result<()> {
     let lab = Lab::build(&two_host_plan(""))?;
     let host = lab.host(1);
     // The router's link-local address is derived from its MAC address.
-    let remove =
-        format!("addr del {}/64 dev eth0\nroute replace default via fe80::ff:fe00:1 dev eth0", host.v6());
+    let remove = format!(
+        "addr del {}/64 dev eth0\nroute replace default via fe80::ff:fe00:1 dev eth0",
+        host.v6()
+    );
     host.netns().ip(&remove)?;
     let before = Snapshot::take(host.netns())?;
     let _servers = serve(&lab)?;
@@ -47,7 +49,10 @@ fn solicit(lab: &Lab) -> Result<u8> {
     let from = IpAddr::from(onemac_test_env::neighbour_v6(7)[6]);
     let packet = icmp_packet(from, VIPS[1], 135, &addr::VIP6.octets());
     let frame = ethernet_ip(mac(addr::CLUSTER_MAC), mac(addr::NEIGHBOUR_MAC), &packet);
-    let (wire, tap) = (Injector::open(lab.neighbour(), "eth0")?, Capture::start(lab.neighbour(), "eth0")?);
+    let (wire, tap) = (
+        Injector::open(lab.neighbour(), "eth0")?,
+        Capture::start(lab.neighbour(), "eth0")?,
+    );
     let mut flags = 0;
     lab.wait_until("a neighbour advertisement", Duration::from_secs(15), || {
         wire.send(&frame)?;
@@ -81,7 +86,10 @@ fn advertisements_of_a_router_have_the_router_flag() -> Result<()> {
     plan.config.more = "router: true\n".into();
     let lab = Lab::build(&plan)?;
     for host in lab.hosts() {
-        host.netns().sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv6.conf.all.forwarding", "1")])?;
+        host.netns().sysctl(&[
+            ("net.ipv4.ip_forward", "1"),
+            ("net.ipv6.conf.all.forwarding", "1"),
+        ])?;
     }
     let _servers = serve(&lab)?;
     assert_eq!(solicit(&lab)? & ROUTER_FLAG, ROUTER_FLAG);
@@ -97,10 +105,15 @@ fn vip_with_a_prefix_length_serves_its_subnet() -> Result<()> {
     plan.config.vips = vips.into();
     let lab = Lab::build(&plan)?;
     for host in lab.hosts() {
-        let text = lab.config().to_string().replace("10.9.0.1", "10.9.0.1/24").replace("9::1", "9::1/64");
+        let text = lab
+            .config()
+            .to_string()
+            .replace("10.9.0.1", "10.9.0.1/24")
+            .replace("9::1", "9::1/64");
         std::fs::write(host.config_path(), text)?;
     }
-    lab.neighbour().ip("addr add 10.9.0.50/24 dev eth0\naddr add 2001:db8:9::50/64 dev eth0 nodad")?;
+    lab.neighbour()
+        .ip("addr add 10.9.0.50/24 dev eth0\naddr add 2001:db8:9::50/64 dev eth0 nodad")?;
     let before = Snapshot::take(lab.host(1).netns())?;
     let _servers = serve(&lab)?;
     // Drain each host in turn, so that both get to serve the client.
@@ -108,7 +121,8 @@ fn vip_with_a_prefix_length_serves_its_subnet() -> Result<()> {
         command(host, "drain")?;
         lab.wait_settled()?;
         for vip in vips {
-            Connection::open(lab.neighbour(), any_source(vip), (vip, PORT).into())?.transfer(10_000)?;
+            Connection::open(lab.neighbour(), any_source(vip), (vip, PORT).into())?
+                .transfer(10_000)?;
         }
         command(host, "resume")?;
         lab.wait_settled()?;
@@ -132,17 +146,27 @@ fn doctor_suggests_interface_for_dnsmasq() -> Result<()> {
             format!("no-resolv\nhost-record=printer.example.org,192.0.2.60\n{interfaces}\n"),
         )?;
         let mut dnsmasq = host.netns().command("dnsmasq");
-        dnsmasq.args(["--keep-in-foreground", "--pid-file=", "-C"]).arg(config);
+        dnsmasq
+            .args(["--keep-in-foreground", "--pid-file=", "-C"])
+            .arg(config);
         Process::start(dnsmasq, "dnsmasq", &host.dir().join("dnsmasq.log"), false)
     };
-    let is_named = |host: &Host| Ok(host.onemac(&["doctor"])?.stdout.contains("interface=onemac0"));
+    let is_named = |host: &Host| {
+        Ok(host
+            .onemac(&["doctor"])?
+            .stdout
+            .contains("interface=onemac0"))
+    };
     let _right = start(lab.host(2), "interface=eth0\ninterface=onemac0")?;
     let wrong = start(lab.host(1), "interface=eth0")?;
     lab.start_agents()?;
     lab.wait_until("the advice", PATIENCE, || is_named(lab.host(1)))?;
     ensure!(!is_named(lab.host(2))?, "h2 has the interface already");
     drop(wrong);
-    let _fixed = start(lab.host(1), "bind-dynamic\ninterface=eth0\ninterface=onemac0")?;
+    let _fixed = start(
+        lab.host(1),
+        "bind-dynamic\ninterface=eth0\ninterface=onemac0",
+    )?;
     wait_clean(&lab)
 }
 
@@ -154,11 +178,21 @@ fn status_warns_of_gateway_traffic_while_router_is_off() -> Result<()> {
     let wire = Injector::open(lab.neighbour(), "eth0")?;
     let warns_after_packet_to = |to: IpAddr| {
         let (from, cluster) = (mac(addr::NEIGHBOUR_MAC), mac(addr::CLUSTER_MAC));
-        wire.send(&frames::udp_datagram(from, cluster, (addr::NEIGHBOUR4.into(), 4000), (to, 53), b"query"))?;
+        wire.send(&frames::udp_datagram(
+            from,
+            cluster,
+            (addr::NEIGHBOUR4.into(), 4000),
+            (to, 53),
+            b"query",
+        ))?;
         Ok(has_warning(&lab.host(1).status()?, "`router` is off"))
     };
-    lab.wait_until("the warning", PATIENCE, || warns_after_packet_to(client_v4(1)[0]))?;
+    lab.wait_until("the warning", PATIENCE, || {
+        warns_after_packet_to(client_v4(1)[0])
+    })?;
     // Packets addressed to a neighbour are caused by a stale ARP entry, and do not keep the warning active.
-    lab.wait_until("its end", PATIENCE, || warns_after_packet_to([192, 0, 2, 54].into()).map(|warns| !warns))
-        .map(drop)
+    lab.wait_until("its end", PATIENCE, || {
+        warns_after_packet_to([192, 0, 2, 54].into()).map(|warns| !warns)
+    })
+    .map(drop)
 }

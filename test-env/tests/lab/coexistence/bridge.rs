@@ -9,17 +9,24 @@ use super::software::KUBE_PROXY;
 use super::support::*;
 use crate::host_setup::routed_container;
 
-const STATEFUL_FIREWALL: &str = "table inet firewall { chain input { type filter hook input priority filter;
+const STATEFUL_FIREWALL: &str =
+    "table inet firewall { chain input { type filter hook input priority filter;
     meta l4proto { icmp, ipv6-icmp } accept; ct state invalid drop; }; }";
 
 fn call_iptables(host: &Host, value: &str) -> Result<()> {
-    let keys = ["net.bridge.bridge-nf-call-iptables", "net.bridge.bridge-nf-call-ip6tables"];
+    let keys = [
+        "net.bridge.bridge-nf-call-iptables",
+        "net.bridge.bridge-nf-call-ip6tables",
+    ];
     host.netns().sysctl(&keys.map(|key| (key, value)))
 }
 
 /// Builds a lab in which the service interface of every host is a bridge.
 fn bridged(mut plan: Plan, nf_call: &str) -> Result<Lab> {
-    plan.config.hosts.iter_mut().for_each(|host| host.interface = "br0".into());
+    plan.config
+        .hosts
+        .iter_mut()
+        .for_each(|host| host.interface = "br0".into());
     let lab = Lab::build(&plan)?;
     for host in lab.hosts() {
         host.netns().ip(&format!(
@@ -48,7 +55,8 @@ fn ensure_guest_is_served(lab: &Lab, bridge: &str) -> Result<()> {
     let mut hosts = BTreeSet::new();
     for number in 120..140 {
         guest.ip(&format!("addr add 192.0.2.{number}/24 dev eth0"))?;
-        let mut connection = Connection::open(&guest, [192, 0, 2, number].into(), (VIPS[0], PORT).into())?;
+        let mut connection =
+            Connection::open(&guest, [192, 0, 2, number].into(), (VIPS[0], PORT).into())?;
         connection.transfer(10_000)?;
         hosts.insert(connection.host);
     }
@@ -62,7 +70,10 @@ fn drain_breaks_no_connection() -> Result<()> {
     let lab = bridged(two_host_plan(""), "1")?;
     let _servers = serve(&lab)?;
     ensure_drain_is_harmless(&lab)?;
-    for (client, vip) in [client_v4(1)[0], onemac_test_env::client_v6(1)[0]].into_iter().zip(VIPS) {
+    for (client, vip) in [client_v4(1)[0], onemac_test_env::client_v6(1)[0]]
+        .into_iter()
+        .zip(VIPS)
+    {
         let (_, length) = query_udp(lab.clients(), client, (vip, PORT).into(), 5000, PATIENCE)?;
         assert_eq!(length, 5000, "a fragmented datagram");
     }
@@ -80,7 +91,9 @@ fn sysctl_may_change_while_connections_move() -> Result<()> {
     command(lab.host(1), "drain")?;
     lab.wait_settled()?;
     for value in ["1", "0"] {
-        lab.hosts().iter().try_for_each(|host| call_iptables(host, value))?;
+        lab.hosts()
+            .iter()
+            .try_for_each(|host| call_iptables(host, value))?;
         ensure_alive(&mut connections)?;
     }
     Ok(())
@@ -90,16 +103,24 @@ fn sysctl_may_change_while_connections_move() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn published_port_is_served_by_one_host() -> Result<()> {
-    let lab =
-        bridged(two_host_plan("{ name: app, ports: [9000], protocols: [tcp, udp], track: always }"), "1")?;
+    let lab = bridged(
+        two_host_plan("{ name: app, ports: [9000], protocols: [tcp, udp], track: always }"),
+        "1",
+    )?;
     let mut servers = Vec::new();
     for host in lab.hosts() {
         let container = routed_container(&lab, host)?;
         host.netns().sysctl(&[("net.ipv4.ip_forward", "1")])?;
-        let publish = "table ip published { chain prerouting { type nat hook prerouting priority dstnat;
+        let publish =
+            "table ip published { chain prerouting { type nat hook prerouting priority dstnat;
             fib daddr type local meta l4proto { tcp, udp } th dport 9000 dnat to 10.99.0.2; }; }";
         host.netns().run("nft", &[publish])?;
-        servers.push(Server::start(&container, &host.name(), &[[10, 99, 0, 2].into()], PORT)?);
+        servers.push(Server::start(
+            &container,
+            &host.name(),
+            &[[10, 99, 0, 2].into()],
+            PORT,
+        )?);
     }
     lab.start_agents()?;
     lab.wait_settled()?;
@@ -107,7 +128,11 @@ fn published_port_is_served_by_one_host() -> Result<()> {
     for client in client_v4(20) {
         // This fails if a duplicate reply arrives.
         query_udp(lab.clients(), client, (VIPS[0], PORT).into(), 10, PATIENCE)?;
-        connections.push(Connection::open(lab.clients(), client, (VIPS[0], PORT).into())?);
+        connections.push(Connection::open(
+            lab.clients(),
+            client,
+            (VIPS[0], PORT).into(),
+        )?);
     }
     command(lab.host(1), "drain")?;
     lab.wait_settled()?;
@@ -119,13 +144,17 @@ fn published_port_is_served_by_one_host() -> Result<()> {
 fn guest_on_another_bridge_reaches_the_cluster() -> Result<()> {
     let lab = Lab::build(&two_host_plan(""))?;
     let host = lab.host(1);
-    let switch = shell(lab.switch().netns(), "ip -brief link show type bridge | cut -d' ' -f1 | head -1")?;
+    let switch = shell(
+        lab.switch().netns(),
+        "ip -brief link show type bridge | cut -d' ' -f1 | head -1",
+    )?;
     lab.switch().netns().ip(&format!(
         "link add second type veth peer name eth1 netns {}\nlink set second master {} up",
         host.netns().name(),
         switch.trim()
     ))?;
-    host.netns().ip("link add vms type bridge\nlink set eth1 master vms up\nlink set vms up")?;
+    host.netns()
+        .ip("link add vms type bridge\nlink set eth1 master vms up\nlink set vms up")?;
     call_iptables(host, "1")?;
     let _servers = serve(&lab)?;
     ensure_guest_is_served(&lab, "vms")

@@ -29,11 +29,18 @@ fn datagrams_for_all_machines_use_only_the_service_interface() -> Result<()> {
     for group in ["255.255.255.255", "224.0.0.1", "ff02::1"] {
         let group: IpAddr = group.parse()?;
         let daemon = host.within(|| Ok(UdpSocket::bind((any_source(group), 0))?))?;
-        send(lab.neighbour(), "eth0", (group, daemon.local_addr()?.port()).into())?;
+        send(
+            lab.neighbour(),
+            "eth0",
+            (group, daemon.local_addr()?.port()).into(),
+        )?;
         daemon.set_read_timeout(Some(PATIENCE))?;
         daemon.recv(&mut [0; 100])?;
         daemon.set_read_timeout(Some(SILENCE))?;
-        ensure!(daemon.recv(&mut [0; 100]).is_err(), "a datagram for {group} arrives twice");
+        ensure!(
+            daemon.recv(&mut [0; 100]).is_err(),
+            "a datagram for {group} arrives twice"
+        );
     }
 
     let capture = Capture::start(host, "eth0")?;
@@ -42,7 +49,9 @@ fn datagrams_for_all_machines_use_only_the_service_interface() -> Result<()> {
         send(host, interface, "[ff02::fb]:5353".parse()?)?;
     }
     let count = |text: &[u8]| capture.count(|frame| frame.data.ends_with(text));
-    lab.wait_until("multicast DNS from eth0", PATIENCE, || Ok(count(b"sent on eth0") == 2))?;
+    lab.wait_until("multicast DNS from eth0", PATIENCE, || {
+        Ok(count(b"sent on eth0") == 2)
+    })?;
     ensure!(count(b"sent on onemac0") == 0);
     Ok(())
 }

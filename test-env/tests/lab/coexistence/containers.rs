@@ -23,11 +23,20 @@ fn connect(netns: &Netns, port: u16) -> Result<Connection> {
 
 /// Waits until `server` serves the container over UDP and TCP, and returns a connection.
 fn wait_served_by(lab: &Lab, container: &Netns, server: &str) -> Result<Connection> {
-    lab.wait_until(&format!("{server} to serve the container"), PATIENCE, || {
-        let reply =
-            query_udp(container, any_source(VIPS[0]), (VIPS[0], PORT).into(), 100, Duration::from_secs(1))?;
-        Ok(reply.0 == server)
-    })?;
+    lab.wait_until(
+        &format!("{server} to serve the container"),
+        PATIENCE,
+        || {
+            let reply = query_udp(
+                container,
+                any_source(VIPS[0]),
+                (VIPS[0], PORT).into(),
+                100,
+                Duration::from_secs(1),
+            )?;
+            Ok(reply.0 == server)
+        },
+    )?;
     let mut connection = connect(container, PORT)?;
     ensure!(connection.host == server, "{} accepts", connection.host);
     connection.transfer(100_000)?;
@@ -38,7 +47,10 @@ fn wait_served_by(lab: &Lab, container: &Netns, server: &str) -> Result<Connecti
 pub fn ensure_container_follows_a_drain(lab: &Lab) -> Result<()> {
     let _servers = serve(lab)?;
     let host = lab.host(1);
-    host.netns().sysctl(&[("net.ipv4.ip_forward", "1"), ("net.ipv4.conf.all.rp_filter", "1")])?;
+    host.netns().sysctl(&[
+        ("net.ipv4.ip_forward", "1"),
+        ("net.ipv4.conf.all.rp_filter", "1"),
+    ])?;
     host.netns().run("nft", &[FIREWALL])?;
     let container = routed_container(lab, host)?;
     let mut connections = vec![wait_served_by(lab, &container, "h1")?];
@@ -46,7 +58,13 @@ pub fn ensure_container_follows_a_drain(lab: &Lab) -> Result<()> {
     lab.wait_settled()?;
     connections.push(wait_served_by(lab, &container, "h2")?);
     ensure_alive(&mut connections)?;
-    let fragmented = query_udp(&container, any_source(VIPS[0]), (VIPS[0], PORT).into(), 3000, PATIENCE)?;
+    let fragmented = query_udp(
+        &container,
+        any_source(VIPS[0]),
+        (VIPS[0], PORT).into(),
+        3000,
+        PATIENCE,
+    )?;
     ensure!(fragmented == ("h2".into(), 3000), "{fragmented:?}");
     wait_local_clients_served_by(lab, host, "h2")?;
 
@@ -61,7 +79,9 @@ pub fn ensure_container_follows_a_drain(lab: &Lab) -> Result<()> {
 
     host.kill_agent();
     command(host, "clean")?;
-    let left = host.netns().ip(&format!("route show proto 147\nneigh show to {}", VIPS[0]))?;
+    let left = host
+        .netns()
+        .ip(&format!("route show proto 147\nneigh show to {}", VIPS[0]))?;
     ensure!(left.is_empty(), "{left}");
     Ok(())
 }
@@ -81,8 +101,8 @@ fn connections_survive_a_drain_in_relay_mode() -> Result<()> {
 /// The service covers a server on the host and a published port, and its check goes to the latter.
 fn podman_plan(settings: &str) -> Plan {
     let mut plan = two_host_plan(&format!(
-        "{{ name: app, protocols: [tcp, udp], mode: single, hosts: [h1, h2], preempt: true, {settings}, \
-         check: {{ type: tcp, port: {PUBLISHED}, interval: 1s }} }}"
+        "{{ name: app, protocols: [tcp, udp], mode: single, hosts: [h1, h2], preempt: true, \
+         {settings}, check: {{ type: tcp, port: {PUBLISHED}, interval: 1s }} }}"
     ));
     plan.config.vips.truncate(1);
     plan
@@ -91,7 +111,11 @@ fn podman_plan(settings: &str) -> Plan {
 fn ensure_podman_reaches_the_active_host(plan: &Plan) -> Result<()> {
     let lab = Lab::build(plan)?;
     let _servers = serve(&lab)?;
-    let _containers = lab.hosts().iter().map(|host| podman(&lab, host)).collect::<Result<Vec<_>>>()?;
+    let _containers = lab
+        .hosts()
+        .iter()
+        .map(|host| podman(&lab, host))
+        .collect::<Result<Vec<_>>>()?;
     let wait_reaches = |standby: &Host, active: &Host| {
         lab.wait_until(&format!("all to reach {}", active.name()), PATIENCE, || {
             let mut servers = vec![ask_from_container(standby, "tcp", PUBLISHED)?];
@@ -100,7 +124,10 @@ fn ensure_podman_reaches_the_active_host(plan: &Plan) -> Result<()> {
                 servers.push(ask_from_container(host, "udp", PORT)?);
                 servers.push(connect(host.netns(), PUBLISHED)?.host);
             }
-            ensure!(servers.iter().all(|server| *server == active.name()), "{servers:?}");
+            ensure!(
+                servers.iter().all(|server| *server == active.name()),
+                "{servers:?}"
+            );
             Ok(true)
         })
     };
@@ -131,15 +158,36 @@ fn flushed_host_forwards_no_flooded_packet() -> Result<()> {
     host.netns().sysctl(&[("net.ipv4.ip_forward", "1")])?;
     let container = routed_container(&lab, host)?;
     let _servers = serve(&lab)?;
-    ensure!(shell(host.netns(), "cat /proc/sys/net/ipv4/conf/onemac0/forwarding")?.trim() == "1");
+    ensure!(
+        shell(
+            host.netns(),
+            "cat /proc/sys/net/ipv4/conf/onemac0/forwarding"
+        )?
+        .trim()
+            == "1"
+    );
     host.kill_agent();
     host.netns().run("nft", &["flush ruleset"])?;
-    let (capture, wire) = (Capture::start(&container, "eth0")?, Injector::open(lab.neighbour(), "eth0")?);
+    let (capture, wire) = (
+        Capture::start(&container, "eth0")?,
+        Injector::open(lab.neighbour(), "eth0")?,
+    );
     for (to, text) in [(addr::CLUSTER_MAC, b"flooded"), (&host.mac(), b"control")] {
-        let (source, guest) = ((addr::NEIGHBOUR4.into(), 4000), ([10, 99, 0, 2].into(), 4000));
-        wire.send(&frames::udp_datagram(mac(addr::NEIGHBOUR_MAC), mac(to), source, guest, text))?;
+        let (source, guest) = (
+            (addr::NEIGHBOUR4.into(), 4000),
+            ([10, 99, 0, 2].into(), 4000),
+        );
+        wire.send(&frames::udp_datagram(
+            mac(addr::NEIGHBOUR_MAC),
+            mac(to),
+            source,
+            guest,
+            text,
+        ))?;
     }
-    let has = |text: &[u8]| capture.count(|frame| frame.data.windows(text.len()).any(|it| it == text)) > 0;
+    let has = |text: &[u8]| {
+        capture.count(|frame| frame.data.windows(text.len()).any(|it| it == text)) > 0
+    };
     lab.wait_until("the control packet", PATIENCE, || Ok(has(b"control")))?;
     ensure!(!has(b"flooded"));
     Ok(())
@@ -157,9 +205,11 @@ fn doctor_reports_guests_that_cannot_reach_another_host() -> Result<()> {
         Ok(["the VIP while", "another host through an IPv6"]
             .map(|it| report.contains(&format!("c0 cannot reach {it}"))))
     };
-    host.netns().sysctl(&[("net.ipv4.conf.c0.forwarding", "0")])?;
+    host.netns()
+        .sysctl(&[("net.ipv4.conf.c0.forwarding", "0")])?;
     ensure!(findings()? == [true, false]);
-    host.netns().sysctl(&[("net.ipv4.conf.c0.forwarding", "1")])?;
+    host.netns()
+        .sysctl(&[("net.ipv4.conf.c0.forwarding", "1")])?;
     host.netns().ip("addr add fd00:99::1/64 dev c0 nodad")?;
     ensure!(findings()? == [false, true]);
     Ok(())

@@ -9,19 +9,27 @@ use nix::sys::signal::Signal;
 use onemac_test_env::machine::retry_on_disturbance;
 use onemac_test_env::numbered::{Clients, Load};
 use onemac_test_env::{
-    BackgroundSender, Host, Lab, Plan, Server, Snapshot, addr, ensure_on_time, neighbour_v4, owned_slices,
+    BackgroundSender, Host, Lab, Plan, Server, Snapshot, addr, ensure_on_time, neighbour_v4,
+    owned_slices,
 };
 
 use super::support::*;
 
-const LOAD: Load = Load { v4: 30, v6: 30, interval: Duration::from_millis(40) };
+const LOAD: Load = Load {
+    v4: 30,
+    v6: 30,
+    interval: Duration::from_millis(40),
+};
 /// The beginning of Debian's `/etc/nftables.conf`.
 const RELOAD: &str =
     "flush ruleset; table inet filter { chain input { type filter hook input priority filter; }; }";
 
 fn wait_rules(lab: &Lab, host: &Host) -> Result<()> {
     lab.wait_until("the rules", PATIENCE, || {
-        Ok(host.netns().run("nft", &["list", "tables"])?.contains("onemac"))
+        Ok(host
+            .netns()
+            .run("nft", &["list", "tables"])?
+            .contains("onemac"))
     })
     .map(drop)
 }
@@ -36,7 +44,8 @@ fn ensure_unnoticed(
     let mut switch = lab.switch().watch(lab.dir())?;
     let clients = Clients::start(lab.clients(), LOAD)?;
     // This generator sends from the unicast cluster MAC, which the other link modes do not use.
-    let _chatter = (!lab.config().more.contains("link:")).then(|| BackgroundSender::start(lab.host(1)));
+    let _chatter =
+        (!lab.config().more.contains("link:")).then(|| BackgroundSender::start(lab.host(1)));
     let is_over = &AtomicBool::new(false);
     thread::scope(|scope| {
         let talk = |connection: &mut Connection| {
@@ -46,19 +55,30 @@ fn ensure_unnoticed(
             }
             connection.transfer(10)
         };
-        let talkers: Vec<_> = connections.iter_mut().map(|it| scope.spawn(move || talk(it))).collect();
+        let talkers: Vec<_> = connections
+            .iter_mut()
+            .map(|it| scope.spawn(move || talk(it)))
+            .collect();
         let disturbed = disturb().and_then(|()| {
             let from = Instant::now();
-            lab.wait_until("replies to all clients", PATIENCE, || Ok(clients.all_answered_since(from)))
+            lab.wait_until("replies to all clients", PATIENCE, || {
+                Ok(clients.all_answered_since(from))
+            })
         });
         is_over.store(true, Ordering::Relaxed);
-        talkers.into_iter().try_for_each(|talker| talker.join().expect("a client panicked")).and(disturbed)
+        talkers
+            .into_iter()
+            .try_for_each(|talker| talker.join().expect("a client panicked"))
+            .and(disturbed)
     })?;
     let results = clients.stop()?;
     eprintln!("{} queries, {} lost", results.sent(), results.lost());
     results.ensure_no_duplicates("around a flush")?;
     let sightings = switch.changes_for_mac(addr::CLUSTER_MAC)?;
-    ensure!(sightings.is_empty(), "the switch learned the cluster MAC: {sightings:?}");
+    ensure!(
+        sightings.is_empty(),
+        "the switch learned the cluster MAC: {sightings:?}"
+    );
     Ok(())
 }
 
@@ -126,8 +146,13 @@ fn flushed_host_with_a_hung_agent_stays_silent_and_clean_is_refused() -> Result<
     let (lab, _servers) = ensure_fenced_without_agent(&two_host_plan(""), Signal::SIGSTOP)?;
     let host = lab.host(1);
     let clean = host.onemac(&["clean"])?;
-    ensure!(clean.code != 0 && clean.stderr.contains("agent"), "{clean:?}");
-    let filters = host.netns().run("tc", &["filter", "show", "dev", "onemac0", "ingress"])?;
+    ensure!(
+        clean.code != 0 && clean.stderr.contains("agent"),
+        "{clean:?}"
+    );
+    let filters = host
+        .netns()
+        .run("tc", &["filter", "show", "dev", "onemac0", "ingress"])?;
     ensure!(filters.contains("bpf"), "the fence is gone: {filters}");
     host.signal_agent(Signal::SIGCONT)?;
     lab.wait_settled()?;
@@ -148,19 +173,31 @@ fn loading_a_saved_ruleset_does_not_revive_its_slices() -> Result<()> {
     lab.wait_settled()?;
     host.netns().run("nft", &["table inet firewall"])?;
     let saved = host.dir().join("nftables.conf");
-    std::fs::write(&saved, format!("flush ruleset\n{}", host.netns().run("nft", &["list", "ruleset"])?))?;
+    std::fs::write(
+        &saved,
+        format!(
+            "flush ruleset\n{}",
+            host.netns().run("nft", &["list", "ruleset"])?
+        ),
+    )?;
     let lease_ends = Instant::now() + Duration::from_secs(3);
     command(lab.host(2), "resume")?;
     lab.wait_settled()?;
     thread::sleep(lease_ends.saturating_duration_since(Instant::now()));
     ensure_unnoticed(&lab, &mut connect_clients(&lab)?, || {
         (0..5).try_for_each(|_| {
-            host.netns().run("nft", &["-f", &saved.display().to_string()])?;
+            host.netns()
+                .run("nft", &["-f", &saved.display().to_string()])?;
             thread::sleep(Duration::from_millis(400));
             Ok(())
         })
     })?;
-    ensure!(host.netns().run("nft", &["list", "tables"])?.contains("firewall"), "the firewall is gone");
+    ensure!(
+        host.netns()
+            .run("nft", &["list", "tables"])?
+            .contains("firewall"),
+        "the firewall is gone"
+    );
     Ok(())
 }
 
@@ -169,14 +206,19 @@ fn loading_a_saved_ruleset_does_not_revive_its_slices() -> Result<()> {
 fn second_nic_of_a_flushed_host_answers_no_arp_request_for_the_vip() -> Result<()> {
     let lab = Lab::build(&two_host_plan(""))?;
     let host = lab.host(1);
-    let bridge = shell(lab.switch().netns(), "ip -brief link show type bridge | cut -d' ' -f1 | head -1")?;
+    let bridge = shell(
+        lab.switch().netns(),
+        "ip -brief link show type bridge | cut -d' ' -f1 | head -1",
+    )?;
     lab.switch().netns().ip(&format!(
         "link add second type veth peer name eth1 netns {}\nlink set second master {} up",
         host.netns().name(),
         bridge.trim()
     ))?;
-    host.netns().sysctl(&[("net.ipv6.conf.eth1.disable_ipv6", "1")])?;
-    host.netns().ip("link set eth1 up\naddr add 192.0.2.99/24 dev eth1 metric 100")?;
+    host.netns()
+        .sysctl(&[("net.ipv6.conf.eth1.disable_ipv6", "1")])?;
+    host.netns()
+        .ip("link set eth1 up\naddr add 192.0.2.99/24 dev eth1 metric 100")?;
     let before = Snapshot::take(host.netns())?;
     host.start_agent()?;
     lab.wait_settled()?;
@@ -184,8 +226,14 @@ fn second_nic_of_a_flushed_host_answers_no_arp_request_for_the_vip() -> Result<(
     host.netns().run("nft", &["flush ruleset"])?;
     lab.neighbour().ip("neigh flush all")?;
     let (from, vip) = (neighbour_v4(1)[0].to_string(), addr::VIP4.to_string());
-    let ping = lab.neighbour().run("ping", &["-c", "1", "-w", "2", "-I", &from, &vip]);
-    ensure!(ping.is_err(), "the flushed host replies: {}", lab.neighbour().ip("neigh")?);
+    let ping = lab
+        .neighbour()
+        .run("ping", &["-c", "1", "-w", "2", "-I", &from, &vip]);
+    ensure!(
+        ping.is_err(),
+        "the flushed host replies: {}",
+        lab.neighbour().ip("neigh")?
+    );
     command(host, "clean")?;
     before.ensure_same(&Snapshot::take(host.netns())?, "after clean")
 }
@@ -196,8 +244,14 @@ fn removed_tc_filters_are_restored() -> Result<()> {
     let lab = Lab::build(&two_host_plan(""))?;
     let _servers = serve(&lab)?;
     let netns = lab.host(1).netns();
-    let filters = || shell(netns, "tc filter show dev onemac0 ingress; tc filter show dev onemac0 egress");
+    let filters = || {
+        shell(
+            netns,
+            "tc filter show dev onemac0 ingress; tc filter show dev onemac0 egress",
+        )
+    };
     let before = filters()?;
     netns.run("tc", &["qdisc", "del", "dev", "onemac0", "clsact"])?;
-    lab.wait_until("the filters", PATIENCE, || Ok(filters()? == before)).map(drop)
+    lab.wait_until("the filters", PATIENCE, || Ok(filters()? == before))
+        .map(drop)
 }

@@ -19,7 +19,10 @@ fn wait_health(lab: &Lab, host: &Host, healthy: bool) -> Result<()> {
     lab.wait_until(&format!("healthy to be {healthy}"), PATIENCE, || {
         let status = host.status()?;
         for service in status["services"].as_array().into_iter().flatten() {
-            ensure!(service["name"] == "default" || service["healthy"] == healthy, "{service}");
+            ensure!(
+                service["name"] == "default" || service["healthy"] == healthy,
+                "{service}"
+            );
         }
         Ok(true)
     })
@@ -31,18 +34,33 @@ fn wait_health(lab: &Lab, host: &Host, healthy: bool) -> Result<()> {
 fn ensure_checks_are_right_behind(rules: &str) -> Result<()> {
     let connect = format!("exec 3<>/dev/tcp/{}/9003", addr::VIP4);
     let services = [
-        ("tcp, ports: [9000], protocols: [tcp, udp]", "type: tcp".to_owned()),
-        ("udp, ports: [9001], protocols: [udp]", "type: udp, send: '71', reply: any".into()),
+        (
+            "tcp, ports: [9000], protocols: [tcp, udp]",
+            "type: tcp".to_owned(),
+        ),
+        (
+            "udp, ports: [9001], protocols: [udp]",
+            "type: udp, send: '71', reply: any".into(),
+        ),
         ("untracked, ports: [9002], track: never", "type: tcp".into()),
-        ("exec, ports: [9003]", format!("type: exec, command: [/bin/bash, -c, {connect:?}]")),
-        ("dns, ports: [53], protocols: [udp, tcp]", "type: dns, query: example.org, record: TXT".into()),
+        (
+            "exec, ports: [9003]",
+            format!("type: exec, command: [/bin/bash, -c, {connect:?}]"),
+        ),
+        (
+            "dns, ports: [53], protocols: [udp, tcp]",
+            "type: dns, query: example.org, record: TXT".into(),
+        ),
     ];
-    let services =
-        services.map(|(service, check)| format!("{{ name: {service}, check: {{ {check}, interval: 1s }} }}"));
+    let services = services.map(|(service, check)| {
+        format!("{{ name: {service}, check: {{ {check}, interval: 1s }} }}")
+    });
     let lab = Lab::build(&two_host_plan(&services.join(", ")))?;
     let start_servers = |host: &Host| {
         host.start_nameserver()?;
-        (9000..=9003).map(|port| host.start_server(port)).collect::<Result<Vec<_>>>()
+        (9000..=9003)
+            .map(|port| host.start_server(port))
+            .collect::<Result<Vec<_>>>()
     };
     let host = lab.host(1);
     host.netns().run("nft", &[rules])?;
@@ -83,7 +101,9 @@ fn checks_work_with_connmark_restore() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn check_passes_for_server_bound_to_service_interface() -> Result<()> {
-    let lab = Lab::build(&two_host_plan("{ name: app, ports: [9000], check: { type: tcp, interval: 1s } }"))?;
+    let lab = Lab::build(&two_host_plan(
+        "{ name: app, ports: [9000], check: { type: tcp, interval: 1s } }",
+    ))?;
     let host = lab.host(1);
     let _listener = host.netns().within(|| {
         let socket = Socket::new(Domain::IPV6, Type::STREAM, None)?;

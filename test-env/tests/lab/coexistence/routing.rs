@@ -14,7 +14,14 @@ fn rules(host: &Host) -> Result<String> {
 }
 
 fn ensure_reachable(lab: &Lab, host: &Host) -> Result<()> {
-    fetch_tcp(lab.clients(), client_v4(1)[0], (host.v4(), PORT).into(), 1000, PATIENCE).map(drop)
+    fetch_tcp(
+        lab.clients(),
+        client_v4(1)[0],
+        (host.v4(), PORT).into(),
+        1000,
+        PATIENCE,
+    )
+    .map(drop)
 }
 
 #[test]
@@ -46,7 +53,8 @@ fn wg_quick_with_a_default_route_starts_after_the_agent() -> Result<()> {
     let _tunnels = wg_quick(&lab, lab.hosts())?;
     for host in lab.hosts() {
         ensure_reachable(&lab, host)?;
-        host.netns().run("ping", &["-c", "1", "-w", "20", BEHIND_TUNNEL])?;
+        host.netns()
+            .run("ping", &["-c", "1", "-w", "20", BEHIND_TUNNEL])?;
     }
     ensure_drain_is_harmless(&lab)?;
     wait_clean(&lab)
@@ -63,7 +71,11 @@ fn local_rule_may_be_moved() -> Result<()> {
             host.netns(),
             "for v in -4 -6; do ip $v rule add pref 32765 table local; ip $v rule del pref 0; done",
         )?;
-        ensure!(!rules(host)?.lines().any(|rule| rule.starts_with("0:")), "{}", rules(host)?);
+        ensure!(
+            !rules(host)?.lines().any(|rule| rule.starts_with("0:")),
+            "{}",
+            rules(host)?
+        );
     }
     ensure_drain_is_harmless(&lab)?;
     wait_clean(&lab)
@@ -79,7 +91,10 @@ fn cleans_up_routing_policy_of_release_0_2_0() -> Result<()> {
     source_routing(host)?;
     let (before, rules_before) = (Snapshot::take(host.netns())?, rules(host)?);
     let leave_old_state = || {
-        let versions = [("-4", VIPS[0], "192.0.2.0/24"), ("-6", VIPS[1], "2001:db8:0:1::/64")];
+        let versions = [
+            ("-4", VIPS[0], "192.0.2.0/24"),
+            ("-6", VIPS[1], "2001:db8:0:1::/64"),
+        ];
         versions.into_iter().try_for_each(|(version, vip, lan)| {
             let script = format!(
                 "ip {version} rule del from {lan} lookup 100
@@ -107,7 +122,10 @@ fn cleans_up_routing_policy_of_release_0_2_0() -> Result<()> {
     ensure_reachable(&lab, host)?;
     ensure_drain_is_harmless(&lab)?;
     host.stop_agent()?;
-    before.ensure_same(&Snapshot::take(host.netns())?, "after the agent has stopped")
+    before.ensure_same(
+        &Snapshot::take(host.netns())?,
+        "after the agent has stopped",
+    )
 }
 
 #[test]
@@ -116,10 +134,20 @@ fn strict_rp_filter_is_reported_only_if_it_drops_clients() -> Result<()> {
     let lab = Lab::build(&two_host_plan(""))?;
     let host = lab.host(1);
     source_routing(host)?;
-    host.netns().sysctl(&[("net.ipv4.conf.eth0.rp_filter", "1"), ("net.ipv4.conf.all.rp_filter", "1")])?;
-    host.netns().ip("link add uplink type veth peer name far\nlink set uplink up\nlink set far up\n\
-         addr add 10.5.0.2/24 dev uplink\nroute replace default via 10.5.0.1")?;
-    let doctor = host.onemac(&["doctor", &host.config_path().display().to_string(), "--host", "h1"])?;
+    host.netns().sysctl(&[
+        ("net.ipv4.conf.eth0.rp_filter", "1"),
+        ("net.ipv4.conf.all.rp_filter", "1"),
+    ])?;
+    host.netns().ip(
+        "link add uplink type veth peer name far\nlink set uplink up\nlink set far up\n\
+         addr add 10.5.0.2/24 dev uplink\nroute replace default via 10.5.0.1",
+    )?;
+    let doctor = host.onemac(&[
+        "doctor",
+        &host.config_path().display().to_string(),
+        "--host",
+        "h1",
+    ])?;
     ensure!(doctor.code == 0, "{}", doctor.stdout);
     let _servers = serve(&lab)?;
     ensure_drain_is_harmless(&lab)?;
@@ -134,7 +162,10 @@ fn strict_rp_filter_is_reported_only_if_it_drops_clients() -> Result<()> {
     wait_clean(&lab)?;
 
     host.netns().ip("route del 198.18.0.0/22")?;
-    lab.wait_until("the warning", PATIENCE, || Ok(has_warning(&host.status()?, "rp_filter"))).map(drop)
+    lab.wait_until("the warning", PATIENCE, || {
+        Ok(has_warning(&host.status()?, "rp_filter"))
+    })
+    .map(drop)
 }
 
 /// A VIP is a local address, so a reply from another host fails any strict source address check.
@@ -150,7 +181,10 @@ fn local_clients_get_replies_behind_a_reverse_path_rule() -> Result<()> {
     command(lab.host(1), "drain")?;
     lab.wait_settled()?;
     VIPS.iter().try_for_each(|vip| {
-        lab.host(1).netns().run("ping", &["-c", "1", "-w", "20", &vip.to_string()]).map(drop)
+        lab.host(1)
+            .netns()
+            .run("ping", &["-c", "1", "-w", "20", &vip.to_string()])
+            .map(drop)
     })
 }
 
@@ -162,8 +196,9 @@ fn doctor_reports_a_priority_rule_that_affects_local_clients() -> Result<()> {
     let host = lab.host(1);
     for (condition, is_reported) in [("", true), ("oifname != \"lo\"", false)] {
         let rules = format!(
-            "table inet qos; delete table inet qos; table inet qos {{ chain shape {{ \
-             type filter hook postrouting priority mangle; {condition} tcp dport {PORT} meta priority set 0x10010; }}; }}"
+            "table inet qos; delete table inet qos; table inet qos {{ chain shape {{ type filter \
+             hook postrouting priority mangle; {condition} tcp dport {PORT} meta priority set \
+             0x10010; }}; }}"
         );
         host.netns().run("nft", &[&rules])?;
         let report = host.onemac(&["doctor"])?.stdout;

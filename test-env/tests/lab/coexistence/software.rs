@@ -18,13 +18,30 @@ pub const BEHIND_TUNNEL: &str = "10.200.0.1";
 /// is dropped.
 pub fn run_isolated(lab: &Lab, netns: &Netns, name: &str, script: &str) -> Result<Process> {
     let file = |ending: &str| lab.dir().join(format!("{}-{name}.{ending}", netns.name()));
-    let script =
-        format!("mount -t tmpfs none /run\n{script}\ntouch {}\nexec sleep infinity", file("ready").display());
+    let script = format!(
+        "mount -t tmpfs none /run\n{script}\ntouch {}\nexec sleep infinity",
+        file("ready").display()
+    );
     let mut command = netns.command("unshare");
-    command.args(["--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-ec", &script]);
+    command.args([
+        "--mount",
+        "--pid",
+        "--fork",
+        "--kill-child",
+        "--mount-proc",
+        "sh",
+        "-ec",
+        &script,
+    ]);
     let mut process = Process::start(command, name, &file("log"), false)?;
-    lab.wait_until(name, PATIENCE * 2, || Ok(file("ready").exists() || !process.is_running()))?;
-    ensure!(process.is_running(), "{name} has failed:\n{}", process.log_tail(30));
+    lab.wait_until(name, PATIENCE * 2, || {
+        Ok(file("ready").exists() || !process.is_running())
+    })?;
+    ensure!(
+        process.is_running(),
+        "{name} has failed:\n{}",
+        process.log_tail(30)
+    );
     Ok(process)
 }
 
@@ -38,12 +55,14 @@ fn key_pair(netns: &Netns) -> Result<(String, String)> {
 /// clients stay outside the tunnel.
 pub fn wg_quick(lab: &Lab, hosts: &[Host]) -> Result<Vec<Process>> {
     let up = |netns: &Netns, config: String| {
-        let script =
-            format!("cat >/run/wg0.conf <<END\n[Interface]\n{config}\nEND\nwg-quick up /run/wg0.conf");
+        let script = format!(
+            "cat >/run/wg0.conf <<END\n[Interface]\n{config}\nEND\nwg-quick up /run/wg0.conf"
+        );
         run_isolated(lab, netns, "wg-quick", &script)
     };
     let (private, public) = key_pair(lab.neighbour())?;
-    let mut server = format!("PrivateKey = {private}\nListenPort = 51820\nAddress = {BEHIND_TUNNEL}/24\n");
+    let mut server =
+        format!("PrivateKey = {private}\nListenPort = 51820\nAddress = {BEHIND_TUNNEL}/24\n");
     let mut processes = Vec::new();
     for (host, number) in hosts.iter().zip(11..) {
         let (own_private, own_public) = key_pair(host.netns())?;
@@ -71,8 +90,12 @@ const CLIENT_CONTROL: u16 = 9101;
 
 /// Makes the container connect to a port of the IPv4 VIP over `tcp` or `udp`, and returns the name of the host that replies.
 pub fn ask_from_container(host: &Host, protocol: &str, port: u16) -> Result<String> {
-    let mut control =
-        host.netns().within(|| Ok(TcpStream::connect(SocketAddr::from((CONTAINER, CLIENT_CONTROL)))?))?;
+    let mut control = host.netns().within(|| {
+        Ok(TcpStream::connect(SocketAddr::from((
+            CONTAINER,
+            CLIENT_CONTROL,
+        )))?)
+    })?;
     writeln!(control, "{protocol} {} {port}", addr::VIP4)?;
     Ok(std::io::read_to_string(control)?)
 }

@@ -6,7 +6,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use onemac_test_env::{Host, Lab, Netns, Plan, Server, addr, client_v4, client_v6, connect_from, query_udp};
+use onemac_test_env::{
+    Host, Lab, Netns, Plan, Server, addr, client_v4, client_v6, connect_from, query_udp,
+};
 
 pub const PATIENCE: Duration = Duration::from_secs(40);
 pub const PORT: u16 = 9000;
@@ -23,7 +25,11 @@ pub fn two_host_plan(services: &str) -> Plan {
 
 /// Starts a [`Server`] on [`PORT`] and the agent on every host, and waits until the cluster has settled.
 pub fn serve(lab: &Lab) -> Result<Vec<Server>> {
-    let servers = lab.hosts().iter().map(|host| host.start_server(PORT)).collect::<Result<_>>()?;
+    let servers = lab
+        .hosts()
+        .iter()
+        .map(|host| host.start_server(PORT))
+        .collect::<Result<_>>()?;
     lab.start_agents()?;
     lab.wait_settled()?;
     Ok(servers)
@@ -36,7 +42,11 @@ pub fn shell(netns: &Netns, script: &str) -> Result<String> {
 /// Runs a onemac subcommand and fails if it does not succeed.
 pub fn command(host: &Host, name: &str) -> Result<()> {
     let ended = host.onemac(&[name])?;
-    ensure!(ended.code == 0, "onemac {name} on {}: {ended:?}", host.name());
+    ensure!(
+        ended.code == 0,
+        "onemac {name} on {}: {ended:?}",
+        host.name()
+    );
     Ok(())
 }
 
@@ -44,16 +54,26 @@ pub fn command(host: &Host, name: &str) -> Result<()> {
 pub fn wait_clean(lab: &Lab) -> Result<()> {
     let is_clean = |host: &Host| {
         let status = host.status()?;
-        ensure!(status["warnings"].as_array().is_some_and(Vec::is_empty), "{}", status["warnings"]);
+        ensure!(
+            status["warnings"].as_array().is_some_and(Vec::is_empty),
+            "{}",
+            status["warnings"]
+        );
         command(host, "status").and(command(host, "doctor"))
     };
-    lab.wait_until("a clean status", PATIENCE, || lab.hosts().iter().try_for_each(is_clean).map(|()| true))
-        .map(drop)
+    lab.wait_until("a clean status", PATIENCE, || {
+        lab.hosts().iter().try_for_each(is_clean).map(|()| true)
+    })
+    .map(drop)
 }
 
 /// Returns the unspecified address in the family of `vip`, which lets the kernel choose the source address.
 pub fn any_source(vip: IpAddr) -> IpAddr {
-    if vip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
+    if vip.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    }
 }
 
 /// Waits until local clients on `host` are served by `server`, over TCP and UDP and at both VIPs.
@@ -62,11 +82,21 @@ pub fn wait_local_clients_served_by(lab: &Lab, host: &Host, server: &str) -> Res
     lab.wait_until(&what, PATIENCE, || {
         for vip in VIPS {
             // The datagram is large enough to be fragmented when it is sent to another host.
-            let (by, _) =
-                query_udp(host.netns(), any_source(vip), (vip, PORT).into(), 3000, Duration::from_secs(2))?;
+            let (by, _) = query_udp(
+                host.netns(),
+                any_source(vip),
+                (vip, PORT).into(),
+                3000,
+                Duration::from_secs(2),
+            )?;
             ensure!(by == server, "{by} replies at {vip}");
-            let mut connection = Connection::open(host.netns(), any_source(vip), (vip, PORT).into())?;
-            ensure!(connection.host == server, "{} accepts at {vip}", connection.host);
+            let mut connection =
+                Connection::open(host.netns(), any_source(vip), (vip, PORT).into())?;
+            ensure!(
+                connection.host == server,
+                "{} accepts at {vip}",
+                connection.host
+            );
             connection.transfer(100_000)?;
         }
         Ok(true)
@@ -87,12 +117,17 @@ impl Connection {
         stream.set_nodelay(true)?;
         let (mut stream, mut host) = (BufReader::new(stream), String::new());
         stream.read_line(&mut host)?;
-        Ok(Self { stream, host: host.trim().to_owned() })
+        Ok(Self {
+            stream,
+            host: host.trim().to_owned(),
+        })
     }
 
     pub fn transfer(&mut self, bytes: usize) -> Result<()> {
         let mut transfer = || {
-            self.stream.get_mut().write_all(format!("{bytes}\n").as_bytes())?;
+            self.stream
+                .get_mut()
+                .write_all(format!("{bytes}\n").as_bytes())?;
             self.stream.read_exact(&mut vec![0; bytes])
         };
         transfer().with_context(|| format!("a connection to {} broke", self.host))
@@ -102,16 +137,32 @@ impl Connection {
 /// Opens connections from 20 clients of each IP version, and checks that every host gets some of them.
 pub fn connect_clients(lab: &Lab) -> Result<Vec<Connection>> {
     let open = |client: IpAddr| {
-        Connection::open(lab.clients(), client, (VIPS[usize::from(client.is_ipv6())], PORT).into())
+        Connection::open(
+            lab.clients(),
+            client,
+            (VIPS[usize::from(client.is_ipv6())], PORT).into(),
+        )
     };
-    let connections = client_v4(20).into_iter().chain(client_v6(20)).map(open).collect::<Result<Vec<_>>>()?;
-    let hosts: BTreeSet<&str> = connections.iter().map(|connection| connection.host.as_str()).collect();
-    ensure!(hosts.len() == lab.hosts().len(), "only {hosts:?} have connections");
+    let connections = client_v4(20)
+        .into_iter()
+        .chain(client_v6(20))
+        .map(open)
+        .collect::<Result<Vec<_>>>()?;
+    let hosts: BTreeSet<&str> = connections
+        .iter()
+        .map(|connection| connection.host.as_str())
+        .collect();
+    ensure!(
+        hosts.len() == lab.hosts().len(),
+        "only {hosts:?} have connections"
+    );
     Ok(connections)
 }
 
 pub fn ensure_alive(connections: &mut [Connection]) -> Result<()> {
-    connections.iter_mut().try_for_each(|connection| connection.transfer(3000))
+    connections
+        .iter_mut()
+        .try_for_each(|connection| connection.transfer(3000))
 }
 
 /// Checks that connections survive draining and resuming h1, and that h2 serves h1's local clients in between.

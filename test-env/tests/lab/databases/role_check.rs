@@ -8,11 +8,18 @@ use super::{Database, PATIENCE, psql, write};
 const PAGE: &str = include_str!("../../../../docs/how-to/active-standby.md");
 
 fn documented_services() -> Result<String> {
-    let mut blocks = PAGE.split("```yaml\n").skip(1).filter_map(|rest| rest.split("```").next());
-    let services =
-        blocks.find(|block| block.contains("role: true")).context("the guide has no role check")?;
+    let mut blocks = PAGE
+        .split("```yaml\n")
+        .skip(1)
+        .filter_map(|rest| rest.split("```").next());
+    let services = blocks
+        .find(|block| block.contains("role: true"))
+        .context("the guide has no role check")?;
     // The hosts share a file system, so they cannot both use the default Unix socket.
-    Ok(services.replace("target_session_attrs", "host=127.0.0.1 target_session_attrs"))
+    Ok(services.replace(
+        "target_session_attrs",
+        "host=127.0.0.1 target_session_attrs",
+    ))
 }
 
 #[test]
@@ -35,8 +42,16 @@ fn replica_is_a_standby_and_gets_no_clients_until_promoted() -> Result<()> {
         for (host, role) in lab.hosts().iter().zip(["active", "standby"]) {
             let status = host.status()?;
             let standby = &status["hosts"][1]["services"]["postgres"];
-            ensure!(status["warnings"] == serde_json::json!([]), "{}", status["warnings"]);
-            ensure!(status["services"][0]["role"] == role, "{}", status["services"][0]);
+            ensure!(
+                status["warnings"] == serde_json::json!([]),
+                "{}",
+                status["warnings"]
+            );
+            ensure!(
+                status["services"][0]["role"] == role,
+                "{}",
+                status["services"][0]
+            );
             ensure!(
                 standby["healthy"] == true && standby["why"].to_string().contains("standby"),
                 "{standby}"
@@ -47,18 +62,28 @@ fn replica_is_a_standby_and_gets_no_clients_until_promoted() -> Result<()> {
         Ok(true)
     })?;
     let refused = lab.host(1).onemac(&["switchover", "h2"])?;
-    ensure!(refused.code == 1 && refused.stderr.contains("promote the server on h2"), "{refused:?}");
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("promote the server on h2"),
+        "{refused:?}"
+    );
 
     // Without a primary, clients get no reply rather than a read-only server.
     primary.run("pg_ctl", &["-D", &primary.data, "-m", "fast", "stop"])?;
     lab.wait_until("the outage to be reported", PATIENCE, || {
-        Ok(lab.host(2).status()?["warnings"].to_string().contains("service-unserved"))
+        Ok(lab.host(2).status()?["warnings"]
+            .to_string()
+            .contains("service-unserved"))
     })?;
-    let read = psql(client)?.env("PGCONNECT_TIMEOUT", "2").args(["-c", "select 1"]).output()?;
+    let read = psql(client)?
+        .env("PGCONNECT_TIMEOUT", "2")
+        .args(["-c", "select 1"])
+        .output()?;
     ensure!(!read.status.success(), "a client has reached the replica");
 
     replica.run("pg_ctl", &["-D", &replica.data, "-w", "promote"])?;
-    lab.wait_until("a client to write to the new primary", PATIENCE, || write(client, "second"))?;
+    lab.wait_until("a client to write to the new primary", PATIENCE, || {
+        write(client, "second")
+    })?;
     ensure!(replica.has("first")? && replica.has("second")?);
     Ok(())
 }

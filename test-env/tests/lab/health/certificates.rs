@@ -16,9 +16,14 @@ impl Authority {
         let mut params = CertificateParams::new(Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         // Server certificates use the default name. If the CA used it too, OpenSSL would treat them as self-signed.
-        params.distinguished_name.push(DnType::CommonName, "lab authority");
+        params
+            .distinguished_name
+            .push(DnType::CommonName, "lab authority");
         let certificate = params.self_signed(&key)?.pem();
-        Ok(Authority { issuer: Issuer::new(params, key), certificate })
+        Ok(Authority {
+            issuer: Issuer::new(params, key),
+            certificate,
+        })
     }
 
     /// Issues a server certificate for the given name.
@@ -37,6 +42,9 @@ impl Authority {
     fn sign(&self, params: CertificateParams) -> Result<Identity> {
         let key = KeyPair::generate()?;
         let certificate = params.signed_by(&key, &self.issuer)?.pem();
-        Ok(Identity { certificate, key: key.serialize_pem() })
+        Ok(Identity {
+            certificate,
+            key: key.serialize_pem(),
+        })
     }
 }

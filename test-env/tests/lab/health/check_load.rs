@@ -17,9 +17,21 @@ const SILENT_PORT: u16 = 9000;
 const SILENT: u16 = 60;
 /// Misbehaving check commands, each given as its name, its script and part of the expected error.
 const COMMANDS: [(&str, &str, &str); 3] = [
-    ("forks", "i=0; while [ $i -lt 40 ]; do sleep 1000 & i=$((i+1)); done; wait", "did not finish within"),
-    ("hangs", "trap '' TERM INT HUP; sleep 1000", "did not finish within"),
-    ("fills", "while :; do printf '%4096s' onemac; done", "wrote more than"),
+    (
+        "forks",
+        "i=0; while [ $i -lt 40 ]; do sleep 1000 & i=$((i+1)); done; wait",
+        "did not finish within",
+    ),
+    (
+        "hangs",
+        "trap '' TERM INT HUP; sleep 1000",
+        "did not finish within",
+    ),
+    (
+        "fills",
+        "while :; do printf '%4096s' onemac; done",
+        "wrote more than",
+    ),
 ];
 
 #[test]
@@ -31,22 +43,47 @@ fn failing_checks_do_not_disrupt_leases_or_traffic() -> Result<()> {
 fn serves_beside_failing_checks() -> Result<()> {
     let mut services = DNS.to_owned();
     for number in 1..=SILENT {
-        write!(services, "  - {{ name: silent{number}, ports: [{}], check: {{ type: http, ", 8000 + number)?;
-        writeln!(services, "port: {SILENT_PORT}, interval: 300ms, timeout: 300ms }} }}")?;
+        write!(
+            services,
+            "  - {{ name: silent{number}, ports: [{}], check: {{ type: http, ",
+            8000 + number
+        )?;
+        writeln!(
+            services,
+            "port: {SILENT_PORT}, interval: 300ms, timeout: 300ms }} }}"
+        )?;
     }
     for (port, (name, script, _)) in (8100..).zip(COMMANDS) {
-        write!(services, "  - {{ name: {name}, ports: [{port}], check: {{ type: exec, ")?;
-        writeln!(services, "command: [/bin/sh, -c, \"{script}\"], interval: 1s, timeout: 1s }} }}")?;
+        write!(
+            services,
+            "  - {{ name: {name}, ports: [{port}], check: {{ type: exec, "
+        )?;
+        writeln!(
+            services,
+            "command: [/bin/sh, -c, \"{script}\"], interval: 1s, timeout: 1s }} }}"
+        )?;
     }
     let lab = start(2, &services)?;
     wait_owned(&lab, "dns", &[512, 512])?;
     // Measure a baseline. Without a listener, each check is refused immediately.
     let calm = leases(&lab)?;
-    let _listeners = lab.hosts().iter().map(|host| listen(host.netns())).collect::<Result<Vec<_>>>()?;
+    let _listeners = lab
+        .hosts()
+        .iter()
+        .map(|host| listen(host.netns()))
+        .collect::<Result<Vec<_>>>()?;
     wait_owned(&lab, "dns", &[512, 512])?;
-    let lives = || lab.hosts().iter().map(Host::incarnation).collect::<Result<Vec<_>>>();
+    let lives = || {
+        lab.hosts()
+            .iter()
+            .map(Host::incarnation)
+            .collect::<Result<Vec<_>>>()
+    };
     let before = lives()?;
-    let watched = COMMANDS.iter().map(|(name, _, why)| (*name, *why)).chain([("silent60", "no response")]);
+    let watched = COMMANDS
+        .iter()
+        .map(|(name, _, why)| (*name, *why))
+        .chain([("silent60", "no response")]);
     for (service, why) in watched {
         lab.wait_until(&format!("{service} to be ill"), PATIENCE, || {
             for host in lab.hosts() {
@@ -59,10 +96,19 @@ fn serves_beside_failing_checks() -> Result<()> {
     }
     // Measure again over several more rounds of checks.
     let beside = leases(&lab)?;
-    eprintln!("left of the lease in ms, lowest and median: {calm:?} in calm, {beside:?} beside the checks");
+    eprintln!(
+        "left of the lease in ms, lowest and median: {calm:?} in calm, {beside:?} beside the \
+         checks"
+    );
     wait_owned(&lab, "dns", &[512, 512])?;
-    Prober::new(lab.clients(), 20, 20).udp()?.ensure_answered_once("meanwhile")?;
-    ensure_on_time!(lives()? == before, "a lease ran out: {:?}, before {before:?}", lives()?);
+    Prober::new(lab.clients(), 20, 20)
+        .udp()?
+        .ensure_answered_once("meanwhile")?;
+    ensure_on_time!(
+        lives()? == before,
+        "a lease ran out: {:?}, before {before:?}",
+        lives()?
+    );
     Ok(())
 }
 

@@ -62,7 +62,11 @@ pub fn start_web_servers(lab: &Lab) -> Result<(Authority, Vec<WebServer>)> {
 pub fn service_status(host: &Host, service: &str) -> Result<Value> {
     let status = host.status()?;
     let services = status["services"].as_array().context("no services")?;
-    services.iter().find(|s| s["name"] == service).cloned().context("no such service")
+    services
+        .iter()
+        .find(|s| s["name"] == service)
+        .cloned()
+        .context("no such service")
 }
 
 /// Returns how many of a service's slices each host owns, according to its own status.
@@ -70,8 +74,15 @@ pub fn owned_per_host(lab: &Lab, service: &str) -> Result<Vec<u64>> {
     let of = |host: &Host| -> Result<u64> {
         let status = host.status()?;
         let services = status["services"].as_array().context("no services")?;
-        let found = services.iter().find(|s| s["name"] == service).context("no such service")?;
-        ensure!(status["view"]["agreed"] == true, "{} has not agreed", host.name());
+        let found = services
+            .iter()
+            .find(|s| s["name"] == service)
+            .context("no such service")?;
+        ensure!(
+            status["view"]["agreed"] == true,
+            "{} has not agreed",
+            host.name()
+        );
         ensure!(found["unsettled"] == 0, "{} is moving slices", host.name());
         found["owned"].as_u64().context("no number")
     };
@@ -79,11 +90,15 @@ pub fn owned_per_host(lab: &Lab, service: &str) -> Result<Vec<u64>> {
 }
 
 pub fn wait_owned(lab: &Lab, service: &str, wanted: &[u64]) -> Result<Duration> {
-    lab.wait_until(&format!("{service} is owned like {wanted:?}"), PATIENCE, || {
-        let owned = owned_per_host(lab, service)?;
-        ensure!(owned == wanted, "{owned:?}");
-        Ok(true)
-    })
+    lab.wait_until(
+        &format!("{service} is owned like {wanted:?}"),
+        PATIENCE,
+        || {
+            let owned = owned_per_host(lab, service)?;
+            ensure!(owned == wanted, "{owned:?}");
+            Ok(true)
+        },
+    )
 }
 
 /// Returns the state of `service` on host `who`, as reported by each host.
@@ -91,7 +106,10 @@ pub fn reported_service_states(lab: &Lab, who: &str, service: &str) -> Result<Ve
     let of = |host: &Host| {
         let status = host.status()?;
         let hosts = status["hosts"].as_array().context("no hosts")?;
-        let told = hosts.iter().find(|h| h["name"] == who).context("no such host")?;
+        let told = hosts
+            .iter()
+            .find(|h| h["name"] == who)
+            .context("no such host")?;
         Ok(told["services"][service].clone())
     };
     lab.hosts().iter().map(of).collect()
@@ -100,31 +118,52 @@ pub fn reported_service_states(lab: &Lab, who: &str, service: &str) -> Result<Ve
 /// Waits until every host reports the service as unhealthy on `who` with the given reason. Then waits until `who` owns
 /// none of the service's slices and every other host owns some.
 pub fn wait_service_moved_off(lab: &Lab, who: &Host, service: &str, why: &str) -> Result<()> {
-    lab.wait_until(&format!("all to tell that {service} is ill on {}: {why}", who.name()), PATIENCE, || {
-        for told in reported_service_states(lab, &who.name(), service)? {
-            ensure!(told["eligible"] == true && told["healthy"] == false, "{told}");
-            let said = told["why"].as_str().unwrap_or_default();
-            ensure!(said.starts_with("unhealthy: ") && said.contains(why), "{told}");
-        }
-        Ok(true)
-    })?;
-    lab.wait_until(&format!("{} to have lost {service}", who.name()), PATIENCE, || {
-        let owned = owned_per_host(lab, service)?;
-        let all = u64::from(lab.config().slices);
-        let lost =
-            lab.hosts().iter().zip(&owned).all(|(host, owned)| (host.name() == who.name()) == (*owned == 0));
-        ensure!(lost && owned.iter().sum::<u64>() == all, "{owned:?}");
-        Ok(true)
-    })
+    lab.wait_until(
+        &format!("all to tell that {service} is ill on {}: {why}", who.name()),
+        PATIENCE,
+        || {
+            for told in reported_service_states(lab, &who.name(), service)? {
+                ensure!(
+                    told["eligible"] == true && told["healthy"] == false,
+                    "{told}"
+                );
+                let said = told["why"].as_str().unwrap_or_default();
+                ensure!(
+                    said.starts_with("unhealthy: ") && said.contains(why),
+                    "{told}"
+                );
+            }
+            Ok(true)
+        },
+    )?;
+    lab.wait_until(
+        &format!("{} to have lost {service}", who.name()),
+        PATIENCE,
+        || {
+            let owned = owned_per_host(lab, service)?;
+            let all = u64::from(lab.config().slices);
+            let lost = lab
+                .hosts()
+                .iter()
+                .zip(&owned)
+                .all(|(host, owned)| (host.name() == who.name()) == (*owned == 0));
+            ensure!(lost && owned.iter().sum::<u64>() == all, "{owned:?}");
+            Ok(true)
+        },
+    )
     .map(drop)
 }
 
 /// Adds a firewall rule that drops the host's own queries over UDP, but not its clients'.
 pub fn block_health_checks(host: &Host) -> Result<()> {
     let chain = "chain in { type filter hook input priority 0; udp dport 53 iif lo drop; }";
-    host.netns().run("nft", &[&format!("table inet foreign {{ {chain}; }}")]).map(drop)
+    host.netns()
+        .run("nft", &[&format!("table inet foreign {{ {chain}; }}")])
+        .map(drop)
 }
 
 pub fn unblock_health_checks(host: &Host) -> Result<()> {
-    host.netns().run("nft", &["delete table inet foreign"]).map(drop)
+    host.netns()
+        .run("nft", &["delete table inet foreign"])
+        .map(drop)
 }

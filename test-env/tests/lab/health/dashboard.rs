@@ -15,12 +15,18 @@ const DASHBOARD: &str = include_str!("../../../../examples/grafana/onemac.json")
 fn rates_have_data_with_a_one_minute_scrape_interval() -> Result<()> {
     let dashboard: Value = serde_json::from_str(DASHBOARD)?;
     let panels = dashboard["panels"].as_array().context("no panels")?;
-    let targets = panels.iter().flat_map(|panel| panel["targets"].as_array().into_iter().flatten());
-    let queries = targets.filter_map(|target| target["expr"].as_str()).filter(|query| query.contains('['));
+    let targets = panels
+        .iter()
+        .flat_map(|panel| panel["targets"].as_array().into_iter().flatten());
+    let queries = targets
+        .filter_map(|target| target["expr"].as_str())
+        .filter(|query| query.contains('['));
     let mut tests = Vec::new();
     for query in queries {
         let mut words = query.split(|c: char| !c.is_alphanumeric() && c != '_');
-        let metric = words.find(|word| word.starts_with("onemac_")).context("no metric")?;
+        let metric = words
+            .find(|word| word.starts_with("onemac_"))
+            .context("no metric")?;
         tests.push(json!({
             "interval": "1m",
             "input_series": [{ "series": format!(r#"{metric}{{cluster="a", outcome="accepted"}}"#), "values": "0+60x10" }],
@@ -31,7 +37,11 @@ fn rates_have_data_with_a_one_minute_scrape_interval() -> Result<()> {
             }],
         }));
     }
-    ensure!(tests.len() >= 4, "only {} queries have a range", tests.len());
+    ensure!(
+        tests.len() >= 4,
+        "only {} queries have a range",
+        tests.len()
+    );
     let file = std::env::temp_dir().join(format!("onemac-rates-{}.yml", std::process::id()));
     fs::write(&file, json!({ "tests": tests }).to_string())?;
     let tested = run("promtool", &["test", "rules", &file.display().to_string()]);

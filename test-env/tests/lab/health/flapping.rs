@@ -34,9 +34,15 @@ fn hold_down_grows_for_flapping_server() -> Result<()> {
         let third = pauses.len() == 3;
         if third {
             let text = flapping.onemac(&["status"])?.stdout;
-            ensure!(text.contains("dns") && text.contains("held down for another"), "{text}");
+            ensure!(
+                text.contains("dns") && text.contains("held down for another"),
+                "{text}"
+            );
             let told = service_status(flapping, "dns")?;
-            ensure!(told["held_out_s"].as_u64() > Some(0) && told["owned"] == 0, "{told}");
+            ensure!(
+                told["held_out_s"].as_u64() > Some(0) && told["owned"] == 0,
+                "{told}"
+            );
         }
         wait_owned(&lab, "dns", &[512, 512])?;
         if third {
@@ -49,7 +55,10 @@ fn hold_down_grows_for_flapping_server() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn hold_down_ends_when_no_other_host_can_serve() -> Result<()> {
-    let lab = start(2, &DNS.replace("    check:", "    all_failed: silent\n    check:"))?;
+    let lab = start(
+        2,
+        &DNS.replace("    check:", "    all_failed: silent\n    check:"),
+    )?;
     wait_owned(&lab, "dns", &[512, 512])?;
     lab.host(1).kill_nameserver();
     wait_owned(&lab, "dns", &[0, 1024])?;
@@ -57,12 +66,18 @@ fn hold_down_ends_when_no_other_host_can_serve() -> Result<()> {
     for _ in 0..ROUNDS * 2 {
         flapping.kill_nameserver();
         wait_owned(&lab, "dns", &[0, 0])?;
-        let held = Duration::from_secs(service_status(flapping, "dns")?["held_out_s"].as_u64().unwrap_or(0));
+        let held = Duration::from_secs(
+            service_status(flapping, "dns")?["held_out_s"]
+                .as_u64()
+                .unwrap_or(0),
+        );
         flapping.start_nameserver()?;
         wait_owned(&lab, "dns", &[0, 1024])?;
         // The wait above would have timed out if a hold-down this long had run its course.
         if held > PATIENCE + PATIENCE / 4 {
-            return Prober::new(lab.clients(), 20, 20).udp()?.ensure_answered_once("after the last failure");
+            return Prober::new(lab.clients(), 20, 20)
+                .udp()?
+                .ensure_answered_once("after the last failure");
         }
     }
     anyhow::bail!("the hold-down time did not grow")

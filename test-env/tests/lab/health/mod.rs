@@ -20,8 +20,8 @@ use onemac_test_env::web::HttpClients;
 use onemac_test_env::{Host, Lab};
 
 use cluster::{
-    DNS, ECHO, PATIENCE, WEB, build, owned_per_host, reported_service_states, start, start_web_servers,
-    wait_owned, wait_service_moved_off,
+    DNS, ECHO, PATIENCE, WEB, build, owned_per_host, reported_service_states, start,
+    start_web_servers, wait_owned, wait_service_moved_off,
 };
 
 #[test]
@@ -46,16 +46,31 @@ fn nameserver_failure_moves_only_dns_service() -> Result<()> {
         wait_owned(&lab, service, &[256; 4])?;
     }
     visitors.request()?;
-    prober.udp()?.ensure_answered_once("without h2's nameserver, by UDP")?;
-    prober.tcp()?.ensure_answered_once("without h2's nameserver, by TCP")?;
+    prober
+        .udp()?
+        .ensure_answered_once("without h2's nameserver, by UDP")?;
+    prober
+        .tcp()?
+        .ensure_answered_once("without h2's nameserver, by TCP")?;
     let checked = here.onemac(&["status", "--check", "--service", "dns"])?;
-    ensure!(checked.code == 1 && checked.stdout.contains("unhealthy"), "{checked:?}");
+    ensure!(
+        checked.code == 1 && checked.stdout.contains("unhealthy"),
+        "{checked:?}"
+    );
     for (host, service) in [(2, "echo"), (1, "dns")] {
-        let checked = lab.host(host).onemac(&["status", "--check", "--service", service])?;
-        ensure!(checked.code == 0 && checked.stdout.contains(service), "{checked:?}");
+        let checked = lab
+            .host(host)
+            .onemac(&["status", "--check", "--service", service])?;
+        ensure!(
+            checked.code == 0 && checked.stdout.contains(service),
+            "{checked:?}"
+        );
     }
     let text = lab.host(1).onemac(&["status"])?.stdout;
-    ensure!(text.contains("! service dns is unhealthy on h2: "), "{text}");
+    ensure!(
+        text.contains("! service dns is unhealthy on h2: "),
+        "{text}"
+    );
 
     here.start_nameserver()?;
     wait_owned(&lab, "dns", &[256; 4])?;
@@ -63,7 +78,10 @@ fn nameserver_failure_moves_only_dns_service() -> Result<()> {
     visitors.request()?;
     crowd.wait_unbroken("an illness of another service", PATIENCE)?;
     drop(webs);
-    ensure!(visitors.request().is_err(), "visitors do not notice that their servers are gone");
+    ensure!(
+        visitors.request().is_err(),
+        "visitors do not notice that their servers are gone"
+    );
     Ok(())
 }
 
@@ -71,14 +89,19 @@ fn nameserver_failure_moves_only_dns_service() -> Result<()> {
 #[ignore = "needs root"]
 fn all_failed_policy_applies_when_no_host_is_healthy() -> Result<()> {
     for (all_failed, wanted) in [("serve", 512), ("silent", 0)] {
-        let dns = DNS.replace("    check:", &format!("    all_failed: {all_failed}\n    check:"));
+        let dns = DNS.replace(
+            "    check:",
+            &format!("    all_failed: {all_failed}\n    check:"),
+        );
         let lab = start(2, &dns)?;
         wait_owned(&lab, "dns", &[512; 2])?;
         lab.hosts().iter().for_each(Host::kill_nameserver);
         lab.wait_until("both to be ill", PATIENCE, || {
             for host in ["h1", "h2"] {
                 ensure!(
-                    reported_service_states(&lab, host, "dns")?.iter().all(|s| s["healthy"] == false),
+                    reported_service_states(&lab, host, "dns")?
+                        .iter()
+                        .all(|s| s["healthy"] == false),
                     "{host} is well"
                 );
             }
@@ -87,7 +110,9 @@ fn all_failed_policy_applies_when_no_host_is_healthy() -> Result<()> {
         wait_owned(&lab, "dns", &[wanted; 2])?;
         lab.start_nameservers()?;
         wait_owned(&lab, "dns", &[512; 2])?;
-        Prober::new(lab.clients(), 20, 20).udp()?.ensure_answered_once(all_failed)?;
+        Prober::new(lab.clients(), 20, 20)
+            .udp()?
+            .ensure_answered_once(all_failed)?;
     }
     Ok(())
 }
@@ -109,10 +134,14 @@ fn single_mode_follows_host_preference() -> Result<()> {
         lab.host(1).start_nameserver()?;
         lab.host(3).start_nameserver()?;
         lab.wait_until("the others to stand by", PATIENCE, || {
-            let told =
-                [reported_service_states(&lab, "h1", "dns")?, reported_service_states(&lab, "h3", "dns")?]
-                    .concat();
-            let all = told.iter().all(|s| s["why"].as_str().is_some_and(|why| why.contains("standby")));
+            let told = [
+                reported_service_states(&lab, "h1", "dns")?,
+                reported_service_states(&lab, "h3", "dns")?,
+            ]
+            .concat();
+            let all = told
+                .iter()
+                .all(|s| s["why"].as_str().is_some_and(|why| why.contains("standby")));
             ensure!(all, "{told:?}");
             Ok(true)
         })?;
@@ -135,7 +164,11 @@ fn single_mode_follows_host_preference() -> Result<()> {
         wait_owned(&lab, "dns", &after)?;
         // Check that this state is stable.
         sleep(Duration::from_secs(2));
-        ensure!(owned_per_host(&lab, "dns")? == after, "{:?}", owned_per_host(&lab, "dns")?);
+        ensure!(
+            owned_per_host(&lab, "dns")? == after,
+            "{:?}",
+            owned_per_host(&lab, "dns")?
+        );
 
         lab.host(3).kill_nameserver();
         wait_owned(&lab, "dns", &[0, 1024, 0])?;
@@ -159,7 +192,9 @@ fn preempt_delay_postpones_takeover() -> Result<()> {
     lab.wait_until("h2 to wait", PATIENCE, || {
         let told = reported_service_states(&lab, "h2", "dns")?;
         ensure!(
-            told.iter().any(|s| s["why"].as_str().is_some_and(|why| why.contains("preempt_delay"))),
+            told.iter().any(|s| s["why"]
+                .as_str()
+                .is_some_and(|why| why.contains("preempt_delay"))),
             "{told:?}"
         );
         Ok(true)
@@ -174,7 +209,9 @@ fn wait_until_owner(lab: &Lab, number: usize) -> Result<()> {
     lab.wait_until("the next host serves", PATIENCE, || {
         let status = lab.host(number).status()?;
         let services = status["services"].as_array().context("no services")?;
-        Ok(services.iter().any(|s| s["name"] == "dns" && s["owned"] == 1024))
+        Ok(services
+            .iter()
+            .any(|s| s["name"] == "dns" && s["owned"] == 1024))
     })
     .map(drop)
 }

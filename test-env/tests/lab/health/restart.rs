@@ -10,8 +10,8 @@ use onemac_test_env::{Host, Lab, ensure_on_time};
 use serde_json::Value;
 
 use super::cluster::{
-    DNS, ECHO, PATIENCE, block_health_checks, owned_per_host, service_status, start, unblock_health_checks,
-    wait_owned, wait_service_moved_off,
+    DNS, ECHO, PATIENCE, block_health_checks, owned_per_host, service_status, start,
+    unblock_health_checks, wait_owned, wait_service_moved_off,
 };
 
 #[test]
@@ -47,16 +47,31 @@ fn restarts_every_agent() -> Result<()> {
     }
     let log = watch.stop()?;
     log.ensure_no_duplicates("through the restarts")?;
-    ensure_on_time!(log.lost() == 0, "{} of {} queries were lost", log.lost(), log.queries());
+    ensure_on_time!(
+        log.lost() == 0,
+        "{} of {} queries were lost",
+        log.lost(),
+        log.queries()
+    );
     for client in &log.clients {
         let answers = client.queries.iter().flat_map(|query| &query.replies);
         let hosts: BTreeSet<_> = answers.map(|answer| &answer.host).collect();
-        ensure!(hosts.len() == 1, "{} was served by {hosts:?}", client.client);
+        ensure!(
+            hosts.len() == 1,
+            "{} was served by {hosts:?}",
+            client.client
+        );
     }
-    ensure!(owned_per_host(&lab, "dns")? == dns && owned_per_host(&lab, "echo")? == echo, "slices moved");
+    ensure!(
+        owned_per_host(&lab, "dns")? == dns && owned_per_host(&lab, "echo")? == echo,
+        "slices moved"
+    );
 
     lab.host(2).start_nameserver()?;
-    lab.wait_until("h2 to serve again", PATIENCE, || Ok(owned_per_host(&lab, "dns")?[1] > 300)).map(drop)
+    lab.wait_until("h2 to serve again", PATIENCE, || {
+        Ok(owned_per_host(&lab, "dns")?[1] > 300)
+    })
+    .map(drop)
 }
 
 #[test]
@@ -68,8 +83,7 @@ fn reload_adds_changes_and_removes_checks() -> Result<()> {
     let _server = lab.host(1).start_server(9001)?;
 
     // Add a service that only h1 runs, and require a DNS answer that h2 does not give.
-    let added =
-        "  - name: mirror\n    ports: [9001]\n    check: { type: tcp, interval: 300ms, timeout: 300ms }\n";
+    let added = "  - name: mirror\n    ports: [9001]\n    check: { type: tcp, interval: 300ms, timeout: 300ms }\n";
     let changed = DNS.replace("record: TXT", "record: TXT, answer: served");
     reload(&lab, &format!("{changed}{added}"))?;
     wait_service_moved_off(&lab, lab.host(2), "dns", "returned fresh instead of served")?;
@@ -77,12 +91,18 @@ fn reload_adds_changes_and_removes_checks() -> Result<()> {
 
     // With its check removed, the DNS service counts as healthy. The removed service no longer appears in any host's
     // status.
-    let unchecked: String =
-        DNS.lines().filter(|line| !line.contains("check:")).map(|l| format!("{l}\n")).collect();
+    let unchecked: String = DNS
+        .lines()
+        .filter(|line| !line.contains("check:"))
+        .map(|l| format!("{l}\n"))
+        .collect();
     reload(&lab, &unchecked)?;
     wait_owned(&lab, "dns", &[512, 512])?;
     let told = service_status(lab.host(2), "dns")?;
-    ensure!(told["healthy"] == true && told["why"] == Value::Null, "{told}");
+    ensure!(
+        told["healthy"] == true && told["why"] == Value::Null,
+        "{told}"
+    );
     for host in lab.hosts() {
         let status = host.status()?;
         ensure!(!status.to_string().contains("mirror"), "{status}");

@@ -8,8 +8,8 @@ use onemac_test_env::{Host, Lab};
 
 use super::certificates::Authority;
 use super::cluster::{
-    DNS, ECHO, NAME, WEB, block_health_checks, build, start_web_servers, unblock_health_checks, wait_owned,
-    wait_service_moved_off,
+    DNS, ECHO, NAME, WEB, block_health_checks, build, start_web_servers, unblock_health_checks,
+    wait_owned, wait_service_moved_off,
 };
 
 /// A server fault, with functions that inject and repair it.
@@ -58,26 +58,39 @@ const DNS_FAULTS: [ServerFault; 4] = [
 const WEB_FAULTS: [ServerFault; 4] = [
     ServerFault {
         why: "the certificate is for elsewhere.example",
-        inject: |patient| patient.web.reload(&patient.authority.identity("elsewhere.example")?, ""),
+        inject: |patient| {
+            patient
+                .web
+                .reload(&patient.authority.identity("elsewhere.example")?, "")
+        },
         repair: repair_web,
     },
     ServerFault {
         why: "the certificate expired",
-        inject: |patient| patient.web.reload(&patient.authority.expired_identity(NAME)?, ""),
+        inject: |patient| {
+            patient
+                .web
+                .reload(&patient.authority.expired_identity(NAME)?, "")
+        },
         repair: repair_web,
     },
     ServerFault {
         // nginx is limited to one response every two seconds, and queues the other requests.
         why: "no response within",
         inject: |patient| {
-            let late = "limit_req_zone $host zone=late:1m rate=30r/m;\nlimit_req zone=late burst=10000;\n";
+            let late =
+                "limit_req_zone $host zone=late:1m rate=30r/m;\nlimit_req zone=late burst=10000;\n";
             patient.web.reload(&patient.authority.identity(NAME)?, late)
         },
         repair: repair_web,
     },
     ServerFault {
         why: "returned 403 Forbidden",
-        inject: |patient| patient.web.reload(&patient.authority.identity(NAME)?, "deny all;\n"),
+        inject: |patient| {
+            patient
+                .web
+                .reload(&patient.authority.identity(NAME)?, "deny all;\n")
+        },
         repair: repair_web,
     },
 ];
@@ -100,9 +113,16 @@ fn each_fault_moves_only_the_affected_service() -> Result<()> {
     for (number, (of_dns, of_web)) in DNS_FAULTS.iter().zip(&WEB_FAULTS).enumerate() {
         let patient = |number: usize| {
             let number = number % webs.len();
-            FaultTarget { host: lab.host(number + 1), web: &webs[number], authority: &authority }
+            FaultTarget {
+                host: lab.host(number + 1),
+                web: &webs[number],
+                authority: &authority,
+            }
         };
-        let ill = [(patient(number), "dns", of_dns), (patient(number + 1), "web", of_web)];
+        let ill = [
+            (patient(number), "dns", of_dns),
+            (patient(number + 1), "web", of_web),
+        ];
         for (patient, _, illness) in &ill {
             (illness.inject)(patient)?;
         }
@@ -124,11 +144,20 @@ fn each_fault_moves_only_the_affected_service() -> Result<()> {
 fn ensure_served_without(lab: &Lab, ill: &Host, service: &str) -> Result<()> {
     if service == "web" {
         let visitors = HttpClients::connect(lab.clients(), 10)?;
-        ensure!(visitors.connections_to(&ill.name()) == 0, "{} has visitors", ill.name());
+        ensure!(
+            visitors.connections_to(&ill.name()) == 0,
+            "{} has visitors",
+            ill.name()
+        );
         return Ok(());
     }
     let log = Prober::new(lab.clients(), 20, 20).udp()?;
     log.ensure_answered_once(&format!("without {}", ill.name()))?;
-    ensure!(!log.shares().contains_key(&ill.name()), "{} answers: {:?}", ill.name(), log.shares());
+    ensure!(
+        !log.shares().contains_key(&ill.name()),
+        "{} answers: {:?}",
+        ill.name(),
+        log.shares()
+    );
     Ok(())
 }

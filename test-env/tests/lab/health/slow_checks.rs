@@ -24,19 +24,33 @@ fn renews_beside_slow_checks() -> Result<()> {
     let mut services = String::from(ECHO);
     for number in 0..32 {
         let check = if number % 4 == 0 { COMMAND } else { SILENT };
-        services += &format!("  - {{ name: s{number}, ports: [{}], check: {check} }}\n", 8000 + number);
+        services += &format!(
+            "  - {{ name: s{number}, ports: [{}], check: {check} }}\n",
+            8000 + number
+        );
     }
     let lab = build(2, &services)?;
-    let listen = |host: &Host| host.netns().within(|| Ok(TcpListener::bind("0.0.0.0:9000")?));
+    let listen = |host: &Host| {
+        host.netns()
+            .within(|| Ok(TcpListener::bind("0.0.0.0:9000")?))
+    };
     let _servers: Vec<TcpListener> = lab.hosts().iter().map(listen).collect::<Result<_>>()?;
     lab.start_agents()?;
     let host = lab.host(1);
-    lab.wait_until("it to serve", PATIENCE, || Ok(host.status()?["lease_ms"].as_u64() > Some(0)))?;
+    lab.wait_until("it to serve", PATIENCE, || {
+        Ok(host.status()?["lease_ms"].as_u64() > Some(0))
+    })?;
     let before = host.status()?;
     lab.wait_until("all of them to be ill", PATIENCE, || {
         let status = host.status()?;
-        let services = status["hosts"][0]["services"].as_object().context("no services")?;
-        Ok(services.values().filter(|service| service["healthy"] == false).count() == 32)
+        let services = status["hosts"][0]["services"]
+            .as_object()
+            .context("no services")?;
+        Ok(services
+            .values()
+            .filter(|service| service["healthy"] == false)
+            .count()
+            == 32)
     })?;
     lab.wait_until("one sentence about most of them", PATIENCE, || {
         let text = host.onemac(&["status"])?.stdout;
@@ -45,7 +59,10 @@ fn renews_beside_slow_checks() -> Result<()> {
     })?;
     let least = smallest_lease(&lab, host)?;
     println!("the lease had at least {least} ms left");
-    ensure_on_time!(least > 1500, "only {least} ms of 3 s were left of the lease");
+    ensure_on_time!(
+        least > 1500,
+        "only {least} ms of 3 s were left of the lease"
+    );
     let after = host.status()?;
     ensure_on_time!(
         after["incarnation"] == before["incarnation"],
@@ -61,7 +78,9 @@ fn smallest_lease(lab: &Lab, host: &Host) -> Result<u64> {
     lab.wait_until("fifty renewals", PATIENCE, || {
         let status = host.status()?;
         least = least.min(status["lease_ms"].as_u64().context("no lease")?);
-        let renewals = status["counters"]["renewals"].as_u64().context("no renewals")?;
+        let renewals = status["counters"]["renewals"]
+            .as_u64()
+            .context("no renewals")?;
         Ok(renewals >= *from.get_or_insert(renewals) + 50)
     })?;
     Ok(least)

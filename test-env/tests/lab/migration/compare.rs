@@ -50,7 +50,10 @@ tests! {
 
 #[test]
 fn every_setup_has_its_tests() {
-    let mut names: Vec<String> = setups::all().iter().map(|setup| setup.name.replace('-', "_")).collect();
+    let mut names: Vec<String> = setups::all()
+        .iter()
+        .map(|setup| setup.name.replace('-', "_"))
+        .collect();
     names.sort();
     assert_eq!(names, TESTED);
 }
@@ -62,23 +65,47 @@ enum Program {
 }
 
 fn run(test: &str, program: Program) -> Result<()> {
-    let setup =
-        &setups::all().into_iter().find(|it| it.name == test.replace('_', "-")).context("no such setup")?;
-    let lab = Lab::build(&Plan { gossip_network: true, ..Plan::hosts(setup.hosts) })?;
+    let setup = &setups::all()
+        .into_iter()
+        .find(|it| it.name == test.replace('_', "-"))
+        .context("no such setup")?;
+    let lab = Lab::build(&Plan {
+        gossip_network: true,
+        ..Plan::hosts(setup.hosts)
+    })?;
     let template = read_template(setup.name)?;
-    lab.hosts().iter().enumerate().try_for_each(|(index, host)| write_config(host, index, &template))?;
+    lab.hosts()
+        .iter()
+        .enumerate()
+        .try_for_each(|(index, host)| write_config(host, index, &template))?;
     if program == Program::Onemac {
-        import(&lab, setup, template.contains("\n@") || template.contains(" @"))?;
+        import(
+            &lab,
+            setup,
+            template.contains("\n@") || template.contains(" @"),
+        )?;
     }
     let probe = Probe::new(&lab, setup.clients)?;
-    let mut stages = if program == Program::Onemac { setup.onemac } else { setup.keepalived }.split(' ');
+    let mut stages = if program == Program::Onemac {
+        setup.onemac
+    } else {
+        setup.keepalived
+    }
+    .split(' ');
     let mut notified = setup.notified.split_whitespace();
     // Waits for the next stage, and returns the index of the host that serves the first VIP.
     let mut expect = |stage: &str| {
         let expected = stages.next().context("too few stages")?;
         probe.wait_for(expected, stage)?;
-        notified.next().map_or(Ok(()), |states| wait_for_scripts(&lab, states, stage))?;
-        anyhow::Ok(lab.hosts().iter().position(|host| expected.starts_with(&host.name())).unwrap_or(0))
+        notified
+            .next()
+            .map_or(Ok(()), |states| wait_for_scripts(&lab, states, stage))?;
+        anyhow::Ok(
+            lab.hosts()
+                .iter()
+                .position(|host| expected.starts_with(&host.name()))
+                .unwrap_or(0),
+        )
     };
 
     // h1 boots first, because without preemption a simultaneous start is a race.
@@ -86,22 +113,40 @@ fn run(test: &str, program: Program) -> Result<()> {
     for host in lab.hosts() {
         nodes.push(Node::start(host, setup, program)?);
         lab.wait_until("a host serves", PATIENCE, || {
-            Ok(!probe.serving_hosts(Duration::from_millis(300)).contains('-'))
+            Ok(!probe
+                .serving_hosts(Duration::from_millis(300))
+                .contains('-'))
         })?;
     }
-    let settle = || if program == Program::Onemac { lab.wait_settled().map(drop) } else { Ok(()) };
+    let settle = || {
+        if program == Program::Onemac {
+            lab.wait_settled().map(drop)
+        } else {
+            Ok(())
+        }
+    };
     settle()?;
     let mut active = expect("at the start")?;
     if setup.fails_once {
-        let listener =
-            lab.host(1).netns().within(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, ECHO_PORT))?))?;
-        thread::spawn(move || listener.accept().and_then(|(stream, _)| io::copy(&mut &stream, &mut &stream)));
+        let listener = lab
+            .host(1)
+            .netns()
+            .within(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, ECHO_PORT))?))?;
+        thread::spawn(move || {
+            listener
+                .accept()
+                .and_then(|(stream, _)| io::copy(&mut &stream, &mut &stream))
+        });
         survive_one_failure(&lab)?;
     }
     if let Some(route) = setup.route {
         let has_route = |host: &Host| anyhow::Ok(host.netns().ip("route")?.contains(route));
         let is_on_active = || Ok(has_route(lab.host(1))? && !has_route(lab.host(2))?);
-        lab.wait_until("only the active host to have the route", PATIENCE, is_on_active)?;
+        lab.wait_until(
+            "only the active host to have the route",
+            PATIENCE,
+            is_on_active,
+        )?;
     }
     if let Some(fault) = setup.fault {
         let first = active;
@@ -111,7 +156,11 @@ fn run(test: &str, program: Program) -> Result<()> {
             ("after the other hosts recovered", false, true),
             ("after all hosts recovered", true, true),
         ] {
-            for (_, node) in nodes.iter_mut().enumerate().filter(|(index, _)| (*index == first) == on_first) {
+            for (_, node) in nodes
+                .iter_mut()
+                .enumerate()
+                .filter(|(index, _)| (*index == first) == on_first)
+            {
                 node.set_health(fault, healthy)?;
             }
             active = expect(stage)?;
@@ -128,41 +177,78 @@ fn run(test: &str, program: Program) -> Result<()> {
 /// Waits until each host's notify scripts have recorded the expected state, which they store as the alias of `lo`.
 fn wait_for_scripts(lab: &Lab, states: &str, stage: &str) -> Result<()> {
     let have_run = || {
-        for (host, state) in lab.hosts().iter().zip(states.chars()).filter(|(_, state)| *state != '?') {
+        for (host, state) in lab
+            .hosts()
+            .iter()
+            .zip(states.chars())
+            .filter(|(_, state)| *state != '?')
+        {
             let link = host.netns().ip("link show lo")?;
-            ensure!(link.contains(&format!("alias {state}")), "{}: {link}", host.name());
+            ensure!(
+                link.contains(&format!("alias {state}")),
+                "{}: {link}",
+                host.name()
+            );
         }
         Ok(true)
     };
-    lab.wait_until(&format!("the scripts to record `{states}` {stage}"), PATIENCE, have_run).map(drop)
+    lab.wait_until(
+        &format!("the scripts to record `{states}` {stage}"),
+        PATIENCE,
+        have_run,
+    )
+    .map(drop)
 }
 
 /// Imports the nodes' files, checks the exit code, fills in the hosts' addresses, and follows the note's advice.
 fn import(lab: &Lab, setup: &Setup, is_shared_file: bool) -> Result<()> {
-    let files = lab.hosts().iter().map(config_path).take(if is_shared_file { 1 } else { usize::MAX });
-    let output =
-        Command::new(binary()?).args(["import", "keepalived"]).args(setup.options).args(files).output()?;
-    let (yaml, notes) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
-    let is_named = |note| notes.lines().any(|line| !line.starts_with("review: ") && line.contains(note));
+    let files =
+        lab.hosts()
+            .iter()
+            .map(config_path)
+            .take(if is_shared_file { 1 } else { usize::MAX });
+    let output = Command::new(binary()?)
+        .args(["import", "keepalived"])
+        .args(setup.options)
+        .args(files)
+        .output()?;
+    let (yaml, notes) = (
+        String::from_utf8(output.stdout)?,
+        String::from_utf8(output.stderr)?,
+    );
+    let is_named = |note| {
+        notes
+            .lines()
+            .any(|line| !line.starts_with("review: ") && line.contains(note))
+    };
     let code = output.status.code();
     ensure!(
         code == Some(setup.note.is_some().into()) && setup.note.is_none_or(is_named),
         "import: {code:?}\n{notes}"
     );
     let fill = |yaml: String, host: &Host| {
-        yaml.replace(&format!("ADDRESS-OF-{}", host.name()), &host.v4().to_string())
+        yaml.replace(
+            &format!("ADDRESS-OF-{}", host.name()),
+            &host.v4().to_string(),
+        )
     };
     let yaml = (setup.advice)(lab.hosts().iter().fold(yaml, fill), &notes);
-    lab.hosts().iter().try_for_each(|host| Ok(fs::write(host.config_path(), &yaml)?))
+    lab.hosts()
+        .iter()
+        .try_for_each(|host| Ok(fs::write(host.config_path(), &yaml)?))
 }
 
 /// Makes the check on the active host fail for exactly one run, and verifies that a connection and the roles survive that.
 fn survive_one_failure(lab: &Lab) -> Result<()> {
     let host = lab.host(1).netns();
-    let mut stream = lab.clients().within(|| Ok(TcpStream::connect((addr::VIP4, ECHO_PORT))?))?;
+    let mut stream = lab
+        .clients()
+        .within(|| Ok(TcpStream::connect((addr::VIP4, ECHO_PORT))?))?;
     stream.set_read_timeout(Some(Duration::from_secs(10)))?;
     host.ip("link set lo alias UNCHANGED\nlink add fail-once type bridge")?;
-    lab.wait_until("the script to fail", PATIENCE, || Ok(host.ip("link show fail-once").is_err()))?;
+    lab.wait_until("the script to fail", PATIENCE, || {
+        Ok(host.ip("link show fail-once").is_err())
+    })?;
     for _ in 0..12 {
         thread::sleep(Duration::from_millis(500));
         stream
@@ -194,12 +280,18 @@ impl<'a> Node<'a> {
     fn prepare(host: &'a Host, setup: &Setup) -> Result<Self> {
         if setup.clients == Clients::Lan {
             host.netns().sysctl(&[("net.ipv4.ip_forward", "1")])?;
-            let nat = "table ip nat { chain out { type nat hook postrouting priority srcnat; oifname eth1 masquerade; }; }";
+            let nat = "table ip nat { chain out { type nat hook postrouting priority srcnat; \
+                       oifname eth1 masquerade; }; }";
             host.netns().run("nft", &[nat])?;
         }
         let any = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
         let _server = Server::start(host.netns(), &host.name(), &any, PORT)?;
-        let mut node = Node { host, keepalived: None, health: None, _server };
+        let mut node = Node {
+            host,
+            keepalived: None,
+            health: None,
+            _server,
+        };
         node.set_health(Fault::Service, true)?;
         Ok(node)
     }
@@ -208,8 +300,14 @@ impl<'a> Node<'a> {
         match fault {
             Fault::Uplink => self.host.set_gossip_cable(healthy)?,
             Fault::Service => {
-                let start =
-                    || Server::start(self.host.netns(), "ok", &[Ipv4Addr::LOCALHOST.into()], HEALTH_PORT);
+                let start = || {
+                    Server::start(
+                        self.host.netns(),
+                        "ok",
+                        &[Ipv4Addr::LOCALHOST.into()],
+                        HEALTH_PORT,
+                    )
+                };
                 self.health = healthy.then(start).transpose()?;
             }
         }

@@ -23,7 +23,10 @@ const MAX_OUTAGE: Duration = Duration::from_secs(12);
 #[ignore = "needs root"]
 fn guide_cutover_and_rollback_under_traffic() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
-    let mut pair = Pair { lab: &lab, keepalived: [None, None] };
+    let mut pair = Pair {
+        lab: &lab,
+        keepalived: [None, None],
+    };
     for (index, host) in lab.hosts().iter().enumerate() {
         write_config(host, index, &read_template("unicast")?)?;
         fs::remove_file(host.config_path())?;
@@ -31,8 +34,14 @@ fn guide_cutover_and_rollback_under_traffic() -> Result<()> {
         pair.keepalived[index] = Some(start_keepalived(host)?);
     }
     lab.start_responders()?;
-    let clients =
-        Clients::start(lab.clients(), Load { v4: CLIENTS, v6: 0, interval: Duration::from_millis(20) })?;
+    let clients = Clients::start(
+        lab.clients(),
+        Load {
+            v4: CLIENTS,
+            v6: 0,
+            interval: Duration::from_millis(20),
+        },
+    )?;
     let wait_for_master = |what: &str| {
         let since = Instant::now();
         lab.wait_until(what, PATIENCE, || {
@@ -42,11 +51,17 @@ fn guide_cutover_and_rollback_under_traffic() -> Result<()> {
     wait_for_master("keepalived serves on h1")?;
 
     let mut spans = Vec::new();
-    for section in ["Import the configuration", "Rehearse the cutover", "Cut over", "Roll back"] {
+    for section in [
+        "Import the configuration",
+        "Rehearse the cutover",
+        "Cut over",
+        "Roll back",
+    ] {
         let start = Instant::now();
         for (index, commands) in steps(section)? {
             for command in commands {
-                pair.run(index, command).with_context(|| format!("{section}: `{command}`"))?;
+                pair.run(index, command)
+                    .with_context(|| format!("{section}: `{command}`"))?;
             }
             // An operator takes a moment to switch terminals.
             thread::sleep(Duration::from_secs(1));
@@ -62,8 +77,15 @@ fn guide_cutover_and_rollback_under_traffic() -> Result<()> {
                 "{section}: {}",
                 host.name()
             );
-            let has_interface = host.netns().run("ip", &["-brief", "link"])?.contains("onemac0");
-            ensure!(has_interface == under_onemac, "{section}: onemac0 on {}", host.name());
+            let has_interface = host
+                .netns()
+                .run("ip", &["-brief", "link"])?
+                .contains("onemac0");
+            ensure!(
+                has_interface == under_onemac,
+                "{section}: onemac0 on {}",
+                host.name()
+            );
         }
         spans.push((section, start, Instant::now()));
     }
@@ -71,8 +93,13 @@ fn guide_cutover_and_rollback_under_traffic() -> Result<()> {
     let results = clients.stop()?;
     results.ensure_no_duplicates("the migration")?;
     for (section, start, end) in spans {
-        let outage = results.longest_outage(start, end).map_or(Duration::ZERO, |silence| silence.length);
-        eprintln!("{section}: longest outage of any client: {} ms", outage.as_millis());
+        let outage = results
+            .longest_outage(start, end)
+            .map_or(Duration::ZERO, |silence| silence.length);
+        eprintln!(
+            "{section}: longest outage of any client: {} ms",
+            outage.as_millis()
+        );
         ensure!(outage < MAX_OUTAGE, "{section}: an outage of {outage:?}");
     }
     Ok(())
@@ -94,9 +121,17 @@ fn steps(section: &str) -> Result<Vec<(usize, Vec<&'static str>)>> {
             _ => bail!("the block does not name its host"),
         };
         let commands: Vec<&str> = lines.flat_map(|line| line.split(" && ")).collect();
-        Ok(hosts.iter().map(|host| (*host, commands.clone())).collect::<Vec<_>>())
+        Ok(hosts
+            .iter()
+            .map(|host| (*host, commands.clone()))
+            .collect::<Vec<_>>())
     };
-    let steps = text.split("```sh\n").skip(1).map(step).collect::<Result<Vec<_>>>()?.concat();
+    let steps = text
+        .split("```sh\n")
+        .skip(1)
+        .map(step)
+        .collect::<Result<Vec<_>>>()?
+        .concat();
     ensure!(!steps.is_empty(), "the section `{section}` has no commands");
     Ok(steps)
 }
@@ -110,17 +145,25 @@ impl Pair<'_> {
     fn run(&mut self, index: usize, command: &str) -> Result<()> {
         let host = &self.lab.hosts()[index];
         match command.strip_prefix("systemctl ") {
-            Some("enable --now keepalived") => self.keepalived[index] = Some(start_keepalived(host)?),
+            Some("enable --now keepalived") => {
+                self.keepalived[index] = Some(start_keepalived(host)?)
+            }
             Some("disable --now keepalived") => {
-                let mut keepalived = self.keepalived[index].take().context("keepalived is not running")?;
+                let mut keepalived = self.keepalived[index]
+                    .take()
+                    .context("keepalived is not running")?;
                 keepalived.signal(Signal::SIGTERM)?;
                 keepalived.wait_exit(PATIENCE)?;
             }
             Some("enable --now onemac") => {
                 host.start_agent()?;
-                self.lab.wait_until("the agent to start", PATIENCE, || host.agent_status().map(|_| true))?;
+                self.lab.wait_until("the agent to start", PATIENCE, || {
+                    host.agent_status().map(|_| true)
+                })?;
             }
-            Some("disable --now onemac") => ensure!(host.stop_agent()?.success(), "{}", host.agent_log(10)),
+            Some("disable --now onemac") => {
+                ensure!(host.stop_agent()?.success(), "{}", host.agent_log(10))
+            }
             Some(_) => bail!("the test does not know this systemctl command"),
             None => self.shell(host, command)?,
         }
@@ -128,19 +171,36 @@ impl Pair<'_> {
     }
 
     fn shell(&self, host: &Host, command: &str) -> Result<()> {
-        let (own, peer) = (host.dir().display().to_string(), self.lab.host(2).dir().display().to_string());
-        let mut command = command.replace("scp ", "cp ").replace("192.0.2.80", "192.0.2.53");
+        let (own, peer) = (
+            host.dir().display().to_string(),
+            self.lab.host(2).dir().display().to_string(),
+        );
+        let mut command = command
+            .replace("scp ", "cp ")
+            .replace("192.0.2.80", "192.0.2.53");
         // The host's directory stands for /etc/keepalived, and cannot be copied into itself.
-        if let Some((source, copy)) = command.strip_prefix("cp -r ").and_then(|rest| rest.split_once(' ')) {
+        if let Some((source, copy)) = command
+            .strip_prefix("cp -r ")
+            .and_then(|rest| rest.split_once(' '))
+        {
             command = format!("mkdir {copy} && cp {source}/keepalived.conf {copy}");
         }
         for directory in ["/etc/keepalived", "/etc/onemac"] {
-            command = command.replace(&format!("lb2:{directory}"), &peer).replace(directory, &own);
+            command = command
+                .replace(&format!("lb2:{directory}"), &peer)
+                .replace(directory, &own);
         }
         let command = command.replace("lb1", "h1").replace("lb2", "h2");
-        let command = command
-            .replace("onemac status", &format!("onemac status --run-dir {}", host.run_dir().display()));
-        let script = format!("cd '{own}'\nonemac() {{ '{}' \"$@\"; }}\n{command}", binary()?.display());
-        host.netns().run("timeout", &["60", "sh", "-ec", &script]).map(drop)
+        let command = command.replace(
+            "onemac status",
+            &format!("onemac status --run-dir {}", host.run_dir().display()),
+        );
+        let script = format!(
+            "cd '{own}'\nonemac() {{ '{}' \"$@\"; }}\n{command}",
+            binary()?.display()
+        );
+        host.netns()
+            .run("timeout", &["60", "sh", "-ec", &script])
+            .map(drop)
     }
 }

@@ -25,7 +25,10 @@ fn write_config(host: &Host, index: usize, template: &str) -> Result<()> {
     for (choices, rest) in parts.filter_map(|part| part.split_once("]]")) {
         text.extend(choices.split('|').nth(index).into_iter().chain([rest]));
     }
-    Ok(fs::write(config_path(host), text.replace("HOST_DIR", &host.dir().display().to_string()))?)
+    Ok(fs::write(
+        config_path(host),
+        text.replace("HOST_DIR", &host.dir().display().to_string()),
+    )?)
 }
 
 fn config_path(host: &Host) -> PathBuf {
@@ -40,7 +43,14 @@ fn read_template(name: &str) -> Result<String> {
 /// Starts only keepalived's VRRP process, because the lab does not require a kernel with IPVS.
 fn start_keepalived(host: &Host) -> Result<Process> {
     let mut command = host.netns().command("keepalived");
-    command.args(["--vrrp", "--dont-fork", "--log-console", "--no-syslog", "--config-id", &host.name()]);
+    command.args([
+        "--vrrp",
+        "--dont-fork",
+        "--log-console",
+        "--no-syslog",
+        "--config-id",
+        &host.name(),
+    ]);
     command.arg("--use-file").arg(config_path(host));
     for (option, name) in [("--pid", "keepalived.pid"), ("--vrrp_pid", "vrrp.pid")] {
         // After a power cut, the old file could name a process that has not been reaped yet.
@@ -50,5 +60,10 @@ fn start_keepalived(host: &Host) -> Result<Process> {
         }
         command.arg(option).arg(path);
     }
-    Process::start(command, "keepalived", &host.dir().join("keepalived.log"), false)
+    Process::start(
+        command,
+        "keepalived",
+        &host.dir().join("keepalived.log"),
+        false,
+    )
 }

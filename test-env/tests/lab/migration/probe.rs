@@ -31,26 +31,43 @@ impl<'a> Probe<'a> {
     pub fn new(lab: &'a Lab, clients: Clients) -> Result<Self> {
         let mut session = None;
         if clients == Clients::SecondSubnet {
-            lab.neighbour().ip(&format!("addr add {SECOND_SUBNET_CLIENT}/24 dev eth0"))?;
+            lab.neighbour()
+                .ip(&format!("addr add {SECOND_SUBNET_CLIENT}/24 dev eth0"))?;
         } else if clients == Clients::Lan {
-            lab.switch().netns().ip(&format!("addr add {OUTSIDE}/24 dev br1"))?;
-            lab.neighbour().ip(&format!("route add {OUTSIDE} via {}", addr::VIP4))?;
-            let near = lab.neighbour().within(|| Ok(UdpSocket::bind((addr::NEIGHBOUR4, 0))?))?;
-            session = Some((near, lab.switch().netns().within(|| Ok(UdpSocket::bind((OUTSIDE, PORT))?))?));
+            lab.switch()
+                .netns()
+                .ip(&format!("addr add {OUTSIDE}/24 dev br1"))?;
+            lab.neighbour()
+                .ip(&format!("route add {OUTSIDE} via {}", addr::VIP4))?;
+            let near = lab
+                .neighbour()
+                .within(|| Ok(UdpSocket::bind((addr::NEIGHBOUR4, 0))?))?;
+            session = Some((
+                near,
+                lab.switch()
+                    .netns()
+                    .within(|| Ok(UdpSocket::bind((OUTSIDE, PORT))?))?,
+            ));
         }
-        Ok(Probe { lab, clients, session })
+        Ok(Probe {
+            lab,
+            clients,
+            session,
+        })
     }
 
     pub fn wait_for(&self, expected: &str, stage: &str) -> Result<()> {
         let timeout = Duration::from_millis(if expected.contains('-') { 300 } else { 1500 });
         let mut since = None;
-        let waited = self.lab.wait_until(&format!("`{expected}` {stage}"), PATIENCE, || {
-            thread::sleep(Duration::from_millis(200));
-            let found = self.serving_hosts(timeout);
-            since = (found == expected).then(|| since.unwrap_or_else(Instant::now));
-            ensure!(found == expected, "found `{found}`");
-            Ok(since.is_some_and(|since| since.elapsed() >= STABLE))
-        });
+        let waited = self
+            .lab
+            .wait_until(&format!("`{expected}` {stage}"), PATIENCE, || {
+                thread::sleep(Duration::from_millis(200));
+                let found = self.serving_hosts(timeout);
+                since = (found == expected).then(|| since.unwrap_or_else(Instant::now));
+                ensure!(found == expected, "found `{found}`");
+                Ok(since.is_some_and(|since| since.elapsed() >= STABLE))
+            });
         waited.map(drop)
     }
 
@@ -59,20 +76,32 @@ impl<'a> Probe<'a> {
             let replies = clients
                 .into_iter()
                 .map(|client| fetch_tcp(netns, client, SocketAddr::new(vip, PORT), 1, timeout));
-            let hosts: BTreeSet<String> = replies.map(|reply| reply.unwrap_or_else(|_| "-".into())).collect();
+            let hosts: BTreeSet<String> = replies
+                .map(|reply| reply.unwrap_or_else(|_| "-".into()))
+                .collect();
             hosts.into_iter().collect::<Vec<_>>().join("/")
         };
         match self.clients {
             Clients::Routed(vips) => {
                 let vips = vips.iter().filter_map(|vip| vip.parse::<IpAddr>().ok());
                 let hosts = vips.map(|vip| {
-                    fetch(self.lab.clients(), if vip.is_ipv4() { client_v4(4) } else { client_v6(4) }, vip)
+                    fetch(
+                        self.lab.clients(),
+                        if vip.is_ipv4() {
+                            client_v4(4)
+                        } else {
+                            client_v6(4)
+                        },
+                        vip,
+                    )
                 });
                 hosts.collect::<Vec<_>>().join("+")
             }
-            Clients::SecondSubnet => {
-                fetch(self.lab.neighbour(), vec![SECOND_SUBNET_CLIENT.into()], SECOND_SUBNET_VIP.into())
-            }
+            Clients::SecondSubnet => fetch(
+                self.lab.neighbour(),
+                vec![SECOND_SUBNET_CLIENT.into()],
+                SECOND_SUBNET_VIP.into(),
+            ),
             Clients::Lan => self.forwarding_host(timeout).unwrap_or_else(|_| "-".into()),
         }
     }

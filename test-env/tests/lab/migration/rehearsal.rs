@@ -15,21 +15,36 @@ use super::{PATIENCE, config_path, read_template, start_keepalived, write_config
 fn master_with_the_lower_priority_stays_active() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
     let (backup, master) = (lab.host(1), lab.host(2));
-    let settings =
-        "interface eth0\nmcast_src_ip 192.0.2.1[[1|2]]\nnotify_master \"ip link set lo alias promoted\"";
+    let settings = "interface eth0\nmcast_src_ip 192.0.2.1[[1|2]]\nnotify_master \"ip link set lo \
+                    alias promoted\"";
     for (index, host) in lab.hosts().iter().enumerate() {
-        write_config(host, index, &read_template("nopreempt")?.replace("interface eth0", settings))?;
+        write_config(
+            host,
+            index,
+            &read_template("nopreempt")?.replace("interface eth0", settings),
+        )?;
     }
-    let is_promoted = |host: &Host| anyhow::Ok(host.netns().ip("link show lo")?.contains("promoted"));
+    let is_promoted =
+        |host: &Host| anyhow::Ok(host.netns().ip("link show lo")?.contains("promoted"));
     let on_master = start_keepalived(master)?;
     lab.wait_until("h2 to become the master", PATIENCE, || is_promoted(master))?;
     let on_backup = start_keepalived(backup)?;
-    lab.wait_until("keepalived to run on h1", PATIENCE, || Ok(on_backup.log_tail(50).contains("BACKUP")))?;
+    lab.wait_until("keepalived to run on h1", PATIENCE, || {
+        Ok(on_backup.log_tail(50).contains("BACKUP"))
+    })?;
 
     // Only an import on the master can see that the priorities do not tell which node that is.
-    rehearse(&lab, &import_on(&lab, backup)?, Some(&format!("the cutover would move {}", addr::VIP4)))?;
+    rehearse(
+        &lab,
+        &import_on(&lab, backup)?,
+        Some(&format!("the cutover would move {}", addr::VIP4)),
+    )?;
     let config = import_on(&lab, master)?;
-    rehearse(&lab, &config.replace("vips: [", "vips: [198.51.100.10/24, "), Some("no address of its own"))?;
+    rehearse(
+        &lab,
+        &config.replace("vips: [", "vips: [198.51.100.10/24, "),
+        Some("no address of its own"),
+    )?;
     for (script, problem) in [
         ("ip a | grep 192.0.2.", "searches the host's addresses"),
         ("pidof keepalived", "keepalived is running"),
@@ -57,7 +72,10 @@ fn master_with_the_lower_priority_stays_active() -> Result<()> {
 
 fn import_on(lab: &Lab, host: &Host) -> Result<String> {
     let [first, second] = [1, 2].map(|number| config_path(lab.host(number)).display().to_string());
-    host.netns().run(&binary()?.display().to_string(), &["import", "keepalived", &first, &second])
+    host.netns().run(
+        &binary()?.display().to_string(),
+        &["import", "keepalived", &first, &second],
+    )
 }
 
 /// Installs a config, and verifies that the rehearsal finds this problem on both hosts, or else passes.
@@ -65,8 +83,12 @@ fn rehearse(lab: &Lab, config: &str, problem: Option<&str>) -> Result<()> {
     for host in lab.hosts() {
         fs::write(host.config_path(), config)?;
         let output = host.onemac(&["doctor", &host.config_path().display().to_string()])?;
-        let is_found =
-            |problem| output.stdout.lines().any(|line| line.starts_with('!') && line.contains(problem));
+        let is_found = |problem| {
+            output
+                .stdout
+                .lines()
+                .any(|line| line.starts_with('!') && line.contains(problem))
+        };
         ensure!(
             output.code == i32::from(problem.is_some()) && problem.is_none_or(is_found),
             "{}: expected {problem:?}:\n{}{}",

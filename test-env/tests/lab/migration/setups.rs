@@ -75,39 +75,88 @@ pub fn all() -> Vec<Setup> {
         same("reversed-script", FAULT_STATE).fault(Service),
         same("database", "h1 h2 - h2 h2 h1 h1").fault(Service),
         same("two-scripts", FAULT_STATE).fault(Service),
-        same("crossed", "h1+h2 h2+h2 -+- h2+h2 h1+h2 h2+h2 h1+h2").clients(TWO_VIPS).fault(Service),
-        same("sync-group", "h1+h1 h2+h2 -+- h2+h2 h1+h1 h2+h2 h1+h1").clients(TWO_VIPS).fault(Service),
-        same("dual-stack", "h1+h1 h2+h2 h1+h1").clients(Routed(&["192.0.2.53", "2001:db8:0:1::53"])),
-        Setup { hosts: 3, ..same("three-nodes", "h1 h3 - h3 h1 h3 h1").fault(Service) },
+        same("crossed", "h1+h2 h2+h2 -+- h2+h2 h1+h2 h2+h2 h1+h2")
+            .clients(TWO_VIPS)
+            .fault(Service),
+        same("sync-group", "h1+h1 h2+h2 -+- h2+h2 h1+h1 h2+h2 h1+h1")
+            .clients(TWO_VIPS)
+            .fault(Service),
+        same("dual-stack", "h1+h1 h2+h2 h1+h1")
+            .clients(Routed(&["192.0.2.53", "2001:db8:0:1::53"])),
+        Setup {
+            hosts: 3,
+            ..same("three-nodes", "h1 h3 - h3 h1 h3 h1").fault(Service)
+        },
         same("shared-file", "h2 h1 h2"),
         same("shared-file-parameters", WEIGHTED).fault(Service),
         same("second-subnet", FAILS_BACK).clients(SecondSubnet),
         same("virtual-mac", FAILS_BACK),
-        Setup { options: &["--no-router"], ..same("track-interface", FAULT_STATE).fault(Uplink) },
-        Setup { options: &["--router"], ..same("gateway", FAULT_STATE).clients(Lan).fault(Uplink) },
-        Setup { options: &["--router"], ..same("gateway-script", WEIGHTED).clients(Lan).fault(Service) },
+        Setup {
+            options: &["--no-router"],
+            ..same("track-interface", FAULT_STATE).fault(Uplink)
+        },
+        Setup {
+            options: &["--router"],
+            ..same("gateway", FAULT_STATE).clients(Lan).fault(Uplink)
+        },
+        Setup {
+            options: &["--router"],
+            ..same("gateway-script", WEIGHTED).clients(Lan).fault(Service)
+        },
         same("own-real-server", FAILS_BACK),
-        Setup { options: &["--no-router"], ..same("weighted-interface", WEIGHTED).fault(Uplink) },
-        Setup { options: &["--no-router"], ..same("interface-and-script", FAULT_STATE).fault(Uplink) },
-        Setup { notified: "MB FM FF FM MB ?M MB", ..same("notify", FAULT_STATE).fault(Service) },
-        Setup { notified: "MB BM MB BM MB ?M MB", ..same("notify-general", WEIGHTED).fault(Service) },
-        Setup { notified: "MB ?M BM", ..same("notify-sync-group", "h1+h1 h2+h2 h2+h2").clients(TWO_VIPS) },
-        Setup { fails_once: true, ..same("one-failure", FAILS_BACK) },
+        Setup {
+            options: &["--no-router"],
+            ..same("weighted-interface", WEIGHTED).fault(Uplink)
+        },
+        Setup {
+            options: &["--no-router"],
+            ..same("interface-and-script", FAULT_STATE).fault(Uplink)
+        },
+        Setup {
+            notified: "MB FM FF FM MB ?M MB",
+            ..same("notify", FAULT_STATE).fault(Service)
+        },
+        Setup {
+            notified: "MB BM MB BM MB ?M MB",
+            ..same("notify-general", WEIGHTED).fault(Service)
+        },
+        Setup {
+            notified: "MB ?M BM",
+            ..same("notify-sync-group", "h1+h1 h2+h2 h2+h2").clients(TWO_VIPS)
+        },
+        Setup {
+            fails_once: true,
+            ..same("one-failure", FAILS_BACK)
+        },
         same("group-weight", WEIGHTED).fault(Service),
-        Setup { notified: "MB ?M MB", ..same("notify-repeated", FAILS_BACK) },
+        Setup {
+            notified: "MB ?M MB",
+            ..same("notify-repeated", FAILS_BACK)
+        },
         same("script-below", FAILS_BACK),
         same("weight-in-sync-group", NEVER_MOVES).fault(Service),
-        advised("missing-script", FAILS_BACK, "does not exist", |config, _| {
-            without_line(&config, "check: {")
-        }),
-        advised("added-weights", WEIGHTED, "no longer add up", |config, _| {
-            without_line(&config, "/bin/false")
-        })
+        advised(
+            "missing-script",
+            FAILS_BACK,
+            "does not exist",
+            |config, _| without_line(&config, "check: {"),
+        ),
+        advised(
+            "added-weights",
+            WEIGHTED,
+            "no longer add up",
+            |config, _| without_line(&config, "/bin/false"),
+        )
         .fault(Service),
         Setup {
             options: &["--no-router"],
             route: Some("203.0.113.0/24"),
-            ..advised("virtual-routes", FAILS_BACK, "add these two entries", add_hooks_from_note)
+            ..advised(
+                "virtual-routes",
+                FAILS_BACK,
+                "add these two entries",
+                add_hooks_from_note,
+            )
         },
         Setup {
             keepalived: "h1 h2 - - - - h1",
@@ -119,13 +168,40 @@ pub fn all() -> Vec<Setup> {
             )
             .fault(Service)
         },
-        differs("weight-on-one-member", NEVER_MOVES, WEIGHTED, "only move together").fault(Service),
-        differs("weight-too-small", NEVER_MOVES, WEIGHTED, "only lowers the priority to 130").fault(Service),
-        differs("weight-with-nopreempt", "h1 h1 h1 h1 h1 h2 h2", "h1 h2 h2 h2 h2 h1 h1", "with `nopreempt`")
-            .fault(Service),
-        differs("script-on-master-only", "h1 h2 h2 h2 h1 h2 h1", FAULT_STATE, "track different scripts")
-            .fault(Service),
-        differs("notify-on-master-only", FAILS_BACK, FAILS_BACK, "different notify scripts"),
+        differs(
+            "weight-on-one-member",
+            NEVER_MOVES,
+            WEIGHTED,
+            "only move together",
+        )
+        .fault(Service),
+        differs(
+            "weight-too-small",
+            NEVER_MOVES,
+            WEIGHTED,
+            "only lowers the priority to 130",
+        )
+        .fault(Service),
+        differs(
+            "weight-with-nopreempt",
+            "h1 h1 h1 h1 h1 h2 h2",
+            "h1 h2 h2 h2 h2 h1 h1",
+            "with `nopreempt`",
+        )
+        .fault(Service),
+        differs(
+            "script-on-master-only",
+            "h1 h2 h2 h2 h1 h2 h1",
+            FAULT_STATE,
+            "track different scripts",
+        )
+        .fault(Service),
+        differs(
+            "notify-on-master-only",
+            FAILS_BACK,
+            FAILS_BACK,
+            "different notify scripts",
+        ),
     ]
 }
 
@@ -147,8 +223,17 @@ fn same(name: &'static str, stages: &'static str) -> Setup {
     }
 }
 
-fn differs(name: &'static str, keepalived: &'static str, onemac: &'static str, note: &'static str) -> Setup {
-    Setup { onemac, note: Some(note), ..same(name, keepalived) }
+fn differs(
+    name: &'static str,
+    keepalived: &'static str,
+    onemac: &'static str,
+    note: &'static str,
+) -> Setup {
+    Setup {
+        onemac,
+        note: Some(note),
+        ..same(name, keepalived)
+    }
 }
 
 /// A setup that behaves as it does under keepalived once the advice of the note has been followed.
@@ -158,20 +243,36 @@ fn advised(
     note: &'static str,
     advice: fn(String, &str) -> String,
 ) -> Setup {
-    Setup { note: Some(note), advice, ..same(name, stages) }
+    Setup {
+        note: Some(note),
+        advice,
+        ..same(name, stages)
+    }
 }
 
 fn without_line(config: &str, text: &str) -> String {
-    config.lines().filter(|line| !line.contains(text)).flat_map(|line| [line, "\n"]).collect()
+    config
+        .lines()
+        .filter(|line| !line.contains(text))
+        .flat_map(|line| [line, "\n"])
+        .collect()
 }
 
 fn exit_instead_of_kill(config: String, _: &str) -> String {
-    let Some((head, rest)) = config.rsplit_once("kill $(") else { return config };
-    format!("{head}exit 1{}", rest.split_once(')').map_or("", |(_, tail)| tail))
+    let Some((head, rest)) = config.rsplit_once("kill $(") else {
+        return config;
+    };
+    format!(
+        "{head}exit 1{}",
+        rest.split_once(')').map_or("", |(_, tail)| tail)
+    )
 }
 
 fn add_hooks_from_note(config: String, notes: &str) -> String {
-    let hooks: Vec<&str> = notes.split('`').filter(|part| part.starts_with("{ when")).collect();
+    let hooks: Vec<&str> = notes
+        .split('`')
+        .filter(|part| part.starts_with("{ when"))
+        .collect();
     config + "    role_hooks: [" + &hooks.join(", ") + "]\n"
 }
 
@@ -181,6 +282,9 @@ impl Setup {
     }
 
     fn fault(self, fault: Fault) -> Self {
-        Setup { fault: Some(fault), ..self }
+        Setup {
+            fault: Some(fault),
+            ..self
+        }
     }
 }

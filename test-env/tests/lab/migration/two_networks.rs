@@ -31,9 +31,13 @@ fn compare(template: &str, is_router: bool) -> Result<()> {
     import(lab.hosts(), is_router)?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    let served_when_hung =
-        run_faults(&pair, &format!("{template}, onemac"), |signal| h1.signal_agent(signal))?;
-    ensure!(served_when_hung == 0, "the hung host serves {served_when_hung} addresses");
+    let served_when_hung = run_faults(&pair, &format!("{template}, onemac"), |signal| {
+        h1.signal_agent(signal)
+    })?;
+    ensure!(
+        served_when_hung == 0,
+        "the hung host serves {served_when_hung} addresses"
+    );
 
     // The rollback, in the order of the guide. h1 first has to recover, with the addresses of its killed agent.
     h1.set_cable(true)?;
@@ -45,20 +49,32 @@ fn compare(template: &str, is_router: bool) -> Result<()> {
     let master = start_keepalived(h1)?;
     pair.wait_for("h1")?;
     let backup = start_keepalived(lab.host(2))?;
-    lab.wait_until("the backup to start", PATIENCE, || Ok(backup.log_tail(50).contains("BACKUP STATE")))?;
+    lab.wait_until("the backup to start", PATIENCE, || {
+        Ok(backup.log_tail(50).contains("BACKUP STATE"))
+    })?;
 
-    let served_when_hung =
-        run_faults(&pair, &format!("{template}, keepalived"), |signal| master.signal_all(signal))?;
-    ensure!(served_when_hung == 2, "keepalived has no fence, so its hung master should serve");
+    let served_when_hung = run_faults(&pair, &format!("{template}, keepalived"), |signal| {
+        master.signal_all(signal)
+    })?;
+    ensure!(
+        served_when_hung == 2,
+        "keepalived has no fence, so its hung master should serve"
+    );
     Ok(())
 }
 
 /// Checks that all addresses move together after each fault of h1, and leaves that host switched off. Returns how many
 /// addresses on the second network it still served while its daemon hung.
-fn run_faults(pair: &TwoNetworks, name: &str, signal: impl Fn(Signal) -> Result<()>) -> Result<usize> {
+fn run_faults(
+    pair: &TwoNetworks,
+    name: &str,
+    signal: impl Fn(Signal) -> Result<()>,
+) -> Result<usize> {
     let h1 = pair.lab.host(1);
-    let fails_over =
-        |fault: &str| pair.wait_for("h2").map(|time| eprintln!("{name}, {fault}: {} ms", time.as_millis()));
+    let fails_over = |fault: &str| {
+        pair.wait_for("h2")
+            .map(|time| eprintln!("{name}, {fault}: {} ms", time.as_millis()))
+    };
     pair.wait_for("h1")?;
     h1.set_gossip_cable(false)?;
     fails_over("second link lost")?;
@@ -89,11 +105,17 @@ fn import(hosts: &[Host], is_router: bool) -> Result<()> {
         .args(["import", "keepalived", router])
         .args(hosts.iter().map(config_path))
         .output()?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let (mut yaml, mut is_timing) = (String::new(), false);
     for line in String::from_utf8(output.stdout)?.split_inclusive('\n') {
         is_timing = line.starts_with("timing:") || is_timing && line.starts_with(' ');
         yaml.extend((!is_timing).then_some(line));
     }
-    hosts.iter().try_for_each(|host| Ok(fs::write(host.config_path(), &yaml)?))
+    hosts
+        .iter()
+        .try_for_each(|host| Ok(fs::write(host.config_path(), &yaml)?))
 }

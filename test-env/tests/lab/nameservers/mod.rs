@@ -17,7 +17,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use onemac_test_env::{
-    FatalError, Host, Lab, Netns, Plan, Process, addr, client_v4, client_v6, neighbour_v4, neighbour_v6, run,
+    FatalError, Host, Lab, Netns, Plan, Process, addr, client_v4, client_v6, neighbour_v4,
+    neighbour_v6, run,
 };
 use serde_json::Value;
 
@@ -87,14 +88,19 @@ fn run_checks(lab: &Lab, program: &Nameserver) -> Result<()> {
     let tls = certificate(lab)?;
     // Start the servers before the agents, while the VIPs do not exist yet.
     let start = |size: &str| {
-        lab.hosts().iter().map(|host| program.start(host, &tls, size)).collect::<Result<Vec<_>>>()
+        lab.hosts()
+            .iter()
+            .map(|host| program.start(host, &tls, size))
+            .collect::<Result<Vec<_>>>()
     };
     let servers = start("1232")?;
     lab.start_agents()?;
     lab.wait_settled()?;
     let trial = Trial::new(lab, program)?;
     trial.wait_until_served("the agents have started")?;
-    trial.same_answers(&suite::standard_queries(program.tls.then(|| tls.join("tls.pem")).as_deref()))?;
+    trial.same_answers(&suite::standard_queries(
+        program.tls.then(|| tls.join("tls.pem")).as_deref(),
+    ))?;
     trial.same_counts()?;
     trial.untracked()?;
     if program.cookies {
@@ -124,12 +130,31 @@ fn run_checks(lab: &Lab, program: &Nameserver) -> Result<()> {
 fn certificate(lab: &Lab) -> Result<PathBuf> {
     let dir = lab.dir().join("tls");
     fs::create_dir_all(&dir)?;
-    let (key, certificate) =
-        (dir.join("tls.key").display().to_string(), dir.join("tls.pem").display().to_string());
-    let name = ["-subj", "/CN=ns.example.org", "-addext", "subjectAltName=DNS:ns.example.org"];
-    let kind =
-        ["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "30"];
-    run("openssl", &[&kind[..], &name, &["-keyout", &key, "-out", &certificate]].concat())?;
+    let (key, certificate) = (
+        dir.join("tls.key").display().to_string(),
+        dir.join("tls.pem").display().to_string(),
+    );
+    let name = [
+        "-subj",
+        "/CN=ns.example.org",
+        "-addext",
+        "subjectAltName=DNS:ns.example.org",
+    ];
+    let kind = [
+        "req",
+        "-x509",
+        "-newkey",
+        "ec",
+        "-pkeyopt",
+        "ec_paramgen_curve:P-256",
+        "-nodes",
+        "-days",
+        "30",
+    ];
+    run(
+        "openssl",
+        &[&kind[..], &name, &["-keyout", &key, "-out", &certificate]].concat(),
+    )?;
     Ok(dir)
 }
 
@@ -141,7 +166,11 @@ struct Client<'a> {
 
 impl Client<'_> {
     fn vip(&self) -> IpAddr {
-        if self.address.is_ipv4() { addr::VIP4.into() } else { addr::VIP6.into() }
+        if self.address.is_ipv4() {
+            addr::VIP4.into()
+        } else {
+            addr::VIP6.into()
+        }
     }
 
     /// Returns the own address of the host that serves this client.
@@ -152,7 +181,11 @@ impl Client<'_> {
 
 /// Returns the host's own address in the same family as `like`.
 fn own(host: &Host, like: IpAddr) -> IpAddr {
-    if like.is_ipv4() { host.v4().into() } else { host.v6().into() }
+    if like.is_ipv4() {
+        host.v4().into()
+    } else {
+        host.v6().into()
+    }
 }
 
 struct Trial<'a> {
@@ -168,12 +201,18 @@ impl<'a> Trial<'a> {
         let near6 = neighbour_v6(50).into_iter().map(IpAddr::from).collect();
         let near4 = neighbour_v4(50).into_iter().map(IpAddr::from).collect();
         let of_both = |four, six, each| {
-            Ok::<_, anyhow::Error>([clients_per_host(lab, four, each)?, clients_per_host(lab, six, each)?])
+            Ok::<_, anyhow::Error>([
+                clients_per_host(lab, four, each)?,
+                clients_per_host(lab, six, each)?,
+            ])
         };
         Ok(Self {
             lab,
             program,
-            clients: of_both(client_v4(100), client_v6(100), CLIENTS)?.into_iter().flatten().collect(),
+            clients: of_both(client_v4(100), client_v6(100), CLIENTS)?
+                .into_iter()
+                .flatten()
+                .collect(),
             secondaries: of_both(near4, near6, 1)?.into_iter().flatten().collect(),
         })
     }
@@ -191,7 +230,12 @@ impl<'a> Trial<'a> {
             .map(drop)
     }
 
-    fn query(&self, client: &Client, server: IpAddr, questions: &[Query]) -> Result<Vec<suite::Response>> {
+    fn query(
+        &self,
+        client: &Client,
+        server: IpAddr,
+        questions: &[Query],
+    ) -> Result<Vec<suite::Response>> {
         let answers = suite::send_queries(self.lab.clients(), client.address, server, questions)
             .with_context(|| format!("{}, {}", self.program.name, client.host.name()))?;
         for answer in &answers {
@@ -232,18 +276,30 @@ impl<'a> Trial<'a> {
     /// Checks that dnsperf counts the same response codes on the VIP and on the host's own address.
     fn same_counts(&self) -> Result<()> {
         let file = self.lab.dir().join("dnsperf.queries");
-        fs::write(&file, "www.example.org A\nexample.org SOA\nnone.example.org A\nbig.example.org TXT\n")?;
+        fs::write(
+            &file,
+            "www.example.org A\nexample.org SOA\nnone.example.org A\nbig.example.org TXT\n",
+        )?;
         for client in &self.clients {
             for server in [client.vip(), client.own()] {
-                let (from, at, file) =
-                    (client.address.to_string(), server.to_string(), file.display().to_string());
-                let text = self
-                    .lab
-                    .clients()
-                    .run("dnsperf", &["-s", &at, "-a", &from, "-d", &file, "-n", "5", "-q", "10"])?;
-                let has = |what: &str| text.split_whitespace().collect::<Vec<_>>().join(" ").contains(what);
+                let (from, at, file) = (
+                    client.address.to_string(),
+                    server.to_string(),
+                    file.display().to_string(),
+                );
+                let text = self.lab.clients().run(
+                    "dnsperf",
+                    &["-s", &at, "-a", &from, "-d", &file, "-n", "5", "-q", "10"],
+                )?;
+                let has = |what: &str| {
+                    text.split_whitespace()
+                        .collect::<Vec<_>>()
+                        .join(" ")
+                        .contains(what)
+                };
                 ensure!(
-                    has("Queries completed: 20 (100.00%)") && has("NOERROR 15 (75.00%), NXDOMAIN 5 (25.00%)"),
+                    has("Queries completed: 20 (100.00%)")
+                        && has("NOERROR 15 (75.00%), NXDOMAIN 5 (25.00%)"),
                     "{}: {at}, asked by {from}: {text}",
                     self.program.name
                 );
@@ -261,18 +317,30 @@ impl<'a> Trial<'a> {
                 let to = format!(" dst={to} ");
                 entries.lines().any(|line| {
                     line.starts_with(kind)
-                        && line.split("dport=53 ").next().is_some_and(|first| first.contains(&to))
+                        && line
+                            .split("dport=53 ")
+                            .next()
+                            .is_some_and(|first| first.contains(&to))
                 })
             };
-            for (shared, own) in
-                [(addr::VIP4.into(), host.v4().into()), (addr::VIP6.into(), IpAddr::from(host.v6()))]
-            {
-                let right = [of("udp", shared), of("tcp", shared), of("udp", own), of("tcp", own)]
-                    == [false, true, true, true];
+            for (shared, own) in [
+                (addr::VIP4.into(), host.v4().into()),
+                (addr::VIP6.into(), IpAddr::from(host.v6())),
+            ] {
+                let right = [
+                    of("udp", shared),
+                    of("tcp", shared),
+                    of("udp", own),
+                    of("tcp", own),
+                ] == [false, true, true, true];
                 ensure!(right, "{}: {entries}", host.name());
             }
             let asked = of("udp", addr::NEIGHBOUR4.into()) || of("udp", addr::NEIGHBOUR6.into());
-            ensure!(self.program.transfers || asked, "{}: {entries}", host.name());
+            ensure!(
+                self.program.transfers || asked,
+                "{}: {entries}",
+                host.name()
+            );
         }
         Ok(())
     }
@@ -286,20 +354,36 @@ impl<'a> Trial<'a> {
             suite::query_with_cookie(clients, address, own(self.lab.host(host), address), cookie)
         };
         for other in [2, 3] {
-            self.lab.wait_until("two hosts to make a cookie in the same second", PATIENCE, || {
-                let [one, two] = [ask(1, "0011223344556677")?.cookie, ask(other, "0011223344556677")?.cookie];
-                ensure!(one.len() == 48 && two.len() == 48, "no server cookies: {one:?}, {two:?}");
-                // The layout is 8 bytes of client cookie, 4 of version and reserved, 4 of timestamp and 8 of hash (RFC
-                // 9018, section 4).
-                let same_second = one[24..32] == two[24..32];
-                if same_second && one != two {
-                    return Err(FatalError(format!("cookies of h1 and h{other} differ: {one}, {two}")).into());
-                }
-                Ok(same_second)
-            })?;
+            self.lab.wait_until(
+                "two hosts to make a cookie in the same second",
+                PATIENCE,
+                || {
+                    let [one, two] = [
+                        ask(1, "0011223344556677")?.cookie,
+                        ask(other, "0011223344556677")?.cookie,
+                    ];
+                    ensure!(
+                        one.len() == 48 && two.len() == 48,
+                        "no server cookies: {one:?}, {two:?}"
+                    );
+                    // The layout is 8 bytes of client cookie, 4 of version and reserved, 4 of timestamp and 8 of hash (RFC
+                    // 9018, section 4).
+                    let same_second = one[24..32] == two[24..32];
+                    if same_second && one != two {
+                        return Err(FatalError(format!(
+                            "cookies of h1 and h{other} differ: {one}, {two}"
+                        ))
+                        .into());
+                    }
+                    Ok(same_second)
+                },
+            )?;
             let of_one = ask(1, "0011223344556677")?.cookie;
             let answer = ask(other, &of_one)?;
-            ensure!(answer.status == "NOERROR", "h{other} does not take the cookie of h1: {answer:?}");
+            ensure!(
+                answer.status == "NOERROR",
+                "h{other} does not take the cookie of h1: {answer:?}"
+            );
         }
         Ok(())
     }
@@ -354,9 +438,15 @@ impl<'a> Trial<'a> {
                     )
                     .with_context(|| format!("{}, while slices move", self.program.name))?;
                 }
-                for secondary in clients_on_host(&self.secondaries, moved).filter(|_| zone.is_some()) {
+                for secondary in
+                    clients_on_host(&self.secondaries, moved).filter(|_| zone.is_some())
+                {
                     let copy = suite::transfer(lan, secondary.address, secondary.vip())?;
-                    ensure!(Some(&copy) == zone.as_ref(), "{}: another zone: {copy:#?}", self.program.name);
+                    ensure!(
+                        Some(&copy) == zone.as_ref(),
+                        "{}: another zone: {copy:#?}",
+                        self.program.name
+                    );
                 }
                 if zone.is_some() {
                     suite::notify(lan, addr::NEIGHBOUR4.into(), addr::VIP4.into())?;
@@ -375,11 +465,22 @@ impl<'a> Trial<'a> {
         let owner = owner(self.lab, from)?;
         primary.change(2)?;
         suite::notify(lan, from, addr::VIP4.into())?;
-        self.lab.wait_until("the notified host to have the new zone", PATIENCE, || {
-            Ok(serial(owner)? == Some(2))
-        })?;
-        for host in self.lab.hosts().iter().filter(|host| host.name() != owner.name()) {
-            ensure!(serial(host)? == Some(1), "{}: {} was notified too", self.program.name, host.name());
+        self.lab
+            .wait_until("the notified host to have the new zone", PATIENCE, || {
+                Ok(serial(owner)? == Some(2))
+            })?;
+        for host in self
+            .lab
+            .hosts()
+            .iter()
+            .filter(|host| host.name() != owner.name())
+        {
+            ensure!(
+                serial(host)? == Some(1),
+                "{}: {} was notified too",
+                self.program.name,
+                host.name()
+            );
             suite::notify(lan, from, host.v4().into())?;
         }
         self.lab
@@ -395,13 +496,20 @@ impl<'a> Trial<'a> {
 
 /// Returns the host that owns a client in the service `dns`.
 fn owner(lab: &Lab, client: IpAddr) -> Result<&Host> {
-    let told = lab.host(1).onemac(&["owner", &client.to_string(), "--service", "dns", "--json"])?;
+    let told = lab
+        .host(1)
+        .onemac(&["owner", &client.to_string(), "--service", "dns", "--json"])?;
     let told: Value = serde_json::from_str(&told.stdout).with_context(|| format!("{told:?}"))?;
     lab.host_named(told["owner"].as_str().context("nobody")?)
 }
 
-fn clients_on_host<'c>(clients: &'c [Client<'_>], host: &Host) -> impl Iterator<Item = &'c Client<'c>> {
-    clients.iter().filter(move |client| client.host.name() == host.name())
+fn clients_on_host<'c>(
+    clients: &'c [Client<'_>],
+    host: &Host,
+) -> impl Iterator<Item = &'c Client<'c>> {
+    clients
+        .iter()
+        .filter(move |client| client.host.name() == host.name())
 }
 
 /// Returns the first `each` candidates that belong to each host.
@@ -409,7 +517,12 @@ fn clients_per_host(lab: &Lab, candidates: Vec<IpAddr>, each: usize) -> Result<V
     let mut chosen: Vec<Client> = Vec::new();
     for address in candidates {
         let host = owner(lab, address)?;
-        if chosen.iter().filter(|client| client.host.name() == host.name()).count() < each {
+        if chosen
+            .iter()
+            .filter(|client| client.host.name() == host.name())
+            .count()
+            < each
+        {
             chosen.push(Client { address, host });
         }
         if chosen.len() == each * lab.hosts().len() {

@@ -39,7 +39,12 @@ impl<'a> Primary<'a> {
         for flags in [&["-f", "KSK"][..], &[]] {
             run(
                 "dnssec-keygen",
-                &[&["-q", "-a", "ECDSAP256SHA256", "-K", &at], flags, &["example.org"]].concat(),
+                &[
+                    &["-q", "-a", "ECDSAP256SHA256", "-K", &at],
+                    flags,
+                    &["example.org"],
+                ]
+                .concat(),
             )?;
         }
         sign(&dir, 1)?;
@@ -62,9 +67,11 @@ impl<'a> Primary<'a> {
 
     fn wait_for(&self, serial: u32) -> Result<()> {
         let here = addr::NEIGHBOUR4.into();
-        poll_until(PATIENCE, || Ok(suite::serial(self.lab.neighbour(), here, here)? == Some(serial)))
-            .map(drop)
-            .with_context(|| format!("the primary: {}", self.process.log_tail(10)))
+        poll_until(PATIENCE, || {
+            Ok(suite::serial(self.lab.neighbour(), here, here)? == Some(serial))
+        })
+        .map(drop)
+        .with_context(|| format!("the primary: {}", self.process.log_tail(10)))
     }
 }
 
@@ -78,19 +85,44 @@ fn sign(dir: &Path, serial: u32) -> Result<()> {
         writeln!(zone, "big TXT \"{number:0>220}\"")?;
     }
     for number in 0..HUGE {
-        writeln!(zone, "huge TXT {}", format!("\"{number:0>213}\" ").repeat(3))?;
+        writeln!(
+            zone,
+            "huge TXT {}",
+            format!("\"{number:0>213}\" ").repeat(3)
+        )?;
     }
     let (plain, signed) = (dir.join("plain"), dir.join("signed"));
     fs::write(&plain, zone)?;
-    let (at, plain, signed) =
-        (dir.display().to_string(), plain.display().to_string(), signed.display().to_string());
-    run("dnssec-signzone", &["-q", "-S", "-K", &at, "-d", &at, "-o", "example.org", "-f", &signed, &plain])
-        .map(drop)
+    let (at, plain, signed) = (
+        dir.display().to_string(),
+        plain.display().to_string(),
+        signed.display().to_string(),
+    );
+    run(
+        "dnssec-signzone",
+        &[
+            "-q",
+            "-S",
+            "-K",
+            &at,
+            "-d",
+            &at,
+            "-o",
+            "example.org",
+            "-f",
+            &signed,
+            &plain,
+        ],
+    )
+    .map(drop)
 }
 
 fn text(lab: &Lab, dir: &Path) -> String {
-    let own: Vec<String> =
-        lab.hosts().iter().flat_map(|host| [host.v4().to_string(), host.v6().to_string()]).collect();
+    let own: Vec<String> = lab
+        .hosts()
+        .iter()
+        .flat_map(|host| [host.v4().to_string(), host.v6().to_string()])
+        .collect();
     let (own, dir) = (own.join(", "), dir.display());
     let (v4, v6) = (addr::NEIGHBOUR4, addr::NEIGHBOUR6);
     format!(
@@ -121,21 +153,33 @@ impl DownstreamSecondary {
                 Ok((udp, tcp))
             })
         };
-        Ok(Self { sockets: addresses.into_iter().map(open).collect::<Result<_>>()? })
+        Ok(Self {
+            sockets: addresses.into_iter().map(open).collect::<Result<_>>()?,
+        })
     }
 
     /// Waits until every host has sent a NOTIFY in both address families, and checks that all came from the hosts' own
     /// addresses.
     pub fn ensure_from_own_addresses(&self, lab: &Lab) -> Result<()> {
-        let own: BTreeSet<IpAddr> =
-            lab.hosts().iter().flat_map(|host| [IpAddr::from(host.v4()), host.v6().into()]).collect();
+        let own: BTreeSet<IpAddr> = lab
+            .hosts()
+            .iter()
+            .flat_map(|host| [IpAddr::from(host.v4()), host.v6().into()])
+            .collect();
         let mut seen = BTreeSet::new();
-        lab.wait_until("every host to notify the onward secondary", PATIENCE, || {
-            seen.extend(self.notify_senders());
-            ensure!(seen.is_superset(&own), "notifies came from {seen:?} only");
-            Ok(true)
-        })?;
-        ensure!(seen == own, "notifies came from {seen:?}, own addresses are {own:?}");
+        lab.wait_until(
+            "every host to notify the onward secondary",
+            PATIENCE,
+            || {
+                seen.extend(self.notify_senders());
+                ensure!(seen.is_superset(&own), "notifies came from {seen:?} only");
+                Ok(true)
+            },
+        )?;
+        ensure!(
+            seen == own,
+            "notifies came from {seen:?}, own addresses are {own:?}"
+        );
         Ok(())
     }
 
@@ -151,11 +195,14 @@ impl DownstreamSecondary {
                 }
             }
             while let Ok((mut stream, from)) = tcp.accept() {
-                let patient =
-                    stream.set_nonblocking(false).and_then(|()| stream.set_read_timeout(Some(PATIENCE)));
+                let patient = stream
+                    .set_nonblocking(false)
+                    .and_then(|()| stream.set_read_timeout(Some(PATIENCE)));
                 // Over TCP the length precedes the message.
                 let mut start = [0; 5];
-                if patient.and_then(|()| stream.read_exact(&mut start)).is_ok() && is_notify(&start[2..]) {
+                if patient.and_then(|()| stream.read_exact(&mut start)).is_ok()
+                    && is_notify(&start[2..])
+                {
                     heard.push(from.ip());
                 }
             }

@@ -46,7 +46,8 @@ pub const NSD: Nameserver = Nameserver {
     files: &["nsd.conf"],
     state: "/var/lib/nsd",
     // nsd stores transfers in /tmp, in files named after its PID, which is the same on all lab hosts.
-    script: "mkdir -p /run/nsd /run/tmp; nsd=$(realpath $(command -v nsd)); mount --bind /run/tmp /tmp; $nsd -d -P '' -u ''",
+    script: "mkdir -p /run/nsd /run/tmp; nsd=$(realpath $(command -v nsd)); mount --bind /run/tmp \
+             /tmp; $nsd -d -P '' -u ''",
     transfers: true,
     tls: true,
     cookies: true,
@@ -93,10 +94,12 @@ impl Nameserver {
     /// 1232.
     pub fn start(&self, host: &Host, tls: &Path, size: &str) -> Result<Process> {
         let dir = host.dir().join(self.name);
-        let command = command_with_mounts(host.netns(), &dir, &[self.etc, self.state], self.script)?;
+        let command =
+            command_with_mounts(host.netns(), &dir, &[self.etc, self.state], self.script)?;
         let etc = dir.join(self.etc.trim_start_matches('/'));
         for file in self.files {
-            let text = on_host(page::block(&format!("{}/{file}", self.etc))?, host).replace("1232", size);
+            let text =
+                on_host(page::block(&format!("{}/{file}", self.etc))?, host).replace("1232", size);
             let path = etc.join(file);
             fs::create_dir_all(path.parent().context("no directory")?)?;
             fs::write(path, text)?;
@@ -110,7 +113,11 @@ impl Nameserver {
         let waited = poll_until(PATIENCE, || {
             let sockets = listening(host)?;
             let by = |kind: &str| {
-                own.iter().all(|own| sockets.lines().any(|line| line.starts_with(kind) && line.contains(own)))
+                own.iter().all(|own| {
+                    sockets
+                        .lines()
+                        .any(|line| line.starts_with(kind) && line.contains(own))
+                })
             };
             Ok(!process.is_running() || (by("udp") && by("tcp")))
         });
@@ -129,14 +136,23 @@ impl Nameserver {
     /// Returns the last lines of the server's log on a host.
     pub fn log(&self, host: &Host) -> String {
         let log = fs::read_to_string(host.dir().join(self.name).join("log")).unwrap_or_default();
-        log.lines().rev().take(30).collect::<Vec<_>>().into_iter().rev().collect::<Vec<_>>().join("\n")
+        log.lines()
+            .rev()
+            .take(30)
+            .collect::<Vec<_>>()
+            .into_iter()
+            .rev()
+            .collect::<Vec<_>>()
+            .join("\n")
     }
 }
 
 /// Stops a server and waits until its ports are free.
 pub fn stop(host: &Host, process: Process) -> Result<()> {
     drop(process);
-    poll_until(PATIENCE, || Ok(listening(host)?.is_empty())).map(drop).context("its ports stay taken")
+    poll_until(PATIENCE, || Ok(listening(host)?.is_empty()))
+        .map(drop)
+        .context("its ports stay taken")
 }
 
 fn listening(host: &Host) -> Result<String> {

@@ -40,11 +40,20 @@ pub struct Response {
 
 fn query(words: &str, status: &'static str, by: &'static str, answers: usize) -> Query {
     let words: Vec<String> = words.split(' ').map(str::to_owned).collect();
-    Query { words, status, truncated: false, by, answers }
+    Query {
+        words,
+        status,
+        truncated: false,
+        by,
+        answers,
+    }
 }
 
 fn truncated(words: &str) -> Query {
-    Query { truncated: true, ..query(words, "NOERROR", "53/UDP", 0) }
+    Query {
+        truncated: true,
+        ..query(words, "NOERROR", "53/UDP", 0)
+    }
 }
 
 /// Returns the queries to send to every nameserver. DNS over TLS queries are included if `tls` gives the server's
@@ -63,20 +72,48 @@ pub fn standard_queries(tls: Option<&Path>) -> Vec<Query> {
         truncated("big.example.org TXT +ignore +bufsize=512"),
         // Responses larger than 1,232 bytes use TCP even if the client accepts more, so they are never fragmented.
         truncated("big.example.org TXT +dnssec +ignore +bufsize=4096"),
-        query("big.example.org TXT +bufsize=1232", "NOERROR", "53/TCP", BIG),
-        query("huge.example.org TXT +bufsize=1232", "NOERROR", "53/TCP", HUGE),
+        query(
+            "big.example.org TXT +bufsize=1232",
+            "NOERROR",
+            "53/TCP",
+            BIG,
+        ),
+        query(
+            "huge.example.org TXT +bufsize=1232",
+            "NOERROR",
+            "53/TCP",
+            HUGE,
+        ),
     ];
     if let Some(certificate) = tls {
-        let check = format!("+tls-ca={} +tls-hostname=ns.example.org", certificate.display());
-        all.push(query(&format!("www.example.org A {check}"), "NOERROR", "853/TCP", 1));
-        all.push(query(&format!("huge.example.org TXT {check}"), "NOERROR", "853/TCP", HUGE));
+        let check = format!(
+            "+tls-ca={} +tls-hostname=ns.example.org",
+            certificate.display()
+        );
+        all.push(query(
+            &format!("www.example.org A {check}"),
+            "NOERROR",
+            "853/TCP",
+            1,
+        ));
+        all.push(query(
+            &format!("huge.example.org TXT {check}"),
+            "NOERROR",
+            "853/TCP",
+            HUGE,
+        ));
     }
     all
 }
 
 /// Returns a UDP query whose signed response is larger than a frame and is therefore fragmented.
 pub fn fragmented_queries() -> Vec<Query> {
-    vec![query("big.example.org TXT +dnssec +ignore +bufsize=4096", "NOERROR", "53/UDP", BIG + 1)]
+    vec![query(
+        "big.example.org TXT +dnssec +ignore +bufsize=4096",
+        "NOERROR",
+        "53/UDP",
+        BIG + 1,
+    )]
 }
 
 /// Returns UDP and TCP queries whose responses span more than one packet.
@@ -87,7 +124,11 @@ pub fn large_queries() -> Vec<Query> {
 
 /// Returns only the first query, which is enough to see whether a server responds and which one it is.
 pub fn basic_queries() -> Vec<Query> {
-    standard_queries(None).split_off(0).into_iter().take(1).collect()
+    standard_queries(None)
+        .split_off(0)
+        .into_iter()
+        .take(1)
+        .collect()
 }
 
 fn kdig(netns: &Netns, client: IpAddr, server: IpAddr, words: &[String]) -> Result<String> {
@@ -112,18 +153,36 @@ pub fn send_queries(
     questions: &[Query],
 ) -> Result<Vec<Response>> {
     let words = |question: &Query| {
-        [&["-q".to_owned()], &question.words[..1], &["-t".to_owned()], &question.words[1..]].concat()
+        [
+            &["-q".to_owned()],
+            &question.words[..1],
+            &["-t".to_owned()],
+            &question.words[1..],
+        ]
+        .concat()
     };
     let words: Vec<String> = questions.iter().flat_map(words).collect();
     let text = kdig(netns, client, server, &words)?;
-    let answers = text.split(";; ->>HEADER<<-").skip(1).map(read).collect::<Result<Vec<_>>>()?;
-    ensure!(answers.len() == questions.len(), "{} answers of {}: {text}", answers.len(), questions.len());
+    let answers = text
+        .split(";; ->>HEADER<<-")
+        .skip(1)
+        .map(read)
+        .collect::<Result<Vec<_>>>()?;
+    ensure!(
+        answers.len() == questions.len(),
+        "{} answers of {}: {text}",
+        answers.len(),
+        questions.len()
+    );
     for (question, answer) in questions.iter().zip(&answers) {
         let right = answer.status == question.status
             && answer.flags.split(' ').any(|flag| flag == "tc") == question.truncated
             && answer.by == question.by
             && (question.truncated || answer.answers == question.answers);
-        ensure!(right, "{client} asked {server} for {question:?} and got {answer:?}");
+        ensure!(
+            right,
+            "{client} asked {server} for {question:?} and got {answer:?}"
+        );
     }
     Ok(answers)
 }
@@ -131,11 +190,15 @@ pub fn send_queries(
 /// Parses one response from kdig's output.
 fn read(text: &str) -> Result<Response> {
     let after = |what: &str, end: &[char]| -> Result<String> {
-        let rest = text.split_once(what).with_context(|| format!("no {what:?} in {text}"))?.1;
+        let rest = text
+            .split_once(what)
+            .with_context(|| format!("no {what:?} in {text}"))?
+            .1;
         Ok(rest.split(end).next().unwrap_or_default().to_owned())
     };
-    let records =
-        text.lines().filter(|line| !line.is_empty() && !line.starts_with(';') && !line.starts_with(' '));
+    let records = text
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with(';') && !line.starts_with(' '));
     Ok(Response {
         status: after("status: ", &[';'])?,
         flags: after("Flags: ", &[';'])?,
@@ -152,34 +215,70 @@ fn read(text: &str) -> Result<Response> {
 }
 
 /// Sends a query with the given cookie and returns the response, whatever its status.
-pub fn query_with_cookie(netns: &Netns, client: IpAddr, server: IpAddr, cookie: &str) -> Result<Response> {
-    let words = ["www.example.org", "A", "+nobadcookie", &format!("+cookie={cookie}")].map(str::to_owned);
+pub fn query_with_cookie(
+    netns: &Netns,
+    client: IpAddr,
+    server: IpAddr,
+    cookie: &str,
+) -> Result<Response> {
+    let words = [
+        "www.example.org",
+        "A",
+        "+nobadcookie",
+        &format!("+cookie={cookie}"),
+    ]
+    .map(str::to_owned);
     let text = kdig(netns, client, server, &words)?;
-    read(text.split_once(";; ->>HEADER<<-").with_context(|| format!("no answer: {text}"))?.1)
+    read(
+        text.split_once(";; ->>HEADER<<-")
+            .with_context(|| format!("no answer: {text}"))?
+            .1,
+    )
 }
 
 /// Returns the serial number of the zone at a server, if it has one.
 pub fn serial(netns: &Netns, client: IpAddr, server: IpAddr) -> Result<Option<u32>> {
-    let text = kdig(netns, client, server, &["example.org", "SOA", "+short"].map(str::to_owned))?;
+    let text = kdig(
+        netns,
+        client,
+        server,
+        &["example.org", "SOA", "+short"].map(str::to_owned),
+    )?;
     Ok(text.split(' ').nth(2).map(str::parse).transpose()?)
 }
 
 /// Notifies a server that the zone has changed.
 pub fn notify(netns: &Netns, from: IpAddr, server: IpAddr) -> Result<()> {
-    let text = kdig(netns, from, server, &["example.org", "NOTIFY"].map(str::to_owned))?;
-    ensure!(text.contains("status: NOERROR"), "{server} does not take a notify: {text}");
+    let text = kdig(
+        netns,
+        from,
+        server,
+        &["example.org", "NOTIFY"].map(str::to_owned),
+    )?;
+    ensure!(
+        text.contains("status: NOERROR"),
+        "{server} does not take a notify: {text}"
+    );
     Ok(())
 }
 
 /// Transfers the whole zone and returns its records in sorted order.
 pub fn transfer(netns: &Netns, client: IpAddr, server: IpAddr) -> Result<Vec<String>> {
-    let text = kdig(netns, client, server, &["example.org", "AXFR"].map(str::to_owned))?;
+    let text = kdig(
+        netns,
+        client,
+        server,
+        &["example.org", "AXFR"].map(str::to_owned),
+    )?;
     ensure!(
         !text.contains("ERROR") && text.contains(" records)"),
         "{client} got no zone from {server}: {text}"
     );
-    let mut records: Vec<String> =
-        text.lines().filter(|line| !line.is_empty() && !line.starts_with(';')).map(str::to_owned).collect();
+    let mut records: Vec<String> = text
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with(';'))
+        .map(str::to_owned)
+        .collect();
     records.sort();
     Ok(records)
 }

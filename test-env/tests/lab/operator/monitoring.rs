@@ -34,22 +34,35 @@ fn as_nobody(host: &Host, arguments: &[&str]) -> Result<(Option<i32>, String)> {
 #[ignore = "needs root"]
 fn unprivileged_user_can_check_but_not_read_errors_or_change_anything() -> Result<()> {
     let mut plan = Plan::hosts(1).lease("3s");
-    plan.config.more =
-        "services:\n  - { name: db, ports: [5], all_failed: silent, check: { type: exec, timeout: 1s, \
-                        command: [/bin/sh, -c, 'echo hunter2; exit 1'] } }\n"
-            .into();
+    plan.config.more = "services:\n  - { name: db, ports: [5], all_failed: silent, check: { type: \
+                        exec, timeout: 1s, command: [/bin/sh, -c, 'echo hunter2; exit 1'] } }\n"
+        .into();
     let lab = Lab::build(&plan)?;
     lab.start_agents()?;
     let host = lab.host(1);
     let check_db = ["status", "--check", "--service", "db"];
-    wait_for(&lab, "root to see the error", || Ok(host.onemac(&check_db)?.stdout.contains("hunter2")))?;
+    wait_for(&lab, "root to see the error", || {
+        Ok(host.onemac(&check_db)?.stdout.contains("hunter2"))
+    })?;
     fs::set_permissions(host.run_dir(), Permissions::from_mode(0o755))?;
     for (arguments, code, words) in [
         (&check_db[..], 1, "h1 does not serve db: unhealthy"),
         (&["status", "--check"], 0, "h1 serves default"),
-        (&["status", "--check", "--service", "mail"], 2, "unknown service"),
-        (&["status", "--nagios"], 2, "ONEMAC CRITICAL: no host is serving db ["),
-        (&["status", "--nagios", "--service", "mail"], 3, "ONEMAC UNKNOWN: unknown service"),
+        (
+            &["status", "--check", "--service", "mail"],
+            2,
+            "unknown service",
+        ),
+        (
+            &["status", "--nagios"],
+            2,
+            "ONEMAC CRITICAL: no host is serving db [",
+        ),
+        (
+            &["status", "--nagios", "--service", "mail"],
+            3,
+            "ONEMAC UNKNOWN: unknown service",
+        ),
         (&["status", "--nagios", "--check"], 3, "ONEMAC UNKNOWN: "),
         (&["status", "--json"], 1, "permission denied"),
         (&["drain"], 1, "permission denied"),
@@ -96,14 +109,18 @@ fn hold_down_after_repeated_pauses_is_shown_and_logged() -> Result<()> {
     for _ in 0..2 {
         lab.wait_settled()?;
         paused.signal_agent(Signal::SIGSTOP)?;
-        wait_for(&lab, "h2 to be down", || Ok(row(&here.status()?, "h2")?["state"] == "gone"))?;
+        wait_for(&lab, "h2 to be down", || {
+            Ok(row(&here.status()?, "h2")?["state"] == "gone")
+        })?;
         paused.signal_agent(Signal::SIGCONT)?;
     }
     wait_for(&lab, "the status to show it", || {
         Ok(here.onemac(&["status"])?.stdout.contains("h2 is held down"))
     })?;
     wait_for(&lab, "the log to explain it", || {
-        Ok(paused.agent_log(30).contains("held down after repeated pauses"))
+        Ok(paused
+            .agent_log(30)
+            .contains("held down after repeated pauses"))
     })
 }
 
@@ -116,20 +133,32 @@ fn added_host_is_not_reported_as_foreign() -> Result<()> {
     alone.hosts.truncate(1);
     old.write_config(&alone)?;
     old.start_agent()?;
-    wait_for(&lab, "h1 to serve", || Ok(old.onemac(&["status", "--check"])?.code == 0))?;
+    wait_for(&lab, "h1 to serve", || {
+        Ok(old.onemac(&["status", "--check"])?.code == 0)
+    })?;
     new.start_agent()?;
     wait_for(&lab, "datagrams from h2", || {
         Ok(old.status()?["counters"]["datagrams"]["unknown"].as_u64() > Some(0))
     })?;
-    ensure_output(old, 0, &["apply", &new.config_path().to_string_lossy()], &[])?;
+    ensure_output(
+        old,
+        0,
+        &["apply", &new.config_path().to_string_lossy()],
+        &[],
+    )?;
     lab.wait_settled()?;
     let text = ensure_output(old, 0, &["status"], &[])?;
     ensure!(!text.contains("[gossip-rejected]"), "{text}");
 
-    let foreign = lab.neighbour().within(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+    let foreign = lab
+        .neighbour()
+        .within(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
     wait_for(&lab, "a foreign sender to be reported", || {
         foreign.send_to(b"hello", (old.v4(), 7946))?;
-        Ok(old.onemac(&["status"])?.stdout.contains("[gossip-rejected]"))
+        Ok(old
+            .onemac(&["status"])?
+            .stdout
+            .contains("[gossip-rejected]"))
     })
 }
 
@@ -139,7 +168,10 @@ fn added_host_is_not_reported_as_foreign() -> Result<()> {
 fn every_host_shows_where_the_traffic_of_one_client_goes() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2).lease("3s"))?;
     let prober = Prober::new(lab.clients(), 1, 0);
-    let owner = lab.host(1).onemac(&["owner", "--json", &prober.clients()[0].to_string()])?.stdout;
+    let owner = lab
+        .host(1)
+        .onemac(&["owner", "--json", &prober.clients()[0].to_string()])?
+        .stdout;
     let is_first = serde_json::from_str::<Value>(&owner)?["owner"] == "h1";
     let [busy, idle] = if is_first { [1, 2] } else { [2, 1] }.map(|number| lab.host(number));
     let rate = |on: &Host, of: &Host| -> Result<Option<f64>> {
@@ -149,13 +181,21 @@ fn every_host_shows_where_the_traffic_of_one_client_goes() -> Result<()> {
     for host in lab.hosts() {
         lab.wait_until("both rates", Duration::from_secs(60), || {
             let rates = (rate(host, busy)?, rate(host, idle)?);
-            ensure!(matches!(rates, (Some(10.0..150.0), Some(0.0..5.0))), "{rates:?}");
+            ensure!(
+                matches!(rates, (Some(10.0..150.0), Some(0.0..5.0))),
+                "{rates:?}"
+            );
             Ok(true)
         })?;
     }
     busy.kill_agent();
-    wait_for(&lab, "the host to be down", || Ok(row(&idle.status()?, &busy.name())?["state"] == "gone"))?;
-    ensure!(rate(idle, busy)?.is_none(), "a host that is down still has traffic");
+    wait_for(&lab, "the host to be down", || {
+        Ok(row(&idle.status()?, &busy.name())?["state"] == "gone")
+    })?;
+    ensure!(
+        rate(idle, busy)?.is_none(),
+        "a host that is down still has traffic"
+    );
     Ok(())
 }
 
@@ -190,13 +230,20 @@ fn example_command_mails_a_failure() -> Result<()> {
          services: [{{ name: web, ports: [5], check: {{ type: tcp }} }}]\n"
     );
     let lab = Lab::build(&plan)?;
-    let server = lab.host(1).netns().within(|| Ok(TcpListener::bind("127.0.0.1:25")?))?;
+    let server = lab
+        .host(1)
+        .netns()
+        .within(|| Ok(TcpListener::bind("127.0.0.1:25")?))?;
     server.set_nonblocking(true)?;
     lab.start_agents()?;
     wait_for(&lab, "a mail about the failed check", || {
         let mail = receive_mail(&server.accept()?.0)?;
-        Ok(["<ops@example.org>", "Subject: [onemac lab] h1: ", "unhealthy"]
-            .iter()
-            .all(|it| mail.contains(it)))
+        Ok([
+            "<ops@example.org>",
+            "Subject: [onemac lab] h1: ",
+            "unhealthy",
+        ]
+        .iter()
+        .all(|it| mail.contains(it)))
     })
 }

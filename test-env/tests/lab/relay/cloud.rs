@@ -17,11 +17,16 @@ const HOOK: &str = "/usr/local/sbin/claim-vip";
 
 fn start() -> Result<Lab> {
     let lab = Lab::build(&plan(2))?;
-    let services = GUIDE.split_once("\nservices:\n").and_then(|(_, rest)| rest.split_once("```"));
+    let services = GUIDE
+        .split_once("\nservices:\n")
+        .and_then(|(_, rest)| rest.split_once("```"));
     let hook = lab.dir().join("claim-vip");
     let mut config = lab.config().clone();
     config.more += "services:\n";
-    config.more += &services.context("the guide has no services")?.0.replace(HOOK, &hook.to_string_lossy());
+    config.more += &services
+        .context("the guide has no services")?
+        .0
+        .replace(HOOK, &hook.to_string_lossy());
     // The hosts share a file system, so the hook finds its host's addresses in the network namespace.
     let script = format!(
         "#!/bin/sh -e\nset -- $(ip -o address show dev eth0 scope global | sed 's|.*inet6* \\([^/]*\\)/.*|\\1|')\n\
@@ -40,7 +45,9 @@ fn start() -> Result<Lab> {
         ("net.ipv4.conf.all.send_redirects", "0"),
         ("net.ipv4.conf.eth0.send_redirects", "0"),
     ])?;
-    lab.hosts().iter().try_for_each(|host| host.write_config(&config))?;
+    lab.hosts()
+        .iter()
+        .try_for_each(|host| host.write_config(&config))?;
     lab.start_nameservers()?;
     lab.start_echo_servers()?;
     lab.host(1).start_agent()?;
@@ -52,7 +59,11 @@ fn start() -> Result<Lab> {
 
 fn run(host: &Host, arguments: &[&str]) -> Result<()> {
     let output = host.onemac(arguments)?;
-    ensure!(output.code == 0, "{arguments:?} on {}: {output:?}", host.name());
+    ensure!(
+        output.code == 0,
+        "{arguments:?} on {}: {output:?}",
+        host.name()
+    );
     Ok(())
 }
 
@@ -63,7 +74,9 @@ fn floating_address_follows_a_drain_and_a_failure_without_warnings() -> Result<(
     wait_for_segment_check();
     lab.wait_served("by the active host", &["h1"])?;
     wait_clean(&lab, "routed")?;
-    lab.hosts().iter().try_for_each(|host| run(host, &["doctor"]))?;
+    lab.hosts()
+        .iter()
+        .try_for_each(|host| run(host, &["doctor"]))?;
 
     let pool = ConnectionPool::open(&lab, 20)?;
     run(lab.host(1), &["drain"])?;
@@ -81,17 +94,31 @@ fn floating_address_follows_a_drain_and_a_failure_without_warnings() -> Result<(
 #[ignore = "needs root"]
 fn floating_address_on_the_standby_is_reported_and_not_relayed() -> Result<()> {
     let lab = start()?;
-    lab.router().ip(&format!("route replace {} via {}", VIPS[0], lab.host(2).v4()))?;
+    lab.router().ip(&format!(
+        "route replace {} via {}",
+        VIPS[0],
+        lab.host(2).v4()
+    ))?;
     let _clients = super::prober(&lab).watch(super::EVERY)?;
-    wait_warning(&lab, lab.host(1), &["h2: the network routes VIP traffic to this host", "role hook"])?;
+    wait_warning(
+        &lab,
+        lab.host(1),
+        &[
+            "h2: the network routes VIP traffic to this host",
+            "role hook",
+        ],
+    )?;
 
     // A real cloud ignores MAC addresses, and would return every relayed packet to the standby.
     let (capture, clients) = (Capture::start(lab.host(2).netns(), "eth0")?, client_v4(100));
     let is_request = |data: &[u8]| {
         frames::addresses(data).is_some_and(|(from, to)| clients.contains(&from) && to == VIPS[0])
     };
-    let count = |outgoing| capture.count(|frame| frame.outgoing == outgoing && is_request(&frame.data));
-    lab.wait_until("requests to reach the standby", super::PATIENCE, || Ok(count(false) >= 20))?;
+    let count =
+        |outgoing| capture.count(|frame| frame.outgoing == outgoing && is_request(&frame.data));
+    lab.wait_until("requests to reach the standby", super::PATIENCE, || {
+        Ok(count(false) >= 20)
+    })?;
     ensure!(count(true) == 0, "the standby relays");
     Ok(())
 }

@@ -13,24 +13,41 @@ fn start(
     addresses: &[&str],
     plug: impl Fn(&Lab, u8) -> Result<RealServer>,
 ) -> Result<(Lab, Vec<RealServer>)> {
-    let servers: String = addresses.iter().map(|address| format!("{{ address: \"{address}\" }}, ")).collect();
+    let servers: String = addresses
+        .iter()
+        .map(|address| format!("{{ address: \"{address}\" }}, "))
+        .collect();
     plan.config.more += &format!(
-        "services: [{{ name: web, ports: [80], backends: {{ engine: nft, {method}, \
-         check: {{ type: http, interval: 1s, timeout: 1s, fall: 10 }}, servers: [{servers}] }} }}]\n"
+        "services: [{{ name: web, ports: [80], backends: {{ engine: nft, {method}, check: {{ \
+         type: http, interval: 1s, timeout: 1s, fall: 10 }}, servers: [{servers}] }} }}]\n"
     );
     let lab = Lab::build(&plan)?;
     let servers = vec![plug(&lab, 1)?, plug(&lab, 2)?];
     lab.start_agents()?;
-    lab.wait_until("both directors serve, with healthy servers", PATIENCE, || {
-        for host in lab.hosts() {
-            let status = host.status()?;
-            let services = status["services"].as_array().into_iter().flatten();
-            let backends = services.filter_map(|service| service["backends"].as_array()).flatten();
-            ensure!(backends.filter(|backend| backend["healthy"] == true).count() == addresses.len());
-            ensure!(status["hosts"][0]["slices"]["web"] == 512 && status["hosts"][1]["slices"]["web"] == 512);
-        }
-        Ok(true)
-    })?;
+    lab.wait_until(
+        "both directors serve, with healthy servers",
+        PATIENCE,
+        || {
+            for host in lab.hosts() {
+                let status = host.status()?;
+                let services = status["services"].as_array().into_iter().flatten();
+                let backends = services
+                    .filter_map(|service| service["backends"].as_array())
+                    .flatten();
+                ensure!(
+                    backends
+                        .filter(|backend| backend["healthy"] == true)
+                        .count()
+                        == addresses.len()
+                );
+                ensure!(
+                    status["hosts"][0]["slices"]["web"] == 512
+                        && status["hosts"][1]["slices"]["web"] == 512
+                );
+            }
+            Ok(true)
+        },
+    )?;
     lab.wait_settled()?;
     Ok((lab, servers))
 }
@@ -55,7 +72,12 @@ fn connect_dual_stack(lab: &Lab) -> Result<HttpClients> {
     HttpClients::connect_from_addresses(lab.clients(), [client_v4(30), client_v6(30)].concat(), 80)
 }
 
-const ON_THE_SEGMENT: [&str; 4] = ["192.0.2.151", "192.0.2.152", "2001:db8:0:1::2:1", "2001:db8:0:1::2:2"];
+const ON_THE_SEGMENT: [&str; 4] = [
+    "192.0.2.151",
+    "192.0.2.152",
+    "2001:db8:0:1::2:1",
+    "2001:db8:0:1::2:2",
+];
 
 #[test]
 #[ignore = "needs root"]
@@ -74,7 +96,12 @@ fn direct_routing_keeps_connections_through_drains_and_a_power_cut() -> Result<(
 #[test]
 #[ignore = "needs root"]
 fn snat_keeps_connections_through_drains() -> Result<()> {
-    let (lab, _servers) = start(plan(2), "method: nat, snat: true", &ON_THE_SEGMENT, RealServer::start)?;
+    let (lab, _servers) = start(
+        plan(2),
+        "method: nat, snat: true",
+        &ON_THE_SEGMENT,
+        RealServer::start,
+    )?;
     ensure_connections_survive_drains(&lab, &mut connect_dual_stack(&lab)?)
 }
 
@@ -84,8 +111,12 @@ fn snat_keeps_connections_through_drains() -> Result<()> {
 fn shared_gateway_keeps_connections_through_drains() -> Result<()> {
     let method = format!("method: nat, gateway: {{ address: {GATEWAY4}, interface: eth1 }}");
     let addresses = ["10.77.0.151", "10.77.0.152"];
-    let (lab, _servers) =
-        start(plan(2).with_gossip_network(), &method, &addresses, RealServer::start_behind_directors)?;
+    let (lab, _servers) = start(
+        plan(2).with_gossip_network(),
+        &method,
+        &addresses,
+        RealServer::start_behind_directors,
+    )?;
     let mut clients = HttpClients::connect_from_addresses(lab.clients(), client_v4(40), 80)?;
     ensure_connections_survive_drains(&lab, &mut clients)
 }

@@ -17,7 +17,9 @@ fn power_cut(hosts: u8, victim: u8) -> Result<()> {
     let all: Vec<&str> = names.iter().map(String::as_str).collect();
     lab.wait_served("before", &all)?;
     let (host, vip) = (lab.host(victim.into()), VIPS[usize::from(victim) - 1]);
-    lab.wait_until("the router uses the victim", PATIENCE, || router_uses(&lab, vip, host))?;
+    lab.wait_until("the router uses the victim", PATIENCE, || {
+        router_uses(&lab, vip, host)
+    })?;
     let pool = ConnectionPool::open_with(lab.clients(), Load::with_connections(60))?;
     lab.wait_until("all are connected", PATIENCE, || {
         Ok(pool.connections().iter().all(|it| it.answered > 0))
@@ -29,16 +31,28 @@ fn power_cut(hosts: u8, victim: u8) -> Result<()> {
     lab.wait_settled()?;
     // Only an announcement can have done this, because the router takes much longer to give up on an entry.
     let successor = lab.host(usize::from(victim % hosts) + 1);
-    lab.wait_until("the router uses the next host", EVERY * 30, || router_uses(&lab, vip, successor))?;
-    let survivors: Vec<&str> = all.iter().copied().filter(|name| *name != host.name()).collect();
+    lab.wait_until("the router uses the next host", EVERY * 30, || {
+        router_uses(&lab, vip, successor)
+    })?;
+    let survivors: Vec<&str> = all
+        .iter()
+        .copied()
+        .filter(|name| *name != host.name())
+        .collect();
     lab.wait_served("after the power cut", &survivors)?;
     let log = watch.stop()?;
     log.ensure_no_duplicates("during the failover")?;
-    let (time, hit) = log.recovery_time(cut).context("some clients were never served again")?;
+    let (time, hit) = log
+        .recovery_time(cut)
+        .context("some clients were never served again")?;
     eprintln!("{hit} clients lost queries; the last was served again after {time:?}");
     let before = pool.connections();
     lab.wait_until("the other hosts' connections continue", PATIENCE, || {
-        let mut kept = pool.connections().into_iter().zip(&before).filter(|(it, _)| it.host != Some(victim));
+        let mut kept = pool
+            .connections()
+            .into_iter()
+            .zip(&before)
+            .filter(|(it, _)| it.host != Some(victim));
         Ok(kept.all(|(now, before)| now.ended.is_none() && now.answered > before.answered))
     })?;
 
@@ -68,19 +82,26 @@ fn hung_receiver_is_replaced_without_duplicates() -> Result<()> {
     let lab = Lab::start(&plan(3))?;
     let watch = prober(&lab).watch(EVERY)?;
     lab.host(1).signal_agent(Signal::SIGSTOP)?;
-    lab.wait_until("the router uses h2", PATIENCE, || router_uses(&lab, addr::VIP4.into(), lab.host(2)))?;
+    lab.wait_until("the router uses h2", PATIENCE, || {
+        router_uses(&lab, addr::VIP4.into(), lab.host(2))
+    })?;
     lab.wait_served("while h1 hangs", &["h2", "h3"])?;
     // h1 must not answer ARP without a lease.
     let replies = Capture::start(lab.router(), "eth0")?;
     lab.router().ip("neigh flush dev eth0")?;
     lab.wait_served("after a new ARP request", &["h2", "h3"])?;
     let from_h1 = |frame: &&Frame| {
-        frames::mac_addresses(&frame.data).is_some_and(|(from, _)| from == frames::mac(&lab.host(1).mac()))
+        frames::mac_addresses(&frame.data)
+            .is_some_and(|(from, _)| from == frames::mac(&lab.host(1).mac()))
     };
-    let claims_vip =
-        |frame: &Frame| frames::arp(&frame.data).is_some() && frame.data[28..32] == addr::VIP4.octets();
+    let claims_vip = |frame: &Frame| {
+        frames::arp(&frame.data).is_some() && frame.data[28..32] == addr::VIP4.octets()
+    };
     let claims: Vec<Frame> = replies.stop()?.into_iter().filter(claims_vip).collect();
-    ensure!(!claims.is_empty() && claims.iter().find(from_h1).is_none(), "{claims:?}");
+    ensure!(
+        !claims.is_empty() && claims.iter().find(from_h1).is_none(),
+        "{claims:?}"
+    );
     lab.host(1).signal_agent(Signal::SIGCONT)?;
     lab.wait_served("afterwards", &["h1", "h2", "h3"])?;
     watch.stop()?.ensure_no_duplicates("while h1 hung")
@@ -88,8 +109,9 @@ fn hung_receiver_is_replaced_without_duplicates() -> Result<()> {
 
 fn failed_check(hosts: u8) -> Result<()> {
     let mut plan = plan(hosts);
-    plan.config.more += "services:\n  - { name: dns, ports: [53], protocols: [udp, tcp], affinity: client-port, \
-                         check: { type: dns, query: example.org, record: TXT, interval: 1s, timeout: 1s, fall: 2, rise: 1 } }\n";
+    plan.config.more += "services:\n  - { name: dns, ports: [53], protocols: [udp, tcp], \
+                         affinity: client-port, check: { type: dns, query: example.org, record: \
+                         TXT, interval: 1s, timeout: 1s, fall: 2, rise: 1 } }\n";
     let lab = Lab::start(&plan)?;
     let served_by = |count: usize| {
         lab.wait_until("all clients are served", PATIENCE, || {
@@ -126,10 +148,12 @@ fn unreachable_host_of_a_pair_releases_its_slices() -> Result<()> {
     let _watch = prober(&lab).watch(EVERY)?;
     // h1 receives the IPv4 traffic.
     let filter = format!(
-        "table netdev filter {{ chain out {{ type filter hook egress device {} priority 0; ip daddr {} drop; }}; }}",
+        "table netdev filter {{ chain out {{ type filter hook egress device {} priority 0; ip \
+         daddr {} drop; }}; }}",
         lab.host(2).port(),
         addr::VIP4
     );
     lab.switch().netns().run("nft", &[&filter])?;
-    lab.wait_served("while no IPv4 packet for the VIP reaches h2", &["h1"]).map(drop)
+    lab.wait_served("while no IPv4 packet for the VIP reaches h2", &["h1"])
+        .map(drop)
 }

@@ -4,7 +4,9 @@ use anyhow::{Result, ensure};
 use onemac_test_env::tcp::{self, ConnectionPool};
 use onemac_test_env::{Host, Lab, Netns, Plan};
 
-use super::{PATIENCE, plan, wait_clean, wait_for_echoes, wait_for_segment_check, wait_reset, wait_warning};
+use super::{
+    PATIENCE, plan, wait_clean, wait_for_echoes, wait_for_segment_check, wait_reset, wait_warning,
+};
 
 const STANDBY: &str = "services: [{ name: default, mode: single, hosts: [h1, h2] }]\n";
 
@@ -31,9 +33,9 @@ fn enable_firewall(node: &Netns) -> Result<()> {
         ("net.bridge.bridge-nf-call-ip6tables", "1"),
     ])?;
     let table = format!(
-        "table inet pve {{ chain forward {{ type filter hook forward priority 0; jump invalid_packets; \
-         ct state established accept; tcp flags syn / syn,ack tcp dport != {} drop; }}; \
-         chain invalid_packets {{ ct state invalid drop; }}; }}",
+        "table inet pve {{ chain forward {{ type filter hook forward priority 0; jump \
+         invalid_packets; ct state established accept; tcp flags syn / syn,ack tcp dport != {} \
+         drop; }}; chain invalid_packets {{ ct state invalid drop; }}; }}",
         tcp::PORT
     );
     node.run("nft", &[&table]).map(drop)
@@ -48,7 +50,11 @@ fn start(lab: &Lab) -> Result<()> {
 
 fn start_on_two_nodes(plan: &Plan) -> Result<(Lab, Vec<Netns>)> {
     let lab = Lab::build(plan)?;
-    let nodes = lab.hosts().iter().map(|host| add_node(&lab, host)).collect::<Result<Vec<_>>>()?;
+    let nodes = lab
+        .hosts()
+        .iter()
+        .map(|host| add_node(&lab, host))
+        .collect::<Result<Vec<_>>>()?;
     nodes.iter().try_for_each(enable_firewall)?;
     start(&lab)?;
     Ok((lab, nodes))
@@ -65,9 +71,15 @@ fn ensure_both_serve_tcp(lab: &Lab) -> Result<()> {
 #[ignore = "needs root"]
 fn firewalls_of_two_nodes_are_reported_until_they_allow_invalid_packets() -> Result<()> {
     let (lab, nodes) = start_on_two_nodes(&plan(2))?;
-    let words =
-        ["relayed-packets-dropped", "stateful firewall", "nf_conntrack_allow_invalid", "mode: single"];
-    lab.hosts().iter().try_for_each(|host| wait_warning(&lab, host, &words))?;
+    let words = [
+        "relayed-packets-dropped",
+        "stateful firewall",
+        "nf_conntrack_allow_invalid",
+        "mode: single",
+    ];
+    lab.hosts()
+        .iter()
+        .try_for_each(|host| wait_warning(&lab, host, &words))?;
     lab.wait_served("over UDP, in spite of the warning", &["h1", "h2"])?;
     for node in &nodes {
         node.run("nft", &["flush chain inet pve invalid_packets"])?;
@@ -113,27 +125,39 @@ fn source_filter_is_reported_and_does_not_change_who_serves() -> Result<()> {
     start(&lab)?;
     wait_clean(&lab, "passed")?;
     lab.switch().filter_source_addresses(lab.hosts())?;
-    let words = ["by source address", "no reply: default, echo", "--disable-port-security", "mode: single"];
-    lab.hosts().iter().try_for_each(|host| wait_warning(&lab, host, &words))?;
+    let words = [
+        "by source address",
+        "no reply: default, echo",
+        "--disable-port-security",
+        "mode: single",
+    ];
+    lab.hosts()
+        .iter()
+        .try_for_each(|host| wait_warning(&lab, host, &words))?;
     lab.wait_settled()?;
-    lab.switch().netns().run("nft", &["delete table bridge source_guard"])?;
+    lab.switch()
+        .netns()
+        .run("nft", &["delete table bridge source_guard"])?;
     wait_clean(&lab, "passed")
 }
 
 #[test]
 #[ignore = "needs root"]
-fn active_standby_behind_port_security_has_no_warning_and_resets_connections_on_stop() -> Result<()> {
+fn active_standby_behind_port_security_has_no_warning_and_resets_connections_on_stop() -> Result<()>
+{
     let mut plan = Plan::hosts(2).link("relay");
     plan.config.more += &format!("timing: {{ lease: 3s, stop_timeout: 10m }}\n{STANDBY}");
     let lab = Lab::build(&plan)?;
     lab.switch().filter_source_addresses(lab.hosts())?;
-    lab.switch().partition(&["h1"], &["h2"], "ether type != { arp, ip, ip6 }")?;
+    lab.switch()
+        .partition(&["h1"], &["h2"], "ether type != { arp, ip, ip6 }")?;
     start(&lab)?;
     wait_for_segment_check();
     wait_clean(&lab, "source-filter")?;
     ensure!(lab.host(1).onemac(&["doctor"])?.code == 0);
     let pool = ConnectionPool::open(&lab, 20)?;
-    lab.host(1).signal_agent(nix::sys::signal::Signal::SIGTERM)?;
+    lab.host(1)
+        .signal_agent(nix::sys::signal::Signal::SIGTERM)?;
     wait_reset(&lab, &pool)?;
     ensure!(lab.host(1).wait_agent_exit(PATIENCE)?.success());
     lab.wait_served("by the standby", &["h2"]).map(drop)

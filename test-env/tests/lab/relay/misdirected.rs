@@ -12,8 +12,13 @@ const ALL: [&str; 3] = ["h1", "h2", "h3"];
 pub fn wait_until_relaying(lab: &Lab) -> Result<()> {
     lab.wait_until("every host knows the relaying hosts", PATIENCE, || {
         for host in lab.hosts() {
-            let set = host.netns().run("nft", &["list set netdev onemac relaying_hosts"])?;
-            ensure!(lab.hosts().iter().all(|other| set.contains(&other.mac())), "{set}");
+            let set = host
+                .netns()
+                .run("nft", &["list set netdev onemac relaying_hosts"])?;
+            ensure!(
+                lab.hosts().iter().all(|other| set.contains(&other.mac())),
+                "{set}"
+            );
         }
         Ok(true)
     })
@@ -25,8 +30,10 @@ fn start(plan: &Plan) -> Result<Lab> {
     let lab = Lab::start(plan)?;
     wait_until_relaying(&lab)?;
     for vip in VIPS {
-        lab.router()
-            .ip(&format!("neigh replace {vip} lladdr {} dev eth0 nud permanent", lab.host(1).mac()))?;
+        lab.router().ip(&format!(
+            "neigh replace {vip} lladdr {} dev eth0 nud permanent",
+            lab.host(1).mac()
+        ))?;
     }
     Ok(lab)
 }
@@ -66,7 +73,9 @@ fn multicast_mode_and_xdp_relay_too() -> Result<()> {
 fn flooded_frames_for_another_host_cause_no_duplicates() -> Result<()> {
     let lab = start(&plan())?;
     let port = lab.host(1).port();
-    lab.switch().netns().ip(&format!("link set {port} type bridge_slave learning off fdb_flush"))?;
+    lab.switch().netns().ip(&format!(
+        "link set {port} type bridge_slave learning off fdb_flush"
+    ))?;
     ensure!(lab.switch().learned_port(&lab.host(1).mac())?.is_none());
     lab.wait_served("while the switch floods", &ALL).map(drop)
 }

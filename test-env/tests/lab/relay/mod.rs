@@ -36,23 +36,41 @@ fn prober(lab: &Lab) -> Prober {
 /// Returns the host that receives a VIP's traffic, according to `host`.
 fn receiver(host: &Host, vip: IpAddr) -> Result<String> {
     let status = host.status()?;
-    Ok(status["receivers"][vip.to_string()].as_str().context("no receiver")?.to_owned())
+    Ok(status["receivers"][vip.to_string()]
+        .as_str()
+        .context("no receiver")?
+        .to_owned())
 }
 
 /// Returns whether the router sends a VIP's traffic to `host`.
 fn router_uses(lab: &Lab, vip: IpAddr, host: &Host) -> Result<bool> {
-    Ok(lab.router().ip(&format!("neigh show {vip}"))?.contains(&host.mac()))
+    Ok(lab
+        .router()
+        .ip(&format!("neigh show {vip}"))?
+        .contains(&host.mac()))
 }
 
 /// Waits until a host's status has a warning that contains all of `words`.
 fn wait_warning(lab: &Lab, host: &Host, words: &[&str]) -> Result<()> {
     let found = || {
         let warnings = host.agent_status()?["warnings"].take();
-        let mut each = warnings.as_array().into_iter().flatten().map(ToString::to_string);
-        ensure!(each.any(|warning| words.iter().all(|word| warning.contains(word))), "{warnings:#}");
+        let mut each = warnings
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(ToString::to_string);
+        ensure!(
+            each.any(|warning| words.iter().all(|word| warning.contains(word))),
+            "{warnings:#}"
+        );
         Ok(true)
     };
-    lab.wait_until(&format!("{} warns of {words:?}", host.name()), PATIENCE, found).map(drop)
+    lab.wait_until(
+        &format!("{} warns of {words:?}", host.name()),
+        PATIENCE,
+        found,
+    )
+    .map(drop)
 }
 
 /// Waits until the relay test has this result between all hosts, and no host has a warning.
@@ -60,14 +78,30 @@ fn wait_clean(lab: &Lab, result: &str) -> Result<()> {
     let is_clean = || {
         for host in lab.hosts() {
             let status = host.agent_status()?;
-            let mut peers =
-                status["hosts"].as_array().into_iter().flatten().filter(|it| it["name"] != host.name());
-            ensure!(peers.all(|peer| peer["relay_test"] == result), "{:#}", status["hosts"]);
-            ensure!(status["warnings"] == serde_json::json!([]), "{:#}", status["warnings"]);
+            let mut peers = status["hosts"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter(|it| it["name"] != host.name());
+            ensure!(
+                peers.all(|peer| peer["relay_test"] == result),
+                "{:#}",
+                status["hosts"]
+            );
+            ensure!(
+                status["warnings"] == serde_json::json!([]),
+                "{:#}",
+                status["warnings"]
+            );
         }
         Ok(true)
     };
-    lab.wait_until(&format!("no warnings, and the result `{result}`"), PATIENCE, is_clean).map(drop)
+    lab.wait_until(
+        &format!("no warnings, and the result `{result}`"),
+        PATIENCE,
+        is_clean,
+    )
+    .map(drop)
 }
 
 /// Waits until the hosts have run for long enough to report missing layer 2 heartbeats, which takes 100 of them.
@@ -82,12 +116,19 @@ fn wait_reset(lab: &Lab, pool: &ConnectionPool) -> Result<()> {
         ensure!(report.reset == pool.connections().len(), "{report}");
         Ok(true)
     };
-    lab.wait_until("all connections are reset", PATIENCE, is_reset).map(drop)
+    lab.wait_until("all connections are reset", PATIENCE, is_reset)
+        .map(drop)
 }
 
 /// Waits for another echo on every connection of the pool.
 fn wait_for_echoes(lab: &Lab, pool: &ConnectionPool) -> Result<()> {
-    let so_far = pool.connections().iter().map(|it| it.answered).max().unwrap_or(0);
+    let so_far = pool
+        .connections()
+        .iter()
+        .map(|it| it.answered)
+        .max()
+        .unwrap_or(0);
     let have_echoes = || Ok(pool.connections().iter().all(|it| it.answered > so_far));
-    lab.wait_until("echoes on all connections", PATIENCE, have_echoes).map(drop)
+    lab.wait_until("echoes on all connections", PATIENCE, have_echoes)
+        .map(drop)
 }

@@ -12,9 +12,18 @@ fn ecmp_rehash_breaks_no_connection() -> Result<()> {
     let lab = Lab::start(&plan(3))?;
     lab.start_echo_servers()?;
     let route_via = |hosts: &[Host]| {
-        let v4: String = hosts.iter().map(|host| format!(" nexthop via {}", host.v4())).collect();
-        let v6: String = hosts.iter().map(|host| format!(" nexthop via {}", host.v6())).collect();
-        lab.router().ip(&format!("route replace {}{v4}\nroute replace {}{v6}", VIPS[0], VIPS[1]))
+        let v4: String = hosts
+            .iter()
+            .map(|host| format!(" nexthop via {}", host.v4()))
+            .collect();
+        let v6: String = hosts
+            .iter()
+            .map(|host| format!(" nexthop via {}", host.v6()))
+            .collect();
+        lab.router().ip(&format!(
+            "route replace {}{v4}\nroute replace {}{v6}",
+            VIPS[0], VIPS[1]
+        ))
     };
     route_via(lab.hosts())?;
     lab.wait_served("with ECMP", &["h1", "h2", "h3"])?;
@@ -36,11 +45,14 @@ fn ecmp_rehash_breaks_no_connection() -> Result<()> {
 fn flooded_frames_cause_no_duplicates() -> Result<()> {
     let lab = Lab::start(&plan(3))?;
     for host in lab.hosts() {
-        lab.switch()
-            .netns()
-            .ip(&format!("link set {} type bridge_slave flood on learning off fdb_flush", host.port()))?;
+        lab.switch().netns().ip(&format!(
+            "link set {} type bridge_slave flood on learning off fdb_flush",
+            host.port()
+        ))?;
     }
     ensure!(lab.switch().learned_port(&lab.host(1).mac())?.is_none());
     lab.wait_served("while the switch floods", &["h1", "h2", "h3"])?;
-    prober(&lab).udp()?.ensure_answered_once("while the switch floods")
+    prober(&lab)
+        .udp()?
+        .ensure_answered_once("while the switch floods")
 }

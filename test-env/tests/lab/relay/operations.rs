@@ -11,17 +11,31 @@ use onemac_test_env::{Lab, Plan, addr};
 
 use super::{EVERY, PATIENCE, plan, prober, receiver, wait_warning};
 
-const PLANNED: [Kind; 7] =
-    [Kind::Drain, Kind::Resume, Kind::Leave, Kind::Join, Kind::Reload, Kind::Restart, Kind::Upgrade];
+const PLANNED: [Kind; 7] = [
+    Kind::Drain,
+    Kind::Resume,
+    Kind::Leave,
+    Kind::Join,
+    Kind::Reload,
+    Kind::Restart,
+    Kind::Upgrade,
+];
 
 fn keep_connections(hosts: u8) -> Result<()> {
-    let traffic = Traffic { load: Load::with_connections(100), newcomers: 50, seed: 1 };
+    let traffic = Traffic {
+        load: Load::with_connections(100),
+        newcomers: 50,
+        seed: 1,
+    };
     let script = Script::random(1, hosts, PLANNED.len(), &PLANNED);
     let report = trial::run_operations(&plan(hosts), &script, traffic, |row| {
         eprintln!("{row}");
         row.ensure_no_disruption()
     })?;
-    ensure!(report.lost() == 0 && report.alive == 0 && report.sent == report.answered, "{report}");
+    ensure!(
+        report.lost() == 0 && report.alive == 0 && report.sent == report.answered,
+        "{report}"
+    );
     Ok(())
 }
 
@@ -31,12 +45,25 @@ fn lose_no_query(hosts: u8) -> Result<()> {
     lab.start_nameservers()?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    lab.wait_until("all clients are served", PATIENCE, || Ok(prober(&lab).udp()?.lost() == 0))?;
+    lab.wait_until("all clients are served", PATIENCE, || {
+        Ok(prober(&lab).udp()?.lost() == 0)
+    })?;
     let watch = prober(&lab).watch(EVERY)?;
     // h1 receives the IPv4 traffic, and h2 the IPv6 traffic.
     let reload = Reload(Change::Weight(2, 2));
-    let operations = [Drain(1), Resume(1), Restart(1), Upgrade(2), reload, Leave(2), Join(2)];
-    let done = operations.into_iter().map(|it| operator.perform(it, None)).collect::<Result<Vec<_>>>()?;
+    let operations = [
+        Drain(1),
+        Resume(1),
+        Restart(1),
+        Upgrade(2),
+        reload,
+        Leave(2),
+        Join(2),
+    ];
+    let done = operations
+        .into_iter()
+        .map(|it| operator.perform(it, None))
+        .collect::<Result<Vec<_>>>()?;
     let log = watch.stop()?;
     if log.lost() > 0 {
         for it in done {
@@ -47,7 +74,9 @@ fn lose_no_query(hosts: u8) -> Result<()> {
                 log.longest_outage(it.from, it.to)
             );
         }
-        lab.hosts().iter().for_each(|host| eprintln!("{}:\n{}", host.name(), host.agent_log(60)));
+        lab.hosts()
+            .iter()
+            .for_each(|host| eprintln!("{}:\n{}", host.name(), host.agent_log(60)));
     }
     log.ensure_answered_once("during planned operations")
 }
@@ -82,12 +111,17 @@ fn stopping_host_relays_until_the_router_has_moved() -> Result<()> {
     let lab = Lab::start(&plan(2))?;
     let (stopping, other) = (lab.host(1), lab.host(2));
     let pin = |mac: String| {
-        lab.router().ip(&format!("neigh replace {} lladdr {mac} dev eth0 nud permanent", addr::VIP4))
+        lab.router().ip(&format!(
+            "neigh replace {} lladdr {mac} dev eth0 nud permanent",
+            addr::VIP4
+        ))
     };
     pin(stopping.mac())?;
     let watch = prober(&lab).watch(EVERY)?;
     stopping.signal_agent(Signal::SIGTERM)?;
-    lab.wait_until("h1 has left", PATIENCE, || Ok(stopping.agent_status()?["state"] == "left"))?;
+    lab.wait_until("h1 has left", PATIENCE, || {
+        Ok(stopping.agent_status()?["state"] == "left")
+    })?;
     ensure!(receiver(other, addr::VIP4.into())? == "h2");
     // Without traffic, the agent would exit after one second.
     std::thread::sleep(EVERY * 20);
@@ -105,7 +139,8 @@ fn stopping_host_relays_for_at_most_stop_timeout() -> Result<()> {
     plan.config.more += "timing: { lease: 3s, stop_timeout: 3s }\n";
     let lab = Lab::start(&plan)?;
     let stopping = lab.host(1);
-    lab.router().ip(&format!("route add {} via {}", addr::VIP4, stopping.v4()))?;
+    lab.router()
+        .ip(&format!("route add {} via {}", addr::VIP4, stopping.v4()))?;
     let _watch = prober(&lab).watch(EVERY)?;
     stopping.signal_agent(Signal::SIGTERM)?;
     ensure!(stopping.wait_agent_exit(PATIENCE)?.success());
@@ -118,20 +153,32 @@ fn drain_waits_until_the_router_has_moved() -> Result<()> {
     let lab = Lab::start(&plan(2))?;
     let (drained, other) = (lab.host(1), lab.host(2));
     let pin = |mac: String| {
-        lab.router().ip(&format!("neigh replace {} lladdr {mac} dev eth0 nud permanent", addr::VIP4))
+        lab.router().ip(&format!(
+            "neigh replace {} lladdr {mac} dev eth0 nud permanent",
+            addr::VIP4
+        ))
     };
     pin(drained.mac())?;
     let _watch = prober(&lab).watch(EVERY)?;
     std::thread::scope(|scope| {
-        let commands =
-            [drained, other].map(|host| scope.spawn(|| host.onemac(&["drain", "--host", "h1", "--wait"])));
-        let warned = wait_warning(&lab, other, &["h1: VIP traffic still arrives", "gratuitous ARP"]);
+        let commands = [drained, other]
+            .map(|host| scope.spawn(|| host.onemac(&["drain", "--host", "h1", "--wait"])));
+        let warned = wait_warning(
+            &lab,
+            other,
+            &["h1: VIP traffic still arrives", "gratuitous ARP"],
+        );
         let has_ended_early = commands.iter().any(|command| command.is_finished());
         pin(other.mac())?;
         warned?;
-        ensure!(!has_ended_early, "`drain --wait` ended while h1 was relaying");
+        ensure!(
+            !has_ended_early,
+            "`drain --wait` ended while h1 was relaying"
+        );
         for command in commands {
-            let output = command.join().map_err(|_| anyhow::anyhow!("the thread has panicked"))??;
+            let output = command
+                .join()
+                .map_err(|_| anyhow::anyhow!("the thread has panicked"))??;
             ensure!(output.code == 0, "{output:?}");
         }
         Ok(())

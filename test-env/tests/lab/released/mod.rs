@@ -22,12 +22,17 @@ const RELEASES: [&str; 4] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0"];
 type Contract = BTreeSet<String>;
 
 fn snapshot(release: &str, name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lab/released").join(release).join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/lab/released")
+        .join(release)
+        .join(name)
 }
 
 /// Returns the file to write, if this run takes a snapshot.
 fn snapshot_to_write(name: &str) -> Option<PathBuf> {
-    std::env::var("ONEMAC_WRITE_CONTRACT").ok().map(|release| snapshot(&release, name))
+    std::env::var("ONEMAC_WRITE_CONTRACT")
+        .ok()
+        .map(|release| snapshot(&release, name))
 }
 
 /// Fails unless `found` includes the snapshot of every release.
@@ -38,15 +43,22 @@ fn check_contract(name: &str, found: &Contract) -> Result<()> {
     }
     // A field that had a value in the snapshot may currently be null.
     let is_null = |line: &str| {
-        let typed = |path: &str| found.iter().any(|line| line.starts_with(&format!("{path}: ")));
-        line.split_once(": ").is_some_and(|(path, _)| found.contains(path) && !typed(path))
+        let typed = |path: &str| {
+            found
+                .iter()
+                .any(|line| line.starts_with(&format!("{path}: ")))
+        };
+        line.split_once(": ")
+            .is_some_and(|(path, _)| found.contains(path) && !typed(path))
     };
     for release in RELEASES {
         let file = snapshot(release, name);
         let text = fs::read_to_string(&file)?;
         ensure!(text.lines().count() > 20, "{} is truncated", file.display());
-        let missing: Vec<&str> =
-            text.lines().filter(|line| !found.contains(*line) && !is_null(line)).collect();
+        let missing: Vec<&str> = text
+            .lines()
+            .filter(|line| !found.contains(*line) && !is_null(line))
+            .collect();
         ensure!(
             missing.is_empty(),
             "these were part of release {release}, and are missing now: {missing:#?}"
@@ -56,7 +68,11 @@ fn check_contract(name: &str, found: &Contract) -> Result<()> {
 }
 
 fn help(program: &Path, command: &[String]) -> Result<String> {
-    let output = Command::new(program).args(command).arg("--help").env("COLUMNS", "100").output()?;
+    let output = Command::new(program)
+        .args(command)
+        .arg("--help")
+        .env("COLUMNS", "100")
+        .output()?;
     ensure!(output.status.success(), "{command:?} --help failed");
     Ok(String::from_utf8(output.stdout)?)
 }
@@ -64,11 +80,21 @@ fn help(program: &Path, command: &[String]) -> Result<String> {
 /// Collects the flags of a command and its subcommands, along with their values and defaults.
 fn flags(program: &Path, command: &[String], found: &mut Contract) -> Result<()> {
     let text = help(program, command)?;
-    let name = ["onemac".to_owned()].into_iter().chain(command.iter().cloned()).collect::<Vec<_>>().join(" ");
+    let name = ["onemac".to_owned()]
+        .into_iter()
+        .chain(command.iter().cloned())
+        .collect::<Vec<_>>()
+        .join(" ");
     found.insert(name.clone());
-    let usage = text.lines().find_map(|line| line.strip_prefix("Usage: ")).context("no usage")?;
+    let usage = text
+        .lines()
+        .find_map(|line| line.strip_prefix("Usage: "))
+        .context("no usage")?;
     // Collect positional arguments. Skip the program name, which depends on the binary's file name.
-    let mut words = usage.split_whitespace().skip(1 + command.len()).filter(|word| !word.contains("OPTIONS"));
+    let mut words = usage
+        .split_whitespace()
+        .skip(1 + command.len())
+        .filter(|word| !word.contains("OPTIONS"));
     while let Some(word) = words.next() {
         match word.starts_with("--") {
             true => drop(words.next()),
@@ -88,8 +114,15 @@ fn flags(program: &Path, command: &[String], found: &mut Contract) -> Result<()>
         }
         let words = line.trim_start();
         let indent = line.len() - words.len();
-        if section.to_lowercase().ends_with("commands:") && indent == 2 && !words.starts_with("help ") {
-            let below = words.split_whitespace().next().context("no name")?.to_owned();
+        if section.to_lowercase().ends_with("commands:")
+            && indent == 2
+            && !words.starts_with("help ")
+        {
+            let below = words
+                .split_whitespace()
+                .next()
+                .context("no name")?
+                .to_owned();
             flags(program, &[command, &[below]].concat(), found)?;
         }
         if section.ends_with("ptions:") && words.starts_with('-') {
@@ -119,11 +152,15 @@ fn commands_and_flags_still_exist() -> Result<()> {
 fn keys(path: &str, value: &Value, found: &mut Contract) {
     let kind = match value {
         Value::Object(object) => {
-            object.iter().for_each(|(key, value)| keys(&format!("{path}.{key}"), value, found));
+            object
+                .iter()
+                .for_each(|(key, value)| keys(&format!("{path}.{key}"), value, found));
             return;
         }
         Value::Array(values) => {
-            values.iter().for_each(|value| keys(&format!("{path}[]"), value, found));
+            values
+                .iter()
+                .for_each(|value| keys(&format!("{path}[]"), value, found));
             "list"
         }
         // The key may have a value at other times.
@@ -157,7 +194,9 @@ fn lab() -> Result<Lab> {
 fn json(host: &Host, command: &[&str]) -> Result<Vec<Value>> {
     let said = host.onemac(command)?;
     let values = serde_json::Deserializer::from_str(&said.stdout).into_iter();
-    values.collect::<serde_json::Result<Vec<_>>>().with_context(|| format!("{command:?}: {said:?}"))
+    values
+        .collect::<serde_json::Result<Vec<_>>>()
+        .with_context(|| format!("{command:?}: {said:?}"))
 }
 
 #[test]
@@ -166,13 +205,18 @@ fn json_keys_and_metrics_still_exist() -> Result<()> {
     let lab = lab()?;
     lab.start_agents()?;
     let host = lab.host(1);
-    lab.wait_until("the hosts serve, and a check has failed", Duration::from_secs(60), || {
-        let status = host.status()?;
-        let serves =
-            status["services"].as_array().is_some_and(|all| all.iter().any(|service| service["owned"] != 0));
-        let failed = status["counters"]["checks"]["dns"]["failed"].as_u64() > Some(0);
-        Ok(serves && failed && status["view"]["agreed"] == true)
-    })?;
+    lab.wait_until(
+        "the hosts serve, and a check has failed",
+        Duration::from_secs(60),
+        || {
+            let status = host.status()?;
+            let serves = status["services"]
+                .as_array()
+                .is_some_and(|all| all.iter().any(|service| service["owned"] != 0));
+            let failed = status["counters"]["checks"]["dns"]["failed"].as_u64() > Some(0);
+            Ok(serves && failed && status["view"]["agreed"] == true)
+        },
+    )?;
     // Some keys, such as rates, appear only after a while.
     let mut found = Contract::new();
     lab.wait_until("every key of the contract", Duration::from_secs(30), || {
@@ -200,13 +244,24 @@ fn collect_keys(host: &Host, found: &mut Contract) -> Result<()> {
             .filter(|word| !word.contains('/'))
             .copied()
             .collect::<Vec<_>>();
-        json(host, command)?.iter().for_each(|value| keys(&name.join(" "), value, found));
+        json(host, command)?
+            .iter()
+            .for_each(|value| keys(&name.join(" "), value, found));
     }
-    for line in host.onemac(&["metrics"])?.stdout.lines().filter(|line| !line.starts_with('#')) {
+    for line in host
+        .onemac(&["metrics"])?
+        .stdout
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+    {
         // Record only metric and label names, because the values vary.
-        let (name, labels) = line.split_once('{').unwrap_or((line.split(' ').next().unwrap_or_default(), ""));
+        let (name, labels) = line
+            .split_once('{')
+            .unwrap_or((line.split(' ').next().unwrap_or_default(), ""));
         found.insert(format!("metric {name}"));
-        let names = labels.split("\",").filter_map(|label| label.split_once("=\""));
+        let names = labels
+            .split("\",")
+            .filter_map(|label| label.split_once("=\""));
         found.extend(names.map(|(label, _)| format!("metric {name} {label}")));
     }
     Ok(())
@@ -223,14 +278,25 @@ fn recordings_still_replay() -> Result<()> {
         let _ = fs::remove_file(&file);
         let arguments = vec!["--record".into(), file.into_os_string()];
         lab.host(2).start_agent()?;
-        lab.host(1).start_agent_with(onemac_test_env::AgentOptions { arguments, ..Default::default() })?;
+        lab.host(1)
+            .start_agent_with(onemac_test_env::AgentOptions {
+                arguments,
+                ..Default::default()
+            })?;
         lab.wait_settled()?;
         lab.host(1).stop_agent()?;
     }
     for release in RELEASES {
-        let output = Command::new(binary()?).arg("replay").arg(snapshot(release, RECORDING)).output()?;
+        let output = Command::new(binary()?)
+            .arg("replay")
+            .arg(snapshot(release, RECORDING))
+            .output()?;
         let text = String::from_utf8(output.stdout)?;
-        ensure!(output.status.success(), "{release}: {}", String::from_utf8_lossy(&output.stderr));
+        ensure!(
+            output.status.success(),
+            "{release}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         ensure!(
             text.contains("host h1 of cluster lab") && text.contains("kernel, change"),
             "{release}: {text}"

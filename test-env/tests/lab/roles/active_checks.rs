@@ -26,7 +26,11 @@ fn crash_of_the_active_server_moves_the_role() -> Result<()> {
     wait_for_clients(&lab, "h1")?;
     second.start_agent()?;
     let is_healthy = || run(first, &["doctor"]).map(|_| true);
-    lab.wait_until("a healthy cluster, although the standby runs no server", PATIENCE, is_healthy)?;
+    lab.wait_until(
+        "a healthy cluster, although the standby runs no server",
+        PATIENCE,
+        is_healthy,
+    )?;
 
     drop(crashing);
     lab.wait_until("h2 to become active", PATIENCE, || {
@@ -34,7 +38,11 @@ fn crash_of_the_active_server_moves_the_role() -> Result<()> {
     })?;
     let _started = second.start_server(PORT)?;
     wait_for_clients(&lab, "h2")?;
-    ensure!(first.agent_log(200).contains("check 2: "), "{}", first.agent_log(20));
+    ensure!(
+        first.agent_log(200).contains("check 2: "),
+        "{}",
+        first.agent_log(20)
+    );
     lab.wait_until("h1 to be a healthy standby again", PATIENCE, is_healthy)?;
     run(first, &["switchover", "h1"]).map(drop)
 }

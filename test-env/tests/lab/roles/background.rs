@@ -41,14 +41,24 @@ services:
     fs::write(dir.join("start-worker"), SCRIPT)?;
     fs::set_permissions(dir.join("start-worker"), fs::Permissions::from_mode(0o755))?;
     let path = format!("{}:{}", dir.display(), std::env::var("PATH")?);
-    let environment = vec![("ONEMAC_SCRIPTS".into(), "unrestricted".into()), ("PATH".into(), path.into())];
-    host.start_agent_with(AgentOptions { environment, ..AgentOptions::default() })?;
+    let environment = vec![
+        ("ONEMAC_SCRIPTS".into(), "unrestricted".into()),
+        ("PATH".into(), path.into()),
+    ];
+    host.start_agent_with(AgentOptions {
+        environment,
+        ..AgentOptions::default()
+    })?;
 
     let ensure_working = |step: &str, workers: &[&str]| -> Result<()> {
         fs::write(dir.join(step), "")?;
         for worker in workers {
             let is_done = || Ok(dir.join(worker).join(step).exists());
-            lab.wait_until(&format!("the worker `{worker}` after the {step}"), PATIENCE, is_done)?;
+            lab.wait_until(
+                &format!("the worker `{worker}` after the {step}"),
+                PATIENCE,
+                is_done,
+            )?;
         }
         Ok(())
     };

@@ -28,7 +28,8 @@ fn pair() -> Result<Lab> {
     let lab = Lab::build(&plan)?;
     for host in lab.hosts() {
         // The hosts share a file system and a configuration, so the hook finds its directory through the network namespace.
-        host.netns().ip(&format!("link set lo alias {}", host.dir().display()))?;
+        host.netns()
+            .ip(&format!("link set lo alias {}", host.dir().display()))?;
         add_uplink(&lab, host)?;
     }
     lab.host(1).start_agent()?;
@@ -41,7 +42,10 @@ fn pair() -> Result<Lab> {
 
 fn hooks(host: &Host) -> String {
     let log = fs::read_to_string(host.dir().join("roles")).unwrap_or_default();
-    log.lines().map(|line| line.strip_prefix("app:").unwrap_or("?")).collect::<Vec<_>>().join(" ")
+    log.lines()
+        .map(|line| line.strip_prefix("app:").unwrap_or("?"))
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 fn wait_for_hooks(lab: &Lab, host: usize, expected: &str) -> Result<()> {
@@ -50,29 +54,48 @@ fn wait_for_hooks(lab: &Lab, host: usize, expected: &str) -> Result<()> {
         ensure!(found == expected, "found `{found}`");
         Ok(true)
     };
-    lab.wait_until(&format!("the hooks `{expected}` on h{host}"), PATIENCE, has_run).map(drop)
+    lab.wait_until(
+        &format!("the hooks `{expected}` on h{host}"),
+        PATIENCE,
+        has_run,
+    )
+    .map(drop)
 }
 
 fn wait_for_role(lab: &Lab, host: usize, role: &str) -> Result<()> {
     let sample = format!("service=\"app\",role=\"{role}\"}} 1.0");
     let has_role = || {
         let metrics = run(lab.host(host), &["metrics"])?;
-        Ok(metrics.lines().any(|line| line.starts_with("onemac_service_role{") && line.ends_with(&sample)))
+        Ok(metrics
+            .lines()
+            .any(|line| line.starts_with("onemac_service_role{") && line.ends_with(&sample)))
     };
-    lab.wait_until(&format!("h{host} to be {role}"), PATIENCE, has_role).map(drop)
+    lab.wait_until(&format!("h{host} to be {role}"), PATIENCE, has_role)
+        .map(drop)
 }
 
 fn role_events(host: &Host) -> Result<Vec<String>> {
     let events = run(host, &["events", "--json"])?;
-    let events = events.lines().map(serde_json::from_str).collect::<Result<Vec<Value>, _>>()?;
-    let kinds =
-        events.iter().filter(|event| event["service"] == "app").filter_map(|event| event["kind"].as_str());
-    Ok(kinds.filter(|kind| ["service_active", "service_standby"].contains(kind)).map(str::to_owned).collect())
+    let events = events
+        .lines()
+        .map(serde_json::from_str)
+        .collect::<Result<Vec<Value>, _>>()?;
+    let kinds = events
+        .iter()
+        .filter(|event| event["service"] == "app")
+        .filter_map(|event| event["kind"].as_str());
+    Ok(kinds
+        .filter(|kind| ["service_active", "service_standby"].contains(kind))
+        .map(str::to_owned)
+        .collect())
 }
 
 fn restart(lab: &Lab, host: usize) -> Result<()> {
     // A hook may have logged its role without having exited yet.
-    lab.wait_until("a restart", PATIENCE, || run(lab.host(host), &["restart"]).map(|_| true)).map(drop)
+    lab.wait_until("a restart", PATIENCE, || {
+        run(lab.host(host), &["restart"]).map(|_| true)
+    })
+    .map(drop)
 }
 
 #[test]
@@ -86,16 +109,31 @@ fn hooks_and_events_follow_the_role() -> Result<()> {
     set_uplink(&lab, first, "up")?;
     wait_for_hooks(&lab, 1, "standby active fault standby active")?;
     wait_for_hooks(&lab, 2, "standby active standby")?;
-    ensure!(first.agent_log(200).contains("`fault` hook of service app: printed-by-fault"));
+    ensure!(
+        first
+            .agent_log(200)
+            .contains("`fault` hook of service app: printed-by-fault")
+    );
     let events = role_events(first)?;
-    ensure!(events == ["service_standby", "service_active"].repeat(2), "{events:?}");
+    ensure!(
+        events == ["service_standby", "service_active"].repeat(2),
+        "{events:?}"
+    );
 
     // A restart changes no role, so it runs no hook. The last host to stop has nobody to hand over to.
     restart(&lab, 1)?;
     lab.wait_settled()?;
     ensure!(second.stop_agent()?.success() && first.stop_agent()?.success());
-    ensure!(hooks(first) == "standby active fault standby active stopped", "{}", hooks(first));
-    ensure!(hooks(second) == "standby active standby stopped", "{}", hooks(second));
+    ensure!(
+        hooks(first) == "standby active fault standby active stopped",
+        "{}",
+        hooks(first)
+    );
+    ensure!(
+        hooks(second) == "standby active standby stopped",
+        "{}",
+        hooks(second)
+    );
     Ok(())
 }
 
@@ -112,7 +150,10 @@ fn slow_hooks_run_in_order_before_the_agent_exits() -> Result<()> {
         wait_for_role(&lab, 1, "active")?;
     }
     let refused = first.onemac(&["restart"])?;
-    ensure!(refused.code == 1 && refused.stderr.contains("a role hook is running"), "{refused:?}");
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("a role hook is running"),
+        "{refused:?}"
+    );
 
     first.signal_agent(Signal::SIGTERM)?;
     lab.wait_until("h1 to wait for its hooks", PATIENCE, || {
@@ -121,7 +162,11 @@ fn slow_hooks_run_in_order_before_the_agent_exits() -> Result<()> {
     wait_for_role(&lab, 2, "active")?;
     fs::remove_file(first.dir().join("block"))?;
     ensure!(first.wait_agent_exit(PATIENCE)?.success());
-    ensure!(hooks(first) == "standby active ".repeat(4) + "stopped", "{}", hooks(first));
+    ensure!(
+        hooks(first) == "standby active ".repeat(4) + "stopped",
+        "{}",
+        hooks(first)
+    );
     Ok(())
 }
 
@@ -133,13 +178,19 @@ fn failed_or_interrupted_hook_runs_again_in_the_next_agent() -> Result<()> {
     let is_reported = || {
         let status = second.agent_status()?;
         let warnings = status["warnings"].as_array().context("no warnings")?;
-        Ok(warnings.iter().any(|warning| warning["code"] == "role-hook-failed"))
+        Ok(warnings
+            .iter()
+            .any(|warning| warning["code"] == "role-hook-failed"))
     };
     fs::write(second.dir().join("fail"), "")?;
     run(first, &["drain", "--service", "app"])?;
     lab.wait_until("a warning", PATIENCE, is_reported)?;
-    let is_shown_on_peer =
-        || Ok(first.agent_status()?.to_string().contains("`active` hook of service app failed"));
+    let is_shown_on_peer = || {
+        Ok(first
+            .agent_status()?
+            .to_string()
+            .contains("`active` hook of service app failed"))
+    };
     lab.wait_until("the other host to show it", PATIENCE, is_shown_on_peer)?;
     fs::remove_file(second.dir().join("fail"))?;
     restart(&lab, 2)?;
@@ -149,7 +200,9 @@ fn failed_or_interrupted_hook_runs_again_in_the_next_agent() -> Result<()> {
     fs::write(second.dir().join("block"), "")?;
     fs::remove_file(second.dir().join("running"))?;
     run(first, &["resume", "--service", "app"])?;
-    lab.wait_until("the hook to start", PATIENCE, || Ok(second.dir().join("running").exists()))?;
+    lab.wait_until("the hook to start", PATIENCE, || {
+        Ok(second.dir().join("running").exists())
+    })?;
     second.kill_agent();
     fs::remove_file(second.dir().join("block"))?;
     second.start_agent()?;
@@ -168,7 +221,10 @@ fn active_hooks_run_again_after_a_split_brain() -> Result<()> {
     lab.switch().heal_partition()?;
     wait_for_hooks(&lab, 2, "standby active standby")?;
     // If h1 sees the conflict too, it gives up the role for a moment.
-    let has_run_again =
-        || Ok(["standby active active", "standby active standby active"].contains(&&*hooks(lab.host(1))));
-    lab.wait_until("h1 to run its hook again", PATIENCE, has_run_again).map(drop)
+    let has_run_again = || {
+        Ok(["standby active active", "standby active standby active"]
+            .contains(&&*hooks(lab.host(1))))
+    };
+    lab.wait_until("h1 to run its hook again", PATIENCE, has_run_again)
+        .map(drop)
 }

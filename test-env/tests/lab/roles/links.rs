@@ -24,22 +24,38 @@ impl Gateways {
         let mut plan = Plan::hosts(2).lease("3s");
         plan.config.vips = vec![addr::VIP4.into()];
         plan.config.more = format!(
-            "router: true\nservices: [{{ name: default, track: sessions, mode: single, preempt: true, {keys} }}]\n"
+            "router: true\nservices: [{{ name: default, track: sessions, mode: single, preempt: \
+             true, {keys} }}]\n"
         );
         let lab = Lab::build(&plan)?;
         for (host, number) in lab.hosts().iter().zip(11..) {
             add_uplink(&lab, host)?;
-            host.netns().ip(&format!("addr add 203.0.113.{number}/24 dev uplink"))?;
+            host.netns()
+                .ip(&format!("addr add 203.0.113.{number}/24 dev uplink"))?;
             host.netns().sysctl(&[("net.ipv4.ip_forward", "1")])?;
-            let nat = "table ip nat { chain out { type nat hook postrouting priority srcnat; oifname uplink masquerade; }; }";
+            let nat = "table ip nat { chain out { type nat hook postrouting priority srcnat; \
+                       oifname uplink masquerade; }; }";
             host.netns().run("nft", &[nat])?;
         }
-        lab.switch().netns().ip(&format!("addr add {UPSTREAM}/24 dev wan"))?;
-        lab.neighbour().ip(&format!("route add {UPSTREAM} via {}", addr::VIP4))?;
-        let client = lab.neighbour().within(|| Ok(UdpSocket::bind((addr::NEIGHBOUR4, 0))?))?;
-        let server = lab.switch().netns().within(|| Ok(UdpSocket::bind((UPSTREAM, PORT))?))?;
+        lab.switch()
+            .netns()
+            .ip(&format!("addr add {UPSTREAM}/24 dev wan"))?;
+        lab.neighbour()
+            .ip(&format!("route add {UPSTREAM} via {}", addr::VIP4))?;
+        let client = lab
+            .neighbour()
+            .within(|| Ok(UdpSocket::bind((addr::NEIGHBOUR4, 0))?))?;
+        let server = lab
+            .switch()
+            .netns()
+            .within(|| Ok(UdpSocket::bind((UPSTREAM, PORT))?))?;
         server.set_read_timeout(Some(Duration::from_millis(200)))?;
-        let mut gateways = Gateways { lab, client, server, sent: 0 };
+        let mut gateways = Gateways {
+            lab,
+            client,
+            server,
+            sent: 0,
+        };
         gateways.lab.host(1).start_agent()?;
         gateways.wait_for_session("h1")?;
         gateways.lab.host(2).start_agent()?;
@@ -49,7 +65,12 @@ impl Gateways {
 
     /// Waits until the session passes through this host, and no other, for several datagrams in a row.
     fn wait_for_session(&mut self, host: &str) -> Result<()> {
-        let Gateways { lab, client, server, sent } = self;
+        let Gateways {
+            lab,
+            client,
+            server,
+            sent,
+        } = self;
         let mut in_a_row = 0;
         let passes = || {
             *sent += 1;
@@ -61,11 +82,20 @@ impl Gateways {
                     hosts.insert(gateway.ip().to_string().replace("203.0.113.1", "h"));
                 }
             }
-            in_a_row = if hosts.iter().eq([host]) { in_a_row + 1 } else { 0 };
+            in_a_row = if hosts.iter().eq([host]) {
+                in_a_row + 1
+            } else {
+                0
+            };
             ensure!(in_a_row > 0, "it passes through {hosts:?}");
             Ok(in_a_row >= 8)
         };
-        lab.wait_until(&format!("the session to pass through {host}"), PATIENCE, passes).map(drop)
+        lab.wait_until(
+            &format!("the session to pass through {host}"),
+            PATIENCE,
+            passes,
+        )
+        .map(drop)
     }
 
     fn survives_lost_uplink(mut self) -> Result<()> {
@@ -74,7 +104,8 @@ impl Gateways {
         // When h1 takes its slices back, the session stays where it is, although h1 once knew it.
         set_uplink(&self.lab, self.lab.host(1), "up")?;
         let is_active = || Ok(self.lab.host(1).agent_status()?["services"][0]["role"] == "active");
-        self.lab.wait_until("h1 to be active again", PATIENCE, is_active)?;
+        self.lab
+            .wait_until("h1 to be active again", PATIENCE, is_active)?;
         self.wait_for_session("h2")
     }
 }
@@ -89,7 +120,8 @@ fn sessions_leave_a_host_that_loses_a_tracked_link() -> Result<()> {
 #[ignore = "needs root"]
 fn sessions_leave_a_gateway_whose_check_fails() -> Result<()> {
     let check = format!(
-        "check: {{ type: exec, command: [/usr/bin/ping, -c1, -W1, {UPSTREAM}], user: root, timeout: 1s }}"
+        "check: {{ type: exec, command: [/usr/bin/ping, -c1, -W1, {UPSTREAM}], user: root, \
+         timeout: 1s }}"
     );
     Gateways::start(&check)?.survives_lost_uplink()
 }

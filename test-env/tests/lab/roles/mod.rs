@@ -25,12 +25,19 @@ fn run(host: &Host, arguments: &[&str]) -> Result<String> {
 
 /// Returns the name of the host that replies to a client.
 fn serving_host(lab: &Lab, timeout: Duration) -> Result<String> {
-    fetch_tcp(lab.clients(), client_v4(1)[0], SocketAddr::new(addr::VIP4.into(), PORT), 1, timeout)
+    fetch_tcp(
+        lab.clients(),
+        client_v4(1)[0],
+        SocketAddr::new(addr::VIP4.into(), PORT),
+        1,
+        timeout,
+    )
 }
 
 fn wait_for_clients(lab: &Lab, host: &str) -> Result<()> {
     let is_served = || Ok(serving_host(lab, Duration::from_secs(1))? == host);
-    lab.wait_until(&format!("{host} to serve clients"), PATIENCE, is_served).map(drop)
+    lab.wait_until(&format!("{host} to serve clients"), PATIENCE, is_served)
+        .map(drop)
 }
 
 /// Adds an interface to a host, and connects it to the bridge `wan` on the switch.
@@ -39,11 +46,19 @@ fn add_uplink(lab: &Lab, host: &Host) -> Result<()> {
     if switch.ip("link show wan").is_err() {
         switch.ip("link add wan up type bridge")?;
     }
-    host.netns().ip(&format!("link add uplink up type veth peer name {port} netns {}", switch.name()))?;
-    switch.ip(&format!("link set {port} master wan up")).map(drop)
+    host.netns().ip(&format!(
+        "link add uplink up type veth peer name {port} netns {}",
+        switch.name()
+    ))?;
+    switch
+        .ip(&format!("link set {port} master wan up"))
+        .map(drop)
 }
 
 /// Plugs or unplugs the far end of a host's uplink.
 fn set_uplink(lab: &Lab, host: &Host, state: &str) -> Result<()> {
-    lab.switch().netns().ip(&format!("link set wan-{} {state}", host.name())).map(drop)
+    lab.switch()
+        .netns()
+        .ip(&format!("link set wan-{} {state}", host.name()))
+        .map(drop)
 }

@@ -22,10 +22,20 @@ fn programs_on_the_standby_reach_the_active_host() -> Result<()> {
     let lab = Lab::build(&plan)?;
     let mut servers = Vec::new();
     for host in lab.hosts() {
-        let rule = format!("fib daddr type local tcp dport {PORT} dnat to {}:{INNER_PORT}", host.v4());
-        let chain = |hook: &str| format!("chain {hook} {{ type nat hook {hook} priority -100; {rule}; }};");
-        host.netns()
-            .run("nft", &[&format!("table ip runtime {{ {} {} }}", chain("prerouting"), chain("output"))])?;
+        let rule = format!(
+            "fib daddr type local tcp dport {PORT} dnat to {}:{INNER_PORT}",
+            host.v4()
+        );
+        let chain =
+            |hook: &str| format!("chain {hook} {{ type nat hook {hook} priority -100; {rule}; }};");
+        host.netns().run(
+            "nft",
+            &[&format!(
+                "table ip runtime {{ {} {} }}",
+                chain("prerouting"),
+                chain("output")
+            )],
+        )?;
         servers.push(onemac_test_env::Server::start(
             host.netns(),
             &host.name(),
@@ -38,10 +48,18 @@ fn programs_on_the_standby_reach_the_active_host() -> Result<()> {
     wait_for_clients(&lab, "h1")?;
     let vip = SocketAddr::new(addr::VIP4.into(), PORT);
     let server_of = |host: &onemac_test_env::Host| {
-        fetch_tcp(host.netns(), host.v4().into(), vip, 1, Duration::from_secs(3))
+        fetch_tcp(
+            host.netns(),
+            host.v4().into(),
+            vip,
+            1,
+            Duration::from_secs(3),
+        )
     };
     for host in lab.hosts() {
-        lab.wait_until("a local program to reach h1", PATIENCE, || Ok(server_of(host)? == "h1"))?;
+        lab.wait_until("a local program to reach h1", PATIENCE, || {
+            Ok(server_of(host)? == "h1")
+        })?;
     }
     Ok(())
 }

@@ -9,13 +9,20 @@ use super::{PATIENCE, PORT, run, serving_host, wait_for_clients};
 fn cluster(hosts: u8, preempt: bool) -> Result<(Lab, Vec<Server>)> {
     let mut plan = Plan::hosts(hosts).lease("3s");
     plan.config.more = format!(
-        "services: [{{ name: app, ports: [{PORT}], mode: single, preempt: {preempt} }}, {{ name: default, follows: app }}]\n"
+        "services: [{{ name: app, ports: [{PORT}], mode: single, preempt: {preempt} }}, {{ name: \
+         default, follows: app }}]\n"
     );
     let lab = Lab::build(&plan)?;
-    let servers = lab.hosts().iter().map(|host| host.start_server(PORT)).collect::<Result<_>>()?;
+    let servers = lab
+        .hosts()
+        .iter()
+        .map(|host| host.start_server(PORT))
+        .collect::<Result<_>>()?;
     lab.host(1).start_agent()?;
     wait_for_clients(&lab, "h1")?;
-    lab.hosts()[1..].iter().try_for_each(|host| host.start_agent())?;
+    lab.hosts()[1..]
+        .iter()
+        .try_for_each(|host| host.start_agent())?;
     lab.wait_settled()?;
     Ok((lab, servers))
 }
@@ -27,10 +34,16 @@ fn switch(lab: &Lab, target: &str, drained: &[&str]) -> Result<String> {
     lab.wait_until("the drains to end", PATIENCE, || {
         let status = lab.host(1).agent_status()?;
         let hosts = status["hosts"].as_array().into_iter().flatten();
-        Ok(hosts.filter(|host| host["drained"][0] == "app").map(|host| &host["name"]).eq(drained))
+        Ok(hosts
+            .filter(|host| host["drained"][0] == "app")
+            .map(|host| &host["name"])
+            .eq(drained))
     })?;
     lab.wait_settled()?;
-    ensure!(serving_host(lab, PATIENCE)? == target, "the service did not stay on {target}");
+    ensure!(
+        serving_host(lab, PATIENCE)? == target,
+        "the service did not stay on {target}"
+    );
     Ok(output)
 }
 
@@ -40,13 +53,19 @@ fn switchover_reaches_the_named_host_and_leaves_none_drained() -> Result<()> {
     let (lab, _servers) = cluster(3, false)?;
     switch(&lab, "h3", &[])?;
     let events = run(lab.host(2), &["events", "--json"])?;
-    ensure!(!events.contains("service_active"), "the service passed through h2:\n{events}");
+    ensure!(
+        !events.contains("service_active"),
+        "the service passed through h2:\n{events}"
+    );
     switch(&lab, "h2", &[])?;
 
     lab.host(3).stop_agent()?;
     lab.wait_settled()?;
     let refused = lab.host(1).onemac(&["switchover", "h3"])?;
-    ensure!(refused.code == 1 && refused.stderr.contains("h3 cannot take over app"), "{refused:?}");
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("h3 cannot take over app"),
+        "{refused:?}"
+    );
     switch(&lab, "h2", &[]).map(drop)
 }
 

@@ -17,7 +17,9 @@ const LIMIT: usize = 10;
 
 /// Returns the times at which a host sent ARP frames, from a capture on its switch port.
 fn arp_times(frames: &[Frame]) -> Vec<Instant> {
-    let sent = frames.iter().filter(|frame| !frame.outgoing && frames::arp(&frame.data).is_some());
+    let sent = frames
+        .iter()
+        .filter(|frame| !frame.outgoing && frames::arp(&frame.data).is_some());
     let mut times: Vec<_> = sent.map(|frame| frame.at).collect();
     times.sort_unstable();
     times
@@ -25,7 +27,10 @@ fn arp_times(frames: &[Frame]) -> Vec<Instant> {
 
 fn most_in_one_second(times: &[Instant]) -> usize {
     let from = |first: &Instant| {
-        times.iter().filter(|it| (*first..*first + Duration::from_secs(1)).contains(*it)).count()
+        times
+            .iter()
+            .filter(|it| (*first..*first + Duration::from_secs(1)).contains(*it))
+            .count()
     };
     times.iter().map(from).max().unwrap_or(0)
 }
@@ -33,9 +38,15 @@ fn most_in_one_second(times: &[Instant]) -> usize {
 /// Keeps the hosts' kernels from sending ARP requests, which are not the agents' to limit.
 fn add_static_neighbours(lab: &Lab) -> Result<()> {
     let entry = |ip, mac: &str| format!("neigh replace {ip} lladdr {mac} dev eth0 nud permanent\n");
-    let hosts: String = lab.hosts().iter().map(|host| entry(host.v4(), &host.mac())).collect();
+    let hosts: String = lab
+        .hosts()
+        .iter()
+        .map(|host| entry(host.v4(), &host.mac()))
+        .collect();
     let all = hosts + &entry(addr::ROUTER4, addr::ROUTER_MAC);
-    lab.hosts().iter().try_for_each(|host| host.netns().ip(&all).map(drop))?;
+    lab.hosts()
+        .iter()
+        .try_for_each(|host| host.netns().ip(&all).map(drop))?;
     lab.router().ip(&all).map(drop)
 }
 
@@ -43,11 +54,17 @@ fn add_static_neighbours(lab: &Lab) -> Result<()> {
 fn stays_within(link: &str, limit: usize) -> Result<()> {
     // The heartbeat keeps its default, because a slower one would lower the rate.
     let mut plan = plan(link, "lease: 2s");
-    plan.config.vips = (0..VIPS).map(|index| Ipv4Addr::new(192, 0, 2, 53 + index).into()).collect();
+    plan.config.vips = (0..VIPS)
+        .map(|index| Ipv4Addr::new(192, 0, 2, 53 + index).into())
+        .collect();
     let lab = Lab::build(&plan)?;
     add_static_neighbours(&lab)?;
     let capture = |host: &Host| Capture::start(lab.switch().netns(), &host.port());
-    let captures = lab.hosts().iter().map(capture).collect::<Result<Vec<_>>>()?;
+    let captures = lab
+        .hosts()
+        .iter()
+        .map(capture)
+        .collect::<Result<Vec<_>>>()?;
     for host in lab.hosts() {
         host.start_agent()?;
         lab.wait_settled()?;
@@ -58,10 +75,19 @@ fn stays_within(link: &str, limit: usize) -> Result<()> {
     sleep(Duration::from_secs(3));
     for (host, capture) in lab.hosts().iter().zip(captures) {
         let times = arp_times(&capture.stop()?);
-        ensure!(times.len() >= VIPS.into(), "{} sent only {} ARP frames", host.name(), times.len());
+        ensure!(
+            times.len() >= VIPS.into(),
+            "{} sent only {} ARP frames",
+            host.name(),
+            times.len()
+        );
         // A stall between the decision to send a frame and the system call can move frames closer together.
         let peak = most_in_one_second(&times);
-        ensure_on_time!(peak <= limit, "{} sent {peak} ARP frames in one second", host.name());
+        ensure_on_time!(
+            peak <= limit,
+            "{} sent {peak} ARP frames in one second",
+            host.name()
+        );
     }
     Ok(())
 }

@@ -34,7 +34,9 @@ fn start_with_active(link: &str, active: usize) -> Result<Pair> {
         &format!("services: [{{ name: default, mode: single, hosts: {hosts}, preempt: true }}]\n");
     let pair = Pair::start(&plan)?;
     pair.lab
-        .wait_until("the preferred host is active", PATIENCE, || Ok(owned(pair.lab.host(active)) == 1024))?;
+        .wait_until("the preferred host is active", PATIENCE, || {
+            Ok(owned(pair.lab.host(active)) == 1024)
+        })?;
     sleep(LEASE);
     Ok(pair)
 }
@@ -42,20 +44,37 @@ fn start_with_active(link: &str, active: usize) -> Result<Pair> {
 /// Returns values that change for good if a host stops serving or a slice moves, however briefly.
 fn history(host: &Host) -> Result<String> {
     let status = host.agent_status()?;
-    let keys = ["/incarnation", "/counters/slices_acquired", "/counters/slices_released", "/services/0/role"];
+    let keys = [
+        "/incarnation",
+        "/counters/slices_acquired",
+        "/counters/slices_released",
+        "/services/0/role",
+    ];
     let entry = |key| Ok(format!("{key}={} ", status.pointer(key).context(key)?));
     keys.into_iter().map(entry).collect()
 }
 
 /// Checks that a disturbance has no effect on these hosts.
-fn ensure_unchanged(lab: &Lab, hosts: &[usize], disturb: impl FnOnce() -> Result<()> + Send) -> Result<()> {
+fn ensure_unchanged(
+    lab: &Lab,
+    hosts: &[usize],
+    disturb: impl FnOnce() -> Result<()> + Send,
+) -> Result<()> {
     with_logs(lab, || {
-        let histories = || hosts.iter().map(|host| history(lab.host(*host))).collect::<Result<Vec<_>>>();
+        let histories = || {
+            hosts
+                .iter()
+                .map(|host| history(lab.host(*host)))
+                .collect::<Result<Vec<_>>>()
+        };
         let before = histories()?;
         with_exact_timing(disturb)?;
         sleep(LEASE * 3 / 2);
         let after = histories()?;
-        ensure_on_time!(after == before, "hosts {hosts:?} have changed from {before:#?} to {after:#?}");
+        ensure_on_time!(
+            after == before,
+            "hosts {hosts:?} have changed from {before:#?} to {after:#?}"
+        );
         Ok(())
     })
 }
@@ -63,7 +82,9 @@ fn ensure_unchanged(lab: &Lab, hosts: &[usize], disturb: impl FnOnce() -> Result
 /// The pause is long enough for the active host to consider the standby silent.
 fn pause_standby(link: &str) -> Result<()> {
     let pair = start_with_active(link, 2)?;
-    ensure_unchanged(&pair.lab, &[2], || pair.pause_for(Queue::UNLIMITED, LEASE / 2 + HEARTBEAT / 2))
+    ensure_unchanged(&pair.lab, &[2], || {
+        pair.pause_for(Queue::UNLIMITED, LEASE / 2 + HEARTBEAT / 2)
+    })
 }
 
 #[test]
@@ -86,7 +107,8 @@ fn disturb_active_host(link: &str) -> Result<()> {
         Ok(())
     };
     ensure_unchanged(&pair.lab, &[1, 2], interrupt).context("after an interruption")?;
-    ensure_unchanged(&pair.lab, &[1, 2], || pair.pause_for(Queue::NONE, short())).context("after a pause")?;
+    ensure_unchanged(&pair.lab, &[1, 2], || pair.pause_for(Queue::NONE, short()))
+        .context("after a pause")?;
     sessions.iter_mut().try_for_each(Session::exchange)
 }
 
@@ -106,15 +128,24 @@ fn relay_short_disturbances_of_the_active_host_change_nothing() -> Result<()> {
 /// four replies in a row from the router. Of the other frames, every fifth is lost.
 fn lose_frames(link: &str) -> Result<()> {
     let reset_after = LEASE * 4;
-    let pair = Pair::start(&ipv4_plan(link, &format!("{SCALED_TIMING}, reset_after: {reset_after:?}")))?;
+    let pair = Pair::start(&ipv4_plan(
+        link,
+        &format!("{SCALED_TIMING}, reset_after: {reset_after:?}"),
+    ))?;
     let lab = &pair.lab;
     let (mut sessions, on_h2) = open_sessions(lab)?;
     sessions.extend(on_h2);
     sleep(LEASE);
     with_logs(lab, || {
-        drop_at_switch(lab, "iifname router oifname h1 arp operation reply numgen inc mod 3 == 2")?;
+        drop_at_switch(
+            lab,
+            "iifname router oifname h1 arp operation reply numgen inc mod 3 == 2",
+        )?;
         for direction in ["iifname", "oifname"] {
-            drop_at_switch(lab, &format!("{direction} h1 ether type != arp numgen inc mod 5 == 4"))?;
+            drop_at_switch(
+                lab,
+                &format!("{direction} h1 ether type != arp numgen inc mod 5 == 4"),
+            )?;
         }
         with_exact_timing(|| pair.hypervisor.hold_for(Queue::NONE, short()));
         sleep(reset_after + LEASE / 2);

@@ -24,6 +24,9 @@ fn second_fault_holds_the_host_down() -> Result<()> {
         Ok(repaired.elapsed())
     };
     let (first, second) = (time_to_return()?, time_to_return()?);
-    ensure!(second >= FIRST_HOLD_DOWN, "h1 returned after {first:?}, and then after {second:?}");
+    ensure!(
+        second >= FIRST_HOLD_DOWN,
+        "h1 returned after {first:?}, and then after {second:?}"
+    );
     Ok(())
 }

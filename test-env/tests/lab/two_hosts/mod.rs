@@ -40,7 +40,9 @@ fn clients(lab: &Lab) -> Prober {
 }
 
 fn owned(host: &Host) -> u64 {
-    host.agent_status().and_then(|status| owned_slices(&status)).unwrap_or_default()
+    host.agent_status()
+        .and_then(|status| owned_slices(&status))
+        .unwrap_or_default()
 }
 
 /// Waits until these hosts own all slices and every client gets exactly one reply.
@@ -50,22 +52,32 @@ fn wait_served_by(lab: &Lab, hosts: &[usize], clients: &Prober) -> Result<()> {
         let shares: Vec<u64> = hosts.iter().map(|host| owned(lab.host(*host))).collect();
         Ok(shares.iter().sum::<u64>() == 1024 && !shares.contains(&0))
     })?;
-    lab.wait_until("clients get replies", PATIENCE, || Ok(clients.udp()?.lost() == 0))?;
+    lab.wait_until("clients get replies", PATIENCE, || {
+        Ok(clients.udp()?.lost() == 0)
+    })?;
     watch.stop()?.ensure_no_duplicates("while service returns")
 }
 
 /// Waits until h2 has taken over all slices. This does not query h1, which may be paused.
 fn wait_for_takeover(lab: &Lab) -> Result<()> {
-    lab.wait_until("h2 takes over", PATIENCE, || Ok(owned(lab.host(2)) == 1024)).map(drop)
+    lab.wait_until("h2 takes over", PATIENCE, || Ok(owned(lab.host(2)) == 1024))
+        .map(drop)
 }
 
 /// Opens connections from 20 clients for each VIP, and returns those on h1 and those on h2.
 fn open_sessions(lab: &Lab) -> Result<(Vec<Session>, Vec<Session>)> {
     let open = |client| Session::open(lab.clients(), (client, 0).into());
-    let clients =
-        lab.config().vips.iter().flat_map(|vip| if vip.is_ipv4() { client_v4(20) } else { client_v6(20) });
+    let clients = lab.config().vips.iter().flat_map(|vip| {
+        if vip.is_ipv4() {
+            client_v4(20)
+        } else {
+            client_v6(20)
+        }
+    });
     let sessions = clients.map(open).collect::<Result<Vec<_>>>()?;
-    let (on_h1, on_h2): (Vec<_>, Vec<_>) = sessions.into_iter().partition(|session| session.host() == 1);
+    let (on_h1, on_h2): (Vec<_>, Vec<_>) = sessions
+        .into_iter()
+        .partition(|session| session.host() == 1);
     ensure!(!on_h1.is_empty(), "no connection is on h1");
     Ok((on_h1, on_h2))
 }
@@ -73,6 +85,8 @@ fn open_sessions(lab: &Lab) -> Result<(Vec<Session>, Vec<Session>)> {
 /// Runs a test on a lab, and prints the agents' logs if it fails.
 fn with_logs(lab: &Lab, test: impl FnOnce() -> Result<()>) -> Result<()> {
     test().inspect_err(|_| {
-        lab.hosts().iter().for_each(|host| eprintln!("Log of {}:\n{}", host.name(), host.agent_log(60)));
+        lab.hosts()
+            .iter()
+            .for_each(|host| eprintln!("Log of {}:\n{}", host.name(), host.agent_log(60)));
     })
 }

@@ -15,7 +15,11 @@ fn ensure_h2_takes_over(lab: &Lab, fault: impl FnOnce() -> Result<()>) -> Result
     let incarnation = lab.host(2).incarnation()?;
     fault()?;
     wait_served_by(lab, &[2], &clients(lab))?;
-    ensure!(lab.host(2).incarnation()? == incarnation, "h2 lost its lease:\n{}", lab.host(2).agent_log(30));
+    ensure!(
+        lab.host(2).incarnation()? == incarnation,
+        "h2 lost its lease:\n{}",
+        lab.host(2).agent_log(30)
+    );
     Ok(())
 }
 
@@ -34,9 +38,14 @@ fn failover_succeeds_when_the_router_stops_answering_ping() -> Result<()> {
 #[ignore = "needs root"]
 fn failover_succeeds_when_the_only_known_neighbour_is_unplugged() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
-    let known = format!("neigh replace {} lladdr {} dev eth0 nud stale", addr::ROUTER4, addr::ROUTER_MAC);
+    let known = format!(
+        "neigh replace {} lladdr {} dev eth0 nud stale",
+        addr::ROUTER4,
+        addr::ROUTER_MAC
+    );
     for host in lab.hosts() {
-        host.netns().ip(&format!("route del default\nroute del ::/0\n{known}"))?;
+        host.netns()
+            .ip(&format!("route del default\nroute del ::/0\n{known}"))?;
     }
     lab.start_nameservers()?;
     lab.start_agents()?;
@@ -63,7 +72,10 @@ fn host_that_stops_receiving_right_after_startup_yields() -> Result<()> {
 fn host_that_receives_only_scattered_replies_yields() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(2))?;
     ensure_h2_takes_over(&lab, || {
-        drop_at_switch(&lab, "oifname h1 iifname router arp operation reply numgen inc mod 2 0")?;
+        drop_at_switch(
+            &lab,
+            "oifname h1 iifname router arp operation reply numgen inc mod 2 0",
+        )?;
         drop_at_switch(&lab, "oifname h1 ether type != arp")
     })?;
     repair_switch(&lab)?;
@@ -82,10 +94,15 @@ fn port_that_passes_only_arp_is_safe() -> Result<()> {
     drop_at_switch(&lab, "oifname h1 ether type != arp")?;
     sleep(LEASE * 2);
     let shares = [1, 2].map(|host| owned(lab.host(host)));
-    ensure!(shares.iter().sum::<u64>() <= 1024, "the hosts own {shares:?} slices");
+    ensure!(
+        shares.iter().sum::<u64>() <= 1024,
+        "the hosts own {shares:?} slices"
+    );
     repair_switch(&lab)?;
     wait_served_by(&lab, &[1, 2], &clients(&lab))?;
-    traffic.stop()?.ensure_no_duplicates("behind the port filter")
+    traffic
+        .stop()?
+        .ensure_no_duplicates("behind the port filter")
 }
 
 /// If the frame is an ARP request or neighbour solicitation for the router, returns whether it lacks a source address.
@@ -96,7 +113,9 @@ fn probe_of_router(frame: &Frame) -> Option<bool> {
         [0x08, 0x06] if data[21] == 1 && data[38..42] == addr::ROUTER4.octets() => {
             Some(data[28..32] == [0; 4])
         }
-        [0x86, 0xdd] if data.get(54) == Some(&135) && data.get(62..78)? == addr::ROUTER6.octets() => {
+        [0x86, 0xdd]
+            if data.get(54) == Some(&135) && data.get(62..78)? == addr::ROUTER6.octets() =>
+        {
             Some(data[22..38] == [0; 16])
         }
         _ => None,
@@ -115,12 +134,20 @@ fn lone_host_probes_the_router_gently_and_never_like_duplicate_address_detection
         lab.switch().set_port("router", is_up)?;
         sleep(Duration::from_secs(3));
     }
-    let probes: Vec<bool> =
-        capture.stop()?.iter().filter(|it| it.outgoing).filter_map(probe_of_router).collect();
+    let probes: Vec<bool> = capture
+        .stop()?
+        .iter()
+        .filter(|it| it.outgoing)
+        .filter_map(probe_of_router)
+        .collect();
     ensure!(!probes.contains(&true), "a probe had no source address");
     // Allow for the rate limit, its burst allowance, and a few requests from the kernel.
     let limit = started.elapsed().as_secs() * 5 / 4 + 40 + 6;
-    ensure!((3..=limit).contains(&(probes.len() as u64)), "{} probes; the limit is {limit}", probes.len());
+    ensure!(
+        (3..=limit).contains(&(probes.len() as u64)),
+        "{} probes; the limit is {limit}",
+        probes.len()
+    );
     Ok(())
 }
 

@@ -19,7 +19,11 @@ fn ensure_h1_keeps(lab: &Lab, slices: u64, period: Duration) -> Result<()> {
     let start = Instant::now();
     while start.elapsed() < period {
         let owned = owned_slices(&lab.host(1).agent_status()?)?;
-        ensure_on_time!(owned >= slices, "h1 owns {owned} slices after {:?}", start.elapsed());
+        ensure_on_time!(
+            owned >= slices,
+            "h1 owns {owned} slices after {:?}",
+            start.elapsed()
+        );
         sleep(Duration::from_millis(200));
     }
     Ok(())
@@ -29,8 +33,9 @@ fn ensure_h1_keeps(lab: &Lab, slices: u64, period: Duration) -> Result<()> {
 #[ignore = "needs root"]
 fn host_without_ipv6_route_takes_over_from_a_failed_server() -> Result<()> {
     let mut plan = plan("unicast", "lease: 3s");
-    plan.config.more += "services:\n  - { name: dns, ports: [53], protocols: [udp, tcp], check: { type: dns, \
-                         query: example.org, record: TXT, interval: 400ms, timeout: 400ms, fall: 4, rise: 2 } }\n";
+    plan.config.more += "services:\n  - { name: dns, ports: [53], protocols: [udp, tcp], check: { \
+                         type: dns, query: example.org, record: TXT, interval: 400ms, timeout: \
+                         400ms, fall: 4, rise: 2 } }\n";
     let lab = Lab::start(&plan)?;
     wait_served_by(&lab, &[1, 2], &clients(&lab))?;
     lab.host(1).netns().ip("route del ::/0")?;
@@ -46,15 +51,25 @@ fn neighbour_behind_failed_uplink_does_not_keep_a_host_serving() -> Result<()> {
     retry_on_disturbance(|| {
         let lab = Lab::start(&plan("unicast", SCALED_TIMING))?;
         let (h2, clients) = (lab.host(2), clients(&lab));
-        let replies = ping_all(lab.neighbour(), &[addr::NEIGHBOUR4.into()], h2.v4().into(), PATIENCE)?;
-        ensure!(replies.values().all(|count| *count == 1), "the neighbour cannot reach h2");
+        let replies = ping_all(
+            lab.neighbour(),
+            &[addr::NEIGHBOUR4.into()],
+            h2.v4().into(),
+            PATIENCE,
+        )?;
+        ensure!(
+            replies.values().all(|count| *count == 1),
+            "the neighbour cannot reach h2"
+        );
         let traffic = clients.watch(Duration::from_millis(200))?;
         sleep(PROBING);
         drop_at_switch(&lab, "iifname { router, h1 } oifname { h2, lan }")?;
         wait_served_by(&lab, &[1], &clients)?;
         with_logs(&lab, || ensure_h1_keeps(&lab, 1024, LEASE * 3))?;
         ensure!(owned(h2) == 0, "h2 serves behind the failed uplink");
-        traffic.stop()?.ensure_no_duplicates("behind the failed uplink")
+        traffic
+            .stop()?
+            .ensure_no_duplicates("behind the failed uplink")
     })
 }
 
@@ -64,9 +79,14 @@ fn healthy_host_does_not_yield_to_lossy_peer_behind_silent_router() -> Result<()
     retry_on_disturbance(|| {
         let lab = Lab::build(&plan("unicast", SCALED_TIMING))?;
         for host in lab.hosts() {
-            let entry =
-                |ip| format!("neigh replace {ip} lladdr {} dev eth0 nud permanent\n", addr::ROUTER_MAC);
-            host.netns().ip(&(entry(addr::ROUTER4.to_string()) + &entry(addr::ROUTER6.to_string())))?;
+            let entry = |ip| {
+                format!(
+                    "neigh replace {ip} lladdr {} dev eth0 nud permanent\n",
+                    addr::ROUTER_MAC
+                )
+            };
+            host.netns()
+                .ip(&(entry(addr::ROUTER4.to_string()) + &entry(addr::ROUTER6.to_string())))?;
         }
         lab.start_nameservers()?;
         lab.start_agents()?;
@@ -74,15 +94,21 @@ fn healthy_host_does_not_yield_to_lossy_peer_behind_silent_router() -> Result<()
         wait_served_by(&lab, &[1, 2], &clients)?;
         let traffic = clients.watch(Duration::from_millis(200))?;
         sleep(PROBING);
-        for (family, probes) in [("arp", "arp operation request"), ("ip6", "icmpv6 type nd-neighbor-solicit")]
-        {
-            let chain =
-                format!("chain input {{ type filter hook input priority 0; iifname eth0 {probes} drop; }}");
-            lab.router().run("nft", &[&format!("table {family} silent {{ {chain}; }}")])?;
+        for (family, probes) in [
+            ("arp", "arp operation request"),
+            ("ip6", "icmpv6 type nd-neighbor-solicit"),
+        ] {
+            let chain = format!(
+                "chain input {{ type filter hook input priority 0; iifname eth0 {probes} drop; }}"
+            );
+            lab.router()
+                .run("nft", &[&format!("table {family} silent {{ {chain}; }}")])?;
         }
         sleep(PROBING);
         drop_at_switch(&lab, "iifname h2 numgen random mod 100 < 90")?;
         with_logs(&lab, || ensure_h1_keeps(&lab, 512, Duration::from_secs(20)))?;
-        traffic.stop()?.ensure_no_duplicates("while h2 loses frames")
+        traffic
+            .stop()?
+            .ensure_no_duplicates("while h2 loses frames")
     })
 }

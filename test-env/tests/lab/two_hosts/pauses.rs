@@ -17,7 +17,9 @@ use onemac_testkit::frames::ethernet;
 use serde_json::Value;
 
 use super::vm::{DATAGRAMS, Pair, ensure_no_mtu_warning};
-use super::{HEARTBEAT, LEASE, PATIENCE, SCALED_TIMING, open_sessions, wait_for_takeover, with_logs};
+use super::{
+    HEARTBEAT, LEASE, PATIENCE, SCALED_TIMING, open_sessions, wait_for_takeover, with_logs,
+};
 
 const TIMING: &str = "lease: 3s";
 
@@ -41,18 +43,30 @@ fn survives_takeover(
             begin(&pair)?;
             wait_for_takeover(lab)?;
             let all = usize::from(DATAGRAMS.v4 + DATAGRAMS.v6);
-            lab.wait_until("h2 serves all UDP clients", PATIENCE, || Ok(datagrams.served_by(2) == all))?;
+            lab.wait_until("h2 serves all UDP clients", PATIENCE, || {
+                Ok(datagrams.served_by(2) == all)
+            })?;
             for session in &mut on_h1 {
                 session.send()?;
-                opened_meanwhile.push(Session::open(lab.clients(), (session.client().ip(), 0).into())?);
+                opened_meanwhile.push(Session::open(
+                    lab.clients(),
+                    (session.client().ip(), 0).into(),
+                )?);
             }
-            on_h2.iter_mut().chain(&mut opened_meanwhile).try_for_each(Session::exchange)?;
+            on_h2
+                .iter_mut()
+                .chain(&mut opened_meanwhile)
+                .try_for_each(Session::exchange)?;
             on_h1.iter_mut().try_for_each(Session::expect_silence)?;
             end(&pair)
         })?;
         with_logs(lab, || {
             on_h1.iter_mut().try_for_each(Session::expect_echo)?;
-            on_h1.iter_mut().chain(&mut on_h2).chain(&mut opened_meanwhile).try_for_each(Session::exchange)
+            on_h1
+                .iter_mut()
+                .chain(&mut on_h2)
+                .chain(&mut opened_meanwhile)
+                .try_for_each(Session::exchange)
         })
     })
 }
@@ -191,12 +205,16 @@ fn reconnects_from_same_port(link: &str) -> Result<()> {
                     Ok(true)
                 })?;
             }
-            new.iter_mut().try_for_each(Session::exchange).context("during the pause")?;
+            new.iter_mut()
+                .try_for_each(Session::exchange)
+                .context("during the pause")?;
             pair.resume()
         })?;
         // The second round shows a reset that h1 has sent in addition to h2's reply.
         with_logs(&pair.lab, || {
-            (0..2).try_for_each(|_| new.iter_mut().try_for_each(Session::exchange)).context("after the pause")
+            (0..2)
+                .try_for_each(|_| new.iter_mut().try_for_each(Session::exchange))
+                .context("after the pause")
         })
     })
 }
@@ -220,9 +238,15 @@ fn switch_control_frames() -> [Vec<u8>; 5] {
     let frame = |destination: &str, ethertype: u16, header: &[u8]| {
         let mut payload = header.to_vec();
         payload.resize(LENGTH.into(), 0);
-        ethernet(mac(destination), mac("02:00:00:00:0f:01"), ethertype, &payload)
+        ethernet(
+            mac(destination),
+            mac("02:00:00:00:0f:01"),
+            ethertype,
+            &payload,
+        )
     };
-    let cisco_snap = |protocol: [u8; 2]| [[0xaa, 0xaa, 3, 0, 0, 0x0c].as_slice(), &protocol].concat();
+    let cisco_snap =
+        |protocol: [u8; 2]| [[0xaa, 0xaa, 3, 0, 0, 0x0c].as_slice(), &protocol].concat();
     let stp = frame("01:80:c2:00:00:00", LENGTH, &[0x42, 0x42, 3]);
     let per_vlan_stp = frame("01:00:0c:cc:cc:cd", LENGTH, &cisco_snap([0x01, 0x0b]));
     let lacp = frame("01:80:c2:00:00:02", 0x8809, &[1, 1]);
@@ -242,12 +266,19 @@ fn host_behind_blocking_port_does_not_serve() -> Result<()> {
         wait_for_takeover(lab)?;
         pair.ensure_harmless(|_| {
             booting.start_agent()?;
-            lab.wait_until("h1's agent runs", PATIENCE, || booting.agent_status().map(|_| true))?;
+            lab.wait_until("h1's agent runs", PATIENCE, || {
+                booting.agent_status().map(|_| true)
+            })?;
             // A host that hears no peer starts to serve after a little more than two leases.
             let opens = Instant::now() + Duration::from_secs(9);
             while Instant::now() < opens {
-                switch_control_frames().iter().try_for_each(|frame| pair.hypervisor.send_to_host(frame))?;
-                ensure!(booting.agent_status()?["state"] != "serving", "h1 serves behind the blocking port");
+                switch_control_frames()
+                    .iter()
+                    .try_for_each(|frame| pair.hypervisor.send_to_host(frame))?;
+                ensure!(
+                    booting.agent_status()?["state"] != "serving",
+                    "h1 serves behind the blocking port"
+                );
                 sleep(Duration::from_millis(250));
             }
             pair.hypervisor.release();
@@ -262,9 +293,13 @@ fn reported_stalls(host: &Host) -> Result<Vec<Duration>> {
     for line in host.onemac(&["events", "--json"])?.stdout.lines() {
         let event: Value = serde_json::from_str(line)?;
         if event["kind"] == "stalled" {
-            let before_unit = event["text"].as_str().and_then(|text| text.split_once(" ms"));
+            let before_unit = event["text"]
+                .as_str()
+                .and_then(|text| text.split_once(" ms"));
             let length = before_unit.and_then(|(text, _)| text.rsplit(' ').next()?.parse().ok());
-            stalls.push(Duration::from_millis(length.with_context(|| format!("no length in {event}"))?));
+            stalls.push(Duration::from_millis(
+                length.with_context(|| format!("no length in {event}"))?,
+            ));
         }
     }
     Ok(stalls)
@@ -284,11 +319,14 @@ fn stall_of_more_than_half_a_lease_is_reported() -> Result<()> {
         stall(500)?;
         let expected = Duration::from_millis(1800)..stall(2000)?;
         let reported = |host| reported_stalls(pair.lab.host(host));
-        pair.lab.wait_until("h1 reports a stall", PATIENCE, || Ok(!reported(1)?.is_empty()))?;
+        pair.lab.wait_until("h1 reports a stall", PATIENCE, || {
+            Ok(!reported(1)?.is_empty())
+        })?;
         let (on_h1, on_h2) = (reported(1)?, reported(2)?);
         ensure_on_time!(
             matches!(on_h1[..], [length] if expected.contains(&length)) && on_h2.is_empty(),
-            "expected one stall of {expected:?} on h1, but h1 reports {on_h1:?} and h2 reports {on_h2:?}"
+            "expected one stall of {expected:?} on h1, but h1 reports {on_h1:?} and h2 reports \
+             {on_h2:?}"
         );
         Ok(())
     })

@@ -14,7 +14,10 @@ use super::{PATIENCE, open_sessions, owned, plan, wait_for_takeover, with_logs};
 const LONG_WAIT: &str = "lease: 3s, reset_after: 10m";
 
 /// Starts a pair, and runs `test` with the connections on h1. Those on h2 must survive.
-fn with_sessions_on_h1(plan: &Plan, test: impl Fn(&Lab, &mut [Session]) -> Result<()>) -> Result<()> {
+fn with_sessions_on_h1(
+    plan: &Plan,
+    test: impl Fn(&Lab, &mut [Session]) -> Result<()>,
+) -> Result<()> {
     retry_on_disturbance(|| {
         let lab = Lab::build(plan)?;
         lab.start_echo_servers()?;
@@ -34,7 +37,10 @@ fn ensure_first_segment_is_reset(lab: &Lab, sessions: &mut [Session]) -> Result<
     sessions.iter_mut().try_for_each(Session::send)?;
     for session in sessions {
         let retransmitted = session.expect_reset()?;
-        ensure_on_time!(retransmitted == 0, "{session} was reset after {retransmitted} retransmissions");
+        ensure_on_time!(
+            retransmitted == 0,
+            "{session} was reset after {retransmitted} retransmissions"
+        );
     }
     Ok(())
 }
@@ -48,19 +54,25 @@ fn ensure_clients_can_reconnect(lab: &Lab, sessions: &[Session]) -> Result<()> {
 fn power_cut_resets_after_the_wait(link: &str) -> Result<()> {
     const RESET_AFTER: Duration = Duration::from_secs(8);
     const MARGIN: Duration = Duration::from_millis(1500);
-    with_sessions_on_h1(&plan(link, "lease: 3s, reset_after: 8s"), |lab, sessions| {
-        let (early, late) = sessions.split_at_mut(1);
-        let cut = Instant::now();
-        lab.host(1).power_off()?;
-        wait_for_takeover(lab)?;
-        early[0].send()?;
-        sleep((RESET_AFTER - MARGIN).saturating_sub(cut.elapsed()));
-        let silence = early[0].expect_silence();
-        ensure_on_time!(cut.elapsed() < RESET_AFTER, "the test was too slow to check for an early reset");
-        silence?;
-        sleep((RESET_AFTER + MARGIN).saturating_sub(cut.elapsed()));
-        ensure_first_segment_is_reset(lab, late)
-    })
+    with_sessions_on_h1(
+        &plan(link, "lease: 3s, reset_after: 8s"),
+        |lab, sessions| {
+            let (early, late) = sessions.split_at_mut(1);
+            let cut = Instant::now();
+            lab.host(1).power_off()?;
+            wait_for_takeover(lab)?;
+            early[0].send()?;
+            sleep((RESET_AFTER - MARGIN).saturating_sub(cut.elapsed()));
+            let silence = early[0].expect_silence();
+            ensure_on_time!(
+                cut.elapsed() < RESET_AFTER,
+                "the test was too slow to check for an early reset"
+            );
+            silence?;
+            sleep((RESET_AFTER + MARGIN).saturating_sub(cut.elapsed()));
+            ensure_first_segment_is_reset(lab, late)
+        },
+    )
 }
 
 #[test]
@@ -93,8 +105,8 @@ fn zero_disables_the_wait() -> Result<()> {
 #[ignore = "needs root"]
 fn cut_connections_disables_the_wait() -> Result<()> {
     let mut plan = plan("unicast", LONG_WAIT);
-    plan.config.more += "services:\n  - { name: echo, ports: [7008], mode: single, hosts: [h1, h2], preempt: true, \
-                         cut_connections: true }\n";
+    plan.config.more += "services:\n  - { name: echo, ports: [7008], mode: single, hosts: [h1, \
+                         h2], preempt: true, cut_connections: true }\n";
     power_cut_resets_at_once(&plan)
 }
 
@@ -107,18 +119,25 @@ fn wait_ends_when_the_host_has_rebooted() -> Result<()> {
         lab.host(1).power_on()?;
         lab.wait_until("h1 serves", PATIENCE, || Ok(owned(lab.host(1)) == 512))?;
         sessions.iter_mut().try_for_each(Session::send)?;
-        sessions.iter_mut().try_for_each(|session| session.expect_reset().map(drop))
+        sessions
+            .iter_mut()
+            .try_for_each(|session| session.expect_reset().map(drop))
     })
 }
 
 #[test]
 #[ignore = "needs root"]
 fn host_that_has_left_is_not_waited_for() -> Result<()> {
-    with_sessions_on_h1(&plan("unicast", &format!("{LONG_WAIT}, drain_timeout: 1s")), |lab, sessions| {
-        let status = lab.host(1).stop_agent()?;
-        ensure!(status.success(), "{status}");
-        lab.wait_settled()?;
-        sessions.iter_mut().try_for_each(Session::send)?;
-        sessions.iter_mut().try_for_each(|session| session.expect_reset().map(drop))
-    })
+    with_sessions_on_h1(
+        &plan("unicast", &format!("{LONG_WAIT}, drain_timeout: 1s")),
+        |lab, sessions| {
+            let status = lab.host(1).stop_agent()?;
+            ensure!(status.success(), "{status}");
+            lab.wait_settled()?;
+            sessions.iter_mut().try_for_each(Session::send)?;
+            sessions
+                .iter_mut()
+                .try_for_each(|session| session.expect_reset().map(drop))
+        },
+    )
 }

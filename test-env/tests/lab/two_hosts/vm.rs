@@ -11,7 +11,11 @@ use onemac_test_env::{Hypervisor, Lab, Plan, Queue, ensure_on_time};
 
 use super::{PATIENCE, owned, with_logs};
 
-pub const DATAGRAMS: numbered::Load = numbered::Load { v4: 10, v6: 10, interval: Duration::from_millis(200) };
+pub const DATAGRAMS: numbered::Load = numbered::Load {
+    v4: 10,
+    v6: 10,
+    interval: Duration::from_millis(200),
+};
 
 pub struct Pair {
     pub hypervisor: Hypervisor,
@@ -26,7 +30,11 @@ impl Pair {
         let hypervisor = Hypervisor::insert(&lab, lab.host(1))?;
         lab.start_echo_servers()?;
         lab.start_responders()?;
-        Ok(Self { hypervisor, lab, was_busy: AtomicBool::new(false) })
+        Ok(Self {
+            hypervisor,
+            lab,
+            was_busy: AtomicBool::new(false),
+        })
     }
 
     pub fn start(plan: &Plan) -> Result<Self> {
@@ -70,7 +78,10 @@ impl Pair {
     pub fn ensure_safe(&self, fault: impl FnOnce(&Clients) -> Result<()>) -> Result<()> {
         let lab = &self.lab;
         with_logs(lab, || {
-            let load = Load { interval: Duration::from_millis(500), ..Load::with_connections(40) };
+            let load = Load {
+                interval: Duration::from_millis(500),
+                ..Load::with_connections(40)
+            };
             let pool = ConnectionPool::open_with(lab.clients(), load)?;
             let datagrams = Clients::start(lab.clients(), DATAGRAMS)?;
             fault(&datagrams)?;
@@ -81,7 +92,8 @@ impl Pair {
             let (before, recovered) = (pool.connections(), Instant::now());
             lab.wait_until("all clients get replies", PATIENCE * 2, || {
                 let mut connections = pool.connections().into_iter().zip(&before);
-                Ok(connections.all(|(now, before)| now.ended.is_some() || now.answered > before.sent)
+                Ok(connections
+                    .all(|(now, before)| now.ended.is_some() || now.answered > before.sent)
                     && datagrams.all_answered_since(recovered))
             })?;
             pool.report().ensure_unbroken("after the fault")?;
@@ -94,7 +106,11 @@ impl Pair {
 pub fn ensure_no_mtu_warning(lab: &Lab) -> Result<()> {
     for host in lab.hosts() {
         let warnings = host.agent_status()?["warnings"].to_string();
-        ensure!(!warnings.contains("mtu-too-small"), "{} warns: {warnings}", host.name());
+        ensure!(
+            !warnings.contains("mtu-too-small"),
+            "{} warns: {warnings}",
+            host.name()
+        );
     }
     Ok(())
 }

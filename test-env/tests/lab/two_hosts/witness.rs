@@ -19,7 +19,10 @@ fn pair_with_witnesses(count: u8) -> Result<Lab> {
 fn start_witness(lab: &Lab, host: usize) -> Result<()> {
     lab.host(host).start_agent()?;
     lab.wait_until("the witness has joined", PATIENCE, || {
-        Ok(lab.host(host).status().is_ok_and(|status| status["state"] == "serving"))
+        Ok(lab
+            .host(host)
+            .status()
+            .is_ok_and(|status| status["state"] == "serving"))
     })?;
     Ok(())
 }

@@ -29,8 +29,16 @@ pub(crate) enum Type {
 }
 
 impl Keyword for Type {
-    const ALL: &'static [Self] =
-        &[Self::Tcp, Self::Tls, Self::Http, Self::Https, Self::Dns, Self::Udp, Self::Smtp, Self::Exec];
+    const ALL: &'static [Self] = &[
+        Self::Tcp,
+        Self::Tls,
+        Self::Http,
+        Self::Https,
+        Self::Dns,
+        Self::Udp,
+        Self::Smtp,
+        Self::Exec,
+    ];
 
     fn as_str(self) -> &'static str {
         match self {
@@ -94,13 +102,20 @@ pub(super) fn read(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> O
     let http = http(check, kind, sink);
     let dns = dns(check, kind, sink);
     let tls = tls(check, kind, sink);
-    let host = optional(check.get("host"), None, |slot| host(slot, kind, sink).map(Some));
-    let send = optional(check.get("send"), BytePattern::default(), |slot| bytes(slot, sink));
+    let host = optional(check.get("host"), None, |slot| {
+        host(slot, kind, sink).map(Some)
+    });
+    let send = optional(check.get("send"), BytePattern::default(), |slot| {
+        bytes(slot, sink)
+    });
     if let (Some(slot), Some(send)) = (check.get("send"), &send)
         && send.exact().is_none()
     {
-        slot.conflict(sink, "contains the wildcard `x`, which is only allowed in `reply`")
-            .hint("use hexadecimal digits");
+        slot.conflict(
+            sink,
+            "contains the wildcard `x`, which is only allowed in `reply`",
+        )
+        .hint("use hexadecimal digits");
     }
     let reply = optional(check.get("reply"), None, |slot| match slot.text(sink)? {
         "any" => Some(Some(BytePattern::default())),
@@ -110,21 +125,63 @@ pub(super) fn read(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> O
     let user = optional(check.get("user"), None, |slot| user(slot, sink).map(Some));
     Some(match kind? {
         Type::Tcp => CheckKind::Tcp,
-        Type::Tls => CheckKind::Tls { tls: TlsOptions { name: host?, ..tls? } },
+        Type::Tls => CheckKind::Tls {
+            tls: TlsOptions {
+                name: host?,
+                ..tls?
+            },
+        },
         Type::Http => {
-            let Http { path, status, header, body, digest } = http?;
-            CheckKind::Http { tls: None, path, host: host?, status, header, body, digest }
+            let Http {
+                path,
+                status,
+                header,
+                body,
+                digest,
+            } = http?;
+            CheckKind::Http {
+                tls: None,
+                path,
+                host: host?,
+                status,
+                header,
+                body,
+                digest,
+            }
         }
         Type::Https => {
-            let (Http { path, status, header, body, digest }, host) = (http?, host?);
+            let (
+                Http {
+                    path,
+                    status,
+                    header,
+                    body,
+                    digest,
+                },
+                host,
+            ) = (http?, host?);
             let name = host.as_deref().map(|host| without_port(host).to_owned());
             let tls = Some(TlsOptions { name, ..tls? });
-            CheckKind::Http { tls, path, host, status, header, body, digest }
+            CheckKind::Http {
+                tls,
+                path,
+                host,
+                status,
+                header,
+                body,
+                digest,
+            }
         }
         Type::Dns => dns?,
-        Type::Udp => CheckKind::Udp { send: send?, reply: reply? },
+        Type::Udp => CheckKind::Udp {
+            send: send?,
+            reply: reply?,
+        },
         Type::Smtp => CheckKind::Smtp { host: host? },
-        Type::Exec => CheckKind::Exec { command: command?, user: user? },
+        Type::Exec => CheckKind::Exec {
+            command: command?,
+            user: user?,
+        },
     })
 }
 
@@ -133,9 +190,15 @@ fn only_own_keys(check: &Fields<'_>, kind: Type, sink: &mut Sink) {
         if !owners.contains(&kind)
             && let Some(slot) = check.get(key)
         {
-            let owners: Vec<String> = owners.iter().map(|owner| format!("`{}`", owner.as_str())).collect();
-            slot.conflict(sink, format_args!("does not apply to a check of type `{}`", kind.as_str()))
-                .hint(format!("remove it, or use type {}", alternatives(&owners)));
+            let owners: Vec<String> = owners
+                .iter()
+                .map(|owner| format!("`{}`", owner.as_str()))
+                .collect();
+            slot.conflict(
+                sink,
+                format_args!("does not apply to a check of type `{}`", kind.as_str()),
+            )
+            .hint(format!("remove it, or use type {}", alternatives(&owners)));
         }
     }
 }
@@ -174,14 +237,33 @@ struct Http {
 }
 
 fn http(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<Http> {
-    let path = optional(check.get("path"), "/".to_owned(), |slot| url_path(slot, sink));
-    let status = optional(check.get("status"), Vec::new(), |slot| {
-        one_or_more(slot, "a status from {min} to {max}, or a range such as `200-299`", status, sink)
+    let path = optional(check.get("path"), "/".to_owned(), |slot| {
+        url_path(slot, sink)
     });
-    let header = optional(check.get("header"), None, |slot| header(slot, sink).map(Some));
-    let body = optional(check.get("body"), None, |slot| line_of_text(slot, sink).map(Some));
-    let digest = optional(check.get("digest"), None, |slot| digest(slot, sink).map(Some));
-    let http = Http { path: path?, status: status?, header: header?, body: body?, digest: digest? };
+    let status = optional(check.get("status"), Vec::new(), |slot| {
+        one_or_more(
+            slot,
+            "a status from {min} to {max}, or a range such as `200-299`",
+            status,
+            sink,
+        )
+    });
+    let header = optional(check.get("header"), None, |slot| {
+        header(slot, sink).map(Some)
+    });
+    let body = optional(check.get("body"), None, |slot| {
+        line_of_text(slot, sink).map(Some)
+    });
+    let digest = optional(check.get("digest"), None, |slot| {
+        digest(slot, sink).map(Some)
+    });
+    let http = Http {
+        path: path?,
+        status: status?,
+        header: header?,
+        body: body?,
+        digest: digest?,
+    };
     matches!(kind, Some(Type::Http | Type::Https)).then_some(http)
 }
 
@@ -210,8 +292,11 @@ fn status(slot: &Slot<'_>, sink: &mut Sink) -> Option<RangeInclusive<u16>> {
     if let Value::Scalar { text, .. } = &slot.node.value
         && let Some((first, last)) = text.split_once('-')
     {
-        let number =
-            |text: &str| text.parse().ok().filter(|status| (100..=599).contains(status) && text.len() == 3);
+        let number = |text: &str| {
+            text.parse()
+                .ok()
+                .filter(|status| (100..=599).contains(status) && text.len() == 3)
+        };
         if let (Some(first), Some(last)) = (number(first), number(last))
             && first <= last
         {
@@ -220,7 +305,9 @@ fn status(slot: &Slot<'_>, sink: &mut Sink) -> Option<RangeInclusive<u16>> {
         slot.report_invalid_text(sink, text);
         return None;
     }
-    let status = slot.number(sink).and_then(|status| u16::try_from(status).ok())?;
+    let status = slot
+        .number(sink)
+        .and_then(|status| u16::try_from(status).ok())?;
     Some(status..=status)
 }
 
@@ -269,36 +356,58 @@ fn line_of_text(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
 
 fn dns(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<CheckKind> {
     let query = required(check, "query", kind == Some(Type::Dns), name::domain, sink);
-    let record = optional(check.get("record"), RecordType::A, |slot| slot.keyword(sink));
+    let record = optional(check.get("record"), RecordType::A, |slot| {
+        slot.keyword(sink)
+    });
     if let (Some(slot), Some(query), Some(RecordType::Ptr)) = (check.get("query"), &query, record)
         && let Ok(address) = query.parse::<Ipv4Addr>()
     {
         let [a, b, c, d] = address.octets();
-        slot.report_invalid_text(sink, query).did_you_mean(format_args!("{d}.{c}.{b}.{a}.in-addr.arpa"));
+        slot.report_invalid_text(sink, query)
+            .did_you_mean(format_args!("{d}.{c}.{b}.{a}.in-addr.arpa"));
     }
     let rcode = optional(check.get("rcode"), vec![Rcode::NoError], |slot| {
         one_or_more(slot, RCODE_NAMES, |slot, sink| slot.keyword(sink), sink)
     });
     let answer = optional(check.get("answer"), None, |slot| {
-        if let Some(rcode) = rcode.iter().flatten().find(|rcode| **rcode != Rcode::NoError) {
+        if let Some(rcode) = rcode
+            .iter()
+            .flatten()
+            .find(|rcode| **rcode != Rcode::NoError)
+        {
             slot.conflict(sink, format_args!("has no effect with `rcode: {rcode}`"))
                 .hint("use `rcode: NOERROR`, or remove `answer`");
         }
         answer(slot, record, sink).map(Some)
     });
-    Some(CheckKind::Dns { query: query?, record: record?, rcode: rcode?, answer: answer? })
+    Some(CheckKind::Dns {
+        query: query?,
+        record: record?,
+        rcode: rcode?,
+        answer: answer?,
+    })
 }
 
 /// Reads the expected record data. Addresses are validated and converted to their canonical form.
 fn answer(slot: &Slot<'_>, record: Option<RecordType>, sink: &mut Sink) -> Option<String> {
     let text = line_of_text(slot, sink)?;
     let (address, expected) = match record {
-        Some(RecordType::A) => (text.parse::<Ipv4Addr>().ok().map(IpAddr::V4), "an IPv4 address"),
-        Some(RecordType::Aaaa) => (text.parse::<Ipv6Addr>().ok().map(IpAddr::V6), "an IPv6 address"),
+        Some(RecordType::A) => (
+            text.parse::<Ipv4Addr>().ok().map(IpAddr::V4),
+            "an IPv4 address",
+        ),
+        Some(RecordType::Aaaa) => (
+            text.parse::<Ipv6Addr>().ok().map(IpAddr::V6),
+            "an IPv6 address",
+        ),
         _ => return Some(text),
     };
     if address.is_none() {
-        let other = if record == Some(RecordType::A) { RecordType::Aaaa } else { RecordType::A };
+        let other = if record == Some(RecordType::A) {
+            RecordType::Aaaa
+        } else {
+            RecordType::A
+        };
         let draft = slot.report_invalid_text(sink, &text);
         draft.expected(format!("{expected}, to match the type in `record`"));
         if text.parse::<IpAddr>().is_ok() {
@@ -311,8 +420,12 @@ fn answer(slot: &Slot<'_>, record: Option<RecordType>, sink: &mut Sink) -> Optio
 /// Reads the TLS options except the server name, which the caller adds.
 fn tls(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<TlsOptions> {
     let verify = optional(check.get("verify"), true, |slot| slot.boolean(sink));
-    let ca = optional(check.get("ca"), None, |slot| ca(slot, verify, sink).map(Some));
-    let cert = optional(check.get("client_cert"), None, |slot| path(slot, sink).map(Some));
+    let ca = optional(check.get("ca"), None, |slot| {
+        ca(slot, verify, sink).map(Some)
+    });
+    let cert = optional(check.get("client_cert"), None, |slot| {
+        path(slot, sink).map(Some)
+    });
     let key = optional(check.get("client_key"), None, |slot| {
         if check.get("client_cert").is_none() {
             slot.conflict(sink, "has no effect without `client_cert`")
@@ -322,14 +435,22 @@ fn tls(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<TlsOpt
     });
     let key = key?;
     let client = cert?.map(|cert| ClientCertificate { cert, key });
-    let options = TlsOptions { name: None, ca: ca?, verify: verify?, client };
+    let options = TlsOptions {
+        name: None,
+        ca: ca?,
+        verify: verify?,
+        client,
+    };
     matches!(kind, Some(Type::Tls | Type::Https)).then_some(options)
 }
 
 fn ca(slot: &Slot<'_>, verify: Option<bool>, sink: &mut Sink) -> Option<PathBuf> {
     if verify == Some(false) {
-        slot.conflict(sink, "has no effect with `verify: false`, which accepts any certificate")
-            .hint("remove one of the two keys");
+        slot.conflict(
+            sink,
+            "has no effect with `verify: false`, which accepts any certificate",
+        )
+        .hint("remove one of the two keys");
     }
     path(slot, sink)
 }
@@ -337,7 +458,8 @@ fn ca(slot: &Slot<'_>, verify: Option<bool>, sink: &mut Sink) -> Option<PathBuf>
 /// Reads the server name for the `Host` header, TLS or EHLO.
 fn host(slot: &Slot<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
-    let fits = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_' | b':' | b'[' | b']');
+    let fits =
+        |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_' | b':' | b'[' | b']');
     let in_header = (1..=255).contains(&text.len()) && text.bytes().all(fits);
     let right = match kind {
         Some(Type::Tls) => in_certificate(text),
@@ -380,7 +502,10 @@ pub(in crate::read) fn user(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> 
         slot.report_invalid_text(sink, text);
         return None;
     }
-    if (1..=USER_MAX).contains(&text.len()) && text.bytes().all(fits) && !text.starts_with(['-', '.', '$']) {
+    if (1..=USER_MAX).contains(&text.len())
+        && text.bytes().all(fits)
+        && !text.starts_with(['-', '.', '$'])
+    {
         return Some(text.to_owned());
     }
     slot.report_invalid_text(sink, text);
@@ -394,15 +519,34 @@ mod tests {
 
     #[test]
     fn schema_lists_every_check_type_and_key() {
-        let key = |name: &str| schema::CHECK.keys.iter().find(|key| key.name == name).unwrap();
-        let documented: Vec<&str> = key("type").description.split('`').skip(1).step_by(2).collect();
+        let key = |name: &str| {
+            schema::CHECK
+                .keys
+                .iter()
+                .find(|key| key.name == name)
+                .unwrap()
+        };
+        let documented: Vec<&str> = key("type")
+            .description
+            .split('`')
+            .skip(1)
+            .step_by(2)
+            .collect();
         let words: Vec<&str> = Type::ALL.iter().map(|kind| kind.as_str()).collect();
         assert_eq!(documented, words);
         for (name, owners) in TYPE_SPECIFIC_KEYS {
             assert!(!key(name).required && !owners.is_empty(), "{name}");
         }
-        let with_port = TYPE_SPECIFIC_KEYS.iter().find(|(name, _)| *name == "port").unwrap().1;
-        assert!(Type::ALL.iter().all(|kind| with_port.contains(kind) == kind.has_port()));
+        let with_port = TYPE_SPECIFIC_KEYS
+            .iter()
+            .find(|(name, _)| *name == "port")
+            .unwrap()
+            .1;
+        assert!(
+            Type::ALL
+                .iter()
+                .all(|kind| with_port.contains(kind) == kind.has_port())
+        );
     }
 
     #[test]

@@ -29,7 +29,12 @@ const DEFAULT: Check = Check::new(CheckKind::Tcp);
 
 /// Reads a service's `check`, which is one check or a list of them.
 pub(super) fn read_all(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Option<Vec<Check>> {
-    one_or_more(slot, "a mapping with at least `type`", |slot, sink| read(slot, owner, sink), sink)
+    one_or_more(
+        slot,
+        "a mapping with at least `type`",
+        |slot, sink| read(slot, owner, sink),
+        sink,
+    )
 }
 
 /// Reads one value or a list of them. `expected` describes an entry of the list.
@@ -43,7 +48,10 @@ fn one_or_more<T>(
         return read(slot, sink).map(|value| vec![value]);
     }
     let entries = slot.list(expected, sink)?;
-    let values: Vec<T> = entries.iter().filter_map(|entry| read(entry, sink)).collect();
+    let values: Vec<T> = entries
+        .iter()
+        .filter_map(|entry| read(entry, sink))
+        .collect();
     (values.len() == entries.len()).then_some(values)
 }
 
@@ -52,11 +60,14 @@ pub(super) fn read(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Optio
     if let Value::Scalar { text, .. } = &slot.node.value
         && Type::ALL.iter().any(|kind| kind.as_str() == text)
     {
-        slot.report_invalid_text(sink, text).did_you_mean(format_args!("{{ type: {text} }}"));
+        slot.report_invalid_text(sink, text)
+            .did_you_mean(format_args!("{{ type: {text} }}"));
         return None;
     }
     let check = Fields::open(slot, &schema::CHECK, sink)?;
-    let kind = check.get("type").and_then(|slot| slot.keyword::<Type>(sink));
+    let kind = check
+        .get("type")
+        .and_then(|slot| slot.keyword::<Type>(sink));
     let port = optional(check.get("port"), None, |slot| slot.port(sink).map(Some));
     let has_port = check.get("port").is_some();
     if owner == CheckOwner::DefaultService && !has_port && kind.is_none_or(Type::has_port) {
@@ -66,9 +77,13 @@ pub(super) fn read(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Optio
     let (interval, timeout) = times(&check, sink);
     let fall = count(check.get("fall"), DEFAULT.fall, sink);
     let rise = count(check.get("rise"), DEFAULT.rise, sink);
-    let feedback = optional(check.get("feedback"), false, |slot| feedback(slot, owner, sink));
+    let feedback = optional(check.get("feedback"), false, |slot| {
+        feedback(slot, owner, sink)
+    });
     let role = optional(check.get("role"), false, |slot| role(slot, owner, sink));
-    let active_only = optional(check.get("active_only"), false, |slot| active_only(slot, owner, role, sink));
+    let active_only = optional(check.get("active_only"), false, |slot| {
+        active_only(slot, owner, role, sink)
+    });
     let start_period = optional(check.get("start_period"), DEFAULT.start_period, |slot| {
         if active_only == Some(false) {
             slot.conflict(sink, "has no effect without `active_only: true`")
@@ -93,11 +108,14 @@ pub(super) fn read(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Optio
 
 /// Reads the interval and the timeout, whose default is at most the interval.
 fn times(check: &Fields<'_>, sink: &mut Sink) -> (Option<Duration>, Option<Duration>) {
-    let interval = optional(check.get("interval"), DEFAULT.interval, |slot| slot.duration(sink));
-    let timeout =
-        optional(check.get("timeout"), DEFAULT.timeout.min(interval.unwrap_or(DEFAULT.timeout)), |slot| {
-            slot.duration(sink)
-        });
+    let interval = optional(check.get("interval"), DEFAULT.interval, |slot| {
+        slot.duration(sink)
+    });
+    let timeout = optional(
+        check.get("timeout"),
+        DEFAULT.timeout.min(interval.unwrap_or(DEFAULT.timeout)),
+        |slot| slot.duration(sink),
+    );
     (interval, timeout)
 }
 
@@ -120,20 +138,31 @@ fn role(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Option<bool> {
     Some(role)
 }
 
-fn active_only(slot: &Slot<'_>, owner: CheckOwner, role: Option<bool>, sink: &mut Sink) -> Option<bool> {
+fn active_only(
+    slot: &Slot<'_>,
+    owner: CheckOwner,
+    role: Option<bool>,
+    sink: &mut Sink,
+) -> Option<bool> {
     let is_on = slot.boolean(sink)?;
     if is_on && owner == CheckOwner::Servers {
-        slot.conflict(sink, "does not apply to real servers").hint("remove `active_only`");
+        slot.conflict(sink, "does not apply to real servers")
+            .hint("remove `active_only`");
         return None;
     }
     if is_on && role == Some(true) {
-        slot.conflict(sink, "cannot be combined with `role`, which must run on a standby to make it active")
-            .hint("remove one of the two keys, or list two checks");
+        slot.conflict(
+            sink,
+            "cannot be combined with `role`, which must run on a standby to make it active",
+        )
+        .hint("remove one of the two keys, or list two checks");
         return None;
     }
     Some(is_on)
 }
 
 fn count(slot: Option<&Slot<'_>>, default: u8, sink: &mut Sink) -> Option<u8> {
-    optional(slot, default, |slot| slot.number(sink).and_then(|count| u8::try_from(count).ok()))
+    optional(slot, default, |slot| {
+        slot.number(sink).and_then(|count| u8::try_from(count).ok())
+    })
 }

@@ -19,10 +19,26 @@ fn agreement_requires_all_live_hosts_to_confirm_view() {
     let cases: &[(&str, Change, bool)] = &[
         ("all agree", |_| {}, true),
         ("another view", |p| report_mut(p).view = None, false),
-        ("dead, with another view", |p| (p.alive, report_mut(p).view) = (false, None), true),
-        ("it has not heard of our view", |p| p.acked_seq = Some(39), false),
-        ("another definition", |p| report_mut(p).config = OTHER, false),
-        ("it joins", |p| (report_mut(p).config, report_mut(p).state) = (OTHER, HostState::Joining), true),
+        (
+            "dead, with another view",
+            |p| (p.alive, report_mut(p).view) = (false, None),
+            true,
+        ),
+        (
+            "it has not heard of our view",
+            |p| p.acked_seq = Some(39),
+            false,
+        ),
+        (
+            "another definition",
+            |p| report_mut(p).config = OTHER,
+            false,
+        ),
+        (
+            "it joins",
+            |p| (report_mut(p).config, report_mut(p).state) = (OTHER, HostState::Joining),
+            true,
+        ),
         (
             "it joins and has not heard of our view",
             |p| {
@@ -52,7 +68,11 @@ fn view_counts_as_vote_only_without_serving_outsiders() {
         (report(&mut node, "a").config, report(&mut node, "a").state) = (OTHER, state);
         node.agreement.stale = true;
         node.update_view();
-        assert_eq!(node.report().view.is_some(), votes, "{state:?}, alive: {alive}");
+        assert_eq!(
+            node.report().view.is_some(),
+            votes,
+            "{state:?}, alive: {alive}"
+        );
     }
 }
 
@@ -91,7 +111,11 @@ fn single_mode_holder_changes_only_after_all_slices_move() {
             node.holds.insert("dns".into());
         }
         node.update_holds();
-        assert_eq!(!node.holds.is_empty(), after, "{owner}'s service, {accepted} slices, held: {before}");
+        assert_eq!(
+            !node.holds.is_empty(),
+            after,
+            "{owner}'s service, {accepted} slices, held: {before}"
+        );
         assert_eq!(node.agreement.stale, before != after);
     }
 }
@@ -105,12 +129,17 @@ fn reuses_cached_tables_when_host_restarts_or_returns() {
         node.agreement.stale = true;
         node.update_view();
         node.update_tables();
-        let present = node.table("dns").map(|table| table.slices_of("a").count() > 0);
+        let present = node
+            .table("dns")
+            .map(|table| table.slices_of("a").count() > 0);
         (node.agreement.tables.kept.len(), present)
     };
     assert_eq!(changes(|p| p.alive = false), (2, Some(false)));
     assert_eq!(changes(|p| p.alive = true), (2, Some(true)));
-    assert_eq!(changes(|p| report_mut(p).stamp.incarnation += 1), (2, Some(true)));
+    assert_eq!(
+        changes(|p| report_mut(p).stamp.incarnation += 1),
+        (2, Some(true))
+    );
     assert_eq!(changes(|p| p.heard = NOW - ms(1)), (2, Some(true)));
     assert_eq!(changes(|p| report_mut(p).weight = 2), (3, Some(true)));
 }

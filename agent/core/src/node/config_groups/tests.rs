@@ -24,19 +24,39 @@ fn smaller_config_group_yields() {
         (false, [(5, Joining), (5, Joining), (5, Joining)], None),
         // The larger group wins, and a tie goes to the group that is already serving.
         (false, [(9, Serving), (5, Joining), (5, Joining)], None),
-        (false, [(1, Serving), (1, Joining), (5, Joining)], Some(&["a", "c"])),
+        (
+            false,
+            [(1, Serving), (1, Joining), (5, Joining)],
+            Some(&["a", "c"]),
+        ),
         (true, [(1, Serving), (1, Joining), (5, Joining)], None),
-        (true, [(9, Joining), (9, Serving), (9, Joining)], Some(&["a", "c", "d"])),
+        (
+            true,
+            [(9, Joining), (9, Serving), (9, Joining)],
+            Some(&["a", "c", "d"]),
+        ),
         // A serving host does not yield to hosts that are waiting.
         (true, [(9, Joining), (9, Joining), (9, Joining)], None),
         // No host yields to hosts that have handed over their slices.
         (false, [(9, Leaving), (9, Leaving), (9, Leaving)], None),
         // Otherwise the greater digest wins.
         (false, [(9, Serving), (5, Serving), (5, Joining)], None),
-        (false, [(1, Joining), (1, Joining), (1, Joining)], Some(&["a", "c", "d"])),
+        (
+            false,
+            [(1, Joining), (1, Joining), (1, Joining)],
+            Some(&["a", "c", "d"]),
+        ),
         (false, [(1, Joining), (1, Joining), (5, Joining)], None),
-        (false, [(9, Joining), (9, Joining), (5, Joining)], Some(&["a", "c"])),
-        (true, [(9, Serving), (9, Serving), (5, Serving)], Some(&["a", "c"])),
+        (
+            false,
+            [(9, Joining), (9, Joining), (5, Joining)],
+            Some(&["a", "c"]),
+        ),
+        (
+            true,
+            [(9, Serving), (9, Serving), (5, Serving)],
+            Some(&["a", "c"]),
+        ),
         (true, [(1, Serving), (1, Serving), (5, Serving)], None),
     ];
     for (serves, others, winners) in cases {
@@ -45,9 +65,16 @@ fn smaller_config_group_yields() {
             node.phase = Phase::Joining { since: NOW };
         }
         for (name, (id, state)) in ["a", "c", "d"].into_iter().zip(others) {
-            (report(&mut node, name).config, report(&mut node, name).state) = (ConfigId([*id; 16]), *state);
+            (
+                report(&mut node, name).config,
+                report(&mut node, name).state,
+            ) = (ConfigId([*id; 16]), *state);
         }
-        assert_eq!(node.outvoted_by(), winners.map(names), "{serves} {others:?}");
+        assert_eq!(
+            node.outvoted_by(),
+            winners.map(names),
+            "{serves} {others:?}"
+        );
         if *serves {
             assert!(!node.yield_if_outvoted(NOW), "its connections stay");
             assert_eq!(node.yields(), winners.is_some(), "{others:?}");
@@ -71,7 +98,10 @@ fn does_not_yield_to_down_hosts_or_hosts_staging_our_config() {
             ("c", OTHER, HostState::Joining),
             ("d", OUR_CONFIG, HostState::Joining),
         ] {
-            (report(&mut node, name).config, report(&mut node, name).state) = (id, state);
+            (
+                report(&mut node, name).config,
+                report(&mut node, name).state,
+            ) = (id, state);
         }
         change(&mut node);
         assert_eq!(node.outvoted_by(), winners);
@@ -83,8 +113,14 @@ fn does_not_yield_to_down_hosts_or_hosts_staging_our_config() {
 fn outvoted_host_resumes_when_peers_adopt_its_config() {
     let mut node = host(&["a", "c"]);
     node.handover.held.entry("dns".into()).or_default().moving = set(&[1]);
-    ["a", "c"].iter().for_each(|name| report(&mut node, name).config = OTHER);
-    for (changes, state) in [("", HostState::Leaving), ("a", HostState::Leaving), ("c", HostState::Serving)] {
+    ["a", "c"]
+        .iter()
+        .for_each(|name| report(&mut node, name).config = OTHER);
+    for (changes, state) in [
+        ("", HostState::Leaving),
+        ("a", HostState::Leaving),
+        ("c", HostState::Serving),
+    ] {
         if !changes.is_empty() {
             report(&mut node, changes).config = OUR_CONFIG;
         }
@@ -103,14 +139,34 @@ fn waits_for_hosts_not_listed_in_config() {
         node
     };
     let hears = |node: &mut Node, name: &str, seq, state, protocol| {
-        node.membership.details.insert(name.into(), Details { protocol, ..Details::UNKNOWN });
-        let stamp = Stamp { incarnation: 1, seq };
+        node.membership.details.insert(
+            name.into(),
+            Details {
+                protocol,
+                ..Details::UNKNOWN
+            },
+        );
+        let stamp = Stamp {
+            incarnation: 1,
+            seq,
+        };
         let report = Arc::new(Report::minimal(name.into(), stamp, OTHER, state));
-        node.handle_report(NOW, ReceivedReport { report, stamp, acknowledged: None });
+        node.handle_report(
+            NOW,
+            ReceivedReport {
+                report,
+                stamp,
+                acknowledged: None,
+            },
+        );
     };
     let mut node = joins();
     hears(&mut node, "x", 1, HostState::Serving, 7);
-    assert_eq!(node.outvoted_by(), None, "a host of protocol 7 does not wait, so it may be anybody");
+    assert_eq!(
+        node.outvoted_by(),
+        None,
+        "a host of protocol 7 does not wait, so it may be anybody"
+    );
     hears(&mut node, "x", 2, HostState::Serving, 8);
     assert_eq!(node.outvoted_by(), Some(names(&["x"])));
     assert!(
@@ -123,7 +179,11 @@ fn waits_for_hosts_not_listed_in_config() {
     let mut node = host(&[]);
     hears(&mut node, "x", 1, HostState::Joining, 8);
     hears(&mut node, "y", 1, HostState::Joining, 8);
-    assert_eq!(node.outvoted_by(), None, "they wait, and may be on their way to our definition");
+    assert_eq!(
+        node.outvoted_by(),
+        None,
+        "they wait, and may be on their way to our definition"
+    );
     hears(&mut node, "y", 2, HostState::Serving, 8);
     assert_eq!(node.outvoted_by(), Some(names(&["x", "y"])));
     node.handover.held.entry("dns".into()).or_default().accepted = set(&[1, 2]);
@@ -131,16 +191,34 @@ fn waits_for_hosts_not_listed_in_config() {
     node.yield_if_outvoted(NOW);
     assert!(node.yields());
     let slices = node.target("dns", true);
-    assert_eq!((slices.accepted, slices.moving), (SliceSet::new(), set(&[1, 2])), "its connections stay");
+    assert_eq!(
+        (slices.accepted, slices.moving),
+        (SliceSet::new(), set(&[1, 2])),
+        "its connections stay"
+    );
 }
 
 /// All agents were killed, and this one starts with a config file that lists no other hosts.
 #[test]
 fn waits_for_leases_of_unknown_hosts_after_crash() {
     for (crashed, listens_ms) in [(false, 400), (true, 870)] {
-        let Node { me: host, cluster, timing, .. } = host(&[]);
-        let leftover = crashed.then(|| ("dns".into(), Default::default())).into_iter().collect();
-        let start = super::super::StartParams { host, cluster, timing, leftover, ..Default::default() };
+        let Node {
+            me: host,
+            cluster,
+            timing,
+            ..
+        } = host(&[]);
+        let leftover = crashed
+            .then(|| ("dns".into(), Default::default()))
+            .into_iter()
+            .collect();
+        let start = super::super::StartParams {
+            host,
+            cluster,
+            timing,
+            leftover,
+            ..Default::default()
+        };
         let node = Node::start(start, NOW);
         let listens = |after| node.is_listening_for_unlisted_hosts(NOW + ms(after), NOW);
         assert!(listens(listens_ms - 1) && !listens(listens_ms), "{crashed}");

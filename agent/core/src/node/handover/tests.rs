@@ -27,17 +27,28 @@ fn arrange(node: &mut Node, slice: u32, words: &str) {
             ["accepts"] => held.accepted.insert(slice),
             ["incoming"] => held.incoming.insert(slice),
             ["sends", "to", to] => held.relaying.entry(to.into()).or_default().insert(slice),
-            ["taken"] => node.handover.handed.insert(DNS.into(), set(&[slice])).is_none(),
+            ["taken"] => node
+                .handover
+                .handed
+                .insert(DNS.into(), set(&[slice]))
+                .is_none(),
             ["tail"] => node.handover.relay_until.replace(NOW + ms(1)).is_none(),
             ["patient"] => node.handover.deadline.replace(NOW + ms(1)).is_none(),
             ["disagrees"] => core::mem::take(&mut node.agreement.agreed),
             [host, "is", "dead"] => core::mem::take(&mut peer(node, host).alive),
-            [host, "claims"] => core::mem::replace(&mut report(node, host).claims, one()).is_empty(),
-            [host, "is", "ready"] => core::mem::replace(&mut report(node, host).ready, one()).is_empty(),
+            [host, "claims"] => {
+                core::mem::replace(&mut report(node, host).claims, one()).is_empty()
+            }
+            [host, "is", "ready"] => {
+                core::mem::replace(&mut report(node, host).ready, one()).is_empty()
+            }
             [host, "has", "connections"] => {
                 core::mem::replace(&mut report(node, host).moving, one()).is_empty()
             }
-            [host, "sends", "to", to] => report(node, host).relayed.insert(to.into(), one()).is_none(),
+            [host, "sends", "to", to] => report(node, host)
+                .relayed
+                .insert(to.into(), one())
+                .is_none(),
             _ => panic!("{word}"),
         };
     }
@@ -69,9 +80,19 @@ fn slice_state_transitions() {
         // The slice has since been assigned to a different owner.
         ("c", "sends to a", "a is ready", Moving),
         ("c", "sends to a, patient", "a is ready", Relaying("a")),
-        ("c", "sends to a, patient", "a is ready, c is ready", Relaying("c")),
+        (
+            "c",
+            "sends to a, patient",
+            "a is ready, c is ready",
+            Relaying("c"),
+        ),
         // The other host has acquired the slice.
-        ("a", "sends to a, taken", "a claims, a is ready", Relaying("a")),
+        (
+            "a",
+            "sends to a, taken",
+            "a claims, a is ready",
+            Relaying("a"),
+        ),
         ("a", "sends to a, taken, tail", "a claims", Relaying("a")),
         ("a", "sends to a, taken", "a claims", Moving),
         ("a", "sends to a, taken, tail", "a is ready", Moving),
@@ -85,7 +106,10 @@ fn slice_state_transitions() {
         assert_eq!(node.target(DNS, true).state(slice), *next, "{case}");
         // Without a lease, a host can release slices but not acquire any.
         let without = node.target(DNS, false);
-        assert!(!without.accepted.contains(slice) || here.contains("accepts"), "{case}");
+        assert!(
+            !without.accepted.contains(slice) || here.contains("accepts"),
+            "{case}"
+        );
     }
 }
 
@@ -108,7 +132,10 @@ fn handover_times_out_after_one_and_a_half_expiry_periods() {
         assert_eq!(requested_change(&mut node), None, "after {at} ms");
     }
     node.hand_over(NOW + ms(1305), false, true);
-    assert_eq!(requested_change(&mut node).unwrap().slices[DNS].accepted, mine);
+    assert_eq!(
+        requested_change(&mut node).unwrap().slices[DNS].accepted,
+        mine
+    );
 }
 
 #[test]
@@ -132,7 +159,10 @@ fn acquired_slices_are_unsettled_until_the_kernel_confirms_them() {
     node.hand_over(NOW, false, true);
     let change = requested_change(&mut node).unwrap();
     let service = node.status(NOW).services.remove(0);
-    assert!(service.owned > 0 && service.unsettled == service.owned, "{service:?}");
+    assert!(
+        service.owned > 0 && service.unsettled == service.owned,
+        "{service:?}"
+    );
     node.handle_commit(NOW, change.id, true);
     assert_eq!(node.status(NOW).services[0].unsettled, 0);
 }
@@ -150,7 +180,11 @@ fn only_one_kernel_change_is_in_flight() {
     let first = asks(&[], 0).unwrap();
     assert_eq!(asks(&[0, 1, 2, 3, 4, 5, 6, 7], 0), None);
     let second = asks(&[0, 1, 2, 3, 4, 5, 6, 7], first).unwrap();
-    assert_eq!(asks(&[], first), None, "an answer to the first change is none to the second");
+    assert_eq!(
+        asks(&[], first),
+        None,
+        "an answer to the first change is none to the second"
+    );
     assert!(asks(&[], second).is_some());
 }
 
@@ -162,7 +196,8 @@ fn acquires_no_slices_once_lease_expires() {
         node.lease.granted = Some(NOW + ms(left));
         node.hand_over(NOW, false, true);
         assert_eq!(
-            requested_change(&mut node).is_some_and(|change| !change.slices[DNS].accepted.is_empty()),
+            requested_change(&mut node)
+                .is_some_and(|change| !change.slices[DNS].accepted.is_empty()),
             acquires
         );
     }
@@ -171,24 +206,35 @@ fn acquires_no_slices_once_lease_expires() {
 /// Computing tables is slow with many hosts, so it is skipped for a view that is neither agreed nor stable.
 #[test]
 fn computes_ownership_only_for_agreed_or_stable_view() {
-    for (lasts, backed, serves) in
-        [(false, false, true), (true, false, true), (false, true, true), (true, true, false)]
-    {
+    for (lasts, backed, serves) in [
+        (false, false, true),
+        (true, false, true),
+        (false, true, true),
+        (true, true, false),
+    ] {
         let mut node = host(&["a", "c"]);
         node.agreement.tables.clear();
         if !serves {
             node.phase = Phase::Joining { since: NOW };
         }
         node.hand_over(NOW, lasts, backed);
-        assert_eq!(node.table(DNS).is_some(), serves && (lasts || backed), "{lasts} {backed} {serves}");
+        assert_eq!(
+            node.table(DNS).is_some(),
+            serves && (lasts || backed),
+            "{lasts} {backed} {serves}"
+        );
     }
 }
 
 #[test]
 fn relaying_continues_for_100_ms_after_takeover() {
     let mut node = host(&["a", "c"]);
-    node.handover.held.entry(DNS.into()).or_default().relaying = [("a".into(), set(&[1, 2]))].into();
-    *report(&mut node, "a") = Report { claims: claims(&[2, 3]), ..report(&mut node, "a").clone() };
+    node.handover.held.entry(DNS.into()).or_default().relaying =
+        [("a".into(), set(&[1, 2]))].into();
+    *report(&mut node, "a") = Report {
+        claims: claims(&[2, 3]),
+        ..report(&mut node, "a").clone()
+    };
     let says = peer(&mut node, "a").report.clone();
     for (at, hears, on, ends) in [
         (0, false, false, false),
@@ -202,7 +248,11 @@ fn relaying_continues_for_100_ms_after_takeover() {
         }
         node.last_step = NOW + ms(at);
         node.handover.end_relays(node.last_step);
-        assert_eq!((node.in_relay_tail(), node.handover.stale), (on, ends), "after {at} ms");
+        assert_eq!(
+            (node.in_relay_tail(), node.handover.stale),
+            (on, ends),
+            "after {at} ms"
+        );
     }
     node.handover.handed.clear();
     node.handover.end_relays(NOW + ms(111));
@@ -212,15 +262,25 @@ fn relaying_continues_for_100_ms_after_takeover() {
 #[test]
 fn relayed_slices_are_grouped_by_recipient() {
     let relaying = [("a".into(), set(&[1])), ("c".into(), set(&[]))].into();
-    let held = [(DNS.into(), ServiceSlices { relaying, ..ServiceSlices::default() })].into();
+    let held = [(
+        DNS.into(),
+        ServiceSlices {
+            relaying,
+            ..ServiceSlices::default()
+        },
+    )]
+    .into();
     assert_eq!(relayed(&held), [("a".to_string(), claims(&[1]))].into());
 }
 
 #[test]
 fn change_reports_acquired_and_released_slices() {
-    for (before, after, acquired, released) in
-        [(&[1][..], &[2, 3][..], 2, 1), (&[1, 2], &[], 0, 2), (&[], &[1], 1, 0), (&[1], &[1], 0, 0)]
-    {
+    for (before, after, acquired, released) in [
+        (&[1][..], &[2, 3][..], 2, 1),
+        (&[1, 2], &[], 0, 2),
+        (&[], &[1], 1, 0),
+        (&[1], &[1], 0, 0),
+    ] {
         let mut node = host(&["a", "c"]);
         // After a host fails, the peers' connection lists for its slices stay valid until those slices are released.
         report(&mut node, "c").claims = claims(&[1, 2]);
@@ -228,17 +288,25 @@ fn change_reports_acquired_and_released_slices() {
         node.record_host_failure(NOW, &dead);
         node.handover.held.entry(DNS.into()).or_default().accepted = set(before);
         actions(&mut node);
-        let target = ServiceSlices { accepted: set(after), ..ServiceSlices::default() };
+        let target = ServiceSlices {
+            accepted: set(after),
+            ..ServiceSlices::default()
+        };
         node.apply([(DNS.into(), target)].into());
         let round = if released > 0 { node.stamp.seq + 1 } else { 0 };
         assert_eq!(node.list_round().seq, round);
         assert_eq!(node.own_claims(), claims(&[before, after].concat()));
         // Hosts that relay to this one must be notified of the acquisition immediately.
-        let is_told = |actions: &[Action]| actions.iter().any(|a| matches!(a, Action::Publish { .. }));
+        let is_told =
+            |actions: &[Action]| actions.iter().any(|a| matches!(a, Action::Publish { .. }));
         assert_eq!(is_told(&actions(&mut node)), acquired > 0);
         node.handle_commit(NOW, node.handover.change_id, true);
         assert_eq!(node.own_claims(), claims(after));
-        let moved = Event::SlicesMoved { acquired, released, owned: after.len() as u32 };
+        let moved = Event::SlicesMoved {
+            acquired,
+            released,
+            owned: after.len() as u32,
+        };
         let is_noted = actions(&mut node).contains(&Action::EmitEvent(moved));
         assert_eq!(is_noted, acquired + released > 0, "{before:?} {after:?}");
     }
@@ -247,7 +315,10 @@ fn change_reports_acquired_and_released_slices() {
 #[test]
 fn all_claimed_requires_peers_to_claim_every_slice() {
     let mut node = host(&["a", "c"]);
-    for (a, c, all) in [(&[0, 1, 2, 3][..], &[4, 5, 6][..], false), (&[0, 1, 2, 3], &[4, 5, 6, 7], true)] {
+    for (a, c, all) in [
+        (&[0, 1, 2, 3][..], &[4, 5, 6][..], false),
+        (&[0, 1, 2, 3], &[4, 5, 6, 7], true),
+    ] {
         report(&mut node, "a").claims = claims(a);
         report(&mut node, "c").claims = claims(c);
         assert_eq!(node.all_claimed(), all);
@@ -257,9 +328,16 @@ fn all_claimed_requires_peers_to_claim_every_slice() {
 #[test]
 fn keeps_only_connections_from_previous_incarnation() {
     let mut node = host(&["a", "c"]);
-    let held = ServiceSlices { accepted: set(&[1]), moving: set(&[2]), ..ServiceSlices::default() };
+    let held = ServiceSlices {
+        accepted: set(&[1]),
+        moving: set(&[2]),
+        ..ServiceSlices::default()
+    };
     node.handover.held = [(DNS.into(), held)].into();
-    let left = ServiceSlices { moving: set(&[1, 2]), ..ServiceSlices::default() };
+    let left = ServiceSlices {
+        moving: set(&[1, 2]),
+        ..ServiceSlices::default()
+    };
     assert_eq!(node.connections_only_states(), [(DNS.into(), left)].into());
 }
 
@@ -267,7 +345,9 @@ fn keeps_only_connections_from_previous_incarnation() {
 fn skips_handover_wait_when_no_slices_are_released() {
     for gives in [false, true] {
         let mut node = host(&["a"]);
-        let slice = (0..8).find(|slice| node.assigned_slices(DNS).contains(*slice) != gives).unwrap();
+        let slice = (0..8)
+            .find(|slice| node.assigned_slices(DNS).contains(*slice) != gives)
+            .unwrap();
         arrange(&mut node, slice, "accepts, patient");
         if !gives {
             node.handover.held.entry(DNS.into()).or_default().accepted = node.assigned_slices(DNS);
@@ -283,12 +363,19 @@ fn skips_handover_wait_when_no_slices_are_released() {
 fn handover_timeout_grows_with_slice_count() {
     let mut node = host(&["a"]);
     let mut patience = |services: usize, slices| {
-        node.cluster.services = (0..services).map(|n| Service::shared(format!("s{n}"))).collect();
+        node.cluster.services = (0..services)
+            .map(|n| Service::shared(format!("s{n}")))
+            .collect();
         node.cluster.slices = slices;
         node.handover_timeout().as_millis()
     };
     assert_eq!(
-        [patience(1, 8), patience(16, 1024), patience(64, 1024), patience(64, 4096)],
+        [
+            patience(1, 8),
+            patience(16, 1024),
+            patience(64, 1024),
+            patience(64, 4096)
+        ],
         [1305, 1305, 2779, 8677]
     );
 }

@@ -21,22 +21,58 @@ fn lease_expires_before_any_peer_can_take_over() {
             |p| (p.basis, p.heard) = (Some(NOW - ms(500)), NOW - ms(399)),
             300,
         ),
-        ("silent for half a lease", |p| (p.basis, p.heard) = (Some(NOW - ms(500)), NOW - ms(400)), 800),
-        ("dead", |p| (p.basis, p.alive) = (Some(NOW - ms(500)), false), 800),
-        ("deaf", |p| (p.basis, Arc::make_mut(&mut p.report).isolated) = (Some(NOW - ms(500)), true), 800),
+        (
+            "silent for half a lease",
+            |p| (p.basis, p.heard) = (Some(NOW - ms(500)), NOW - ms(400)),
+            800,
+        ),
+        (
+            "dead",
+            |p| (p.basis, p.alive) = (Some(NOW - ms(500)), false),
+            800,
+        ),
+        (
+            "deaf",
+            |p| (p.basis, Arc::make_mut(&mut p.report).isolated) = (Some(NOW - ms(500)), true),
+            800,
+        ),
         (
             "it listens, for longer than the lease runs",
             |p| (p.acked_seq, p.basis) = (None, Some(NOW - ms(150))),
             700,
         ),
-        ("it has listened", |p| (p.acked_seq, Arc::make_mut(&mut p.report).candidate) = (None, true), 0),
+        (
+            "it has listened",
+            |p| (p.acked_seq, Arc::make_mut(&mut p.report).candidate) = (None, true),
+            0,
+        ),
         // When a peer is heard from again after an expiry period plus two heartbeats, it may have failed since sending
         // its first reports.
-        ("away for less", |p| (p.basis, p.back) = (Some(NOW - ms(1069)), NOW), -269),
-        ("away for so long", |p| (p.basis, p.back) = (Some(NOW - ms(1070)), NOW), 800),
-        ("back for a moment", |p| (p.basis, p.back) = (Some(NOW - ms(1119)), NOW - ms(49)), 800),
-        ("back for good", |p| (p.basis, p.back) = (Some(NOW - ms(1120)), NOW - ms(50)), -320),
-        ("new, for a moment", |p| (p.basis, p.back) = (None, NOW - ms(49)), 800),
+        (
+            "away for less",
+            |p| (p.basis, p.back) = (Some(NOW - ms(1069)), NOW),
+            -269,
+        ),
+        (
+            "away for so long",
+            |p| (p.basis, p.back) = (Some(NOW - ms(1070)), NOW),
+            800,
+        ),
+        (
+            "back for a moment",
+            |p| (p.basis, p.back) = (Some(NOW - ms(1119)), NOW - ms(49)),
+            800,
+        ),
+        (
+            "back for good",
+            |p| (p.basis, p.back) = (Some(NOW - ms(1120)), NOW - ms(50)),
+            -320,
+        ),
+        (
+            "new, for a moment",
+            |p| (p.basis, p.back) = (None, NOW - ms(49)),
+            800,
+        ),
         ("new", |p| (p.basis, p.back) = (None, NOW - ms(50)), 700),
     ];
     for (case, change, until) in cases {
@@ -50,14 +86,29 @@ fn lease_expires_before_any_peer_can_take_over() {
 
 #[test]
 fn majority_lease_needs_acks_from_peers_that_can_take_over_alone() {
-    let cases = [(8, false, 0, 800), (8, true, 0, 100), (8, true, 400, 800), (7, false, 0, 100)];
+    let cases = [
+        (8, false, 0, 800),
+        (8, true, 0, 100),
+        (8, true, 400, 800),
+        (7, false, 0, 100),
+    ];
     for (protocol, candidate, heard_ago, until) in cases {
         let mut node = host(&["a", "c"]);
-        node.membership.details.insert("a".into(), Details { protocol, ..Details::UNKNOWN });
+        node.membership.details.insert(
+            "a".into(),
+            Details {
+                protocol,
+                ..Details::UNKNOWN
+            },
+        );
         let a = peer(&mut node, "a");
         (a.basis, a.heard) = (Some(NOW - ms(700)), NOW - ms(heard_ago));
         Arc::make_mut(&mut a.report).candidate = candidate;
-        assert_eq!(proven(&node), Some(until), "{protocol}, {candidate}, heard {heard_ago} ms ago");
+        assert_eq!(
+            proven(&node),
+            Some(until),
+            "{protocol}, {candidate}, heard {heard_ago} ms ago"
+        );
         // Exactly half of the hosts is not a majority.
         let mut node = host(&["a", "c", "d"]);
         for name in ["a", "c"] {
@@ -82,16 +133,23 @@ fn majority_lease_needs_acks_from_a_removed_host() {
 fn majority_lease_expires_before_minority_takes_over() {
     // Columns: milliseconds since the latest acknowledgement, whether the host gives notice, and the expected lease
     // expiry.
-    for (ago, gives_notice, until) in
-        [(700, false, 100), (900, false, -100), (700, true, 287), (900, true, 87)]
-    {
+    for (ago, gives_notice, until) in [
+        (700, false, 100),
+        (900, false, -100),
+        (700, true, 287),
+        (900, true, 87),
+    ] {
         let mut node = host(&["a", "c"]);
         node.update_view();
         node.agreement.complete_view_seq = if gives_notice { 0 } else { u64::MAX };
         let a = peer(&mut node, "a");
         (a.basis, a.heard_majority) = (Some(NOW - ms(ago)), Some(NOW - ms(ago)));
         Arc::make_mut(&mut a.report).candidate = true;
-        assert_eq!(proven(&node), Some(until), "{ago} ms, notice: {gives_notice}");
+        assert_eq!(
+            proven(&node),
+            Some(until),
+            "{ago} ms, notice: {gives_notice}"
+        );
     }
 }
 
@@ -100,7 +158,12 @@ fn majority_lease_is_limited_by_required_acks() {
     type Change = fn(&mut Node);
     let cases: &[(&str, &[&str], Change, Option<i64>)] = &[
         ("alone by definition", &[], |_| {}, Some(800)),
-        ("two of four others", &["a", "c", "d", "e"], |_| {}, Some(500)),
+        (
+            "two of four others",
+            &["a", "c", "d", "e"],
+            |_| {},
+            Some(500),
+        ),
         (
             "half with the first host",
             &["a", "c", "d"],
@@ -108,8 +171,18 @@ fn majority_lease_is_limited_by_required_acks() {
             Some(750),
         ),
         ("half without it", &["a", "c", "d"], |_| {}, Some(500)),
-        ("one is dead", &["a", "c", "d", "e"], |n| peer(n, "d").alive = false, Some(400)),
-        ("one has answered nothing", &["a", "c", "d", "e"], |n| peer(n, "d").basis = None, Some(400)),
+        (
+            "one is dead",
+            &["a", "c", "d", "e"],
+            |n| peer(n, "d").alive = false,
+            Some(400),
+        ),
+        (
+            "one has answered nothing",
+            &["a", "c", "d", "e"],
+            |n| peer(n, "d").basis = None,
+            Some(400),
+        ),
         (
             "one has answered for less than an expiry",
             &["a", "c", "d", "e"],
@@ -122,9 +195,24 @@ fn majority_lease_is_limited_by_required_acks() {
             |n| peer(n, "d").constant_since = NOW - ms(870),
             Some(500),
         ),
-        ("it has sent nothing of late", &["a", "c"], |n| n.lease.last_sent = Some(NOW - ms(700)), Some(100)),
-        ("about to end", &["a", "c"], |n| n.lease.last_sent = Some(NOW - ms(799)), Some(1)),
-        ("over", &["a", "c"], |n| n.lease.last_sent = Some(NOW - ms(800)), None),
+        (
+            "it has sent nothing of late",
+            &["a", "c"],
+            |n| n.lease.last_sent = Some(NOW - ms(700)),
+            Some(100),
+        ),
+        (
+            "about to end",
+            &["a", "c"],
+            |n| n.lease.last_sent = Some(NOW - ms(799)),
+            Some(1),
+        ),
+        (
+            "over",
+            &["a", "c"],
+            |n| n.lease.last_sent = Some(NOW - ms(800)),
+            None,
+        ),
     ];
     for (case, others, change, until) in cases {
         let mut node = host(others);
@@ -160,8 +248,14 @@ fn renews_lease_only_if_urgent_or_extended_by_half_a_heartbeat() {
         node.lease.granted = granted.map(|granted| NOW + ms(granted));
         peer(&mut node, "a").basis = Some(NOW + ms(proven) - ms(800));
         assert!(node.renew_lease(NOW));
-        let renewal = Action::Renew { lease_until: NOW + ms(proven) };
-        assert_eq!(actions(&mut node).contains(&renewal), renews, "{granted:?} {proven}");
+        let renewal = Action::Renew {
+            lease_until: NOW + ms(proven),
+        };
+        assert_eq!(
+            actions(&mut node).contains(&renewal),
+            renews,
+            "{granted:?} {proven}"
+        );
         // The first lease allows slices to be acquired.
         assert_eq!(node.handover.stale, granted.is_none());
     }
@@ -173,7 +267,10 @@ fn lease_expires_at_time_confirmed_by_kernel() {
         let mut node = host(&["a"]);
         node.lease.granted = Some(NOW + ms(granted));
         node.lease.renewed(NOW + ms(confirmed));
-        assert_eq!([end - 1, end].map(|at| node.lease_expired(NOW + ms(at))), [false, true]);
+        assert_eq!(
+            [end - 1, end].map(|at| node.lease_expired(NOW + ms(at))),
+            [false, true]
+        );
         // A new incarnation has not requested a lease yet.
         node.start_incarnation(NOW, 8);
         node.lease.renewed(NOW);
@@ -187,7 +284,13 @@ fn publication_times_are_kept_for_one_lease() {
     for (seq, at) in [(4, 0), (5, 1), (6, 800)] {
         lease.published(seq, NOW + ms(at), ms(800));
     }
-    assert_eq!([3, 4, 5].map(|seq| lease.time_of(seq)), [None, Some(NOW), Some(NOW + ms(1))]);
+    assert_eq!(
+        [3, 4, 5].map(|seq| lease.time_of(seq)),
+        [None, Some(NOW), Some(NOW + ms(1))]
+    );
     lease.published(7, NOW + ms(801), ms(800));
-    assert_eq!([3, 4, 5].map(|seq| lease.time_of(seq)), [None, Some(Time::default()), Some(NOW + ms(1))]);
+    assert_eq!(
+        [3, 4, 5].map(|seq| lease.time_of(seq)),
+        [None, Some(Time::default()), Some(NOW + ms(1))]
+    );
 }

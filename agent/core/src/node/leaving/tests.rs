@@ -31,7 +31,11 @@ fn leaving_host_waits_for_connections_while_a_peer_remains() {
     report(&mut node, "a").state = HostState::Leaving;
     peer(&mut node, "c").alive = false;
     node.try_to_stop(late, leaves(&node));
-    assert_eq!((leaves(&node).last, leaves(&node).since), (true, late), "it counts from then on");
+    assert_eq!(
+        (leaves(&node).last, leaves(&node).since),
+        (true, late),
+        "it counts from then on"
+    );
     node.try_to_stop(late + node.leave_timeout() - ms(1), leaves(&node));
     node.try_to_stop(late + node.leave_timeout(), leaves(&node));
     assert_eq!(node.phase, Phase::Left);
@@ -47,7 +51,11 @@ fn single_host_cluster_exits_immediately() {
 
 #[test]
 fn re_adding_host_cancels_only_config_triggered_leave() {
-    for (cause, phase) in [(Cause::Removed, true), (Cause::Outvoted, true), (Cause::Requested, false)] {
+    for (cause, phase) in [
+        (Cause::Removed, true),
+        (Cause::Outvoted, true),
+        (Cause::Requested, false),
+    ] {
         let mut node = host(&["a"]);
         node.leave(NOW, cause);
         node.cancel_config_leave();
@@ -59,7 +67,10 @@ fn re_adding_host_cancels_only_config_triggered_leave() {
 fn marks_last_resort_hosts_only_if_all_peers_support_it() {
     let marked = |node: &Node| {
         let view = node.agreement.view.clone().unwrap();
-        let last = view.members.into_iter().filter(|(_, member)| member.is_last_resort());
+        let last = view
+            .members
+            .into_iter()
+            .filter(|(_, member)| member.is_last_resort());
         last.map(|(host, _)| host).collect::<Vec<_>>()
     };
     let mut node = host(&["a", "c"]);
@@ -72,7 +83,13 @@ fn marks_last_resort_hosts_only_if_all_peers_support_it() {
     node.update_view();
     assert_eq!(marked(&node), [""; 0], "the others speak protocol 7");
     for name in ["a", "c"] {
-        node.membership.details.insert(name.into(), Details { protocol: 8, ..Details::UNKNOWN });
+        node.membership.details.insert(
+            name.into(),
+            Details {
+                protocol: 8,
+                ..Details::UNKNOWN
+            },
+        );
     }
     node.agreement.stale = true;
     node.update_view();
@@ -88,19 +105,29 @@ fn leave_timeout_is_longer_when_a_peer_is_about_to_serve() {
     report(&mut node, "a").candidate = true;
     assert_eq!(node.leave_timeout(), node.expiry() * 3);
     report(&mut node, "a").state = HostState::Serving;
-    assert_eq!(node.leave_timeout(), node.expiry() * 3, "it has yet to take over");
+    assert_eq!(
+        node.leave_timeout(),
+        node.expiry() * 3,
+        "it has yet to take over"
+    );
 }
 
 #[test]
 fn leaving_host_yields_to_hosts_with_other_protocol_version() {
-    for (part, takes) in
-        [(ServingRole::None, true), (ServingRole::Candidate, false), (ServingRole::Serving, false)]
-    {
+    for (part, takes) in [
+        (ServingRole::None, true),
+        (ServingRole::Candidate, false),
+        (ServingRole::Serving, false),
+    ] {
         let mut node = busy(&["a"]);
         peer(&mut node, "a").alive = false;
         node.quorum.majority_heard = NOW - ms(5000);
         node.handle_other_version(NOW, "a".into(), part, true);
         node.step(NOW, false);
-        assert_eq!(!node.handover.held["dns"].accepted.is_empty(), takes, "{part:?}");
+        assert_eq!(
+            !node.handover.held["dns"].accepted.is_empty(),
+            takes,
+            "{part:?}"
+        );
     }
 }

@@ -7,12 +7,24 @@ use crate::slice_states::ServiceSlices;
 
 fn assert_needs(rule: Mutation, holds: impl Fn(Node) -> bool) {
     assert!(holds(host(&["a"])), "it does not hold with all rules");
-    assert!(!holds(Node { mutation: Some(rule), ..host(&["a"]) }), "it also holds with {rule:?}");
+    assert!(
+        !holds(Node {
+            mutation: Some(rule),
+            ..host(&["a"])
+        }),
+        "it also holds with {rule:?}"
+    );
 }
 
 fn relay_to_peer(node: &mut Node, slice: u32) {
     let relaying = [("a".into(), set(&[slice]))].into();
-    node.handover.held.insert("dns".into(), ServiceSlices { relaying, ..ServiceSlices::default() });
+    node.handover.held.insert(
+        "dns".into(),
+        ServiceSlices {
+            relaying,
+            ..ServiceSlices::default()
+        },
+    );
 }
 
 #[test]
@@ -27,10 +39,14 @@ fn slice_that_is_taken_back_during_its_relay_resets_nothing() {
 #[test]
 fn slice_that_was_handed_over_is_not_relayed_again() {
     assert_needs(Mutation::ForgetHandedOver, |mut node| {
-        let slice = (0..8).find(|slice| !node.assigned_slices("dns").contains(*slice)).unwrap();
+        let slice = (0..8)
+            .find(|slice| !node.assigned_slices("dns").contains(*slice))
+            .unwrap();
         relay_to_peer(&mut node, slice);
         node.handover.handed.insert("dns".into(), set(&[slice]));
-        crate::node::testing::report(&mut node, "a").ready.insert("dns".into(), set(&[slice]));
+        crate::node::testing::report(&mut node, "a")
+            .ready
+            .insert("dns".into(), set(&[slice]));
         node.target("dns", true).all_relaying().is_empty()
     });
 }

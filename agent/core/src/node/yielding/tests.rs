@@ -3,8 +3,14 @@ use super::*;
 use crate::delivery::PerVersion;
 use crate::grade::Answered;
 
-const ANSWERED: Answered = PerVersion { v4: Some(true), v6: None };
-const FAILING: Answered = PerVersion { v4: Some(false), v6: None };
+const ANSWERED: Answered = PerVersion {
+    v4: Some(true),
+    v6: None,
+};
+const FAILING: Answered = PerVersion {
+    v4: Some(false),
+    v6: None,
+};
 const UNKNOWN: Answered = PerVersion { v4: None, v6: None };
 
 #[derive(Debug, PartialEq)]
@@ -17,11 +23,20 @@ enum Decision {
 /// Returns a host whose probes have just got the result `own`, and whose peers have reported `theirs`.
 fn graded(peers: &[&str], own: Answered, theirs: Answered) -> Node {
     let mut node = host(peers);
-    let grade = Grade { probes: theirs, ..Grade::default() };
+    let grade = Grade {
+        probes: theirs,
+        ..Grade::default()
+    };
     for details in node.membership.details.values_mut() {
         details.grade = grade;
     }
-    node.set_probes(NOW, ProbeState { answered: own, ..ProbeState::default() });
+    node.set_probes(
+        NOW,
+        ProbeState {
+            answered: own,
+            ..ProbeState::default()
+        },
+    );
     node.update_connectivity(NOW, false);
     node
 }
@@ -87,24 +102,36 @@ fn silent_peer_counts_for_as_long_as_the_evidence_allows() {
 fn quorum_leaves_if_the_better_peer_is_out_of_the_view() {
     let mut node = graded(&["a", "c"], FAILING, ANSWERED);
     node.membership.details.get_mut("c").unwrap().grade.probes = FAILING;
-    assert_eq!([1999, 2000].map(|at| decision(&mut node, at, &["c"])), [Decision::Serves, Decision::Leaves]);
+    assert_eq!(
+        [1999, 2000].map(|at| decision(&mut node, at, &["c"])),
+        [Decision::Serves, Decision::Leaves]
+    );
 }
 
 #[test]
 fn peer_that_failed_earlier_counts_only_once_nothing_has_arrived_for_long() {
     let mut node = graded(&["a"], FAILING, ANSWERED);
     peer(&mut node, "a").heard = NOW - ms(2801);
-    assert_eq!([10_439, 10_440].map(|at| decision(&mut node, at, &[])), [Decision::Serves, Decision::Leaves]);
+    assert_eq!(
+        [10_439, 10_440].map(|at| decision(&mut node, at, &[])),
+        [Decision::Serves, Decision::Leaves]
+    );
 }
 
 #[test]
 fn host_does_not_yield_to_a_peer_that_cannot_take_over() {
     type Change = fn(&mut Node);
     let changes: [(&str, Change); 5] = [
-        ("leaving", |node| report(node, "a").state = HostState::Leaving),
-        ("no VIP traffic", |node| report(node, "a").no_delivery = true),
+        ("leaving", |node| {
+            report(node, "a").state = HostState::Leaving
+        }),
+        ("no VIP traffic", |node| {
+            report(node, "a").no_delivery = true
+        }),
         ("other config", |node| report(node, "a").config.0[0] += 1),
-        ("witness", |node| node.cluster.services[0].hosts = [("b".into(), None)].into()),
+        ("witness", |node| {
+            node.cluster.services[0].hosts = [("b".into(), None)].into()
+        }),
         ("no quorum", |node| {
             (node.partition, report(node, "a").state) = (Partition::Majority, HostState::Joining)
         }),
@@ -118,9 +145,18 @@ fn host_does_not_yield_to_a_peer_that_cannot_take_over() {
 
 #[test]
 fn fault_in_one_ip_version_never_leaves_the_view() {
-    let both = |v6| PerVersion { v4: Some(true), v6: Some(v6) };
-    assert_eq!(decision(&mut graded(&["a"], both(false), both(true)), 300, &[]), Decision::Serves);
-    assert_eq!(decision(&mut graded(&["a"], both(false), both(true)), 2000, &["a"]), Decision::HandsOver);
+    let both = |v6| PerVersion {
+        v4: Some(true),
+        v6: Some(v6),
+    };
+    assert_eq!(
+        decision(&mut graded(&["a"], both(false), both(true)), 300, &[]),
+        Decision::Serves
+    );
+    assert_eq!(
+        decision(&mut graded(&["a"], both(false), both(true)), 2000, &["a"]),
+        Decision::HandsOver
+    );
 }
 
 #[test]
@@ -135,7 +171,11 @@ fn previous_release_counts_while_it_serves_and_its_router_replies() {
         details.probe_results.routers = [("192.0.2.1".into(), replies)].into();
         *details = details.clone().limited_to(9);
         report(&mut node, "a").state = state;
-        assert_eq!(decision(&mut node, 300, &[]), expected, "{state:?} {replies}");
+        assert_eq!(
+            decision(&mut node, 300, &[]),
+            expected,
+            "{state:?} {replies}"
+        );
     }
 }
 
@@ -145,18 +185,29 @@ fn grades_are_part_of_the_view_only_if_every_host_knows_them() {
         let mut node = host(&["a", "c"]);
         node.membership.details.get_mut("c").unwrap().protocol = protocol_version;
         let before = node.vote();
-        node.set_grade(Grade { is_held_down: true, ..Grade::default() });
+        node.set_grade(Grade {
+            is_held_down: true,
+            ..Grade::default()
+        });
         node.update_view();
         node.update_tables();
-        assert_eq!((node.vote() != before, node.assigned_slices("dns").is_empty()), (is_ranked, is_ranked));
+        assert_eq!(
+            (
+                node.vote() != before,
+                node.assigned_slices("dns").is_empty()
+            ),
+            (is_ranked, is_ranked)
+        );
     }
 }
 
 #[test]
 fn host_rejoins_on_steady_acknowledgements_unless_no_peer_serves() {
-    for (lease_ms, state, after_ms) in
-        [(800, HostState::Serving, 1000), (3000, HostState::Serving, 3000), (800, HostState::Joining, 200)]
-    {
+    for (lease_ms, state, after_ms) in [
+        (800, HostState::Serving, 1000),
+        (3000, HostState::Serving, 3000),
+        (800, HostState::Joining, 200),
+    ] {
         let mut node = host(&["a"]);
         (node.timing.lease, report(&mut node, "a").state) = (ms(lease_ms), state);
         node.isolation.isolated = true;
@@ -168,7 +219,11 @@ fn host_rejoins_on_steady_acknowledgements_unless_no_peer_serves() {
             node.update_isolation(NOW + ms(*at));
             !node.is_isolated()
         };
-        assert_eq!((100..9000).step_by(100).find(rejoins), Some(after_ms), "{lease_ms} {state:?}");
+        assert_eq!(
+            (100..9000).step_by(100).find(rejoins),
+            Some(after_ms),
+            "{lease_ms} {state:?}"
+        );
     }
 }
 
@@ -186,7 +241,14 @@ fn switch_frames_do_not_end_isolation() {
 fn host_does_not_begin_to_yield_while_the_router_is_returning() {
     for (after_ms, acking) in [(300, &[][..]), (2000, &["a"])] {
         let mut node = graded(&["a"], FAILING, ANSWERED);
-        node.set_probes(NOW, ProbeState { answered: FAILING, is_improving: true, is_dual_stack: false });
+        node.set_probes(
+            NOW,
+            ProbeState {
+                answered: FAILING,
+                is_improving: true,
+                is_dual_stack: false,
+            },
+        );
         assert_eq!(decision(&mut node, after_ms, acking), Decision::Serves);
     }
 }
@@ -196,8 +258,18 @@ fn host_does_not_begin_to_yield_while_the_router_is_returning() {
 fn only_a_new_reply_counts_as_a_received_frame() {
     let mut node = host(&["a"]);
     let mut last_frame = |at_ms, v4, v6| {
-        let answered = PerVersion { v4: Some(v4), v6: Some(v6) };
-        node.set_probes(NOW + ms(at_ms), ProbeState { answered, is_improving: false, is_dual_stack: true });
+        let answered = PerVersion {
+            v4: Some(v4),
+            v6: Some(v6),
+        };
+        node.set_probes(
+            NOW + ms(at_ms),
+            ProbeState {
+                answered,
+                is_improving: false,
+                is_dual_stack: true,
+            },
+        );
         node.isolation.last_frame.since(NOW)
     };
     assert_eq!(last_frame(100, true, true), ms(100));

@@ -13,7 +13,9 @@ impl Agent {
     /// timeout.
     pub fn leave(&mut self, now: Time, by_supervisor: bool) {
         self.requests.is_stopped |= by_supervisor;
-        self.requests.stop_deadline.get_or_insert(now + self.configs.active().timing.stop_timeout());
+        self.requests
+            .stop_deadline
+            .get_or_insert(now + self.configs.active().timing.stop_timeout());
         self.handle(now, Input::Leave);
     }
 
@@ -29,7 +31,10 @@ impl Agent {
 
     /// Makes a stopping agent give up its open connections now.
     pub fn end_stop_wait(&mut self, now: Time) {
-        self.requests.stop_deadline = self.requests.stop_deadline.map(|deadline| deadline.min(now));
+        self.requests.stop_deadline = self
+            .requests
+            .stop_deadline
+            .map(|deadline| deadline.min(now));
     }
 
     /// Once the deadline has passed, tells the core that no connection is left. It then finishes the handover as usual,
@@ -40,12 +45,28 @@ impl Agent {
             self.requests.stop_deadline = None;
             self.requests.abandoned.clear();
         }
-        let is_overdue = self.requests.stop_deadline.is_some_and(|deadline| now >= deadline);
-        if is_overdue && self.moving_slices().values().any(|slices| !slices.is_empty()) {
+        let is_overdue = self
+            .requests
+            .stop_deadline
+            .is_some_and(|deadline| now >= deadline);
+        if is_overdue
+            && self
+                .moving_slices()
+                .values()
+                .any(|slices| !slices.is_empty())
+        {
             for (service, slices) in self.moving_slices().clone() {
-                self.requests.abandoned.extend(slices.into_keys().map(|slice| (service.clone(), slice)));
+                self.requests
+                    .abandoned
+                    .extend(slices.into_keys().map(|slice| (service.clone(), slice)));
             }
-            self.handle(now, Input::Scanned(ConntrackScan { at: now, ..ConntrackScan::default() }));
+            self.handle(
+                now,
+                Input::Scanned(ConntrackScan {
+                    at: now,
+                    ..ConntrackScan::default()
+                }),
+            );
         }
     }
 }

@@ -42,9 +42,15 @@ impl PathTest {
     }
 
     pub(super) fn record_packet(&mut self, packet: Packet, client_port: u16) {
-        if self.request.is_some_and(|it| it.client_port == client_port && it.step.packets().contains(&packet))
+        if self
+            .request
+            .is_some_and(|it| it.client_port == client_port && it.step.packets().contains(&packet))
         {
-            *if packet == Packet::Datagram { &mut self.has_datagram } else { &mut self.has_segment } = true;
+            *if packet == Packet::Datagram {
+                &mut self.has_datagram
+            } else {
+                &mut self.has_segment
+            } = true;
         }
     }
 
@@ -83,23 +89,40 @@ impl PathTest {
 
     fn open(&self, ports: &[u16], client_port: u16) -> Option<Request> {
         let port = *ports.get(self.port_index.checked_rem(ports.len())?)?;
-        Some(Request { step: Step::Open, client_port, port })
+        Some(Request {
+            step: Step::Open,
+            client_port,
+            port,
+        })
     }
 
     fn after_open(&mut self, request: Request, ports: &[u16], client_port: u16) -> Option<Request> {
         if self.has_segment {
             (self.misses, self.lost_syns) = (0, 0);
-            return Some(Request { step: Step::Complete, ..request });
+            return Some(Request {
+                step: Step::Complete,
+                ..request
+            });
         }
-        self.misses = if self.has_datagram { 0 } else { self.misses + 1 };
+        self.misses = if self.has_datagram {
+            0
+        } else {
+            self.misses + 1
+        };
         self.lost_syns += 1;
         self.port_index += usize::from(self.lost_syns >= ATTEMPTS_PER_PORT);
         let limit = ATTEMPTS.max(ATTEMPTS_PER_PORT + ports.len());
         self.outcome = Some(if self.misses >= limit {
-            Outcome::Failed { cause: Cause::SourceFilter, breaks_connections: true }
+            Outcome::Failed {
+                cause: Cause::SourceFilter,
+                breaks_connections: true,
+            }
         } else if self.has_datagram && self.lost_syns >= limit * 2 {
             // The ports in use may not have been tried, so this does not justify resetting anything.
-            Outcome::Failed { cause: Cause::TcpBlocked, breaks_connections: false }
+            Outcome::Failed {
+                cause: Cause::TcpBlocked,
+                breaks_connections: false,
+            }
         } else {
             return self.open(ports, client_port);
         });
@@ -109,18 +132,37 @@ impl PathTest {
     fn after_complete(&mut self, request: Request, client_port: u16) -> Option<Request> {
         if self.has_segment {
             (self.misses, self.outcome) = (0, Some(Outcome::Passed));
-            return Some(Request { step: Step::Close, ..request });
+            return Some(Request {
+                step: Step::Close,
+                ..request
+            });
         }
-        let is_known = matches!(self.outcome, Some(Outcome::Failed { cause: Cause::StatefulFirewall, .. }));
+        let is_known = matches!(
+            self.outcome,
+            Some(Outcome::Failed {
+                cause: Cause::StatefulFirewall,
+                ..
+            })
+        );
         self.misses += 1;
-        if self.misses < if is_known { ATTEMPTS_TO_CONFIRM } else { ATTEMPTS } {
+        if self.misses
+            < if is_known {
+                ATTEMPTS_TO_CONFIRM
+            } else {
+                ATTEMPTS
+            }
+        {
             return Some(request);
         }
         if !is_known {
             self.blame_firewall(false);
         }
         self.misses = 0;
-        Some(Request { step: Step::Resume, client_port, ..request })
+        Some(Request {
+            step: Step::Resume,
+            client_port,
+            ..request
+        })
     }
 
     /// Linux's conntrack drops the rest of a handshake whose SYN-ACK it has not seen, but by default it adopts a
@@ -132,11 +174,17 @@ impl PathTest {
         }
         self.blame_firewall(!self.has_segment);
         self.misses = 0;
-        Some(Request { step: Step::Close, ..request })
+        Some(Request {
+            step: Step::Close,
+            ..request
+        })
     }
 
     fn blame_firewall(&mut self, breaks_connections: bool) {
-        self.outcome = Some(Outcome::Failed { cause: Cause::StatefulFirewall, breaks_connections });
+        self.outcome = Some(Outcome::Failed {
+            cause: Cause::StatefulFirewall,
+            breaks_connections,
+        });
     }
 }
 
@@ -167,17 +215,26 @@ mod tests {
                 let sent = self.test.request();
                 if let Some(request) = sent {
                     let has_syn_ack = self.syn_acks.contains(&request.client_port);
-                    for packet in
-                        request.step.packets().iter().filter(|it| passes(request, **it, has_syn_ack))
+                    for packet in request
+                        .step
+                        .packets()
+                        .iter()
+                        .filter(|it| passes(request, **it, has_syn_ack))
                     {
                         self.test.record_packet(*packet, request.client_port);
                     }
                 }
                 if !self.round.is_multiple_of(lost_probe) {
                     let now = Time::from_millis(u64::from(self.round) * 200);
-                    let reply =
-                        self.test.record_probe(now, Some(self.round), sent, &PORTS, self.round as u16);
-                    self.syn_acks.extend(reply.map(|request| request.client_port));
+                    let reply = self.test.record_probe(
+                        now,
+                        Some(self.round),
+                        sent,
+                        &PORTS,
+                        self.round as u16,
+                    );
+                    self.syn_acks
+                        .extend(reply.map(|request| request.client_port));
                 }
             }
             self.test.outcome()
@@ -189,7 +246,10 @@ mod tests {
     }
 
     fn failed(cause: Cause, breaks_connections: bool) -> Option<Outcome> {
-        Some(Outcome::Failed { cause, breaks_connections })
+        Some(Outcome::Failed {
+            cause,
+            breaks_connections,
+        })
     }
 
     #[test]
@@ -209,14 +269,18 @@ mod tests {
 
     #[test]
     fn one_open_port_is_enough() {
-        let passes = |request: Request, packet, _| request.port == 443 && packet != Packet::Datagram;
+        let passes =
+            |request: Request, packet, _| request.port == 443 && packet != Packet::Datagram;
         assert_eq!(Link::default().run(passes), Some(Outcome::Passed));
     }
 
     #[test]
     fn closed_tcp_ports_are_not_a_source_filter() {
         let passes = |_, packet, _| packet == Packet::Datagram;
-        assert_eq!(Link::default().run(passes), failed(Cause::TcpBlocked, false));
+        assert_eq!(
+            Link::default().run(passes),
+            failed(Cause::TcpBlocked, false)
+        );
     }
 
     #[test]
@@ -230,7 +294,10 @@ mod tests {
         let mut link = Link::default();
         let adopts = |request: Request, _, _| request.step != Step::Complete;
         assert_eq!(link.run(adopts), failed(Cause::StatefulFirewall, false));
-        assert_eq!(link.run(|_, packet, _| packet != Packet::Ack), failed(Cause::StatefulFirewall, true));
+        assert_eq!(
+            link.run(|_, packet, _| packet != Packet::Ack),
+            failed(Cause::StatefulFirewall, true)
+        );
         assert_eq!(link.run(|_, _, _| true), Some(Outcome::Passed));
     }
 

@@ -45,7 +45,12 @@ fn one_working_network_is_sufficient() {
         net.heartbeats(20);
         for other in 1..5 {
             let links = [(0, other), (other, 0)];
-            if frames { &mut net.frames_cut } else { &mut net.datagrams_cut }.extend(links);
+            if frames {
+                &mut net.frames_cut
+            } else {
+                &mut net.datagrams_cut
+            }
+            .extend(links);
         }
         for beat in 0..30 {
             net.heartbeat();
@@ -53,7 +58,10 @@ fn one_working_network_is_sufficient() {
         }
         // A host that starts in the meantime also receives everything.
         net.hosts[0] = net.start(0, 77, 5);
-        net.reports[0].stamp = Stamp { incarnation: 2000, seq: 0 };
+        net.reports[0].stamp = Stamp {
+            incarnation: 2000,
+            seq: 0,
+        };
         net.reports[0].heard.clear();
         net.heard[0].clear();
         net.heartbeats(8);
@@ -110,7 +118,9 @@ fn large_cluster_falls_back_to_datagrams_when_broadcasts_fail() {
         let mut net = Net::new(40);
         net.heartbeats(10);
         let pairs = (0..40).flat_map(|from| (0..40).map(move |to| (from, to)));
-        net.frames_cut = pairs.filter(|&(from, to)| !trunk_alone || (from < 20) != (to < 20)).collect();
+        net.frames_cut = pairs
+            .filter(|&(from, to)| !trunk_alone || (from < 20) != (to < 20))
+            .collect();
         // Create a new body that no host behind the failed link has received.
         net.reports[0].weight = 7;
         for _ in 0..10 {
@@ -158,7 +168,9 @@ fn stalled_host_in_large_cluster_limits_datagrams_unless_broadcasts_fail() {
     for broadcasts_pass in [true, false] {
         let mut net = Net::new(20);
         if !broadcasts_pass {
-            net.frames_cut = (0..20).flat_map(|from| (0..20).map(move |to| (from, to))).collect();
+            net.frames_cut = (0..20)
+                .flat_map(|from| (0..20).map(move |to| (from, to)))
+                .collect();
         }
         net.heartbeats(30);
         for _ in 0..4 {
@@ -167,7 +179,11 @@ fn stalled_host_in_large_cluster_limits_datagrams_unless_broadcasts_fail() {
         }
         net.last.clear();
         net.heartbeat_of(0, &Recipients::All);
-        let datagrams = net.last.iter().filter(|(from, to, _)| *from == 0 && to.is_some()).count();
+        let datagrams = net
+            .last
+            .iter()
+            .filter(|(from, to, _)| *from == 0 && to.is_some())
+            .count();
         assert_eq!(datagrams, if broadcasts_pass { UNKNOWN_BATCH } else { 19 });
         net.heartbeat();
         net.ensure_all_heard(0);
@@ -180,7 +196,9 @@ fn rapidly_changing_bodies_do_not_trigger_small_mtu_fallback() {
     let mut net = Net::new(20);
     net.heartbeats(20);
     net.narrow = Some((2, 500));
-    net.reports[0].claims = (0..8).map(|n| (format!("s{n}"), (0..1024).step_by(3).collect())).collect();
+    net.reports[0].claims = (0..8)
+        .map(|n| (format!("s{n}"), (0..1024).step_by(3).collect()))
+        .collect();
     for weight in 2..12 {
         net.reports[0].weight = weight;
         net.heartbeats(2);
@@ -188,7 +206,9 @@ fn rapidly_changing_bodies_do_not_trigger_small_mtu_fallback() {
     assert_eq!(net.hosts[0].small_mtu_hosts(at(net.now)).count(), 0);
     net.heartbeats(8);
     assert_eq!(
-        net.hosts[0].small_mtu_hosts(at(net.now)).collect::<Vec<_>>(),
+        net.hosts[0]
+            .small_mtu_hosts(at(net.now))
+            .collect::<Vec<_>>(),
         ["h2"],
         "it misses one that stays"
     );
@@ -202,7 +222,9 @@ fn host_with_small_mtu_receives_every_change() {
     net.narrow = Some((2, 500));
     for step in 0..3u32 {
         let third = |n: u32| {
-            (0..1024u32).filter(|slice| slice * (2 * n + 7) % 1021 % 3 == step).collect::<SliceSet>()
+            (0..1024u32)
+                .filter(|slice| slice * (2 * n + 7) % 1021 % 3 == step)
+                .collect::<SliceSet>()
         };
         net.reports[0].claims = (0..8).map(|n| (format!("s{n}"), third(n))).collect();
         net.heartbeats(if step == 0 { 10 } else { 2 });
@@ -227,5 +249,10 @@ fn restarted_agent_receives_final_message_of_departed_host() {
         net.now += INTERVAL_MS;
         (0..2).for_each(|host| net.heartbeat_of(host, &Recipients::All));
     }
-    assert_eq!(net.heard[0].get(&name(2)).map(|(heard, _)| heard.report.state), Some(HostState::Left));
+    assert_eq!(
+        net.heard[0]
+            .get(&name(2))
+            .map(|(heard, _)| heard.report.state),
+        Some(HostState::Left)
+    );
 }

@@ -37,7 +37,11 @@ pub struct Input {
 impl Input {
     /// Appends a file given on the command line, and returns its text with the included files inserted.
     pub fn read(&mut self, file: &Path, includes: bool) -> Result<String> {
-        let path = if file == Path::new("-") { Path::new("/dev/stdin") } else { file };
+        let path = if file == Path::new("-") {
+            Path::new("/dev/stdin")
+        } else {
+            file
+        };
         let opened = File::open(path).map_err(|e| usage!("cannot read {}: {e}", file.display()))?;
         let start = self.text.len();
         self.is_peer = !self.parts.is_empty();
@@ -53,7 +57,8 @@ impl Input {
         let read = opened.take(room as u64 + 1).read_to_end(&mut bytes);
         self.bytes_read += read.map_err(|e| usage!("cannot read {}: {e}", file.display()))?;
         ensure_size(file, self.bytes_read)?;
-        self.open.push(file.canonicalize().unwrap_or_else(|_| file.to_owned()));
+        self.open
+            .push(file.canonicalize().unwrap_or_else(|_| file.to_owned()));
         self.parts.push((self.lines, file.to_owned(), 0));
         for (index, line) in decode(bytes).lines().enumerate() {
             let Some(((own, keyword, pattern), outer)) = parse_include(line).zip(conditions) else {
@@ -82,28 +87,47 @@ impl Input {
         pattern: &str,
         conditions: &str,
     ) -> Result<()> {
-        let refuse = |what: String| usage!("nothing was imported: {}:{}: {what}", file.display(), index + 1);
+        let refuse = |what: String| {
+            usage!(
+                "nothing was imported: {}:{}: {what}",
+                file.display(),
+                index + 1
+            )
+        };
         let too_many = || {
             refuse(format!(
-                "more than {MAX_INCLUDED_FILES} files are included, which is the limit. Narrow the pattern"
+                "more than {MAX_INCLUDED_FILES} files are included, which is the limit. Narrow \
+                 the pattern"
             ))
         };
-        let in_copy = (self.copy.clone().zip(pattern.strip_prefix(CONFIG_DIRECTORY)))
-            .filter(|(copy, pattern)| !is_left_behind(Path::new(CONFIG_DIRECTORY), copy, pattern));
+        let in_copy = (self
+            .copy
+            .clone()
+            .zip(pattern.strip_prefix(CONFIG_DIRECTORY)))
+        .filter(|(copy, pattern)| !is_left_behind(Path::new(CONFIG_DIRECTORY), copy, pattern));
         let (directory, pattern) =
             in_copy.unwrap_or((file.parent().unwrap_or(Path::new("")).to_owned(), pattern));
         if self.is_peer && pattern.starts_with('/') {
             let what = format!(
-                "{pattern} was read from this machine, although this is another node's file. If the nodes' copies differ, copy \
-                 each node's {CONFIG_DIRECTORY} to a directory of its own, and import the keepalived.conf in it"
+                "{pattern} was read from this machine, although this is another node's file. If \
+                 the nodes' copies differ, copy each node's {CONFIG_DIRECTORY} to a directory of \
+                 its own, and import the keepalived.conf in it"
             );
-            self.doubtful_includes.push(Note { line: Some(index + 1), what }.at(&file.display().to_string()));
+            self.doubtful_includes.push(
+                Note {
+                    line: Some(index + 1),
+                    what,
+                }
+                .at(&file.display().to_string()),
+            );
         }
         for pattern in expand_braces(pattern).ok_or_else(too_many)? {
             let mut paths = glob(&directory, &pattern);
             let literal = directory.join(&pattern);
             // A wildcard may match nothing, but a missing file or directory was probably not copied from the node.
-            let has_directory = literal.parent().is_some_and(|parent| Path::new(".").join(parent).is_dir());
+            let has_directory = literal
+                .parent()
+                .is_some_and(|parent| Path::new(".").join(parent).is_dir());
             if paths.is_empty() && !(has_directory && pattern.contains(['*', '?', '['])) {
                 paths.push(literal);
             }
@@ -112,7 +136,10 @@ impl Input {
                 return Err(too_many());
             }
             for path in paths.iter().filter(|path| !path.is_dir()) {
-                if path.canonicalize().is_ok_and(|path| self.open.contains(&path)) {
+                if path
+                    .canonicalize()
+                    .is_ok_and(|path| self.open.contains(&path))
+                {
                     return Err(refuse(format!(
                         "{} includes itself, directly or through other files. Narrow the pattern",
                         path.display()
@@ -120,7 +147,8 @@ impl Input {
                 }
                 if self.open.len() > MAX_INCLUDE_DEPTH {
                     return Err(refuse(format!(
-                        "includes are nested more than {MAX_INCLUDE_DEPTH} levels deep, which is the limit"
+                        "includes are nested more than {MAX_INCLUDE_DEPTH} levels deep, which is \
+                         the limit"
                     )));
                 }
                 // Opening a FIFO would block.
@@ -145,21 +173,36 @@ impl Input {
                 .map(|(_, file, _)| file.display().to_string())
                 .unwrap_or_default());
         };
-        let part = self.parts.partition_point(|(first, ..)| *first < line).saturating_sub(1);
-        let Some((first, file, own)) = self.parts.get(part) else { return note.at("") };
-        Note { line: Some(line - first + own), what: note.what.clone() }.at(&file.display().to_string())
+        let part = self
+            .parts
+            .partition_point(|(first, ..)| *first < line)
+            .saturating_sub(1);
+        let Some((first, file, own)) = self.parts.get(part) else {
+            return note.at("");
+        };
+        Note {
+            line: Some(line - first + own),
+            what: note.what.clone(),
+        }
+        .at(&file.display().to_string())
     }
 }
 
 /// Returns the directory of a file, if it seems to be a copy of a node's `/etc/keepalived`.
 pub fn copied_directory(file: &Path) -> Option<PathBuf> {
-    file.parent().filter(|_| file.ends_with("keepalived.conf")).map(Path::to_owned)
+    file.parent()
+        .filter(|_| file.ends_with("keepalived.conf"))
+        .map(Path::to_owned)
 }
 
 /// Returns whether a pattern matches files only in the original directory, because just the main file was copied.
 fn is_left_behind(original: &Path, copy: &Path, pattern: &str) -> bool {
-    let has_match =
-        |directory| expand_braces(pattern).into_iter().flatten().any(|it| !glob(directory, &it).is_empty());
+    let has_match = |directory| {
+        expand_braces(pattern)
+            .into_iter()
+            .flatten()
+            .any(|it| !glob(directory, &it).is_empty())
+    };
     !has_match(copy) && has_match(original)
 }
 
@@ -168,7 +211,8 @@ fn ensure_size(file: &Path, bytes: usize) -> Result<()> {
         return Ok(());
     }
     Err(usage!(
-        "nothing was imported: {} takes the input past the limit of {} MiB. Check that it is the right file",
+        "nothing was imported: {} takes the input past the limit of {} MiB. Check that it is the \
+         right file",
         file.display(),
         MAX_INPUT_BYTES >> 20
     ))
@@ -186,10 +230,17 @@ fn decode(bytes: Vec<u8>) -> String {
 /// Splits an `include` line into its `@HOST ` condition, which may be empty, its keyword and its pattern.
 fn parse_include(line: &str) -> Option<(&str, &str, &str)> {
     let line = line.trim();
-    let statement =
-        if line.starts_with('@') { line.split_once(char::is_whitespace)?.1.trim_start() } else { line };
+    let statement = if line.starts_with('@') {
+        line.split_once(char::is_whitespace)?.1.trim_start()
+    } else {
+        line
+    };
     let (keyword, pattern) = statement.split_once(char::is_whitespace)?;
-    matches!(keyword.strip_prefix("include")?, "" | "r" | "m" | "w" | "b" | "a").then_some(())?;
+    matches!(
+        keyword.strip_prefix("include")?,
+        "" | "r" | "m" | "w" | "b" | "a"
+    )
+    .then_some(())?;
     let pattern = pattern.trim_start();
     let pattern = match pattern.strip_prefix('"') {
         Some(quoted) => quoted.split('"').next()?,
@@ -202,13 +253,23 @@ fn parse_include(line: &str) -> Option<(&str, &str, &str)> {
 fn expand_braces(pattern: &str) -> Option<Vec<String>> {
     let (mut waiting, mut done) = (vec![pattern.to_owned()], Vec::new());
     for _ in 0..2 * MAX_INCLUDED_FILES {
-        let Some(pattern) = waiting.pop() else { return Some(done) };
+        let Some(pattern) = waiting.pop() else {
+            return Some(done);
+        };
         match split_braces(&pattern) {
-            Some(_) if pattern.len() > libc::PATH_MAX as usize || waiting.len() > MAX_INCLUDED_FILES => {
+            Some(_)
+                if pattern.len() > libc::PATH_MAX as usize
+                    || waiting.len() > MAX_INCLUDED_FILES =>
+            {
                 return None;
             }
             Some((before, choices, after)) => {
-                waiting.extend(choices.iter().rev().map(|choice| format!("{before}{choice}{after}")));
+                waiting.extend(
+                    choices
+                        .iter()
+                        .rev()
+                        .map(|choice| format!("{before}{choice}{after}")),
+                );
             }
             None => done.push(pattern),
         }
@@ -239,16 +300,30 @@ fn split_braces(pattern: &str) -> Option<(&str, Vec<&str>, &str)> {
 
 /// Returns the paths that match a pattern, sorted by name. Like keepalived, this uses glob(3).
 fn glob(directory: &Path, pattern: &str) -> Vec<PathBuf> {
-    let escape = |byte: &u8| br"*?[\".contains(byte).then_some(b'\\').into_iter().chain([*byte]);
-    let directory: Vec<u8> = directory.as_os_str().as_bytes().iter().flat_map(escape).collect();
+    let escape = |byte: &u8| {
+        br"*?[\"
+            .contains(byte)
+            .then_some(b'\\')
+            .into_iter()
+            .chain([*byte])
+    };
+    let directory: Vec<u8> = directory
+        .as_os_str()
+        .as_bytes()
+        .iter()
+        .flat_map(escape)
+        .collect();
     let pattern = Path::new(OsStr::from_bytes(&directory)).join(pattern);
-    let Ok(pattern) = CString::new(pattern.as_os_str().as_bytes()) else { return Vec::new() };
+    let Ok(pattern) = CString::new(pattern.as_os_str().as_bytes()) else {
+        return Vec::new();
+    };
     // SAFETY: all zeros is an empty `glob_t`. `glob` fills it with `gl_pathc` valid strings, which are copied before
     // `globfree` releases them.
     unsafe {
         let mut found: libc::glob_t = std::mem::zeroed();
         libc::glob(pattern.as_ptr(), 0, None, &raw mut found);
-        let path = |index| OsStr::from_bytes(CStr::from_ptr(*found.gl_pathv.add(index)).to_bytes()).into();
+        let path =
+            |index| OsStr::from_bytes(CStr::from_ptr(*found.gl_pathv.add(index)).to_bytes()).into();
         let paths = (0..found.gl_pathc).map(path).collect();
         libc::globfree(&raw mut found);
         paths
@@ -272,24 +347,46 @@ mod tests {
         }
         let mut input = Input::default();
         let text = input.read(&directory.path().join(files[0].0), true);
-        (text.map(|text| text.replace(&format!("{}/", directory.path().display()), "")), input)
+        (
+            text.map(|text| text.replace(&format!("{}/", directory.path().display()), "")),
+            input,
+        )
     }
 
     #[test]
     fn expands_includes_and_preserves_line_numbers() {
-        let main = ("main.conf", "zero\n  include conf.d/*.conf # all\nfour\ninclude gone.conf\nfive\n");
+        let main = (
+            "main.conf",
+            "zero\n  include conf.d/*.conf # all\nfour\ninclude gone.conf\nfive\n",
+        );
         let (text, input) = read(&[
             main,
             ("conf.d/b.conf", "three\n"),
             ("conf.d/a.conf", "one\ntwo\n"),
             ("conf.d/c.txt", "no\n"),
         ]);
-        assert_eq!(text.unwrap(), "zero\none\ntwo\nthree\nfour\ninclude gone.conf\nfive\n");
-        let place = |line| input.format_note(&Note { line: Some(line), what: "x".into() });
-        let places: Vec<String> =
-            (1..=7).map(|line| place(line).rsplit('/').next().unwrap().to_owned()).collect();
-        let expected =
-            ["main.conf:1", "a.conf:1", "a.conf:2", "b.conf:1", "main.conf:3", "main.conf:4", "main.conf:5"];
+        assert_eq!(
+            text.unwrap(),
+            "zero\none\ntwo\nthree\nfour\ninclude gone.conf\nfive\n"
+        );
+        let place = |line| {
+            input.format_note(&Note {
+                line: Some(line),
+                what: "x".into(),
+            })
+        };
+        let places: Vec<String> = (1..=7)
+            .map(|line| place(line).rsplit('/').next().unwrap().to_owned())
+            .collect();
+        let expected = [
+            "main.conf:1",
+            "a.conf:1",
+            "a.conf:2",
+            "b.conf:1",
+            "main.conf:3",
+            "main.conf:4",
+            "main.conf:5",
+        ];
         assert_eq!(places, expected.map(|place| format!("{place}: x")));
     }
 
@@ -306,15 +403,22 @@ mod tests {
             ("gone/*.conf", "include gone/*.conf\n"),
         ] {
             let main = format!("include {pattern}\n");
-            let (text, _) = read(&[("main", &main), ("d/a.conf", "a"), ("d/b.conf", "b"), ("e/c.conf", "c")]);
+            let (text, _) = read(&[
+                ("main", &main),
+                ("d/a.conf", "a"),
+                ("d/b.conf", "b"),
+                ("e/c.conf", "c"),
+            ]);
             assert_eq!(text.unwrap(), expected, "{pattern}");
         }
     }
 
     #[test]
     fn absolute_include_is_read_from_the_copied_directory() {
-        let (text, _) =
-            read(&[("lb2/keepalived.conf", "include /etc/keepalived/conf.d/*\n"), ("lb2/conf.d/a", "a")]);
+        let (text, _) = read(&[
+            ("lb2/keepalived.conf", "include /etc/keepalived/conf.d/*\n"),
+            ("lb2/conf.d/a", "a"),
+        ]);
         assert_eq!(text.unwrap(), "a\n");
     }
 
@@ -344,14 +448,24 @@ mod tests {
         let error = |files: &[(&str, &str)]| read(files).0.unwrap_err().to_string();
         assert!(error(&[("a", "include b"), ("b", "include ?")]).contains("includes itself"));
         assert!(
-            error(&[("a", &"include b\n".repeat(5)), ("b", &"#".repeat(1 << 20))]).contains("limit of 4 MiB")
+            error(&[("a", &"include b\n".repeat(5)), ("b", &"#".repeat(1 << 20))])
+                .contains("limit of 4 MiB")
         );
-        assert!(error(&[("a", &"include b\n".repeat(1001)), ("b", "")]).contains("more than 1000 files"));
-        assert!(error(&[("a", &format!("include {}", "{a,b}".repeat(40)))]).contains("more than 1000 files"));
-        let chain: Vec<(String, String)> =
-            (0..20).map(|n| (n.to_string(), format!("include {}", n + 1))).collect();
-        let chain: Vec<(&str, &str)> =
-            chain.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect();
+        assert!(
+            error(&[("a", &"include b\n".repeat(1001)), ("b", "")])
+                .contains("more than 1000 files")
+        );
+        assert!(
+            error(&[("a", &format!("include {}", "{a,b}".repeat(40)))])
+                .contains("more than 1000 files")
+        );
+        let chain: Vec<(String, String)> = (0..20)
+            .map(|n| (n.to_string(), format!("include {}", n + 1)))
+            .collect();
+        let chain: Vec<(&str, &str)> = chain
+            .iter()
+            .map(|(name, text)| (name.as_str(), text.as_str()))
+            .collect();
         assert!(error(&chain).contains("more than 16 levels"));
     }
 }

@@ -6,42 +6,52 @@ use crate::doctor::platform::{Network, Platform};
 
 /// Returns the link mode, and a paragraph that tells the operator why it was chosen and what it needs.
 pub fn choose(requested: Option<Link>, platform: Option<&Platform>) -> (Link, String) {
-    let link = requested.unwrap_or(if platform.is_some() { Link::Relay } else { Link::Unicast });
+    let link = requested.unwrap_or(if platform.is_some() {
+        Link::Relay
+    } else {
+        Link::Unicast
+    });
     let reason = match (requested, platform) {
         (Some(Link::Relay), _) | (Some(_), None) => "as requested.".into(),
         (Some(_), Some(Platform { name, .. })) => format!(
-            "as requested. This machine runs on {name}, which by default does not deliver the VIP's traffic to every \
-             host. Change its settings as docs/getting-started/switches.md describes, or use `--link relay`."
+            "as requested. This machine runs on {name}, which by default does not deliver the \
+             VIP's traffic to every host. Change its settings as docs/getting-started/switches.md \
+             describes, or use `--link relay`."
         ),
         (None, Some(Platform { name, .. })) => format!(
-            "because this machine runs on {name}, which by default does not deliver the VIP's traffic to every host. \
-             One host receives it and relays it to the others. `--link` chooses another mode."
+            "because this machine runs on {name}, which by default does not deliver the VIP's \
+             traffic to every host. One host receives it and relays it to the others. `--link` \
+             chooses another mode."
         ),
-        (None, None) => {
-            "which needs a switch that floods unknown unicast, as ordinary switches and Linux bridges do."
-                .into()
-        }
+        (None, None) => "which needs a switch that floods unknown unicast, as ordinary switches \
+                         and Linux bridges do."
+            .into(),
     };
     let untested = match link {
         Link::Relay => "",
         _ => {
-            " Whether your network delivers the VIP's traffic is untested until a second host runs. If clients get no \
-             reply, you probably need `--link relay`; once the agent runs, `onemac doctor` prints the commands that switch \
-             to it."
+            " Whether your network delivers the VIP's traffic is untested until a second host \
+             runs. If clients get no reply, you probably need `--link relay`; once the agent runs, \
+             `onemac doctor` prints the commands that switch to it."
         }
     };
     let limits = match platform.map(|platform| &platform.network) {
         Some(Network::Filtered) => {
-            " Port security drops relayed packets, so either allow any source address on the hosts' ports, or give \
-             every service `mode: single` (see docs/getting-started/switches.md)."
+            " Port security drops relayed packets, so either allow any source address on the \
+             hosts' ports, or give every service `mode: single` (see \
+             docs/getting-started/switches.md)."
         }
         Some(Network::Routed) => {
-            " This cloud routes an address to one machine, so it supports only active/standby: every service needs \
-             `mode: single`, and a role hook must move the address (see docs/getting-started/switches.md)."
+            " This cloud routes an address to one machine, so it supports only active/standby: \
+             every service needs `mode: single`, and a role hook must move the address (see \
+             docs/getting-started/switches.md)."
         }
         Some(Network::Switched) | None => "",
     };
-    (link, format!("The link mode is `{link}`, {reason}{untested}{limits}"))
+    (
+        link,
+        format!("The link mode is `{link}`, {reason}{untested}{limits}"),
+    )
 }
 
 #[cfg(test)]
@@ -50,13 +60,25 @@ mod tests {
 
     #[test]
     fn option_overrides_the_platform() {
-        let openstack = Some(&Platform { name: "OpenStack", network: Network::Filtered });
+        let openstack = Some(&Platform {
+            name: "OpenStack",
+            network: Network::Filtered,
+        });
         let (link, text) = choose(None, openstack);
-        assert!(link == Link::Relay && text.contains("OpenStack") && text.contains("mode: single"), "{text}");
+        assert!(
+            link == Link::Relay && text.contains("OpenStack") && text.contains("mode: single"),
+            "{text}"
+        );
         let (link, text) = choose(Some(Link::Multicast), openstack);
-        assert!(link == Link::Multicast && text.contains("--link relay"), "{text}");
+        assert!(
+            link == Link::Multicast && text.contains("--link relay"),
+            "{text}"
+        );
         let (link, text) = choose(None, None);
-        assert!(link == Link::Unicast && text.contains("--link relay"), "{text}");
+        assert!(
+            link == Link::Unicast && text.contains("--link relay"),
+            "{text}"
+        );
         assert!(text.contains("untested until a second host runs"), "{text}");
     }
 }

@@ -70,26 +70,64 @@ pub struct InitArgs {
 /// Parses the value of `--link`.
 pub fn link_parser() -> impl TypedValueParser<Value = Link> {
     PossibleValuesParser::new(Link::ALL.iter().map(|link| link.as_str())).try_map(|word| {
-        Link::ALL.iter().copied().find(|link| link.as_str() == word).ok_or("unknown link mode")
+        Link::ALL
+            .iter()
+            .copied()
+            .find(|link| link.as_str() == word)
+            .ok_or("unknown link mode")
     })
 }
 
 /// Sets up the first host of a cluster, and prints the command that sets up the others.
 pub fn init(args: InitArgs, file: &Path) -> Result<()> {
-    let InitArgs { vip: vips, peer: peers, service, link, cluster, host, interface, gossip_port } = args;
+    let InitArgs {
+        vip: vips,
+        peer: peers,
+        service,
+        link,
+        cluster,
+        host,
+        interface,
+        gossip_port,
+    } = args;
     let addresses: Vec<IpAddr> = peers.iter().map(|peer| peer.address).collect();
     let vip_addresses: Vec<IpAddr> = vips.iter().map(|vip| vip.address).collect();
-    let (interface, address) = network::detect(&network::local(), &vip_addresses, &addresses, interface)?;
+    let (interface, address) =
+        network::detect(&network::local(), &vip_addresses, &addresses, interface)?;
     let (link, link_reason) = link::choose(link, platform::detect(&interface));
-    let me = Peer { name: host.or_else(hostname), address, interface: None };
-    let hosts = [me].into_iter().chain(peers).map(|peer| peer.into_member(&interface)).collect();
+    let me = Peer {
+        name: host.or_else(hostname),
+        address,
+        interface: None,
+    };
+    let hosts = [me]
+        .into_iter()
+        .chain(peers)
+        .map(|peer| peer.into_member(&interface))
+        .collect();
     let (services, link) = (Preset::without_overlap(&service), Some(link.to_string()));
-    let settings = Settings { cluster, vips, gossip_port, hosts, services, link };
+    let settings = Settings {
+        cluster,
+        vips,
+        gossip_port,
+        hosts,
+        services,
+        link,
+    };
     let secret = Secret::random()?;
     let token = token::encode(&settings, &secret)?;
-    let checked = write_and_check(&settings, secret, &settings.hosts[0], file, Some(&link_reason))?;
+    let checked = write_and_check(
+        &settings,
+        secret,
+        &settings.hosts[0],
+        file,
+        Some(&link_reason),
+    )?;
 
-    let others: Vec<&str> = settings.hosts[1..].iter().map(|host| host.name.as_str()).collect();
+    let others: Vec<&str> = settings.hosts[1..]
+        .iter()
+        .map(|host| host.name.as_str())
+        .collect();
     let instance = names().suffix.replacen('-', " --instance ", 1);
     println!(
         "\nThen run these commands on {}. The token contains the cluster's secret, so keep it private.\n\n    \
@@ -126,10 +164,9 @@ pub(super) fn hostname() -> Option<String> {
 
 fn start_command() -> String {
     match container::is_application_container() {
-        true => {
-            "onemac run    # or start the agent's container, for example with `docker compose up --detach`"
-                .into()
-        }
+        true => "onemac run    # or start the agent's container, for example with `docker compose \
+                 up --detach`"
+            .into(),
         false => format!("systemctl enable --now {}", names().unit),
     }
 }
@@ -143,17 +180,26 @@ fn write_and_check(
     link_reason: Option<&str>,
 ) -> Result<Result<()>> {
     let text = settings.to_yaml(&format!("secret{}.key", names().suffix));
-    let config = onemac_config::parse("generated config", &text)
-        .map_err(|why| usage!("these options do not make a valid config, so nothing was written:\n{why}"))?;
+    let config = onemac_config::parse("generated config", &text).map_err(|why| {
+        usage!("these options do not make a valid config, so nothing was written:\n{why}")
+    })?;
     ensure_agent_picks(&config, me)?;
     let secret_file = setup::secret_path(file, &config);
     let is_new = write_files(&[
-        (secret_file.clone(), Secrets::from_secret(secret).to_text(), 0o600),
+        (
+            secret_file.clone(),
+            Secrets::from_secret(secret).to_text(),
+            0o600,
+        ),
         (file.into(), text, 0o644),
     ])?;
     match is_new {
         true => println!("Wrote {} and {}.", file.display(), secret_file.display()),
-        false => println!("{} and {} are already set up.", file.display(), secret_file.display()),
+        false => println!(
+            "{} and {} are already set up.",
+            file.display(),
+            secret_file.display()
+        ),
     }
     println!(
         "This host is {}, with the address {} and the interface {}.\n",
@@ -166,9 +212,15 @@ fn write_and_check(
     let checked = doctor::summarise(file, &me.name);
     let first = match checked {
         Ok(()) => "Start".into(),
-        Err(_) => format!("Fix the problems, check again with `onemac doctor {}`, and start", file.display()),
+        Err(_) => format!(
+            "Fix the problems, check again with `onemac doctor {}`, and start",
+            file.display()
+        ),
     };
-    println!("\n{first} the agent on this host:\n\n    {}", start_command());
+    println!(
+        "\n{first} the agent on this host:\n\n    {}",
+        start_command()
+    );
     Ok(checked)
 }
 
@@ -176,8 +228,8 @@ fn write_and_check(
 fn ensure_agent_picks(config: &ClusterConfig, me: &Member) -> Result<()> {
     match setup::pick_host(config, None) {
         Ok(host) if host.name != me.name => Err(usage!(
-            "this machine has the address of {0}, but the hostname of {1}; give it a name of its own with \
-             `hostnamectl set-hostname {0}`, and try again",
+            "this machine has the address of {0}, but the hostname of {1}; give it a name of its \
+             own with `hostnamectl set-hostname {0}`, and try again",
             me.name,
             host.name
         )),
@@ -194,16 +246,21 @@ fn write_files(files: &[(PathBuf, String, u32)]) -> Result<bool> {
             continue;
         }
         let directory = file.parent().map_or(Ok(()), durable::create_directory);
-        let Err(error) = directory.and_then(|()| durable::create(file, text.as_bytes(), *mode)) else {
+        let Err(error) = directory.and_then(|()| durable::create(file, text.as_bytes(), *mode))
+        else {
             created.push(file);
             continue;
         };
         created.iter().for_each(|file| drop(fs::remove_file(file)));
-        let all: Vec<String> = files.iter().map(|(file, ..)| file.display().to_string()).collect();
+        let all: Vec<String> = files
+            .iter()
+            .map(|(file, ..)| file.display().to_string())
+            .collect();
         let file = file.display();
         return Err(match error.kind() {
             io::ErrorKind::AlreadyExists => failed!(
-                "{file} already exists, so nothing was written; to start again, stop the agent and delete {}",
+                "{file} already exists, so nothing was written; to start again, stop the agent \
+                 and delete {}",
                 all.join(" and ")
             ),
             io::ErrorKind::PermissionDenied => {
@@ -227,14 +284,22 @@ mod tests {
         let [secret, config] =
             ["secret.key", "cluster.yaml"].map(|name| directory.path().join("etc").join(name));
         let write = |text: &str| {
-            write_files(&[(secret.clone(), "s".into(), 0o600), (config.clone(), text.into(), 0o644)])
+            write_files(&[
+                (secret.clone(), "s".into(), 0o600),
+                (config.clone(), text.into(), 0o644),
+            ])
         };
         assert!(write("one").unwrap());
         assert_eq!(fs::metadata(&secret).unwrap().mode() & 0o777, 0o600);
         assert!(!write("one").unwrap());
 
         fs::remove_file(&secret).unwrap();
-        assert!(write("two").unwrap_err().to_string().contains("cluster.yaml already exists"));
+        assert!(
+            write("two")
+                .unwrap_err()
+                .to_string()
+                .contains("cluster.yaml already exists")
+        );
         assert_eq!(fs::read_to_string(&config).unwrap(), "one");
         assert!(!secret.exists());
     }
@@ -243,10 +308,16 @@ mod tests {
     fn rejects_hostname_of_another_host() {
         let mut settings = settings::example();
         settings.hosts[0].name = nix::unistd::gethostname().unwrap().into_string().unwrap();
-        let mut config = onemac_config::parse("example", &settings::example().to_yaml("secret.key")).unwrap();
+        let mut config =
+            onemac_config::parse("example", &settings::example().to_yaml("secret.key")).unwrap();
         config.hosts[0].name.clone_from(&settings.hosts[0].name);
         ensure_agent_picks(&config, &settings.hosts[0]).unwrap();
-        let error = ensure_agent_picks(&config, &settings.hosts[1]).unwrap_err().to_string();
-        assert!(error.contains("hostnamectl set-hostname host-192-0-2-12"), "{error}");
+        let error = ensure_agent_picks(&config, &settings.hosts[1])
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("hostnamectl set-hostname host-192-0-2-12"),
+            "{error}"
+        );
     }
 }

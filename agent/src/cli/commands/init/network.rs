@@ -18,11 +18,19 @@ pub struct Local {
 
 /// Lists the addresses that other hosts could send heartbeats to.
 pub fn local() -> Vec<Local> {
-    let all = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|it| {
-        let net = IpNet::with_netmask(addresses::ip(&it.address?)?, addresses::ip(&it.netmask?)?).ok()?;
-        // An address with a label is listed as `eth0:label`.
-        Some(Local { interface: it.interface_name.split(':').next()?.into(), net })
-    });
+    let all = nix::ifaddrs::getifaddrs()
+        .into_iter()
+        .flatten()
+        .filter_map(|it| {
+            let net =
+                IpNet::with_netmask(addresses::ip(&it.address?)?, addresses::ip(&it.netmask?)?)
+                    .ok()?;
+            // An address with a label is listed as `eth0:label`.
+            Some(Local {
+                interface: it.interface_name.split(':').next()?.into(),
+                net,
+            })
+        });
     let is_link_local = |ip| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     all.filter(|it| {
         it.interface != "lo" && !is_agent_interface(&it.interface) && !is_link_local(it.net.addr())
@@ -38,14 +46,19 @@ pub fn detect(
     chosen: Option<String>,
 ) -> Result<(String, IpAddr)> {
     if let Some(why) = vips.iter().find_map(|vip| unusable_reason(local, *vip)) {
-        return Err(usage!("{why}; give --vip an unused address in the hosts' subnet"));
+        return Err(usage!(
+            "{why}; give --vip an unused address in the hosts' subnet"
+        ));
     }
     if let Some(vip) = vips.iter().find(|vip| peers.contains(vip)) {
         return Err(usage!(
             "{vip} is given as both --vip and --peer; give --vip an address that no host uses"
         ));
     }
-    let local: Vec<&Local> = local.iter().filter(|it| !vips.contains(&it.net.addr())).collect();
+    let local: Vec<&Local> = local
+        .iter()
+        .filter(|it| !vips.contains(&it.net.addr()))
+        .collect();
     if let Some(own) = local.iter().find(|it| peers.contains(&it.net.addr())) {
         return Err(usage!(
             "{} is this host's own address; use --peer only for the other hosts",
@@ -53,15 +66,18 @@ pub fn detect(
         ));
     }
     let reaches = |it: &Local, addresses: &[IpAddr]| addresses.iter().any(|ip| it.net.contains(ip));
-    let candidates: BTreeSet<&str> =
-        local.iter().filter(|it| reaches(it, vips)).map(|it| &*it.interface).collect();
+    let candidates: BTreeSet<&str> = local
+        .iter()
+        .filter(|it| reaches(it, vips))
+        .map(|it| &*it.interface)
+        .collect();
     let interface = match (chosen, &Vec::from_iter(candidates)[..]) {
         (Some(chosen), _) => chosen,
         (None, [only]) => (*only).to_owned(),
         (None, []) => {
             return Err(usage!(
-                "no interface is in the VIP's subnet (this host has {}); correct --vip, or name the interface with \
-                 --interface",
+                "no interface is in the VIP's subnet (this host has {}); correct --vip, or name \
+                 the interface with --interface",
                 describe(local)
             ));
         }
@@ -73,13 +89,17 @@ pub fn detect(
         }
     };
     // Prefer an address in the peers' subnet, which may be a separate heartbeat network.
-    let usable = local.iter().filter(|it| peers.iter().any(|peer| peer.is_ipv4() == it.net.addr().is_ipv4()));
+    let usable = local.iter().filter(|it| {
+        peers
+            .iter()
+            .any(|peer| peer.is_ipv4() == it.net.addr().is_ipv4())
+    });
     let usable = usable.filter(|it| reaches(it, peers) || it.interface == interface);
     match usable.min_by_key(|it| (!reaches(it, peers), it.interface != interface)) {
         Some(found) => Ok((interface, found.net.addr())),
         None => Err(usage!(
-            "neither {interface} nor another interface has an address from which to reach the peers (this host has \
-             {}); correct --peer or --interface",
+            "neither {interface} nor another interface has an address from which to reach the \
+             peers (this host has {}); correct --peer or --interface",
             describe(local)
         )),
     }
@@ -89,13 +109,21 @@ pub fn detect(
 /// still holds it. The doctor reports that.
 fn unusable_reason(local: &[Local], vip: IpAddr) -> Option<String> {
     local.iter().find_map(|Local { interface, net }| {
-        let has_other = local.iter().any(|it| it.interface == *interface && it.net.addr() != vip);
+        let has_other = local
+            .iter()
+            .any(|it| it.interface == *interface && it.net.addr() != vip);
         if net.addr() == vip && !has_other {
             return Some(format!("{vip} is this host's own address on {interface}"));
         }
-        let is_reserved =
-            vip.is_ipv4() && net.prefix_len() < 31 && [net.network(), net.broadcast()].contains(&vip);
-        is_reserved.then(|| format!("{vip} is the network or broadcast address of {}", net.trunc()))
+        let is_reserved = vip.is_ipv4()
+            && net.prefix_len() < 31
+            && [net.network(), net.broadcast()].contains(&vip);
+        is_reserved.then(|| {
+            format!(
+                "{vip} is the network or broadcast address of {}",
+                net.trunc()
+            )
+        })
     })
 }
 
@@ -103,8 +131,10 @@ fn unusable_reason(local: &[Local], vip: IpAddr) -> Option<String> {
 pub fn find_member<'a>(local: &[Local], hosts: &'a [Member]) -> Result<&'a Member> {
     let holder = |host: &Member| local.iter().find(|it| it.net.addr() == host.address);
     let Some((me, held)) = hosts.iter().find_map(|host| Some((host, holder(host)?))) else {
-        let hosts: Vec<String> =
-            hosts.iter().map(|host| format!("{} ({})", host.name, host.address)).collect();
+        let hosts: Vec<String> = hosts
+            .iter()
+            .map(|host| format!("{} ({})", host.name, host.address))
+            .collect();
         return Err(usage!(
             "the token is for {}, but this host has {}; run the command on one of those hosts",
             hosts.join(", "),
@@ -115,8 +145,9 @@ pub fn find_member<'a>(local: &[Local], hosts: &'a [Member]) -> Result<&'a Membe
     let is_used = |name: &str| local.iter().any(|it| it.interface == name);
     if !is_used(&me.interface) && nix::net::if_::if_nametoindex(me.interface.as_str()).is_err() {
         return Err(usage!(
-            "the token expects the interface {}, but this host has {} on {2}; on the first host, delete the two files \
-             that `onemac init` wrote, and run it again with `--peer {3}={1}%{2}`",
+            "the token expects the interface {}, but this host has {} on {2}; on the first host, \
+             delete the two files that `onemac init` wrote, and run it again with `--peer \
+             {3}={1}%{2}`",
             me.interface,
             me.address,
             held.interface,
@@ -127,8 +158,15 @@ pub fn find_member<'a>(local: &[Local], hosts: &'a [Member]) -> Result<&'a Membe
 }
 
 fn describe<'a>(local: impl IntoIterator<Item = &'a Local>) -> String {
-    let all: Vec<String> = local.into_iter().map(|it| format!("{} on {}", it.net, it.interface)).collect();
-    if all.is_empty() { "no address".into() } else { all.join(", ") }
+    let all: Vec<String> = local
+        .into_iter()
+        .map(|it| format!("{} on {}", it.net, it.interface))
+        .collect();
+    if all.is_empty() {
+        "no address".into()
+    } else {
+        all.join(", ")
+    }
 }
 
 #[cfg(test)]
@@ -137,36 +175,76 @@ mod tests {
     use super::*;
 
     fn machine(addresses: &str) -> Vec<Local> {
-        let pairs = addresses.split(' ').map(|pair| pair.split_once('=').unwrap());
+        let pairs = addresses
+            .split(' ')
+            .map(|pair| pair.split_once('=').unwrap());
         pairs
-            .map(|(interface, net)| Local { interface: interface.into(), net: net.parse().unwrap() })
+            .map(|(interface, net)| Local {
+                interface: interface.into(),
+                net: net.parse().unwrap(),
+            })
             .collect()
     }
 
     fn detected(addresses: &str, peer: &str, chosen: Option<&str>) -> String {
         let (vips, peers) = (["192.0.2.80".parse().unwrap()], [peer.parse().unwrap()]);
         let found = detect(&machine(addresses), &vips, &peers, chosen.map(Into::into));
-        found.map_or_else(|error| error.to_string(), |(interface, address)| format!("{interface} {address}"))
+        found.map_or_else(
+            |error| error.to_string(),
+            |(interface, address)| format!("{interface} {address}"),
+        )
     }
 
     #[test]
     fn detects_interface_and_gossip_address() {
-        let docker = "docker0=172.17.0.1/16 ens18=192.0.2.80/24 ens18=192.0.2.11/24 ens19=10.0.0.1/30";
+        let docker =
+            "docker0=172.17.0.1/16 ens18=192.0.2.80/24 ens18=192.0.2.11/24 ens19=10.0.0.1/30";
         assert_eq!(detected(docker, "192.0.2.12", None), "ens18 192.0.2.11");
-        assert_eq!(detected(docker, "10.0.0.2", None), "ens18 10.0.0.1", "a heartbeat network");
-        assert_eq!(detected(docker, "198.51.100.1", None), "ens18 192.0.2.11", "a routed peer");
+        assert_eq!(
+            detected(docker, "10.0.0.2", None),
+            "ens18 10.0.0.1",
+            "a heartbeat network"
+        );
+        assert_eq!(
+            detected(docker, "198.51.100.1", None),
+            "ens18 192.0.2.11",
+            "a routed peer"
+        );
         let wireless = "wlan0=192.0.2.9/24 eth0=192.0.2.11/24";
-        assert_eq!(detected(wireless, "192.0.2.12", Some("eth0")), "eth0 192.0.2.11");
+        assert_eq!(
+            detected(wireless, "192.0.2.12", Some("eth0")),
+            "eth0 192.0.2.11"
+        );
     }
 
     #[test]
     fn explains_what_cannot_be_detected() {
         for (addresses, peer, advice) in [
-            ("wlan0=192.0.2.9/24 eth0=192.0.2.11/24", "192.0.2.12", "eth0 and wlan0 are in the VIP's subnet"),
-            ("eth0=192.0.2.80/24", "192.0.2.12", "192.0.2.80 is this host's own address on eth0"),
-            ("eth0=192.0.2.81/28", "192.0.2.82", "the network or broadcast address of 192.0.2.80/28"),
-            ("eth0=10.0.0.1/24", "10.0.0.2", "this host has 10.0.0.1/24 on eth0"),
-            ("eth0=192.0.2.11/24", "192.0.2.11", "this host's own address"),
+            (
+                "wlan0=192.0.2.9/24 eth0=192.0.2.11/24",
+                "192.0.2.12",
+                "eth0 and wlan0 are in the VIP's subnet",
+            ),
+            (
+                "eth0=192.0.2.80/24",
+                "192.0.2.12",
+                "192.0.2.80 is this host's own address on eth0",
+            ),
+            (
+                "eth0=192.0.2.81/28",
+                "192.0.2.82",
+                "the network or broadcast address of 192.0.2.80/28",
+            ),
+            (
+                "eth0=10.0.0.1/24",
+                "10.0.0.2",
+                "this host has 10.0.0.1/24 on eth0",
+            ),
+            (
+                "eth0=192.0.2.11/24",
+                "192.0.2.11",
+                "this host's own address",
+            ),
             ("eth0=192.0.2.11/24", "192.0.2.80", "both --vip and --peer"),
             ("eth0=192.0.2.11/24", "2001:db8::12", "correct --peer"),
         ] {
@@ -180,7 +258,8 @@ mod tests {
         let mut hosts = example().hosts;
         hosts[2].interface = "absent0".into();
         let found = |addresses| {
-            find_member(&machine(addresses), &hosts).map_or_else(|e| e.to_string(), |me| me.name.clone())
+            find_member(&machine(addresses), &hosts)
+                .map_or_else(|e| e.to_string(), |me| me.name.clone())
         };
         assert_eq!(found("eth0=192.0.2.12/24"), "host-192-0-2-12");
         assert!(found("eth0=192.0.2.99/24").contains("this host has 192.0.2.99/24 on eth0"));

@@ -68,15 +68,18 @@ const HTTP_CHECK: &str = "    # The request names no site, so a 404 counts as he
 
 /// The check of any DNS server. Resolvers answer this query themselves (RFC 6303), whereas BIND sends one for `localhost`
 /// to the root servers unless it has that zone. Authoritative servers refuse it.
-const DNS_CHECK: &str =
-    "    # This tests that the server replies. To test its data too, use: { type: dns, query: example.org }
+const DNS_CHECK: &str = "    # This tests that the server replies. To test its data too, use: { type: dns, query: example.org }
     check: { type: dns, query: 1.0.0.127.in-addr.arpa, record: PTR, rcode: [NOERROR, NXDOMAIN, REFUSED] }
 ";
 
 impl Settings {
     /// Returns the config file. It may be invalid, since names are not checked here.
     pub fn to_yaml(&self, secret_file: &str) -> String {
-        let vips: Vec<String> = self.vips.iter().map(|vip| scalar(&vip.to_string())).collect();
+        let vips: Vec<String> = self
+            .vips
+            .iter()
+            .map(|vip| scalar(&vip.to_string()))
+            .collect();
         let link = self.link.as_deref().map_or(String::new(), |link| {
             format!(
                 "# `unicast` needs a switch that floods the VIPs' traffic to every host. `relay` works without that.\n\
@@ -98,19 +101,31 @@ impl Settings {
             scalar(&self.cluster),
             vips.join(", ")
         );
-        for Member { name, address, interface } in &self.hosts {
+        for Member {
+            name,
+            address,
+            interface,
+        } in &self.hosts
+        {
             let (name, gossip) = (scalar(name), SocketAddr::new(*address, self.gossip_port));
-            text +=
-                &format!("  - {{ name: {name}, gossip: \"{gossip}\", interface: {} }}\n", scalar(interface));
+            text += &format!(
+                "  - {{ name: {name}, gossip: \"{gossip}\", interface: {} }}\n",
+                scalar(interface)
+            );
         }
-        text += "\n# A host gets a service's clients only while its check passes. Other ports are shared without a check.\n";
+        text += "\n# A host gets a service's clients only while its check passes. Other ports are \
+                 shared without a check.\n";
         let (prefix, services) = match &self.services[..] {
             [] if self.link.is_none() => ("# ", &[Preset::StrictHttp][..]),
             [] => ("# ", &[Preset::StrictWeb][..]),
             services => ("", services),
         };
         let services: String = services.iter().map(|service| service.to_yaml()).collect();
-        text.extend(format!("services:\n{services}").lines().map(|line| format!("{prefix}{line}\n")));
+        text.extend(
+            format!("services:\n{services}")
+                .lines()
+                .map(|line| format!("{prefix}{line}\n")),
+        );
         text
     }
 }
@@ -131,13 +146,20 @@ impl FromStr for Peer {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (name, rest) =
-            text.split_once('=').map_or((None, text), |(name, rest)| (Some(name.into()), rest));
-        let (address, interface) =
-            rest.split_once('%').map_or((rest, None), |(ip, name)| (ip, Some(name.into())));
-        let expected = "expected an IP address without a port, as in 192.0.2.12, web2=192.0.2.12 or web2=192.0.2.12%eth1";
+        let (name, rest) = text
+            .split_once('=')
+            .map_or((None, text), |(name, rest)| (Some(name.into()), rest));
+        let (address, interface) = rest
+            .split_once('%')
+            .map_or((rest, None), |(ip, name)| (ip, Some(name.into())));
+        let expected = "expected an IP address without a port, as in 192.0.2.12, web2=192.0.2.12 \
+                        or web2=192.0.2.12%eth1";
         // Accept the address as `ip address` prints it. A peer's prefix length is not needed.
-        Ok(Peer { name, address: address.parse::<Vip>().map_err(|_| expected)?.address, interface })
+        Ok(Peer {
+            name,
+            address: address.parse::<Vip>().map_err(|_| expected)?.address,
+            interface,
+        })
     }
 }
 
@@ -146,8 +168,14 @@ impl FromStr for Vip {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match (text.parse(), text.parse::<IpNet>()) {
-            (Ok(address), _) => Ok(Vip { address, prefix_length: None }),
-            (_, Ok(net)) => Ok(Vip { address: net.addr(), prefix_length: Some(net.prefix_len()) }),
+            (Ok(address), _) => Ok(Vip {
+                address,
+                prefix_length: None,
+            }),
+            (_, Ok(net)) => Ok(Vip {
+                address: net.addr(),
+                prefix_length: Some(net.prefix_len()),
+            }),
             _ => Err("expected an IP address such as 192.0.2.80, 192.0.2.80/24 or 2001:db8::80"),
         }
     }
@@ -156,7 +184,8 @@ impl FromStr for Vip {
 impl fmt::Display for Vip {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.address)?;
-        self.prefix_length.map_or(Ok(()), |length| write!(f, "/{length}"))
+        self.prefix_length
+            .map_or(Ok(()), |length| write!(f, "/{length}"))
     }
 }
 
@@ -190,8 +219,8 @@ impl Preset {
             Preset::StrictHttp => format!("{http}    check: {{ type: http }}\n"),
             Preset::StrictWeb => format!("{web}    check: {{ type: http }}\n"),
             Preset::DnsPort => format!(
-                "{dns}    # A better check asks for a name that your server knows: {{ type: dns, query: example.org }}\n    \
-                 check: {{ type: tcp }}\n"
+                "{dns}    # A better check asks for a name that your server knows: {{ type: dns, \
+                 query: example.org }}\n    check: {{ type: tcp }}\n"
             ),
             Preset::Tcp(port) => {
                 format!("  - name: tcp-{port}\n    ports: [{port}]\n    check: {{ type: tcp }}\n")
@@ -209,7 +238,8 @@ impl FromStr for Preset {
             ("dns", _) => Ok(Preset::Dns),
             (_, Ok(port @ 1..)) => Ok(Preset::Tcp(port)),
             _ => Err(
-                "expected `web`, `dns` or a TCP port from 1 to 65535; add other services to the config file later",
+                "expected `web`, `dns` or a TCP port from 1 to 65535; add other services to the \
+                 config file later",
             ),
         }
     }
@@ -218,9 +248,15 @@ impl FromStr for Preset {
 /// Formats text as a YAML scalar, with quotes if it could be mistaken for anything else.
 fn scalar(text: &str) -> String {
     let is_plain = text.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_'))
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_'))
         && !text.eq_ignore_ascii_case("null");
-    if is_plain { text.into() } else { serde_json::Value::from(text).to_string() }
+    if is_plain {
+        text.into()
+    } else {
+        serde_json::Value::from(text).to_string()
+    }
 }
 
 #[cfg(test)]
@@ -228,10 +264,16 @@ pub fn example() -> Settings {
     let hosts = ["web1=192.0.2.11", "192.0.2.12", "web3=192.0.2.13%ens18"];
     Settings {
         cluster: "main".into(),
-        vips: ["192.0.2.80/24", "2001:db8::80"].map(|vip| vip.parse().unwrap()).into(),
+        vips: ["192.0.2.80/24", "2001:db8::80"]
+            .map(|vip| vip.parse().unwrap())
+            .into(),
         gossip_port: onemac_config::GOSSIP_PORT,
-        hosts: hosts.map(|host| host.parse::<Peer>().unwrap().into_member("eth0")).into(),
-        services: ["web", "dns", "5432"].map(|service| service.parse().unwrap()).into(),
+        hosts: hosts
+            .map(|host| host.parse::<Peer>().unwrap().into_member("eth0"))
+            .into(),
+        services: ["web", "dns", "5432"]
+            .map(|service| service.parse().unwrap())
+            .into(),
         link: Some("relay".into()),
     }
 }
@@ -247,8 +289,11 @@ mod tests {
     #[test]
     fn generated_config_is_valid() {
         let config = parse(&example()).unwrap();
-        let hosts: Vec<String> =
-            config.hosts.iter().map(|h| format!("{} {} {}", h.name, h.gossip, h.interface)).collect();
+        let hosts: Vec<String> = config
+            .hosts
+            .iter()
+            .map(|h| format!("{} {} {}", h.name, h.gossip, h.interface))
+            .collect();
         assert_eq!(
             hosts,
             [
@@ -257,24 +302,53 @@ mod tests {
                 "web3 192.0.2.13:7953 ens18"
             ]
         );
-        assert_eq!(config.vips, example().vips.iter().map(|vip| vip.address).collect::<Vec<_>>());
+        assert_eq!(
+            config.vips,
+            example()
+                .vips
+                .iter()
+                .map(|vip| vip.address)
+                .collect::<Vec<_>>()
+        );
         assert!(config.to_yaml().contains("192.0.2.80/24"));
         assert_eq!(config.link, onemac_config::Link::Relay);
-        assert!(["web", "dns", "tcp-5432"].iter().all(|name| config.service(name).is_some()));
+        assert!(
+            ["web", "dns", "tcp-5432"]
+                .iter()
+                .all(|name| config.service(name).is_some())
+        );
         assert!(config.ineffective_keys().is_empty());
-        assert!(parse(&Settings { services: Vec::new(), ..example() }).unwrap().service("web").is_none());
+        assert!(
+            parse(&Settings {
+                services: Vec::new(),
+                ..example()
+            })
+            .unwrap()
+            .service("web")
+            .is_none()
+        );
     }
 
     #[test]
     fn web_covers_https_and_combines_with_its_own_ports() {
         use onemac_decisions::core_config::service_at;
-        for (options, of_https) in
-            [("web", "web"), ("80 web web", "web"), ("web 443", "tcp-443"), ("dns 53 web", "web")]
-        {
-            let requested: Vec<Preset> = options.split(' ').map(|word| word.parse().unwrap()).collect();
-            let config =
-                parse(&Settings { services: Preset::without_overlap(&requested), ..example() }).unwrap();
-            let service = |port| service_at(&config, config.vips[0], onemac_config::Protocol::Tcp, port);
+        for (options, of_https) in [
+            ("web", "web"),
+            ("80 web web", "web"),
+            ("web 443", "tcp-443"),
+            ("dns 53 web", "web"),
+        ] {
+            let requested: Vec<Preset> = options
+                .split(' ')
+                .map(|word| word.parse().unwrap())
+                .collect();
+            let config = parse(&Settings {
+                services: Preset::without_overlap(&requested),
+                ..example()
+            })
+            .unwrap();
+            let service =
+                |port| service_at(&config, config.vips[0], onemac_config::Protocol::Tcp, port);
             assert_eq!([service(80), service(443)], ["web", of_https], "{options}");
         }
     }
@@ -282,30 +356,58 @@ mod tests {
     #[test]
     fn web_check_accepts_client_errors() {
         for service in [Preset::Web, Preset::Http] {
-            let config = parse(&Settings { services: vec![service], ..example() }).unwrap();
+            let config = parse(&Settings {
+                services: vec![service],
+                ..example()
+            })
+            .unwrap();
             assert!(config.to_yaml().contains("status: 200-499"), "{service:?}");
         }
     }
 
     #[test]
     fn ipv6_peers_get_valid_names() {
-        let hosts =
-            ["2001:db8::11", "2001:db8::12"].map(|ip| ip.parse::<Peer>().unwrap().into_member("eth0"));
+        let hosts = ["2001:db8::11", "2001:db8::12"]
+            .map(|ip| ip.parse::<Peer>().unwrap().into_member("eth0"));
         assert_eq!(
-            parse(&Settings { hosts: hosts.into(), ..example() }).unwrap().hosts[1].name,
+            parse(&Settings {
+                hosts: hosts.into(),
+                ..example()
+            })
+            .unwrap()
+            .hosts[1]
+                .name,
             "host-2001-db8--12"
         );
     }
 
     #[test]
     fn names_cannot_add_keys() {
-        assert!(parse(&Settings { cluster: "main\nslices: 16".into(), ..example() }).is_err());
+        assert!(
+            parse(&Settings {
+                cluster: "main\nslices: 16".into(),
+                ..example()
+            })
+            .is_err()
+        );
     }
 
     #[test]
     fn rejects_malformed_options() {
-        assert!(["web2", "192.0.2.12:7953", "web2=", ""].iter().all(|text| text.parse::<Peer>().is_err()));
-        assert!(["192.0.2.80/33", "192.0.2.80/", "web", ""].iter().all(|text| text.parse::<Vip>().is_err()));
-        assert!(["0", "65536", "http", ""].iter().all(|text| text.parse::<Preset>().is_err()));
+        assert!(
+            ["web2", "192.0.2.12:7953", "web2=", ""]
+                .iter()
+                .all(|text| text.parse::<Peer>().is_err())
+        );
+        assert!(
+            ["192.0.2.80/33", "192.0.2.80/", "web", ""]
+                .iter()
+                .all(|text| text.parse::<Vip>().is_err())
+        );
+        assert!(
+            ["0", "65536", "http", ""]
+                .iter()
+                .all(|text| text.parse::<Preset>().is_err())
+        );
     }
 }

@@ -31,30 +31,53 @@ pub fn decode(token: &str) -> Result<(Settings, Secret)> {
         unpack(encoded).map(|(settings, secret)| (upgrade(settings), secret))
     } else {
         return Err(usage!(
-            "a join token starts with `{PREFIX}`; copy the command that `onemac init` printed, and use the same \
-             release on both hosts"
+            "a join token starts with `{PREFIX}`; copy the command that `onemac init` printed, \
+             and use the same release on both hosts"
         ));
     };
-    decoded.map(|(settings, secret)| (settings, Secret::from_bytes(secret))).ok_or_else(|| {
-        usage!(
-            "the join token is incomplete or damaged, or comes from a newer release; copy it again, or copy the config \
-             file and the secret from the first host with `scp -p`"
-        )
-    })
+    decoded
+        .map(|(settings, secret)| (settings, Secret::from_bytes(secret)))
+        .ok_or_else(|| {
+            usage!(
+                "the join token is incomplete or damaged, or comes from a newer release; copy it \
+                 again, or copy the config file and the secret from the first host with `scp -p`"
+            )
+        })
 }
 
 fn unpack<T: DeserializeOwned>(encoded: &str) -> Option<(T, [u8; 32])> {
     let bytes = BASE64_URL_SAFE_NO_PAD.decode(encoded).ok()?;
     let (body, sum) = bytes.split_last_chunk()?;
-    postcard::from_bytes(body).ok().filter(|_| *sum == checksum(body))
+    postcard::from_bytes(body)
+        .ok()
+        .filter(|_| *sum == checksum(body))
 }
 
 /// Converts the settings of a token with [`FIRST_PREFIX`].
 fn upgrade(
-    (cluster, vips, gossip_port, hosts, services): (String, Vec<IpAddr>, u16, Vec<Member>, Vec<Preset>),
+    (cluster, vips, gossip_port, hosts, services): (
+        String,
+        Vec<IpAddr>,
+        u16,
+        Vec<Member>,
+        Vec<Preset>,
+    ),
 ) -> Settings {
-    let vips = vips.into_iter().map(|address| Vip { address, prefix_length: None }).collect();
-    Settings { cluster, vips, gossip_port, hosts, services, link: None }
+    let vips = vips
+        .into_iter()
+        .map(|address| Vip {
+            address,
+            prefix_length: None,
+        })
+        .collect();
+    Settings {
+        cluster,
+        vips,
+        gossip_port,
+        hosts,
+        services,
+        link: None,
+    }
 }
 
 fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
@@ -78,11 +101,16 @@ mod tests {
     #[test]
     fn token_of_release_0_3_keeps_its_meaning() {
         // The cluster, the VIP, the gossip port, one host, the preset `web` and the secret.
-        let mut bytes = b"\x01c\x01\0\xc0\0\x02\x50\x01\x01\x01a\0\xc0\0\x02\x0b\x01e\x01\0".to_vec();
+        let mut bytes =
+            b"\x01c\x01\0\xc0\0\x02\x50\x01\x01\x01a\0\xc0\0\x02\x0b\x01e\x01\0".to_vec();
         bytes.extend([7; 32]);
         bytes.extend(checksum(&bytes));
-        let (settings, _) = decode(&format!("onemac1_{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))).unwrap();
-        assert_eq!(settings.to_yaml("secret.key"), include_str!("released/0.3.0.yaml"));
+        let (settings, _) =
+            decode(&format!("onemac1_{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))).unwrap();
+        assert_eq!(
+            settings.to_yaml("secret.key"),
+            include_str!("released/0.3.0.yaml")
+        );
     }
 
     /// The binary of 0.4.0 printed these tokens and wrote these files, for clusters that never ran.

@@ -8,13 +8,19 @@ pub(super) fn page(markdown: &str) -> String {
     let mut lines = markdown.lines().skip(1).peekable();
     let mut paragraph = String::new();
     while let Some(line) = lines.next() {
-        let ends = line.is_empty() || ["#", "|", "```", "- "].iter().any(|begin| line.starts_with(begin));
+        let ends = line.is_empty()
+            || ["#", "|", "```", "- "]
+                .iter()
+                .any(|begin| line.starts_with(begin));
         if ends && !paragraph.is_empty() {
             let _ = writeln!(roff, ".PP\n{}", inline(&std::mem::take(&mut paragraph)));
         }
         if line.starts_with("```") {
-            let block: String =
-                lines.by_ref().take_while(|line| *line != "```").map(|line| format!("{line}\n")).collect();
+            let block: String = lines
+                .by_ref()
+                .take_while(|line| *line != "```")
+                .map(|line| format!("{line}\n"))
+                .collect();
             roff += &verbatim(&block);
         } else if let Some(heading) = line.strip_prefix("### ") {
             let _ = writeln!(roff, ".SS \"{}\"", inline(heading));
@@ -33,7 +39,11 @@ pub(super) fn page(markdown: &str) -> String {
             }
             let _ = writeln!(roff, ".IP \\(bu 2\n{}", inline(&item));
         } else if !line.is_empty() {
-            paragraph = if paragraph.is_empty() { line.to_owned() } else { format!("{paragraph} {line}") };
+            paragraph = if paragraph.is_empty() {
+                line.to_owned()
+            } else {
+                format!("{paragraph} {line}")
+            };
         }
     }
     if !paragraph.is_empty() {
@@ -44,22 +54,32 @@ pub(super) fn page(markdown: &str) -> String {
 
 /// Converts the table whose header row starts with `header`.
 pub(super) fn table(markdown: &str, header: &str) -> String {
-    let rows = markdown.lines().skip_while(|line| !line.starts_with(header));
-    items(&rows.take_while(|line| line.starts_with('|')).collect::<Vec<_>>())
+    let rows = markdown
+        .lines()
+        .skip_while(|line| !line.starts_with(header));
+    items(
+        &rows
+            .take_while(|line| line.starts_with('|'))
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// Converts the table row that describes `file`.
 pub(super) fn row(markdown: &str, file: &str) -> String {
     let begins = format!("| `{file}`");
     let found = markdown.lines().find(|line| line.starts_with(&begins));
-    found.map(|row| items(&["| | |", "|---|---|", row])).unwrap_or_default()
+    found
+        .map(|row| items(&["| | |", "|---|---|", row]))
+        .unwrap_or_default()
 }
 
 /// Formats text as a literal example block.
 pub(super) fn verbatim(text: &str) -> String {
     format!(
         ".PP\n.EX\n{}.EE\n",
-        text.lines().map(|line| escape_begin(escape(line)) + "\n").collect::<String>()
+        text.lines()
+            .map(|line| escape_begin(escape(line)) + "\n")
+            .collect::<String>()
     )
 }
 
@@ -67,27 +87,54 @@ pub(super) fn verbatim(text: &str) -> String {
 /// the other columns are labelled with their headers.
 fn items(rows: &[&str]) -> String {
     let cells = |row: &str| -> Vec<String> {
-        row.trim_matches('|').split('|').map(|cell| cell.trim().to_owned()).collect()
+        row.trim_matches('|')
+            .split('|')
+            .map(|cell| cell.trim().to_owned())
+            .collect()
     };
-    let Some((header, rows)) = rows.split_first() else { return String::new() };
+    let Some((header, rows)) = rows.split_first() else {
+        return String::new();
+    };
     let header = cells(header);
     let mut roff = String::new();
     for row in rows.iter().skip(1) {
         let row = cells(row);
-        let named: Vec<(&str, &str)> =
-            header.iter().map(String::as_str).zip(row.iter().map(String::as_str)).skip(1).collect();
-        let value = named.iter().filter(|(name, _)| *name == "Value" || named.len() == 1);
-        let others = named.iter().filter(|(name, _)| *name != "Value" && named.len() > 1);
-        let output: Vec<String> = value
-            .map(|(_, cell)| (*cell).to_owned())
-            .chain(others.filter(|(_, cell)| !cell.is_empty()).map(|(name, cell)| match *cell {
-                "required" => "Required".into(),
-                _ => format!("{name}: {cell}"),
-            }))
-            .filter(|cell| !cell.is_empty())
-            .map(|cell| if cell.ends_with('.') { cell } else { cell + "." })
+        let named: Vec<(&str, &str)> = header
+            .iter()
+            .map(String::as_str)
+            .zip(row.iter().map(String::as_str))
+            .skip(1)
             .collect();
-        let _ = writeln!(roff, ".TP\n{}\n{}", inline(&row[0]), inline(&output.join(" ")));
+        let value = named
+            .iter()
+            .filter(|(name, _)| *name == "Value" || named.len() == 1);
+        let others = named
+            .iter()
+            .filter(|(name, _)| *name != "Value" && named.len() > 1);
+        let output: Vec<String> =
+            value
+                .map(|(_, cell)| (*cell).to_owned())
+                .chain(others.filter(|(_, cell)| !cell.is_empty()).map(
+                    |(name, cell)| match *cell {
+                        "required" => "Required".into(),
+                        _ => format!("{name}: {cell}"),
+                    },
+                ))
+                .filter(|cell| !cell.is_empty())
+                .map(|cell| {
+                    if cell.ends_with('.') {
+                        cell
+                    } else {
+                        cell + "."
+                    }
+                })
+                .collect();
+        let _ = writeln!(
+            roff,
+            ".TP\n{}\n{}",
+            inline(&row[0]),
+            inline(&output.join(" "))
+        );
     }
     roff
 }
@@ -107,7 +154,11 @@ fn inline(text: &str) -> String {
         }
         for (index, part) in part.split("**").enumerate() {
             let part = escape(part);
-            let _ = if index % 2 == 1 { write!(roff, "\\fB{part}\\fR") } else { write!(roff, "{part}") };
+            let _ = if index % 2 == 1 {
+                write!(roff, "\\fB{part}\\fR")
+            } else {
+                write!(roff, "{part}")
+            };
         }
     }
     escape_begin(links(&roff))
@@ -137,7 +188,11 @@ fn escape(text: &str) -> String {
 
 /// Escapes a leading dot or apostrophe, which roff would interpret as a request.
 fn escape_begin(line: String) -> String {
-    if line.starts_with(['.', '\'']) { format!("\\&{line}") } else { line }
+    if line.starts_with(['.', '\'']) {
+        format!("\\&{line}")
+    } else {
+        line
+    }
 }
 
 #[cfg(test)]

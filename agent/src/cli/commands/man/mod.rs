@@ -42,12 +42,18 @@ pub fn man(words: &[String], to: Option<&Path>) -> Result<()> {
     let file = match words {
         [name] if name == CONFIG_PAGE => format!("{CONFIG_PAGE}.5"),
         _ => {
-            let words: Vec<&str> = ["onemac"].into_iter().chain(words.iter().map(String::as_str)).collect();
+            let words: Vec<&str> = ["onemac"]
+                .into_iter()
+                .chain(words.iter().map(String::as_str))
+                .collect();
             format!("{}.8", words.join("-"))
         }
     };
     let page = pages.iter().find(|page| page.file == file).ok_or_else(|| {
-        usage!("there is no command `{}`; run `onemac --help` for a list of commands", words.join(" "))
+        usage!(
+            "there is no command `{}`; run `onemac --help` for a list of commands",
+            words.join(" ")
+        )
     })?;
     stdout().write_all(&page.text).map_err(Failure::failed)
 }
@@ -56,8 +62,9 @@ pub fn man(words: &[String], to: Option<&Path>) -> Result<()> {
 fn pages() -> std::io::Result<Vec<Page>> {
     let mut all = Cli::command().disable_help_subcommand(true);
     all.build();
-    let commands =
-        all.get_subcommands().flat_map(|command| [command].into_iter().chain(command.get_subcommands()));
+    let commands = all
+        .get_subcommands()
+        .flat_map(|command| [command].into_iter().chain(command.get_subcommands()));
     let mut pages = vec![config_page()];
     for command in [&all].into_iter().chain(commands) {
         pages.push(page(command)?);
@@ -81,13 +88,19 @@ fn page(command: &Command) -> std::io::Result<Page> {
         man.render_subcommands_section(&mut text)?;
     }
     text.extend(trailing_sections(command).into_bytes());
-    Ok(Page { file: man.get_filename(), text })
+    Ok(Page {
+        file: man.get_filename(),
+        text,
+    })
 }
 
 /// Returns the sections that follow the options: examples, files, environment, exit status and "see also".
 fn trailing_sections(command: &Command) -> String {
     let name = command.get_display_name().unwrap_or("onemac");
-    let words = name.strip_prefix("onemac").unwrap_or_default().replace('-', " ");
+    let words = name
+        .strip_prefix("onemac")
+        .unwrap_or_default()
+        .replace('-', " ");
     let mut text = String::new();
     if let Some(examples) = examples::for_command(words.trim()) {
         let _ = write!(text, ".SH EXAMPLES\n{}", markdown::verbatim(&examples));
@@ -99,10 +112,18 @@ fn trailing_sections(command: &Command) -> String {
             ("ENVIRONMENT", "| Variable |"),
             ("EXIT STATUS", "| Exit code |"),
         ] {
-            let _ = write!(text, ".SH \"{heading}\"\n{}", markdown::table(FILES, header));
+            let _ = write!(
+                text,
+                ".SH \"{heading}\"\n{}",
+                markdown::table(FILES, header)
+            );
         }
     } else {
-        let has = |id: &str| command.get_arguments().any(|argument| argument.get_id() == id);
+        let has = |id: &str| {
+            command
+                .get_arguments()
+                .any(|argument| argument.get_id() == id)
+        };
         let mut files = Vec::new();
         if has("file") || has("config") {
             files.push("/etc/onemac/cluster.yaml");
@@ -132,7 +153,11 @@ fn trailing_sections(command: &Command) -> String {
     if name == "onemac" {
         others.extend(["nft(8)", "systemctl(1)"].map(String::from));
     }
-    let _ = write!(text, ".SH \"SEE ALSO\"\n{}\n", others.join(", ").replace('-', "\\-"));
+    let _ = write!(
+        text,
+        ".SH \"SEE ALSO\"\n{}\n",
+        others.join(", ").replace('-', "\\-")
+    );
     text + ".PP\nThe full manual starts at /usr/share/doc/onemac/docs/README.md.\n"
 }
 
@@ -145,7 +170,10 @@ fn config_page() -> Page {
         markdown::row(FILES, "/etc/onemac/cluster.yaml"),
         markdown::row(FILES, "/etc/onemac/example.yaml"),
     );
-    Page { file: format!("{CONFIG_PAGE}.5"), text: text.into_bytes() }
+    Page {
+        file: format!("{CONFIG_PAGE}.5"),
+        text: text.into_bytes(),
+    }
 }
 
 #[cfg(test)]
@@ -163,7 +191,11 @@ mod tests {
                 if ["FILES", "RUN DIRECTORY", "ENVIRONMENT", "EXIT STATUS"]
                     .contains(&heading.trim_matches('"'))
                 {
-                    assert!(body.starts_with(".TP\n"), "{}: section {heading} is empty", page.file);
+                    assert!(
+                        body.starts_with(".TP\n"),
+                        "{}: section {heading} is empty",
+                        page.file
+                    );
                     checked += 1;
                 }
             }

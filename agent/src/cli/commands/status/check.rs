@@ -16,7 +16,11 @@ pub fn check(run_dir: &Path, service: Option<&str>) -> Result<()> {
     let results = read(run_dir).inspect_err(|why| println!("{why}"))?;
     let result = results.get(service)?;
     println!("{}", result.line);
-    if result.is_serving { Ok(()) } else { Err(Failure::AlreadyReported(1)) }
+    if result.is_serving {
+        Ok(())
+    } else {
+        Err(Failure::AlreadyReported(1))
+    }
 }
 
 /// Prints the verdict on `service` (or on all services, if `None`) as a monitoring plugin does.

@@ -11,32 +11,55 @@ pub fn lines(status: &Status) -> Vec<String> {
     let mut lines = host_table(status);
     lines.extend([
         String::new(),
-        format!("interface: {}, {}", status.interface, status.describe_link()),
+        format!(
+            "interface: {}, {}",
+            status.interface,
+            status.describe_link()
+        ),
         format!("configuration: {}", status.config),
         format!("membership: {membership}"),
         format!("lease: valid for another {} ms", status.lease_ms),
     ]);
-    let moving =
-        status.services.iter().filter(|service| service.unsettled > 0 && status.state != State::Joining);
-    lines.extend(moving.map(|it| format!("handover: {} of {}", format_slice_count(it.unsettled), it.name)));
-    lines.extend(
-        status
-            .conntrack
-            .map(|table| format!("conntrack: {} of {} entries in use on this host", table.count, table.max)),
-    );
-    lines.extend(
-        status
-            .xdp_dropped
-            .map(|n| format!("XDP {}: dropped {n} packets that belong to other hosts", status.xdp)),
-    );
+    let moving = status
+        .services
+        .iter()
+        .filter(|service| service.unsettled > 0 && status.state != State::Joining);
+    lines.extend(moving.map(|it| {
+        format!(
+            "handover: {} of {}",
+            format_slice_count(it.unsettled),
+            it.name
+        )
+    }));
+    lines.extend(status.conntrack.map(|table| {
+        format!(
+            "conntrack: {} of {} entries in use on this host",
+            table.count, table.max
+        )
+    }));
+    lines.extend(status.xdp_dropped.map(|n| {
+        format!(
+            "XDP {}: dropped {n} packets that belong to other hosts",
+            status.xdp
+        )
+    }));
     lines
 }
 
 fn host_table(status: &Status) -> Vec<String> {
-    let width = status.hosts.iter().map(|host| host.name.len()).max().unwrap_or(0).max(4);
+    let width = status
+        .hosts
+        .iter()
+        .map(|host| host.name.len())
+        .max()
+        .unwrap_or(0)
+        .max(4);
     let row = |host: &Host| {
-        let slices: Vec<String> =
-            host.slices.iter().map(|(service, count)| format!("{service} {count}")).collect();
+        let slices: Vec<String> = host
+            .slices
+            .iter()
+            .map(|(service, count)| format!("{service} {count}"))
+            .collect();
         format!(
             "  {:width$}  {:8}  {:>6}  {:>9}  {}",
             host.name,
@@ -46,8 +69,14 @@ fn host_table(status: &Status) -> Vec<String> {
             slices.join(", ")
         )
     };
-    let header = format!("  {:width$}  STATE     WEIGHT  LAST SEEN  SLICES (of {})", "HOST", status.slices);
-    [header].into_iter().chain(status.hosts.iter().map(row)).collect()
+    let header = format!(
+        "  {:width$}  STATE     WEIGHT  LAST SEEN  SLICES (of {})",
+        "HOST", status.slices
+    );
+    [header]
+        .into_iter()
+        .chain(status.hosts.iter().map(row))
+        .collect()
 }
 
 /// Formats the time since the last heartbeat from a host.

@@ -19,13 +19,18 @@ pub struct Screen {
 impl Screen {
     /// Returns the terminal of the standard output, if it has one with a usable size.
     pub fn of_stdout() -> Option<Self> {
-        let (width, height) = io::stdout().is_terminal().then(termion::terminal_size)?.ok()?;
+        let (width, height) = io::stdout()
+            .is_terminal()
+            .then(termion::terminal_size)?
+            .ok()?;
         Self::new(width, height)
     }
 
     pub fn new(width: u16, height: u16) -> Option<Self> {
-        (width >= MIN_SIZE.0 && height >= MIN_SIZE.1)
-            .then(|| Screen { width: width.into(), height: height.into() })
+        (width >= MIN_SIZE.0 && height >= MIN_SIZE.1).then(|| Screen {
+            width: width.into(),
+            height: height.into(),
+        })
     }
 
     /// Returns the number of rows above the next prompt.
@@ -35,7 +40,10 @@ impl Screen {
 
     /// Returns the number of rows that these lines take.
     pub fn rows(self, lines: &[String]) -> usize {
-        lines.iter().map(|line| line.chars().count().div_ceil(self.width).max(1)).sum()
+        lines
+            .iter()
+            .map(|line| line.chars().count().div_ceil(self.width).max(1))
+            .sum()
     }
 
     /// Word-wraps a line that is too long. Table rows, recognised by their runs of spaces, are not wrapped.
@@ -51,9 +59,13 @@ impl Screen {
         if self.rows(&lines) <= room {
             return lines;
         }
-        let shown = (0..lines.len()).take_while(|last| self.rows(&lines[..=*last]) < room).count();
+        let shown = (0..lines.len())
+            .take_while(|last| self.rows(&lines[..=*last]) < room)
+            .count();
         let omitted = lines.split_off(shown).len();
-        lines.push(format!("... {omitted} more lines; see `onemac status | less`"));
+        lines.push(format!(
+            "... {omitted} more lines; see `onemac status | less`"
+        ));
         lines
     }
 }

@@ -10,8 +10,12 @@ use crate::observe::plugin::PluginOutput;
 /// Returns the status of hosts a and b, which share `dns` and an incidental `default`.
 fn healthy() -> Status {
     let mut status = example();
-    let rest =
-        Service { name: "default".into(), ports: Vec::new(), incidental: true, ..status.services[0].clone() };
+    let rest = Service {
+        name: "default".into(),
+        ports: Vec::new(),
+        incidental: true,
+        ..status.services[0].clone()
+    };
     status.services.push(rest);
     for host in &mut status.hosts {
         host.slices.insert("default".into(), 512);
@@ -30,7 +34,13 @@ fn exclude(status: &mut Status, host: usize, why: Exclusion, check: CheckState) 
 fn lose_b(status: &mut Status, state: State) {
     exclude(status, 1, Exclusion::Absent, CheckState::Passing);
     let heard_ms = (state != State::Unknown).then_some(9000);
-    status.hosts[1] = Host { state, alive: false, heard_ms, slices: [].into(), ..status.hosts[1].clone() };
+    status.hosts[1] = Host {
+        state,
+        alive: false,
+        heard_ms,
+        slices: [].into(),
+        ..status.hosts[1].clone()
+    };
 }
 
 fn unhealthy(service: &str, host: &str, reason: &str, failover: Failover) -> Warning {
@@ -44,7 +54,11 @@ fn unhealthy(service: &str, host: &str, reason: &str, failover: Failover) -> War
 }
 
 fn set_checks(status: &mut Status, check: CheckState) {
-    status.hosts.iter_mut().flat_map(|host| host.services.values_mut()).for_each(|it| it.check = Some(check));
+    status
+        .hosts
+        .iter_mut()
+        .flat_map(|host| host.services.values_mut())
+        .for_each(|it| it.check = Some(check));
 }
 
 fn verdict(change: impl FnOnce(&mut Status)) -> String {
@@ -72,17 +86,30 @@ No action is needed.
 ";
     assert_eq!(text(&healthy(), None, false), expected);
     let verbose = text(&healthy(), None, true);
-    assert!(["view 1234", "700 ms", "dns 512"].iter().all(|detail| verbose.contains(detail)), "{verbose}");
+    assert!(
+        ["view 1234", "700 ms", "dns 512"]
+            .iter()
+            .all(|detail| verbose.contains(detail)),
+        "{verbose}"
+    );
 }
 
 #[test]
 fn verdict_names_the_hosts_and_the_cause() {
     let failed_check = |status: &mut Status| {
         exclude(status, 1, Exclusion::Check, CheckState::Failing);
-        status.warnings.push(unhealthy("dns", "b", "refused", Failover::Moved));
+        status
+            .warnings
+            .push(unhealthy("dns", "b", "refused", Failover::Moved));
     };
-    assert_eq!(verdict(failed_check), "WARNING: clients are served by a; dns is unhealthy on b");
-    assert_eq!(verdict(|status| lose_b(status, State::Left)), "OK: clients are served by a; b is stopped");
+    assert_eq!(
+        verdict(failed_check),
+        "WARNING: clients are served by a; dns is unhealthy on b"
+    );
+    assert_eq!(
+        verdict(|status| lose_b(status, State::Left)),
+        "OK: clients are served by a; b is stopped"
+    );
     let drain = |status: &mut Status| {
         exclude(status, 1, Exclusion::Drained, CheckState::Passing);
         status.hosts[1].drained = vec!["dns".into()];
@@ -94,24 +121,52 @@ fn verdict_names_the_hosts_and_the_cause() {
 fn verdict_claims_service_only_with_evidence() {
     type Change = fn(&mut Status);
     let unproven: [(Change, &str); 8] = [
-        (|s| set_checks(s, CheckState::Unchecked), "OK: clients go to a and b (no health check)"),
+        (
+            |s| set_checks(s, CheckState::Unchecked),
+            "OK: clients go to a and b (no health check)",
+        ),
         (
             |s| lose_b(s, State::Unknown),
-            "clients should reach a, but that is untested until a second host runs; b was never seen",
+            "clients should reach a, but that is untested until a second host runs; b was never \
+             seen",
         ),
-        (|s| set_checks(s, CheckState::Failing), "CRITICAL: no healthy host is serving dns"),
-        (|s| s.hosts[1].slices.clear(), "CRITICAL: some clients of dns have no host"),
-        (|s| s.hosts.iter_mut().for_each(|host| host.slices.clear()), "CRITICAL: no host is serving dns"),
-        (|s| s.warnings.push(Condition::LeaseExpired.into()), "CRITICAL: clients may be failing"),
         (
-            |s| s.warnings.push(Condition::from(ClientFault::InboundLoss).into()),
+            |s| set_checks(s, CheckState::Failing),
+            "CRITICAL: no healthy host is serving dns",
+        ),
+        (
+            |s| s.hosts[1].slices.clear(),
+            "CRITICAL: some clients of dns have no host",
+        ),
+        (
+            |s| s.hosts.iter_mut().for_each(|host| host.slices.clear()),
+            "CRITICAL: no host is serving dns",
+        ),
+        (
+            |s| s.warnings.push(Condition::LeaseExpired.into()),
             "CRITICAL: clients may be failing",
         ),
-        (|s| s.warnings.push(Warning::example("a fault of a later release", "")), "but some may be failing"),
+        (
+            |s| {
+                s.warnings
+                    .push(Condition::from(ClientFault::InboundLoss).into())
+            },
+            "CRITICAL: clients may be failing",
+        ),
+        (
+            |s| {
+                s.warnings
+                    .push(Warning::example("a fault of a later release", ""))
+            },
+            "but some may be failing",
+        ),
     ];
     for (change, expected) in unproven {
         let verdict = verdict(change);
-        assert!(verdict.contains(expected) && !verdict.contains("are served"), "{verdict}");
+        assert!(
+            verdict.contains(expected) && !verdict.contains("are served"),
+            "{verdict}"
+        );
     }
 }
 
@@ -122,7 +177,11 @@ fn isolated_host_does_not_claim_an_outage() {
         status.state = State::Joining;
         status.hosts[0].slices.clear();
     };
-    assert!(verdict(isolate).starts_with("UNKNOWN: a is not serving"), "{}", verdict(isolate));
+    assert!(
+        verdict(isolate).starts_with("UNKNOWN: a is not serving"),
+        "{}",
+        verdict(isolate)
+    );
 }
 
 #[test]
@@ -133,14 +192,30 @@ fn host_without_carrier_says_so_and_does_not_call_its_peer_down() {
 
     (status.state, status.hosts[0].state) = (State::Joining, State::Joining);
     status.hosts[0].slices.clear();
-    let context = HoldContext { no_carrier: true, ..HoldContext::default() };
-    status.warnings.push(Condition::Held { reason: HoldReason::NoLink, context, outage: true }.into());
+    let context = HoldContext {
+        no_carrier: true,
+        ..HoldContext::default()
+    };
+    status.warnings.push(
+        Condition::Held {
+            reason: HoldReason::NoLink,
+            context,
+            outage: true,
+        }
+        .into(),
+    );
     let text = text(&status, None, false);
-    for words in ["host    a  not serving clients (no carrier)", "(this host)  no carrier ", " unreachable "]
-    {
+    for words in [
+        "host    a  not serving clients (no carrier)",
+        "(this host)  no carrier ",
+        " unreachable ",
+    ] {
         assert!(text.contains(words), "{words} is missing in\n{text}");
     }
-    assert!(!text.contains("joining") && !text.contains("down"), "{text}");
+    assert!(
+        !text.contains("joining") && !text.contains("down"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -161,16 +236,26 @@ fn held_down_host_is_not_called_active() {
 #[test]
 fn silent_router_leaves_the_outcome_open() {
     let (router, unanswered) = ("192.0.2.1".into(), vec!["a".into(), "b".into()]);
-    let fault = ProbeFault::GatewayUnreachable { router, unanswered, answered: Vec::new() };
+    let fault = ProbeFault::GatewayUnreachable {
+        router,
+        unanswered,
+        answered: Vec::new(),
+    };
     let verdict = verdict(|status| status.warnings.push(Condition::Probe(fault).into()));
-    assert!(verdict.contains("it is unknown whether the clients behind it are served"), "{verdict}");
+    assert!(
+        verdict.contains("it is unknown whether the clients behind it are served"),
+        "{verdict}"
+    );
 }
 
 #[test]
 fn heading_says_which_ports_are_checked() {
     let mut status = healthy();
-    (status.services[0].ports, status.services[0].checked_ports) = (vec!["53-54/udp".into()], vec![53]);
-    assert!(text(&status, None, false).contains("service dns (53-54/udp; only port 53 is checked): "));
+    (status.services[0].ports, status.services[0].checked_ports) =
+        (vec!["53-54/udp".into()], vec![53]);
+    assert!(
+        text(&status, None, false).contains("service dns (53-54/udp; only port 53 is checked): ")
+    );
 }
 
 #[test]
@@ -184,7 +269,10 @@ fn standby_is_called_a_standby() {
         "  a (this host)  standby        -    unknown  healthy",
         "No action is needed.",
     ] {
-        assert!(text.lines().any(|it| it == line), "{line} is missing in\n{text}");
+        assert!(
+            text.lines().any(|it| it == line),
+            "{line} is missing in\n{text}"
+        );
     }
     assert!(text.starts_with("OK: clients are served by b\n"), "{text}");
 }
@@ -197,14 +285,29 @@ fn exactly_one_line_starts_with_host() {
         exclude(&mut status, 0, Exclusion::Check, CheckState::Failing);
         (status.state, status.hosts[0].state) = (state, state);
         (status.hosts[1].name, status.hosts[1].drained) = ("host".into(), vec!["dns".into()]);
-        status.warnings.push(Warning::example("a\nhost b serving x", "host ".repeat(40)));
-        for (screen, verbose) in
-            [(None, false), (None, true), (Screen::new(40, 8), false), (Screen::new(40, 99), true)]
-        {
+        status
+            .warnings
+            .push(Warning::example("a\nhost b serving x", "host ".repeat(40)));
+        for (screen, verbose) in [
+            (None, false),
+            (None, true),
+            (Screen::new(40, 8), false),
+            (Screen::new(40, 99), true),
+        ] {
             let text = text(&status, screen, verbose);
-            let lines: Vec<&str> = text.lines().filter(|line| line.starts_with("host ")).collect();
-            assert!(lines.len() == 1 && lines[0].starts_with("host    a  "), "{text}");
-            assert_eq!(lines[0].starts_with("host    a  serving "), state == State::Serving, "{text}");
+            let lines: Vec<&str> = text
+                .lines()
+                .filter(|line| line.starts_with("host "))
+                .collect();
+            assert!(
+                lines.len() == 1 && lines[0].starts_with("host    a  "),
+                "{text}"
+            );
+            assert_eq!(
+                lines[0].starts_with("host    a  serving "),
+                state == State::Serving,
+                "{text}"
+            );
         }
     }
 }
@@ -213,12 +316,18 @@ fn exactly_one_line_starts_with_host() {
 fn share_leaves_out_the_incidental_service() {
     let mut status = healthy();
     exclude(&mut status, 1, Exclusion::Check, CheckState::Failing);
-    assert_eq!([0, 1].map(|host| status.share(&status.hosts[host])), [1.0, 0.0]);
+    assert_eq!(
+        [0, 1].map(|host| status.share(&status.hosts[host])),
+        [1.0, 0.0]
+    );
 }
 
 #[test]
 fn serial_console_gets_the_whole_status() {
-    assert_eq!(text(&healthy(), Screen::new(0, 0), false), text(&healthy(), None, false));
+    assert_eq!(
+        text(&healthy(), Screen::new(0, 0), false),
+        text(&healthy(), None, false)
+    );
 }
 
 #[test]
@@ -236,12 +345,21 @@ fn all_unhealthy() -> Status {
     let service = status.services.remove(0);
     for number in 0..64 {
         let name = format!("service-{number:02}");
-        status.services.push(Service { name: name.clone(), ..service.clone() });
+        status.services.push(Service {
+            name: name.clone(),
+            ..service.clone()
+        });
         for host in &mut status.hosts {
             host.slices.insert(name.clone(), 512);
-            host.services.insert(name.clone(), host.services["dns"].clone());
+            host.services
+                .insert(name.clone(), host.services["dns"].clone());
             let reason = format!("192.0.2.53:{}/tcp: connection refused", 8000 + number);
-            status.warnings.push(unhealthy(&name, &host.name, &reason, Failover::NoHealthyHost));
+            status.warnings.push(unhealthy(
+                &name,
+                &host.name,
+                &reason,
+                Failover::NoHealthyHost,
+            ));
         }
     }
     status
@@ -250,31 +368,62 @@ fn all_unhealthy() -> Status {
 #[test]
 fn many_services_in_the_same_state_are_summarised() {
     let text = text(&all_unhealthy(), Screen::new(80, 24), false);
-    assert!(text.lines().count() < 20 && !text.contains("more lines"), "{text}");
     assert!(
-        text.contains("! services service-00, service-01, service-02 and 61 others are unhealthy on a,"),
+        text.lines().count() < 20 && !text.contains("more lines"),
         "{text}"
     );
-    assert_eq!(text.matches("refused").count(), 1, "each fact once:\n{text}");
+    assert!(
+        text.contains(
+            "! services service-00, service-01, service-02 and 61 others are unhealthy on a,"
+        ),
+        "{text}"
+    );
+    assert_eq!(
+        text.matches("refused").count(),
+        1,
+        "each fact once:\n{text}"
+    );
 }
 
 #[test]
 fn truncated_output_keeps_the_failed_host_and_the_most_severe_fault() {
     let mut status = all_unhealthy();
     let host = status.hosts[0].clone();
-    status.hosts = (0..60).map(|n| Host { name: format!("h{n}"), ..host.clone() }).collect();
+    status.hosts = (0..60)
+        .map(|n| Host {
+            name: format!("h{n}"),
+            ..host.clone()
+        })
+        .collect();
     (status.hosts[50].state, status.hosts[50].slices) = (State::Down, [].into());
     for n in 0..40 {
-        status.warnings.insert(0, Warning::example(format!("fault {n}"), format!("remedy {n}")));
+        status.warnings.insert(
+            0,
+            Warning::example(format!("fault {n}"), format!("remedy {n}")),
+        );
     }
     let short = text(&status, Screen::new(80, 24), false);
-    let rows: usize = short.lines().map(|line| line.len().div_ceil(80).max(1)).sum();
+    let rows: usize = short
+        .lines()
+        .map(|line| line.len().div_ceil(80).max(1))
+        .sum();
     assert!(rows < 24, "{rows} rows:\n{short}");
-    for words in ["  h50 ", " down ", "h0, h1, h2 and 56 others", "-> no host is healthy", "more lines; "] {
+    for words in [
+        "  h50 ",
+        " down ",
+        "h0, h1, h2 and 56 others",
+        "-> no host is healthy",
+        "more lines; ",
+    ] {
         assert!(short.contains(words), "{words} is missing in\n{short}");
     }
     let whole = text(&status, Screen::new(80, 24), true);
-    assert!(["fault 39", "h59", "service service-63"].iter().all(|words| whole.contains(words)), "{whole}");
+    assert!(
+        ["fault 39", "h59", "service service-63"]
+            .iter()
+            .all(|words| whole.contains(words)),
+        "{whole}"
+    );
 }
 
 #[test]
@@ -293,24 +442,35 @@ fn plugin_follows_the_verdict_of_each_service() {
     assert_eq!(codes(&status), [0, 0, 0]);
 
     exclude(&mut status, 0, Exclusion::Check, CheckState::Failing);
-    status.warnings.push(unhealthy("dns", "a", "hunter2", Failover::Moved));
+    status
+        .warnings
+        .push(unhealthy("dns", "a", "hunter2", Failover::Moved));
     assert_eq!(codes(&status), [1, 1, 0]);
 
     set_checks(&mut status, CheckState::Failing);
-    status.warnings.push(unhealthy("dns", "b", "hunter2", Failover::NoHealthyHost));
+    status
+        .warnings
+        .push(unhealthy("dns", "b", "hunter2", Failover::NoHealthyHost));
     assert_eq!(codes(&status), [2, 2, 0]);
     assert_eq!(
         PluginOutput::of(&status).to_string(),
-        "ONEMAC CRITICAL: no healthy host is serving dns, so clients probably fail [service-unhealthy] | \
-         hosts_up=2;;;0;2 warnings=2;;;0"
+        "ONEMAC CRITICAL: no healthy host is serving dns, so clients probably fail \
+         [service-unhealthy] | hosts_up=2;;;0;2 warnings=2;;;0"
     );
 }
 
 #[test]
 fn misdirected_traffic_is_critical_only_if_it_is_lost() {
     for (is_relayed, level) in [(true, "WARNING"), (false, "CRITICAL")] {
-        let fault = ClientFault::Misdirected { sender: [2; 6], cluster_mac: [4; 6], is_relayed };
-        assert!(verdict(|status| status.warnings.push(Condition::from(fault).into())).starts_with(level));
+        let fault = ClientFault::Misdirected {
+            sender: [2; 6],
+            cluster_mac: [4; 6],
+            is_relayed,
+        };
+        assert!(
+            verdict(|status| status.warnings.push(Condition::from(fault).into()))
+                .starts_with(level)
+        );
     }
 }
 
@@ -321,7 +481,11 @@ fn uneven_traffic_is_shown_without_a_warning() {
         host.packets_per_second = Some([("dns".into(), rate), ("default".into(), 7.0)].into());
     }
     let text = text(&status, None, false);
-    for words in ["50 %       1234  healthy", "50 %        0.3  healthy", "No action is needed."] {
+    for words in [
+        "50 %       1234  healthy",
+        "50 %        0.3  healthy",
+        "No action is needed.",
+    ] {
         assert!(text.contains(words), "{words} is missing in\n{text}");
     }
 }

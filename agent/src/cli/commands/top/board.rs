@@ -45,7 +45,11 @@ pub enum KeyAction {
 
 impl Board {
     pub fn new(status: Status, colours: bool) -> Self {
-        let selected = status.hosts.iter().position(|host| host.name == status.host).unwrap_or(0);
+        let selected = status
+            .hosts
+            .iter()
+            .position(|host| host.name == status.host)
+            .unwrap_or(0);
         Board {
             status,
             rates: None,
@@ -63,8 +67,11 @@ impl Board {
         match status {
             Ok(status) => {
                 let name = self.host().map(|host| host.name.clone());
-                self.selected =
-                    status.hosts.iter().position(|host| Some(&host.name) == name.as_ref()).unwrap_or(0);
+                self.selected = status
+                    .hosts
+                    .iter()
+                    .position(|host| Some(&host.name) == name.as_ref())
+                    .unwrap_or(0);
                 self.status = status;
                 self.status_error = None;
             }
@@ -108,7 +115,9 @@ impl Board {
                 self.mode = Mode::EditingWeight(typed);
                 None
             }
-            Mode::Confirming(_, request) => (key == Key::Char('y')).then_some(KeyAction::Execute(request)),
+            Mode::Confirming(_, request) => {
+                (key == Key::Char('y')).then_some(KeyAction::Execute(request))
+            }
         }
     }
 
@@ -122,7 +131,9 @@ impl Board {
             Key::Home => self.selected = 0,
             Key::End => self.selected = last,
             Key::Char('d') => self.request_confirmation(
-                |host| format!("Drain {host}? New clients go to other hosts; connections are kept."),
+                |host| {
+                    format!("Drain {host}? New clients go to other hosts; connections are kept.")
+                },
                 AdminCommand::Drain { service: None },
             ),
             Key::Char('r') => self.request_confirmation(
@@ -141,14 +152,26 @@ impl Board {
                 |host| format!("Set the weight of {host} to {weight}? Clients will be rebalanced."),
                 AdminCommand::Weight { weight },
             ),
-            _ => self.set_message(format!("the weight must be a number from 0 to 100, not `{typed}`")),
+            _ => self.set_message(format!(
+                "the weight must be a number from 0 to 100, not `{typed}`"
+            )),
         }
     }
 
-    fn request_confirmation(&mut self, question: impl FnOnce(&str) -> String, command: AdminCommand) {
+    fn request_confirmation(
+        &mut self,
+        question: impl FnOnce(&str) -> String,
+        command: AdminCommand,
+    ) {
         if let Some(host) = self.host().map(|host| host.name.clone()) {
             let question = question(&host);
-            self.mode = Mode::Confirming(question, CommandRequest { host: Some(host), command });
+            self.mode = Mode::Confirming(
+                question,
+                CommandRequest {
+                    host: Some(host),
+                    command,
+                },
+            );
         }
     }
 }

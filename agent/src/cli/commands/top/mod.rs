@@ -54,11 +54,12 @@ static SHOULD_EXIT: AtomicBool = AtomicBool::new(false);
 pub fn top(run_dir: &Path) -> Result<()> {
     // Query the agent before taking over the terminal, so that a missing agent is reported as a normal error message.
     let first: Status = inspect::query(run_dir, "/status")?;
-    let dumb = std::env::var("TERM").is_ok_and(|term| term == "dumb") || std::env::var_os("TERM").is_none();
+    let dumb = std::env::var("TERM").is_ok_and(|term| term == "dumb")
+        || std::env::var_os("TERM").is_none();
     if dumb || !io::stdout().is_terminal() || !io::stdin().is_terminal() {
         return Err(Failure::failed(
-            "`onemac top` needs an interactive terminal (TERM is unset or `dumb`, or input or output is redirected); use \
-             `onemac status` instead",
+            "`onemac top` needs an interactive terminal (TERM is unset or `dumb`, or input or \
+             output is redirected); use `onemac status` instead",
         ));
     }
     let colours = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
@@ -75,12 +76,16 @@ pub fn top(run_dir: &Path) -> Result<()> {
         }
     }));
     // The terminal is restored when this returns, even after a panic.
-    let shown = panic::catch_unwind(AssertUnwindSafe(|| show(&mut board, &messages, &sender, run_dir)));
+    let shown = panic::catch_unwind(AssertUnwindSafe(|| {
+        show(&mut board, &messages, &sender, run_dir)
+    }));
     match shown {
         Ok(shown) => shown.map_err(|e| failed!("cannot write to the terminal: {e}")),
         Err(_) => {
             let text = PANIC.lock().map(|text| text.clone()).unwrap_or_default();
-            Err(failed!("`onemac top` crashed (the agent is not affected): {text}"))
+            Err(failed!(
+                "`onemac top` crashed (the agent is not affected): {text}"
+            ))
         }
     }
 }
@@ -109,7 +114,10 @@ fn watch(run_dir: PathBuf, sender: Sender<UiMessage>) {
             }
             let status = inspect::sorted_status(&run_dir);
             let rates = status.as_ref().ok().and_then(|status| traffic.read(status));
-            if sender.send(UiMessage::Status(Box::new(status), rates)).is_err() {
+            if sender
+                .send(UiMessage::Status(Box::new(status), rates))
+                .is_err()
+            {
                 return;
             }
             thread::sleep(POLL_INTERVAL);
@@ -140,7 +148,8 @@ fn show(
         (0, _) | (_, 0) => Viewport::Fixed(SERIAL_CONSOLE),
         _ => Viewport::Fullscreen,
     };
-    let mut terminal = Terminal::with_options(TermionBackend::new(screen), TerminalOptions { viewport })?;
+    let mut terminal =
+        Terminal::with_options(TermionBackend::new(screen), TerminalOptions { viewport })?;
     while !SHOULD_EXIT.load(Ordering::Relaxed) {
         // `draw` re-reads the terminal size on every call.
         terminal.draw(|frame| view::draw(frame, board))?;
@@ -168,7 +177,9 @@ fn show(
                 let (run_dir, sender) = (run_dir.to_owned(), sender.clone());
                 thread::spawn(move || {
                     let text = admin::send(&run_dir, "/order", &request);
-                    sender.send(UiMessage::CommandResult(text.unwrap_or_else(|error| error.to_string())))
+                    sender.send(UiMessage::CommandResult(
+                        text.unwrap_or_else(|error| error.to_string()),
+                    ))
                 });
             }
         }

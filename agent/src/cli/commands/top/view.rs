@@ -29,7 +29,9 @@ pub fn draw(frame: &mut Frame, board: &Board) {
     let heading = wrap(heading(board), area.width);
     let heading_rows = (heading.len() as u16).min(area.height / 2);
     // Reserve at least half of the screen for warnings and events.
-    let hosts = (board.status.hosts.len() as u16 + 1).min((area.height - heading_rows) / 2).max(2);
+    let hosts = (board.status.hosts.len() as u16 + 1)
+        .min((area.height - heading_rows) / 2)
+        .max(2);
     let [head, table, rest, foot] = Layout::vertical([
         Constraint::Length(heading_rows),
         Constraint::Length(hosts),
@@ -38,7 +40,9 @@ pub fn draw(frame: &mut Frame, board: &Board) {
     ])
     .areas(area);
     let [first, second] = if area.width >= WIDE {
-        Layout::horizontal([Constraint::Fill(1); 2]).spacing(2).areas(rest)
+        Layout::horizontal([Constraint::Fill(1); 2])
+            .spacing(2)
+            .areas(rest)
     } else {
         let room = rest.height - EVENT_ROWS.min(rest.height / 2);
         let needed = wrap(details(board), rest.width).len().min(room.into());
@@ -50,7 +54,10 @@ pub fn draw(frame: &mut Frame, board: &Board) {
         details.push(Line::raw("... see `onemac status` for more"));
     }
     frame.render_widget(Paragraph::new(heading), head);
-    frame.render_widget(Paragraph::new(rows(board, usize::from(hosts) - 1, area.width)), table);
+    frame.render_widget(
+        Paragraph::new(rows(board, usize::from(hosts) - 1, area.width)),
+        table,
+    );
     frame.render_widget(Paragraph::new(details), first);
     frame.render_widget(Paragraph::new(wrap(events(board), second.width)), second);
     frame.render_widget(Paragraph::new(footer(board)), foot);
@@ -58,29 +65,45 @@ pub fn draw(frame: &mut Frame, board: &Board) {
 
 /// Wraps lines as `onemac status` does.
 fn wrap(lines: Vec<Line<'static>>, width: u16) -> Vec<Line<'static>> {
-    let Some(screen) = Screen::new(width, MIN_SIZE.1) else { return lines };
+    let Some(screen) = Screen::new(width, MIN_SIZE.1) else {
+        return lines;
+    };
     let rows = |line: Line<'static>| {
-        screen.wrap(&line.to_string()).into_iter().map(move |row| Line::styled(row, line.style))
+        screen
+            .wrap(&line.to_string())
+            .into_iter()
+            .map(move |row| Line::styled(row, line.style))
     };
     lines.into_iter().flat_map(rows).collect()
 }
 
 fn coloured(board: &Board, colour: Color) -> Style {
-    if board.colours { Style::new().fg(colour) } else { Style::new() }
+    if board.colours {
+        Style::new().fg(colour)
+    } else {
+        Style::new()
+    }
 }
 
 fn heading(board: &Board) -> Vec<Line<'static>> {
     let status = &board.status;
     let verdict = Verdict::of(status);
     let (text, colour) = match (&board.status_error, verdict.level) {
-        (Some(why), _) => (format!("AGENT NOT RESPONDING, data is stale: {why}"), Color::Red),
+        (Some(why), _) => (
+            format!("AGENT NOT RESPONDING, data is stale: {why}"),
+            Color::Red,
+        ),
         (None, overview::Level::Ok) => (verdict.to_string(), Color::Green),
         (None, overview::Level::Critical) => (verdict.to_string(), Color::Red),
         (None, _) => (verdict.to_string(), Color::Yellow),
     };
     let mut lines = vec![Line::styled(text, coloured(board, colour).patch(BOLD))];
     lines.extend(status::identity(status).map(Line::raw));
-    lines.extend(board.rates.map(|rates| Line::raw(format!("{}: {rates}", status.interface))));
+    lines.extend(
+        board
+            .rates
+            .map(|rates| Line::raw(format!("{}: {rates}", status.interface))),
+    );
     lines.push(Line::default());
     lines
 }
@@ -88,10 +111,29 @@ fn heading(board: &Board) -> Vec<Line<'static>> {
 /// Renders as many host rows as fit, scrolling to keep the selected host visible.
 fn rows(board: &Board, room: usize, width: u16) -> Vec<Line<'static>> {
     let status = &board.status;
-    let header = ["HOST", "ROLE", "CLIENTS", "PACKETS/S", "HEALTH", "WEIGHT", "LAST SEEN"].map(String::from);
-    let table: Vec<_> = status.hosts.iter().map(|host| cells(status, host)).collect();
-    let widest =
-        |column: usize| table.iter().chain([&header]).map(|row| row[column].len()).max().unwrap_or(0);
+    let header = [
+        "HOST",
+        "ROLE",
+        "CLIENTS",
+        "PACKETS/S",
+        "HEALTH",
+        "WEIGHT",
+        "LAST SEEN",
+    ]
+    .map(String::from);
+    let table: Vec<_> = status
+        .hosts
+        .iter()
+        .map(|host| cells(status, host))
+        .collect();
+    let widest = |column: usize| {
+        table
+            .iter()
+            .chain([&header])
+            .map(|row| row[column].len())
+            .max()
+            .unwrap_or(0)
+    };
     let (names, roles, healths) = (widest(0).min(usize::from(width) / 2), widest(1), widest(4));
     let line = |mark: char, [name, role, share, rate, health, weight, seen]: &[String; 7]| {
         let left = format!("{mark} {name:names$.names$}  {role:roles$}  {share:>7}  {rate:>9}");
@@ -100,7 +142,14 @@ fn rows(board: &Board, room: usize, width: u16) -> Vec<Line<'static>> {
     };
     let from = (board.selected + 1).saturating_sub(room);
     let mut lines = vec![Line::styled(line(' ', &header), BOLD)];
-    for (number, (host, row)) in status.hosts.iter().zip(&table).enumerate().skip(from).take(room) {
+    for (number, (host, row)) in status
+        .hosts
+        .iter()
+        .zip(&table)
+        .enumerate()
+        .skip(from)
+        .take(room)
+    {
         let style = match (host.alive, overview::host_role(status, host)) {
             (false, _) => coloured(board, Color::Red),
             (true, Role::Active | Role::Standby) => Style::new(),
@@ -118,7 +167,9 @@ fn rows(board: &Board, room: usize, width: u16) -> Vec<Line<'static>> {
 /// Sums up a host across all services.
 fn cells(status: &Status, host: &Host) -> [String; 7] {
     let services: Vec<&Service> = overview::main_services(status).collect();
-    let standings = services.iter().filter_map(|service| Standing::of(status, service, host));
+    let standings = services
+        .iter()
+        .filter_map(|service| Standing::of(status, service, host));
     let worst = standings.min_by_key(|standing| match standing.check {
         Some(CheckState::Failing) => 0,
         Some(CheckState::Pending) => 1,
@@ -140,8 +191,20 @@ fn cells(status: &Status, host: &Host) -> [String; 7] {
 fn details(board: &Board) -> Vec<Line<'static>> {
     let mut lines = vec![Line::default()];
     for group in group_warnings(&board.status) {
-        let style = coloured(board, if group.urgent { Color::Red } else { Color::Yellow }).patch(BOLD);
-        lines.extend(group.lines().map(|what| Line::styled(format!("! {what}"), style)));
+        let style = coloured(
+            board,
+            if group.urgent {
+                Color::Red
+            } else {
+                Color::Yellow
+            },
+        )
+        .patch(BOLD);
+        lines.extend(
+            group
+                .lines()
+                .map(|what| Line::styled(format!("! {what}"), style)),
+        );
         lines.push(Line::raw(format!("  -> {}", group.remedy)));
     }
     if lines.len() == 1 {
@@ -149,7 +212,12 @@ fn details(board: &Board) -> Vec<Line<'static>> {
     }
     lines.extend(status::note_lines(&board.status).into_iter().map(Line::raw));
     lines.push(Line::default());
-    lines.extend(services(board).into_iter().chain(status::real_servers(&board.status)).map(Line::raw));
+    lines.extend(
+        services(board)
+            .into_iter()
+            .chain(status::real_servers(&board.status))
+            .map(Line::raw),
+    );
     lines
 }
 
@@ -173,9 +241,21 @@ fn services(board: &Board) -> Vec<String> {
 /// Renders recent events, newest first.
 fn events(board: &Board) -> Vec<Line<'static>> {
     let line = |event: &Event| {
-        let mark = if event.level == Level::Warning { "! " } else { "" };
-        let host = if event.text.contains(&event.host) { String::new() } else { format!("{}: ", event.host) };
-        Line::raw(format!("{} {mark}{host}{}", event.time.get(11..19).unwrap_or_default(), event.text))
+        let mark = if event.level == Level::Warning {
+            "! "
+        } else {
+            ""
+        };
+        let host = if event.text.contains(&event.host) {
+            String::new()
+        } else {
+            format!("{}: ", event.host)
+        };
+        Line::raw(format!(
+            "{} {mark}{host}{}",
+            event.time.get(11..19).unwrap_or_default(),
+            event.text
+        ))
     };
     [Line::default(), Line::styled("EVENTS (UTC)", BOLD)]
         .into_iter()
@@ -185,14 +265,18 @@ fn events(board: &Board) -> Vec<Line<'static>> {
 
 fn footer(board: &Board) -> Line<'static> {
     let reversed = Style::new().add_modifier(Modifier::REVERSED);
-    let host = board.host().map(|host| host.name.clone()).unwrap_or_default();
+    let host = board
+        .host()
+        .map(|host| host.name.clone())
+        .unwrap_or_default();
     match &board.mode {
-        Mode::Confirming(question, _) => {
-            Line::from(vec![Span::styled("y/n", reversed), Span::raw(format!(" {question}"))])
-        }
-        Mode::EditingWeight(typed) => {
-            Line::raw(format!("New weight of {host}, 0 to 100: {typed}_  (Enter, Esc)"))
-        }
+        Mode::Confirming(question, _) => Line::from(vec![
+            Span::styled("y/n", reversed),
+            Span::raw(format!(" {question}")),
+        ]),
+        Mode::EditingWeight(typed) => Line::raw(format!(
+            "New weight of {host}, 0 to 100: {typed}_  (Enter, Esc)"
+        )),
         Mode::Watching => match &board.message {
             Some(message) => {
                 let message = message.lines().next().unwrap_or_default();

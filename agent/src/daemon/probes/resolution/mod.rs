@@ -15,7 +15,9 @@ use onemac_core::time::Time;
 use onemac_decisions::agent::Agent;
 use onemac_decisions::delivery::ProbeHistory;
 use onemac_decisions::delivery::relay::moves_vips_by_hook;
-use onemac_decisions::resolution::{FrameKind, LocalState, Reply, ResolutionMonitor, Transmit, VipHolder};
+use onemac_decisions::resolution::{
+    FrameKind, LocalState, Reply, ResolutionMonitor, Transmit, VipHolder,
+};
 use onemac_rules::MacAddr;
 
 pub use self::problems::problems;
@@ -40,7 +42,8 @@ pub(super) struct ProbeContext<'a> {
 
 impl ProbeContext<'_> {
     fn with_state<T>(&self, run: impl FnOnce(&LocalState<'_>) -> T) -> T {
-        let [v4, v6] = IpVersion::BOTH.map(|version| self.own.address(version, &self.context.config.vips));
+        let [v4, v6] =
+            IpVersion::BOTH.map(|version| self.own.address(version, &self.context.config.vips));
         run(&LocalState {
             now: self.now,
             agent: self.agent,
@@ -70,7 +73,10 @@ impl ResolutionProbes {
             return Vec::new();
         }
         let ProbeContext { context, path, .. } = here;
-        let was_open = self.sockets.as_ref().is_some_and(|sockets| sockets.is_bound_to(path.index));
+        let was_open = self
+            .sockets
+            .as_ref()
+            .is_some_and(|sockets| sockets.is_bound_to(path.index));
         if !was_open && path.carrier {
             self.sockets = ReplySockets::open(path.index).ok();
         }
@@ -82,10 +88,17 @@ impl ResolutionProbes {
                 here.with_state(|local| self.monitor.tick_without_socket(local, path.carrier)),
             );
         };
-        let faults = context.warnings.client_affecting().into_iter().map(Fault::from).collect();
+        let faults = context
+            .warnings
+            .client_affecting()
+            .into_iter()
+            .map(Fault::from)
+            .collect();
         let (config, mac) = (&context.config, MacAddr(path.mac));
         here.with_state(|local| {
-            let (frames, inputs) = self.monitor.tick(local, !was_open, faults, &mut BUDGET.lock());
+            let (frames, inputs) = self
+                .monitor
+                .tick(local, !was_open, faults, &mut BUDGET.lock());
             for Transmit { kind, source, vip } in frames {
                 sockets.send(match kind {
                     FrameKind::Request => request((mac, source), vip, None),
@@ -94,14 +107,25 @@ impl ResolutionProbes {
             }
             let answer = (&config.vips[..], config.mac.octets().into(), config.router);
             let is_unanswered = |client| self.monitor.answers_for_owner(local, client);
-            self.proxy.update(self.monitor.is_proxy(), (path.index, mac), answer, sockets, is_unanswered);
+            self.proxy.update(
+                self.monitor.is_proxy(),
+                (path.index, mac),
+                answer,
+                sockets,
+                is_unanswered,
+            );
             inputs
         })
     }
 
     /// Reads the frames that have arrived.
     pub(super) fn read(&mut self, here: &ProbeContext<'_>) {
-        for frame in self.sockets.as_ref().map(ReplySockets::read).unwrap_or_default() {
+        for frame in self
+            .sockets
+            .as_ref()
+            .map(ReplySockets::read)
+            .unwrap_or_default()
+        {
             let received = self.handle_reply(here, &frame);
             self.received.extend(received);
         }
@@ -132,16 +156,28 @@ impl ResolutionProbes {
             return None;
         }
         if !here.context.config.vips.contains(&address) {
-            if here.agent.reachability.router_states().any(|(router, _)| router == address) {
+            if here
+                .agent
+                .reachability
+                .router_states()
+                .any(|(router, _)| router == address)
+            {
                 self.routers.insert(address, mac.0);
             }
             return frame.starts_with(&here.path.mac).then_some((address, mac));
         }
         // The router of a routed network answers for every address, including a VIP that it delivers to another host.
-        if self.routers.values().any(|router| *router == mac.0) && moves_vips_by_hook(&here.context.config) {
+        if self.routers.values().any(|router| *router == mac.0)
+            && moves_vips_by_hook(&here.context.config)
+        {
             return None;
         }
-        let reply = Reply { vip: address, advertised: mac.0, sender, is_multicast: frame[0] & 1 == 1 };
+        let reply = Reply {
+            vip: address,
+            advertised: mac.0,
+            sender,
+            is_multicast: frame[0] & 1 == 1,
+        };
         here.with_state(|local| self.monitor.record_reply(local, reply));
         None
     }

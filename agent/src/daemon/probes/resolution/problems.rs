@@ -17,17 +17,29 @@ use crate::observe::conditions::{Condition, ProbeFault, ReportedFault};
 pub fn problems(me: &str, core: &Status, agent: &Agent, config: &ClusterConfig) -> Vec<Condition> {
     let alive: Vec<&HostStatus> = core.hosts.iter().filter(|host| host.alive).collect();
     let all = HostResults {
-        hosts: alive.iter().map(|host| (host.name.as_str(), agent.probe_results_for(&host.name))).collect(),
+        hosts: alive
+            .iter()
+            .map(|host| (host.name.as_str(), agent.probe_results_for(&host.name)))
+            .collect(),
     };
-    let serving = alive.iter().filter(|host| host.report.state.is_serving() && !host.report.no_delivery);
+    let serving = alive
+        .iter()
+        .filter(|host| host.report.state.is_serving() && !host.report.no_delivery);
     let serving: Vec<&str> = serving.map(|host| host.name.as_str()).collect();
     let mut problems = all.foreign_hosts();
     problems.extend(all.blocked_replies(&serving, config));
     // Skip routers if this host has lost the service network, because then it cannot reach any of them.
-    if !matches!(core.hold, Some(HoldReason::NoLink | HoldReason::Isolated | HoldReason::HeldDown)) {
+    if !matches!(
+        core.hold,
+        Some(HoldReason::NoLink | HoldReason::Isolated | HoldReason::HeldDown)
+    ) {
         problems.extend(all.lost_routers());
     }
-    problems.into_iter().map(Condition::Probe).chain(all.peer_faults(me, agent)).collect()
+    problems
+        .into_iter()
+        .map(Condition::Probe)
+        .chain(all.peer_faults(me, agent))
+        .collect()
 }
 
 /// Probe results reported by each live host.
@@ -38,7 +50,11 @@ struct HostResults<'a> {
 impl HostResults<'_> {
     /// Returns the hosts whose results satisfy a predicate.
     fn hosts_where(&self, matches: impl Fn(&ProbeResults) -> bool) -> Vec<String> {
-        self.hosts.iter().filter(|(_, results)| matches(results)).map(|(host, _)| (*host).into()).collect()
+        self.hosts
+            .iter()
+            .filter(|(_, results)| matches(results))
+            .map(|(host, _)| (*host).into())
+            .collect()
     }
 
     fn foreign_hosts(&self) -> Vec<ProbeFault> {
@@ -50,17 +66,26 @@ impl HostResults<'_> {
             .collect();
         foreign
             .into_iter()
-            .map(|(vip, mac)| ProbeFault::ForeignHost { vip: vip.into(), mac: MacAddr(mac) })
+            .map(|(vip, mac)| ProbeFault::ForeignHost {
+                vip: vip.into(),
+                mac: MacAddr(mac),
+            })
             .collect()
     }
 
     fn blocked_replies(&self, serving: &[&str], config: &ClusterConfig) -> Vec<ProbeFault> {
-        let blocked: BTreeSet<&str> =
-            self.hosts.values().flat_map(|results| results.cannot_send.keys()).map(String::as_str).collect();
+        let blocked: BTreeSet<&str> = self
+            .hosts
+            .values()
+            .flat_map(|results| results.cannot_send.keys())
+            .map(String::as_str)
+            .collect();
         let proxy = select_proxy(serving, &blocked);
         let fault = |host: &&str| {
-            let is_arp =
-                self.hosts.values().any(|results| results.cannot_send.get(*host).is_some_and(|it| it.v4));
+            let is_arp = self
+                .hosts
+                .values()
+                .any(|results| results.cannot_send.get(*host).is_some_and(|it| it.v4));
             ProbeFault::RepliesBlocked {
                 host: (*host).into(),
                 missed_by: self.hosts_where(|results| results.cannot_send.contains_key(*host)),
@@ -77,17 +102,24 @@ impl HostResults<'_> {
     fn peer_faults(&self, me: &str, agent: &Agent) -> Vec<Condition> {
         let peers = self.hosts.iter().filter(|(host, _)| **host != me);
         let reported = peers.map(|(host, results)| {
-            (*host, ReportedFault::list(&agent.details_of(host).faults, &results.faults))
+            (
+                *host,
+                ReportedFault::list(&agent.details_of(host).faults, &results.faults),
+            )
         });
         ReportedFault::group(reported, &ReportedFault::list(&agent.faults, &[]))
     }
 
     fn lost_routers(&self) -> Vec<ProbeFault> {
-        let routers: BTreeSet<&String> =
-            self.hosts.values().flat_map(|results| results.routers.keys()).collect();
+        let routers: BTreeSet<&String> = self
+            .hosts
+            .values()
+            .flat_map(|results| results.routers.keys())
+            .collect();
         let fault = |router: &String| {
-            let [unanswered, answered] = [false, true]
-                .map(|replies| self.hosts_where(|results| results.routers.get(router) == Some(&replies)));
+            let [unanswered, answered] = [false, true].map(|replies| {
+                self.hosts_where(|results| results.routers.get(router) == Some(&replies))
+            });
             (!unanswered.is_empty()).then(|| ProbeFault::GatewayUnreachable {
                 router: router.clone(),
                 unanswered,

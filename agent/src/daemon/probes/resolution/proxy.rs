@@ -28,17 +28,21 @@ impl ReplyProxy {
         wire: &ReplySockets,
         is_unanswered: impl Fn(IpAddr) -> bool,
     ) {
-        self.requests.take_if(|socket| !is_ours || !socket.is_bound_to(index));
+        self.requests
+            .take_if(|socket| !is_ours || !socket.is_bound_to(index));
         if is_ours && self.requests.is_none() {
             self.requests = open_request_socket(index).ok();
         }
         for frame in self.requests.iter().flat_map(frames) {
-            let Some((requester, vip)) = parse_request(&frame).filter(|(_, vip)| vips.contains(vip)) else {
+            let Some((requester, vip)) =
+                parse_request(&frame).filter(|(_, vip)| vips.contains(vip))
+            else {
                 continue;
             };
             if requester.0 != mac && is_unanswered(requester.1) {
                 wire.send(
-                    reply(mac, (vip, cluster_mac), requester).and_then(|it| with_router_flag(it, is_router)),
+                    reply(mac, (vip, cluster_mac), requester)
+                        .and_then(|it| with_router_flag(it, is_router)),
                 );
             }
         }

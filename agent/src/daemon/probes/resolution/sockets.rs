@@ -6,7 +6,8 @@ use nix::libc;
 
 use crate::kernel::packet::PacketSocket;
 use crate::kernel::packet_filter::{
-    ADVERTISEMENT, ICMPV6, REPLY, REQUEST, SOLICITATION, arp_or_icmpv6, capture, jump_if_equal, load,
+    ADVERTISEMENT, ICMPV6, REPLY, REQUEST, SOLICITATION, arp_or_icmpv6, capture, jump_if_equal,
+    load,
 };
 
 /// Maximum number of frames read per tick.
@@ -34,7 +35,11 @@ impl ReplySockets {
         ];
         Ok(ReplySockets {
             arp: PacketSocket::open_with_filter(index, libc::ETH_P_ARP as u16, &of_arp)?,
-            advertisements: PacketSocket::open_with_filter(index, libc::ETH_P_IPV6 as u16, &advertisements)?,
+            advertisements: PacketSocket::open_with_filter(
+                index,
+                libc::ETH_P_IPV6 as u16,
+                &advertisements,
+            )?,
         })
     }
 
@@ -44,7 +49,10 @@ impl ReplySockets {
 
     /// Returns the frames that have been received.
     pub fn read(&self) -> Vec<Vec<u8>> {
-        [&self.arp, &self.advertisements].into_iter().flat_map(frames).collect()
+        [&self.arp, &self.advertisements]
+            .into_iter()
+            .flat_map(frames)
+            .collect()
     }
 
     /// Sends a frame. Errors caused by a full queue or a down interface are ignored, since clients get no replies in

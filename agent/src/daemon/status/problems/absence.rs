@@ -20,11 +20,16 @@ fn departed(host: &HostStatus) -> Option<Condition> {
     let absent_s = host.heard_ms? / 1000;
     // A host that has left is ineligible for every service, so this map lists them all.
     let is_expected = |(service, why): (&String, &Ineligible)| {
-        !matches!(why, Ineligible::Off | Ineligible::NotListed) && !host.report.drained.contains(service)
+        !matches!(why, Ineligible::Off | Ineligible::NotListed)
+            && !host.report.drained.contains(service)
     };
     let is_drained = !host.report.drained.is_empty() && !host.ineligible.iter().any(is_expected);
     (host.report.state == HostState::Left && !is_drained && absent_s >= NOTE_AFTER_S).then(|| {
-        Condition::HostLeft { host: host.name.clone(), absent_s, is_overdue: absent_s >= WARNING_AFTER_S }
+        Condition::HostLeft {
+            host: host.name.clone(),
+            absent_s,
+            is_overdue: absent_s >= WARNING_AFTER_S,
+        }
     })
 }
 
@@ -43,8 +48,14 @@ mod tests {
             alive: false,
             heard_ms: Some(absent_s * 1000),
             ack_delay_ms: None,
-            report: Report { drained: drained.iter().map(|name| (*name).into()).collect(), ..report }.into(),
-            ineligible: ["web", "default"].map(|name| (name.into(), Ineligible::Absent)).into(),
+            report: Report {
+                drained: drained.iter().map(|name| (*name).into()).collect(),
+                ..report
+            }
+            .into(),
+            ineligible: ["web", "default"]
+                .map(|name| (name.into(), Ineligible::Absent))
+                .into(),
         };
         departed(&host).map(|condition| condition.severity())
     }
@@ -52,13 +63,28 @@ mod tests {
     #[test]
     fn departed_host_gets_a_note_and_then_a_warning() {
         let after = [59, 60, 599, 600].map(|seconds| severity(HostState::Left, &[], seconds));
-        assert_eq!(after, [None, Some(Severity::Notice), Some(Severity::Notice), Some(Severity::Warning)]);
-        assert_eq!(severity(HostState::Serving, &[], 600), None, "a failed host is reported as down");
+        assert_eq!(
+            after,
+            [
+                None,
+                Some(Severity::Notice),
+                Some(Severity::Notice),
+                Some(Severity::Warning)
+            ]
+        );
+        assert_eq!(
+            severity(HostState::Serving, &[], 600),
+            None,
+            "a failed host is reported as down"
+        );
     }
 
     #[test]
     fn drained_host_may_stay_away() {
         assert_eq!(severity(HostState::Left, &["web", "default"], 600), None);
-        assert_eq!(severity(HostState::Left, &["web"], 600), Some(Severity::Warning));
+        assert_eq!(
+            severity(HostState::Left, &["web"], 600),
+            Some(Severity::Warning)
+        );
     }
 }

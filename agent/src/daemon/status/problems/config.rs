@@ -13,8 +13,14 @@ impl Detector<'_> {
         let listed = self.peer_names(|host| {
             host.alive && self.has_other_config(host) && !self.is_named_by_hold(&host.name)
         });
-        let unlisted = self.snapshot.agent.unlisted_hosts().map(|(host, _)| host.clone());
-        let unlisted = unlisted.filter(|host| !self.is_named_by_hold(host)).collect();
+        let unlisted = self
+            .snapshot
+            .agent
+            .unlisted_hosts()
+            .map(|(host, _)| host.clone());
+        let unlisted = unlisted
+            .filter(|host| !self.is_named_by_hold(host))
+            .collect();
         let conditions = [
             about_hosts(listed, |hosts| Condition::ConfigMismatch {
                 keys: self.differing_keys(&hosts),
@@ -30,10 +36,14 @@ impl Detector<'_> {
 
     pub(super) fn pending_config(&self) -> Vec<Condition> {
         let agent = self.snapshot.agent;
-        let behind = agent.staged().map(|(_, hosts)| Vec::from_iter(hosts)).unwrap_or_default();
+        let behind = agent
+            .staged()
+            .map(|(_, hosts)| Vec::from_iter(hosts))
+            .unwrap_or_default();
         let (active, staged) = (agent.config(), agent.staged().map(|(id, _)| id));
         let is_unknown = |id| id != active && Some(id) != staged;
-        let ahead = self.peer_names(|host| host.alive && host.report.staged.is_some_and(is_unknown));
+        let ahead =
+            self.peer_names(|host| host.alive && host.report.staged.is_some_and(is_unknown));
         let conditions = [
             about_hosts(behind, |hosts| Condition::ConfigPendingOnPeers { hosts }),
             about_hosts(ahead, |hosts| Condition::ConfigPendingHere { hosts }),
@@ -49,8 +59,14 @@ impl Detector<'_> {
     pub(super) fn differing_keys(&self, hosts: &[String]) -> Vec<String> {
         let agent = self.snapshot.agent;
         let keys = hosts.iter().flat_map(|host| {
-            differing_keys(&agent.configs.active_with_digests().keys, &agent.details_of(host).config_keys)
+            differing_keys(
+                &agent.configs.active_with_digests().keys,
+                &agent.details_of(host).config_keys,
+            )
         });
-        keys.collect::<BTreeSet<&str>>().into_iter().map(String::from).collect()
+        keys.collect::<BTreeSet<&str>>()
+            .into_iter()
+            .map(String::from)
+            .collect()
     }
 }

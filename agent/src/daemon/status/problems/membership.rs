@@ -26,8 +26,16 @@ impl Detector<'_> {
             },
             partitioned: self.is_partitioned(),
         };
-        let outage = !self.core.hosts.iter().any(|host| host.alive && host.report.state.is_serving());
-        Some(Condition::Held { reason, context, outage })
+        let outage = !self
+            .core
+            .hosts
+            .iter()
+            .any(|host| host.alive && host.report.state.is_serving());
+        Some(Condition::Held {
+            reason,
+            context,
+            outage,
+        })
     }
 
     pub(super) fn hosts_down(&self) -> Vec<Condition> {
@@ -35,7 +43,9 @@ impl Detector<'_> {
             return Vec::new();
         }
         let (partitioned, serving) = (self.is_partitioned(), self.is_serving());
-        let down = self.peers().filter(|host| self.is_down(host) && !self.is_named_by_hold(&host.name));
+        let down = self
+            .peers()
+            .filter(|host| self.is_down(host) && !self.is_named_by_hold(&host.name));
         down.map(|host| Condition::HostDown {
             host: host.name.clone(),
             silent_s: (host.heard_ms.unwrap_or_default() / 1000).max(1),
@@ -52,14 +62,23 @@ impl Detector<'_> {
         };
         // If a peer's last reply is older than this, the peer is not receiving at all rather than slow.
         let limit_ms = self.snapshot.context.config.timing.lease.as_millis() as u64 * 3;
-        let delay_ms = |host: &HostStatus| host.ack_delay_ms.filter(|ms| (SLOW_MS..limit_ms).contains(ms));
+        let delay_ms = |host: &HostStatus| {
+            host.ack_delay_ms
+                .filter(|ms| (SLOW_MS..limit_ms).contains(ms))
+        };
         let impaired = self.peers().filter(|host| is_impaired(host));
-        let delays_ms: Vec<_> =
-            impaired.filter_map(|host| Some((host.name.clone(), delay_ms(host)?))).collect();
+        let delays_ms: Vec<_> = impaired
+            .filter_map(|host| Some((host.name.clone(), delay_ms(host)?)))
+            .collect();
         let slow = (!delays_ms.is_empty()).then_some(Condition::SlowPeers { delays_ms });
-        let one_way =
-            self.peer_names(|host| is_impaired(host) && host.heard_ms.is_some() && delay_ms(host).is_none());
-        slow.into_iter().chain(about_hosts(one_way, |hosts| Condition::CannotReceive { hosts })).collect()
+        let one_way = self.peer_names(|host| {
+            is_impaired(host) && host.heard_ms.is_some() && delay_ms(host).is_none()
+        });
+        slow.into_iter()
+            .chain(about_hosts(one_way, |hosts| Condition::CannotReceive {
+                hosts,
+            }))
+            .collect()
     }
 
     /// Finds peers that have not joined yet or are unable to join.
@@ -78,8 +97,13 @@ impl Detector<'_> {
         let unauthenticated = names(&|host| wrong_secret(host) && !host.alive);
         let conditions = [
             about_hosts(joining, |hosts| Condition::Joining { hosts }),
-            about_hosts(never_seen, |hosts| Condition::NeverSeen { hosts, gossip_port: self.gossip_port() }),
-            about_hosts(names(&wrong_protocol), |hosts| Condition::ProtocolMismatch { hosts }),
+            about_hosts(never_seen, |hosts| Condition::NeverSeen {
+                hosts,
+                gossip_port: self.gossip_port(),
+            }),
+            about_hosts(names(&wrong_protocol), |hosts| {
+                Condition::ProtocolMismatch { hosts }
+            }),
             about_hosts(unauthenticated, |hosts| Condition::SecretMismatch { hosts }),
         ];
         conditions.into_iter().flatten().collect()
@@ -92,8 +116,9 @@ impl Detector<'_> {
         let mut conditions = Vec::from_iter((lease_ms == 0).then_some(Condition::LeaseExpired));
         let since_agreement = self.snapshot.now.since(self.snapshot.agent.last_agreed);
         if !self.core.agreed && since_agreement > self.expiry() * SETTLE_EXPIRIES {
-            let disagrees =
-                |host: &HostStatus| host.report.view.is_none() || host.report.view != self.core.view;
+            let disagrees = |host: &HostStatus| {
+                host.report.view.is_none() || host.report.view != self.core.view
+            };
             conditions.push(Condition::NoAgreement {
                 hosts: self.peer_names(|host| host.alive && disagrees(host)),
             });
@@ -105,16 +130,19 @@ impl Detector<'_> {
     fn can_receive(&self) -> bool {
         match self.core.hold {
             Some(HoldReason::NoLink | HoldReason::Isolated) => false,
-            Some(HoldReason::HeldDown) => {
-                self.peers().any(|host| host.heard_ms.is_some() && !self.is_silent(host))
-            }
+            Some(HoldReason::HeldDown) => self
+                .peers()
+                .any(|host| host.heard_ms.is_some() && !self.is_silent(host)),
             _ => true,
         }
     }
 
     /// Whether so many hosts are down at once that a network partition is the likely cause.
     fn is_partitioned(&self) -> bool {
-        let (down, all) = (self.peers().filter(|host| self.is_down(host)).count(), self.core.hosts.len());
+        let (down, all) = (
+            self.peers().filter(|host| self.is_down(host)).count(),
+            self.core.hosts.len(),
+        );
         self.can_receive() && all > 2 && down * 2 >= all
     }
 
@@ -125,11 +153,14 @@ impl Detector<'_> {
     /// Returns whether a peer has dropped out without leaving. A peer with the wrong secret is excluded, because it is
     /// running and is reported separately.
     fn has_dropped_out(&self, host: &HostStatus) -> bool {
-        !host.alive && host.report.state != HostState::Left && !self.core.unauthenticated.contains(&host.name)
+        !host.alive
+            && host.report.state != HostState::Left
+            && !self.core.unauthenticated.contains(&host.name)
     }
 
     /// Returns whether a peer has sent heartbeats before, but none within the expiry time.
     fn is_silent(&self, host: &HostStatus) -> bool {
-        host.heard_ms.is_some_and(|ms| u128::from(ms) >= self.expiry().as_millis())
+        host.heard_ms
+            .is_some_and(|ms| u128::from(ms) >= self.expiry().as_millis())
     }
 }

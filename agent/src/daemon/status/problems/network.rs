@@ -12,25 +12,43 @@ const MISSED_FRAMES: u32 = 100;
 
 impl Detector<'_> {
     pub(super) fn link_faults(&self) -> Vec<Condition> {
-        let Snapshot { now, agent, context, probes, .. } = *self.snapshot;
-        let small_mtu = agent.exchange.small_mtu_hosts(now).map(String::from).collect();
+        let Snapshot {
+            now,
+            agent,
+            context,
+            probes,
+            ..
+        } = *self.snapshot;
+        let small_mtu = agent
+            .exchange
+            .small_mtu_hosts(now)
+            .map(String::from)
+            .collect();
         let limit = context.config.timing.heartbeat * MISSED_FRAMES;
         let can_tell = self.is_serving() && now.since(agent.started) > limit;
         let sends_no_frames = |host: &HostStatus| {
-            agent.exchange.last_frame_from(&host.name).is_none_or(|at| now.since(at) > limit)
+            agent
+                .exchange
+                .last_frame_from(&host.name)
+                .is_none_or(|at| now.since(at) > limit)
                 && !probes.is_reachable_without_frames(now, &host.name)
         };
         let elsewhere = self.peer_names(|host| can_tell && host.alive && sends_no_frames(host));
         let interface = context.host.interface.clone();
         let conditions = [
             about_hosts(small_mtu, |hosts| Condition::SmallMtu { hosts }),
-            about_hosts(elsewhere, |hosts| Condition::NotOnSegment { hosts, interface }),
+            about_hosts(elsewhere, |hosts| Condition::NotOnSegment {
+                hosts,
+                interface,
+            }),
         ];
         conditions.into_iter().flatten().collect()
     }
 
     pub(super) fn rejected_messages(&self) -> Vec<Condition> {
-        let Snapshot { agent, transports, .. } = *self.snapshot;
+        let Snapshot {
+            agent, transports, ..
+        } = *self.snapshot;
         let [forged, replayed, unknown, undecodable] = transports.refusals.recent();
         let mut conditions = Vec::new();
         let last_sender = transports

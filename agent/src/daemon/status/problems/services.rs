@@ -25,11 +25,16 @@ impl Detector<'_> {
             reasons().all(|reason| reason.is_some())
                 && !reasons().all(|reason| reason == Some(&Ineligible::Off))
         };
-        let services =
-            core.services.iter().filter(|_| core.agreed && core.state.is_serving()).map(|s| &s.name);
+        let services = core
+            .services
+            .iter()
+            .filter(|_| core.agreed && core.state.is_serving())
+            .map(|s| &s.name);
         services
             .filter(is_unserved)
-            .map(|service| Condition::ServiceUnserved { service: service.clone() })
+            .map(|service| Condition::ServiceUnserved {
+                service: service.clone(),
+            })
             .collect()
     }
 
@@ -37,10 +42,18 @@ impl Detector<'_> {
         let last_resort = |host: &HostStatus| {
             let services = self.core.services.iter().map(|service| &service.name);
             let mut served = services.filter(|service| !host.ineligible.contains_key(*service));
-            let (service, excluded) = served.find_map(|service| Some((service, excluded(host, service)?)))?;
-            Some(Condition::LastResort { host: host.name.clone(), service: service.clone(), excluded })
+            let (service, excluded) =
+                served.find_map(|service| Some((service, excluded(host, service)?)))?;
+            Some(Condition::LastResort {
+                host: host.name.clone(),
+                service: service.clone(),
+                excluded,
+            })
         };
-        self.alive().filter(|_| self.core.agreed).filter_map(last_resort).collect()
+        self.alive()
+            .filter(|_| self.core.agreed)
+            .filter_map(last_resort)
+            .collect()
     }
 
     pub(super) fn unhealthy_services(&self) -> Vec<Condition> {
@@ -51,8 +64,10 @@ impl Detector<'_> {
                     && let Some(failover) = self.failover(host, service)
                 {
                     // The latest local error may be newer than the one in this host's report.
-                    let reason =
-                        self.snapshot.health_reason(host, service).unwrap_or_else(|| reported.clone());
+                    let reason = self
+                        .snapshot
+                        .health_reason(host, service)
+                        .unwrap_or_else(|| reported.clone());
                     let (service, host) = (service.clone(), host.name.clone());
                     conditions.push(Condition::ServiceUnhealthy {
                         service,
@@ -68,16 +83,39 @@ impl Detector<'_> {
 
     pub(super) fn unhealthy_real_servers(&self) -> Vec<Condition> {
         let mut conditions = Vec::new();
-        for service in self.snapshot.context.config.services.iter().filter(|s| s.backends.is_some()) {
-            for server in
-                self.snapshot.real_servers.for_service(&service.name).listed.iter().filter(|s| s.weight > 0)
+        for service in self
+            .snapshot
+            .context
+            .config
+            .services
+            .iter()
+            .filter(|s| s.backends.is_some())
+        {
+            for server in self
+                .snapshot
+                .real_servers
+                .for_service(&service.name)
+                .listed
+                .iter()
+                .filter(|s| s.weight > 0)
             {
-                let Some(reason) = server.why.clone().filter(|why| Unhealthy::decode(why).is_fault()) else {
+                let Some(reason) = server
+                    .why
+                    .clone()
+                    .filter(|why| Unhealthy::decode(why).is_fault())
+                else {
                     continue;
                 };
-                let port = server.port.map(|port| format!(" port {port}")).unwrap_or_default();
+                let port = server
+                    .port
+                    .map(|port| format!(" port {port}"))
+                    .unwrap_or_default();
                 let (service, server) = (service.name.clone(), format!("{}{port}", server.address));
-                conditions.push(Condition::RealServerUnhealthy { service, server, reason });
+                conditions.push(Condition::RealServerUnhealthy {
+                    service,
+                    server,
+                    reason,
+                });
             }
         }
         conditions
@@ -86,9 +124,12 @@ impl Detector<'_> {
     /// Returns what has happened to an unhealthy host's clients, or `None` if the host would not serve them anyway.
     fn failover(&self, host: &HostStatus, service: &str) -> Option<Failover> {
         let is_healthy_but_drained = |host: &HostStatus| {
-            host.report.drained.contains(service) && !host.report.health_failures.contains_key(service)
+            host.report.drained.contains(service)
+                && !host.report.health_failures.contains_key(service)
         };
-        let is_served = self.alive().any(|host| !host.ineligible.contains_key(service));
+        let is_served = self
+            .alive()
+            .any(|host| !host.ineligible.contains_key(service));
         match host.ineligible.get(service) {
             None if self.alive().any(is_healthy_but_drained) => Some(Failover::HealthyHostDrained),
             None => Some(Failover::NoHealthyHost),

@@ -28,7 +28,9 @@ impl State {
             // Without the secondary fence, the host would accept every client and the switch would learn the cluster
             // MAC. With the fence, the interfaces can stay up and keep their IPv6 addresses.
             let is_shut = !self.shared.gate.is_fenced() && self.shared.gate.take_down().is_ok();
-            self.repaired("another program removed onemac's nftables rules; the agent restores them");
+            self.repaired(
+                "another program removed onemac's nftables rules; the agent restores them",
+            );
             if self.reinstall() && is_shut && self.shared.gate.open().is_err() {
                 self.shared.state_changed.notify_one();
             }
@@ -38,8 +40,8 @@ impl State {
             Ok(differences) => {
                 if let Some(difference) = differences.first() {
                     self.repaired(format!(
-                        "another program changed onemac's nftables rules ({difference}); the agent restores \
-                         them"
+                        "another program changed onemac's nftables rules ({difference}); the \
+                         agent restores them"
                     ));
                     self.reinstall();
                 }
@@ -52,7 +54,10 @@ impl State {
     }
 
     fn repaired(&self, what: impl Into<String>) {
-        self.shared.warnings.events().emit(NewEvent::warning(Kind::Repaired, what));
+        self.shared
+            .warnings
+            .events()
+            .emit(NewEvent::warning(Kind::Repaired, what));
     }
 
     /// Reinstalls everything, because the kernel state is unknown after a failure.
@@ -81,25 +86,33 @@ impl State {
         how: impl FnOnce(&mut Rules, &Ruleset) -> std::result::Result<(), Error>,
     ) -> bool {
         look_up_interfaces(&mut self.wanted.addresses);
-        let wanted = DesiredState { lease: self.lease.lease(), ..self.wanted.clone() };
+        let wanted = DesiredState {
+            lease: self.lease.lease(),
+            ..self.wanted.clone()
+        };
         self.sieve.prepare(&self.wanted);
-        let outcome = unwatched(self.watch.as_ref(), || how(&mut self.rules, &ruleset(&wanted)));
+        let outcome = unwatched(self.watch.as_ref(), || {
+            how(&mut self.rules, &ruleset(&wanted))
+        });
         let refused = outcome.err().map(|error| error.to_string());
-        self.lease.installed(Some(&self.wanted).filter(|_| refused.is_none()));
+        self.lease
+            .installed(Some(&self.wanted).filter(|_| refused.is_none()));
         let turns = refused.is_some() != self.refused.is_some();
         if refused.is_some() {
             self.sieve.stop();
             let gate = self.shared.gate.close(&self.wanted.vips);
             if let Err(error) = gate {
                 tracing::error!(
-                    "the nftables rules are missing, and the macvlan interface cannot be taken down: \
-                     {error}"
+                    "the nftables rules are missing, and the macvlan interface cannot be taken \
+                     down: {error}"
                 );
             }
         } else {
             self.sieve.sync(&self.wanted);
         }
-        let fault = refused.clone().map(|error| KernelFault::RulesNotInstalled { error });
+        let fault = refused
+            .clone()
+            .map(|error| KernelFault::RulesNotInstalled { error });
         self.shared.warnings.set(&RULES_NOT_INSTALLED, fault);
         self.refused = refused;
         self.publish_addresses();
@@ -113,6 +126,9 @@ impl State {
     pub(super) fn open_gate(&mut self) -> std::result::Result<(), String> {
         self.check();
         self.refused.clone().map_or(Ok(()), Err)?;
-        self.shared.gate.open().map_err(|error| format!("cannot bring the macvlan interface up: {error}"))
+        self.shared
+            .gate
+            .open()
+            .map_err(|error| format!("cannot bring the macvlan interface up: {error}"))
     }
 }

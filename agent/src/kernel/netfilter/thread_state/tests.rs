@@ -8,7 +8,11 @@ use onemac_rules::MacAddr;
 fn later_real_server_update_supersedes_earlier_one() {
     let forward = || Request::Forward(Vec::new());
     let renewed = || Request::Renewed;
-    let change = || Request::Change { change: 1, services: Vec::new(), elsewhere: BTreeSet::new() };
+    let change = || Request::Change {
+        change: 1,
+        services: Vec::new(),
+        elsewhere: BTreeSet::new(),
+    };
     assert!(is_forward_superseded(&[renewed(), forward()].into()));
     assert!(!is_forward_superseded(&[renewed()].into()));
     assert!(!is_forward_superseded(&[change(), forward()].into()));
@@ -25,8 +29,15 @@ fn lease_is_renewed_during_large_change() {
         ..Service::catch_all(&format!("s{n}"), true)
     };
     let rest = || Service::catch_all("default", true);
-    let services: Vec<Service> = (0..8).map(|n| service(n, BTreeMap::new())).chain([rest()]).collect();
-    let mut state = opened(DesiredState { slices: 4096, services, ..wanted() });
+    let services: Vec<Service> = (0..8)
+        .map(|n| service(n, BTreeMap::new()))
+        .chain([rest()])
+        .collect();
+    let mut state = opened(DesiredState {
+        slices: 4096,
+        services,
+        ..wanted()
+    });
     let (keeper, renewed) = (state.lease.clone(), state.shared.renewed.clone());
     let (done, ended) = mpsc::channel::<()>();
     let renewing = std::thread::spawn(move || {
@@ -40,7 +51,10 @@ fn lease_is_renewed_during_large_change() {
         }
         renewals
     });
-    let all = (0..8).map(|n| service(n, slices())).chain([rest()]).collect();
+    let all = (0..8)
+        .map(|n| service(n, slices()))
+        .chain([rest()])
+        .collect();
     assert!(state.change(all, BTreeSet::new()));
     drop(done);
     let renewals = renewing.join().unwrap();
@@ -56,8 +70,13 @@ fn retrying_rejected_change_does_not_report_false_success() {
         service.slices = own.iter().map(|&slice| (slice, SliceState::Own)).collect();
         vec![service]
     };
-    let mut state = opened(DesiredState { services: service(&[]), ..wanted() });
-    state.lease.set_deadline(Some(clock::now() + Duration::from_secs(60)));
+    let mut state = opened(DesiredState {
+        services: service(&[]),
+        ..wanted()
+    });
+    state
+        .lease
+        .set_deadline(Some(clock::now() + Duration::from_secs(60)));
     assert!(state.change(service(&[1, 2]), BTreeSet::new()));
     // Exceed a kernel limit to provoke a rejection.
     let many: BTreeSet<(IpAddr, u16)> = (0..=MAX_REMOTE_CONNECTIONS as u32)
@@ -66,19 +85,32 @@ fn retrying_rejected_change_does_not_report_false_success() {
     assert!(!state.change(service(&[1]), many.clone()));
     let again = state.change(service(&[1]), many);
     let held = state.rules.read_back().unwrap().unwrap().services["default"].clone();
-    assert!(!again || held.len() == 1, "said to be done, and the kernel has {held:?}");
+    assert!(
+        !again || held.len() == 1,
+        "said to be done, and the kernel has {held:?}"
+    );
 }
 
 /// Creates the thread's state in a new network namespace.
 fn opened(wanted: DesiredState) -> State {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
     for command in ["link add eth0 type veth peer name eth1", "link set eth0 up"] {
-        let done = std::process::Command::new("ip").args(command.split(' ')).status();
+        let done = std::process::Command::new("ip")
+            .args(command.split(' '))
+            .status();
         assert!(done.unwrap().success(), "ip {command}");
     }
     // The requests that the thread sends to itself are not needed here.
     let (requests, _) = mpsc::channel();
-    State::open(wanted, false, Shared::default(), XdpFilter::default(), requests).unwrap().0
+    State::open(
+        wanted,
+        false,
+        Shared::default(),
+        XdpFilter::default(),
+        requests,
+    )
+    .unwrap()
+    .0
 }
 
 fn wanted() -> DesiredState {

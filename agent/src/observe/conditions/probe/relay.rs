@@ -15,11 +15,16 @@ fn describe_cause(cause: Cause, hosts: &[String]) -> String {
         _ => format!("between {}", hosts.join(", ")),
     };
     match cause {
-        Cause::Routed => format!("the network is routed and cannot carry relayed packets {between}"),
+        Cause::Routed => {
+            format!("the network is routed and cannot carry relayed packets {between}")
+        }
         Cause::SourceFilter => format!("the network filters packets by source address {between}"),
-        Cause::TcpBlocked => format!("a firewall outside the hosts blocks relayed TCP connections {between}"),
+        Cause::TcpBlocked => {
+            format!("a firewall outside the hosts blocks relayed TCP connections {between}")
+        }
         Cause::StatefulFirewall => format!(
-            "a stateful firewall {between} drops relayed TCP connections, because it does not see their replies"
+            "a stateful firewall {between} drops relayed TCP connections, because it does not see \
+             their replies"
         ),
     }
 }
@@ -30,25 +35,27 @@ fn platform_fix(cause: Cause) -> Option<String> {
     Some(match cause {
         Cause::Routed => return None,
         Cause::SourceFilter => format!(
-            "allow any source address on the hosts' ports (OpenStack: `openstack port set --no-security-group \
-             --disable-port-security PORT`; Proxmox: turn off the IP filter; switches: turn off IP source guard), and \
-             admit {test_clients} if a firewall there admits only known clients"
+            "allow any source address on the hosts' ports (OpenStack: `openstack port set \
+             --no-security-group --disable-port-security PORT`; Proxmox: turn off the IP filter; \
+             switches: turn off IP source guard), and admit {test_clients} if a firewall there \
+             admits only known clients"
         ),
         Cause::TcpBlocked => format!(
-            "open the services' TCP ports in the hypervisor's firewall or the security group, also for {test_clients}"
+            "open the services' TCP ports in the hypervisor's firewall or the security group, \
+             also for {test_clients}"
         ),
-        Cause::StatefulFirewall => {
-            "let the hypervisors pass packets that conntrack considers invalid (Proxmox: set \
-             `nf_conntrack_allow_invalid: 1` under [OPTIONS] in /etc/pve/nodes/NODE/host.fw for every node)"
-                .into()
-        }
+        Cause::StatefulFirewall => "let the hypervisors pass packets that conntrack considers \
+                                    invalid (Proxmox: set `nf_conntrack_allow_invalid: 1` under \
+                                    [OPTIONS] in /etc/pve/nodes/NODE/host.fw for every node)"
+            .into(),
     })
 }
 
 /// Describes an outage of the clients whose packets are relayed.
 pub fn dropped(cause: Cause, hosts: &[String], services: &[String]) -> Text {
-    let standby = "run active/standby with `mode: single`, which relays nothing: put `{ name: default, mode: single }` \
-                   in `services`, give any other service `follows: default`, and run `onemac apply`";
+    let standby = "run active/standby with `mode: single`, which relays nothing: put `{ name: \
+                   default, mode: single }` in `services`, give any other service `follows: \
+                   default`, and run `onemac apply`";
     Text::new(
         format!(
             "{}, so some clients of these services get no reply: {}",
@@ -63,14 +70,17 @@ pub fn dropped(cause: Cause, hosts: &[String], services: &[String]) -> Text {
 pub fn unavailable(cause: Cause, hosts: &[String]) -> Text {
     let fix = platform_fix(cause)
         .map(|fix| format!("to use `mode: shared`, or to keep connections during a drain, {fix}"));
-    Text::new(describe_cause(cause, hosts), fix.unwrap_or("keep all services active on the same host".into()))
+    Text::new(
+        describe_cause(cause, hosts),
+        fix.unwrap_or("keep all services active on the same host".into()),
+    )
 }
 
 /// Returns the commands that switch a cluster with this config file to relay mode.
 pub fn switch_to_relay_mode(file: &Path) -> String {
     let (unit, file) = (&names().unit, file.display());
     format!(
-        "run `systemctl stop {unit}` on all hosts, and then `sed -i -e '$a link: relay' -e '/^link:/d' {file} && \
-         systemctl start {unit}` on each"
+        "run `systemctl stop {unit}` on all hosts, and then `sed -i -e '$a link: relay' -e \
+         '/^link:/d' {file} && systemctl start {unit}` on each"
     )
 }

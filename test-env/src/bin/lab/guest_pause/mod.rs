@@ -32,8 +32,16 @@ const WARM_UP: Duration = Duration::from_secs(15);
 const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The load is light, so that a queue of 1,000 frames still has room after the failover.
-const CONNECTIONS: Load = Load { connections: 40, interval: Duration::from_secs(1), ..Load::DEFAULT };
-const DATAGRAMS: numbered::Load = numbered::Load { v4: 20, v6: 20, interval: Duration::from_millis(800) };
+const CONNECTIONS: Load = Load {
+    connections: 40,
+    interval: Duration::from_secs(1),
+    ..Load::DEFAULT
+};
+const DATAGRAMS: numbered::Load = numbered::Load {
+    v4: 20,
+    v6: 20,
+    interval: Duration::from_millis(800),
+};
 const TCP_RST: u8 = 0x04;
 
 /// Pauses a QEMU guest with its clocks, and measures the effects on clients.
@@ -73,8 +81,9 @@ pub fn run(options: Options) -> Result<ExitCode> {
     let mut guest = Guest::start(&lab, options.queue)?;
     wait_for_share(&lab, &mut guest, WARM_UP, BOOT_TIMEOUT)?;
     say!(
-        "| Pause | Broken on the guest | Broken on the peer | Broken of those opened during the pause | Last reset \
-         | Duplicate replies | Last duplicate | The peer lost its lease |\n|---|---|---|---|---|---|---|---|"
+        "| Pause | Broken on the guest | Broken on the peer | Broken of those opened during the \
+         pause | Last reset | Duplicate replies | Last duplicate | The peer lost its lease \
+         |\n|---|---|---|---|---|---|---|---|"
     );
     let mut broken = 0;
     for (index, pause) in options.pauses.iter().enumerate() {
@@ -84,12 +93,18 @@ pub fn run(options: Options) -> Result<ExitCode> {
         broken += measure(&lab, &mut guest, *pause)?;
     }
     if options.logs || broken > 0 {
-        lab.hosts().iter().for_each(|host| eprintln!("Log of {}:\n{}", host.name(), host.agent_log(200)));
+        lab.hosts()
+            .iter()
+            .for_each(|host| eprintln!("Log of {}:\n{}", host.name(), host.agent_log(200)));
     }
     say!(
-        "\nThe times of the last reset and the last duplicate count from the end of the pause. The lease is 3.2 s."
+        "\nThe times of the last reset and the last duplicate count from the end of the pause. \
+         The lease is 3.2 s."
     );
-    ensure!(broken == 0, "{broken} connections from before a pause are broken");
+    ensure!(
+        broken == 0,
+        "{broken} connections from before a pause are broken"
+    );
     Ok(ExitCode::SUCCESS)
 }
 
@@ -99,7 +114,10 @@ fn wait_for_share(lab: &Lab, guest: &mut Guest, span: Duration, limit: Duration)
     lab.wait_until("the guest has its share", limit, || {
         ensure!(
             guest.is_running(),
-            FatalError(format!("the guest has stopped:\n{}", lab.host(1).agent_log(40)))
+            FatalError(format!(
+                "the guest has stopped:\n{}",
+                lab.host(1).agent_log(40)
+            ))
         );
         // Frequent status requests would take CPU time from the emulator.
         sleep(Duration::from_millis(500));
@@ -114,7 +132,10 @@ fn wait_for_share(lab: &Lab, guest: &mut Guest, span: Duration, limit: Duration)
 fn measure(lab: &Lab, guest: &mut Guest, pause: Duration) -> Result<usize> {
     let established = ConnectionPool::open_with(lab.clients(), CONNECTIONS)?;
     ensure!(
-        established.connections().iter().any(|connection| connection.host == Some(1)),
+        established
+            .connections()
+            .iter()
+            .any(|connection| connection.host == Some(1)),
         "the guest has accepted no connection. It needs most of a CPU. The end of its log:\n{}",
         lab.host(1).agent_log(20)
     );
@@ -137,28 +158,47 @@ fn measure(lab: &Lab, guest: &mut Guest, pause: Duration) -> Result<usize> {
     sleep(2 * FAILOVER);
     wait_for_share(lab, guest, Duration::ZERO, RECOVERY_TIMEOUT)?;
     let (connections, broken) = count_broken(&established, RECOVERY_TIMEOUT);
-    let (new, new_broken) =
-        opened_meanwhile.map(|pool| count_broken(&pool, RECOVERY_TIMEOUT)).unwrap_or_default();
+    let (new, new_broken) = opened_meanwhile
+        .map(|pool| count_broken(&pool, RECOVERY_TIMEOUT))
+        .unwrap_or_default();
     let is_reset = |frame: &Frame| {
-        !frame.outgoing && frames::tcp(&frame.data).is_some_and(|(_, _, flags, _)| flags & TCP_RST != 0)
+        !frame.outgoing
+            && frames::tcp(&frame.data).is_some_and(|(_, _, flags, _)| flags & TCP_RST != 0)
     };
     let frames = capture.stop()?;
-    let last_reset = frames.iter().filter(|frame| is_reset(frame)).map(|frame| frame.at).max();
+    let last_reset = frames
+        .iter()
+        .filter(|frame| is_reset(frame))
+        .map(|frame| frame.at)
+        .max();
     let results = datagrams.stop()?;
     let duplicates = results.duplicates();
-    let last_duplicate =
-        duplicates.iter().flat_map(|it| &it.replies).map(|(_, at)| results.started() + *at).max();
+    let last_duplicate = duplicates
+        .iter()
+        .flat_map(|it| &it.replies)
+        .map(|(_, at)| results.started() + *at)
+        .max();
     let [last_reset, last_duplicate] = [last_reset, last_duplicate].map(|at| {
-        at.map_or("none".into(), |at| format!("{:.2} s", at.saturating_duration_since(resumed).as_secs_f64()))
+        at.map_or("none".into(), |at| {
+            format!(
+                "{:.2} s",
+                at.saturating_duration_since(resumed).as_secs_f64()
+            )
+        })
     });
-    let [on_guest, on_peer] = [0, 1].map(|host| format!("{} of {}", broken[host], connections[host]));
+    let [on_guest, on_peer] =
+        [0, 1].map(|host| format!("{} of {}", broken[host], connections[host]));
     say!(
         "| {} s | {on_guest} | {on_peer} | {} of {} | {last_reset} | {} | {last_duplicate} | {} |",
         pause.as_secs_f64(),
         new_broken.iter().sum::<usize>(),
         new.iter().sum::<usize>(),
         duplicates.len(),
-        if lab.host(2).incarnation()? == incarnation { "no" } else { "yes" },
+        if lab.host(2).incarnation()? == incarnation {
+            "no"
+        } else {
+            "yes"
+        },
     );
     // A graceful close keeps these connections from causing resets in the next measurement.
     established.close()?;

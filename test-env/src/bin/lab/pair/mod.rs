@@ -58,7 +58,10 @@ pub struct Options {
 pub fn run(options: Options) -> Result<()> {
     let series = series::generate(options.seed, options.rounds, or_all(&options.faults));
     let contenders = contenders(&options)?;
-    let (shown, stalls) = (progress::show(), StallMonitor::with_resolution(Duration::from_millis(20))?);
+    let (shown, stalls) = (
+        progress::show(),
+        StallMonitor::with_resolution(Duration::from_millis(20))?,
+    );
     let runs = thread::scope(|scope| {
         let (series, options) = (&series, &options);
         let mut threads = Vec::new();
@@ -71,7 +74,10 @@ pub fn run(options: Options) -> Result<()> {
                 sleep(STAGGER);
             }
         }
-        threads.into_iter().map(|it| unwind(it.join())).collect::<Result<Vec<Run>>>()
+        threads
+            .into_iter()
+            .map(|it| unwind(it.join()))
+            .collect::<Result<Vec<Run>>>()
     })?;
     drop(shown);
     let (count, seed, stall) = (series.len(), options.seed, stalls.longest()?.as_millis());
@@ -80,20 +86,36 @@ pub fn run(options: Options) -> Result<()> {
         report::print(same_load);
     }
     let under_test = runs.iter().filter(|run| run.contender.is_under_test());
-    let duplicates: usize = under_test.flat_map(|run| &run.outcomes).map(|it| it.harm.duplicates).sum();
-    ensure!(duplicates == 0, "onemac answered {duplicates} queries twice");
+    let duplicates: usize = under_test
+        .flat_map(|run| &run.outcomes)
+        .map(|it| it.harm.duplicates)
+        .sum();
+    ensure!(
+        duplicates == 0,
+        "onemac answered {duplicates} queries twice"
+    );
     Ok(())
 }
 
 fn contenders(options: &Options) -> Result<Vec<Contender>> {
     let mut contenders = Vec::new();
     for &setup in or_all(&options.setups) {
-        contenders.push(Contender { setup, baseline: None });
+        contenders.push(Contender {
+            setup,
+            baseline: None,
+        });
         if let Some(path) = &options.baseline
             && setup != Setup::Keepalived
         {
-            ensure!(path.is_file(), "{} is not a file; --baseline needs a onemac binary", path.display());
-            contenders.push(Contender { setup, baseline: Some(path.canonicalize()?) });
+            ensure!(
+                path.is_file(),
+                "{} is not a file; --baseline needs a onemac binary",
+                path.display()
+            );
+            contenders.push(Contender {
+                setup,
+                baseline: Some(path.canonicalize()?),
+            });
         }
     }
     Ok(contenders)
@@ -109,29 +131,53 @@ fn measure(contender: &Contender, load: Load, series: &[Fault], options: &Option
         progress::set_stage("fault", index + 1, series.len());
         progress::set_message(fault.kind.description());
         let serving = site.serving_host()?;
-        let host = if fault.hits_serving_host { serving } else { 3 - serving };
+        let host = if fault.hits_serving_host {
+            serving
+        } else {
+            3 - serving
+        };
         sleep(fault.delay);
         let (start, takeovers) = (Instant::now(), site.takeovers()?);
-        site.inject(fault, host).with_context(|| format!("{fault:?}"))?;
+        site.inject(fault, host)
+            .with_context(|| format!("{fault:?}"))?;
         sleep(Duration::from_secs(options.rest));
         observed.push((fault, host, start, site.takeovers()? > takeovers));
     }
-    let ends = observed.iter().skip(1).map(|(_, _, start, _)| *start).chain([Instant::now()]);
+    let ends = observed
+        .iter()
+        .skip(1)
+        .map(|(_, _, start, _)| *start)
+        .chain([Instant::now()]);
     let record = traffic.stop()?;
     let (mut outcomes, mut details) = (Vec::new(), String::new());
     for (&(fault, host, start, has_failover), end) in observed.iter().zip(ends) {
-        let outcome = Outcome { kind: fault.kind, harm: record.harm(start..end), has_failover };
+        let outcome = Outcome {
+            kind: fault.kind,
+            harm: record.harm(start..end),
+            has_failover,
+        };
         details += &format!("h{host} for {:?}: {outcome:?}\n", fault.length);
         outcomes.push(outcome);
     }
     if options.logs {
-        eprintln!("{contender} with {load} clients:\n{details}{}", site.logs()?);
+        eprintln!(
+            "{contender} with {load} clients:\n{details}{}",
+            site.logs()?
+        );
     }
-    Ok(Run { contender: contender.clone(), load, outcomes })
+    Ok(Run {
+        contender: contender.clone(),
+        load,
+        outcomes,
+    })
 }
 
 fn or_all<T: ValueEnum>(chosen: &[T]) -> &[T] {
-    if chosen.is_empty() { T::value_variants() } else { chosen }
+    if chosen.is_empty() {
+        T::value_variants()
+    } else {
+        chosen
+    }
 }
 
 /// Returns the result of a thread, or continues its panic.

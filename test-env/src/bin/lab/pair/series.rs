@@ -74,12 +74,20 @@ pub struct Fault {
 pub fn generate(seed: u64, rounds: u16, kinds: &[Kind]) -> Vec<Fault> {
     let (mut rng, mut series) = (Rng::new(seed), Vec::new());
     for _ in 0..rounds {
-        let mut left: Vec<_> = kinds.iter().flat_map(|&kind| [(kind, true), (kind, false)]).collect();
+        let mut left: Vec<_> = kinds
+            .iter()
+            .flat_map(|&kind| [(kind, true), (kind, false)])
+            .collect();
         while !left.is_empty() {
             let (kind, hits_serving_host) = left.swap_remove(rng.below(left.len()));
             let [delay, length] = [0..1000, kind.length_ms()]
                 .map(|ms| Duration::from_millis((ms.start + rng.below(ms.len())) as u64));
-            series.push(Fault { kind, hits_serving_host, delay, length });
+            series.push(Fault {
+                kind,
+                hits_serving_host,
+                delay,
+                length,
+            });
         }
     }
     series

@@ -48,19 +48,35 @@ impl Contender {
     }
 
     fn plan(&self) -> Plan {
-        let link = if self.setup == Setup::Relay { "relay" } else { "unicast" };
-        let mode = if self.setup == Setup::Single { "mode: single, " } else { "" };
-        let check = format!("type: tcp, port: {}, interval: 1s, timeout: 1s, fall: 2, rise: 2", tcp::PORT);
+        let link = if self.setup == Setup::Relay {
+            "relay"
+        } else {
+            "unicast"
+        };
+        let mode = if self.setup == Setup::Single {
+            "mode: single, "
+        } else {
+            ""
+        };
+        let check = format!(
+            "type: tcp, port: {}, interval: 1s, timeout: 1s, fall: 2, rise: 2",
+            tcp::PORT
+        );
         let mut plan = Plan::hosts(2).default_timing().link(link);
         plan.config.vips = vec![addr::VIP4.into()];
-        plan.config.more += &format!("services: [{{ name: default, {mode}check: {{ {check} }} }}]\n");
+        plan.config.more +=
+            &format!("services: [{{ name: default, {mode}check: {{ {check} }} }}]\n");
         plan
     }
 }
 
 impl fmt::Display for Contender {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = if self.baseline.is_some() { "baseline" } else { "onemac" };
+        let name = if self.baseline.is_some() {
+            "baseline"
+        } else {
+            "onemac"
+        };
         match self.setup {
             Setup::Unicast => write!(out, "{name}"),
             Setup::Relay => write!(out, "{name}, relay"),
@@ -86,15 +102,26 @@ impl Site {
             // The file to install must be on the lab's own file system.
             let link = lab.dir().join("baseline");
             symlink(binary, &link)?;
-            lab.hosts().iter().try_for_each(|host| host.install_binary(&link))?;
+            lab.hosts()
+                .iter()
+                .try_for_each(|host| host.install_binary(&link))?;
         }
         // A router that is down sends no ICMP errors. They would undo the backoff of the clients' TCP.
-        let chain =
-            "chain output { type filter hook output priority 0; oifname eth1 ip protocol icmp drop; }";
-        lab.router().run("nft", &[&format!("table ip silent {{ {chain}; }}")])?;
-        let links = [Hypervisor::insert(&lab, lab.host(1))?, Hypervisor::insert(&lab, lab.host(2))?];
-        let mut site =
-            Self { setup: contender.setup, keepalived: [None, None], servers: [None, None], links, lab };
+        let chain = "chain output { type filter hook output priority 0; oifname eth1 ip protocol \
+                     icmp drop; }";
+        lab.router()
+            .run("nft", &[&format!("table ip silent {{ {chain}; }}")])?;
+        let links = [
+            Hypervisor::insert(&lab, lab.host(1))?,
+            Hypervisor::insert(&lab, lab.host(2))?,
+        ];
+        let mut site = Self {
+            setup: contender.setup,
+            keepalived: [None, None],
+            servers: [None, None],
+            links,
+            lab,
+        };
         for host in [1, 2] {
             site.start_servers(host)?;
             site.start_daemon(host)?;
@@ -138,7 +165,10 @@ impl Site {
             }
             Kind::Loss => {
                 for direction in ["iifname", "oifname"] {
-                    drop_at_switch(&self.lab, &format!("{direction} h{host} numgen random mod 100 < 15"))?;
+                    drop_at_switch(
+                        &self.lab,
+                        &format!("{direction} h{host} numgen random mod 100 < 15"),
+                    )?;
                 }
                 sleep(length);
                 repair_switch(&self.lab)
@@ -204,7 +234,10 @@ impl Site {
     }
 
     fn cut_power(&mut self, host: usize, length: Duration) -> Result<()> {
-        self.lab.switch().netns().ip(&format!("link del {}", self.links[host - 1].nic()))?;
+        self.lab
+            .switch()
+            .netns()
+            .ip(&format!("link del {}", self.links[host - 1].nic()))?;
         self.kill_daemon(host);
         self.servers[host - 1] = None;
         sleep(length);
@@ -217,8 +250,13 @@ impl Site {
     fn start_servers(&mut self, host: usize) -> Result<()> {
         let (netns, number) = (self.lab.host(host).netns(), u8::try_from(host)?);
         // keepalived's standby does not have the VIP, so its check uses the loopback address.
-        let echo = EchoServer::start(netns, number, &[addr::VIP4.into(), Ipv4Addr::LOCALHOST.into()])?;
-        self.servers[host - 1] = Some((echo, Responder::start(netns, number, &[addr::VIP4.into()])?));
+        let echo = EchoServer::start(
+            netns,
+            number,
+            &[addr::VIP4.into(), Ipv4Addr::LOCALHOST.into()],
+        )?;
+        self.servers[host - 1] =
+            Some((echo, Responder::start(netns, number, &[addr::VIP4.into()])?));
         Ok(())
     }
 
@@ -226,7 +264,11 @@ impl Site {
         if self.setup != Setup::Keepalived {
             return self.lab.host(host).start_agent();
         }
-        let vrrp = Vrrp { nopreempt: true, checked_port: Some(tcp::PORT), ..Vrrp::every(1000) };
+        let vrrp = Vrrp {
+            nopreempt: true,
+            checked_port: Some(tcp::PORT),
+            ..Vrrp::every(1000)
+        };
         self.keepalived[host - 1] = Some(vrrp.start_on(self.lab.hosts(), host - 1)?);
         Ok(())
     }

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::ValueEnum;
-use onemac_test_env::numbered::{self, Clients, PRIORITY_ABOVE_AGENTS, Results, set_realtime_priority};
+use onemac_test_env::numbered::{
+    self, Clients, PRIORITY_ABOVE_AGENTS, Results, set_realtime_priority,
+};
 use onemac_test_env::tcp::Session;
 use onemac_test_env::{Netns, client_v4};
 
@@ -66,22 +68,43 @@ impl Traffic {
             Load::Quiet => (6, [6000, 6000]),
         };
         let [udp_interval, tcp_interval] = intervals_ms.map(Duration::from_millis);
-        let queries = Clients::start(netns, numbered::Load { v4: count, v6: 0, interval: udp_interval })?;
+        let queries = Clients::start(
+            netns,
+            numbered::Load {
+                v4: count,
+                v6: 0,
+                interval: udp_interval,
+            },
+        )?;
         let (running, mut connections) = (Arc::new(()), Vec::new());
         for (index, client) in (0..).zip(client_v4(count)) {
             let first = Instant::now() + tcp_interval * index / count.into();
             let times = (0..).map(move |turn| first + tcp_interval * turn);
             let (netns, running) = (netns.clone(), Arc::downgrade(&running));
-            connections.push(thread::spawn(move || run_tcp_client(&netns, client, times, &running)));
+            connections.push(thread::spawn(move || {
+                run_tcp_client(&netns, client, times, &running)
+            }));
         }
-        Ok(Self { queries, connections, running })
+        Ok(Self {
+            queries,
+            connections,
+            running,
+        })
     }
 
     pub fn stop(self) -> Result<Record> {
         drop(self.running);
         let clients = u32::try_from(self.connections.len())?;
-        let exchanges = self.connections.into_iter().flat_map(|it| unwind(it.join())).collect();
-        Ok(Record { clients, exchanges, queries: self.queries.stop()? })
+        let exchanges = self
+            .connections
+            .into_iter()
+            .flat_map(|it| unwind(it.join()))
+            .collect();
+        Ok(Record {
+            clients,
+            exchanges,
+            queries: self.queries.stop()?,
+        })
     }
 }
 
@@ -97,7 +120,9 @@ fn run_tcp_client(
     let is_running = || running.strong_count() > 0;
     let (mut session, mut exchanges) = (connect(), Vec::new());
     for start in times.take_while(|_| is_running()) {
-        let Some(idle) = start.checked_duration_since(Instant::now()) else { continue };
+        let Some(idle) = start.checked_duration_since(Instant::now()) else {
+            continue;
+        };
         sleep(idle);
         let mut broken = 0;
         while is_running() {
@@ -108,7 +133,11 @@ fn run_tcp_client(
             }
             session = connect();
         }
-        exchanges.push(Exchange { start, wait: start.elapsed(), broken });
+        exchanges.push(Exchange {
+            start,
+            wait: start.elapsed(),
+            broken,
+        });
     }
     exchanges
 }
@@ -123,8 +152,15 @@ pub struct Record {
 impl Record {
     /// Returns the harm to the queries and exchanges that began in a period.
     pub fn harm(&self, period: Range<Instant>) -> Harm {
-        let exchanges = || self.exchanges.iter().filter(|it| period.contains(&it.start));
-        let stalls: Duration = exchanges().map(|it| it.wait).filter(|wait| *wait >= STALL).sum();
+        let exchanges = || {
+            self.exchanges
+                .iter()
+                .filter(|it| period.contains(&it.start))
+        };
+        let stalls: Duration = exchanges()
+            .map(|it| it.wait)
+            .filter(|wait| *wait >= STALL)
+            .sum();
         let mut duplicates = self.queries.duplicates();
         duplicates.retain(|it| period.contains(&(self.queries.started() + it.replies[0].1)));
         Harm {

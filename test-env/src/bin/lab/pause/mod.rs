@@ -44,8 +44,13 @@ pub struct Options {
 
 /// Parses the length of a pause.
 pub fn seconds(text: &str) -> Result<Duration> {
-    let seconds = text.parse().ok().filter(|seconds| (0.0..=60.0).contains(seconds));
-    seconds.map(Duration::from_secs_f64).context("expected a number of seconds from 0 to 60, such as 0.5")
+    let seconds = text
+        .parse()
+        .ok()
+        .filter(|seconds| (0.0..=60.0).contains(seconds));
+    seconds
+        .map(Duration::from_secs_f64)
+        .context("expected a number of seconds from 0 to 60, such as 0.5")
 }
 
 /// The results of all runs with one setup and one length of pause.
@@ -60,14 +65,19 @@ pub fn run(options: Options) -> Result<ExitCode> {
     let rows = measure(&options)?;
     drop(shown);
     say!(
-        "| Setup | Pause | Broken on the paused host | Broken on the other host | Outage for new connections \
-         | New connections delayed after the pause | New connections failed |\n|---|---|---|---|---|---|---|"
+        "| Setup | Pause | Broken on the paused host | Broken on the other host | Outage for new \
+         connections | New connections delayed after the pause | New connections failed \
+         |\n|---|---|---|---|---|---|---|"
     );
     rows.iter().for_each(Row::print);
     say!("");
     let target = |name: &str, is_met: fn(&Row) -> bool| {
-        let missed = rows.iter().filter(|row| row.setup != Setup::Keepalived && !is_met(row));
-        let missed: Vec<String> = missed.map(|row| format!("{}, {:?}", row.setup, row.pause)).collect();
+        let missed = rows
+            .iter()
+            .filter(|row| row.setup != Setup::Keepalived && !is_met(row));
+        let missed: Vec<String> = missed
+            .map(|row| format!("{}, {:?}", row.setup, row.pause))
+            .collect();
         match missed.is_empty() {
             true => say!("Met: {name}."),
             false => say!("MISSED: {name} ({}).", missed.join("; ")),
@@ -78,20 +88,42 @@ pub fn run(options: Options) -> Result<ExitCode> {
         target("no connection breaks in a pause of up to 3 s", |row| {
             row.pause > TOLERATED_PAUSE || row.sum(|it| it.broken[0]) == 0
         }),
-        target("no connection of the other host breaks", |row| row.sum(|it| it.broken[1]) == 0),
-        target("no query is answered twice", |row| row.sum(|it| it.duplicates) == 0),
+        target("no connection of the other host breaks", |row| {
+            row.sum(|it| it.broken[1]) == 0
+        }),
+        target("no query is answered twice", |row| {
+            row.sum(|it| it.duplicates) == 0
+        }),
     ];
-    target("the other host keeps its lease", |row| row.sum(|it| it.peer_lost_lease.into()) == 0);
-    target("new connections succeed from 1 s into the pause, or 0.3 s with the fast timing", |row| {
-        row.outage() <= row.setup.outage_target() && row.sum(|it| it.failed_after_failover) == 0
+    target("the other host keeps its lease", |row| {
+        row.sum(|it| it.peer_lost_lease.into()) == 0
     });
-    Ok(if required.contains(&false) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    target(
+        "new connections succeed from 1 s into the pause, or 0.3 s with the fast timing",
+        |row| {
+            row.outage() <= row.setup.outage_target() && row.sum(|it| it.failed_after_failover) == 0
+        },
+    );
+    Ok(if required.contains(&false) {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    })
 }
 
 fn measure(options: &Options) -> Result<Vec<Row>> {
-    let setups = if options.setups.is_empty() { Setup::value_variants() } else { &options.setups };
-    let rows_of =
-        |&setup| options.pauses.iter().map(move |&pause| Row { setup, pause, outcomes: Vec::new() });
+    let setups = if options.setups.is_empty() {
+        Setup::value_variants()
+    } else {
+        &options.setups
+    };
+    let rows_of = |&setup| {
+        options.pauses.iter().map(move |&pause| Row {
+            setup,
+            pause,
+            outcomes: Vec::new(),
+        })
+    };
     let mut rows: Vec<Row> = setups.iter().flat_map(rows_of).collect();
     let mut trials: Vec<usize> = (0..options.runs).flat_map(|_| 0..rows.len()).collect();
     // Pairs with the same pause take about the same time, so none waits long for the others of its batch.
@@ -110,7 +142,10 @@ fn measure(options: &Options) -> Result<Vec<Row>> {
             let threads: Vec<_> = batch.iter().map(start).collect();
             threads
                 .into_iter()
-                .map(|it| it.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+                .map(|it| {
+                    it.join()
+                        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+                })
                 .collect()
         });
         for (row, outcome) in batch.iter().zip(outcomes) {
@@ -126,12 +161,20 @@ impl Row {
     }
 
     fn outage(&self) -> Duration {
-        self.outcomes.iter().map(|outcome| outcome.outage).max().unwrap_or_default()
+        self.outcomes
+            .iter()
+            .map(|outcome| outcome.outage)
+            .max()
+            .unwrap_or_default()
     }
 
     fn print(&self) {
         let [paused, other] = [0, 1].map(|host| {
-            format!("{} of {}", self.sum(|it| it.broken[host]), self.sum(|it| it.connections[host]))
+            format!(
+                "{} of {}",
+                self.sum(|it| it.broken[host]),
+                self.sum(|it| it.connections[host])
+            )
         });
         say!(
             "| {} | {} s | {paused} | {other} | {:.2} s | {} | {} of {} |",

@@ -14,8 +14,16 @@ use onemac_test_env::{Hypervisor, Lab, Plan, Process, Queue, Vrrp};
 use super::TOLERATED_PAUSE;
 
 /// With one byte per second, the connections' retransmissions are spread out, so some arrive at every stage of a failover.
-const CONNECTIONS: Load = Load { connections: 100, interval: Duration::from_secs(1), ..Load::DEFAULT };
-const DATAGRAMS: numbered::Load = numbered::Load { v4: 10, v6: 10, interval: Duration::from_millis(400) };
+const CONNECTIONS: Load = Load {
+    connections: 100,
+    interval: Duration::from_secs(1),
+    ..Load::DEFAULT
+};
+const DATAGRAMS: numbered::Load = numbered::Load {
+    v4: 10,
+    v6: 10,
+    interval: Duration::from_millis(400),
+};
 const ATTEMPTS_PER_SECOND: u32 = 100;
 /// A new connection counts as delayed if it takes longer than this to connect and get a reply.
 const DELAY: Duration = Duration::from_millis(100);
@@ -46,7 +54,10 @@ impl Setup {
 
     fn plan(self) -> Plan {
         let is_relay = matches!(self, Self::Relay | Self::RelayFast);
-        let mut plan = Plan::hosts(2).default_timing().link(if is_relay { "relay" } else { "unicast" });
+        let mut plan =
+            Plan::hosts(2)
+                .default_timing()
+                .link(if is_relay { "relay" } else { "unicast" });
         if self.is_fast() {
             plan.config.more += "timing: { heartbeat: 50ms, lease: 250ms }\n";
         }
@@ -84,7 +95,12 @@ pub fn run(setup: Setup, pause: Duration, queue: Queue, print_logs: bool) -> Res
         Some(master) => master.signal_all(signal),
         None => lab.host(1).signal_agent(signal),
     };
-    let peer_incarnation = || keepalived.is_empty().then(|| lab.host(2).incarnation()).transpose();
+    let peer_incarnation = || {
+        keepalived
+            .is_empty()
+            .then(|| lab.host(2).incarnation())
+            .transpose()
+    };
     let pool = ConnectionPool::open_with(lab.clients(), CONNECTIONS)?;
     let datagrams = Clients::start(lab.clients(), DATAGRAMS)?;
     sleep(QUIET_PERIOD);
@@ -102,9 +118,16 @@ pub fn run(setup: Setup, pause: Duration, queue: Queue, print_logs: bool) -> Res
 
     let attempts = generator.stop()?;
     let (connections, broken) = count_broken(&pool, 2 * pause + Duration::from_secs(15));
-    let is_delayed =
-        |it: &&ConnectionAttempt| it.failure.is_some() || it.took.iter().take(2).sum::<Duration>() > DELAY;
-    let delayed = || attempts.0.iter().filter(is_delayed).map(|attempt| attempt.at);
+    let is_delayed = |it: &&ConnectionAttempt| {
+        it.failure.is_some() || it.took.iter().take(2).sum::<Duration>() > DELAY
+    };
+    let delayed = || {
+        attempts
+            .0
+            .iter()
+            .filter(is_delayed)
+            .map(|attempt| attempt.at)
+    };
     let last_delayed = delayed().filter(|at| *at < resumed).max();
     let outcome = Outcome {
         connections,
@@ -113,14 +136,20 @@ pub fn run(setup: Setup, pause: Duration, queue: Queue, print_logs: bool) -> Res
         attempts: attempts.0.len(),
         delayed_after_pause: delayed().filter(|at| *at >= resumed).count(),
         failed: attempts.failed(),
-        failed_after_failover: attempts.between(paused + setup.outage_target(), Instant::now()).failed(),
+        failed_after_failover: attempts
+            .between(paused + setup.outage_target(), Instant::now())
+            .failed(),
         duplicates: datagrams.stop()?.duplicates().len(),
         peer_lost_lease: peer_incarnation()? != incarnation,
     };
-    let is_wrong = broken[1] + outcome.duplicates > 0 || (broken[0] > 0 && pause <= TOLERATED_PAUSE);
+    let is_wrong =
+        broken[1] + outcome.duplicates > 0 || (broken[0] > 0 && pause <= TOLERATED_PAUSE);
     if keepalived.is_empty() && (print_logs || is_wrong || outcome.peer_lost_lease) {
         let [h1, h2] = [1, 2].map(|host| lab.host(host).agent_log(40));
-        eprintln!("{setup}, {pause:?}: {}\n{attempts}\nLog of h1:\n{h1}\nLog of h2:\n{h2}\n", pool.report());
+        eprintln!(
+            "{setup}, {pause:?}: {}\n{attempts}\nLog of h1:\n{h1}\nLog of h2:\n{h2}\n",
+            pool.report()
+        );
     }
     Ok(outcome)
 }
@@ -130,7 +159,11 @@ fn start(lab: &Lab, setup: Setup) -> Result<Vec<Process>> {
     lab.start_echo_servers()?;
     lab.start_responders()?;
     if setup == Setup::Keepalived {
-        return Vrrp { dual_stack: true, ..Vrrp::every(1000) }.start(lab.hosts());
+        return Vrrp {
+            dual_stack: true,
+            ..Vrrp::every(1000)
+        }
+        .start(lab.hosts());
     }
     lab.start_agents()?;
     lab.wait_settled()?;

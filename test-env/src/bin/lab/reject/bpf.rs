@@ -60,7 +60,12 @@ struct Insn {
 }
 
 const fn insn(code: u8, dst: u8, src: u8, offset: i16, immediate: i32) -> Insn {
-    Insn { code, registers: dst | (src << 4), offset, immediate }
+    Insn {
+        code,
+        registers: dst | (src << 4),
+        offset,
+        immediate,
+    }
 }
 
 /// Layout of `union bpf_attr` for `BPF_PROG_LOAD`.
@@ -134,7 +139,14 @@ struct XdpMd {
 fn bpf<T>(command: libc::c_long, attr: &mut T) -> io::Result<i32> {
     // SAFETY: `attr` is a valid, writable struct with the layout that the kernel expects for this command, and its size
     // is passed along with it. Every pointer in it refers to a buffer that outlives the call.
-    let answer = unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_mut(attr), size_of::<T>()) };
+    let answer = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            command,
+            std::ptr::from_mut(attr),
+            size_of::<T>(),
+        )
+    };
     match i32::try_from(answer) {
         Ok(fd) if fd >= 0 => Ok(fd),
         _ => Err(io::Error::last_os_error()),
@@ -159,15 +171,36 @@ impl Program {
     ///
     /// # Errors
     /// Returns an error if the kernel rejects the map or the program, or if the rows do not match the fields.
-    pub fn with_random_clients(action: Action, fields: &[Field], clients: &[Vec<u8>]) -> Result<Program> {
-        ensure!(clients.len().is_power_of_two(), "{} clients: not a power of two", clients.len());
-        ensure!(4 * fields.len() <= CLIENT_BYTES, "{} fields: at most {}", fields.len(), CLIENT_BYTES / 4);
+    pub fn with_random_clients(
+        action: Action,
+        fields: &[Field],
+        clients: &[Vec<u8>],
+    ) -> Result<Program> {
+        ensure!(
+            clients.len().is_power_of_two(),
+            "{} clients: not a power of two",
+            clients.len()
+        );
+        ensure!(
+            4 * fields.len() <= CLIENT_BYTES,
+            "{} fields: at most {}",
+            fields.len(),
+            CLIENT_BYTES / 4
+        );
         let map = client_map(fields, clients)?;
-        let end = fields.iter().map(|field| field.offset + field.len).max().unwrap_or(0);
+        let end = fields
+            .iter()
+            .map(|field| field.offset + field.len)
+            .max()
+            .unwrap_or(0);
         let mut tail = Vec::new();
         for (index, field) in fields.iter().enumerate() {
             let from = (index * 4) as i16;
-            let (load, store) = if field.len == 4 { (0x61, 0x63) } else { (0x69, 0x6b) };
+            let (load, store) = if field.len == 4 {
+                (0x61, 0x63)
+            } else {
+                (0x69, 0x6b)
+            };
             tail.push(insn(load, 5, 0, from, 0)); // r5 = *(r0 + from)
             tail.push(insn(store, 2, 5, field.offset as i16, 0)); // *(r2 + offset) = r5
         }
@@ -182,17 +215,20 @@ impl Program {
             insn(0xbf, 2, 10, 0, 0),                              // r2 = frame pointer
             insn(0x07, 2, 0, 0, -4),                              // r2 -= 4
             insn(0x85, 0, 0, 0, HELPER_MAP_LOOKUP_ELEM),          // r0 = &row
-            insn(0x15, 0, 0, 5 + beyond, 0),                      // no row: leave the frame as it is
-            insn(0x61, 2, 6, 0, 0),                               // r2 = data
-            insn(0x61, 3, 6, 4, 0),                               // r3 = data_end
-            insn(0xbf, 4, 2, 0, 0),                               // r4 = data
-            insn(0x07, 4, 0, 0, end as i32),                      // r4 += end of the last field
-            insn(0x2d, 4, 3, beyond, 0),                          // too short: leave it
+            insn(0x15, 0, 0, 5 + beyond, 0), // no row: leave the frame as it is
+            insn(0x61, 2, 6, 0, 0),          // r2 = data
+            insn(0x61, 3, 6, 4, 0),          // r3 = data_end
+            insn(0xbf, 4, 2, 0, 0),          // r4 = data
+            insn(0x07, 4, 0, 0, end as i32), // r4 += end of the last field
+            insn(0x2d, 4, 3, beyond, 0),     // too short: leave it
         ];
         code.extend(tail);
         code.push(insn(0xb7, 0, 0, 0, action as i32));
         code.push(insn(0x95, 0, 0, 0, 0));
-        Ok(Program { fd: load(&code)?, _clients: map })
+        Ok(Program {
+            fd: load(&code)?,
+            _clients: map,
+        })
     }
 
     /// Injects `frame` `repeat` times into interface `ifindex` in the caller's network namespace.
@@ -209,8 +245,18 @@ impl Program {
 ///
 /// # Errors
 /// Fails under the same conditions as that method.
-pub fn run(program: BorrowedFd<'_>, frame: &[u8], ifindex: u32, repeat: u32, batch: u32) -> Result<()> {
-    let mut md = XdpMd { data_end: frame.len() as u32, ingress_ifindex: ifindex, ..XdpMd::default() };
+pub fn run(
+    program: BorrowedFd<'_>,
+    frame: &[u8],
+    ifindex: u32,
+    repeat: u32,
+    batch: u32,
+) -> Result<()> {
+    let mut md = XdpMd {
+        data_end: frame.len() as u32,
+        ingress_ifindex: ifindex,
+        ..XdpMd::default()
+    };
     let mut attr = RunAttr {
         prog_fd: program.as_raw_fd() as u32,
         data_size_in: frame.len() as u32,
@@ -225,8 +271,8 @@ pub fn run(program: BorrowedFd<'_>, frame: &[u8], ifindex: u32, repeat: u32, bat
     let done = bpf(BPF_PROG_TEST_RUN, &mut attr);
     done.with_context(|| {
         format!(
-            "BPF_PROG_RUN with live frames ({repeat} frames of {} bytes into device {ifindex}); it needs \
-                 root and kernel 5.18",
+            "BPF_PROG_RUN with live frames ({repeat} frames of {} bytes into device {ifindex}); \
+             it needs root and kernel 5.18",
             frame.len()
         )
     })?;
@@ -236,7 +282,9 @@ pub fn run(program: BorrowedFd<'_>, frame: &[u8], ifindex: u32, repeat: u32, bat
 /// Returns whether the kernel injects live frames. Some hardened kernels refuse to, even for root.
 pub fn supports_live_frames() -> bool {
     const LOOPBACK: u32 = 1;
-    load_drop_program().and_then(|program| run(program.as_fd(), &[0; 60], LOOPBACK, 1, 1)).is_ok()
+    load_drop_program()
+        .and_then(|program| run(program.as_fd(), &[0; 60], LOOPBACK, 1, 1))
+        .is_ok()
 }
 
 /// Loads a program that drops every frame.
@@ -244,7 +292,10 @@ pub fn supports_live_frames() -> bool {
 /// # Errors
 /// Returns an error if the kernel rejects the program.
 pub fn load_drop_program() -> Result<OwnedFd> {
-    load(&[insn(0xb7, 0, 0, 0, Action::Drop as i32), insn(0x95, 0, 0, 0, 0)])
+    load(&[
+        insn(0xb7, 0, 0, 0, Action::Drop as i32),
+        insn(0x95, 0, 0, 0, 0),
+    ])
 }
 
 /// Attaches a program to an interface in driver mode. It stays attached until the returned link is closed.
@@ -253,8 +304,15 @@ pub fn load_drop_program() -> Result<OwnedFd> {
 /// Returns an error if the driver rejects the program.
 pub fn attach(program: BorrowedFd<'_>, ifindex: u32) -> Result<OwnedFd> {
     // Layout of `union bpf_attr` for `BPF_LINK_CREATE`.
-    let mut attr = [program.as_raw_fd() as u32, ifindex, BPF_XDP, XDP_FLAGS_DRV_MODE];
-    bpf(BPF_LINK_CREATE, &mut attr).map(owned).context("attaching an XDP program")
+    let mut attr = [
+        program.as_raw_fd() as u32,
+        ifindex,
+        BPF_XDP,
+        XDP_FLAGS_DRV_MODE,
+    ];
+    bpf(BPF_LINK_CREATE, &mut attr)
+        .map(owned)
+        .context("attaching an XDP program")
 }
 
 fn load(code: &[Insn]) -> Result<OwnedFd> {
@@ -270,8 +328,13 @@ fn load(code: &[Insn]) -> Result<OwnedFd> {
     };
     let loaded = bpf(BPF_PROG_LOAD, &mut attr).map(owned);
     loaded.with_context(|| {
-        let said = String::from_utf8_lossy(&log).trim_end_matches('\0').to_string();
-        format!("BPF_PROG_LOAD of the injector ({} instructions); the verifier said: {said}", code.len())
+        let said = String::from_utf8_lossy(&log)
+            .trim_end_matches('\0')
+            .to_string();
+        format!(
+            "BPF_PROG_LOAD of the injector ({} instructions); the verifier said: {said}",
+            code.len()
+        )
     })
 }
 
@@ -282,12 +345,16 @@ fn client_map(fields: &[Field], clients: &[Vec<u8>]) -> Result<OwnedFd> {
         value_size: CLIENT_BYTES as u32,
         max_entries: clients.len() as u32,
     };
-    let map = bpf(BPF_MAP_CREATE, &mut create).map(owned).context("BPF_MAP_CREATE of the clients' map")?;
+    let map = bpf(BPF_MAP_CREATE, &mut create)
+        .map(owned)
+        .context("BPF_MAP_CREATE of the clients' map")?;
     for (index, client) in clients.iter().enumerate() {
         let mut value = [0u8; CLIENT_BYTES];
         let mut rest = client.as_slice();
         for (slot, field) in value.chunks_exact_mut(4).zip(fields) {
-            let (now, later) = rest.split_at_checked(field.len).context("a client's row is too short")?;
+            let (now, later) = rest
+                .split_at_checked(field.len)
+                .context("a client's row is too short")?;
             slot[..field.len].copy_from_slice(now);
             rest = later;
         }

@@ -99,9 +99,17 @@ impl Contender {
     /// # Errors
     /// Returns an error if the file cannot be read.
     pub fn from_file(path: &Path) -> Result<Contender> {
-        let text = std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
-        let name = path.file_stem().unwrap_or(path.as_os_str()).to_string_lossy();
-        Ok(Contender::new(&name, &path.display().to_string(), Rules::Nft(text)))
+        let text =
+            std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
+        let name = path
+            .file_stem()
+            .unwrap_or(path.as_os_str())
+            .to_string_lossy();
+        Ok(Contender::new(
+            &name,
+            &path.display().to_string(),
+            Rules::Nft(text),
+        ))
     }
 
     /// Whether the XDP program does all the work, without rules.
@@ -145,12 +153,34 @@ impl Contender {
 /// # Errors
 /// Returns an error if onemac's rules cannot be generated.
 pub fn onemac_contenders() -> Result<Vec<Contender>> {
-    let usual = ClusterSize { slices: 1024, vips4: vips4(1), vips6: vec![VIP6] };
+    let usual = ClusterSize {
+        slices: 1024,
+        vips4: vips4(1),
+        vips6: vec![VIP6],
+    };
     let shapes = [
         (ONEMAC, usual.clone()),
-        (ONEMAC_FEW_SLICES, ClusterSize { slices: 16, ..usual.clone() }),
-        (ONEMAC_MANY_SLICES, ClusterSize { slices: 4096, ..usual.clone() }),
-        (ONEMAC_MANY_VIPS, ClusterSize { vips4: vips4(32), ..usual.clone() }),
+        (
+            ONEMAC_FEW_SLICES,
+            ClusterSize {
+                slices: 16,
+                ..usual.clone()
+            },
+        ),
+        (
+            ONEMAC_MANY_SLICES,
+            ClusterSize {
+                slices: 4096,
+                ..usual.clone()
+            },
+        ),
+        (
+            ONEMAC_MANY_VIPS,
+            ClusterSize {
+                vips4: vips4(32),
+                ..usual.clone()
+            },
+        ),
     ];
     let mut ours = Vec::new();
     for (name, shape) in &shapes {
@@ -165,7 +195,11 @@ pub fn onemac_contenders() -> Result<Vec<Contender>> {
         ours.push(row);
     }
     let product = OnemacCli::new(&usual)?;
-    let mut v6 = Contender::new("onemac, IPv6", "as onemac, by IPv6", Rules::Nft(product.rules()?));
+    let mut v6 = Contender::new(
+        "onemac, IPv6",
+        "as onemac, by IPv6",
+        Rules::Nft(product.rules()?),
+    );
     v6.vip = VIP6.into();
     v6.share = list_rejected_clients(&product, v6.vip)?;
     ours.push(v6);
@@ -194,7 +228,9 @@ fn rules_for_services(services: Vec<Service>) -> String {
 
 /// Returns the desired state of a host that has the given services and a valid lease.
 pub fn desired_state(services: Vec<Service>) -> DesiredState {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     DesiredState {
         table: onemac_rules::TABLE,
         interface: INTERFACE.into(),
@@ -220,7 +256,10 @@ pub fn desired_state(services: Vec<Service>) -> DesiredState {
         is_network_routed: false,
         internal_interfaces: Default::default(),
         gossip: None,
-        probes: Some(Probes { port: 7946, ..Probes::default() }),
+        probes: Some(Probes {
+            port: 7946,
+            ..Probes::default()
+        }),
         // Each measurement starts with a fresh lease.
         lease: Some(Lease {
             timeout: LEASE,
@@ -244,7 +283,10 @@ pub fn multi_service_contenders() -> Vec<Contender> {
     let rest = || quarter(Service::catch_all("default", true));
     // The frames go to UDP port 53, or TCP port 80.
     let theirs = |name: &str, ports: &[(Protocol, u16)]| {
-        quarter(Service { ports: Some(ports.to_vec()), ..Service::catch_all(name, true) })
+        quarter(Service {
+            ports: Some(ports.to_vec()),
+            ..Service::catch_all(name, true)
+        })
     };
     let frames = || theirs("web", &[(Protocol::Udp, 53), (Protocol::Tcp, 80)]);
     let others = |count: u16| {
@@ -255,10 +297,26 @@ pub fn multi_service_contenders() -> Vec<Contender> {
     };
     let rows = [
         (ONE_SERVICE, "one service", Vec::new()),
-        (TWO_SERVICES, "frames for a service with a port", vec![frames()]),
-        (TWO_SERVICES_CATCH_ALL, "frames for the service that takes the rest", others(1).collect()),
-        (MANY_SERVICES, "frames for a service with a port", others(30).chain([frames()]).collect()),
-        (MANY_SERVICES_CATCH_ALL, "frames for the service that takes the rest", others(31).collect()),
+        (
+            TWO_SERVICES,
+            "frames for a service with a port",
+            vec![frames()],
+        ),
+        (
+            TWO_SERVICES_CATCH_ALL,
+            "frames for the service that takes the rest",
+            others(1).collect(),
+        ),
+        (
+            MANY_SERVICES,
+            "frames for a service with a port",
+            others(30).chain([frames()]).collect(),
+        ),
+        (
+            MANY_SERVICES_CATCH_ALL,
+            "frames for the service that takes the rest",
+            others(31).collect(),
+        ),
     ];
     rows.map(|(name, what, mut services)| {
         services.push(rest());
@@ -269,8 +327,7 @@ pub fn multi_service_contenders() -> Vec<Contender> {
 
 /// Rules that run last on the input hook and drop accepted packets, so that processing ends the same way for every
 /// contender.
-const SINK: &str =
-    "table inet sink {\n chain input {\n  type filter hook input priority 100; policy drop;\n }\n}\n";
+const SINK: &str = "table inet sink {\n chain input {\n  type filter hook input priority 100; policy drop;\n }\n}\n";
 
 /// Returns contenders for onemac's rules that accept packets, with and without connection tracking, plus a baseline
 /// with no rules.
@@ -280,13 +337,32 @@ const SINK: &str =
 pub fn accepting_contenders(files: &[PathBuf]) -> Result<Vec<Contender>> {
     let all = |state, tracked| {
         let slices = (0..SLICES).map(|n| (n, state)).collect();
-        rules_for_services(vec![Service { slices, ..Service::catch_all("default", tracked) }])
+        rules_for_services(vec![Service {
+            slices,
+            ..Service::catch_all("default", tracked)
+        }])
     };
     let built_in = [
-        ("no rules", "nothing but the end that all have", String::new()),
-        ("own, untracked", "no connection is followed", all(SliceState::Own, false)),
-        ("own", "connections are followed", all(SliceState::Own, true)),
-        ("shared", "a slice that has come lately", all(SliceState::Shared, true)),
+        (
+            "no rules",
+            "nothing but the end that all have",
+            String::new(),
+        ),
+        (
+            "own, untracked",
+            "no connection is followed",
+            all(SliceState::Own, false),
+        ),
+        (
+            "own",
+            "connections are followed",
+            all(SliceState::Own, true),
+        ),
+        (
+            "shared",
+            "a slice that has come lately",
+            all(SliceState::Shared, true),
+        ),
     ]
     .map(|(name, what, text)| Ok(Contender::new(name, what, Rules::Nft(text))));
     let accepting = |mut contender: Contender| {
@@ -298,10 +374,18 @@ pub fn accepting_contenders(files: &[PathBuf]) -> Result<Vec<Contender>> {
             }
             *text += SINK;
         }
-        Contender { share: RejectedClients::All, witness: ObserverHook::Input, ..contender }
+        Contender {
+            share: RejectedClients::All,
+            witness: ObserverHook::Input,
+            ..contender
+        }
     };
     let tried = files.iter().map(|file| Contender::from_file(file));
-    built_in.into_iter().chain(tried).map(|contender| contender.map(accepting)).collect()
+    built_in
+        .into_iter()
+        .chain(tried)
+        .map(|contender| contender.map(accepting))
+        .collect()
 }
 
 /// Returns the contenders other than onemac. Must be called inside the namespace, because it probes the kernel for
@@ -322,7 +406,11 @@ pub fn baseline_contenders(flavour: &str, emulate: bool) -> Result<Vec<Contender
     bare6.vip = VIP6.into();
     Ok(vec![
         bare4,
-        Contender::new("XDP drop", "two BPF instructions, before the stack; for reference", Rules::Xdp),
+        Contender::new(
+            "XDP drop",
+            "two BPF instructions, before the stack; for reference",
+            Rules::Xdp,
+        ),
         xt_cluster(flavour, emulate)?,
         recipe_2001(flavour),
         bare6,
@@ -339,16 +427,25 @@ fn xt_cluster(flavour: &str, emulate: bool) -> Result<Contender> {
          -A PREROUTING -i {INTERFACE} -m mark ! --mark 0xffff -j DROP\n\
          COMMIT\n"
     );
-    let what =
-        format!("iptables-extensions(8), cluster: two rules in mangle PREROUTING (iptables-{flavour})");
-    let rules = Rules::Iptables { flavour: flavour.into(), text };
+    let what = format!(
+        "iptables-extensions(8), cluster: two rules in mangle PREROUTING (iptables-{flavour})"
+    );
+    let rules = Rules::Iptables {
+        flavour: flavour.into(),
+        text,
+    };
     let mut cluster = Contender::new(XT_CLUSTER, &what, rules);
     // The man page requires this sysctl, which exists only after conntrack is loaded.
-    let present = cluster.load().and_then(|()| lab::sysctl("net/netfilter/nf_conntrack_tcp_loose", "0"));
+    let present = cluster
+        .load()
+        .and_then(|()| lab::sysctl("net/netfilter/nf_conntrack_tcp_loose", "0"));
     cluster.unload()?;
     if emulate || present.is_err() {
         if let Err(error) = present {
-            eprintln!("reject: WARNING: this kernel has no xt_cluster ({error:#}); it is EMULATED with nft");
+            eprintln!(
+                "reject: WARNING: this kernel has no xt_cluster ({error:#}); it is EMULATED with \
+                 nft"
+            );
         }
         // The emulation uses the same hook and order as the original, and also takes the client address from conntrack.
         let text = format!(
@@ -356,7 +453,8 @@ fn xt_cluster(flavour: &str, emulate: bool) -> Result<Contender> {
              accept;\n  iifname \"{INTERFACE}\" jhash ct original ip saddr mod 4 seed 0xdeadbeef == 0 meta mark \
              set 0xffff\n  iifname \"{INTERFACE}\" meta mark != 0xffff drop\n }}\n}}\n"
         );
-        let what = "NOT xt_cluster: two nft rules in its place that do the same (hash of conntrack's client)";
+        let what = "NOT xt_cluster: two nft rules in its place that do the same (hash of \
+                    conntrack's client)";
         cluster = Contender::new(XT_CLUSTER_EMULATED, what, Rules::Nft(text));
     }
     cluster.mac = MULTICAST_MAC;
@@ -375,8 +473,12 @@ fn recipe_2001(flavour: &str) -> Contender {
         text += &format!("-A INPUT -d {VIP4} -s 0.0.0.{residue}/0.0.0.3 -j {target}\n");
     }
     text += "COMMIT\n";
-    let what = format!("six rules in filter INPUT, clients by address modulo 4 (iptables-{flavour})");
-    let rules = Rules::Iptables { flavour: flavour.into(), text };
+    let what =
+        format!("six rules in filter INPUT, clients by address modulo 4 (iptables-{flavour})");
+    let rules = Rules::Iptables {
+        flavour: flavour.into(),
+        text,
+    };
     let mut recipe = Contender::new("2001 recipe", &what, rules);
     recipe.mac = INTERFACE_MAC;
     recipe.witness = ObserverHook::Input;

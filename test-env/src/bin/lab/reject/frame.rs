@@ -43,24 +43,40 @@ pub fn client_fields(vip: IpAddr, transport: Transport) -> Vec<Field> {
     let mut fields = Vec::new();
     let segment = match vip {
         IpAddr::V4(_) => {
-            fields.push(Field { offset: ETHERNET_BYTES + 12, len: 4 });
-            fields.push(Field { offset: ETHERNET_BYTES + 10, len: 2 });
+            fields.push(Field {
+                offset: ETHERNET_BYTES + 12,
+                len: 4,
+            });
+            fields.push(Field {
+                offset: ETHERNET_BYTES + 10,
+                len: 2,
+            });
             ETHERNET_BYTES + 20
         }
         IpAddr::V6(_) => {
             // Client addresses differ only in their second group of four bytes.
-            fields.push(Field { offset: ETHERNET_BYTES + 8 + 4, len: 4 });
+            fields.push(Field {
+                offset: ETHERNET_BYTES + 8 + 4,
+                len: 4,
+            });
             ETHERNET_BYTES + 40
         }
     };
-    fields.push(Field { offset: segment + if transport == Transport::Udp { 6 } else { 16 }, len: 2 });
+    fields.push(Field {
+        offset: segment + if transport == Transport::Udp { 6 } else { 16 },
+        len: 2,
+    });
     fields
 }
 
 /// Returns the concatenated bytes of the given `fields` of `frame`.
 #[must_use]
 pub fn row(frame: &[u8], fields: &[Field]) -> Vec<u8> {
-    fields.iter().flat_map(|field| &frame[field.offset..field.offset + field.len]).copied().collect()
+    fields
+        .iter()
+        .flat_map(|field| &frame[field.offset..field.offset + field.len])
+        .copied()
+        .collect()
 }
 
 #[cfg(test)]
@@ -70,8 +86,8 @@ mod tests {
     #[test]
     fn row_rewrites_frame_for_another_client() {
         let (vip, transport) = ("192.0.2.53".parse().unwrap(), Transport::Tcp);
-        let [mut one, other] =
-            ["10.0.0.1", "10.99.3.7"].map(|client| frame([0; 6], client.parse().unwrap(), vip, transport));
+        let [mut one, other] = ["10.0.0.1", "10.99.3.7"]
+            .map(|client| frame([0; 6], client.parse().unwrap(), vip, transport));
         let fields = client_fields(vip, transport);
         let mut bytes = row(&other, &fields).into_iter();
         for field in &fields {

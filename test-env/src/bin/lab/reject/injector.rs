@@ -17,8 +17,15 @@ use super::tap::Tap;
 
 /// Traffic for one contender.
 pub enum Injector<'a> {
-    Live { program: Program, frame: Vec<u8>, ifindex: u32 },
-    Tap { tap: &'a Tap, frames: Vec<Vec<u8>> },
+    Live {
+        program: Program,
+        frame: Vec<u8>,
+        ifindex: u32,
+    },
+    Tap {
+        tap: &'a Tap,
+        frames: Vec<Vec<u8>>,
+    },
 }
 
 impl<'a> Injector<'a> {
@@ -33,16 +40,24 @@ impl<'a> Injector<'a> {
         clients: &[IpAddr],
         transport: Transport,
     ) -> Result<Self> {
-        let build = |client: &IpAddr| frame::frame(contender.mac, *client, contender.vip, transport);
+        let build =
+            |client: &IpAddr| frame::frame(contender.mac, *client, contender.vip, transport);
         let frames: Vec<Vec<u8>> = clients.iter().map(build).collect();
         if let Some(tap) = &lab.tap {
             // The clients' addresses are already scattered, so cycling through them defeats any caching of one lookup.
             return Ok(Self::Tap { tap, frames });
         }
         let fields = frame::client_fields(contender.vip, transport);
-        let rows: Vec<Vec<u8>> = frames.iter().map(|frame| frame::row(frame, &fields)).collect();
+        let rows: Vec<Vec<u8>> = frames
+            .iter()
+            .map(|frame| frame::row(frame, &fields))
+            .collect();
         let program = Program::with_random_clients(action, &fields, &rows)?;
-        Ok(Self::Live { program, frame: build(&clients[0]), ifindex: lab.ifindex })
+        Ok(Self::Live {
+            program,
+            frame: build(&clients[0]),
+            ifindex: lab.ifindex,
+        })
     }
 
     /// Injects `count` frames. Live frames are passed to the network stack in groups of `batch`.
@@ -51,7 +66,11 @@ impl<'a> Injector<'a> {
     /// Returns an error if the kernel rejects the frames.
     pub fn send(&self, count: u32, batch: u32) -> Result<()> {
         match self {
-            Self::Live { program, frame, ifindex } => program.run(frame, *ifindex, count, batch),
+            Self::Live {
+                program,
+                frame,
+                ifindex,
+            } => program.run(frame, *ifindex, count, batch),
             Self::Tap { tap, frames } => tap.write(frames, count),
         }
     }
@@ -68,7 +87,9 @@ impl<'a> Injector<'a> {
             Ok((cpu_ns()? - before) as f64 / f64::from(count))
         };
         let total = time()?;
-        let Self::Tap { tap, .. } = self else { return Ok(total) };
+        let Self::Tap { tap, .. } = self else {
+            return Ok(total);
+        };
         let _link = bpf::attach(bpf::load_drop_program()?.as_fd(), tap.index)?;
         Ok(total - time()?)
     }

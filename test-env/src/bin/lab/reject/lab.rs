@@ -46,7 +46,9 @@ impl Lab {
     pub fn enter() -> Result<Lab> {
         Netns::new()?.enter()?;
         let ip = |line: &str| run("ip", &line.split(' ').collect::<Vec<_>>());
-        let tap = (!bpf::supports_live_frames()).then(|| Tap::open(INTERFACE)).transpose()?;
+        let tap = (!bpf::supports_live_frames())
+            .then(|| Tap::open(INTERFACE))
+            .transpose()?;
         if tap.is_none() {
             ip("link add service type veth peer name far")?;
             // The peer end is kept silent, so that the interface receives only injected frames.
@@ -65,7 +67,8 @@ impl Lab {
         ] {
             ip(line)?;
         }
-        let ifindex = nix::net::if_::if_nametoindex(INTERFACE).context("index of the device just made")?;
+        let ifindex =
+            nix::net::if_::if_nametoindex(INTERFACE).context("index of the device just made")?;
         Ok(Lab { ifindex, tap })
     }
 }

@@ -97,8 +97,14 @@ pub fn run_interleaved(
 ///
 /// # Errors
 /// Same as [`all`].
-pub fn accepted(lab: &Lab, contenders: &[Contender], effort: RunParams) -> Result<Vec<Measurement>> {
-    let clients: Vec<IpAddr> = (0..CLIENTS as u32).map(|n| client(contenders[0].vip, n)).collect();
+pub fn accepted(
+    lab: &Lab,
+    contenders: &[Contender],
+    effort: RunParams,
+) -> Result<Vec<Measurement>> {
+    let clients: Vec<IpAddr> = (0..CLIENTS as u32)
+        .map(|n| client(contenders[0].vip, n))
+        .collect();
     if effort.transport == Transport::Ack {
         connect(&clients, contenders[0].vip)?;
     }
@@ -117,7 +123,11 @@ pub fn accepted(lab: &Lab, contenders: &[Contender], effort: RunParams) -> Resul
             seen.len(),
             clients.len()
         );
-        turns.push(Turn { contender, injector, accepted_clients: clients.len() });
+        turns.push(Turn {
+            contender,
+            injector,
+            accepted_clients: clients.len(),
+        });
     }
     rounds(&turns, effort)
 }
@@ -128,8 +138,8 @@ fn connect(clients: &[IpAddr], vip: IpAddr) -> Result<()> {
         .iter()
         .map(|client| {
             format!(
-                "-I -p tcp --state ESTABLISHED --timeout 100000 -u SEEN_REPLY,ASSURED -s {client} -d {vip} \
-                 --sport {} --dport 80\n",
+                "-I -p tcp --state ESTABLISHED --timeout 100000 -u SEEN_REPLY,ASSURED -s {client} \
+                 -d {vip} --sport {} --dport 80\n",
                 frame::CLIENT_PORT
             )
         })
@@ -148,17 +158,24 @@ fn time(turn: &Turn, effort: RunParams) -> Result<f64> {
 /// captures their full cost. It excludes other processes on the core and the grace periods that the kernel waits for at
 /// the start and end of each run.
 pub fn cpu_ns() -> Result<i64> {
-    let now = clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).context("reading the thread's CPU time")?;
+    let now =
+        clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).context("reading the thread's CPU time")?;
     Ok(now.tv_sec() * 1_000_000_000 + now.tv_nsec())
 }
 
 /// Finds the clients that the contender rejects, and verifies that it drops their packets.
 fn prepare<'a>(lab: &'a Lab, contender: &'a Contender, effort: RunParams) -> Result<Turn<'a>> {
     let about = || format!("trying out \"{}\"", contender.name);
-    let tried: Vec<IpAddr> = (0..PROBED_CLIENTS).map(|number| client(contender.vip, number)).collect();
+    let tried: Vec<IpAddr> = (0..PROBED_CLIENTS)
+        .map(|number| client(contender.vip, number))
+        .collect();
     if contender.is_xdp() {
         let injector = Injector::new(lab, contender, Action::Drop, &tried, effort.transport)?;
-        return Ok(Turn { contender, injector, accepted_clients: 0 });
+        return Ok(Turn {
+            contender,
+            injector,
+            accepted_clients: 0,
+        });
     }
     // With 64 frames per client, the probability that some client is never picked is 1e-25.
     let frames = PROBED_CLIENTS * 64;
@@ -185,9 +202,11 @@ fn prepare<'a>(lab: &'a Lab, contender: &'a Contender, effort: RunParams) -> Res
     let accepted = feed(&all, true).with_context(about)?;
     let rejected: Vec<IpAddr> = match &contender.share {
         RejectedClients::Listed(clients) => clients.clone(),
-        RejectedClients::All | RejectedClients::Unobserved => {
-            tried.into_iter().filter(|client| !accepted.contains(client)).take(CLIENTS).collect()
-        }
+        RejectedClients::All | RejectedClients::Unobserved => tried
+            .into_iter()
+            .filter(|client| !accepted.contains(client))
+            .take(CLIENTS)
+            .collect(),
     };
     ensure!(
         !accepted.is_empty() || !matches!(contender.share, RejectedClients::Unobserved),
@@ -202,8 +221,17 @@ fn prepare<'a>(lab: &'a Lab, contender: &'a Contender, effort: RunParams) -> Res
     );
     let injector = Injector::new(lab, contender, Action::Pass, &rejected, effort.transport)?;
     let passed = feed(&injector, true).with_context(about)?;
-    ensure!(passed.is_empty(), "{}: {} rejected clients passed the second time", about(), passed.len());
-    Ok(Turn { contender, injector, accepted_clients: accepted.len() })
+    ensure!(
+        passed.is_empty(),
+        "{}: {} rejected clients passed the second time",
+        about(),
+        passed.len()
+    );
+    Ok(Turn {
+        contender,
+        injector,
+        accepted_clients: accepted.len(),
+    })
 }
 
 /// Returns rules that record the clients they see. They run after all chains with a lower priority value.
@@ -230,12 +258,20 @@ fn seen(witness: ObserverHook) -> Result<BTreeSet<IpAddr>> {
     let (family, _) = observer_family_and_hook(witness);
     let text = lab::run("nft", &["-j", "list", "set", family, "witness", "seen"])?;
     let listed: Value = serde_json::from_str(&text).context("nft's JSON of the witness's set")?;
-    let sets = listed["nftables"].as_array().context("nft's JSON has no `nftables` list")?;
-    let elements = sets.iter().filter_map(|item| item["set"]["elem"].as_array()).flatten();
+    let sets = listed["nftables"]
+        .as_array()
+        .context("nft's JSON has no `nftables` list")?;
+    let elements = sets
+        .iter()
+        .filter_map(|item| item["set"]["elem"].as_array())
+        .flatten();
     elements
         .map(|element| {
-            let text = element.as_str().with_context(|| format!("not an address: {element}"))?;
-            text.parse().with_context(|| format!("not an address: {text}"))
+            let text = element
+                .as_str()
+                .with_context(|| format!("not an address: {element}"))?;
+            text.parse()
+                .with_context(|| format!("not an address: {text}"))
         })
         .collect()
 }

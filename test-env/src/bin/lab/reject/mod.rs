@@ -70,26 +70,51 @@ pub struct Options {
 }
 
 pub fn run(args: Options) -> Result<()> {
-    ensure!((1..=256).contains(&args.batch), "--batch {}: must be 1 to 256", args.batch);
-    ensure!(args.rounds > 0 && args.frames > 0, "--rounds and --frames must be at least 1");
+    ensure!(
+        (1..=256).contains(&args.batch),
+        "--batch {}: must be 1 to 256",
+        args.batch
+    );
+    ensure!(
+        args.rounds > 0 && args.frames > 0,
+        "--rounds and --frames must be at least 1"
+    );
     let _line = progress::show();
-    let (rounds, frames) = if args.quick { (2, 20_000) } else { (args.rounds, args.frames) };
-    let effort = RunParams { rounds, frames, batch: args.batch, transport: args.transport };
+    let (rounds, frames) = if args.quick {
+        (2, 20_000)
+    } else {
+        (args.rounds, args.frames)
+    };
+    let effort = RunParams {
+        rounds,
+        frames,
+        batch: args.batch,
+        transport: args.transport,
+    };
     // Generate onemac's rules before entering the namespace, which is not needed for this step.
-    let ours = if args.accepted || args.xdp { Vec::new() } else { contender::onemac_contenders()? };
+    let ours = if args.accepted || args.xdp {
+        Vec::new()
+    } else {
+        contender::onemac_contenders()?
+    };
     let lab = Lab::enter()?;
     lab::pin(args.core)?;
     if lab.tap.is_some() {
         eprintln!(
-            "reject: this kernel refuses live frames in BPF_PROG_RUN, so the frames are written to a tap device"
+            "reject: this kernel refuses live frames in BPF_PROG_RUN, so the frames are written \
+             to a tap device"
         );
     }
     let (figures, targets) = if args.xdp {
         xdp::measure(&lab, effort)?
     } else if args.accepted {
-        (measure::accepted(&lab, &contender::accepting_contenders(&args.tries)?, effort)?, Vec::new())
+        (
+            measure::accepted(&lab, &contender::accepting_contenders(&args.tries)?, effort)?,
+            Vec::new(),
+        )
     } else {
-        let mut contenders = contender::baseline_contenders(&args.iptables, args.emulate_xt_cluster)?;
+        let mut contenders =
+            contender::baseline_contenders(&args.iptables, args.emulate_xt_cluster)?;
         // With a tap device, a drop in the driver is the zero point of all other results.
         contenders.retain(|contender| lab.tap.is_none() || !contender.is_xdp());
         contenders.extend(ours);
@@ -101,7 +126,11 @@ pub fn run(args: Options) -> Result<()> {
         let targets = report::evaluate_targets(&figures)?;
         (figures, targets)
     };
-    let outcome = report::Outcome { figures, targets, effort };
+    let outcome = report::Outcome {
+        figures,
+        targets,
+        effort,
+    };
     if args.json {
         say!("{}", outcome.json()?);
     } else {

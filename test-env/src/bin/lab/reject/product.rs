@@ -46,11 +46,21 @@ impl OnemacCli {
     /// Returns an error if the binary is missing or the configuration cannot be written.
     pub fn new(shape: &ClusterSize) -> Result<OnemacCli> {
         let binary = onemac_test_env::binary()?;
-        let name = format!("onemac-bench-{}-{}-{}", std::process::id(), shape.slices, shape.vips4.len());
+        let name = format!(
+            "onemac-bench-{}-{}-{}",
+            std::process::id(),
+            shape.slices,
+            shape.vips4.len()
+        );
         let directory = std::env::temp_dir().join(name);
-        std::fs::create_dir(&directory).with_context(|| format!("making {}", directory.display()))?;
+        std::fs::create_dir(&directory)
+            .with_context(|| format!("making {}", directory.display()))?;
         let file = directory.join("cluster.yaml").display().to_string();
-        let product = OnemacCli { binary: binary.display().to_string(), directory, file };
+        let product = OnemacCli {
+            binary: binary.display().to_string(),
+            directory,
+            file,
+        };
         // A fixed secret keeps the seed, the slice owners and the selected clients the same in every run.
         write(&product.directory.join("secret.key"), &"5e".repeat(32))?;
         write(Path::new(&product.file), &config(shape))?;
@@ -62,8 +72,12 @@ impl OnemacCli {
     /// # Errors
     /// Returns an error if `onemac plan` fails or prints unexpected output.
     pub fn rules(&self) -> Result<String> {
-        let plan = self.run_json(&["plan", &self.file, "--host", HOST, "--alive", ALIVE, "--json"])?;
-        let text = plan["nft"].as_str().context("`onemac plan --json` printed no `nft`")?;
+        let plan = self.run_json(&[
+            "plan", &self.file, "--host", HOST, "--alive", ALIVE, "--json",
+        ])?;
+        let text = plan["nft"]
+            .as_str()
+            .context("`onemac plan --json` printed no `nft`")?;
         Ok(text.to_string())
     }
 
@@ -73,14 +87,19 @@ impl OnemacCli {
     /// Returns an error if `onemac owner` fails or prints unexpected output.
     pub fn rejects(&self, client: IpAddr) -> Result<bool> {
         let client = client.to_string();
-        let said = self.run_json(&["owner", &client, "--config", &self.file, "--alive", ALIVE, "--json"])?;
-        let owner = said["owner"].as_str().context("`onemac owner --json` printed no `owner`")?;
+        let said = self.run_json(&[
+            "owner", &client, "--config", &self.file, "--alive", ALIVE, "--json",
+        ])?;
+        let owner = said["owner"]
+            .as_str()
+            .context("`onemac owner --json` printed no `owner`")?;
         Ok(owner != HOST)
     }
 
     fn run_json(&self, arguments: &[&str]) -> Result<Value> {
         let said = lab::run(&self.binary, arguments)?;
-        serde_json::from_str(&said).with_context(|| format!("JSON of `onemac {}`", arguments.join(" ")))
+        serde_json::from_str(&said)
+            .with_context(|| format!("JSON of `onemac {}`", arguments.join(" ")))
     }
 }
 

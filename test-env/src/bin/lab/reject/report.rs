@@ -4,8 +4,9 @@ use anyhow::{Context, Result};
 use serde_json::json;
 
 use super::contender::{
-    BARE, MANY_SERVICES, MANY_SERVICES_CATCH_ALL, ONE_SERVICE, ONEMAC, ONEMAC_FEW_SLICES, ONEMAC_MANY_SLICES,
-    ONEMAC_MANY_VIPS, TWO_SERVICES, TWO_SERVICES_CATCH_ALL, XT_CLUSTER, XT_CLUSTER_EMULATED,
+    BARE, MANY_SERVICES, MANY_SERVICES_CATCH_ALL, ONE_SERVICE, ONEMAC, ONEMAC_FEW_SLICES,
+    ONEMAC_MANY_SLICES, ONEMAC_MANY_VIPS, TWO_SERVICES, TWO_SERVICES_CATCH_ALL, XT_CLUSTER,
+    XT_CLUSTER_EMULATED,
 };
 use super::measure::{Measurement, RunParams};
 use crate::target::Target;
@@ -35,40 +36,72 @@ pub struct Outcome {
 /// # Errors
 /// Returns an error if a contender that a target refers to was not measured.
 pub fn evaluate_targets(figures: &[Measurement]) -> Result<Vec<Target>> {
-    let cluster = if find(figures, XT_CLUSTER).is_ok() { XT_CLUSTER } else { XT_CLUSTER_EMULATED };
+    let cluster = if find(figures, XT_CLUSTER).is_ok() {
+        XT_CLUSTER
+    } else {
+        XT_CLUSTER_EMULATED
+    };
     let mut targets = Vec::new();
-    for (of, at_most) in [(BARE, MAX_RATIO_TO_BARE), (cluster, MAX_RATIO_TO_XT_CLUSTER)] {
+    for (of, at_most) in [
+        (BARE, MAX_RATIO_TO_BARE),
+        (cluster, MAX_RATIO_TO_XT_CLUSTER),
+    ] {
         let measured = ratio(find(figures, ONEMAC)?, find(figures, of)?);
         targets.push(Target::new(format!("{ONEMAC} / {of}"), measured, at_most));
     }
-    for (one, other) in [(ONEMAC_MANY_SLICES, ONEMAC_FEW_SLICES), (ONEMAC_MANY_VIPS, ONEMAC)] {
+    for (one, other) in [
+        (ONEMAC_MANY_SLICES, ONEMAC_FEW_SLICES),
+        (ONEMAC_MANY_VIPS, ONEMAC),
+    ] {
         let forth = ratio(find(figures, one)?, find(figures, other)?);
         let measured = forth.max(1.0 / forth);
         let description = format!("{one} and {other}, slower / faster");
         targets.push(Target::new(description, measured, MAX_VARIATION_RATIO));
     }
-    for many in [TWO_SERVICES, TWO_SERVICES_CATCH_ALL, MANY_SERVICES, MANY_SERVICES_CATCH_ALL] {
+    for many in [
+        TWO_SERVICES,
+        TWO_SERVICES_CATCH_ALL,
+        MANY_SERVICES,
+        MANY_SERVICES_CATCH_ALL,
+    ] {
         let measured = ratio(find(figures, many)?, find(figures, ONE_SERVICE)?);
-        targets.push(Target::new(format!("{many} / 1"), measured, MAX_RATIO_TO_ONE_SERVICE));
+        targets.push(Target::new(
+            format!("{many} / 1"),
+            measured,
+            MAX_RATIO_TO_ONE_SERVICE,
+        ));
     }
     Ok(targets)
 }
 
 fn find<'a>(figures: &'a [Measurement], name: &str) -> Result<&'a Measurement> {
-    figures.iter().find(|figure| figure.name == name).with_context(|| format!("\"{name}\" was not measured"))
+    figures
+        .iter()
+        .find(|figure| figure.name == name)
+        .with_context(|| format!("\"{name}\" was not measured"))
 }
 
 /// Returns the cost of `one` as a multiple of `other`. This is the median of the per-round ratios, so a temporary
 /// slowdown of the machine affects both sides equally.
 pub fn ratio(one: &Measurement, other: &Measurement) -> f64 {
-    quantile(&one.ns.iter().zip(&other.ns).map(|(one, other)| one / other).collect::<Vec<_>>(), 0.5)
+    quantile(
+        &one.ns
+            .iter()
+            .zip(&other.ns)
+            .map(|(one, other)| one / other)
+            .collect::<Vec<_>>(),
+        0.5,
+    )
 }
 
 fn quantile(values: &[f64], share: f64) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     let middle = share * (sorted.len() - 1) as f64;
-    let (low, high) = (sorted[middle.floor() as usize], sorted[middle.ceil() as usize]);
+    let (low, high) = (
+        sorted[middle.floor() as usize],
+        sorted[middle.ceil() as usize],
+    );
     low + (high - low) * middle.fract()
 }
 
@@ -79,7 +112,10 @@ impl Outcome {
         // If the bare drop was not measured, use the first contender as the baseline.
         let compared = if bare.is_some() { "x bare" } else { "x first" };
         let bare = bare.or(self.figures.first());
-        let mut text = format!("{:<30} {:>8} {:>15} {compared:>8}\n", "ns per packet", "median", "10-90 %");
+        let mut text = format!(
+            "{:<30} {:>8} {:>15} {compared:>8}\n",
+            "ns per packet", "median", "10-90 %"
+        );
         for figure in &self.figures {
             text += &format!(
                 "{:<30} {:>8.0} {:>7.0}-{:<7.0} {:>8}\n",
@@ -87,7 +123,10 @@ impl Outcome {
                 quantile(&figure.ns, 0.5),
                 quantile(&figure.ns, 0.1),
                 quantile(&figure.ns, 0.9),
-                bare.map_or(String::from("-"), |bare| format!("{:.3}", ratio(figure, bare))),
+                bare.map_or(String::from("-"), |bare| format!(
+                    "{:.3}",
+                    ratio(figure, bare)
+                )),
             );
         }
         text += &format!(
@@ -136,7 +175,12 @@ mod tests {
     use super::*;
 
     fn figure(name: &str, ns: &[f64]) -> Measurement {
-        Measurement { name: name.into(), description: String::new(), accepted_clients: 0, ns: ns.to_vec() }
+        Measurement {
+            name: name.into(),
+            description: String::new(),
+            accepted_clients: 0,
+            ns: ns.to_vec(),
+        }
     }
 
     fn all_met(ours: f64, cluster: f64, many_vips: f64) -> bool {
@@ -157,24 +201,39 @@ mod tests {
             figure(MANY_SERVICES, &[services]),
             figure(MANY_SERVICES_CATCH_ALL, &[ours]),
         ];
-        evaluate_targets(&figures).unwrap().iter().all(Target::is_met)
+        evaluate_targets(&figures)
+            .unwrap()
+            .iter()
+            .all(Target::is_met)
     }
 
     #[test]
     fn each_target_can_be_missed() {
         assert!(all_met(135.0, 226.0, 141.0));
-        assert!(!all_met(136.0, 500.0, 136.0), "slower than 1.35 times the bare drop");
-        assert!(!all_met(135.0, 220.0, 135.0), "slower than 0.6 of xt_cluster");
+        assert!(
+            !all_met(136.0, 500.0, 136.0),
+            "slower than 1.35 times the bare drop"
+        );
+        assert!(
+            !all_met(135.0, 220.0, 135.0),
+            "slower than 0.6 of xt_cluster"
+        );
         assert!(!all_met(120.0, 405.0, 130.0), "32 VIPs slower than one");
         assert!(!all_met(120.0, 405.0, 110.0), "one VIP slower than 32");
         assert!(of_services(120.0, 405.0, 120.0, 132.0));
-        assert!(!of_services(120.0, 405.0, 120.0, 133.0), "32 services slower than 1.1 times one");
+        assert!(
+            !of_services(120.0, 405.0, 120.0, 133.0),
+            "32 services slower than 1.1 times one"
+        );
     }
 
     #[test]
     fn ratio_is_computed_per_round() {
         let slow_while = figure("a", &[120.0, 240.0, 120.0]);
-        assert_eq!(ratio(&slow_while, &figure("b", &[100.0, 200.0, 100.0])), 1.2);
+        assert_eq!(
+            ratio(&slow_while, &figure("b", &[100.0, 200.0, 100.0])),
+            1.2
+        );
     }
 
     #[test]

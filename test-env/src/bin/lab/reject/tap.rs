@@ -21,7 +21,11 @@ impl Tap {
     /// Creates the device and brings it up.
     pub fn open(name: &str) -> Result<Tap> {
         // The driver runs the XDP program itself only for non-blocking writers.
-        let file = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun");
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .custom_flags(libc::O_NONBLOCK)
+            .open("/dev/net/tun");
         let file = file.context("opening /dev/net/tun")?;
         // `struct ifreq` consists of a 16-byte name followed by the flags.
         let mut request = [0; 40];
@@ -31,12 +35,16 @@ impl Tap {
         let made = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, request.as_mut_ptr()) };
         nix::errno::Errno::result(made).context("making a tap device")?;
         lab::run("ip", &["link", "set", name, "addrgenmode", "none", "up"])?;
-        Ok(Tap { file, index: nix::net::if_::if_nametoindex(name)? })
+        Ok(Tap {
+            file,
+            index: nix::net::if_::if_nametoindex(name)?,
+        })
     }
 
     /// Writes `count` frames, cycling through `frames`. The device receives them.
     pub fn write(&self, frames: &[Vec<u8>], count: u32) -> Result<()> {
         let mut all = frames.iter().cycle().take(count as usize);
-        all.try_for_each(|frame| (&self.file).write_all(frame)).context("writing to the tap device")
+        all.try_for_each(|frame| (&self.file).write_all(frame))
+            .context("writing to the tap device")
     }
 }

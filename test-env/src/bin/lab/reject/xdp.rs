@@ -38,8 +38,9 @@ enum InjectionMethod {
 /// # Errors
 /// Returns an error if the kernel rejects a program, or if onemac's program lets a frame pass.
 pub fn measure(lab: &Lab, effort: RunParams) -> Result<(Vec<Measurement>, Vec<Target>)> {
-    let wanted =
-        contender::desired_state(vec![Service::catch_all("default", true).owning((0..SLICES).step_by(4))]);
+    let wanted = contender::desired_state(vec![
+        Service::catch_all("default", true).owning((0..SLICES).step_by(4)),
+    ]);
     let (mut maps, ours) = XdpFilter::load()?;
     maps.commit(&wanted)?;
     maps.renew(Duration::from_secs(24 * 3600))?;
@@ -56,24 +57,47 @@ pub fn measure(lab: &Lab, effort: RunParams) -> Result<(Vec<Measurement>, Vec<Ta
         None => &[InjectionMethod::Tap, InjectionMethod::Live][..],
         Some(_) => &[InjectionMethod::Tap],
     };
-    let turns: Vec<_> = ways.iter().flat_map(|way| programs.map(|program| (*way, program))).collect();
+    let turns: Vec<_> = ways
+        .iter()
+        .flat_map(|way| programs.map(|program| (*way, program)))
+        .collect();
     let times = run_interleaved(turns.len(), effort, |turn| {
         let (way, (name, program, frames)) = turns[turn];
-        let _link = (way == InjectionMethod::Tap).then(|| bpf::attach(program, tap.index)).transpose()?;
+        let _link = (way == InjectionMethod::Tap)
+            .then(|| bpf::attach(program, tap.index))
+            .transpose()?;
         let (dropped, before) = (ours.dropped()?, cpu_ns()?);
         match way {
             InjectionMethod::Tap => tap.write(frames, effort.frames)?,
-            InjectionMethod::Live => bpf::run(program, &frames[0], lab.ifindex, effort.frames, effort.batch)?,
+            InjectionMethod::Live => bpf::run(
+                program,
+                &frames[0],
+                lab.ifindex,
+                effort.frames,
+                effort.batch,
+            )?,
         }
         let spent = cpu_ns()? - before;
         let dropped = ours.dropped()? - dropped;
-        let all = if program.as_raw_fd() == bare.as_raw_fd() { 0 } else { effort.frames.into() };
-        ensure!(dropped == all, "\"{name}\": onemac's program has dropped {dropped} frames, not {all}");
+        let all = if program.as_raw_fd() == bare.as_raw_fd() {
+            0
+        } else {
+            effort.frames.into()
+        };
+        ensure!(
+            dropped == all,
+            "\"{name}\": onemac's program has dropped {dropped} frames, not {all}"
+        );
         Ok(spent as f64 / f64::from(effort.frames))
     })?;
     let figure = |((way, (name, ..)), ns): ((InjectionMethod, (&str, _, _)), _)| {
         let description = format!("XDP in the driver; frames by the way {way:?}");
-        Measurement { name: format!("{way:?}: {name}").to_lowercase(), description, accepted_clients: 0, ns }
+        Measurement {
+            name: format!("{way:?}: {name}").to_lowercase(),
+            description,
+            accepted_clients: 0,
+            ns,
+        }
     };
     let figures: Vec<Measurement> = turns.into_iter().zip(times).map(figure).collect();
     let target = |ours: &Measurement| {
@@ -90,6 +114,11 @@ pub fn measure(lab: &Lab, effort: RunParams) -> Result<(Vec<Measurement>, Vec<Ta
 /// Builds frames from clients that belong to other hosts.
 fn rejected(wanted: &DesiredState, vip: IpAddr, effort: RunParams) -> Vec<Vec<u8>> {
     let slice = |client| Affinity::Client.slice_of(client, None, wanted.slices, wanted.seed);
-    let clients = (0..).map(|number| client(vip, number)).filter(|it| wanted.services[0].rejects(slice(*it)));
-    clients.take(CLIENTS).map(|client| frame(CLUSTER_MAC, client, vip, effort.transport)).collect()
+    let clients = (0..)
+        .map(|number| client(vip, number))
+        .filter(|it| wanted.services[0].rejects(slice(*it)));
+    clients
+        .take(CLIENTS)
+        .map(|client| frame(CLUSTER_MAC, client, vip, effort.transport))
+        .collect()
 }

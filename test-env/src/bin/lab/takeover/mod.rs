@@ -33,11 +33,21 @@ const RELAY_MARGIN_MS: f64 = 100.0;
 #[derive(Args)]
 pub struct Options {
     /// Power failures per setup.
-    #[arg(long, value_name = "N", default_value_t = 5, default_value_if("quick", "true", "1"))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 5,
+        default_value_if("quick", "true", "1")
+    )]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     runs: u16,
     /// Minutes of CPU load, during which all setups run side by side.
-    #[arg(long, value_name = "N", default_value_t = 10, default_value_if("quick", "true", "0"))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 10,
+        default_value_if("quick", "true", "0")
+    )]
     minutes: u64,
     /// Number of busy loops that create the load.
     #[arg(long, value_name = "N", default_value_t = 4)]
@@ -77,7 +87,10 @@ struct Measurements {
 pub fn run(options: Options) -> Result<()> {
     let _line = progress::show();
     let setups = options.setups()?;
-    let empty = |setup: &Setup| Measurements { setup: setup.to_string(), ..Measurements::default() };
+    let empty = |setup: &Setup| Measurements {
+        setup: setup.to_string(),
+        ..Measurements::default()
+    };
     let mut results: Vec<Measurements> = setups.iter().map(empty).collect();
     // The setups take turns, so that a slow phase of the machine affects all of them.
     for run in 0..options.runs {
@@ -101,16 +114,26 @@ pub fn run(options: Options) -> Result<()> {
             say!("{}", serde_json::to_string(result)?);
         }
     } else {
-        say!("{:<36}{:>28}{:>18}{:>18}", "", "outage: median (range)", "false failovers", "queries lost");
+        say!(
+            "{:<36}{:>28}{:>18}{:>18}",
+            "",
+            "outage: median (range)",
+            "false failovers",
+            "queries lost"
+        );
         results.iter().for_each(|result| say!("{}", result.row()));
-        targets(&setups, &results).iter().for_each(|target| say!("{target}"));
+        targets(&setups, &results)
+            .iter()
+            .for_each(|target| say!("{target}"));
     }
     Ok(())
 }
 
 /// Parses a `HEARTBEAT/LEASE` pair.
 fn timing(text: &str) -> Result<Timing> {
-    let (heartbeat, lease) = text.split_once('/').context("expected HEARTBEAT/LEASE, for example 50/250")?;
+    let (heartbeat, lease) = text
+        .split_once('/')
+        .context("expected HEARTBEAT/LEASE, for example 50/250")?;
     Ok((heartbeat.parse()?, lease.parse()?))
 }
 
@@ -120,14 +143,24 @@ impl Options {
             return Ok(self.timing.iter().copied().map(Setup::Onemac).collect());
         }
         let only = self.only.as_deref().unwrap_or_default();
-        let setups: Vec<Setup> = Setup::ALL.into_iter().filter(|it| it.to_string().contains(only)).collect();
+        let setups: Vec<Setup> = Setup::ALL
+            .into_iter()
+            .filter(|it| it.to_string().contains(only))
+            .collect();
         let names = Setup::ALL.map(|setup| setup.to_string()).join("; ");
-        ensure!(!setups.is_empty(), "no setup's name contains \"{only}\". The setups are: {names}");
+        ensure!(
+            !setups.is_empty(),
+            "no setup's name contains \"{only}\". The setups are: {names}"
+        );
         Ok(setups)
     }
 
     fn load(&self, interval: Duration) -> Load {
-        let (v4, v6) = if self.ipv6 { (0, CLIENTS) } else { (CLIENTS, 0) };
+        let (v4, v6) = if self.ipv6 {
+            (0, CLIENTS)
+        } else {
+            (CLIENTS, 0)
+        };
         Load { v4, v6, interval }
     }
 }
@@ -138,7 +171,11 @@ impl Measurements {
     }
 
     fn row(&self) -> String {
-        let least = self.outages_ms.iter().copied().fold(f64::INFINITY, f64::min);
+        let least = self
+            .outages_ms
+            .iter()
+            .copied()
+            .fold(f64::INFINITY, f64::min);
         let most = self.outages_ms.iter().copied().fold(0.0, f64::max);
         let outage = format!("{:.0} ms ({least:.0} to {most:.0})", self.median_ms());
         let failovers = format!("{} in {} min", self.false_failovers, self.load_minutes);
@@ -149,14 +186,20 @@ impl Measurements {
 
 fn targets(setups: &[Setup], results: &[Measurements]) -> Vec<Target> {
     let all = || setups.iter().copied().zip(results);
-    let unicast = all().find(|(setup, _)| *setup == Setup::DEFAULT).map(|(_, result)| result.median_ms());
+    let unicast = all()
+        .find(|(setup, _)| *setup == Setup::DEFAULT)
+        .map(|(_, result)| result.median_ms());
     let target = |(setup, result): (Setup, &Measurements)| {
         let at_most = match setup {
             Setup::Keepalived(..) => return None,
             Setup::Onemac((_, lease)) => f64::from(lease + LEASE_MARGIN_MS),
             Setup::Relay => unicast? + RELAY_MARGIN_MS,
         };
-        Some(Target::new(format!("{setup}, median outage in ms"), result.median_ms(), at_most))
+        Some(Target::new(
+            format!("{setup}, median outage in ms"),
+            result.median_ms(),
+            at_most,
+        ))
     };
     all().filter_map(target).collect()
 }
@@ -166,14 +209,21 @@ fn targets(setups: &[Setup], results: &[Measurements]) -> Vec<Target> {
 fn cut_power(options: &Options, setup: Setup, delay: Duration) -> Result<Duration> {
     let (lab, _programs) = setup.start(options.hosts, options.ipv6)?;
     let clients = Clients::start(lab.clients(), options.load(QUERY_INTERVAL))?;
-    let served =
-        |since| lab.wait_until("every client is served", TIMEOUT, || Ok(clients.all_answered_since(since)));
+    let served = |since| {
+        lab.wait_until("every client is served", TIMEOUT, || {
+            Ok(clients.all_answered_since(since))
+        })
+    };
     served(Instant::now())?;
     // The worst case is the failure of the host that the router sends to. With flooding, all hosts are alike.
     let victim = if matches!(setup, Setup::Onemac(_)) {
         lab.host(1)
     } else {
-        let vip: IpAddr = if options.ipv6 { addr::VIP6.into() } else { addr::VIP4.into() };
+        let vip: IpAddr = if options.ipv6 {
+            addr::VIP6.into()
+        } else {
+            addr::VIP4.into()
+        };
         let entry = lab.router().ip(&format!("neigh show {vip}"))?;
         let receiver = lab.hosts().iter().find(|host| entry.contains(&host.mac()));
         receiver.with_context(|| format!("the router does not send to any host: {entry}"))?
@@ -192,7 +242,10 @@ fn cut_power(options: &Options, setup: Setup, delay: Duration) -> Result<Duratio
     if setup.is_onemac() {
         results.ensure_no_duplicates("a power failure")?;
     }
-    Ok(results.longest_outage(cut, recovered).context("no clients")?.length)
+    Ok(results
+        .longest_outage(cut, recovered)
+        .context("no clients")?
+        .length)
 }
 
 /// Runs all setups at once alongside busy loops, without any host failure, and adds the counts to their results.

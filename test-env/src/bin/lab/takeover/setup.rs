@@ -78,7 +78,12 @@ impl Setup {
             lab.wait_settled()?;
             return Ok((lab, Vec::new()));
         };
-        let programs = Vrrp { bfd_ms, dual_stack, ..Vrrp::every(adverts) }.start(lab.hosts())?;
+        let programs = Vrrp {
+            bfd_ms,
+            dual_stack,
+            ..Vrrp::every(adverts)
+        }
+        .start(lab.hosts())?;
         if bfd_ms.is_some() {
             let is_up = || Ok(keepalived_log(lab.host(2))?.contains("Entering Up state"));
             lab.wait_until("BFD is up", BFD_TIMEOUT, is_up)?;
@@ -90,10 +95,14 @@ impl Setup {
     pub fn failovers(self, lab: &Lab) -> Result<usize> {
         let of_host = |host: &Host| -> Result<usize> {
             if !self.is_onemac() {
-                return Ok(keepalived_log(host)?.matches("Entering MASTER STATE").count());
+                return Ok(keepalived_log(host)?
+                    .matches("Entering MASTER STATE")
+                    .count());
             }
             let mut problems = ProblemCounts::default();
-            logged_since(host, 0)?.iter().for_each(|line| problems.record_line(line));
+            logged_since(host, 0)?
+                .iter()
+                .for_each(|line| problems.record_line(line));
             Ok(problems.hosts_down + problems.lease_expiries)
         };
         lab.hosts().iter().map(of_host).sum()
@@ -103,10 +112,16 @@ impl Setup {
 impl fmt::Display for Setup {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
-            Self::Keepalived(adverts, None) => write!(out, "keepalived, adverts every {adverts} ms"),
-            Self::Keepalived(adverts, Some(bfd)) => write!(out, "keepalived, {adverts} ms, BFD {bfd} ms"),
+            Self::Keepalived(adverts, None) => {
+                write!(out, "keepalived, adverts every {adverts} ms")
+            }
+            Self::Keepalived(adverts, Some(bfd)) => {
+                write!(out, "keepalived, {adverts} ms, BFD {bfd} ms")
+            }
             Self::Onemac(DEFAULT_TIMING) => write!(out, "onemac, default timing"),
-            Self::Onemac((heartbeat, lease)) => write!(out, "onemac, {heartbeat} ms, lease {lease} ms"),
+            Self::Onemac((heartbeat, lease)) => {
+                write!(out, "onemac, {heartbeat} ms, lease {lease} ms")
+            }
             Self::Relay => write!(out, "onemac, relay, default timing"),
         }
     }

@@ -37,7 +37,13 @@ fn screen(board: &Board, width: u16, height: u16) -> Vec<String> {
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
     terminal.draw(|frame| draw(frame, board)).unwrap();
     let buffer = terminal.backend().buffer();
-    let row = |y| (0..width).map(|x| buffer[(x, y)].symbol()).collect::<String>().trim_end().to_owned();
+    let row = |y| {
+        (0..width)
+            .map(|x| buffer[(x, y)].symbol())
+            .collect::<String>()
+            .trim_end()
+            .to_owned()
+    };
     (0..height).map(row).collect()
 }
 
@@ -45,7 +51,10 @@ fn screen(board: &Board, width: u16, height: u16) -> Vec<String> {
 fn assert_shows(board: &Board, words: &[&str]) -> String {
     let text = screen(board, 80, 24).join("\n");
     for word in words {
-        assert!(text.contains(word), "{word:?} is not on the screen:\n{text}");
+        assert!(
+            text.contains(word),
+            "{word:?} is not on the screen:\n{text}"
+        );
     }
     assert!(text.is_ascii(), "{text}");
     text
@@ -53,7 +62,10 @@ fn assert_shows(board: &Board, words: &[&str]) -> String {
 
 #[test]
 fn healthy_cluster() {
-    let text = assert_shows(&Board::new(status(|_| {}), false), &["no warnings", "q quit"]);
+    let text = assert_shows(
+        &Board::new(status(|_| {}), false),
+        &["no warnings", "q quit"],
+    );
     let lines: Vec<&str> = text.lines().take(8).collect();
     assert_eq!(
         lines,
@@ -80,7 +92,11 @@ fn one_host_is_down() {
             s["hosts"][1]["heard_ms"] = json!(12_000);
             s["hosts"][1]["packets_per_second"] = Value::Null;
             s["hosts"][1]["slices"] = json!({});
-            set_warning(s, "host ns2 is down: no heartbeat for 12 s", "check that machine");
+            set_warning(
+                s,
+                "host ns2 is down: no heartbeat for 12 s",
+                "check that machine",
+            );
         }),
         true,
     );
@@ -106,7 +122,13 @@ fn one_host_is_draining() {
         }),
         false,
     );
-    assert_shows(&board, &["ns3   drained", "ns3 is drained and still has 3 open connections"]);
+    assert_shows(
+        &board,
+        &[
+            "ns3   drained",
+            "ns3 is drained and still has 3 open connections",
+        ],
+    );
 }
 
 #[test]
@@ -123,9 +145,17 @@ fn stale_status_is_kept_and_marked() {
     let mut board = Board::new(status(|_| {}), false);
     board.update(Err(Failure::NoAgent("no agent".into())), None);
     assert_shows(&board, &["NOT RESPONDING", "no agent", "ns3   active"]);
-    let rates = Rates { received: 1200.0, accepted: Some(300.0), sent: 70.4, dropped: Some(800.0) };
+    let rates = Rates {
+        received: 1200.0,
+        accepted: Some(300.0),
+        sent: 70.4,
+        dropped: Some(800.0),
+    };
     board.update(Ok(status(|s| s["device"] = json!("eth0"))), Some(rates));
-    let text = assert_shows(&board, &["eth0: 1200 packets/s in, 300 accepted, 70 out, 800 dropped by XDP"]);
+    let text = assert_shows(
+        &board,
+        &["eth0: 1200 packets/s in, 300 accepted, 70 out, 800 dropped by XDP"],
+    );
     assert!(!text.contains("NOT RESPONDING"));
 }
 
@@ -159,10 +189,21 @@ fn events_are_shown_beside_or_below_the_warnings() {
     }
     board.push_events(log.after(0));
     let wide = screen(&board, 140, 24).join("\n");
-    assert!(wide.contains("! ns1: fault 199") && wide.contains("no warnings"), "{wide}");
+    assert!(
+        wide.contains("! ns1: fault 199") && wide.contains("no warnings"),
+        "{wide}"
+    );
     assert_shows(&board, &["fault 199", "no warnings"]);
-    board.update(Ok(status(|s| set_warning(s, "a long story", &"word ".repeat(500)))), None);
-    assert_shows(&board, &["a long story", "for more", "fault 199", "fault 197"]);
+    board.update(
+        Ok(status(|s| {
+            set_warning(s, "a long story", &"word ".repeat(500))
+        })),
+        None,
+    );
+    assert_shows(
+        &board,
+        &["a long story", "for more", "fault 199", "fault 197"],
+    );
 }
 
 #[test]
@@ -174,8 +215,14 @@ fn commands_need_confirmation() {
     assert_eq!(board.handle_key(Key::Char('n')), None);
     assert_shows(&board, &["q quit"]);
     board.handle_key(Key::Char('d'));
-    let drain = CommandRequest { host: Some("ns2".into()), command: AdminCommand::Drain { service: None } };
-    assert_eq!(board.handle_key(Key::Char('y')), Some(KeyAction::Execute(drain)));
+    let drain = CommandRequest {
+        host: Some("ns2".into()),
+        command: AdminCommand::Drain { service: None },
+    };
+    assert_eq!(
+        board.handle_key(Key::Char('y')),
+        Some(KeyAction::Execute(drain))
+    );
     board.set_message("ns2 is drained".into());
     assert_shows(&board, &["ns2 is drained"]);
 
@@ -186,8 +233,14 @@ fn commands_need_confirmation() {
     assert_shows(&board, &["New weight of ns2, 0 to 100: 30_"]);
     board.handle_key(Key::Char('\n'));
     assert_shows(&board, &["y/n Set the weight of ns2 to 30?"]);
-    let weight = CommandRequest { host: Some("ns2".into()), command: AdminCommand::Weight { weight: 30 } };
-    assert_eq!(board.handle_key(Key::Char('y')), Some(KeyAction::Execute(weight)));
+    let weight = CommandRequest {
+        host: Some("ns2".into()),
+        command: AdminCommand::Weight { weight: 30 },
+    };
+    assert_eq!(
+        board.handle_key(Key::Char('y')),
+        Some(KeyAction::Execute(weight))
+    );
 
     for key in ['w', '9', '0', '0'] {
         board.handle_key(Key::Char(key));
