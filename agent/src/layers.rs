@@ -1,4 +1,5 @@
-//! Tests that the modules of this crate form the layers that `docs/internals/architecture.md` shows.
+//! Tests that the modules of this crate form the layers that `docs/internals/architecture.md`
+//! shows.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -33,7 +34,8 @@ fn files(path: PathBuf) -> Vec<PathBuf> {
     }
 }
 
-/// Returns the words of `crate::a` and `crate::{a, b}` that can name a module. Comments may link anywhere.
+/// Returns the words of `crate::a` and `crate::{a, b}` that can name a module. Comments may link
+/// anywhere.
 fn used_modules(line: &str) -> Vec<&str> {
     let code = line.split("//").next().unwrap();
     let mut used = Vec::new();

@@ -1,7 +1,7 @@
 //! The onemac agent: the I/O layer around the decisions of `onemac-core` and `onemac-decisions`.
 //!
-//! Client packets never pass through this crate. The kernel filters them, using the ruleset that [`onemac_rules`]
-//! describes. `docs/internals/architecture.md` has a map of the modules.
+//! Client packets never pass through this crate. The kernel filters them, using the ruleset that
+//! [`onemac_rules`] describes. `docs/internals/architecture.md` has a map of the modules.
 
 // Declared first because it defines macros for the other modules.
 #[macro_use]

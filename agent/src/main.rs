@@ -9,9 +9,11 @@ use onemac::cli::{Cli, commands, complete, matches};
 fn main() -> ExitCode {
     complete::handle_request();
     let cli = Cli::from_arg_matches(&matches()).unwrap_or_else(|error| error.exit());
-    // Exit quietly, as other tools do, if the reader closes the pipe early (`onemac slices | head`).
+    // Exit quietly, as other tools do, if the reader closes the pipe early
+    // (`onemac slices | head`).
     //
-    // SAFETY: no other thread exists yet, and restoring the default action for SIGPIPE installs no handler.
+    // SAFETY: no other thread exists yet, and restoring the default action for SIGPIPE installs no
+    // handler.
     unsafe {
         let _ = nix::sys::signal::signal(
             nix::sys::signal::SIGPIPE,

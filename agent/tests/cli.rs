@@ -1,4 +1,5 @@
-//! Black-box tests of the CLI, covering exit codes, messages, and commands that need neither root nor a running agent.
+//! Black-box tests of the CLI, covering exit codes, messages, and commands that need neither root
+//! nor a running agent.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 
 use std::fs;

@@ -1,4 +1,5 @@
-//! Tests of the command line, the manual and the packages. They are modules of one executable, which is linked once.
+//! Tests of the command line, the manual and the packages. They are modules of one executable,
+//! which is linked once.
 
 mod cli;
 mod package_scripts;

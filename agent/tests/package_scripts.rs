@@ -5,8 +5,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-/// Runs a script with `/run` moved to a temporary directory. `onemac` is the body of a shell function. Returns the calls
-/// that the script made.
+/// Runs a script with `/run` moved to a temporary directory. `onemac` is the body of a shell
+/// function. Returns the calls that the script made.
 fn run(script: &str, arguments: &[&str], onemac: &str) -> String {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().display();
@@ -43,7 +43,8 @@ fn run(script: &str, arguments: &[&str], onemac: &str) -> String {
     fs::read_to_string(dir.path().join("calls")).unwrap()
 }
 
-/// Upgrades an agent that refuses `count` restarts with this message. Returns the numbers of attempts and full restarts.
+/// Upgrades an agent that refuses `count` restarts with this message. Returns the numbers of
+/// attempts and full restarts.
 fn upgrade(count: usize, message: &str) -> (usize, usize) {
     let onemac = format!(
         "[ $# = 1 ] || [ $1 = check ] || return 3

@@ -1,5 +1,6 @@
-//! Checks the README, the changelog and the manual: the package has what they link to, the paths that they mention exist,
-//! their commands parse, and the quick start works. `test-env/site` checks the anchors and the index.
+//! Checks the README, the changelog and the manual: the package has what they link to, the paths
+//! that they mention exist, their commands parse, and the quick start works. `test-env/site` checks
+//! the anchors and the index.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::BTreeSet;
@@ -59,7 +60,8 @@ fn linked_files(text: &str) -> Vec<&str> {
 
 #[test]
 fn package_includes_every_linked_file() {
-    // Parse each asset into its source folder, its file name or pattern, and its destination folder in the package.
+    // Parse each asset into its source folder, its file name or pattern, and its destination folder
+    // in the package.
     let manifest = fs::read_to_string(root().join("agent/Cargo.toml")).unwrap();
     let assets: Vec<(PathBuf, String, String)> = manifest
         .lines()
@@ -155,8 +157,8 @@ fn documented_commands_parse() {
                 found += 1;
                 continue;
             };
-            // clap reports `--help` and `--version` as errors with exit code 0. In prose, a command may appear without
-            // its arguments.
+            // clap reports `--help` and `--version` as errors with exit code 0. In prose, a command
+            // may appear without its arguments.
             let short = matches!(
                 error.kind(),
                 ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
@@ -201,7 +203,8 @@ fn status_keys_are_documented() {
     assert!(found > 80, "{found}");
 }
 
-/// The manual must list the files in the agent's run directory and the environment variables that the agent reads.
+/// The manual must list the files in the agent's run directory and the environment variables that
+/// the agent reads.
 #[test]
 fn files_and_variables_are_listed() {
     let page = fs::read_to_string(root().join("docs/reference/files.md")).unwrap();
@@ -240,8 +243,9 @@ fn files_and_variables_are_listed() {
     }
 }
 
-/// Runs the README's commands on two hosts with nginx, and compares the output that it quotes with the real output. The same
-/// cluster then runs the how-to guides that `test-env/release-tests/package` does not cover.
+/// Runs the README's commands on two hosts with nginx, and compares the output that it quotes with
+/// the real output. The same cluster then runs the how-to guides that
+/// `test-env/release-tests/package` does not cover.
 #[test]
 #[ignore = "needs root"]
 fn readme_quick_start_works() {

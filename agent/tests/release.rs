@@ -13,7 +13,8 @@ fn read(file: &str) -> String {
     fs::read_to_string(root().join(file)).unwrap()
 }
 
-/// The version in `Cargo.toml` is either the newest release in the changelog, or the one that its Unreleased section announces.
+/// The version in `Cargo.toml` is either the newest release in the changelog, or the one that its
+/// Unreleased section announces.
 #[test]
 fn binary_package_and_changelog_have_the_same_version() {
     let version = env!("CARGO_PKG_VERSION");

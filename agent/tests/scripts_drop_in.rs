@@ -1,4 +1,5 @@
-//! Checks that the drop-in for scripts keeps up with the systemd unit. `test-env/release-tests/migration` tests it under a booted systemd.
+//! Checks that the drop-in for scripts keeps up with the systemd unit.
+//! `test-env/release-tests/migration` tests it under a booted systemd.
 
 const UNIT: &str = include_str!("../../examples/systemd/onemac.service");
 const DROP_IN: &str = include_str!("../../examples/systemd/scripts.conf");

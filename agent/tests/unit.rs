@@ -1,11 +1,12 @@
-//! Checks the shipped systemd units with `systemd-analyze`, which needs no running systemd. `test-env/release-tests/booted` tests
-//! them on a machine that boots, shuts down and crashes.
+//! Checks the shipped systemd units with `systemd-analyze`, which needs no running systemd.
+//! `test-env/release-tests/booted` tests them on a machine that boots, shuts down and crashes.
 
 #![allow(clippy::unwrap_used)] // clippy takes only functions marked #[test] for tests
 
 use std::process::Command;
 
-/// Runs `systemd-analyze` on a copy of a unit that points to the binary under test instead of the installed one.
+/// Runs `systemd-analyze` on a copy of a unit that points to the binary under test instead of the
+/// installed one.
 fn analyze(shipped: &str, arguments: &[&str]) -> String {
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/systemd/");
     let text = std::fs::read_to_string(format!("{directory}{shipped}")).unwrap();
@@ -67,8 +68,8 @@ fn template_unit_differs_only_in_instance_name() {
     );
 }
 
-/// The exposure score rates how much of the system a compromised agent could access. 10 is the worst, and we allow at
-/// most 3.0.
+/// The exposure score rates how much of the system a compromised agent could access. 10 is the
+/// worst, and we allow at most 3.0.
 #[test]
 #[ignore = "needs systemd-analyze"]
 fn unit_has_low_exposure_score() {

@@ -1,4 +1,5 @@
-//! Entry points for fuzzing the agent's private parsers. Compiled into `onemac` with `--cfg fuzzing` only.
+//! Entry points for fuzzing the agent's private parsers. Compiled into `onemac` with
+//! `--cfg fuzzing` only.
 
 use std::fs;
 use std::io::Write;
@@ -95,8 +96,8 @@ pub fn recording(data: &[u8]) {
     entries.map_while(Result::ok).for_each(drop);
 }
 
-/// Writes valid inputs to the directory in `ONEMAC_FUZZ_SEEDS`, if that is set. The seeds are generated so that they
-/// stay valid when a format changes.
+/// Writes valid inputs to the directory in `ONEMAC_FUZZ_SEEDS`, if that is set. The seeds are
+/// generated so that they stay valid when a format changes.
 fn write_seeds(seeds: impl FnOnce() -> Vec<Vec<u8>>) {
     let Some(dir) = std::env::var_os("ONEMAC_FUZZ_SEEDS") else {
         return;

@@ -1,4 +1,5 @@
-//! Entry point for fuzzing the conntrack parser. Compiled into `onemac-rules` with `--cfg fuzzing` only.
+//! Entry point for fuzzing the conntrack parser. Compiled into `onemac-rules` with `--cfg fuzzing`
+//! only.
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Entry point for fuzzing the DNS health check. Compiled into `onemac-checks` with `--cfg fuzzing` only.
+//! Entry point for fuzzing the DNS health check. Compiled into `onemac-checks` with `--cfg fuzzing`
+//! only.
 
 use onemac_config::{Rcode, RecordType};
 

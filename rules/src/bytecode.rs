@@ -1,7 +1,8 @@
 //! Lowers rules to the expressions that nf_tables executes, represented as plain data.
 //!
-//! The expressions and registers are the same as those that nft generates for the same text, which a test verifies with
-//! `nft --debug=netlink`. The one exception is [`Expr::TimeAtEndOf`]. Attribute numbers are those of libnftnl.
+//! The expressions and registers are the same as those that nft generates for the same text, which
+//! a test verifies with `nft --debug=netlink`. The one exception is [`Expr::TimeAtEndOf`].
+//! Attribute numbers are those of libnftnl.
 
 mod expressions;
 mod fields;
@@ -62,7 +63,8 @@ enum Dependency {
     Ethertype(u16),
     /// An IP protocol within frames of this ethertype, or of any ethertype if `None`.
     Protocol(Option<u16>, u8),
-    /// No match is needed. Ports are loaded without checking the protocol (see [`Base::Transport`]).
+    /// No match is needed. Ports are loaded without checking the protocol (see
+    /// [`Base::Transport`]).
     Nothing,
 }
 
@@ -517,7 +519,8 @@ const TCP_FIN: u8 = 0x01;
 const TCP_SYN: u8 = 0x02;
 const TCP_RST: u8 = 0x04;
 const TCP_ACK: u8 = 0x10;
-/// NF_CT_STATE_BIT of IP_CT_ESTABLISHED and IP_CT_RELATED, from linux/netfilter/nf_conntrack_common.h.
+/// NF_CT_STATE_BIT of IP_CT_ESTABLISHED and IP_CT_RELATED, from
+/// linux/netfilter/nf_conntrack_common.h.
 const CT_ESTABLISHED: u32 = 1 << 1;
 const CT_RELATED: u32 = 1 << 2;
 /// From linux/netfilter/nf_conntrack_common.h.
@@ -529,8 +532,8 @@ const IPS_DST_NAT: u32 = 1 << 5;
 const NFT_DYNSET_OP_DELETE: i32 = 2;
 
 impl MatchedProtocols {
-    /// Adds the protocol matches that a field depends on, once per rule. Without them, the same bytes could belong to
-    /// another protocol.
+    /// Adds the protocol matches that a field depends on, once per rule. Without them, the same
+    /// bytes could belong to another protocol.
     fn require(&mut self, needs: Dependency, code: &mut Vec<Bytecode>) {
         match needs {
             Dependency::Ethernet if !self.ethernet => {

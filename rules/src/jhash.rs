@@ -1,9 +1,10 @@
 //! Reimplements the kernel's `jhash` to compute a client's slice.
 //!
-//! The kernel rules use `jhash ip saddr mod S seed X`, or the same hash of other fields. This module computes the same
-//! value so that `onemac owner` and the tests can predict the kernel's behaviour. The algorithm is Bob Jenkins'
-//! lookup3, as in the kernel's `include/linux/jhash.h`. The scaling is `reciprocal_scale` from
-//! `include/linux/kernel.h`, as used by `net/netfilter/nft_hash.c`.
+//! The kernel rules use `jhash ip saddr mod S seed X`, or the same hash of other fields. This
+//! module computes the same value so that `onemac owner` and the tests can predict the kernel's
+//! behaviour. The algorithm is Bob Jenkins' lookup3, as in the kernel's `include/linux/jhash.h`.
+//! The scaling is `reciprocal_scale` from `include/linux/kernel.h`, as used by
+//! `net/netfilter/nft_hash.c`.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -14,8 +15,9 @@ const INITVAL: u32 = 0xdead_beef;
 
 /// Computes the kernel's `jhash(key, length, initval)` over bytes in packet order.
 ///
-/// The kernel loads words in native byte order. This function matches little-endian machines, which are the ones that
-/// can be mixed in a cluster (all hosts must agree, as reflected in the config digest).
+/// The kernel loads words in native byte order. This function matches little-endian machines, which
+/// are the ones that can be mixed in a cluster (all hosts must agree, as reflected in the config
+/// digest).
 pub(crate) fn jhash(key: &[u8], initval: u32) -> u32 {
     let seed = INITVAL.wrapping_add(key.len() as u32).wrapping_add(initval);
     let (mut a, mut b, mut c) = (seed, seed, seed);
@@ -69,9 +71,9 @@ fn finish(mut a: u32, mut b: u32, mut c: u32) -> u32 {
 }
 
 impl Affinity {
-    /// Returns a client's slice in `0..slices`, by hashing the fields that the affinity selects and scaling the result
-    /// with a multiply-high. `port` is the client's TCP or UDP port, or `None` for protocols without ports. Only
-    /// [`Affinity::ClientPort`] uses it.
+    /// Returns a client's slice in `0..slices`, by hashing the fields that the affinity selects and
+    /// scaling the result with a multiply-high. `port` is the client's TCP or UDP port, or `None`
+    /// for protocols without ports. Only [`Affinity::ClientPort`] uses it.
     ///
     /// An IPv4-mapped IPv6 address is hashed as its full 16 bytes, as it appears on the wire.
     pub fn slice_of(self, client: IpAddr, port: Option<u16>, slices: u32, seed: u32) -> u32 {
@@ -94,7 +96,8 @@ impl Affinity {
     }
 }
 
-/// Concatenates an address and a port as they are laid out in registers, padded to a multiple of four bytes.
+/// Concatenates an address and a port as they are laid out in registers, padded to a multiple of
+/// four bytes.
 fn with_port<const LEN: usize>(address: &[u8], port: u16) -> [u8; LEN] {
     let mut key = [0; LEN];
     let (front, back) = key.split_at_mut(address.len());

@@ -1,13 +1,15 @@
 //! Generates and installs the nftables rules that onemac needs, and lists the required sysctls.
 //!
-//! [`ruleset`] turns a [`DesiredState`] into a [`model::Ruleset`], which is plain ordered data and does not touch the kernel.
-//! [`model::Ruleset::to_nft`] prints it in nft syntax, and [`netlink::Netfilter`] installs the same data in one
-//! transaction and reads it back. `running` updates slices and renews the lease once the rules are installed.
-//! [`sysctl::for_interfaces`] lists the kernel settings as data. [`firewall`] reads the rules of other software and determines
-//! which packets they drop. [`Affinity::slice_of`] computes the slice that the kernel's hash assigns to a client.
+//! [`ruleset`] turns a [`DesiredState`] into a [`model::Ruleset`], which is plain ordered data and
+//! does not touch the kernel. [`model::Ruleset::to_nft`] prints it in nft syntax, and
+//! [`netlink::Netfilter`] installs the same data in one transaction and reads it back. `running`
+//! updates slices and renews the lease once the rules are installed. [`sysctl::for_interfaces`]
+//! lists the kernel settings as data. [`firewall`] reads the rules of other software and determines
+//! which packets they drop. [`Affinity::slice_of`] computes the slice that the kernel's hash
+//! assigns to a client.
 //!
-//! This crate does not decide slice ownership, which is the job of onemac-core. Links, addresses and writing the
-//! sysctls are handled by the agent.
+//! This crate does not decide slice ownership, which is the job of onemac-core. Links, addresses
+//! and writing the sysctls are handled by the agent.
 
 mod bytecode;
 mod desired;

@@ -1,5 +1,5 @@
-//! The sysctls that the VIP needs, as a table of path, value and reason. The agent reads, compares, writes and restores
-//! them.
+//! The sysctls that the VIP needs, as a table of path, value and reason. The agent reads, compares,
+//! writes and restores them.
 //!
 //! docs/reference/sysctls.md lists the settings that are deliberately omitted, and why.
 
@@ -30,16 +30,16 @@ impl Sysctl {
     /// Whether the effective value is acceptable, given the setting's own value and that of
     /// [`combined_with`](Self::combined_with), if any.
     ///
-    /// If this returns false even though `own` is correct, the `all` setting is overriding it. The agent must not
-    /// change that setting.
+    /// If this returns false even though `own` is correct, the `all` setting is overriding it. The
+    /// agent must not change that setting.
     pub fn is_met(&self, own: u32, all: Option<u32>) -> bool {
         let acts_as = own.max(all.unwrap_or(0));
         self.accepted.contains(&acts_as) || self.or_more && acts_as > self.value
     }
 }
 
-/// Returns the settings for a service interface and the macvlan interface on top of it that holds the VIPs, in the
-/// order in which they must be applied.
+/// Returns the settings for a service interface and the macvlan interface on top of it that holds
+/// the VIPs, in the order in which they must be applied.
 ///
 /// `tracked` is true if any service uses connection tracking.
 pub fn for_interfaces(
@@ -81,13 +81,15 @@ pub fn for_interfaces(
             device,
             "arp_ignore",
             1,
-            // 3 is not acceptable, because it replies for addresses on other interfaces unless they have host scope.
+            // 3 is not acceptable, because it replies for addresses on other interfaces unless they
+            // have host scope.
             &[1, 2, 8],
             "the service interface must not answer ARP requests for a VIP with its own MAC address",
         ));
         table.push(Sysctl {
             combined_with: None,
-            // Set this for all interfaces, because replies may leave through any of them, including ones added later.
+            // Set this for all interfaces, because replies may leave through any of them, including
+            // ones added later.
             ..combined(
                 V4,
                 "all",
@@ -99,13 +101,15 @@ pub fn for_interfaces(
             )
         });
     }
-    // These are needed even without an IPv4 VIP, to stop the interface from answering ARP for the host's own addresses.
+    // These are needed even without an IPv4 VIP, to stop the interface from answering ARP for the
+    // host's own addresses.
     table.push(combined(
         V4,
         shared_device,
         "arp_ignore",
         1,
-        // 2 is not acceptable, because a /32 has no neighbours in its subnet, so no ARP request would be answered.
+        // 2 is not acceptable, because a /32 has no neighbours in its subnet, so no ARP request
+        // would be answered.
         &[1],
         "the macvlan interface must not answer ARP requests for the host's own addresses with the \
          cluster MAC",
@@ -195,8 +199,9 @@ pub fn for_interfaces(
     table
 }
 
-/// Returns all settings for a [`DesiredState`] except [`forwarding`], because only the host knows which interfaces lead to
-/// real servers. If `takes_v6` is false, the macvlan interface will have no IPv6 address.
+/// Returns all settings for a [`DesiredState`] except [`forwarding`], because only the host knows
+/// which interfaces lead to real servers. If `takes_v6` is false, the macvlan interface will have
+/// no IPv6 address.
 pub fn required_for(what: &DesiredState, takes_v6: bool) -> Vec<Sysctl> {
     let has = |addresses: &[IpAddr], v4| addresses.iter().any(|address| address.is_ipv4() == v4);
     let tracked = what.services.iter().any(|service| service.tracked);
@@ -295,7 +300,8 @@ pub fn no_arp_for_vips(device: &str) -> Sysctl {
     }
 }
 
-/// Returns the settings for hosts that DNAT to real servers. `devices` are the interfaces facing clients and servers.
+/// Returns the settings for hosts that DNAT to real servers. `devices` are the interfaces facing
+/// clients and servers.
 pub fn forwarding<'a>(
     devices: impl IntoIterator<Item = &'a str>,
     has_v4: bool,
@@ -319,8 +325,8 @@ pub fn forwarding<'a>(
         }
         if has_v6 {
             table.push(Sysctl {
-                // Before Linux 6.17 there is only a global setting. It also changes how the host handles router
-                // advertisements, so it is left to the operator.
+                // Before Linux 6.17 there is only a global setting. It also changes how the host
+                // handles router advertisements, so it is left to the operator.
                 optional: true,
                 ..single(
                     device,
@@ -342,8 +348,8 @@ fn path(family: &str, device: &str, name: &str) -> String {
     format!("net/{family}/conf/{device}/{name}")
 }
 
-/// Builds a setting whose effective value is the maximum of itself and the `all` setting. For booleans the kernel uses
-/// OR, which is equivalent.
+/// Builds a setting whose effective value is the maximum of itself and the `all` setting. For
+/// booleans the kernel uses OR, which is equivalent.
 fn combined(
     family: &str,
     device: &str,

@@ -11,8 +11,8 @@ use crate::model::*;
 const COLUMNS: usize = 100;
 
 impl Ruleset {
-    /// Renders the ruleset for `nft -f`. Loading it replaces earlier versions of the same tables and leaves all others
-    /// alone.
+    /// Renders the ruleset for `nft -f`. Loading it replaces earlier versions of the same tables
+    /// and leaves all others alone.
     pub fn to_nft(&self) -> String {
         let mut out = String::new();
         for table in &self.tables {
@@ -454,9 +454,9 @@ impl Value {
 
 /// Formats a time in nanoseconds since the Unix epoch for nft.
 ///
-/// nft treats the number as seconds and multiplies it by 10^9 in 64-bit arithmetic. Because 10^9 = 2^9 * 5^9, every
-/// multiple of 2^9 equals some number times 10^9 modulo 2^64, and that number is what is printed. Other values lose
-/// their lowest nine bits.
+/// nft treats the number as seconds and multiplies it by 10^9 in 64-bit arithmetic. Because 10^9 =
+/// 2^9 * 5^9, every multiple of 2^9 equals some number times 10^9 modulo 2^64, and that number is
+/// what is printed. Other values lose their lowest nine bits.
 pub(crate) fn time(ns: u64) -> String {
     /// The multiplicative inverse of 5^9 modulo 2^64.
     const INVERSE: u64 = inverse(5u64.pow(9));
@@ -464,7 +464,8 @@ pub(crate) fn time(ns: u64) -> String {
     seconds.to_string()
 }
 
-/// Computes the inverse of an odd number modulo 2^64 by Newton's method. Each step doubles the number of correct bits.
+/// Computes the inverse of an odd number modulo 2^64 by Newton's method. Each step doubles the
+/// number of correct bits.
 const fn inverse(of: u64) -> u64 {
     let mut inverse = of;
     let mut step = 0;
@@ -484,7 +485,8 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     text
 }
 
-/// Formats milliseconds as nft's parser expects: units in descending order, omitting those that are zero.
+/// Formats milliseconds as nft's parser expects: units in descending order, omitting those that are
+/// zero.
 fn duration(ms: u128) -> String {
     let mut text = String::new();
     let mut rest = ms;

@@ -1,5 +1,5 @@
-//! User data that nft stores with tables, chains, sets and rules so that it can list them. It holds comments and set
-//! declarations, and the kernel does not interpret it.
+//! User data that nft stores with tables, chains, sets and rules so that it can list them. It holds
+//! comments and set declarations, and the kernel does not interpret it.
 
 use nftnl::nftnl_sys::{self as sys, libc};
 
@@ -15,8 +15,8 @@ const EXPR_NUMGEN: u32 = 23;
 const ORDER_NONE: u32 = 0;
 const ORDER_HOST: u32 = 1;
 const ORDER_NETWORK: u32 = 2;
-/// nft's IDs for the Ethernet header and one of its fields (enum proto_desc_id and enum ether_hdr_fields in its
-/// proto.h).
+/// nft's IDs for the Ethernet header and one of its fields (enum proto_desc_id and enum
+/// ether_hdr_fields in its proto.h).
 const PROTO_ETHER: u32 = 17;
 const ETHER_DADDR: u32 = 1;
 
@@ -78,8 +78,8 @@ impl KeyType {
     }
 }
 
-/// Encodes a payload expression. The parameters are the protocol and field (both unset), the base, and the offset and
-/// length in bits.
+/// Encodes a payload expression. The parameters are the protocol and field (both unset), the base,
+/// and the offset and length in bits.
 fn payload_userdata(raw: RawField) -> Vec<u8> {
     let base = raw.base.number() + 1;
     expression_userdata(
@@ -188,8 +188,9 @@ fn entries(mut data: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     })
 }
 
-/// Appends a type-length-value entry, with one byte each for the type and length. libnftnl rejects longer values,
-/// whereas this truncates them, which is fine because the comments are our own and short.
+/// Appends a type-length-value entry, with one byte each for the type and length. libnftnl rejects
+/// longer values, whereas this truncates them, which is fine because the comments are our own and
+/// short.
 fn put(data: &mut Vec<u8>, kind: u32, value: &[u8]) {
     let value = &value[..value.len().min(255)];
     data.push(kind as u8);

@@ -1,5 +1,5 @@
-//! Compiles the XDP program with clang. If clang is missing, the crate is built without the program and prints a
-//! warning.
+//! Compiles the XDP program with clang. If clang is missing, the crate is built without the program
+//! and prints a warning.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -22,8 +22,8 @@ fn main() {
                 "cargo::warning=clang was not found, so `xdp` in the config file will have no \
                  effect (apt-get install clang)"
             );
-            // Rerun if clang is installed later. Watch the directory, because watching a missing path would trigger a
-            // full rebuild every time.
+            // Rerun if clang is installed later. Watch the directory, because watching a missing
+            // path would trigger a full rebuild every time.
             if Path::new(BIN_DIR).is_dir() {
                 println!("cargo::rerun-if-changed={BIN_DIR}");
             }

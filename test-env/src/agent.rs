@@ -6,8 +6,8 @@ use anyhow::{Context, Result, ensure};
 
 use crate::process::Process;
 
-/// Returns the path of the binary under test: `$ONEMAC_BIN` if it is set, otherwise `onemac` in the build directory of
-/// the current executable.
+/// Returns the path of the binary under test: `$ONEMAC_BIN` if it is set, otherwise `onemac` in the
+/// build directory of the current executable.
 ///
 /// # Errors
 /// Returns an error if the binary does not exist.
@@ -26,8 +26,8 @@ pub fn binary() -> Result<PathBuf> {
     Ok(path.canonicalize()?)
 }
 
-/// Returns the path of `onemac` in the same build directory. For example, `target/debug/deps/test-1234` and
-/// `target/debug/onemac-lab` both map to `target/debug/onemac`.
+/// Returns the path of `onemac` in the same build directory. For example,
+/// `target/debug/deps/test-1234` and `target/debug/onemac-lab` both map to `target/debug/onemac`.
 fn sibling_binary(program: &Path) -> Option<PathBuf> {
     let dir = program.parent()?;
     let dir = if dir.ends_with("deps") || dir.ends_with("examples") {

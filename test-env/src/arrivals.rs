@@ -1,5 +1,5 @@
-//! Counts the IP packets for the VIPs that pass a host's rules. They are counted after onemac's own chains and before
-//! all other chains.
+//! Counts the IP packets for the VIPs that pass a host's rules. They are counted after onemac's own
+//! chains and before all other chains.
 
 use anyhow::{Context, Result};
 

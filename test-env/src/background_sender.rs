@@ -8,8 +8,9 @@ use std::time::Duration;
 use crate::frames::{Injector, arp_request, mac};
 use crate::{Host, addr};
 
-/// Sends frames through a host's VIP interface whenever that interface exists. The rate is high enough to catch any
-/// moment at which the source MAC address is not masked. Sending stops when this value is dropped.
+/// Sends frames through a host's VIP interface whenever that interface exists. The rate is high
+/// enough to catch any moment at which the source MAC address is not masked. Sending stops when
+/// this value is dropped.
 #[derive(Debug)]
 pub struct BackgroundSender {
     stop: Arc<AtomicBool>,
@@ -35,8 +36,8 @@ impl BackgroundSender {
                         thread::yield_now();
                         continue;
                     };
-                    // An error means that the interface is down or has been removed. If it is only down, it may come up
-                    // again.
+                    // An error means that the interface is down or has been removed. If it is only
+                    // down, it may come up again.
                     while shared.send(&frame).is_ok() && !stop.load(Ordering::Relaxed) {
                         sent.fetch_add(1, Ordering::Relaxed);
                         thread::sleep(Duration::from_micros(500));

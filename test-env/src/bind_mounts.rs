@@ -1,5 +1,5 @@
-//! Runs Debian's server packages on a lab host with their standard paths. Each server sees the lab host's directories
-//! mounted over those of the real machine.
+//! Runs Debian's server packages on a lab host with their standard paths. Each server sees the lab
+//! host's directories mounted over those of the real machine.
 
 use std::fs;
 use std::path::Path;
@@ -9,8 +9,8 @@ use anyhow::Result;
 
 use crate::netns::Netns;
 
-/// Shell preamble that sets up the mounts. Files that a package installed under `/etc` are copied to the host's
-/// directory unless they already exist there.
+/// Shell preamble that sets up the mounts. Files that a package installed under `/etc` are copied
+/// to the host's directory unless they already exist there.
 const PREPARE: &str = "set -e
 mount -t tmpfs none /run
 for place in $PLACES; do
@@ -19,9 +19,9 @@ for place in $PLACES; do
 done
 ";
 
-/// Returns a command that runs `script` with `sh`, with an empty `/run` and with directories under `dir` mounted over
-/// `places`. For example, `dir/etc/knot` appears as `/etc/knot`. Processes started by the script are terminated along
-/// with it.
+/// Returns a command that runs `script` with `sh`, with an empty `/run` and with directories under
+/// `dir` mounted over `places`. For example, `dir/etc/knot` appears as `/etc/knot`. Processes
+/// started by the script are terminated along with it.
 ///
 /// # Errors
 /// Returns an error if one of the directories cannot be created.
@@ -35,7 +35,8 @@ pub fn command_with_mounts(
         fs::create_dir_all(dir.join(place.trim_start_matches('/')))?;
     }
     let mut command = netns.command("unshare");
-    // Keep the shell as PID 1, because a process that changes its user would otherwise outlive its parent.
+    // Keep the shell as PID 1, because a process that changes its user would otherwise outlive its
+    // parent.
     let script = format!("{PREPARE}{script}\nexit $?");
     command.args([
         "--mount",

@@ -1,4 +1,5 @@
-//! The lab's switch, with access to its forwarding table and a monitor that records every change to that table.
+//! The lab's switch, with access to its forwarding table and a monitor that records every change to
+//! that table.
 
 use std::path::Path;
 use std::time::Duration;
@@ -75,8 +76,9 @@ impl Switch {
             .map(drop)
     }
 
-    /// Blocks all frames between two groups of ports, as if a link between two switches had failed. All other ports can
-    /// still reach both groups. If `what` is not empty, only frames that match this nft expression are blocked.
+    /// Blocks all frames between two groups of ports, as if a link between two switches had failed.
+    /// All other ports can still reach both groups. If `what` is not empty, only frames that match
+    /// this nft expression are blocked.
     ///
     /// # Errors
     /// Returns an error if the rules cannot be installed.
@@ -100,14 +102,16 @@ impl Switch {
             .map(drop)
     }
 
-    /// Starts recording every change to the forwarding table, in the order in which the kernel reports them.
+    /// Starts recording every change to the forwarding table, in the order in which the kernel
+    /// reports them.
     ///
     /// # Errors
     /// Returns an error if the monitor fails to start.
     pub fn watch(&self, dir: &Path) -> Result<FdbWatch> {
         let log = dir.join("fdb.log");
         let mut command = std::process::Command::new("bridge");
-        // Use `stdbuf` so that each line is written to the file immediately instead of in 4 KiB blocks.
+        // Use `stdbuf` so that each line is written to the file immediately instead of in 4 KiB
+        // blocks.
         command = {
             let mut buffered = std::process::Command::new("stdbuf");
             buffered.args(["-oL"]).arg(command.get_program());
@@ -141,8 +145,8 @@ impl FdbWatch {
     /// Returns all changes reported so far, one per line.
     ///
     /// # Errors
-    /// Returns an error if the monitor has exited or does not report a newly added marker entry, because an empty log
-    /// would then prove nothing.
+    /// Returns an error if the monitor has exited or does not report a newly added marker entry,
+    /// because an empty log would then prove nothing.
     pub fn changes(&mut self) -> Result<Vec<String>> {
         self.sync()?;
         let text = std::fs::read_to_string(&self.log)?;
@@ -165,8 +169,8 @@ impl FdbWatch {
             .collect())
     }
 
-    /// Adds a unique marker entry and waits until the monitor reports it, which guarantees that all earlier changes
-    /// have been reported too.
+    /// Adds a unique marker entry and waits until the monitor reports it, which guarantees that all
+    /// earlier changes have been reported too.
     fn sync(&mut self) -> Result<()> {
         self.marks += 1;
         let mac = format!("{MARK}{:02x}:{:02x}", self.marks >> 8, self.marks & 0xff);

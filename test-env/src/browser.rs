@@ -1,5 +1,5 @@
-//! Runs Debian's headless Chromium on a lab host. It is controlled with the Chrome DevTools Protocol over two pipes,
-//! and exits when they close.
+//! Runs Debian's headless Chromium on a lab host. It is controlled with the Chrome DevTools
+//! Protocol over two pipes, and exits when they close.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};

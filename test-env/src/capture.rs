@@ -33,7 +33,8 @@ pub struct Frame {
     pub data: Vec<u8>,
 }
 
-/// A running packet capture. It sees incoming frames before the interface's filters, and outgoing frames after them.
+/// A running packet capture. It sees incoming frames before the interface's filters, and outgoing
+/// frames after them.
 #[derive(Debug)]
 pub struct Capture {
     frames: Arc<Mutex<Vec<Frame>>>,
@@ -42,7 +43,8 @@ pub struct Capture {
 }
 
 impl Capture {
-    /// Starts capturing every frame on an interface in a namespace. The capture is active by the time this returns.
+    /// Starts capturing every frame on an interface in a namespace. The capture is active by the
+    /// time this returns.
     ///
     /// # Errors
     /// Returns an error if the interface does not exist or the caller is not root.
@@ -83,7 +85,8 @@ impl Capture {
     /// Stops the capture and returns the frames.
     ///
     /// # Errors
-    /// Returns an error if frames were dropped because the buffer was full, since any count would then be unreliable.
+    /// Returns an error if frames were dropped because the buffer was full, since any count would
+    /// then be unreliable.
     pub fn stop(mut self) -> Result<Vec<Frame>> {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
@@ -128,7 +131,8 @@ fn record(
     Ok(())
 }
 
-/// Reads one frame. The kernel stamps it with the wall clock, which `started` relates to the monotonic clock.
+/// Reads one frame. The kernel stamps it with the wall clock, which `started` relates to the
+/// monotonic clock.
 fn receive(
     socket: &OwnedFd,
     buffer: &mut [u8],
@@ -163,8 +167,8 @@ fn receive(
     })
 }
 
-/// Returns the number of frames that the kernel has dropped on this socket since it was opened. See `PACKET_STATISTICS`
-/// in packet(7).
+/// Returns the number of frames that the kernel has dropped on this socket since it was opened. See
+/// `PACKET_STATISTICS` in packet(7).
 fn lost_frames(socket: &impl AsFd) -> Result<u32> {
     let mut statistics = libc::tpacket_stats {
         tp_packets: 0,

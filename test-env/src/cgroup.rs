@@ -8,7 +8,8 @@ use anyhow::{Context, Result};
 use nix::unistd::Pid;
 
 const ROOT: &str = "/sys/fs/cgroup";
-/// The period for which a CPU quota is granted. It is short, so that a server's socket buffer covers the pauses.
+/// The period for which a CPU quota is granted. It is short, so that a server's socket buffer
+/// covers the pauses.
 const CPU_PERIOD: Duration = Duration::from_millis(50);
 
 /// A cgroup with one controller. Dropping it moves its processes out and removes it.
@@ -53,7 +54,8 @@ impl Cgroup {
             bytes,
         )?;
         if group.is_v1 {
-            // Also charge a process's existing memory to the cgroup, both anonymous pages and mapped files.
+            // Also charge a process's existing memory to the cgroup, both anonymous pages and
+            // mapped files.
             let _ = group.write("memory.move_charge_at_immigrate", 3);
         }
         Ok(group)

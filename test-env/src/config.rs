@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use crate::topology::{addr, gossip_v4, host_v4};
 
-/// The lease of a lab, unless its plan sets another. A busy test machine may not renew the default of 800 ms in time.
+/// The lease of a lab, unless its plan sets another. A busy test machine may not renew the default
+/// of 800 ms in time.
 pub const LAB_LEASE: Duration = Duration::from_secs(3);
 
-/// A cluster configuration. Keys that are `None` or empty are omitted, so that the defaults get tested too.
+/// A cluster configuration. Keys that are `None` or empty are omitted, so that the defaults get
+/// tested too.
 #[derive(Clone, Debug)]
 pub struct ClusterConfig {
     /// The virtual IPs.
@@ -22,7 +24,8 @@ pub struct ClusterConfig {
     pub lease: Option<String>,
     /// The hosts in the cluster.
     pub hosts: Vec<Member>,
-    /// Additional lines to append verbatim. A `timing` key in them replaces `heartbeat` and `lease`.
+    /// Additional lines to append verbatim. A `timing` key in them replaces `heartbeat` and
+    /// `lease`.
     pub more: String,
 }
 
@@ -40,8 +43,8 @@ pub struct Member {
 }
 
 impl ClusterConfig {
-    /// Returns a configuration with `count` equally weighted hosts named `h1`, `h2` and so on, which share one IPv4 and
-    /// one IPv6 VIP.
+    /// Returns a configuration with `count` equally weighted hosts named `h1`, `h2` and so on,
+    /// which share one IPv4 and one IPv6 VIP.
     #[must_use]
     pub fn equal_hosts(count: u8) -> Self {
         let hosts = (1..=count)

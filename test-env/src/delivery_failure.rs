@@ -1,4 +1,5 @@
-//! Helpers for testing hosts that receive no VIP traffic. All other hosts must report them and take over their clients.
+//! Helpers for testing hosts that receive no VIP traffic. All other hosts must report them and take
+//! over their clients.
 
 use std::time::{Duration, Instant};
 
@@ -16,9 +17,10 @@ const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 impl Lab {
     /// Tests a delivery failure on the hosts in `which`.
     ///
-    /// Calls `begin` to cut off their client traffic, then waits until every host reports the failure with the warning
-    /// text given for each host, and the remaining hosts serve all clients. It then calls `end` to restore the traffic
-    /// and waits until all hosts serve again. No client may get a duplicate reply. Prints the longest client outage.
+    /// Calls `begin` to cut off their client traffic, then waits until every host reports the
+    /// failure with the warning text given for each host, and the remaining hosts serve all
+    /// clients. It then calls `end` to restore the traffic and waits until all hosts serve again.
+    /// No client may get a duplicate reply. Prints the longest client outage.
     ///
     /// # Errors
     /// Returns an error if a wait takes longer than a minute.
@@ -85,11 +87,12 @@ impl Lab {
         Ok(())
     }
 
-    /// Waits until all clients are served by exactly the given hosts. On a busy machine, a host may briefly lose its
-    /// lease, but no client may ever get a duplicate reply.
+    /// Waits until all clients are served by exactly the given hosts. On a busy machine, a host may
+    /// briefly lose its lease, but no client may ever get a duplicate reply.
     ///
     /// # Errors
-    /// Returns an error if a client gets a duplicate reply, or if the wait takes longer than a minute.
+    /// Returns an error if a client gets a duplicate reply, or if the wait takes longer than a
+    /// minute.
     pub fn wait_served(&self, when: &str, hosts: &[&str]) -> Result<Log> {
         let mut served = None;
         self.wait_until(

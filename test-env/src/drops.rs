@@ -1,7 +1,8 @@
-//! Takes snapshots of all packet drop counters in a lab, so that they can be compared before and after a test.
+//! Takes snapshots of all packet drop counters in a lab, so that they can be compared before and
+//! after a test.
 //!
-//! A missing reply does not reveal where the packet was lost. The kernel's counters do, but they are spread over a
-//! dozen files in each namespace.
+//! A missing reply does not reveal where the packet was lost. The kernel's counters do, but they
+//! are spread over a dozen files in each namespace.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -87,8 +88,8 @@ impl DropCounters {
         })
     }
 
-    /// Describes the counters that have increased since an earlier snapshot, and the lines that the agents have logged
-    /// since then.
+    /// Describes the counters that have increased since an earlier snapshot, and the lines that the
+    /// agents have logged since then.
     pub fn since(&self, earlier: &Self) -> String {
         let mut text = String::new();
         for ((machine, name), count) in &self.counters {
@@ -123,8 +124,8 @@ fn log(dir: &Path, role: &str) -> String {
     )
 }
 
-/// Reads the counters of the calling thread's namespace. `/proc/net` would show the namespace of the main thread
-/// instead.
+/// Reads the counters of the calling thread's namespace. `/proc/net` would show the namespace of
+/// the main thread instead.
 fn read_namespace_counters() -> BTreeMap<String, u64> {
     let read = |name: &str| {
         fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap_or_default()
@@ -154,8 +155,8 @@ fn read_namespace_counters() -> BTreeMap<String, u64> {
             add(name.into(), count.trim().parse().unwrap_or(0));
         }
     }
-    // There are 8 receive columns (bytes, packets, errors, dropped and so on), followed by the corresponding transmit
-    // columns.
+    // There are 8 receive columns (bytes, packets, errors, dropped and so on), followed by the
+    // corresponding transmit columns.
     for line in read("dev").lines() {
         let Some((device, numbers)) = line.split_once(':') else {
             continue;
@@ -200,8 +201,8 @@ fn read_namespace_counters() -> BTreeMap<String, u64> {
     counters
 }
 
-/// Parses a table in `/proc/net/stat`, which has a header line of names followed by one line of hexadecimal values per
-/// CPU.
+/// Parses a table in `/proc/net/stat`, which has a header line of names followed by one line of
+/// hexadecimal values per CPU.
 fn columns(text: &str) -> impl Iterator<Item = (&str, u64)> {
     let names = text.lines().next().unwrap_or_default();
     text.lines().skip(1).flat_map(move |line| {

@@ -1,7 +1,7 @@
 //! Saves the agents' logs and recordings, which would otherwise be deleted with the lab.
 //!
-//! A lab cannot tell whether its test has failed, so it always saves them, and `test-env/test` removes those of the tests
-//! that passed.
+//! A lab cannot tell whether its test has failed, so it always saves them, and `test-env/test`
+//! removes those of the tests that passed.
 
 use std::path::PathBuf;
 use std::{env, fs, io};
@@ -10,7 +10,8 @@ use std::{env, fs, io};
 const EVIDENCE_DIR: &str = "ONEMAC_EVIDENCE_DIR";
 /// Name of the recording in a host's directory.
 pub(crate) const RECORDING: &str = "agent.recording";
-/// The cost of recording grows with the square of the cluster's size, so only this many hosts of a lab record.
+/// The cost of recording grows with the square of the cluster's size, so only this many hosts of a
+/// lab record.
 const RECORDED_HOSTS: u8 = 5;
 
 /// Returns whether the agent of this host should record its inputs.
@@ -34,7 +35,8 @@ pub(crate) fn save(host: &str, files: &[PathBuf]) -> io::Result<()> {
     Ok(())
 }
 
-/// Nextest starts one process per test, with `--exact NAME`. A benchmark that a test starts has no such argument.
+/// Nextest starts one process per test, with `--exact NAME`. A benchmark that a test starts has no
+/// such argument.
 fn test_dir() -> Option<PathBuf> {
     let test = env::args()
         .skip_while(|argument| argument != "--exact")

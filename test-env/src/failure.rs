@@ -4,11 +4,13 @@
 use std::cell::RefCell;
 use std::fmt;
 
-/// Packet loss or lateness, which a stall of the test machine can cause. This is the only error that may be retried.
+/// Packet loss or lateness, which a stall of the test machine can cause. This is the only error
+/// that may be retried.
 #[derive(Debug)]
 pub struct LossOrDelay(pub String);
 
-/// Like `anyhow::ensure!`, but fails with [`LossOrDelay`]. Use it for lost packets, delays and expired leases only.
+/// Like `anyhow::ensure!`, but fails with [`LossOrDelay`]. Use it for lost packets, delays and
+/// expired leases only.
 #[macro_export]
 macro_rules! ensure_on_time {
     ($condition:expr, $($message:tt)+) => {
@@ -25,13 +27,15 @@ macro_rules! ensure_on_time {
 pub struct SafetyViolation(String);
 
 thread_local! {
-    /// The first violation since [`SafetyViolation::take_recorded`]. A test that returns early with [`LossOrDelay`] never
-    /// reaches its final safety check, so the violation has to travel outside the test's result.
+    /// The first violation since [`SafetyViolation::take_recorded`]. A test that returns early with
+    /// [`LossOrDelay`] never reaches its final safety check, so the violation has to travel outside
+    /// the test's result.
     static RECORDED: RefCell<Option<SafetyViolation>> = const { RefCell::new(None) };
 }
 
 impl SafetyViolation {
-    /// Creates the error, and prevents a retry of the current attempt even if the caller discards the error.
+    /// Creates the error, and prevents a retry of the current attempt even if the caller discards
+    /// the error.
     pub fn record(message: String) -> Self {
         let violation = Self(message);
         RECORDED.with_borrow_mut(|first| {

@@ -1,7 +1,7 @@
 //! Injects faults into a real cluster under a steady load of numbered queries.
 //!
-//! Every fault is checked against the same invariants: no query is ever answered twice, and every client is eventually
-//! served. The longest outage is reported, but it cannot fail the test.
+//! Every fault is checked against the same invariants: no query is ever answered twice, and every
+//! client is eventually served. The longest outage is reported, but it cannot fail the test.
 
 use std::fmt;
 use std::thread::sleep;
@@ -20,7 +20,8 @@ const LOAD: Load = Load {
     v6: 250,
     interval: Duration::from_millis(20),
 };
-/// Timeout for every client to be served again. After this, the cluster is considered not to have recovered.
+/// Timeout for every client to be served again. After this, the cluster is considered not to have
+/// recovered.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Quiet period before and after the fault.
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
@@ -201,8 +202,8 @@ const fn with_gossip_network(
 }
 
 impl Fault {
-    /// Injects the fault into a new cluster, waits for the cluster to recover, and checks that no query was answered
-    /// twice.
+    /// Injects the fault into a new cluster, waits for the cluster to recover, and checks that no
+    /// query was answered twice.
     ///
     /// # Errors
     /// Returns an error if an invariant was violated or the cluster did not recover.

@@ -1,5 +1,5 @@
-//! Floods an agent with junk, forged and replayed traffic from foreign hosts, both as datagrams to its gossip port and
-//! as frames on the service network.
+//! Floods an agent with junk, forged and replayed traffic from foreign hosts, both as datagrams to
+//! its gossip port and as frames on the service network.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -20,8 +20,8 @@ use crate::{AgentOptions, Host, Lab, Netns, addr};
 const PORT: u16 = 7946;
 /// Interval between two batches of frames.
 const STEP: Duration = Duration::from_millis(1);
-/// Minimum time for recording the hosts' datagrams for later replay. Heartbeats are sent as frames, so it takes this
-/// long to capture a few datagrams between every pair of hosts.
+/// Minimum time for recording the hosts' datagrams for later replay. Heartbeats are sent as frames,
+/// so it takes this long to capture a few datagrams between every pair of hosts.
 const RECORD: Duration = Duration::from_secs(8);
 /// Combined length of the Ethernet, IPv4 and UDP headers.
 const HEADERS: usize = 14 + 20 + 8;
@@ -35,10 +35,11 @@ pub struct FloodKind {
     pub frames: Vec<Vec<u8>>,
 }
 
-/// Builds every kind of frame that can be sent to `victim` without knowing the secret, spoofed to come from `peer`.
+/// Builds every kind of frame that can be sent to `victim` without knowing the secret, spoofed to
+/// come from `peer`.
 ///
-/// Heartbeats are sent as frames, but startup produces datagrams. To record some, this restarts the agent on `victim`
-/// twice, the second time with the given `surroundings`.
+/// Heartbeats are sent as frames, but startup produces datagrams. To record some, this restarts the
+/// agent on `victim` twice, the second time with the given `surroundings`.
 ///
 /// # Errors
 /// Returns an error if the cluster does not converge or nothing was recorded.
@@ -59,7 +60,8 @@ pub fn kinds(
     kinds_from_recordings(victim, peer, &earlier, &started_anew(surroundings)?)
 }
 
-/// Like [`kinds`], but uses existing recordings of `victim` from an earlier run and from the current run.
+/// Like [`kinds`], but uses existing recordings of `victim` from an earlier run and from the
+/// current run.
 ///
 /// # Errors
 /// Returns an error if too few frames were recorded.
@@ -82,14 +84,16 @@ pub fn kinds_from_recordings(
             .iter()
             .filter(|frame| addresses(&frame.data) == between);
         said.filter(|frame| frame.data.get(36..38) == Some(&PORT.to_be_bytes()))
-            // Rebuild the frame, because its checksum is incomplete if it never went through a physical NIC.
+            // Rebuild the frame, because its checksum is incomplete if it never went through a
+            // physical NIC.
             .filter_map(|frame| Some(datagram(peer.v4(), frame.data.get(HEADERS..)?)))
             .collect()
     };
     let beacons: Vec<Vec<u8>> = present
         .iter()
         .filter(|frame| frame.data.get(12..14) == Some(&[0x88, 0xb5]))
-        // Send only to the victim. A broadcast would make all hosts in the lab compete with it for CPU time.
+        // Send only to the victim. A broadcast would make all hosts in the lab compete with it for
+        // CPU time.
         .map(|frame| [&them[..], &us, &frame.data[12..]].concat())
         .collect();
     let forged_beacons = beacons.iter().map(|frame| {
@@ -140,7 +144,8 @@ pub fn kinds_from_recordings(
         },
     ];
     for kind in &kinds {
-        // Two hosts exchange only a few datagrams if they receive each other's frames from the start.
+        // Two hosts exchange only a few datagrams if they receive each other's frames from the
+        // start.
         ensure!(
             kind.frames.len() >= 2,
             "only {} frames: {}",
@@ -154,8 +159,8 @@ pub fn kinds_from_recordings(
 /// Recorded frames, keyed by the name of the host on whose switch port they were captured.
 pub type Recording = BTreeMap<String, Vec<Frame>>;
 
-/// Packet captures on the switch ports of all hosts. If they are started before the agents, they record the initial
-/// messages.
+/// Packet captures on the switch ports of all hosts. If they are started before the agents, they
+/// record the initial messages.
 #[derive(Debug)]
 pub struct Taps(Vec<(String, Capture)>);
 
@@ -187,8 +192,8 @@ impl Taps {
     }
 }
 
-/// Returns all kinds of frames for all hosts, interleaved. The frames for each host are spoofed to come from the next
-/// host.
+/// Returns all kinds of frames for all hosts, interleaved. The frames for each host are spoofed to
+/// come from the next host.
 ///
 /// # Errors
 /// Returns an error if too few frames were recorded.
@@ -204,7 +209,8 @@ pub fn junk_frames(lab: &Lab, earlier: &Recording, present: &Recording) -> Resul
     Ok(interleave(&lists))
 }
 
-/// Interleaves the lists, repeating the shorter ones until every frame of the longest list is included.
+/// Interleaves the lists, repeating the shorter ones until every frame of the longest list is
+/// included.
 #[must_use]
 pub fn interleave(lists: &[Vec<Vec<u8>>]) -> Vec<Vec<u8>> {
     let longest = lists.iter().map(Vec::len).max().unwrap_or_default();
@@ -225,8 +231,8 @@ pub struct Flood {
 }
 
 impl Flood {
-    /// Starts sending the frames in a loop from a namespace's `eth0`, at `each_second` frames per second or as fast as
-    /// possible if that rate cannot be reached.
+    /// Starts sending the frames in a loop from a namespace's `eth0`, at `each_second` frames per
+    /// second or as fast as possible if that rate cannot be reached.
     ///
     /// # Errors
     /// Returns an error if the interface cannot be opened.
@@ -235,7 +241,8 @@ impl Flood {
         let stop = Arc::new(AtomicBool::new(false));
         let ended = Arc::clone(&stop);
         let thread = thread::spawn(move || {
-            // Without a raised priority, a busy machine would throttle the flood and so shield the agents from it.
+            // Without a raised priority, a busy machine would throttle the flood and so shield the
+            // agents from it.
             set_realtime_priority(AGENT_PRIORITY);
             let mut frames = frames.iter().cycle();
             let (mut last, mut sent) = (Instant::now(), 0);

@@ -1,6 +1,6 @@
-//! Measures the cost of forwarding a packet. A frame injected into a host's link is received, forwarded and dropped at
-//! a sink, all within the system call that sends it. The cost can therefore be measured as the CPU time of the sending
-//! thread.
+//! Measures the cost of forwarding a packet. A frame injected into a host's link is received,
+//! forwarded and dropped at a sink, all within the system call that sends it. The cost can
+//! therefore be measured as the CPU time of the sending thread.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -18,7 +18,8 @@ use crate::wait::poll_until;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A sink that counts and drops one kind of frame on a switch port, at the end of the measured path.
+/// A sink that counts and drops one kind of frame on a switch port, at the end of the measured
+/// path.
 #[derive(Clone, Debug)]
 pub struct Sink {
     /// Name of the sink. It may contain only letters and digits.
@@ -42,7 +43,8 @@ pub struct TrafficKind {
 }
 
 impl TrafficKind {
-    /// Creates traffic that is injected at the switch port `port` and arrives at the sink named `end`.
+    /// Creates traffic that is injected at the switch port `port` and arrives at the sink named
+    /// `end`.
     ///
     /// # Errors
     /// Returns an error if the port does not exist.
@@ -63,8 +65,8 @@ impl TrafficKind {
         })
     }
 
-    /// Returns the net forwarding cost in each round, by subtracting the baseline `bare`, whose frames are sent but not
-    /// forwarded.
+    /// Returns the net forwarding cost in each round, by subtracting the baseline `bare`, whose
+    /// frames are sent but not forwarded.
     #[must_use]
     pub fn forwarding_cost(&self, bare: &TrafficKind) -> Vec<f64> {
         self.ns
@@ -74,8 +76,8 @@ impl TrafficKind {
             .collect()
     }
 
-    /// Returns the cost per frame in nanoseconds. The other end of the link receives, forwards and drops each frame
-    /// within the same system call.
+    /// Returns the cost per frame in nanoseconds. The other end of the link receives, forwards and
+    /// drops each frame within the same system call.
     fn time(&self, count: usize) -> Result<f64> {
         let mut frames = self.frames.iter().cycle();
         time_each(count, || {
@@ -92,8 +94,8 @@ fn time_each(count: usize, mut step: impl FnMut() -> Result<()>) -> Result<f64> 
     Ok((clock()? - start).as_nanos() as f64 / count as f64)
 }
 
-/// Cost of TCP requests over one path to a server, in nanoseconds for each round. It includes the client, server,
-/// router and switch.
+/// Cost of TCP requests over one path to a server, in nanoseconds for each round. It includes the
+/// client, server, router and switch.
 #[derive(Clone, Debug, Default)]
 pub struct RequestCosts {
     /// Cost of a request on an established connection.
@@ -102,8 +104,8 @@ pub struct RequestCosts {
     pub new: Vec<f64>,
 }
 
-/// Measures each path for `rounds` rounds of `count` connections. A path is an address together with the listener that
-/// it leads to. A single thread acts as both client and server.
+/// Measures each path for `rounds` rounds of `count` connections. A path is an address together
+/// with the listener that it leads to. A single thread acts as both client and server.
 ///
 /// # Errors
 /// Returns an error if a path does not reach its listener.

@@ -57,8 +57,8 @@ pub fn arp(frame: &[u8]) -> Option<Arp> {
     })
 }
 
-/// Returns the source and destination addresses of an IP frame. Also returns the payload if it belongs to one of
-/// `protocols` and is not a non-initial fragment.
+/// Returns the source and destination addresses of an IP frame. Also returns the payload if it
+/// belongs to one of `protocols` and is not a non-initial fragment.
 fn ip(frame: &[u8], protocols: &[u8]) -> Option<(IpAddr, IpAddr, Option<Vec<u8>>)> {
     let net = LaxSlicedPacket::from_ethernet(frame).ok()?.net?;
     let (from, to, later): (IpAddr, IpAddr, bool) = match &net {
@@ -90,15 +90,16 @@ pub fn addresses(frame: &[u8]) -> Option<(IpAddr, IpAddr)> {
     ip(frame, &[]).map(|(from, to, _)| (from, to))
 }
 
-/// Returns the type of an ICMP or ICMPv6 message and the whole message, starting at the type field. Use the frame's
-/// addresses to tell the two families apart.
+/// Returns the type of an ICMP or ICMPv6 message and the whole message, starting at the type field.
+/// Use the frame's addresses to tell the two families apart.
 #[must_use]
 pub fn icmp(frame: &[u8]) -> Option<(u8, Vec<u8>)> {
     let message = ip(frame, &[ICMP, ICMP6])?.2?;
     Some((*message.first()?, message))
 }
 
-/// Parses a neighbour advertisement into its destination, its target address and the target's link-layer address.
+/// Parses a neighbour advertisement into its destination, its target address and the target's
+/// link-layer address.
 #[must_use]
 pub fn neighbour_advert(frame: &[u8]) -> Option<(Ipv6Addr, Ipv6Addr, Mac)> {
     const TARGET_LINK_ADDRESS: [u8; 2] = [2, 1];

@@ -24,8 +24,8 @@ pub fn generation(netns: &Netns) -> Result<u32> {
             flags,
             SockProtocol::NetlinkNetFilter,
         )?;
-        // The netlink header (length, type, flags, sequence number, sender) is followed by the netfilter header
-        // (family, version, resource ID).
+        // The netlink header (length, type, flags, sequence number, sender) is followed by the
+        // netfilter header (family, version, resource ID).
         let mut request = [0u8; 20];
         request[..4].copy_from_slice(&20u32.to_ne_bytes());
         request[4..6].copy_from_slice(&GET_GENERATION.to_ne_bytes());
@@ -39,7 +39,8 @@ pub fn generation(netns: &Netns) -> Result<u32> {
         let mut answer = [0u8; 4096];
         let len = recv(socket.as_raw_fd(), &mut answer, MsgFlags::empty())?;
         ensure!(len >= 28, "the kernel answered with {len} bytes");
-        // Each attribute has a length, a type and a value, and is padded to a multiple of four bytes.
+        // Each attribute has a length, a type and a value, and is padded to a multiple of four
+        // bytes.
         let mut rest = &answer[20..len];
         while let [a, b, c, d, value @ ..] = rest {
             let (length, kind) = (

@@ -29,8 +29,8 @@ use crate::{evidence, nameserver, topology};
 /// Timeout for a graceful shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A simulated host. It consists of a network namespace with an interface on the switch, a directory for its
-/// configuration and logs, and the processes that run on it.
+/// A simulated host. It consists of a network namespace with an interface on the switch, a
+/// directory for its configuration and logs, and the processes that run on it.
 #[derive(Debug)]
 pub struct Host {
     number: u8,
@@ -44,7 +44,8 @@ pub struct Host {
 }
 
 impl Drop for Host {
-    /// Prints and saves the agent's log before it is deleted. Nextest shows the output only if the test fails.
+    /// Prints and saves the agent's log before it is deleted. Nextest shows the output only if the
+    /// test fails.
     fn drop(&mut self) {
         if std::env::var_os("NEXTEST").is_some() && self.agent_log_path().exists() {
             eprintln!(
@@ -76,8 +77,8 @@ struct Processes {
 /// Options for starting an agent in a non-default environment.
 #[derive(Debug, Default)]
 pub struct AgentOptions {
-    /// Whether to set the machine's hostname instead of passing `--host` to the agent. The hostname can be changed
-    /// later.
+    /// Whether to set the machine's hostname instead of passing `--host` to the agent. The hostname
+    /// can be changed later.
     pub by_machine_name: bool,
     /// The host's name in the configuration, if it differs from the machine's name.
     pub name: Option<String>,
@@ -206,14 +207,17 @@ impl Host {
         Ok(())
     }
 
-    /// Installs or replaces this host's own binary. The replacement is atomic, as in a package upgrade, so a running
-    /// agent keeps using the old binary. The file is hard-linked rather than copied.
+    /// Installs or replaces this host's own binary. The replacement is atomic, as in a package
+    /// upgrade, so a running agent keeps using the old binary. The file is hard-linked rather than
+    /// copied.
     ///
     /// # Errors
-    /// Returns an error if the file cannot be linked, for example because it is on another file system.
+    /// Returns an error if the file cannot be linked, for example because it is on another file
+    /// system.
     pub fn install_binary(&self, file: &Path) -> Result<()> {
         let (new, program) = (self.dir.join("onemac.new"), self.dir.join("onemac"));
-        // Remove any leftover link first, because `rename` does nothing if both paths are links to the same file.
+        // Remove any leftover link first, because `rename` does nothing if both paths are links to
+        // the same file.
         let _ = fs::remove_file(&new);
         fs::hard_link(file, &new)
             .and_then(|()| fs::rename(&new, &program))
@@ -237,7 +241,8 @@ impl Host {
         own.map_or_else(binary, Ok)
     }
 
-    /// Starts the agent. This returns once the process is running, without waiting for it to become ready.
+    /// Starts the agent. This returns once the process is running, without waiting for it to become
+    /// ready.
     ///
     /// # Errors
     /// Returns an error if an agent is already running or the binary cannot be started.
@@ -376,7 +381,8 @@ impl Host {
         tail(&self.agent_log_path(), lines)
     }
 
-    /// Runs a `onemac` command on this host with the host's run directory, and returns its exit code and output.
+    /// Runs a `onemac` command on this host with the host's run directory, and returns its exit
+    /// code and output.
     ///
     /// # Errors
     /// Returns an error if the command cannot be started.
@@ -409,8 +415,8 @@ impl Host {
             .with_context(|| format!("status on {} printed {}", self.name(), answer.stdout))
     }
 
-    /// Like [`Self::status`], but queries the agent directly and omits the kernel state. With many agents, spawning a
-    /// process for each one would take CPU time away from them.
+    /// Like [`Self::status`], but queries the agent directly and omits the kernel state. With many
+    /// agents, spawning a process for each one would take CPU time away from them.
     ///
     /// # Errors
     /// Returns an error if the agent does not respond.
@@ -424,8 +430,8 @@ impl Host {
         serde_json::from_str(body).with_context(|| format!("{} answered {answer}", self.name()))
     }
 
-    /// Returns the host's incarnation. A new incarnation starts when the lease expires, or when the agent does not run
-    /// for that long.
+    /// Returns the host's incarnation. A new incarnation starts when the lease expires, or when the
+    /// agent does not run for that long.
     ///
     /// # Errors
     /// Returns an error if the agent does not respond.
@@ -519,7 +525,8 @@ impl Host {
         Ok(())
     }
 
-    /// Returns the number of open connections on the [`crate::tcp`] server, or 0 if it is not running.
+    /// Returns the number of open connections on the [`crate::tcp`] server, or 0 if it is not
+    /// running.
     #[must_use]
     pub fn echo_connections(&self) -> usize {
         self.programs
@@ -557,7 +564,8 @@ impl Host {
             .try_for_each(|port| Switch::new(self.switch.clone()).set_port(port, false))
     }
 
-    /// Makes the switch drop every frame from this host, on both networks at the same instant. The host keeps its carrier.
+    /// Makes the switch drop every frame from this host, on both networks at the same instant. The
+    /// host keeps its carrier.
     ///
     /// # Errors
     /// Returns an error if nft rejects the rule.
@@ -570,8 +578,8 @@ impl Host {
             .map(drop)
     }
 
-    /// Simulates a reboot after a power failure. The host comes up with fresh kernel state and an empty run directory,
-    /// restarts its DNS server if it had one, and then starts its agent.
+    /// Simulates a reboot after a power failure. The host comes up with fresh kernel state and an
+    /// empty run directory, restarts its DNS server if it had one, and then starts its agent.
     ///
     /// # Errors
     /// Returns an error if any component fails to start.
@@ -600,7 +608,8 @@ impl Host {
                 echo.take().is_some(),
             )
         };
-        // Deleting the port also deletes its veth peer. The namespace itself lingers as long as a socket in it is open.
+        // Deleting the port also deletes its veth peer. The namespace itself lingers as long as a
+        // socket in it is open.
         self.ports()
             .iter()
             .try_for_each(|port| self.switch.ip(&format!("link del {port}")).map(drop))?;
@@ -635,8 +644,8 @@ impl Host {
             .map(drop)
     }
 
-    /// Adds the interface back, with the host's addresses and routes. It gets the given interface index, or a new one
-    /// for `None`.
+    /// Adds the interface back, with the host's addresses and routes. It gets the given interface
+    /// index, or a new one for `None`.
     ///
     /// # Errors
     /// Returns an error if the interface already exists.

@@ -1,7 +1,9 @@
-//! Pauses a host as a hypervisor pauses a virtual machine, except that the host's clocks keep running.
+//! Pauses a host as a hypervisor pauses a virtual machine, except that the host's clocks keep
+//! running.
 //!
-//! All of the host's frames pass through two threads, which can hold them back or drop them. The host's kernel cannot be
-//! stopped, but it receives nothing during a pause, and nothing that it sends gets out.
+//! All of the host's frames pass through two threads, which can hold them back or drop them. The
+//! host's kernel cannot be stopped, but it receives nothing during a pause, and nothing that it
+//! sends gets out.
 
 use std::io::Read;
 use std::sync::{Arc, Weak};
@@ -25,7 +27,8 @@ use crate::slow_link::open;
 const EPOLL_WAIT: libc::c_long = libc::SYS_epoll_wait;
 #[cfg(not(target_arch = "x86_64"))]
 const EPOLL_WAIT: libc::c_long = libc::SYS_epoll_pwait;
-/// Time for a signal to take effect, and for the frames that the agent sent before it to pass the link.
+/// Time for a signal to take effect, and for the frames that the agent sent before it to pass the
+/// link.
 const STOP_TIME: Duration = Duration::from_millis(20);
 /// How often an idle thread checks whether the link still exists.
 const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -58,8 +61,8 @@ struct Direction {
 }
 
 impl Hypervisor {
-    /// Inserts the link. The host briefly loses its carrier, so do this before its agent starts. The switch port keeps its
-    /// name.
+    /// Inserts the link. The host briefly loses its carrier, so do this before its agent starts.
+    /// The switch port keeps its name.
     ///
     /// # Errors
     /// Returns an error if the host already has such a link.
@@ -103,8 +106,9 @@ impl Hypervisor {
         &self.nic
     }
 
-    /// Stops the host's agent, whatever it is doing, and its link. Returns whether the agent was idle. If not, a report that it was
-    /// just sending may arrive after the pause and cost a peer its lease, as docs/internals/serving.md explains.
+    /// Stops the host's agent, whatever it is doing, and its link. Returns whether the agent was
+    /// idle. If not, a report that it was just sending may arrive after the pause and cost a peer
+    /// its lease, as docs/internals/serving.md explains.
     ///
     /// # Errors
     /// Returns an error if the host has no agent.
@@ -115,7 +119,8 @@ impl Hypervisor {
         host.signal_agent(Signal::SIGSTOP)?;
         thread::sleep(STOP_TIME);
         self.hold(queue);
-        // The first word is the number of the system call in which the event loop's thread has stopped.
+        // The first word is the number of the system call in which the event loop's thread has
+        // stopped.
         let state = fs::read_to_string(format!("/proc/{pid}/syscall"))?;
         Ok(state
             .split(' ')
@@ -124,7 +129,8 @@ impl Hypervisor {
             == Some(EPOLL_WAIT))
     }
 
-    /// Ends a pause. As in a real guest, the kernel handles the queued frames before the agent runs.
+    /// Ends a pause. As in a real guest, the kernel handles the queued frames before the agent
+    /// runs.
     ///
     /// # Errors
     /// Returns an error if the host has no agent.

@@ -1,4 +1,5 @@
-//! Counts the resources that a host must not leak: its agent's memory and handles, and its kernel objects.
+//! Counts the resources that a host must not leak: its agent's memory and handles, and its kernel
+//! objects.
 
 use std::fs;
 use std::path::Path;
@@ -30,7 +31,8 @@ pub fn without_transient_chains(listing: &str) -> String {
         .collect()
 }
 
-/// A tracked resource and its allowed growth, which is a percentage of the initial count plus a fixed amount.
+/// A tracked resource and its allowed growth, which is a percentage of the initial count plus a
+/// fixed amount.
 #[derive(Clone, Copy, Debug)]
 pub struct Resource {
     /// Name of the resource.
@@ -39,9 +41,9 @@ pub struct Resource {
     more: u64,
 }
 
-/// All tracked resources, in the same order as in an [`Inventory`]. Memory is in KiB, and may grow because an allocator
-/// retains its peak usage. Thread and descriptor counts fluctuate with thread pools and with clients that are currently
-/// connected.
+/// All tracked resources, in the same order as in an [`Inventory`]. Memory is in KiB, and may grow
+/// because an allocator retains its peak usage. Thread and descriptor counts fluctuate with thread
+/// pools and with clients that are currently connected.
 pub const RESOURCES: [Resource; 13] = [
     resource("rss", 25, 8192),
     resource("anonymous", 25, 8192),
@@ -107,7 +109,8 @@ pub fn inventory(host: &Host) -> Result<Inventory> {
             .iter()
             .any(|name| object["chain"]["name"] == *name || object["rule"]["chain"] == *name)
     };
-    // List the entries instead of using the kernel's counter, which includes connections that are about to be removed.
+    // List the entries instead of using the kernel's counter, which includes connections that are
+    // about to be removed.
     let followed = host.netns().run("conntrack", &["-L"])?;
     Ok([
         kib("Rss:")?,

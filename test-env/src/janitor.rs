@@ -1,7 +1,8 @@
-//! Removes a lab no matter how the run ends, whether normally or through a panic, Ctrl-C or SIGKILL.
+//! Removes a lab no matter how the run ends, whether normally or through a panic, Ctrl-C or
+//! SIGKILL.
 //!
-//! A small shell script waits on a pipe from this process. The kernel closes the pipe whenever this process exits, and
-//! the script then removes the lab's processes, namespaces and directory.
+//! A small shell script waits on a pipe from this process. The kernel closes the pipe whenever this
+//! process exits, and the script then removes the lab's processes, namespaces and directory.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -24,8 +25,8 @@ pub(crate) struct Janitor {
 impl Janitor {
     /// Starts the cleanup shell. Call this before creating the first namespace.
     ///
-    /// Pass `lock` if another run could use the same prefix. It is held until cleanup has finished, so that the shell
-    /// never removes a later run's lab with the same name.
+    /// Pass `lock` if another run could use the same prefix. It is held until cleanup has finished,
+    /// so that the shell never removes a later run's lab with the same name.
     pub(crate) fn spawn(prefix: &str, dir: &Path, lock: Option<File>) -> Result<Self> {
         let child = Command::new("sh")
             .args(["-c", REMOVE, "onemac-lab-janitor", prefix])
@@ -58,7 +59,8 @@ impl Janitor {
 impl Drop for Janitor {
     fn drop(&mut self) {
         drop(self.child.stdin.take());
-        // If the shell has died, nothing more can be done here. The next run will remove the leftovers.
+        // If the shell has died, nothing more can be done here. The next run will remove the
+        // leftovers.
         let _ = self.child.wait();
     }
 }
@@ -75,7 +77,8 @@ pub(crate) fn lock(prefix: &str) -> Result<File> {
     Ok(file)
 }
 
-/// Removes every namespace whose name starts with `prefix`, the processes in them, and the lab's directory.
+/// Removes every namespace whose name starts with `prefix`, the processes in them, and the lab's
+/// directory.
 ///
 /// # Errors
 /// Returns an error if the shell cannot be started.
@@ -94,8 +97,8 @@ pub(crate) fn directory(prefix: &str) -> PathBuf {
     std::env::temp_dir().join(format!("onemac-lab-{}", prefix.trim_end_matches('-')))
 }
 
-/// Removes labs left behind by processes that no longer exist. This runs once per process. Labs that were kept on
-/// purpose have no process ID in their prefix and are not touched.
+/// Removes labs left behind by processes that no longer exist. This runs once per process. Labs
+/// that were kept on purpose have no process ID in their prefix and are not touched.
 pub(crate) fn sweep() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {

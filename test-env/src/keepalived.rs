@@ -1,5 +1,5 @@
-//! A conventional director pair to compare onemac with. Debian's keepalived moves the VIP from the active to the
-//! standby director, and nftables or IPVS forwards the traffic.
+//! A conventional director pair to compare onemac with. Debian's keepalived moves the VIP from the
+//! active to the standby director, and nftables or IPVS forwards the traffic.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -23,7 +23,8 @@ pub enum ForwardingMethod {
     Direct,
     /// Like `Direct`, but encapsulated in another packet. Only supported with IPVS.
     Tunnel,
-    /// Destination NAT. The servers reply through a gateway address that fails over along with the VIP.
+    /// Destination NAT. The servers reply through a gateway address that fails over along with the
+    /// VIP.
     Gateway,
     /// Destination and source NAT. Only supported with nftables.
     Masqueraded,
@@ -32,7 +33,8 @@ pub enum ForwardingMethod {
 /// The kernel subsystem that forwards packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forwarder {
-    /// nftables, which selects a server by hashing the client address in the same way on both hosts.
+    /// nftables, which selects a server by hashing the client address in the same way on both
+    /// hosts.
     Nftables,
     /// IPVS, which synchronises its connections to the other host.
     Ipvs,
@@ -41,7 +43,8 @@ pub enum Forwarder {
 /// Settings for the keepalived pair that manages the VIP.
 #[derive(Clone, Copy, Debug)]
 pub struct Keepalived {
-    /// Interval between the active host's VRRP advertisements. The standby host takes over after missing three.
+    /// Interval between the active host's VRRP advertisements. The standby host takes over after
+    /// missing three.
     pub adverts: Duration,
     /// Method for forwarding packets to the real servers.
     pub method: ForwardingMethod,
@@ -68,7 +71,8 @@ pub(crate) fn holds_vip(host: &Host) -> Result<bool> {
 }
 
 impl Keepalived {
-    /// Starts keepalived on both hosts, and returns once the first host is active and holds the VIP.
+    /// Starts keepalived on both hosts, and returns once the first host is active and holds the
+    /// VIP.
     ///
     /// # Errors
     /// Returns an error if any step of the setup fails.
@@ -116,8 +120,8 @@ impl Keepalived {
         Ok(started)
     }
 
-    /// Returns the keepalived configuration. It uses VRRP version 3, because only that version supports sub-second
-    /// intervals.
+    /// Returns the keepalived configuration. It uses VRRP version 3, because only that version
+    /// supports sub-second intervals.
     fn text(self, priority: u8) -> String {
         let instance = |name: &str, device: &str, number: u8, address: Ipv4Addr| {
             let adverts = self.adverts.as_secs_f64();
@@ -156,7 +160,8 @@ impl Keepalived {
         )
     }
 
-    /// Returns rules that select a server by hashing the client address, so that both hosts select the same one.
+    /// Returns rules that select a server by hashing the client address, so that both hosts select
+    /// the same one.
     fn rules(self, host: &Host, servers: &[RealServer], ports: [(&str, u16); 2]) -> String {
         let by_client = |to: &dyn Fn(&RealServer) -> String| {
             let map: Vec<String> = (0..)
@@ -187,8 +192,8 @@ impl Keepalived {
                  eth0; }}; }}",
                 by_client(&RealServer::mac)
             ),
-            // Without this rule, a packet that a server sends before its client does would create a separate conntrack
-            // entry.
+            // Without this rule, a packet that a server sends before its client does would create a
+            // separate conntrack entry.
             ForwardingMethod::Gateway => {
                 translate
                     + " chain on { type filter hook forward priority 0; iifname eth1 ct state new \

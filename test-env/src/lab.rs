@@ -25,20 +25,22 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Describes the lab to build.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The cluster configuration. One namespace is created for each host, and the hosts must be named `h1`, `h2` and so
-    /// on.
+    /// The cluster configuration. One namespace is created for each host, and the hosts must be
+    /// named `h1`, `h2` and so on.
     pub config: ClusterConfig,
     /// Whether every host has a second interface on a dedicated gossip network.
     pub gossip_network: bool,
-    /// If set, a second router is placed in front of the clients, and its link to them has this MTU.
+    /// If set, a second router is placed in front of the clients, and its link to them has this
+    /// MTU.
     pub narrow_mtu: Option<u16>,
-    /// If set, the namespaces are named `om-LABEL-…` instead of after the process ID and a counter, any older lab with
-    /// that name is removed first, and [`Lab::keep`] can be used.
+    /// If set, the namespaces are named `om-LABEL-…` instead of after the process ID and a counter,
+    /// any older lab with that name is removed first, and [`Lab::keep`] can be used.
     pub label: Option<String>,
 }
 
 impl Plan {
-    /// Returns a plan with `count` identical hosts, a lease of [`crate::LAB_LEASE`] and otherwise default settings.
+    /// Returns a plan with `count` identical hosts, a lease of [`crate::LAB_LEASE`] and otherwise
+    /// default settings.
     #[must_use]
     pub fn hosts(count: u8) -> Self {
         let config = ClusterConfig::equal_hosts(count);
@@ -83,8 +85,8 @@ impl Plan {
 /// A running lab. Everything is removed when it is dropped or when this process dies.
 #[derive(Debug)]
 pub struct Lab {
-    // The field order matters for dropping: processes are terminated first, then the janitor removes their namespaces
-    // and directory.
+    // The field order matters for dropping: processes are terminated first, then the janitor
+    // removes their namespaces and directory.
     hosts: Vec<Host>,
     bystanders: SupportNodes,
     switch: Switch,
@@ -97,12 +99,14 @@ pub struct Lab {
 /// The cluster secret that every lab uses. It is for tests only.
 const SECRET: &str = "6f6e656d6163206c61622c206e6f742061207365637265742c20666f72207465";
 
-/// The kernel's limit on neighbour entries across all namespaces (`net.ipv4.neigh.default.gc_thresh3`), and the number
-/// of entries that the lab's other machines need.
+/// The kernel's limit on neighbour entries across all namespaces
+/// (`net.ipv4.neigh.default.gc_thresh3`), and the number of entries that the lab's other machines
+/// need.
 const NEIGHBOURS: (usize, usize) = (1024, 128);
 
-/// Gives the hosts of a large lab permanent neighbour entries for each other, which do not count towards the limit.
-/// Dynamic entries would exceed it and cause packet loss that would not occur on separate machines.
+/// Gives the hosts of a large lab permanent neighbour entries for each other, which do not count
+/// towards the limit. Dynamic entries would exceed it and cause packet loss that would not occur on
+/// separate machines.
 fn add_static_neighbours(hosts: &[Host]) -> Result<()> {
     let (room, others) = NEIGHBOURS;
     if hosts.len() * hosts.len() <= room - others {
@@ -125,8 +129,8 @@ impl Lab {
     /// Builds the network and writes the hosts' files, without starting any DNS servers or agents.
     ///
     /// # Errors
-    /// Returns an error if the caller is not root or a required tool is missing. Anything built up to that point is
-    /// removed.
+    /// Returns an error if the caller is not root or a required tool is missing. Anything built up
+    /// to that point is removed.
     pub fn build(plan: &Plan) -> Result<Self> {
         static COUNT: AtomicU32 = AtomicU32::new(1);
         let hosts = plan.config.hosts.len();
@@ -161,8 +165,8 @@ impl Lab {
         }
         let janitor = Janitor::spawn(&prefix, &dir, lock)?;
         fs::create_dir_all(&dir).with_context(|| format!("could not make {}", dir.display()))?;
-        // Use a tmpfs, as for `/run`. An agent blocks on I/O in its run directory, and the disk is slow just after the
-        // tests have been built.
+        // Use a tmpfs, as for `/run`. An agent blocks on I/O in its run directory, and the disk is
+        // slow just after the tests have been built.
         let mount = ["-t", "tmpfs", "-o", "mode=755", "onemac-lab"];
         command::run_command(Command::new("mount").args(mount).arg(&dir))?;
         let bystanders = topology::build(&prefix, plan.narrow_mtu)?;
@@ -201,10 +205,12 @@ impl Lab {
         })
     }
 
-    /// Builds the lab, starts a DNS server and an agent on every host, and waits until the cluster has converged.
+    /// Builds the lab, starts a DNS server and an agent on every host, and waits until the cluster
+    /// has converged.
     ///
     /// # Errors
-    /// Returns an error if a step fails or the cluster does not converge. The state of every host is then printed.
+    /// Returns an error if a step fails or the cluster does not converge. The state of every host
+    /// is then printed.
     pub fn start(plan: &Plan) -> Result<Self> {
         let lab = Self::build(plan)?;
         lab.start_nameservers()?;
@@ -323,8 +329,9 @@ impl Lab {
     /// Waits for a condition and returns how long that took.
     ///
     /// # Errors
-    /// Returns an error if the condition is not met within `limit`. The error names the condition and the reason why
-    /// the last check failed, and the state of the whole lab is printed to standard error.
+    /// Returns an error if the condition is not met within `limit`. The error names the condition
+    /// and the reason why the last check failed, and the state of the whole lab is printed to
+    /// standard error.
     pub fn wait_until(
         &self,
         what: &str,
@@ -351,7 +358,8 @@ impl Lab {
         )
     }
 
-    /// Like [`Self::wait_settled`], but prints nothing on failure. Use it for a cluster that might not converge.
+    /// Like [`Self::wait_settled`], but prints nothing on failure. Use it for a cluster that might
+    /// not converge.
     ///
     /// # Errors
     /// Returns an error that names the unmet condition.
@@ -366,7 +374,8 @@ impl Lab {
         poll_until(limit, look).map(drop)
     }
 
-    /// Checks whether the running agents have converged. If not, the error names the unmet condition.
+    /// Checks whether the running agents have converged. If not, the error names the unmet
+    /// condition.
     fn is_settled(&self) -> Result<bool> {
         let living: BTreeSet<String> = self
             .hosts
@@ -438,8 +447,8 @@ impl Lab {
     /// Leaves a labelled lab and all of its processes running after this process exits.
     ///
     /// # Errors
-    /// Returns an error if the lab has no label, because its processes would then die with the thread that started
-    /// them.
+    /// Returns an error if the lab has no label, because its processes would then die with the
+    /// thread that started them.
     pub fn keep(mut self) -> Result<()> {
         ensure!(
             self.prefix.starts_with("om-"),
@@ -453,7 +462,8 @@ impl Lab {
     }
 }
 
-/// Returns the number of slices of the first service that a host's kernel accepts, according to the host's own status.
+/// Returns the number of slices of the first service that a host's kernel accepts, according to the
+/// host's own status.
 ///
 /// # Errors
 /// Returns an error if the status does not contain that number.

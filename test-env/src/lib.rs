@@ -1,14 +1,15 @@
 //! A network lab for testing onemac with real packets.
 //!
-//! Hosts are network namespaces on a Linux bridge. A router connects that LAN to a client network, where a single
-//! machine owns whole address ranges, so hundreds of clients are cheap to simulate. Every host runs a DNS server from
-//! Debian that includes the host's name in each reply. Everything is created at runtime under a unique prefix, and is
-//! removed no matter how the run ends.
+//! Hosts are network namespaces on a Linux bridge. A router connects that LAN to a client network,
+//! where a single machine owns whole address ranges, so hundreds of clients are cheap to simulate.
+//! Every host runs a DNS server from Debian that includes the host's name in each reply. Everything
+//! is created at runtime under a unique prefix, and is removed no matter how the run ends.
 //!
-//! This crate is not a simulator: it uses neither fake time nor a fake network. The daemon itself uses nothing from it.
+//! This crate is not a simulator: it uses neither fake time nor a fake network. The daemon itself
+//! uses nothing from it.
 //!
-//! Start with [`Lab`]. A [`Plan`] describes a lab, a [`Host`] is a cluster member, [`dns::Prober`] runs the clients,
-//! and [`Capture`] captures packets.
+//! Start with [`Lab`]. A [`Plan`] describes a lab, a [`Host`] is a cluster member, [`dns::Prober`]
+//! runs the clients, and [`Capture`] captures packets.
 
 mod agent;
 pub mod applications;

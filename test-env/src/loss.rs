@@ -1,7 +1,8 @@
 //! Injects packet loss with nftables rules on the switch ports, in a table that belongs to the lab.
 //!
-//! The rules are on the switch rather than on the host for two reasons: a process gets an error when its own host's
-//! rules drop a packet, and the agent would notice foreign rules on the host. A real lossy link has neither effect.
+//! The rules are on the switch rather than on the host for two reasons: a process gets an error
+//! when its own host's rules drop a packet, and the agent would notice foreign rules on the host. A
+//! real lossy link has neither effect.
 
 use anyhow::{Result, ensure};
 
@@ -9,8 +10,8 @@ use crate::bridge::Switch;
 
 /// Name of the lab's own table, which contains none of the agents' rules.
 const TABLE: &str = "lab";
-/// nft expression that matches gossip. It excludes datagrams to the same port on the VIPs, because those are delivery
-/// probes, which must be dropped together with client traffic.
+/// nft expression that matches gossip. It excludes datagrams to the same port on the VIPs, because
+/// those are delivery probes, which must be dropped together with client traffic.
 const GOSSIP: &str = "ip daddr != 192.0.2.53 udp dport 7946";
 
 /// The direction in which frames are dropped.
@@ -29,7 +30,8 @@ pub enum TrafficClass {
     Gossip,
     /// All messages between agents, both gossip datagrams and frames on the service network.
     AgentMessages,
-    /// Every frame, as if the link were broken beyond the switch port. The host still has a carrier.
+    /// Every frame, as if the link were broken beyond the switch port. The host still has a
+    /// carrier.
     Frames,
 }
 

@@ -1,4 +1,5 @@
-//! Detects stalls and packet drops of the test machine itself, and retries the tests that they disturbed.
+//! Detects stalls and packet drops of the test machine itself, and retries the tests that they
+//! disturbed.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -12,10 +13,12 @@ use crate::watch::StallMonitor;
 const MAX_ATTEMPTS: usize = 4;
 /// A CPU counts as stalled if a thread of the highest priority had to wait this long for it.
 const STALL: Duration = Duration::from_millis(400);
-/// Environment variable that names a file to which each retry adds a line. `test-env/test` prints it in its summary.
+/// Environment variable that names a file to which each retry adds a line. `test-env/test` prints
+/// it in its summary.
 pub const RETRY_LOG: &str = "ONEMAC_RETRY_LOG";
 
-/// Runs `attempt`, and repeats it if it failed with [`LossOrDelay`] while the machine stalled or dropped frames.
+/// Runs `attempt`, and repeats it if it failed with [`LossOrDelay`] while the machine stalled or
+/// dropped frames.
 ///
 /// No other error is retried, and neither is an attempt that saw a [`SafetyViolation`].
 ///
@@ -87,8 +90,8 @@ impl Disturbance {
 }
 
 /// Returns the number of frames that all CPUs have dropped since boot because their backlog queue
-/// (`netdev_max_backlog`) was full. This is the second hexadecimal column of `/proc/net/softnet_stat`, which has one
-/// line per CPU.
+/// (`netdev_max_backlog`) was full. This is the second hexadecimal column of
+/// `/proc/net/softnet_stat`, which has one line per CPU.
 ///
 /// # Errors
 /// Returns an error if the kernel does not report this counter.

@@ -1,7 +1,9 @@
-//! Runs Debian's Knot DNS on a host, bound to the VIPs. Every reply includes the host's name (NSID, RFC 5001).
+//! Runs Debian's Knot DNS on a host, bound to the VIPs. Every reply includes the host's name (NSID,
+//! RFC 5001).
 //!
-//! We use Knot rather than NSD because it is a single process of about 8 MiB that is listening after 12 ms, whereas NSD
-//! runs three processes that total about 50 MiB. Knot binds with `IP_FREEBIND`, so the addresses need not exist yet.
+//! We use Knot rather than NSD because it is a single process of about 8 MiB that is listening
+//! after 12 ms, whereas NSD runs three processes that total about 50 MiB. Knot binds with
+//! `IP_FREEBIND`, so the addresses need not exist yet.
 
 use std::fs;
 use std::net::IpAddr;
@@ -57,7 +59,8 @@ pub(crate) fn set_txt_record(host_dir: &Path, said: &str) -> Result<()> {
     control(host_dir, &["--blocking", "zone-reload", ZONE])
 }
 
-/// Expires the zone of a running DNS server, so that it replies with SERVFAIL until it is restarted.
+/// Expires the zone of a running DNS server, so that it replies with SERVFAIL until it is
+/// restarted.
 pub(crate) fn expire(host_dir: &Path) -> Result<()> {
     control(
         host_dir,

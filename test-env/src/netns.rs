@@ -6,8 +6,8 @@ use std::process::Command;
 use anyhow::Result;
 use onemac_testkit::command;
 
-/// A named network namespace, as managed by `ip netns`. It is not removed on drop, because the janitor removes all of a
-/// lab's namespaces together.
+/// A named network namespace, as managed by `ip netns`. It is not removed on drop, because the
+/// janitor removes all of a lab's namespaces together.
 #[derive(Clone, Debug)]
 pub struct Netns {
     name: String,
@@ -35,8 +35,8 @@ impl Netns {
         &self.name
     }
 
-    /// Removes the namespace's name. The namespace itself exists until its last process has exited and its last socket
-    /// is closed.
+    /// Removes the namespace's name. The namespace itself exists until its last process has exited
+    /// and its last socket is closed.
     ///
     /// # Errors
     /// Returns an error if no namespace has this name.
@@ -44,11 +44,12 @@ impl Netns {
         command::run("ip", &["netns", "del", &self.name]).map(drop)
     }
 
-    /// Runs a batch of `ip` commands in this namespace in a single process. Give one command per line, without the
-    /// leading `ip`.
+    /// Runs a batch of `ip` commands in this namespace in a single process. Give one command per
+    /// line, without the leading `ip`.
     ///
     /// # Errors
-    /// Returns an error at the first line that fails. The message includes the whole batch and the line number.
+    /// Returns an error at the first line that fails. The message includes the whole batch and the
+    /// line number.
     pub fn ip(&self, batch: &str) -> Result<String> {
         command::run_with_input(
             Command::new("ip").args(["-n", &self.name, "-batch", "-"]),
@@ -56,8 +57,8 @@ impl Netns {
         )
     }
 
-    /// Returns a command that runs in this namespace, with a matching `/sys`. `ip netns exec` execs the target, so the
-    /// child's process ID is that of `program`.
+    /// Returns a command that runs in this namespace, with a matching `/sys`. `ip netns exec` execs
+    /// the target, so the child's process ID is that of `program`.
     #[must_use]
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new("ip");

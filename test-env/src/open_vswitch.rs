@@ -1,4 +1,5 @@
-//! Replaces the lab's bridge with Debian's Open vSwitch. Its datapath runs in userspace, so no kernel module is needed.
+//! Replaces the lab's bridge with Debian's Open vSwitch. Its datapath runs in userspace, so no
+//! kernel module is needed.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -17,7 +18,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const VSWITCHD: &str = "/usr/lib/openvswitch-switch/ovs-vswitchd";
 const SCHEMA: &str = "/usr/share/openvswitch/vswitch.ovsschema";
 
-/// A running Open vSwitch with one bridge, `ovs0`. Its ports have the same names as on the lab's own bridge.
+/// A running Open vSwitch with one bridge, `ovs0`. Its ports have the same names as on the lab's
+/// own bridge.
 #[derive(Debug)]
 pub struct OpenVswitch {
     dir: PathBuf,
@@ -28,7 +30,8 @@ impl OpenVswitch {
     /// Starts Open vSwitch and moves all machines to it from the lab's bridge.
     ///
     /// # Errors
-    /// Returns an error if Open vSwitch does not run on this machine. The message includes the end of its log.
+    /// Returns an error if Open vSwitch does not run on this machine. The message includes the end
+    /// of its log.
     pub fn replace_bridge(lab: &Lab) -> Result<Self> {
         let dir = lab.dir().join("ovs");
         std::fs::create_dir(&dir)?;
@@ -46,7 +49,8 @@ impl OpenVswitch {
         let mut server = netns.command("ovsdb-server");
         server.arg(&database).arg(format!("--remote=p{socket}"));
         let server = start(server, "ovsdb-server", &dir)?;
-        // A hardware switch never waits for a CPU, so give this one real-time priority if that is permitted.
+        // A hardware switch never waits for a CPU, so give this one real-time priority if that is
+        // permitted.
         let mut switch = netns.command("sh");
         switch.args([
             "-c",
@@ -84,8 +88,8 @@ impl OpenVswitch {
             .collect::<String>())?;
         ovs.configure(&format!("{make}{plug}"))
             .with_context(|| says(1))?;
-        // Disable checksum offload, because veth interfaces leave checksums incomplete and this datapath does not fill
-        // them in.
+        // Disable checksum offload, because veth interfaces leave checksums incomplete and this
+        // datapath does not fill them in.
         let machines = lab
             .hosts()
             .iter()
@@ -97,7 +101,8 @@ impl OpenVswitch {
         Ok(ovs)
     }
 
-    /// Runs `ovs-vsctl` with the given arguments, which waits until the switch has applied the change.
+    /// Runs `ovs-vsctl` with the given arguments, which waits until the switch has applied the
+    /// change.
     ///
     /// # Errors
     /// Returns an error if the command is rejected or the switch does not apply it.

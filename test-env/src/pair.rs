@@ -30,7 +30,8 @@ pub fn repair_switch(lab: &Lab) -> Result<()> {
         .map(drop)
 }
 
-/// Runs `fault` on a thread with real-time priority, so that a busy machine does not prolong its sleeps.
+/// Runs `fault` on a thread with real-time priority, so that a busy machine does not prolong its
+/// sleeps.
 pub fn with_exact_timing<T: Send>(fault: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| {
         let thread = scope.spawn(|| {

@@ -38,7 +38,8 @@ impl PausedThread {
     /// Lets the thread run until it is about to send a message of at least this many bytes.
     ///
     /// # Errors
-    /// Returns an error if the thread exits, or sends no such message in its next thousand system calls.
+    /// Returns an error if the thread exits, or sends no such message in its next thousand system
+    /// calls.
     pub fn run_until_send(&self, bytes: usize) -> Result<()> {
         // The thread stops at the start and at the end of each call.
         for _ in 0..2000 {

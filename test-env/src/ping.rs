@@ -16,12 +16,13 @@ use crate::process::Process;
 /// Number of replies, keyed by the address that sent the request.
 pub type PingReplies = BTreeMap<IpAddr, usize>;
 
-/// Sends one echo request from every address to `target` and counts the replies to each. It waits until every address
-/// has a reply or `patience` has elapsed, and then listens a little longer for duplicates.
+/// Sends one echo request from every address to `target` and counts the replies to each. It waits
+/// until every address has a reply or `patience` has elapsed, and then listens a little longer for
+/// duplicates.
 ///
 /// # Errors
-/// Returns an error if a socket cannot be opened on one of the addresses. A missing reply is reported as a count of 0,
-/// not as an error.
+/// Returns an error if a socket cannot be opened on one of the addresses. A missing reply is
+/// reported as a count of 0, not as an error.
 pub fn ping_all(
     netns: &Netns,
     askers: &[IpAddr],
@@ -67,7 +68,8 @@ pub struct Pinger {
 }
 
 impl Pinger {
-    /// Starts pinging `target` from a namespace 20 times per second, logging to a new file in `dir`.
+    /// Starts pinging `target` from a namespace 20 times per second, logging to a new file in
+    /// `dir`.
     ///
     /// # Errors
     /// Returns an error if `ping` cannot be started.
@@ -83,7 +85,8 @@ impl Pinger {
         })
     }
 
-    /// Stops pinging, and checks that every request got exactly one reply. The very last request may be unanswered.
+    /// Stops pinging, and checks that every request got exactly one reply. The very last request
+    /// may be unanswered.
     ///
     /// # Errors
     /// Returns an error that lists the sequence numbers of the offending requests.
@@ -131,8 +134,8 @@ impl Pinger {
     }
 }
 
-/// Opens a ping socket (see `ping_group_range` in icmp(7)) on an address and sends one request. The kernel fills in the
-/// checksum and identifier, and delivers only replies.
+/// Opens a ping socket (see `ping_group_range` in icmp(7)) on an address and sends one request. The
+/// kernel fills in the checksum and identifier, and delivers only replies.
 fn open(asker: IpAddr, target: IpAddr) -> Result<Socket> {
     let (domain, protocol, echo_request) = match target {
         IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4, 8),

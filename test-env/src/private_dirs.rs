@@ -1,5 +1,6 @@
-//! Supports tools that keep their files at fixed paths such as `/etc/ufw` or `/run`. On a lab host, they see that
-//! host's private directories at those paths, so the real machine's files are not modified.
+//! Supports tools that keep their files at fixed paths such as `/etc/ufw` or `/run`. On a lab host,
+//! they see that host's private directories at those paths, so the real machine's files are not
+//! modified.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,7 +12,8 @@ use onemac_testkit::command;
 use crate::host::Host;
 use crate::netns::Netns;
 
-/// `ip netns exec` has already given the shell a mount namespace of its own, so these mounts do not affect the machine.
+/// `ip netns exec` has already given the shell a mount namespace of its own, so these mounts do not
+/// affect the machine.
 const MOUNT: &str =
     "while [ \"$1\" != -- ]; do mount --bind \"$1\" \"$2\"; shift 2; done; shift; exec \"$@\"";
 
@@ -62,8 +64,8 @@ impl PrivateDirs {
         Ok(())
     }
 
-    /// Returns a command that runs on the host with these directories mounted. The child's process ID is that of
-    /// `program`.
+    /// Returns a command that runs on the host with these directories mounted. The child's process
+    /// ID is that of `program`.
     #[must_use]
     pub fn command(&self, program: &str) -> Command {
         let mut command = self.netns.command("sh");

@@ -1,5 +1,5 @@
-//! A background process that runs in a namespace during a test. It is tracked by process ID, writes its output to a
-//! file, and is killed when its handle is dropped.
+//! A background process that runs in a namespace during a test. It is tracked by process ID, writes
+//! its output to a file, and is killed when its handle is dropped.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -23,9 +23,9 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts `command`, appending its standard output and standard error to `log`. Unless `outlives` is set, the
-    /// kernel kills the process when the thread that started it exits, so start long-lived processes from a long-lived
-    /// thread.
+    /// Starts `command`, appending its standard output and standard error to `log`. Unless
+    /// `outlives` is set, the kernel kills the process when the thread that started it exits, so
+    /// start long-lived processes from a long-lived thread.
     ///
     /// # Errors
     /// Returns an error if the log cannot be opened or the process cannot be started.
@@ -49,8 +49,8 @@ impl Process {
             .stdin(Stdio::null())
             .stderr(errors)
             .stdout(open_log(log)?);
-        // Use a separate process group, so that Ctrl-C in the terminal only reaches the lab, which then terminates its
-        // processes.
+        // Use a separate process group, so that Ctrl-C in the terminal only reaches the lab, which
+        // then terminates its processes.
         command.process_group(0);
         if !outlives {
             // SAFETY: `prctl` is a plain system call, so it is safe to call between fork and exec.
@@ -106,7 +106,8 @@ impl Process {
     /// Waits for the process to exit on its own.
     ///
     /// # Errors
-    /// Returns an error if it is still running after `limit`. The message includes the end of its log.
+    /// Returns an error if it is still running after `limit`. The message includes the end of its
+    /// log.
     pub fn wait_exit(&mut self, limit: Duration) -> Result<ExitStatus> {
         let mut status = None;
         let waited = poll_until(limit, || {
@@ -146,8 +147,8 @@ impl Drop for Process {
     }
 }
 
-/// Returns the exit code as a shell would report it, which is 128 plus the signal number for a process that was killed
-/// by a signal.
+/// Returns the exit code as a shell would report it, which is 128 plus the signal number for a
+/// process that was killed by a signal.
 pub(crate) fn shell_code(status: ExitStatus) -> i32 {
     status
         .code()

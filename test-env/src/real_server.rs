@@ -1,5 +1,6 @@
-//! Real servers for director mode, which are machines outside the cluster that run Debian's nginx. They are either on
-//! the LAN, or behind the directors on the network that connects the hosts' second interfaces.
+//! Real servers for director mode, which are machines outside the cluster that run Debian's nginx.
+//! They are either on the LAN, or behind the directors on the network that connects the hosts'
+//! second interfaces.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -65,8 +66,8 @@ impl RealServer {
         Self::plug(lab, number, false)
     }
 
-    /// Like [`Self::start`], but places the server behind the directors, where it is only reachable through their
-    /// second interfaces.
+    /// Like [`Self::start`], but places the server behind the directors, where it is only reachable
+    /// through their second interfaces.
     ///
     /// # Errors
     /// Returns an error if any step of the setup fails.
@@ -109,7 +110,8 @@ impl RealServer {
         Ok(server)
     }
 
-    /// Assigns the VIPs to the server without advertising them, as the `direct` and `tunnel` methods require.
+    /// Assigns the VIPs to the server without advertising them, as the `direct` and `tunnel`
+    /// methods require.
     ///
     /// # Errors
     /// Returns an error if the kernel rejects the configuration.
@@ -126,8 +128,8 @@ impl RealServer {
             .map(drop)
     }
 
-    /// Sets up the server as an operator would, by running `onemac realserver apply` with the given host's
-    /// configuration.
+    /// Sets up the server as an operator would, by running `onemac realserver apply` with the given
+    /// host's configuration.
     ///
     /// # Errors
     /// Returns an error if the command fails.
@@ -229,8 +231,8 @@ impl RealServer {
         Ok(fs::write(self.dir.join("etc/nginx/load"), load)?)
     }
 
-    /// Suspends or resumes the web server's processes. While they are suspended, the kernel still accepts connections,
-    /// but they get no response.
+    /// Suspends or resumes the web server's processes. While they are suspended, the kernel still
+    /// accepts connections, but they get no response.
     ///
     /// # Errors
     /// Returns an error if the web server is not running.

@@ -7,7 +7,8 @@ use crate::lab::Lab;
 use crate::netns::Netns;
 
 impl Lab {
-    /// Returns the ruleset, links, routes, status and log of every host, and the switch's forwarding table.
+    /// Returns the ruleset, links, routes, status and log of every host, and the switch's
+    /// forwarding table.
     #[must_use]
     pub fn report(&self) -> String {
         let mut text = String::new();

@@ -1,5 +1,5 @@
-//! A small server that replies with its host's name. It is for tests that a DNS server cannot cover, such as large
-//! datagrams, long transfers and long-lived connections.
+//! A small server that replies with its host's name. It is for tests that a DNS server cannot
+//! cover, such as large datagrams, long transfers and long-lived connections.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
@@ -13,8 +13,8 @@ use socket2::{Domain, Socket, Type};
 
 use crate::netns::Netns;
 
-/// A UDP and TCP server in a host's namespace. It stops when this handle is dropped, but established connections stay
-/// open until the client closes them.
+/// A UDP and TCP server in a host's namespace. It stops when this handle is dropped, but
+/// established connections stay open until the client closes them.
 #[derive(Debug)]
 pub struct Server {
     stop: Arc<AtomicBool>,
@@ -23,9 +23,9 @@ pub struct Server {
 impl Server {
     /// Listens on `port` at each address, even if the address is not assigned yet.
     ///
-    /// Over UDP, it replies with `NAME LENGTH`, where `LENGTH` is the size of the datagram it received. Over TCP, it
-    /// first sends `NAME` and a newline. Then, for each line it receives that contains a number, it sends that many
-    /// bytes.
+    /// Over UDP, it replies with `NAME LENGTH`, where `LENGTH` is the size of the datagram it
+    /// received. Over TCP, it first sends `NAME` and a newline. Then, for each line it receives
+    /// that contains a number, it sends that many bytes.
     ///
     /// # Errors
     /// Returns an error if a socket cannot be opened.
@@ -83,7 +83,8 @@ fn serve_connections(listener: &Socket, name: &str, stop: &AtomicBool) {
     while !stop.load(Ordering::Relaxed) {
         if let Ok((connection, _)) = listener.accept() {
             let name = name.to_owned();
-            // Ignore errors here. Some tests break connections on purpose, and the client side reports them.
+            // Ignore errors here. Some tests break connections on purpose, and the client side
+            // reports them.
             thread::spawn(move || serve_connection(connection.into(), &name));
         }
     }
@@ -100,8 +101,8 @@ fn serve_connection(mut stream: TcpStream, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Sends one datagram of `length` bytes from `client` to a [`Server`]. Returns the host name and the received length
-/// from the reply.
+/// Sends one datagram of `length` bytes from `client` to a [`Server`]. Returns the host name and
+/// the received length from the reply.
 ///
 /// # Errors
 /// Returns an error if no reply arrives within `patience`, or if a duplicate reply arrives.

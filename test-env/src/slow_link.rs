@@ -20,7 +20,8 @@ use crate::netns::Netns;
 pub struct Delay {
     /// Fixed delay for every frame.
     pub latency: Duration,
-    /// Interval at which queued frames are delivered in a burst. If it is zero, each frame is delivered individually.
+    /// Interval at which queued frames are delivered in a burst. If it is zero, each frame is
+    /// delivered individually.
     pub burst: Duration,
 }
 
@@ -59,8 +60,8 @@ impl SlowLink {
     }
 }
 
-/// Opens a socket that receives the frames arriving on an interface. Each frame comes with a header that says whether
-/// its checksum still has to be computed.
+/// Opens a socket that receives the frames arriving on an interface. Each frame comes with a header
+/// that says whether its checksum still has to be computed.
 pub(crate) fn open(device: &str) -> Result<Socket> {
     let socket = packet_socket(device, libc::ETH_P_ALL)?;
     for option in [libc::PACKET_VNET_HDR, libc::PACKET_IGNORE_OUTGOING] {
@@ -97,8 +98,8 @@ fn pass(mut from: &Socket, to: &Socket, delay: &Weak<Mutex<Delay>>) {
             if !burst.is_zero() {
                 next_burst = due.next_multiple_of(burst.as_millis());
             }
-            // Bursts preserve the frame order. That includes the last burst, which frames sent after the delay was
-            // removed must not overtake.
+            // Bursts preserve the frame order. That includes the last burst, which frames sent
+            // after the delay was removed must not overtake.
             waiting.insert((due.max(next_burst), number), buffer[..length].to_vec());
         }
         while let Some(frame) = waiting

@@ -1,4 +1,5 @@
-//! Snapshots of a machine's configuration, excluding what onemac owns, for before-and-after comparisons.
+//! Snapshots of a machine's configuration, excluding what onemac owns, for before-and-after
+//! comparisons.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,7 +11,8 @@ use anyhow::{Result, ensure};
 
 use crate::netns::Netns;
 
-/// The state of one namespace that onemac does not own: nftables tables, links, addresses, routes, rules and sysctls.
+/// The state of one namespace that onemac does not own: nftables tables, links, addresses, routes,
+/// rules and sysctls.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
     items: BTreeMap<String, String>,
@@ -69,13 +71,14 @@ impl Snapshot {
         Ok(Self { items })
     }
 
-    /// Takes a snapshot of a namespace that can be compared with one from another lab. It includes onemac's own
-    /// objects, and omits counters, interface indexes, and random names and addresses.
+    /// Takes a snapshot of a namespace that can be compared with one from another lab. It includes
+    /// onemac's own objects, and omits counters, interface indexes, and random names and addresses.
     ///
     /// # Errors
     /// Returns an error if an external command fails.
     pub fn take_comparable(netns: &Netns) -> Result<Self> {
-        // A link-local address gets its local route only when duplicate address detection has finished.
+        // A link-local address gets its local route only when duplicate address detection has
+        // finished.
         let deadline = Instant::now() + DAD_PATIENCE;
         while !netns
             .run("ip", &["-6", "addr", "show", "tentative"])?
@@ -103,7 +106,8 @@ impl Snapshot {
         );
         for (key, text) in &mut items {
             let mut lines: Vec<String> = text.lines().map(without_random_words).collect();
-            // The order of rules matters. Everything else is sorted, because its order depends on the random parts.
+            // The order of rules matters. Everything else is sorted, because its order depends on
+            // the random parts.
             if key != "nftables" && !key.starts_with("rules") {
                 lines.sort();
             }
@@ -156,8 +160,8 @@ impl Snapshot {
     }
 }
 
-/// Removes the lines about onemac's interface, and counters that change on their own. Interface indexes are kept,
-/// because they reveal whether an interface was deleted and recreated.
+/// Removes the lines about onemac's interface, and counters that change on their own. Interface
+/// indexes are kept, because they reveal whether an interface was deleted and recreated.
 fn normalise_listing(text: &str) -> String {
     let mut lines: Vec<String> = text
         .lines()
@@ -182,7 +186,8 @@ fn normalise_listing(text: &str) -> String {
     lines.join("\n")
 }
 
-/// Removes a leading interface index, the names of veth peers and namespaces, link-local and MAC addresses, and hashes.
+/// Removes a leading interface index, the names of veth peers and namespaces, link-local and MAC
+/// addresses, and hashes.
 fn without_random_words(line: &str) -> String {
     let is_random = |word: &str| {
         let has_hash = word

@@ -1,9 +1,9 @@
-//! Emulates a switch that does IGMP snooping and forwards multicast frames by MAC address, as many hardware switches
-//! do.
+//! Emulates a switch that does IGMP snooping and forwards multicast frames by MAC address, as many
+//! hardware switches do.
 //!
-//! A Linux bridge looks up groups by IP address instead. Frames for a cluster are addressed to the VIP, which is not a
-//! group address, so a bridge that has seen a querier would send them only to its router ports. We therefore let the
-//! bridge flood, and track group membership with nftables.
+//! A Linux bridge looks up groups by IP address instead. Frames for a cluster are addressed to the
+//! VIP, which is not a group address, so a bridge that has seen a querier would send them only to
+//! its router ports. We therefore let the bridge flood, and track group membership with nftables.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -15,8 +15,8 @@ use serde_json::Value;
 use crate::bridge::Switch;
 
 impl Switch {
-    /// Starts forwarding frames for `mac` only to ports with a member of `group`. A member is a host that has sent a
-    /// report in the last minute and has not left the group since.
+    /// Starts forwarding frames for `mac` only to ports with a member of `group`. A member is a
+    /// host that has sent a report in the last minute and has not left the group since.
     ///
     /// # Errors
     /// Returns an error if the rules cannot be installed.
@@ -24,8 +24,8 @@ impl Switch {
         self.netns()
             .ip("link set br0 type bridge mcast_snooping 0")?;
         let group = u32::from(group);
-        // In RFC 2236, type 0x16 is a report and 0x17 is a leave. In RFC 3376, type 0x22 is a report, and record type 3
-        // in its first record means leave.
+        // In RFC 2236, type 0x16 is a report and 0x17 is a leave. In RFC 3376, type 0x22 is a
+        // report, and record type 3 in its first record means leave.
         let rules = format!(
             "table bridge snooping {{
                 set members {{ type ifname; size 64; flags dynamic,timeout; timeout 1m; }}

@@ -7,10 +7,12 @@ use crate::bridge::Switch;
 use crate::host::Host;
 
 impl Switch {
-    /// Turns off unknown-unicast flooding to the hosts, and drops their frames unless both the source MAC and the ARP
-    /// sender MAC are the port's own. Call it again after a host has been powered on, because it then has a new port.
+    /// Turns off unknown-unicast flooding to the hosts, and drops their frames unless both the
+    /// source MAC and the ARP sender MAC are the port's own. Call it again after a host has been
+    /// powered on, because it then has a new port.
     ///
-    /// The neighbour's port still receives flooded frames, so that a test can see whether there are any.
+    /// The neighbour's port still receives flooded frames, so that a test can see whether there are
+    /// any.
     ///
     /// # Errors
     /// Returns an error if the ports cannot be configured.
@@ -26,7 +28,8 @@ impl Switch {
         self.load_table("strict", &rules)
     }
 
-    /// Drops IP packets from the hosts unless their source is the host's own address or a VIP, as IP source guard does.
+    /// Drops IP packets from the hosts unless their source is the host's own address or a VIP, as
+    /// IP source guard does.
     ///
     /// # Errors
     /// Returns an error if the rules cannot be installed.

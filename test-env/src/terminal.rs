@@ -18,7 +18,8 @@ pub struct Terminal {
 }
 
 impl Terminal {
-    /// Runs a command in a new terminal, which keeps its files in `dir`. The command inherits the test's environment.
+    /// Runs a command in a new terminal, which keeps its files in `dir`. The command inherits the
+    /// test's environment.
     ///
     /// # Errors
     /// Returns an error if tmux fails to start.

@@ -11,8 +11,9 @@
 //!          clients           own all of 198.18.0.0/22 and 2001:db8:100::/64
 //! ```
 //!
-//! If the plan requests it, a second bridge connects the hosts' second NICs (10.77.0.0/24 and 2001:db8:77::/64). That
-//! network either carries only gossip, or also connects real servers behind the hosts.
+//! If the plan requests it, a second bridge connects the hosts' second NICs (10.77.0.0/24 and
+//! 2001:db8:77::/64). That network either carries only gossip, or also connects real servers behind
+//! the hosts.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -56,17 +57,20 @@ pub mod addr {
     pub const ROUTER_MAC: &str = "02:00:00:00:00:01";
 }
 
-/// Maximum number of hosts on the LAN. Host addresses lie between the router's and the neighbour's, skipping the VIP.
+/// Maximum number of hosts on the LAN. Host addresses lie between the router's and the neighbour's,
+/// skipping the VIP.
 pub(crate) const HOSTS_MAX: u8 = 188;
 
-/// Returns the IPv4 LAN address of host `number` (1 to [`HOSTS_MAX`]). Host 1 is 192.0.2.11, and the VIP is skipped.
+/// Returns the IPv4 LAN address of host `number` (1 to [`HOSTS_MAX`]). Host 1 is 192.0.2.11, and
+/// the VIP is skipped.
 pub(crate) fn host_v4(number: u8) -> Ipv4Addr {
     let [a, b, c, shared] = addr::VIP4.octets();
     let plain = 10 + number;
     Ipv4Addr::new(a, b, c, plain + u8::from(plain >= shared))
 }
 
-/// Returns the IPv6 LAN address of host `number` (1-based). Host 1 is 2001:db8:0:1::11, and the VIP is skipped.
+/// Returns the IPv6 LAN address of host `number` (1-based). Host 1 is 2001:db8:0:1::11, and the VIP
+/// is skipped.
 pub(crate) fn host_v6(number: u8) -> Ipv6Addr {
     let [a, b, c, d, .., shared] = addr::VIP6.segments();
     let plain = 0x10 + u16::from(number);
@@ -119,8 +123,8 @@ pub fn neighbour_v6(count: u8) -> Vec<Ipv6Addr> {
         .collect()
 }
 
-/// Sysctls for machines that are not cluster hosts. They make addresses usable immediately, avoid background traffic,
-/// and disable rate limiting of the ICMP errors that tests wait for.
+/// Sysctls for machines that are not cluster hosts. They make addresses usable immediately, avoid
+/// background traffic, and disable rate limiting of the ICMP errors that tests wait for.
 const SUPPORT_NODE_SYSCTLS: &[(&str, &str)] = &[
     ("net.ipv6.conf.all.accept_dad", "0"),
     ("net.ipv6.conf.default.accept_dad", "0"),
@@ -138,8 +142,9 @@ const FORWARDING: &[(&str, &str)] = &[
     ("net.ipv6.conf.all.forwarding", "1"),
 ];
 
-/// Sysctls for a cluster host, matching Debian 12: loose reverse-path filtering and no forwarding. Duplicate address
-/// detection is disabled, because it would prevent the host from resolving its router for the first second after boot.
+/// Sysctls for a cluster host, matching Debian 12: loose reverse-path filtering and no forwarding.
+/// Duplicate address detection is disabled, because it would prevent the host from resolving its
+/// router for the first second after boot.
 const HOST: &[(&str, &str)] = &[
     ("net.ipv4.conf.all.rp_filter", "2"),
     ("net.ipv4.conf.default.rp_filter", "2"),
@@ -192,7 +197,8 @@ pub(crate) fn build(prefix: &str, narrow_mtu: Option<u16>) -> Result<SupportNode
 
     let clients = create_support_node(prefix, "client")?;
     clients.sysctl(&[("net.ipv6.ip_nonlocal_bind", "1")])?;
-    // Local routes give the client machine every address in these ranges without configuring each one.
+    // Local routes give the client machine every address in these ranges without configuring each
+    // one.
     clients.ip("route add local 198.18.0.0/22 dev lo\nroute add local 2001:db8:100::/64 dev lo")?;
 
     let far_router = match narrow_mtu {
@@ -219,8 +225,8 @@ pub(crate) fn build(prefix: &str, narrow_mtu: Option<u16>) -> Result<SupportNode
     })
 }
 
-/// Stops br_netfilter, if it is loaded, from passing bridged frames to the IP firewall hooks. A real switch has no such
-/// hooks, and they account for a quarter of the cost of a flooded packet.
+/// Stops br_netfilter, if it is loaded, from passing bridged frames to the IP firewall hooks. A
+/// real switch has no such hooks, and they account for a quarter of the cost of a flooded packet.
 fn disable_bridge_netfilter(switch: &Netns) -> Result<()> {
     switch.within(|| {
         for family in ["arp", "ip", "ip6"] {
@@ -239,7 +245,8 @@ fn create_support_node(prefix: &str, role: &str) -> Result<Netns> {
     Ok(netns)
 }
 
-/// Creates host `number` and connects it to the switch. Called at startup and whenever the host is powered on again.
+/// Creates host `number` and connects it to the switch. Called at startup and whenever the host is
+/// powered on again.
 pub(crate) fn build_host(
     switch: &Netns,
     name: &str,
@@ -302,7 +309,8 @@ pub(crate) fn gossip_port(number: u8) -> String {
 }
 
 fn plug(switch: &Netns, port: &str, machine: &Netns, mac: &str, index: Option<u32>) -> Result<()> {
-    // The kernel accepts an index for one end of a veth pair only if the other end is also given an unused index.
+    // The kernel accepts an index for one end of a veth pair only if the other end is also given an
+    // unused index.
     let ends = index.map(|index| {
         (
             format!("index {}", 10_000 + index),
@@ -324,12 +332,12 @@ pub(crate) fn plug_machine(switch: &Netns, machine: &Netns, port: &str, mac: &st
     plug(switch, port, machine, mac, None)
 }
 
-/// Enlarges the queue for packets that are waiting for next-hop resolution, so that it holds many hundreds. The default
-/// holds about two hundred small packets.
+/// Enlarges the queue for packets that are waiting for next-hop resolution, so that it holds many
+/// hundreds. The default holds about two hundred small packets.
 ///
-/// Do not use this on the router's LAN interface. The router floods all queued packets at once, and all copies must fit
-/// into one CPU's backlog of 1,000 packets (net.core.netdev_max_backlog), which is a machine-wide setting that the lab
-/// does not control.
+/// Do not use this on the router's LAN interface. The router floods all queued packets at once, and
+/// all copies must fit into one CPU's backlog of 1,000 packets (net.core.netdev_max_backlog), which
+/// is a machine-wide setting that the lab does not control.
 fn enlarge_neighbour_queue(netns: &Netns, device: &str) -> Result<()> {
     ["ipv4", "ipv6"].iter().try_for_each(|family| {
         netns.sysctl(&[(
@@ -339,8 +347,8 @@ fn enlarge_neighbour_queue(netns: &Netns, device: &str) -> Result<()> {
     })
 }
 
-/// Connects eth1 of `near` (address .1) to eth0 of `far` (address .2) and adds routes. The near end routes the client
-/// ranges over the link, and the far end uses it as its default route.
+/// Connects eth1 of `near` (address .1) to eth0 of `far` (address .2) and adds routes. The near end
+/// routes the client ranges over the link, and the far end uses it as its default route.
 fn join(near: &Netns, far: &Netns, mtu: Option<u16>, v4: &str, v6: &str) -> Result<()> {
     let mtu = mtu.map(|mtu| format!(" mtu {mtu}")).unwrap_or_default();
     near.ip(&format!(
@@ -351,8 +359,8 @@ fn join(near: &Netns, far: &Netns, mtu: Option<u16>, v4: &str, v6: &str) -> Resu
     ))?;
     enlarge_neighbour_queue(near, "eth1")?;
     enlarge_neighbour_queue(far, "eth0")?;
-    // A low-MTU link simulates a bottleneck further along the path. A real client would not know that MTU, so this one
-    // advertises the normal Ethernet MSS.
+    // A low-MTU link simulates a bottleneck further along the path. A real client would not know
+    // that MTU, so this one advertises the normal Ethernet MSS.
     let [size4, size6] = if mtu.is_empty() {
         ["", ""]
     } else {

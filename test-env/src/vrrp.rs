@@ -1,4 +1,5 @@
-//! Hosts that share the VIP through Debian's keepalived and serve the clients themselves, to compare onemac with.
+//! Hosts that share the VIP through Debian's keepalived and serve the clients themselves, to
+//! compare onemac with.
 
 use anyhow::{Result, ensure};
 
@@ -13,14 +14,16 @@ use crate::wait::poll_until;
 pub struct Vrrp {
     /// Interval between the active host's advertisements, in milliseconds.
     pub adverts_ms: u32,
-    /// If set, the first two hosts run BFD at this interval, in milliseconds, and the second one raises its priority
-    /// when the session goes down.
+    /// If set, the first two hosts run BFD at this interval, in milliseconds, and the second one
+    /// raises its priority when the session goes down.
     pub bfd_ms: Option<u32>,
-    /// Whether the second host is active for another address, so that both hosts send and receive advertisements.
+    /// Whether the second host is active for another address, so that both hosts send and receive
+    /// advertisements.
     pub both_active: bool,
     /// Whether the active host gets the IPv6 VIP too.
     pub dual_stack: bool,
-    /// Whether to set `nopreempt` and `higher_prio_send_advert`, which avoid a failback and stale ARP entries after a split brain.
+    /// Whether to set `nopreempt` and `higher_prio_send_advert`, which avoid a failback and stale
+    /// ARP entries after a split brain.
     pub nopreempt: bool,
     /// A local TCP port to check every second. Two results in a row change the host's state.
     pub checked_port: Option<u16>,
@@ -64,7 +67,8 @@ impl Vrrp {
         launch(&hosts[index], "--vrrp", &self.config(hosts, index))
     }
 
-    /// Returns the configuration of one host. Only VRRP version 3 supports intervals below one second.
+    /// Returns the configuration of one host. Only VRRP version 3 supports intervals below one
+    /// second.
     fn config(self, hosts: &[Host], index: usize) -> String {
         let instance = |id: u8, preferred: usize, address: &str, more: &str| {
             let priority = if index == preferred { 150 } else { 100 };

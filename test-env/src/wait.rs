@@ -8,13 +8,15 @@ use anyhow::{Result, bail};
 
 use crate::failure::SafetyViolation;
 
-/// Delay between checks. It is short compared with the timings under test, but long compared with a single check.
+/// Delay between checks. It is short compared with the timings under test, but long compared with a
+/// single check.
 const STEP: Duration = Duration::from_millis(25);
-/// Maximum delay between checks. In a long wait the delay grows to a twentieth of the elapsed time, because most checks
-/// spawn processes.
+/// Maximum delay between checks. In a long wait the delay grows to a twentieth of the elapsed time,
+/// because most checks spawn processes.
 const STEP_MAX: Duration = Duration::from_millis(100);
 
-/// An error indicating that a condition can never become true. [`poll_until`] returns it immediately.
+/// An error indicating that a condition can never become true. [`poll_until`] returns it
+/// immediately.
 #[derive(Debug)]
 pub struct FatalError(pub String);
 
@@ -26,12 +28,12 @@ impl fmt::Display for FatalError {
 
 impl std::error::Error for FatalError {}
 
-/// Polls until the condition holds, and returns how long that took. A check that fails is retried, unless its error is
-/// [`FatalError`] or a [`SafetyViolation`].
+/// Polls until the condition holds, and returns how long that took. A check that fails is retried,
+/// unless its error is [`FatalError`] or a [`SafetyViolation`].
 ///
 /// # Errors
-/// Returns either of those two errors immediately. After `limit`, returns a timeout error that includes the error from
-/// the last check.
+/// Returns either of those two errors immediately. After `limit`, returns a timeout error that
+/// includes the error from the last check.
 pub fn poll_until(
     limit: Duration,
     mut condition: impl FnMut() -> Result<bool>,

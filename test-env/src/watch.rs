@@ -1,4 +1,5 @@
-//! Monitors running agents during benchmarks: warnings in their logs, their CPU time, and stalls of the machine itself.
+//! Monitors running agents during benchmarks: warnings in their logs, their CPU time, and stalls of
+//! the machine itself.
 
 use std::fs;
 use std::sync::Arc;
@@ -23,12 +24,13 @@ pub struct ProblemCounts {
     pub lease_expiries: usize,
     /// Number of times an agent was stalled for the duration of its lease.
     pub stalls: usize,
-    /// Number of times a host released its slices because it detected no VIP traffic or no replies from its peers.
+    /// Number of times a host released its slices because it detected no VIP traffic or no replies
+    /// from its peers.
     pub slice_releases: usize,
 }
 
-// Log messages that identify each problem. The first entry is the current wording, and the second is from release
-// 0.2.0.
+// Log messages that identify each problem. The first entry is the current wording, and the second
+// is from release 0.2.0.
 const HOST_DOWN: [&str; 2] = [" is down: no heartbeat for ", " is gone: silent for "];
 const LEASE_EXPIRED: [&str; 2] = [
     "the lease expired because",
@@ -81,8 +83,8 @@ pub fn logged_since(host: &Host, length: usize) -> Result<Vec<String>> {
         .collect())
 }
 
-/// Detects stalls by measuring how late a short sleep wakes up on each CPU. The threads run at a higher priority than
-/// all ordinary processes.
+/// Detects stalls by measuring how late a short sleep wakes up on each CPU. The threads run at a
+/// higher priority than all ordinary processes.
 #[derive(Debug)]
 pub struct StallMonitor {
     stop: Arc<AtomicBool>,
@@ -147,13 +149,14 @@ impl StallMonitor {
     }
 }
 
-/// Sets the nice value (-20 to 19) of the calling thread and of any processes that it spawns afterwards. A process that
-/// monitors a busy machine needs this to get enough CPU time.
+/// Sets the nice value (-20 to 19) of the calling thread and of any processes that it spawns
+/// afterwards. A process that monitors a busy machine needs this to get enough CPU time.
 ///
 /// # Errors
 /// Returns an error if the caller is not root.
 pub fn set_niceness(niceness: i32) -> Result<()> {
-    // SAFETY: The system call takes only integer arguments. An ID of 0 refers to the calling thread.
+    // SAFETY: The system call takes only integer arguments. An ID of 0 refers to the calling
+    // thread.
     let status = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, niceness) };
     if status != 0 {
         return Err(std::io::Error::last_os_error()).context("could not change the niceness");
@@ -173,8 +176,8 @@ pub struct CpuUsage {
 }
 
 impl CpuUsage {
-    /// Reads the CPU time of all threads of a process from the scheduler's statistics (schedstat in proc(5), in
-    /// nanoseconds).
+    /// Reads the CPU time of all threads of a process from the scheduler's statistics (schedstat in
+    /// proc(5), in nanoseconds).
     ///
     /// # Errors
     /// Returns an error if the process does not exist.
@@ -220,7 +223,8 @@ impl CpuUsage {
     }
 }
 
-/// Returns the time that each process spent running and waiting during `span`, as percentages of one CPU.
+/// Returns the time that each process spent running and waiting during `span`, as percentages of
+/// one CPU.
 #[must_use]
 pub fn cpu_percentages(
     before: &[CpuUsage],
@@ -248,7 +252,8 @@ pub fn mean(all: &[f64]) -> f64 {
 mod tests {
     use super::*;
 
-    /// Without this test, the benchmarks would silently count nothing after a log message is reworded.
+    /// Without this test, the benchmarks would silently count nothing after a log message is
+    /// reworded.
     #[test]
     fn agent_still_logs_the_messages_that_are_counted() {
         let source = concat!(

@@ -1,6 +1,7 @@
 //! Runs Debian's nginx on a host, and provides HTTP clients that keep persistent connections to it.
 //!
-//! nginx serves HTTP and HTTPS on every address of the host. Each response contains the host's name.
+//! nginx serves HTTP and HTTPS on every address of the host. Each response contains the host's
+//! name.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -18,7 +19,8 @@ use crate::server::connect_from;
 use crate::topology::{addr, client_v4, client_v6};
 use crate::wait::poll_until;
 
-/// Timeout for startup, shutdown or a response. It is generous because other work may occupy both cores.
+/// Timeout for startup, shutdown or a response. It is generous because other work may occupy both
+/// cores.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Certificate and key of a server, both in PEM.
@@ -69,11 +71,12 @@ impl WebServer {
         Ok(Self { process, dir })
     }
 
-    /// Reloads nginx with the given identity and with the lines in `more` added to its `http` block, as an operator
-    /// would after a change. Idle connections are closed.
+    /// Reloads nginx with the given identity and with the lines in `more` added to its `http`
+    /// block, as an operator would after a change. Idle connections are closed.
     ///
     /// # Errors
-    /// Returns an error if nginx has exited. Configuration errors appear only in its log; see [`Self::log_tail`].
+    /// Returns an error if nginx has exited. Configuration errors appear only in its log; see
+    /// [`Self::log_tail`].
     pub fn reload(&self, identity: &Identity, more: &str) -> Result<()> {
         write(&self.dir, identity, more)?;
         self.process.signal(Signal::SIGHUP)
@@ -100,8 +103,8 @@ fn write(dir: &Path, identity: &Identity, more: &str) -> Result<()> {
     fs::write(dir.join("nginx.conf"), text(more)).context("could not write nginx.conf")
 }
 
-/// Renders nginx.conf. Relative paths resolve against either the file's directory or the `-p` prefix, which are the
-/// same.
+/// Renders nginx.conf. Relative paths resolve against either the file's directory or the `-p`
+/// prefix, which are the same.
 fn text(more: &str) -> String {
     let bodies: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .iter()
@@ -116,7 +119,8 @@ fn text(more: &str) -> String {
     )
 }
 
-/// Plain HTTP clients of the VIPs, each of which sends repeated requests over one persistent connection.
+/// Plain HTTP clients of the VIPs, each of which sends repeated requests over one persistent
+/// connection.
 #[derive(Debug)]
 pub struct HttpClients {
     visitors: Vec<HttpClient>,
@@ -143,7 +147,8 @@ impl HttpClients {
         )
     }
 
-    /// Connects to `port` from each of the given addresses and sends one request on each connection.
+    /// Connects to `port` from each of the given addresses and sends one request on each
+    /// connection.
     ///
     /// # Errors
     /// Returns an error if a client cannot connect or gets no response.
@@ -185,7 +190,8 @@ impl HttpClients {
     /// Sends another request on every connection.
     ///
     /// # Errors
-    /// Returns an error for the first connection that is broken or gets its response from a different host.
+    /// Returns an error for the first connection that is broken or gets its response from a
+    /// different host.
     pub fn request(&mut self) -> Result<()> {
         self.request_except("")
     }

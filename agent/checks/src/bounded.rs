@@ -11,8 +11,9 @@ use tokio::net::{TcpSocket, TcpStream};
 use crate::clock::Deadline;
 use crate::failure::io_text;
 
-/// Maximum amount of data read from a server in one attempt, in KiB. This is enough for a handshake with a long
-/// certificate chain, the headers and a 64 KiB body, which is also the maximum size of a DNS message.
+/// Maximum amount of data read from a server in one attempt, in KiB. This is enough for a handshake
+/// with a long certificate chain, the headers and a 64 KiB body, which is also the maximum size of
+/// a DNS message.
 const MAX_READ_KIB: usize = 256;
 
 /// A connection on which reads fail after [`MAX_READ_KIB`] KiB.
@@ -34,8 +35,8 @@ impl BoundedStream {
             TcpSocket::new_v6()
         }
         .map_err(fail)?;
-        // Without a bind, the kernel picks the port based on both endpoints, so it can reuse a port that another
-        // connection has left in TIME_WAIT.
+        // Without a bind, the kernel picks the port based on both endpoints, so it can reuse a port
+        // that another connection has left in TIME_WAIT.
         if !from.ip().is_unspecified() {
             socket.bind(from).map_err(fail)?;
             crate::own_address::keep_local(&socket);
@@ -44,7 +45,8 @@ impl BoundedStream {
             .step("no connection", socket.connect(to))
             .await?
             .map_err(fail)?;
-        // A socket may connect to itself if the target port is in the ephemeral range and has no listener.
+        // A socket may connect to itself if the target port is in the ephemeral range and has no
+        // listener.
         if stream.local_addr().ok() == stream.peer_addr().ok() {
             return Err("connection refused".to_owned());
         }
@@ -60,8 +62,9 @@ pub(crate) struct Endpoints {
 }
 
 impl Endpoints {
-    /// Returns endpoints for connecting to a VIP from the same VIP. The kernel would choose that source anyway, but the
-    /// explicit bind fails while the address is not on this host, which prevents another host from responding.
+    /// Returns endpoints for connecting to a VIP from the same VIP. The kernel would choose that
+    /// source anyway, but the explicit bind fails while the address is not on this host, which
+    /// prevents another host from responding.
     pub(crate) fn local(to: SocketAddr) -> Self {
         Endpoints {
             from: SocketAddr::new(to.ip(), 0),
@@ -69,7 +72,8 @@ impl Endpoints {
         }
     }
 
-    /// Returns endpoints for connecting to another machine from a source address chosen by the kernel.
+    /// Returns endpoints for connecting to another machine from a source address chosen by the
+    /// kernel.
     pub(crate) fn remote(to: SocketAddr) -> Self {
         let any: IpAddr = if to.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()

@@ -17,15 +17,16 @@ use crate::{dns, http, smtp, tls, udp};
 /// The addresses and timeout of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// The addresses to check, which are all tried concurrently. A command only receives the first one.
+    /// The addresses to check, which are all tried concurrently. A command only receives the first
+    /// one.
     pub addresses: Vec<IpAddr>,
-    /// Whether the addresses belong to another machine, such as a real server. If not, an attempt fails while they are
-    /// not on this host.
+    /// Whether the addresses belong to another machine, such as a real server. If not, an attempt
+    /// fails while they are not on this host.
     pub remote: bool,
     /// The port to check. It is also passed to a command.
     pub port: u16,
-    /// The service's protocols. A `dns` check sends a query over each of them, a `udp` check uses UDP, and all other
-    /// checks use TCP.
+    /// The service's protocols. A `dns` check sends a query over each of them, a `udp` check uses
+    /// UDP, and all other checks use TCP.
     pub protocols: Vec<Protocol>,
     /// Timeout for the whole attempt.
     pub timeout: Duration,
@@ -91,16 +92,16 @@ impl Checker {
         self.target.endpoints(&self.kind).len()
     }
 
-    /// Returns the load that a real server reported as a percentage at the start of its last response. If there were
-    /// several responses, the lowest value is used. Returns `None` if the response started with something else or the
-    /// attempt failed.
+    /// Returns the load that a real server reported as a percentage at the start of its last
+    /// response. If there were several responses, the lowest value is used. Returns `None` if the
+    /// response started with something else or the attempt failed.
     #[must_use]
     pub fn percentage(&self) -> Option<u8> {
         self.percentage
     }
 
-    /// Runs one attempt within the timeout. Dropping the future kills any commands and closes any connections that it
-    /// has started.
+    /// Runs one attempt within the timeout. Dropping the future kills any commands and closes any
+    /// connections that it has started.
     ///
     /// # Errors
     /// Returns the [`Failure`] of the first endpoint in [`Target::addresses`] that failed.

@@ -19,7 +19,8 @@ impl Deadline {
         }
     }
 
-    /// Awaits a step. On timeout, returns an error message that starts with `what`, such as "no response".
+    /// Awaits a step. On timeout, returns an error message that starts with `what`, such as "no
+    /// response".
     pub(crate) async fn step<T>(
         &self,
         what: &str,
@@ -30,7 +31,8 @@ impl Deadline {
             .map_err(|_| format!("{what} within {}", self.limit()))
     }
 
-    /// Returns the instant at which the given fraction of the time limit has elapsed, where 1 is the deadline.
+    /// Returns the instant at which the given fraction of the time limit has elapsed, where 1 is
+    /// the deadline.
     pub(crate) fn at_fraction(&self, part: f64) -> Instant {
         self.deadline - self.limit.mul_f64(1.0 - part)
     }

@@ -50,8 +50,8 @@ impl DnsQuery {
         name.set_fqdn(true);
         let record: RecordType = record.as_str().parse().map_err(|error| fail(&error))?;
         let query = Query::query(name.clone(), record);
-        // The ID is random. Recursion is requested, as clients do, and a nameserver that is not a resolver ignores the
-        // flag.
+        // The ID is random. Recursion is requested, as clients do, and a nameserver that is not a
+        // resolver ignores the flag.
         let mut message = Message::query();
         message.metadata.recursion_desired = true;
         message.add_query(query.clone());
@@ -66,8 +66,8 @@ impl DnsQuery {
         })
     }
 
-    /// Parses a message, and returns `None` unless it is a response to this query. An error response may omit the
-    /// question section.
+    /// Parses a message, and returns `None` unless it is a response to this query. An error
+    /// response may omit the question section.
     fn parse_response(&self, bytes: &[u8]) -> Option<Message> {
         let message = Message::from_vec(bytes).ok()?;
         let metadata = &message.metadata;
@@ -121,9 +121,9 @@ impl DnsQuery {
     }
 }
 
-/// Explains a NOERROR response that says nothing about the name. That is either a referral (RFC 2308, section 2.2) or
-/// an empty response from a server that is neither authoritative nor recursive. Returns `None` for a genuine "no such
-/// record" response (NODATA).
+/// Explains a NOERROR response that says nothing about the name. That is either a referral (RFC
+/// 2308, section 2.2) or an empty response from a server that is neither authoritative nor
+/// recursive. Returns `None` for a genuine "no such record" response (NODATA).
 fn explain_empty_response(message: &Message) -> Option<String> {
     let flags = &message.metadata;
     let authority = |kind| {
@@ -151,7 +151,8 @@ fn explain_empty_response(message: &Message) -> Option<String> {
     ))
 }
 
-/// Sends the query over UDP, and retransmits it after half of the timeout in case a datagram was lost.
+/// Sends the query over UDP, and retransmits it after half of the timeout in case a datagram was
+/// lost.
 pub(crate) async fn query_udp(
     ends: Endpoints,
     dns_query: &DnsQuery,
@@ -160,15 +161,16 @@ pub(crate) async fn query_udp(
 ) -> Result<(), String> {
     let mut unrelated = 0;
     let exchange = async {
-        // The bind fails while the address is not on this host, which prevents another host from responding.
+        // The bind fails while the address is not on this host, which prevents another host from
+        // responding.
         let there = UdpSocket::bind(ends.from).await?;
         let own = own_address(ends.from.ip()).filter(|_| !ends.from.ip().is_unspecified());
         let socket = match own {
             Some(own) => UdpSocket::bind((own, 0)).await?,
             None => there,
         };
-        // If the server's port is closed and in the ephemeral range, the kernel may assign it to this socket, which
-        // would then receive its own query.
+        // If the server's port is closed and in the ephemeral range, the kernel may assign it to
+        // this socket, which would then receive its own query.
         if socket.local_addr()? == ends.to {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
@@ -250,7 +252,8 @@ pub(crate) async fn query_tcp(
     finish(exchanged, unrelated).and_then(|answer| dns_query.validate(&answer, wanted))
 }
 
-/// Converts the outcome of a query into a result. An error also mentions any unrelated messages that were received.
+/// Converts the outcome of a query into a result. An error also mentions any unrelated messages
+/// that were received.
 fn finish(
     exchanged: Result<std::io::Result<Option<Message>>, String>,
     unrelated: usize,
@@ -268,7 +271,8 @@ fn finish(
     })
 }
 
-/// Returns whether a record's data matches the configured value. Names are case-insensitive and may end in a dot.
+/// Returns whether a record's data matches the configured value. Names are case-insensitive and may
+/// end in a dot.
 fn is_same(kind: RecordType, found: &str, wanted: &str) -> bool {
     if kind == RecordType::TXT {
         return found == wanted || found == wanted.trim_matches('"');
@@ -279,7 +283,8 @@ fn is_same(kind: RecordType, found: &str, wanted: &str) -> bool {
         .eq(wanted.split_whitespace().map(normalise))
 }
 
-/// Returns one field of a record in a form for comparison. Records are printed with their `xn--` labels decoded.
+/// Returns one field of a record in a form for comparison. Records are printed with their `xn--`
+/// labels decoded.
 fn normalise(field: &str) -> String {
     let field = field.trim_end_matches('.').to_ascii_lowercase();
     match Name::from_ascii(&field) {

@@ -1,4 +1,5 @@
-//! Runs a command as a health check or as a hook. It runs in its own process group, which is killed on timeout.
+//! Runs a command as a health check or as a hook. It runs in its own process group, which is killed
+//! on timeout.
 
 use std::fs;
 use std::io::{self, Seek, Write};
@@ -26,15 +27,18 @@ use crate::stop_jobs;
 
 /// Maximum output of a command, in KiB. A command that writes more is killed.
 const OUTPUT_KIB: usize = 1024;
-/// Makes the OOM killer pick a command first (see `oom_score_adj` in proc(5)). The agent itself is picked last.
+/// Makes the OOM killer pick a command first (see `oom_score_adj` in proc(5)). The agent itself is
+/// picked last.
 const OOM_SCORE: &str = "1000";
 /// The score of a command that may start a daemon, which inherits it.
 const NEUTRAL_OOM_SCORE: &str = "0";
 
-/// A command that is run repeatedly as the agent's own user, each time with data on its standard input.
+/// A command that is run repeatedly as the agent's own user, each time with data on its standard
+/// input.
 ///
-/// The agent tolerates a command that hangs, fails, spawns other processes or produces endless output. Any processes
-/// left running in its process group are killed, unless the drop-in for scripts is installed.
+/// The agent tolerates a command that hangs, fails, spawns other processes or produces endless
+/// output. Any processes left running in its process group are killed, unless the drop-in for
+/// scripts is installed.
 #[derive(Debug)]
 pub struct Hook {
     command: Vec<String>,
@@ -71,8 +75,8 @@ impl Hook {
     }
 }
 
-/// Runs a role hook to completion, or kills it after its timeout. The service and the role are passed in environment
-/// variables.
+/// Runs a role hook to completion, or kills it after its timeout. The service and the role are
+/// passed in environment variables.
 ///
 /// # Errors
 /// Returns a short message that explains why the command could not be run or how it failed.
@@ -113,7 +117,8 @@ pub(crate) enum CommandInput<'a> {
 }
 
 impl CommandInput<'_> {
-    /// Returns the log for the output of a hook. Checks run too often for their output to be logged.
+    /// Returns the log for the output of a hook. Checks run too often for their output to be
+    /// logged.
     fn log(self) -> Option<HookLog> {
         match self {
             Self::Nothing | Self::Server(_) => None,
@@ -125,8 +130,8 @@ impl CommandInput<'_> {
     }
 }
 
-/// Runs a command to completion and returns the start of its output. A command that was killed on timeout but has not
-/// exited yet is stored in `lingering`.
+/// Runs a command to completion and returns the start of its output. A command that was killed on
+/// timeout but has not exited yet is stored in `lingering`.
 pub(crate) async fn run(
     command: &[String],
     user: Option<&str>,
@@ -151,17 +156,20 @@ pub(crate) async fn run(
         ..CapturedOutput::default()
     };
     let is_unrestricted = scripts_are_unrestricted();
-    // The agent may restart while a hook is still running. Checks run too often to prepare for that every time.
+    // The agent may restart while a hook is still running. Checks run too often to prepare for that
+    // every time.
     let spare = (is_unrestricted && captured.log.is_some()).then(|| SpareReader::start(&output));
     let is_role_hook = matches!(given, CommandInput::Role(..));
     let watched = tokio::select! {
         watched = clock.step("did not finish", watch(&running, &mut output, &mut captured)) => watched,
         never = stop_jobs::keep_unblocking(running.group), if is_role_hook => match never {},
     };
-    // keepalived lets a script leave a process in the background, such as a server that it has restarted.
+    // keepalived lets a script leave a process in the background, such as a server that it has
+    // restarted.
     let spares_group = is_unrestricted && matches!(watched, Ok(Ok(())));
     if !spares_group {
-        // Kill the rest of the group too. The group ID cannot have been reused, because the leader has not been reaped.
+        // Kill the rest of the group too. The group ID cannot have been reused, because the leader
+        // has not been reaped.
         running.kill();
     }
     let is_closed = captured.drain_pipe(&output);
@@ -299,7 +307,8 @@ fn start(
 
 /// Registers a pidfd with the runtime. It becomes readable when the process exits.
 fn register_pidfd(process: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: an `OwnedFd` always refers to the same descriptor, which stays open until it is dropped.
+    // SAFETY: an `OwnedFd` always refers to the same descriptor, which stays open until it is
+    // dropped.
     let registered = unsafe { AsyncFd::register_with_interest(process, Interest::READABLE) };
     registered.map_err(io::Error::from)
 }
@@ -383,12 +392,13 @@ impl CapturedOutput {
         self.last.drain(..beyond);
     }
 
-    /// Drains the data that is already in the pipe, without waiting for processes that are still running.
-    /// Returns whether all of them have closed it.
+    /// Drains the data that is already in the pipe, without waiting for processes that are still
+    /// running. Returns whether all of them have closed it.
     fn drain_pipe(&mut self, output: &Receiver) -> bool {
         let mut buffer = [0; 4096];
         while self.total <= OUTPUT_KIB * 1024 {
-            // `try_read` would find nothing unless the runtime has already seen that the pipe is readable.
+            // `try_read` would find nothing unless the runtime has already seen that the pipe is
+            // readable.
             match nix::unistd::read(output, &mut buffer) {
                 Ok(0) => return true,
                 Ok(length) => self.add(&buffer[..length]),

@@ -104,7 +104,8 @@ pub(crate) fn io_text(error: &io::Error) -> String {
     }
 }
 
-/// Sanitises text from a server or command into one line of at most [`MAX_EXCERPT_LEN`] bytes without control characters.
+/// Sanitises text from a server or command into one line of at most [`MAX_EXCERPT_LEN`] bytes
+/// without control characters.
 pub(crate) fn excerpt(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     let words: Vec<&str> = text

@@ -1,7 +1,7 @@
 //! Parses the load that a real server reports.
 
-/// Parses the percentage at the start of a response, such as `75`, `75%` or `75 busy`. Returns `None` if the response
-/// starts with anything else.
+/// Parses the percentage at the start of a response, such as `75`, `75%` or `75 busy`. Returns
+/// `None` if the response starts with anything else.
 pub(crate) fn percentage(response: &[u8]) -> Option<u8> {
     let response = response.trim_ascii_start();
     let digits = response
@@ -9,7 +9,8 @@ pub(crate) fn percentage(response: &[u8]) -> Option<u8> {
         .take_while(|byte| byte.is_ascii_digit())
         .count();
     let (number, rest) = response.split_at(digits);
-    // Fractions and larger numbers mean something else, and digits followed by a letter are part of a word.
+    // Fractions and larger numbers mean something else, and digits followed by a letter are part of
+    // a word.
     let ends = rest
         .first()
         .is_none_or(|next| *next == b'%' || next.is_ascii_whitespace());

@@ -1,4 +1,5 @@
-//! Copies the output of a hook to the agent's log. Scripts often print an error and still exit with status 0.
+//! Copies the output of a hook to the agent's log. Scripts often print an error and still exit with
+//! status 0.
 
 use std::fs::File;
 use std::io::Read;
@@ -40,7 +41,8 @@ impl HookLog {
         }
     }
 
-    /// Logs the output of the hook's background processes, and leaves what exceeds the limit to `spare`.
+    /// Logs the output of the hook's background processes, and leaves what exceeds the limit to
+    /// `spare`.
     pub(crate) fn follow(mut self, output: Receiver, spare: SpareReader) {
         let Ok(mut pipe) = output.into_blocking_fd().map(File::from) else {
             return;

@@ -22,7 +22,8 @@ use crate::request_first::RequestFirst;
 /// Amount of the body that is read and searched, in KiB.
 const BODY_KIB: usize = 64;
 
-/// Maximum size of the response headers, in bytes. By default, nginx and Apache send less than 8 KiB.
+/// Maximum size of the response headers, in bytes. By default, nginx and Apache send less than
+/// 8 KiB.
 const HEAD_MAX: usize = 64 * 1024;
 
 /// Expectations for a response.
@@ -40,8 +41,8 @@ pub(crate) struct Expected<'a> {
     pub has_host: bool,
 }
 
-/// Returns the value of the `Host` header. This is `name` if given, and otherwise the address, including the port
-/// unless it is the scheme's default.
+/// Returns the value of the `Host` header. This is `name` if given, and otherwise the address,
+/// including the port unless it is the scheme's default.
 pub(crate) fn host(name: Option<&str>, to: SocketAddr, tls: bool) -> String {
     let usual = if tls { 443 } else { 80 };
     match (name, to) {
@@ -54,7 +55,8 @@ pub(crate) fn host(name: Option<&str>, to: SocketAddr, tls: bool) -> String {
     }
 }
 
-/// Requests a path and validates the response. Returns the percentage at the start of the body, if any.
+/// Requests a path and validates the response. Returns the percentage at the start of the body, if
+/// any.
 pub(crate) async fn send_request<S>(
     stream: S,
     path: &str,
@@ -153,8 +155,8 @@ impl<'a> BodyPrefix<'a> {
 
     fn add(&mut self, data: &[u8]) {
         let room = BODY_KIB * 1024 - self.seen.len();
-        // A match may start in earlier data, but searching the whole buffer again would be slow if data arrives byte by
-        // byte.
+        // A match may start in earlier data, but searching the whole buffer again would be slow if
+        // data arrives byte by byte.
         let from = self
             .seen
             .len()
@@ -236,7 +238,8 @@ async fn validate_digest(
 }
 
 fn text(error: &hyper::Error) -> String {
-    // If the connection fails before the request is written, hyper cancels the request and wraps the real error.
+    // If the connection fails before the request is written, hyper cancels the request and wraps
+    // the real error.
     if error.is_canceled() {
         let cause = error.source().and_then(|cause| cause.downcast_ref());
         return cause.map_or_else(

@@ -1,8 +1,8 @@
 //! Builds the command line and the environment with which a command is started.
 //!
-//! Commands are started with posix_spawn and never with fork, because fork holds the allocator and memory map locks and
-//! would block the agent's main loop. posix_spawn cannot run code before exec, so setpriv(1) is used to change the
-//! user.
+//! Commands are started with posix_spawn and never with fork, because fork holds the allocator and
+//! memory map locks and would block the agent's main loop. posix_spawn cannot run code before exec,
+//! so setpriv(1) is used to change the user.
 
 use std::path::Path;
 use std::{env, fs};
@@ -22,8 +22,8 @@ const SETPRIV: [&str; 2] = ["/usr/bin/setpriv", "/bin/setpriv"];
 /// Directories that are on the `PATH` of every command.
 const STANDARD_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Returns the `PATH` of commands: the absolute directories of the unit's `PATH`, and then the standard ones that it
-/// lacks. `None` stands for the `PATH` of this process.
+/// Returns the `PATH` of commands: the absolute directories of the unit's `PATH`, and then the
+/// standard ones that it lacks. `None` stands for the `PATH` of this process.
 #[must_use]
 pub fn command_path(of_unit: Option<String>) -> String {
     let inherited = of_unit
@@ -38,7 +38,8 @@ pub fn command_path(of_unit: Option<String>) -> String {
     directories.join(":")
 }
 
-/// Returns the variables that every command gets. `user` is as in [`Launch`], and `path` comes from [`command_path`].
+/// Returns the variables that every command gets. `user` is as in [`Launch`], and `path` comes from
+/// [`command_path`].
 #[must_use]
 pub fn command_environment(user: Option<&str>, path: &str) -> [(&'static str, String); 3] {
     let default = if geteuid().is_root() {
@@ -95,8 +96,8 @@ impl Launch<'_> {
             words.extend((!self.is_unrestricted).then(|| "--no-new-privs".into()));
         }
         match identity.map_or(getegid().as_raw(), |(_, gid)| gid) {
-            // The nftables rules keep this group's packets for a VIP on this host. The user's own group is retained for
-            // file access.
+            // The nftables rules keep this group's packets for a VIP on this host. The user's own
+            // group is retained for file access.
             gid if self.is_check && geteuid().is_root() => {
                 words.extend([
                     format!("--regid={LOCAL_CHECK_GID}"),
@@ -112,8 +113,9 @@ impl Launch<'_> {
     }
 }
 
-/// Marks all open files as close-on-exec so that commands do not inherit them. C libraries do not set that flag on
-/// their netlink sockets. The call fails on kernels before 5.11, where a command may therefore inherit them.
+/// Marks all open files as close-on-exec so that commands do not inherit them. C libraries do not
+/// set that flag on their netlink sockets. The call fails on kernels before 5.11, where a command
+/// may therefore inherit them.
 pub(crate) fn set_cloexec_on_all_files() {
     // SAFETY: the call takes no pointer, and with this flag it closes nothing.
     let _ = unsafe {

@@ -1,14 +1,16 @@
-//! Health checks for the services on this host. A check sends a request to the VIPs from the host itself, as a client
-//! would.
+//! Health checks for the services on this host. A check sends a request to the VIPs from the host
+//! itself, as a client would.
 //!
-//! [`Checker::check_once`] runs a check once and reports why it failed. [`Runner`] runs many checks on a schedule, on a
-//! thread with normal priority. The results are interpreted elsewhere (`onemac_core::health`).
+//! [`Checker::check_once`] runs a check once and reports why it failed. [`Runner`] runs many checks
+//! on a schedule, on a thread with normal priority. The results are interpreted elsewhere
+//! (`onemac_core::health`).
 //!
-//! The server being checked may be broken in any way, so each attempt has a timeout, reads a bounded number of bytes,
-//! and uses a bounded number of sockets or processes.
+//! The server being checked may be broken in any way, so each attempt has a timeout, reads a
+//! bounded number of bytes, and uses a bounded number of sockets or processes.
 //!
-//! This crate deliberately avoids name resolution (addresses and users come from the configuration and `/etc/passwd`),
-//! worker threads for a second runtime, and `fork`, which would hold the memory locks of the whole process.
+//! This crate deliberately avoids name resolution (addresses and users come from the configuration
+//! and `/etc/passwd`), worker threads for a second runtime, and `fork`, which would hold the memory
+//! locks of the whole process.
 
 mod bounded;
 mod checker;

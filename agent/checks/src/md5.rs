@@ -1,5 +1,5 @@
-//! MD5 (RFC 1321), which keepalived users rely on to identify the page that a server should return. It is not used for
-//! security.
+//! MD5 (RFC 1321), which keepalived users rely on to identify the page that a server should return.
+//! It is not used for security.
 
 /// Rotation amounts for the four steps of each round.
 const ROTATIONS: [[u32; 4]; 4] = [

@@ -1,7 +1,8 @@
 //! Selects a source address from which a datagram gets the same response as a client's would.
 //!
-//! A server that listens on the wildcard address and ignores the request's destination address replies from an address
-//! that the kernel chooses. A query sent to a VIP from that same VIP would not reveal this.
+//! A server that listens on the wildcard address and ignores the request's destination address
+//! replies from an address that the kernel chooses. A query sent to a VIP from that same VIP would
+//! not reveal this.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -11,14 +12,17 @@ use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{setsockopt, sockopt};
 use onemac_config::is_agent_interface;
 
-/// Priority (`SO_PRIORITY`) of sockets whose packets for a VIP stay on this host, whichever host serves.
+/// Priority (`SO_PRIORITY`) of sockets whose packets for a VIP stay on this host, whichever host
+/// serves.
 pub const LOCAL_SOCKET_PRIORITY: u32 = u32::from_be_bytes(*b"here");
 /// Group ID that has the same effect for commands. No distribution assigns this ID.
 pub const LOCAL_CHECK_GID: u32 = 61_053;
 
-/// Identifies a socket as that of a health check, so that it reaches the local server even on a standby.
+/// Identifies a socket as that of a health check, so that it reaches the local server even on a
+/// standby.
 pub(crate) fn keep_local(socket: &impl AsFd) {
-    // This fails without the required privilege, and the check is then treated like any other local client.
+    // This fails without the required privilege, and the check is then treated like any other local
+    // client.
     let _ = setsockopt(
         socket,
         sockopt::Priority,
@@ -26,8 +30,8 @@ pub(crate) fn keep_local(socket: &impl AsFd) {
     );
 }
 
-/// Returns the source address that this host uses to reach the clients of a VIP. Returns `None` if that is the VIP
-/// itself, or if the host has no address of that IP version.
+/// Returns the source address that this host uses to reach the clients of a VIP. Returns `None` if
+/// that is the VIP itself, or if the host has no address of that IP version.
 pub(crate) fn own_address(shared: IpAddr) -> Option<IpAddr> {
     if shared.is_loopback() {
         return None;
@@ -36,11 +40,12 @@ pub(crate) fn own_address(shared: IpAddr) -> Option<IpAddr> {
     address.filter(|address| *address != shared)
 }
 
-/// Returns the source address of the default route. Nothing is sent, because connecting the socket is enough to make
-/// the kernel look up the route.
+/// Returns the source address of the default route. Nothing is sent, because connecting the socket
+/// is enough to make the kernel look up the route.
 fn default_route_source(shared: IpAddr) -> io::Result<IpAddr> {
     let (any, documentation_address): (IpAddr, IpAddr) = match shared {
-        // These addresses are reserved for benchmarking, so no machine has them (RFC 2544, RFC 5180).
+        // These addresses are reserved for benchmarking, so no machine has them (RFC 2544, RFC
+        // 5180).
         IpAddr::V4(_) => (
             Ipv4Addr::UNSPECIFIED.into(),
             Ipv4Addr::new(198, 18, 0, 1).into(),

@@ -1,4 +1,5 @@
-//! Adapts a connection to HTTP servers that respond without reading the request, as scripts under xinetd or socat do.
+//! Adapts a connection to HTTP servers that respond without reading the request, as scripts under
+//! xinetd or socat do.
 
 use std::io;
 use std::pin::Pin;
@@ -6,7 +7,8 @@ use std::task::{Context, Poll, Waker, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A connection that holds back the response until the request has been written. hyper rejects an earlier one.
+/// A connection that holds back the response until the request has been written. hyper rejects an
+/// earlier one.
 pub(crate) struct RequestFirst<S> {
     stream: S,
     has_written: bool,
@@ -37,8 +39,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for RequestFirst<S> {
         }
         match ready!(Pin::new(&mut self.stream).poll_read(cx, buf)) {
             Ok(()) => self.has_read = true,
-            // Closing a socket with an unread request sends a reset, which therefore counts as the end of the stream.
-            // A response that is shorter than it declares still fails.
+            // Closing a socket with an unread request sends a reset, which therefore counts as the
+            // end of the stream. A response that is shorter than it declares still fails.
             Err(error) if self.has_read && error.kind() == io::ErrorKind::ConnectionReset => {}
             Err(error) => return Poll::Ready(Err(error)),
         }

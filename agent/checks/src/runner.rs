@@ -1,8 +1,9 @@
 //! Runs many checks on a schedule, on a separate thread.
 //!
-//! Unlike the agent's threads, this one does not have real-time priority, so no server or certificate can delay lease
-//! renewal. A thread with normal priority can be preempted at any time, even while it holds a lock. The two sides
-//! therefore share no locks, and results are passed through a bounded queue on which this thread never blocks.
+//! Unlike the agent's threads, this one does not have real-time priority, so no server or
+//! certificate can delay lease renewal. A thread with normal priority can be preempted at any time,
+//! even while it holds a lock. The two sides therefore share no locks, and results are passed
+//! through a bounded queue on which this thread never blocks.
 
 use std::collections::HashMap;
 use std::io;
@@ -27,17 +28,18 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::checker::{Checker, Target};
 
-/// Maximum number of sockets that all checks may have open at once. By default the agent may open 1,024 files, and it
-/// needs a few dozen itself.
+/// Maximum number of sockets that all checks may have open at once. By default the agent may open
+/// 1,024 files, and it needs a few dozen itself.
 const SOCKETS: usize = 256;
 /// Number of [`SOCKETS`] permits that a command takes, so that 32 commands can run at once.
 const COMMAND: usize = SOCKETS / 32;
 
-/// Maximum number of results queued for the agent. With fewer than a hundred checks, this covers several seconds.
+/// Maximum number of results queued for the agent. With fewer than a hundred checks, this covers
+/// several seconds.
 const QUEUE: usize = 1024;
 
-/// Fraction of the interval by which an attempt may be early or late, so that the checks of different hosts and
-/// services do not synchronise.
+/// Fraction of the interval by which an attempt may be early or late, so that the checks of
+/// different hosts and services do not synchronise.
 const JITTER: f64 = 0.1;
 
 /// One check of a service.
@@ -45,7 +47,8 @@ const JITTER: f64 = 0.1;
 pub struct Job {
     /// The service's name.
     pub service: String,
-    /// The position among the service's checks. Together with the name, it is unique within a list of jobs.
+    /// The position among the service's checks. Together with the name, it is unique within a list
+    /// of jobs.
     pub index: usize,
     /// The check with its interval.
     pub check: Check,
@@ -54,7 +57,8 @@ pub struct Job {
 }
 
 impl Job {
-    /// Creates a job for each check of a service. `base` is the directory that contains the config file.
+    /// Creates a job for each check of a service. `base` is the directory that contains the config
+    /// file.
     #[must_use]
     pub fn for_service(config: &ClusterConfig, service: &Service, base: &Path) -> Vec<Self> {
         let addresses = if service.vips.is_empty() {
@@ -112,9 +116,10 @@ pub struct Runner {
 impl Runner {
     /// Starts checking these services.
     ///
-    /// `seed` randomises the schedule and should be different on each host. `clock` provides the timestamps for the
-    /// results. Receive the results in the future that the runtime's `block_on` drives directly, so that waking it does
-    /// not take any of the runtime's locks. The channel closes when the thread exits.
+    /// `seed` randomises the schedule and should be different on each host. `clock` provides the
+    /// timestamps for the results. Receive the results in the future that the runtime's `block_on`
+    /// drives directly, so that waking it does not take any of the runtime's locks. The channel
+    /// closes when the thread exits.
     ///
     /// # Errors
     /// Returns an error if the thread or its runtime cannot be created.
@@ -152,8 +157,8 @@ impl Runner {
         Ok((runner, receiver))
     }
 
-    /// Replaces the jobs. Unchanged jobs keep their schedule. A result from a service's previous job may still arrive
-    /// afterwards.
+    /// Replaces the jobs. Unchanged jobs keep their schedule. A result from a service's previous
+    /// job may still arrive afterwards.
     pub fn replace(&self, jobs: Vec<Job>) {
         // Sending only fails if the thread has exited, which the receiver of the results detects.
         let _ = self.jobs.send(jobs);
@@ -200,16 +205,16 @@ impl SharedResources {
             0 => COMMAND,
             sockets => sockets.min(SOCKETS),
         };
-        // The first attempt runs immediately, because the service is not served until then. The second is delayed
-        // randomly to spread out the services' checks.
+        // The first attempt runs immediately, because the service is not served until then. The
+        // second is delayed randomly to spread out the services' checks.
         let mut due = Instant::now();
         let mut wait = interval.mul_f64(random.f64());
         loop {
             sleep_until(due).await;
             due = Instant::now() + wait;
             wait = gap(interval, &mut random);
-            // Waiting for sockets does not count towards the timeout, so other services' broken servers cannot use it
-            // up.
+            // Waiting for sockets does not count towards the timeout, so other services' broken
+            // servers cannot use it up.
             let Ok(held) = self
                 .sockets
                 .acquire_many(u32::try_from(places).unwrap_or(u32::MAX))
@@ -250,7 +255,8 @@ fn gap(interval: Duration, random: &mut Rng) -> Duration {
 /// Returns an error if the kernel rejects the change.
 pub fn drop_realtime_priority() -> io::Result<()> {
     let parameters = libc::sched_param { sched_priority: 0 };
-    // SAFETY: the parameters are initialised and live through the call, which keeps no pointer to them.
+    // SAFETY: the parameters are initialised and live through the call, which keeps no pointer to
+    // them.
     match unsafe { libc::sched_setscheduler(0, libc::SCHED_OTHER, &raw const parameters) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),

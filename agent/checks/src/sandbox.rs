@@ -1,10 +1,11 @@
-//! Explains commands that fail because of the user they run as or the sandbox of the systemd unit, and not because the service
-//! is down.
+//! Explains commands that fail because of the user they run as or the sandbox of the systemd unit,
+//! and not because the service is down.
 
 use std::path::Path;
 use std::{env, fs};
 
-/// The environment variable and its value with which the drop-in lifts the restrictions that the agent itself puts on commands.
+/// The environment variable and its value with which the drop-in lifts the restrictions that the
+/// agent itself puts on commands.
 pub const UNRESTRICTED: (&str, &str) = ("ONEMAC_SCRIPTS", "unrestricted");
 
 /// The advice for a command that the sandbox may have broken.
@@ -51,7 +52,8 @@ impl<'a> Sandbox<'a> {
         }
     }
 
-    /// Returns the likely cause and fix for a failure with this output, if the restrictions may explain it.
+    /// Returns the likely cause and fix for a failure with this output, if the restrictions may
+    /// explain it.
     pub(crate) fn hint(self, command: &[String], output: &str) -> Option<String> {
         let output = output.to_ascii_lowercase();
         let contains = |phrases: &[&str]| phrases.iter().any(|phrase| output.contains(phrase));
@@ -130,7 +132,8 @@ pub fn is_unaffected(command: &[String]) -> bool {
     })
 }
 
-/// Whether the topmost mount on `/proc` has the `hidepid` option, which the kernel only lists when it is on.
+/// Whether the topmost mount on `/proc` has the `hidepid` option, which the kernel only lists when
+/// it is on.
 fn hides_processes(mounts: &str) -> bool {
     mounts
         .lines()

@@ -74,7 +74,8 @@ async fn reply(stream: &mut Stream) -> io::Result<Vec<u8>> {
         match (line.last(), line.get(3)) {
             (None, _) => return Err(io::ErrorKind::UnexpectedEof.into()),
             (Some(b'\n'), Some(b'-')) => {}
-            // This includes a line that is too long or is cut off by the connection closing. Its code is still used.
+            // This includes a line that is too long or is cut off by the connection closing. Its
+            // code is still used.
             _ => return Ok(line),
         }
     }

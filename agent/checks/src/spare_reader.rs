@@ -1,7 +1,8 @@
 //! Keeps the output pipe of a command open for the processes that it leaves in the background.
 //!
-//! A process that writes to a pipe without a reader is killed by SIGPIPE, and one whose pipe is full blocks. The agent
-//! cannot be the only reader, because a server that a script has started must outlive a restart of the agent.
+//! A process that writes to a pipe without a reader is killed by SIGPIPE, and one whose pipe is
+//! full blocks. The agent cannot be the only reader, because a server that a script has started
+//! must outlive a restart of the agent.
 
 use std::fs::File;
 use std::io::{self, PipeWriter};
@@ -13,17 +14,20 @@ use tokio::net::unix::pipe::Receiver;
 
 use crate::launch::{command_path, set_cloexec_on_all_files};
 
-/// Waits for the end of its standard input, and then discards the data of the pipe that it got as descriptor 1. It
-/// detaches itself, because a restarted agent would not know that it has a child to reap.
+/// Waits for the end of its standard input, and then discards the data of the pipe that it got as
+/// descriptor 1. It detaches itself, because a restarted agent would not know that it has a child
+/// to reap.
 const SCRIPT: &str = "exec 3<&0 4<&1 >/dev/null; { read -r line <&3; exec cat <&4; } &";
 
-/// A process that takes over a pipe when this value is dropped or the agent ends. It exits after the last writer.
+/// A process that takes over a pipe when this value is dropped or the agent ends. It exits after
+/// the last writer.
 pub(crate) struct SpareReader {
     _hold: Option<PipeWriter>,
 }
 
 impl SpareReader {
-    /// Starts the process. A failure is only logged, because it does not affect the command's result.
+    /// Starts the process. A failure is only logged, because it does not affect the command's
+    /// result.
     pub(crate) fn start(output: &Receiver) -> Self {
         let hold = spawn(output).inspect_err(|error| {
             tracing::warn!(

@@ -1,8 +1,9 @@
 //! Resolves the deadlock between systemd and a role hook that runs `systemctl stop`.
 //!
-//! The agent starts after the servers, so systemd stops them only once the agent has exited. The agent exits only once its
-//! hooks have finished, and the hook waits for systemd. While the agent is being stopped, it therefore tells systemd to
-//! ignore the ordering of the queued job that a hook is waiting for. It never stops a unit that has no such job.
+//! The agent starts after the servers, so systemd stops them only once the agent has exited. The
+//! agent exits only once its hooks have finished, and the hook waits for systemd. While the agent
+//! is being stopped, it therefore tells systemd to ignore the ordering of the queued job that a
+//! hook is waiting for. It never stops a unit that has no such job.
 
 use std::convert::Infallible;
 use std::fs;
@@ -95,7 +96,8 @@ fn units_to_stop(command_line: &str) -> Vec<&str> {
         .collect()
 }
 
-/// Returns the type of a job in the output of `systemctl list-jobs` that stops a unit and is in this state.
+/// Returns the type of a job in the output of `systemctl list-jobs` that stops a unit and is in
+/// this state.
 fn stop_job<'a>(jobs: &'a str, state: &str) -> Option<&'a str> {
     jobs.lines()
         .find_map(|job| match job.split_whitespace().collect::<Vec<_>>()[..] {

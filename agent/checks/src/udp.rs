@@ -7,8 +7,8 @@ use crate::bounded::Endpoints;
 use crate::clock::Deadline;
 use crate::failure::io_text;
 
-/// Sends a datagram. If `reply` is given, a response that starts with those bytes is required. Otherwise the check only
-/// fails on an ICMP error, such as port unreachable.
+/// Sends a datagram. If `reply` is given, a response that starts with those bytes is required.
+/// Otherwise the check only fails on an ICMP error, such as port unreachable.
 pub(crate) async fn probe(
     ends: Endpoints,
     send: &BytePattern,

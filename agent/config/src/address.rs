@@ -2,7 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-/// Returns the reason why other machines cannot reach a host at this address, or `None` if they can.
+/// Returns the reason why other machines cannot reach a host at this address, or `None` if they
+/// can.
 #[must_use]
 pub fn unreachable_reason(address: IpAddr) -> Option<&'static str> {
     unusable(address).or_else(|| {
@@ -16,9 +17,9 @@ pub fn unreachable_reason(address: IpAddr) -> Option<&'static str> {
     })
 }
 
-/// Like [`unreachable_reason`], but allows loopback addresses (for testing with all agents on one machine) and IPv4 link-local
-/// addresses (for a direct cable between two hosts). IPv6 link-local addresses are rejected because they need an
-/// interface name, which differs between hosts.
+/// Like [`unreachable_reason`], but allows loopback addresses (for testing with all agents on one
+/// machine) and IPv4 link-local addresses (for a direct cable between two hosts). IPv6 link-local
+/// addresses are rejected because they need an interface name, which differs between hosts.
 pub(crate) fn invalid_gossip_reason(address: IpAddr) -> Option<&'static str> {
     unusable(address).or_else(|| {
         (address.is_ipv6() && is_link_local(address))

@@ -14,8 +14,8 @@ struct Byte {
 }
 
 impl BytePattern {
-    /// Parses pairs of hex digits, optionally separated by whitespace. An unpaired digit is a whole byte, and `x`
-    /// matches any digit.
+    /// Parses pairs of hex digits, optionally separated by whitespace. An unpaired digit is a whole
+    /// byte, and `x` matches any digit.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut bytes = Vec::new();

@@ -1,7 +1,7 @@
 //! Detects services whose clients also need other ports or protocols.
 //!
-//! If the configuration does not keep that traffic together with the service, it belongs to a different service and may
-//! go to a different host.
+//! If the configuration does not keep that traffic together with the service, it belongs to a
+//! different service and may go to a different host.
 
 use std::fmt;
 
@@ -90,8 +90,8 @@ impl fmt::Display for Companion {
 }
 
 impl ClusterConfig {
-    /// Returns the services whose clients are likely to reach a different host for the other ports or protocols that
-    /// they need. There is at most one entry per service.
+    /// Returns the services whose clients are likely to reach a different host for the other ports
+    /// or protocols that they need. There is at most one entry per service.
     #[must_use]
     pub fn companions(&self) -> Vec<Companion> {
         if self.hosts.len() < 2 {
@@ -201,8 +201,8 @@ impl ClusterConfig {
             .filter(|other| leader(other) == leader(service))
     }
 
-    /// Returns whether the service, or one that shares its host assignment, covers ports of this protocol other than
-    /// the well-known ones.
+    /// Returns whether the service, or one that shares its host assignment, covers ports of this
+    /// protocol other than the well-known ones.
     fn has_free_ports(&self, service: &Service, protocol: Protocol) -> bool {
         let mut ports = self
             .colocated_services(service)

@@ -1,7 +1,7 @@
 //! Detects settings that are valid on their own but conflict with each other.
 //!
-//! Each conflict is a row of [`TABLE`]. The rules run on whichever parts of the config could be parsed, so conflicts
-//! are reported together with all other problems.
+//! Each conflict is a row of [`TABLE`]. The rules run on whichever parts of the config could be
+//! parsed, so conflicts are reported together with all other problems.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,7 +14,8 @@ use crate::model::{
 use crate::problem::{Pos, Sink};
 use crate::tree::{Node, Value};
 
-/// A rule: a function that returns the paths of the offending keys, and a message of the form `reason; advice`.
+/// A rule: a function that returns the paths of the offending keys, and a message of the form
+/// `reason; advice`.
 pub(crate) type Row = (fn(&ClusterConfig) -> Vec<String>, &'static str);
 
 const TABLE: &[Row] = &[
@@ -365,8 +366,8 @@ const TABLE: &[Row] = &[
     ),
 ];
 
-/// Reports the conflicts in a config that was parsed from `root`. `services` holds the index of each service in the
-/// file's list, and `all` is true if every service could be parsed.
+/// Reports the conflicts in a config that was parsed from `root`. `services` holds the index of
+/// each service in the file's list, and `all` is true if every service could be parsed.
 pub(crate) fn report(
     config: &ClusterConfig,
     root: &Node,
@@ -391,8 +392,8 @@ pub(crate) fn report(
 }
 
 impl ClusterConfig {
-    /// Returns the path of each conflicting key, with the reason. The list is empty for any config returned by
-    /// [`crate::parse`].
+    /// Returns the path of each conflicting key, with the reason. The list is empty for any config
+    /// returned by [`crate::parse`].
     #[must_use]
     pub fn contradictions(&self) -> Vec<(String, &'static str)> {
         apply_rules(self, TABLE)
@@ -407,8 +408,8 @@ pub(crate) fn apply_rules(config: &ClusterConfig, table: &[Row]) -> Vec<(String,
         .collect()
 }
 
-/// Returns the position to report for a key: that of its value if it is a scalar, that of the key itself if the value
-/// is a list or mapping, or that of the enclosing section if the key is absent.
+/// Returns the position to report for a key: that of its value if it is a scalar, that of the key
+/// itself if the value is a list or mapping, or that of the enclosing section if the key is absent.
 fn place(root: &Node, services: &[usize], path: &str) -> Pos {
     let (mut node, mut at) = (root, root.at);
     let mut in_services = false;
@@ -454,8 +455,8 @@ fn by_address(backends: &Backends) -> bool {
     by_ipvs(backends) && backends.fwmark.is_none()
 }
 
-/// Whether a server that sees the clients' own addresses cannot use this gateway because it is in the other address
-/// family.
+/// Whether a server that sees the clients' own addresses cannot use this gateway because it is in
+/// the other address family.
 fn has_server_of_other_family(backends: &Backends, gateway: IpAddr) -> bool {
     let other = |server: &Server| match server.address {
         ServerAddress::Ip(address) => address.is_ipv4() != gateway.is_ipv4(),
@@ -520,7 +521,8 @@ fn gateways_by_two_engines(config: &ClusterConfig) -> Vec<String> {
     })
 }
 
-/// Finds gateways that are on a host's service interface, or on a different interface from the first gateway.
+/// Finds gateways that are on a host's service interface, or on a different interface from the
+/// first gateway.
 fn gateways_elsewhere(config: &ClusterConfig) -> Vec<String> {
     let gateways = config
         .services
@@ -560,9 +562,10 @@ fn backends(
         .collect()
 }
 
-/// Finds cluster hosts that are listed as real servers although the forwarded packets would not carry a director's
-/// source MAC address. Forwarded packets are addressed to the VIP, and a host filters them by slice unless they have
-/// that source MAC. IPVS does not set it, and XDP does not check it.
+/// Finds cluster hosts that are listed as real servers although the forwarded packets would not
+/// carry a director's source MAC address. Forwarded packets are addressed to the VIP, and a host
+/// filters them by slice unless they have that source MAC. IPVS does not set it, and XDP does not
+/// check it.
 fn hosts_as_servers(
     config: &ClusterConfig,
     is_affected: impl Fn(&Backends) -> bool,
@@ -586,12 +589,13 @@ fn hosts_as_servers(
     keys
 }
 
-/// Finds servers whose explicit port equals the default port of another entry with the same address.
+/// Finds servers whose explicit port equals the default port of another entry with the same
+/// address.
 fn duplicate_servers(config: &ClusterConfig) -> Vec<String> {
     let mut keys = Vec::new();
     for (i, service) in config.services.iter().enumerate() {
-        // If the service has several ports, nftables forwards one entry to the port that the client used and the other
-        // to its explicit port, so the two are distinct servers.
+        // If the service has several ports, nftables forwards one entry to the port that the client
+        // used and the other to its explicit port, so the two are distinct servers.
         let backends = service
             .backends
             .as_ref()

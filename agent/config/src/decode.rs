@@ -2,7 +2,8 @@
 
 use crate::problem::{Pos, Problems, Sink};
 
-/// Decodes a config file as UTF-8, or as UTF-16 if it has a byte order mark, which is how some editors save files.
+/// Decodes a config file as UTF-8, or as UTF-16 if it has a byte order mark, which is how some
+/// editors save files.
 ///
 /// # Errors
 ///

@@ -1,8 +1,8 @@
-//! Parses and formats human-readable durations: a decimal number followed by a unit, such as `100ms`, `1.5s`, `10m` or
-//! `1h`.
+//! Parses and formats human-readable durations: a decimal number followed by a unit, such as
+//! `100ms`, `1.5s`, `10m` or `1h`.
 //!
-//! The resolution is one millisecond, because the protocol carries milliseconds and none of the kernel timers in use is
-//! finer.
+//! The resolution is one millisecond, because the protocol carries milliseconds and none of the
+//! kernel timers in use is finer.
 
 use std::time::Duration;
 
@@ -111,7 +111,8 @@ fn suggest_unit(number: &str, unit: &str) -> Option<String> {
     known.or(corrected).map(|right| format!("{number}{right}"))
 }
 
-/// Formats a duration in the largest unit that divides it evenly. The result round-trips through [`parse`].
+/// Formats a duration in the largest unit that divides it evenly. The result round-trips through
+/// [`parse`].
 pub(crate) fn print(duration: Duration) -> String {
     let ms = duration.as_millis();
     if ms == 0 {

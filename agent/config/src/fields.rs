@@ -1,4 +1,5 @@
-//! Checks a mapping against its section of the schema: unknown, misplaced, repeated and missing keys.
+//! Checks a mapping against its section of the schema: unknown, misplaced, repeated and missing
+//! keys.
 
 use std::collections::HashMap;
 
@@ -9,7 +10,8 @@ use crate::schema::{self, Key, Section};
 use crate::slot::Slot;
 use crate::tree::{Node, Value};
 
-/// The YAML 1.1 merge key, which copies in another mapping. If it is present, missing keys are not reported.
+/// The YAML 1.1 merge key, which copies in another mapping. If it is present, missing keys are not
+/// reported.
 const MERGE_KEY: &str = "<<";
 
 /// The known keys of a mapping.
@@ -21,7 +23,8 @@ pub(crate) struct Fields<'n> {
 }
 
 impl<'n> Fields<'n> {
-    /// Opens a mapping and reports any problems with its keys. Returns `None` if the value is not a mapping.
+    /// Opens a mapping and reports any problems with its keys. Returns `None` if the value is not a
+    /// mapping.
     pub(crate) fn open(
         slot: &Slot<'n>,
         section: &'static Section,
@@ -124,8 +127,9 @@ impl<'n> Fields<'n> {
             .insert(key.name, Slot::for_key(key, key_at, node));
     }
 
-    /// Reports an unknown key. An obvious misspelling of a known key is then treated as that key, so that its value is
-    /// validated in the same run and the intended key is not reported as missing.
+    /// Reports an unknown key. An obvious misspelling of a known key is then treated as that key,
+    /// so that its value is validated in the same run and the intended key is not reported as
+    /// missing.
     fn unknown(&mut self, name: &str, at: Pos, node: &'n Node, sink: &mut Sink) {
         let here = self.section;
         let absent: Vec<&'static str> = here

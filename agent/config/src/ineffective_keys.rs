@@ -1,5 +1,5 @@
-//! Detects keys that would have no effect, but are accepted because the specification's example uses them. An agent
-//! refuses to run with them.
+//! Detects keys that would have no effect, but are accepted because the specification's example
+//! uses them. An agent refuses to run with them.
 //!
 //! [`TABLE`] has one row for each such key. `check` accepts these keys and prints a note.
 
@@ -47,9 +47,9 @@ const TABLE: &[Row] = &[
     ),
 ];
 
-/// Finds service hosts that are missing from the top-level `hosts`. This is not an unimplemented feature: a single-host
-/// config is a starting point and may name hosts that will be added later, as the specification's example does. With
-/// more than one host, such a name is an error.
+/// Finds service hosts that are missing from the top-level `hosts`. This is not an unimplemented
+/// feature: a single-host config is a starting point and may name hosts that will be added later,
+/// as the specification's example does. With more than one host, such a name is an error.
 fn absent_hosts(config: &ClusterConfig) -> Vec<String> {
     let mut keys = Vec::new();
     for (i, service) in config.services.iter().enumerate() {
@@ -63,9 +63,9 @@ fn absent_hosts(config: &ClusterConfig) -> Vec<String> {
     keys
 }
 
-/// Finds server ports that would be ignored because only `nat` rewrites ports. This is not an unimplemented feature.
-/// The specification's example combines such a port with `method: direct`, so the parser accepts it, but an agent
-/// refuses to run with it.
+/// Finds server ports that would be ignored because only `nat` rewrites ports. This is not an
+/// unimplemented feature. The specification's example combines such a port with `method: direct`,
+/// so the parser accepts it, but an agent refuses to run with it.
 fn server_ports(config: &ClusterConfig) -> Vec<String> {
     let mut keys = Vec::new();
     for (i, service) in config.services.iter().enumerate() {
@@ -101,7 +101,8 @@ fn without_nat(config: &ClusterConfig, key: &str, uses: fn(&Backends) -> bool) -
 }
 
 impl ClusterConfig {
-    /// Returns all keys that would have no effect. If there are any, agents reject the config and list them.
+    /// Returns all keys that would have no effect. If there are any, agents reject the config and
+    /// list them.
     #[must_use]
     pub fn ineffective_keys(&self) -> Vec<IneffectiveKey> {
         apply_rules(self, TABLE)

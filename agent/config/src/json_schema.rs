@@ -1,7 +1,8 @@
 //! A JSON Schema of the config file, for completion and validation in editors.
 //!
-//! Keys, types, ranges and descriptions come from the parser's own tables. The schema accepts every valid config but not only those:
-//! rules that relate several values, such as overlapping ports, are left to `onemac check`.
+//! Keys, types, ranges and descriptions come from the parser's own tables. The schema accepts every
+//! valid config but not only those: rules that relate several values, such as overlapping ports,
+//! are left to `onemac check`.
 
 use serde_json::{Map, Value, json};
 
@@ -9,7 +10,8 @@ use crate::keywords::Keyword;
 use crate::read::{CHECK_TYPE_KEYS, CheckType};
 use crate::schema::{self, Section, Type};
 
-/// Returns the JSON Schema (draft 7, which editors support best) of the config file, as indented JSON.
+/// Returns the JSON Schema (draft 7, which editors support best) of the config file, as indented
+/// JSON.
 #[must_use]
 pub fn json_schema() -> String {
     let mut root = object(&schema::TOP);
@@ -41,7 +43,8 @@ fn object(section: &Section) -> Value {
 }
 
 fn value(of: &Type) -> Value {
-    // The parser takes any scalar as written, so `007` or `-0` is text even though an editor reads it as a number.
+    // The parser takes any scalar as written, so `007` or `-0` is text even though an editor reads
+    // it as a number.
     let scalar = ["string", "number", "boolean"];
     match of {
         Type::Text => json!({ "type": scalar }),
@@ -60,7 +63,8 @@ fn value(of: &Type) -> Value {
             json!({ "type": "array", "items": value(entry), "minItems": 1, "maxItems": max })
         }
         Type::Mapping(section) => object(section),
-        // Draft 7 ignores the siblings of `$ref`, so the reference is wrapped to keep the description.
+        // Draft 7 ignores the siblings of `$ref`, so the reference is wrapped to keep the
+        // description.
         Type::Check => json!({ "allOf": [{ "$ref": "#/definitions/check" }] }),
         Type::AnyOf(types) => json!({ "anyOf": types.iter().map(value).collect::<Vec<_>>() }),
     }

@@ -34,14 +34,16 @@ macro_rules! keywords {
 keywords! {
     /// How frames for the cluster MAC are delivered to every host.
     Link {
-        /// A unicast cluster MAC that is never used as a source address, so switches flood frames sent to it.
+        /// A unicast cluster MAC that is never used as a source address, so switches flood frames
+        /// sent to it.
         Unicast = "unicast",
         /// A multicast cluster MAC; hosts keep their own unicast MAC.
         Multicast = "multicast",
-        /// A multicast cluster MAC whose group is joined with IGMP, so snooping switches deliver frames only to cluster
-        /// hosts.
+        /// A multicast cluster MAC whose group is joined with IGMP, so snooping switches deliver
+        /// frames only to cluster hosts.
         Igmp = "igmp",
-        /// No flooding. One host receives each VIP's traffic on its own MAC address and relays it to the others.
+        /// No flooding. One host receives each VIP's traffic on its own MAC address and relays it
+        /// to the others.
         Relay = "relay",
     }
 
@@ -63,7 +65,8 @@ keywords! {
         Majority = "majority",
     }
 
-    /// Whether XDP drops packets for other hosts' slices before the kernel allocates a socket buffer for them.
+    /// Whether XDP drops packets for other hosts' slices before the kernel allocates a socket
+    /// buffer for them.
     Xdp {
         /// XDP is not used, and nftables drops the packets.
         Off = "off",
@@ -181,7 +184,8 @@ keywords! {
         Auto = "auto",
         /// Track all packets, as required for NAT on the VIPs.
         Always = "always",
-        /// Track all packets, and also keep UDP sessions on their host when their slice moves, like TCP connections.
+        /// Track all packets, and also keep UDP sessions on their host when their slice moves, like
+        /// TCP connections.
         Sessions = "sessions",
         /// Track nothing. Connections break when their slice moves.
         Never = "never",
@@ -207,7 +211,8 @@ keywords! {
         Nft = "nft",
     }
 
-    /// The algorithm that a director uses to pick a server for a new connection. The names match those of IPVS.
+    /// The algorithm that a director uses to pick a server for a new connection. The names match
+    /// those of IPVS.
     Scheduler {
         /// Round robin.
         Rr = "rr",
@@ -237,8 +242,9 @@ keywords! {
         Ovf = "ovf",
     }
 
-    /// IPVS service flags, named as in ipvsadm. Scheduler flags are bits whose meaning depends on the scheduler:
-    /// `sh-fallback`, `mh-fallback` and `flag-1` share one bit, and `sh-port`, `mh-port` and `flag-2` share another.
+    /// IPVS service flags, named as in ipvsadm. Scheduler flags are bits whose meaning depends on
+    /// the scheduler: `sh-fallback`, `mh-fallback` and `flag-1` share one bit, and `sh-port`,
+    /// `mh-port` and `flag-2` share another.
     Flag {
         /// Each UDP datagram is scheduled independently.
         Ops = "ops",

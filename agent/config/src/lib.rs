@@ -1,16 +1,18 @@
-//! Parses and validates the cluster configuration, a single YAML file that is identical on every host.
+//! Parses and validates the cluster configuration, a single YAML file that is identical on every
+//! host.
 //!
-//! [`parse`] turns the text into a [`ClusterConfig`], or into [`Problems`], which lists all errors in the file at once.
-//! Each error has the file, line and column, what was expected, and the closest valid name. The crate is pure: it does
-//! not access files, clocks or the network.
+//! [`parse`] turns the text into a [`ClusterConfig`], or into [`Problems`], which lists all errors
+//! in the file at once. Each error has the file, line and column, what was expected, and the
+//! closest valid name. The crate is pure: it does not access files, clocks or the network.
 //!
-//! Parsing proceeds in stages: `tree` (converts text to nodes with positions) → `schema` (lists the keys of each
-//! section) → `fields` and `slot` (validate one mapping and one value) → `read/*` (one file per config section,
-//! including the rules that relate sections) → [`ClusterConfig`]. `print` does the reverse.
+//! Parsing proceeds in stages: `tree` (converts text to nodes with positions) → `schema` (lists the
+//! keys of each section) → `fields` and `slot` (validate one mapping and one value) → `read/*` (one
+//! file per config section, including the rules that relate sections) → [`ClusterConfig`]. `print`
+//! does the reverse.
 //!
-//! The crate deliberately avoids serde's derive, which stops at the first error and yields numbers without the text
-//! that the user typed (`0x50`, `1e3`). Instead, the tree is built from the events of the parser underlying
-//! serde-saphyr, which preserves the raw text.
+//! The crate deliberately avoids serde's derive, which stops at the first error and yields numbers
+//! without the text that the user typed (`0x50`, `1e3`). Instead, the tree is built from the events
+//! of the parser underlying serde-saphyr, which preserves the raw text.
 
 #![forbid(unsafe_code)]
 
@@ -61,14 +63,14 @@ pub use read::GOSSIP_PLACEHOLDER;
 
 /// Parses and validates a cluster configuration.
 ///
-/// `file_name` is only used in messages, and no file is opened. Relative paths in the result (such as
-/// [`ClusterConfig::secret_file`]) are returned as written. The caller must resolve them against the directory of the
-/// config file.
+/// `file_name` is only used in messages, and no file is opened. Relative paths in the result (such
+/// as [`ClusterConfig::secret_file`]) are returned as written. The caller must resolve them against
+/// the directory of the config file.
 ///
 /// # Errors
 ///
-/// Returns [`Problems`] with all errors in file order. If the text is not valid YAML, only the syntax error is
-/// reported, because the rest cannot be trusted.
+/// Returns [`Problems`] with all errors in file order. If the text is not valid YAML, only the
+/// syntax error is reported, because the rest cannot be trusted.
 ///
 /// # Examples
 ///

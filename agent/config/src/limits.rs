@@ -1,5 +1,5 @@
-//! Limits on the size of a configuration. They are far above the size of real clusters and only guard against mistakes
-//! and attacks.
+//! Limits on the size of a configuration. They are far above the size of real clusters and only
+//! guard against mistakes and attacks.
 
 /// Maximum file size in bytes. This is enough for 256 hosts and 64 services with 256 servers each.
 pub const MAX_TEXT_BYTES: usize = 1 << 20;
@@ -9,7 +9,8 @@ pub const MAX_NODES: usize = 100_000;
 pub const MAX_EXPANDED_BYTES: usize = 4 << 20;
 /// Maximum number of errors that are listed for one file.
 pub const MAX_PROBLEMS: usize = 100;
-/// Maximum nesting depth of lists and mappings, also after alias expansion. A valid config needs at most six levels.
+/// Maximum nesting depth of lists and mappings, also after alias expansion. A valid config needs at
+/// most six levels.
 pub const MAX_DEPTH: usize = 32;
 /// Maximum number of VIPs.
 pub const MAX_VIPS: usize = 64;
@@ -17,7 +18,8 @@ pub const MAX_VIPS: usize = 64;
 pub const MAX_HOSTS: usize = 256;
 /// Minimum number of slices. Fewer could not be distributed evenly.
 pub const MIN_SLICES: u32 = 16;
-/// Maximum number of slices. More would not improve the balance and would slow down every ownership change.
+/// Maximum number of slices. More would not improve the balance and would slow down every ownership
+/// change.
 pub const MAX_SLICES: u32 = 4096;
 /// Default number of slices.
 pub const DEFAULT_SLICES: u32 = 1024;
@@ -37,13 +39,14 @@ pub const MAX_SERVICE_ADDRESSES: usize = 64;
 pub const MAX_SERVERS: usize = 256;
 /// The gossip port of generated configs. It is not 7946, which Docker Swarm and MetalLB use.
 pub const GOSSIP_PORT: u16 = 7953;
-/// The interface that the agent creates on each host to hold the VIPs. A host cannot use this name for its `interface`.
+/// The interface that the agent creates on each host to hold the VIPs. A host cannot use this name
+/// for its `interface`.
 pub const VIP_INTERFACE: &str = "onemac0";
 /// The interface that the agent creates for the real servers' gateway.
 pub const GATEWAY_INTERFACE: &str = "onemac1";
 
-/// Whether this is the name of an interface that an agent creates: one of the two names above, optionally with the
-/// suffix `-NAME` for an additional instance on the same host.
+/// Whether this is the name of an interface that an agent creates: one of the two names above,
+/// optionally with the suffix `-NAME` for an additional instance on the same host.
 #[must_use]
 pub fn is_agent_interface(name: &str) -> bool {
     matches!(

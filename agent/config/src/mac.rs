@@ -40,9 +40,10 @@ impl MacAddr {
         self.0[0] & 2 != 0
     }
 
-    /// Derives the address for `mac: auto` in the same way as Windows NLB: `02:bf` (unicast) or `03:bf` (multicast)
-    /// followed by the four octets of the first IPv4 VIP, or `01:00:5e:7f` (igmp) followed by its last two octets. A
-    /// cluster without an IPv4 VIP uses the last four octets of its first IPv6 VIP instead.
+    /// Derives the address for `mac: auto` in the same way as Windows NLB: `02:bf` (unicast) or
+    /// `03:bf` (multicast) followed by the four octets of the first IPv4 VIP, or `01:00:5e:7f`
+    /// (igmp) followed by its last two octets. A cluster without an IPv4 VIP uses the last four
+    /// octets of its first IPv6 VIP instead.
     ///
     /// Returns `None` only if `vips` is empty.
     #[must_use]

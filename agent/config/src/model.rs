@@ -1,4 +1,5 @@
-//! The parsed configuration. All values have been validated, and only keys without a default are optional.
+//! The parsed configuration. All values have been validated, and only keys without a default are
+//! optional.
 
 mod backends;
 mod check;
@@ -24,7 +25,8 @@ pub struct ClusterConfig {
     pub secret_file: PathBuf,
     /// The VIPs in file order. There are 1 to 64, without duplicates.
     pub vips: Vec<IpAddr>,
-    /// Prefix lengths of the VIPs that were written with one. Host prefixes (`/32` and `/128`) are the default and are not stored.
+    /// Prefix lengths of the VIPs that were written with one. Host prefixes (`/32` and `/128`) are
+    /// the default and are not stored.
     pub vip_prefixes: BTreeMap<IpAddr, u8>,
     /// The cluster MAC address; `auto` is already resolved.
     pub mac: MacAddr,
@@ -36,7 +38,8 @@ pub struct ClusterConfig {
     pub affinity: Affinity,
     /// How hosts behave during a network partition.
     pub partition: Partition,
-    /// Whether clients use the VIPs as their router. If so, hosts forward packets addressed to other destinations.
+    /// Whether clients use the VIPs as their router. If so, hosts forward packets addressed to
+    /// other destinations.
     pub router: bool,
     /// The heartbeat interval, lease duration and drain timeout.
     pub timing: Timing,
@@ -48,8 +51,8 @@ pub struct ClusterConfig {
     pub ipvs_timeouts: Option<IpvsTimeouts>,
     /// Whether and how packets are dropped by XDP.
     pub xdp: Xdp,
-    /// The command that receives each event as JSON on standard input: an absolute path followed by arguments. Empty if
-    /// there is no hook.
+    /// The command that receives each event as JSON on standard input: an absolute path followed by
+    /// arguments. Empty if there is no hook.
     pub on_event: Vec<String>,
     /// The cluster's hosts in file order, 1 to 256. Names and gossip addresses are unique.
     pub hosts: Vec<Host>,
@@ -97,14 +100,15 @@ impl ClusterConfig {
 /// Settings for IPVS connection synchronisation, which the kernel applies to all services.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ConnectionSync {
-    /// The interface on which directors exchange connection state. The messages are not authenticated.
+    /// The interface on which directors exchange connection state. The messages are not
+    /// authenticated.
     pub interface: String,
     /// ID of the group of directors that exchange connection state, 1 to 255.
     pub id: u8,
 }
 
-/// IPVS timeouts, which the kernel applies to all services. Each is a whole number of seconds from 1 s to 20 days, or
-/// `None` to leave it unchanged.
+/// IPVS timeouts, which the kernel applies to all services. Each is a whole number of seconds from
+/// 1 s to 20 days, or `None` to leave it unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct IpvsTimeouts {
     /// Timeout of established TCP connections.
@@ -120,14 +124,16 @@ pub struct IpvsTimeouts {
 pub struct Timing {
     /// Time between two heartbeats, 10 ms to 10 s.
     pub heartbeat: Duration,
-    /// How long the kernel keeps accepting packets without a renewal from the agent, from five heartbeats to 60 s.
+    /// How long the kernel keeps accepting packets without a renewal from the agent, from five
+    /// heartbeats to 60 s.
     pub lease: Duration,
     /// How long existing connections may stay on a slice's previous owner, 0 s to 24 h.
     pub drain_timeout: Duration,
-    /// How long after a host's last heartbeat the others start to reset its TCP connections, 0 s to 10 min.
+    /// How long after a host's last heartbeat the others start to reset its TCP connections, 0 s to
+    /// 10 min.
     pub reset_after: Duration,
-    /// How long a stopping agent waits for open connections, 0 s to 24 h. `None` stands for the default, which depends on
-    /// `drain_timeout`; see [`Timing::stop_timeout`].
+    /// How long a stopping agent waits for open connections, 0 s to 24 h. `None` stands for the
+    /// default, which depends on `drain_timeout`; see [`Timing::stop_timeout`].
     pub stop_timeout: Option<Duration>,
 }
 
@@ -228,19 +234,20 @@ pub struct Service {
     pub portless: Vec<Portless>,
     /// Whether the service is served by all eligible hosts, by one, or by none.
     pub mode: Mode,
-    /// The hosts that may serve the service, in order of preference and without duplicates. If empty, all hosts may
-    /// serve it, in config order and with their own weights.
+    /// The hosts that may serve the service, in order of preference and without duplicates. If
+    /// empty, all hosts may serve it, in config order and with their own weights.
     pub hosts: Vec<ServiceHost>,
-    /// With [`Mode::Single`], whether a more preferred host takes the service back when it recovers.
+    /// With [`Mode::Single`], whether a more preferred host takes the service back when it
+    /// recovers.
     pub preempt: bool,
-    /// The service that this one follows. Each client reaches the same host for both, and `mode`, `hosts`, `preempt`
-    /// and `affinity` are inherited from that service.
+    /// The service that this one follows. Each client reaches the same host for both, and `mode`,
+    /// `hosts`, `preempt` and `affinity` are inherited from that service.
     pub follows: Option<String>,
-    /// With `preempt`, how long a preferred host must be able to serve before it takes over, 1 s to 1 h. If `None`, it
-    /// takes over immediately.
+    /// With `preempt`, how long a preferred host must be able to serve before it takes over, 1 s to
+    /// 1 h. If `None`, it takes over immediately.
     pub preempt_delay: Option<Duration>,
-    /// With [`Mode::Single`], whether existing connections are terminated when the service moves, before the new host
-    /// starts accepting traffic.
+    /// With [`Mode::Single`], whether existing connections are terminated when the service moves,
+    /// before the new host starts accepting traffic.
     pub cut_connections: bool,
     /// The part of the client's address that is hashed. Defaults to the cluster-wide setting.
     pub affinity: Affinity,
@@ -254,7 +261,8 @@ pub struct Service {
     pub check: Vec<Check>,
     /// Interfaces whose link must be up for a host to count as healthy for this service.
     pub track_interfaces: Vec<String>,
-    /// With [`Mode::Single`], the addresses on other interfaces that move with the active host, in file order.
+    /// With [`Mode::Single`], the addresses on other interfaces that move with the active host, in
+    /// file order.
     pub addresses: Vec<ServiceAddress>,
     /// With [`Mode::Single`], the commands that a host runs when its role changes, in order.
     pub role_hooks: Vec<RoleHook>,
@@ -263,8 +271,8 @@ pub struct Service {
 }
 
 impl Service {
-    /// Whether the service matches all traffic to its VIPs, including protocols without ports. This requires all TCP
-    /// and UDP ports.
+    /// Whether the service matches all traffic to its VIPs, including protocols without ports. This
+    /// requires all TCP and UDP ports.
     #[must_use]
     pub fn matches_all_traffic(&self) -> bool {
         self.ports.contains(&PortRange {
@@ -277,7 +285,8 @@ impl Service {
             && self.affinity != Affinity::ClientPort
     }
 
-    /// Returns the interfaces whose link the service needs: those in `track_interfaces` and those of its `addresses`.
+    /// Returns the interfaces whose link the service needs: those in `track_interfaces` and those
+    /// of its `addresses`.
     #[must_use]
     pub fn required_interfaces(&self) -> BTreeSet<String> {
         self.track_interfaces
@@ -299,8 +308,9 @@ impl Service {
         self.check.iter().any(|check| check.role)
     }
 
-    /// Returns the port on which to probe the service's servers: the check's port if it belongs to the service, or else
-    /// the first service port that a server might listen on. Returns `None` for a service without a port list.
+    /// Returns the port on which to probe the service's servers: the check's port if it belongs to
+    /// the service, or else the first service port that a server might listen on. Returns `None`
+    /// for a service without a port list.
     #[must_use]
     pub fn probe_port(&self, of_check: Option<u16>) -> Option<u16> {
         let has = |port: &u16| self.ports.iter().any(|range| range.contains(*port));
@@ -343,7 +353,8 @@ impl Default for Service {
     }
 }
 
-/// An address on another interface than the service interface, which only a service's active host has.
+/// An address on another interface than the service interface, which only a service's active host
+/// has.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServiceAddress {
     /// The address, which appears nowhere else in the config.
@@ -365,7 +376,8 @@ pub struct RoleHook {
     pub user: Option<String>,
     /// Time after which the command is killed, 100 ms to 10 min.
     pub timeout: Duration,
-    /// Whether the command also runs when the host changes from one of the roles in `when` to another.
+    /// Whether the command also runs when the host changes from one of the roles in `when` to
+    /// another.
     pub repeat: bool,
 }
 
@@ -377,10 +389,11 @@ impl RoleHook {
 /// A host that may serve a service.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ServiceHost {
-    /// The host's name as spelled in the top-level `hosts`. A single-host config may name a host that will be added
-    /// later. [`ClusterConfig::ineffective_keys`] reports that, so an agent never runs with such a config.
+    /// The host's name as spelled in the top-level `hosts`. A single-host config may name a host
+    /// that will be added later. [`ClusterConfig::ineffective_keys`] reports that, so an agent
+    /// never runs with such a config.
     pub name: String,
-    /// The host's weight for this service, 0 to 100, or `None` to use the host's own weight. With [`Mode::Single`], it
-    /// only matters whether the weight is 0.
+    /// The host's weight for this service, 0 to 100, or `None` to use the host's own weight. With
+    /// [`Mode::Single`], it only matters whether the weight is 0.
     pub weight: Option<u8>,
 }

@@ -1,9 +1,11 @@
 //! Finds the closest valid name for "did you mean" suggestions.
 
-/// Maximum length of a name to compare. Longer names are unlikely to be typos and are slow to compare.
+/// Maximum length of a name to compare. Longer names are unlikely to be typos and are slow to
+/// compare.
 const LONGEST: usize = 40;
 
-/// Synonyms used by other software. One is only suggested if our equivalent is among the candidates.
+/// Synonyms used by other software. One is only suggested if our equivalent is among the
+/// candidates.
 const SYNONYMS: &[(&str, &str)] = &[
     ("maglev", "mh"),
     ("round_robin", "rr"),
@@ -52,7 +54,8 @@ pub(crate) fn find_normalized<'a>(
     names.find(|name| letters(name).as_ref() == Some(&wrong))
 }
 
-/// Looks up `wrong` in a table of (synonym, valid name) pairs and returns the valid name if it is in `names`.
+/// Looks up `wrong` in a table of (synonym, valid name) pairs and returns the valid name if it is
+/// in `names`.
 pub(crate) fn find_synonym<'a>(
     wrong: &str,
     table: &[(&str, &str)],
@@ -65,8 +68,9 @@ pub(crate) fn find_synonym<'a>(
         .find_map(|(_, right)| names.clone().find(|name| name == right))
 }
 
-/// Returns the name with the smallest edit distance (insertions, deletions, swaps). The distance may not exceed `most`
-/// or a limit proportional to the length: one typo for three letters, two for six.
+/// Returns the name with the smallest edit distance (insertions, deletions, swaps). The distance
+/// may not exceed `most` or a limit proportional to the length: one typo for three letters, two for
+/// six.
 pub(crate) fn find_within_distance<'a>(
     wrong: &str,
     most: usize,

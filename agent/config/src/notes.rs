@@ -48,8 +48,9 @@ impl fmt::Display for Note {
 }
 
 impl ClusterConfig {
-    /// Returns warnings about services whose clients also need another service, databases that could end up with two
-    /// writers, services and routers without a health check, and more slices or real servers than have been tested.
+    /// Returns warnings about services whose clients also need another service, databases that
+    /// could end up with two writers, services and routers without a health check, and more slices
+    /// or real servers than have been tested.
     #[must_use]
     pub fn notes(&self) -> Vec<Note> {
         let companions = self.companions().into_iter();
@@ -72,7 +73,8 @@ impl ClusterConfig {
             .collect()
     }
 
-    /// A tie goes to the host whose name sorts first, so with two hosts the other one never has a quorum by itself.
+    /// A tie goes to the host whose name sorts first, so with two hosts the other one never has a
+    /// quorum by itself.
     fn two_host_majority(&self) -> Option<Note> {
         let ([a, b], Partition::Majority) = (&self.hosts[..], self.partition) else {
             return None;
@@ -93,8 +95,8 @@ impl ClusterConfig {
         })
     }
 
-    /// Warns about too many slices. Each slice of each service is an element in the kernel, which examines all of them
-    /// on every move.
+    /// Warns about too many slices. Each slice of each service is an element in the kernel, which
+    /// examines all of them on every move.
     fn size(&self) -> Option<Note> {
         let services = self.services.len() as u32;
         (services * self.slices > MAX_TESTED_SLICES).then(|| Note {
@@ -110,7 +112,8 @@ impl ClusterConfig {
         })
     }
 
-    /// Warns about too many real servers. Every host checks every server of every service and installs rules for it.
+    /// Warns about too many real servers. Every host checks every server of every service and
+    /// installs rules for it.
     fn many_servers(&self) -> Option<Note> {
         let backends = self
             .services
@@ -128,7 +131,8 @@ impl ClusterConfig {
         })
     }
 
-    /// Warns about single-writer databases, recognised by their well-known ports, that could end up with two writers.
+    /// Warns about single-writer databases, recognised by their well-known ports, that could end up
+    /// with two writers.
     fn writers(&self) -> impl Iterator<Item = Note> {
         let writer = |service: &Service| {
             let name = database(service)?;
@@ -147,7 +151,8 @@ impl ClusterConfig {
         self.services.iter().filter_map(writer)
     }
 
-    /// With `all_failed: serve`, a check that passes only on the primary sends clients to a replica once it fails there.
+    /// With `all_failed: serve`, a check that passes only on the primary sends clients to a replica
+    /// once it fails there.
     fn writable_replicas(&self) -> impl Iterator<Item = Note> {
         let at_risk = |service: &&Service| {
             // A connection test cannot tell a primary from a replica.
@@ -219,7 +224,8 @@ impl ClusterConfig {
         })
     }
 
-    /// `killall -0` is a common check in keepalived, but only root may signal the process of another user.
+    /// `killall -0` is a common check in keepalived, but only root may signal the process of
+    /// another user.
     fn unprivileged_signals(&self) -> impl Iterator<Item = Note> {
         let checks = self
             .services
@@ -254,7 +260,8 @@ impl ClusterConfig {
         })
     }
 
-    /// Warns about a router without a health check, which would keep accepting clients after losing its uplink.
+    /// Warns about a router without a health check, which would keep accepting clients after losing
+    /// its uplink.
     fn unchecked_uplink(&self) -> Option<Note> {
         let is_checked = self.service("default").is_some_and(|service| {
             let leader = service.follows.as_ref().and_then(|name| self.service(name));
@@ -274,7 +281,8 @@ impl ClusterConfig {
         })
     }
 
-    /// A server that a hook starts does not run on a standby, so an ordinary check is the wrong advice for it.
+    /// A server that a hook starts does not run on a standby, so an ordinary check is the wrong
+    /// advice for it.
     fn unchecked_active_servers(&self) -> impl Iterator<Item = Note> {
         let is_unchecked = |service: &&Service| {
             !service.ports.is_empty() && service.check.is_empty() && service.backends.is_none()
@@ -295,8 +303,8 @@ impl ClusterConfig {
         })
     }
 
-    /// Returns a single warning that lists all services without a health check. It is omitted for a single-host
-    /// cluster, where a check could not trigger a failover.
+    /// Returns a single warning that lists all services without a health check. It is omitted for a
+    /// single-host cluster, where a check could not trigger a failover.
     fn unchecked(&self) -> Option<Note> {
         let has_check = |service: &Service| {
             !service.check.is_empty()
@@ -309,7 +317,8 @@ impl ClusterConfig {
             .services
             .iter()
             .filter(|service| service.mode != Mode::Off);
-        // Do not warn about an unchecked `default`, because the other services may cover all the ports that matter.
+        // Do not warn about an unchecked `default`, because the other services may cover all the
+        // ports that matter.
         let unchecked = served.filter(|service| {
             !service.ports.is_empty() && !has_check(service) && !has_active_hook(service)
         });

@@ -1,5 +1,5 @@
-//! Prints a config in canonical form, including default and derived values, with keys in the same order as in the
-//! documentation.
+//! Prints a config in canonical form, including default and derived values, with keys in the same
+//! order as in the documentation.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -16,9 +16,9 @@ use crate::model::{
 use crate::read::{ipv4_netmask, print_range};
 
 impl ClusterConfig {
-    /// Formats the config as YAML that round-trips through [`crate::parse`]. Equivalent files produce identical output.
-    /// Hosts compare this text with each other, even across versions, so newer keys are omitted when they have their
-    /// default value.
+    /// Formats the config as YAML that round-trips through [`crate::parse`]. Equivalent files
+    /// produce identical output. Hosts compare this text with each other, even across versions, so
+    /// newer keys are omitted when they have their default value.
     #[must_use]
     pub fn to_yaml(&self) -> String {
         let mut out = Out::default();
@@ -195,7 +195,8 @@ impl Out {
         }
     }
 
-    /// Writes the keys that control which hosts serve a service and how clients are distributed among them.
+    /// Writes the keys that control which hosts serve a service and how clients are distributed
+    /// among them.
     fn distribution(&mut self, service: &Service, affinity: Affinity) {
         self.line(4, "mode", service.mode);
         if !service.hosts.is_empty() {
@@ -404,7 +405,8 @@ fn status_range(range: &RangeInclusive<u16>) -> String {
     }
 }
 
-/// Formats the values of a key that takes one or a list. A single one is not wrapped in a list, to match older versions.
+/// Formats the values of a key that takes one or a list. A single one is not wrapped in a list, to
+/// match older versions.
 fn one_or_more<T>(values: &[T], format: fn(&T) -> String) -> Option<String> {
     match values {
         [] => None,
@@ -523,7 +525,8 @@ fn address(address: IpAddr) -> String {
     }
 }
 
-/// Formats a string, quoting it unless every YAML parser would read the unquoted form as the same string.
+/// Formats a string, quoting it unless every YAML parser would read the unquoted form as the same
+/// string.
 fn text(text: &str) -> String {
     const RESERVED: [&str; 9] = ["null", "true", "false", "yes", "no", "on", "off", "y", "n"];
     let starts = |c: char| c.is_ascii_alphabetic() || c == '/';
@@ -534,8 +537,8 @@ fn text(text: &str) -> String {
     if plain { text.to_owned() } else { quoted(text) }
 }
 
-/// Formats a double-quoted string. Validated strings contain no control characters. All non-ASCII characters are
-/// escaped, because YAML does not allow some of them.
+/// Formats a double-quoted string. Validated strings contain no control characters. All non-ASCII
+/// characters are escaped, because YAML does not allow some of them.
 fn quoted(text: &str) -> String {
     let mut out = String::from("\"");
     for c in text.chars() {

@@ -5,8 +5,8 @@ use std::fmt;
 
 use crate::limits::MAX_PROBLEMS;
 
-/// A position in the file. The line and column are 1-based, and columns count characters. The width is the number of
-/// characters spanned on that line, or 0 if the position refers to the whole file.
+/// A position in the file. The line and column are 1-based, and columns count characters. The width
+/// is the number of characters spanned on that line, or 0 if the position refers to the whole file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Pos {
     pub(crate) line: usize,
@@ -25,8 +25,8 @@ impl Pos {
 
 /// A single error in a config file.
 ///
-/// `Display` prints `FILE:LINE:COL: what; expected …; hint`, followed by the offending line with a marker, so that the
-/// message is self-contained when it appears in a log.
+/// `Display` prints `FILE:LINE:COL: what; expected …; hint`, followed by the offending line with a
+/// marker, so that the message is self-contained when it appears in a log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Problem {
     /// The file's name as given to [`crate::parse`].
@@ -173,7 +173,8 @@ impl Sink {
         self.drafts.is_empty()
     }
 
-    /// Returns the problems in file order. A problem that is repeated through a YAML alias is listed only once.
+    /// Returns the problems in file order. A problem that is repeated through a YAML alias is
+    /// listed only once.
     pub(crate) fn into_problems(self, file: &str, text: &str) -> Problems {
         let mut drafts = self.drafts;
         drafts.sort_by_key(|draft| (draft.at.line, draft.at.column));
@@ -193,7 +194,8 @@ impl Sink {
             });
         }
         if drafts.is_empty() {
-            // This only happens if a reader failed without reporting why. Report that rather than accept the config.
+            // This only happens if a reader failed without reporting why. Report that rather than
+            // accept the config.
             drafts.push(Draft {
                 at: Pos::FILE,
                 what: "the configuration could not be parsed for an unknown reason".to_owned(),
@@ -220,8 +222,9 @@ impl Sink {
 /// Maximum number of characters of a line to show in an excerpt.
 const EXCERPT_WIDTH: usize = 96;
 
-/// Renders the source line with a marker under the position, or an empty string if the line is blank. Long lines are
-/// truncated around the position, and control characters are replaced so that they never reach a terminal.
+/// Renders the source line with a marker under the position, or an empty string if the line is
+/// blank. Long lines are truncated around the position, and control characters are replaced so that
+/// they never reach a terminal.
 fn excerpt(lines: &[&str], at: Pos) -> String {
     let line = lines
         .get(at.line.saturating_sub(1))
@@ -268,7 +271,8 @@ fn is_format(c: char) -> bool {
     matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
 }
 
-/// Formats a value for an error message: truncated, in backticks, and with terminal control characters escaped.
+/// Formats a value for an error message: truncated, in backticks, and with terminal control
+/// characters escaped.
 pub(crate) fn quote_value(text: &str) -> String {
     const MOST: usize = 64;
     let mut short = String::new();

@@ -1,5 +1,5 @@
-//! The keys of each config section. These tables are used to detect unknown, missing and misplaced keys, to check the
-//! ranges of values, and to generate the JSON Schema.
+//! The keys of each config section. These tables are used to detect unknown, missing and misplaced
+//! keys, to check the ranges of values, and to generate the JSON Schema.
 
 mod value;
 
@@ -50,7 +50,8 @@ pub(crate) struct Key {
     pub(crate) name: &'static str,
     pub(crate) required: bool,
     pub(crate) value: Type,
-    /// Description of the valid values, in which `{min}` and `{max}` stand for the limits of `value`.
+    /// Description of the valid values, in which `{min}` and `{max}` stand for the limits of
+    /// `value`.
     pub(crate) description: &'static str,
 }
 

@@ -61,7 +61,8 @@ impl<'n> Slot<'n> {
             .expected(&self.expected)
     }
 
-    /// Reports a value that is valid by itself but conflicts with another, so that listing the valid values would not help.
+    /// Reports a value that is valid by itself but conflicts with another, so that listing the
+    /// valid values would not help.
     pub(crate) fn conflict<'s>(&self, sink: &'s mut Sink, what: impl Display) -> &'s mut Draft {
         sink.report(self.at, format!("{} {what}", self.label))
     }
@@ -178,7 +179,8 @@ impl<'n> Slot<'n> {
         found
     }
 
-    /// Reads a duration that must be a whole number of seconds, which is the unit that the kernel uses.
+    /// Reads a duration that must be a whole number of seconds, which is the unit that the kernel
+    /// uses.
     pub(crate) fn seconds(&self, sink: &mut Sink) -> Option<Duration> {
         let duration = self.duration(sink)?;
         if duration.subsec_nanos() != 0 {
@@ -259,8 +261,8 @@ impl<'n> Slot<'n> {
         Some(address)
     }
 
-    /// Reads a non-empty list and returns its entries as slots labelled "an entry of …". No more than the declared
-    /// number are returned, because callers may compare every pair of entries.
+    /// Reads a non-empty list and returns its entries as slots labelled "an entry of …". No more
+    /// than the declared number are returned, because callers may compare every pair of entries.
     pub(crate) fn list(
         &self,
         entry_expected: &'static str,

@@ -5,7 +5,8 @@ use serde_yaml::granit_parser::{ErrorKind, ScanError};
 use crate::limits::MAX_DEPTH;
 use crate::problem::{Pos, Sink};
 
-/// Reports a syntax error. `unclosed` is the position of any bracket that was still open at that point.
+/// Reports a syntax error. `unclosed` is the position of any bracket that was still open at that
+/// point.
 pub(crate) fn report(error: &ScanError, unclosed: Option<Pos>, text: &str, sink: &mut Sink) {
     let mark = error.marker();
     let at = Pos {
@@ -23,7 +24,8 @@ pub(crate) fn report(error: &ScanError, unclosed: Option<Pos>, text: &str, sink:
     }
 }
 
-/// Suggests where the actual mistake is, because the parser often detects it only a few lines later.
+/// Suggests where the actual mistake is, because the parser often detects it only a few lines
+/// later.
 fn hint(kind: &ErrorKind, at: Pos, unclosed: Option<Pos>, text: &str) -> Option<String> {
     let lines: Vec<&str> = text.lines().take(at.line).collect();
     let (line, before) = lines.split_last()?;

@@ -1,7 +1,7 @@
 //! Converts text to a tree of nodes with positions.
 //!
-//! The parser limits the nesting depth and key length. This module limits the size of the text, and the nodes, bytes
-//! and depth after alias expansion.
+//! The parser limits the nesting depth and key length. This module limits the size of the text, and
+//! the nodes, bytes and depth after alias expansion.
 
 use std::collections::HashMap;
 
@@ -30,8 +30,8 @@ pub(crate) enum Value {
     Mapping(Vec<(Node, Node)>),
 }
 
-/// Parses the first YAML document. Returns `None` if an error prevents building a tree, in which case the error is in
-/// `sink`.
+/// Parses the first YAML document. Returns `None` if an error prevents building a tree, in which
+/// case the error is in `sink`.
 pub(crate) fn build(text: &str, sink: &mut Sink) -> Option<Node> {
     if text.len() > MAX_TEXT_BYTES {
         sink.report(Pos::FILE, format!("the file is {} bytes long", text.len()))
@@ -48,8 +48,8 @@ pub(crate) fn build(text: &str, sink: &mut Sink) -> Option<Node> {
     for event in Parser::new_from_str_with_options(text, options) {
         match event {
             Err(error) => {
-                // Discard earlier errors. The preceding text cannot be trusted either, because a missing quote can
-                // swallow whole sections.
+                // Discard earlier errors. The preceding text cannot be trusted either, because a
+                // missing quote can swallow whole sections.
                 *sink = Sink::default();
                 syntax::report(&error, builder.unclosed(), text, sink);
                 return None;
@@ -113,7 +113,8 @@ impl Builder {
             .map(|open| open.node.at)
     }
 
-    /// Processes one parser event. Returns `None` if parsing must stop, for example because a limit is exceeded.
+    /// Processes one parser event. Returns `None` if parsing must stop, for example because a limit
+    /// is exceeded.
     fn take(&mut self, event: Event<'_>, span: Span, sink: &mut Sink) -> Option<()> {
         let at = position(span);
         if let Event::Scalar(_, _, _, Some(tag))
@@ -188,8 +189,8 @@ impl Builder {
         None
     }
 
-    /// Adds a finished node to its parent. The copy stored for an anchor counts towards the limits too, because
-    /// nested anchors store nested copies.
+    /// Adds a finished node to its parent. The copy stored for an anchor counts towards the limits
+    /// too, because nested anchors store nested copies.
     fn place(&mut self, node: Node, anchor: usize, sink: &mut Sink) -> Option<()> {
         if anchor != 0 {
             let size = Size::of(&node);

@@ -1,4 +1,5 @@
-//! Tests of valid configs: the specification's example, the shipped examples, and YAML syntax variants.
+//! Tests of valid configs: the specification's example, the shipped examples, and YAML syntax
+//! variants.
 
 #![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
@@ -298,8 +299,9 @@ fn printed_form_is_stable_with_all_keys() {
     assert_eq!(accept(text).to_yaml(), text);
 }
 
-/// Hosts compare a digest of this text and do not serve together if it differs. Any change to the output for the same
-/// config, even in whitespace or line order, would split a cluster that runs mixed versions.
+/// Hosts compare a digest of this text and do not serve together if it differs. Any change to the
+/// output for the same config, even in whitespace or line order, would split a cluster that runs
+/// mixed versions.
 #[test]
 fn printed_form_is_stable() {
     let text = include_str!("printed.yaml");
@@ -519,7 +521,8 @@ fn limits_are_inclusive() {
     assert_eq!(accept(&format!("{head}{many}")).hosts.len(), 64);
 }
 
-/// Hosts compare the printed config, so an unused key must not make the output differ between versions.
+/// Hosts compare the printed config, so an unused key must not make the output differ between
+/// versions.
 #[test]
 fn track_is_printed_only_when_not_default() {
     let printed = |line: &str| {

@@ -1,8 +1,9 @@
 //! Golden tests for invalid configs. Each `broken/NNN-name.yaml` must produce exactly the errors in
 //! `broken/NNN-name.txt`.
 //!
-//! Run `ONEMAC_BLESS=1 cargo test -p onemac-config --test integration broken` to update the expected output. Review every change
-//! carefully, because an operator may have to read that message at three in the morning.
+//! Run `ONEMAC_BLESS=1 cargo test -p onemac-config --test integration broken` to update the
+//! expected output. Review every change carefully, because an operator may have to read that
+//! message at three in the morning.
 
 #![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 

@@ -51,7 +51,8 @@ fn with(lines: &str) -> String {
     missing.map(|(_, line)| *line).collect::<String>() + lines
 }
 
-/// An example in the documentation may be a fragment with top-level keys, service keys or real server keys.
+/// An example in the documentation may be a fragment with top-level keys, service keys or real
+/// server keys.
 #[test]
 fn documented_examples_are_valid() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");

@@ -1,5 +1,5 @@
-//! Checks that the JSON Schema agrees with the parser. `properties.rs` also validates randomly generated configs
-//! against it.
+//! Checks that the JSON Schema agrees with the parser. `properties.rs` also validates randomly
+//! generated configs against it.
 
 #![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 
@@ -57,7 +57,8 @@ fn examples_are_valid() {
     }
 }
 
-/// Adding a key makes this test fail until the sample uses it, which ensures that the next test covers the key.
+/// Adding a key makes this test fail until the sample uses it, which ensures that the next test
+/// covers the key.
 #[test]
 fn sample_uses_every_key() {
     let sample = to_json(EVERY_KEY);

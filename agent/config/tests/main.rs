@@ -1,4 +1,5 @@
-//! Tests of reading, validating and printing configurations. They are modules of one executable, which is linked once.
+//! Tests of reading, validating and printing configurations. They are modules of one executable,
+//! which is linked once.
 
 mod accepted;
 mod broken;

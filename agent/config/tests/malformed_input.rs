@@ -53,7 +53,8 @@ fn rejects_duplicated_lines() {
     }
 }
 
-/// Parses the text and asserts that every problem points into the file and is safe to print on a terminal.
+/// Parses the text and asserts that every problem points into the file and is safe to print on a
+/// terminal.
 fn assert_problems_are_well_formed(text: &str) {
     let Err(problems) = parse("f", text) else {
         return;
@@ -83,9 +84,9 @@ fn assert_problems_are_well_formed(text: &str) {
     );
 }
 
-/// Tests inputs that are designed to be expensive. The limits apply to the text size, the number of nodes after alias
-/// expansion and the nesting depth, rather than to time. Without them, each input would take minutes or overflow the
-/// stack.
+/// Tests inputs that are designed to be expensive. The limits apply to the text size, the number of
+/// nodes after alias expansion and the nesting depth, rather than to time. Without them, each input
+/// would take minutes or overflow the stack.
 #[test]
 fn yaml_bombs_hit_resource_limits() {
     let mut bombs: BTreeMap<&str, String> = BTreeMap::new();

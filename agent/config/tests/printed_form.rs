@@ -1,7 +1,7 @@
 //! Keys added after 0.2.0 do not change the printed form of a config that does not use them.
 //!
-//! Hosts compare a digest of the printed form, and the run directory stores it, so any difference would split a cluster during
-//! an upgrade or prevent a rollback.
+//! Hosts compare a digest of the printed form, and the run directory stores it, so any difference
+//! would split a cluster during an upgrade or prevent a rollback.
 
 #![allow(clippy::unwrap_used, reason = "a test may stop at the first surprise")]
 

@@ -41,7 +41,8 @@ fn address() -> impl Strategy<Value = IpAddr> {
     prop_oneof![v4, v6]
 }
 
-/// Generates hosts with unique names and addresses in a single family, and at least one non-zero weight.
+/// Generates hosts with unique names and addresses in a single family, and at least one non-zero
+/// weight.
 fn hosts() -> BoxedStrategy<Vec<Host>> {
     let host = ("[!-~&&[^/:@%\"\\\\*]]{1,15}", 1..=u16::MAX, 0..=100_u8);
     (
@@ -163,7 +164,8 @@ fn extras() -> BoxedStrategy<Extras> {
         .boxed()
 }
 
-/// Returns a valid prefix length for this VIP for about half of the values of `choice`, and `None` for the rest.
+/// Returns a valid prefix length for this VIP for about half of the values of `choice`, and `None`
+/// for the rest.
 fn prefix(vip: IpAddr, choice: u32) -> Option<(IpAddr, u8)> {
     (choice > 256).then_some((vip, if vip.is_ipv4() { 31 } else { 64 }))
 }

@@ -1,8 +1,9 @@
 //! Connection lists exchanged during failover.
 //!
-//! After a host fails, the new owner of a slice asks the other hosts which connections they still have in that slice
-//! ([`crate::node::Action::RequestConnections`]). This module stores the requests and lists received from other hosts.
-//! The caller chooses the connection type: an address and port in production, or a number in a simulator.
+//! After a host fails, the new owner of a slice asks the other hosts which connections they still
+//! have in that slice ([`crate::node::Action::RequestConnections`]). This module stores the
+//! requests and lists received from other hosts. The caller chooses the connection type: an address
+//! and port in production, or a number in a simulator.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -54,7 +55,8 @@ pub struct List<C> {
 pub enum StoreOutcome {
     /// The list was stored. Pass the contained input to the node.
     Stored(Input),
-    /// The list responds to an earlier request and is stale, because its sender has released slices since then.
+    /// The list responds to an earlier request and is stale, because its sender has released slices
+    /// since then.
     Late,
     /// Storing the list would exceed the size limit.
     Full,
@@ -77,8 +79,8 @@ impl<C: Clone> ConnectionLists<C> {
 
     /// Records a peer's request for this host's connections in the given slices.
     ///
-    /// Returns whether a list can be produced, in which case the reply is built from the next conntrack scan. A peer
-    /// that gets no reply repeats its request.
+    /// Returns whether a list can be produced, in which case the reply is built from the next
+    /// conntrack scan. A peer that gets no reply repeats its request.
     pub fn request(
         &mut self,
         node: &Node,
@@ -94,7 +96,8 @@ impl<C: Clone> ConnectionLists<C> {
         listable
     }
 
-    /// Takes all pending requests so that they can be answered from a scan that started at `scanned`.
+    /// Takes all pending requests so that they can be answered from a scan that started at
+    /// `scanned`.
     ///
     /// Returns each requesting host with the stamp of its request and the slices to list.
     pub fn take_requests(&mut self, node: &Node, scanned: Time) -> Vec<(String, Stamp, Claims)> {
@@ -135,8 +138,8 @@ impl<C: Clone> ConnectionLists<C> {
         lists.flat_map(|(_, connections)| connections)
     }
 
-    /// Stores a host's list if it fits within the size limit, and returns whether it did. Otherwise the existing lists
-    /// are left unchanged.
+    /// Stores a host's list if it fits within the size limit, and returns whether it did. Otherwise
+    /// the existing lists are left unchanged.
     fn keep(&mut self, host: &str, list: &List<C>) -> bool {
         let key = |slice: u32| (host.into(), list.service.clone(), slice);
         let replaced: usize = list
@@ -178,7 +181,8 @@ mod tests {
         }
     }
 
-    /// Returns the number of connections that a successor knows about from the lists sent by `host`.
+    /// Returns the number of connections that a successor knows about from the lists sent by
+    /// `host`.
     fn known(lists: &ConnectionLists<usize>, host: &str, slices: &[u32]) -> usize {
         let listed = [(host.into(), slices.iter().copied().collect())].into();
         let successor = [(
@@ -203,8 +207,8 @@ mod tests {
         }
     }
 
-    /// The core relies on stored lists not being evicted: a successor resets all connections in a slice whose list is
-    /// missing.
+    /// The core relies on stored lists not being evicted: a successor resets all connections in a
+    /// slice whose list is missing.
     #[test]
     fn oversized_list_does_not_evict_stored_lists() {
         let mut lists = ConnectionLists::new(10);

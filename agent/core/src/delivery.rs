@@ -1,4 +1,5 @@
-//! Tracks which delivery probes reach a host. These are frames that the hosts send to the VIPs the way a client would.
+//! Tracks which delivery probes reach a host. These are frames that the hosts send to the VIPs the
+//! way a client would.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -49,10 +50,12 @@ impl<T> PerVersion<T> {
 /// Which probes reach a host, and the state of the path that they take.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivery {
-    /// The hosts whose probes do not arrive. The flag is true for each IP version whose probes are missing.
+    /// The hosts whose probes do not arrive. The flag is true for each IP version whose probes are
+    /// missing.
     #[serde(rename = "unseen")]
     pub missing: BTreeMap<String, PerVersion<bool>>,
-    /// The traffic observed for the cluster MAC. It is only examined when some host's probes do not arrive.
+    /// The traffic observed for the cluster MAC. It is only examined when some host's probes do not
+    /// arrive.
     pub arrival: Arrival,
 }
 
@@ -64,7 +67,8 @@ impl Delivery {
             .is_none_or(|unseen| !unseen.get(version))
     }
 
-    /// Returns whether the host cannot serve its clients, assuming that `sender` has a working link.
+    /// Returns whether the host cannot serve its clients, assuming that `sender` has a working
+    /// link.
     pub fn suggests_failure(&self, sender: &str) -> bool {
         match self.arrival {
             Arrival::Dropped => true,
@@ -86,7 +90,7 @@ pub enum Arrival {
     Clients,
     /// Probes arrive, but this host drops them before they reach the firewall's input rules.
     Dropped,
-    /// The firewall's input rules drop the probes. The rule may match only the probe port and still let clients
-    /// through.
+    /// The firewall's input rules drop the probes. The rule may match only the probe port and still
+    /// let clients through.
     Filtered,
 }

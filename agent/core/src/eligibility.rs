@@ -17,7 +17,8 @@ impl View {
 }
 
 impl Cluster {
-    /// Returns the other services that run on the same hosts as `service`: its leader and the leader's followers.
+    /// Returns the other services that run on the same hosts as `service`: its leader and the
+    /// leader's followers.
     pub fn linked_services<'a>(
         &'a self,
         service: &'a Service,
@@ -39,7 +40,8 @@ impl Service {
         let candidate = |host: &String| {
             let eligible = !ineligible.contains_key(host);
             let weight = match leader.mode {
-                // A single host owns every slice regardless of its weight, so the home table is not needed.
+                // A single host owns every slice regardless of its weight, so the home table is not
+                // needed.
                 Mode::Single { .. } => eligible.then_some(1)?,
                 _ => leader.weight(cluster, members, host)?,
             };
@@ -60,8 +62,8 @@ impl Service {
         ownership::table(&cluster.name, &leader.name, &hosts, cluster.slices)
     }
 
-    /// Returns the configured hosts that get no slices of this service in a view with the given members, along with the
-    /// reason for each.
+    /// Returns the configured hosts that get no slices of this service in a view with the given
+    /// members, along with the reason for each.
     pub fn ineligible(
         &self,
         cluster: &Cluster,
@@ -142,8 +144,8 @@ impl Service {
         leader.mode != Mode::Off && leader.weight(cluster, &BTreeMap::new(), host).is_some()
     }
 
-    /// Returns the service whose mode, hosts and scores apply: the service that this one follows, or else this service
-    /// itself.
+    /// Returns the service whose mode, hosts and scores apply: the service that this one follows,
+    /// or else this service itself.
     fn leader<'a>(&'a self, cluster: &'a Cluster) -> &'a Service {
         match &self.mode {
             Mode::Follows(leader) => cluster.service(leader).unwrap_or(self),
@@ -151,8 +153,8 @@ impl Service {
         }
     }
 
-    /// Returns the reason why a host cannot serve this service regardless of the state of the other hosts, if there is
-    /// one.
+    /// Returns the reason why a host cannot serve this service regardless of the state of the other
+    /// hosts, if there is one.
     fn unconditional_exclusion(
         &self,
         leader: &Service,
@@ -174,8 +176,8 @@ impl Service {
 
     /// Returns a host's weight for this service, or `None` if the host may not serve it.
     ///
-    /// A host weight of 0 overrides all per-service weights, so an operator can move all traffic off a host by setting
-    /// its weight to 0.
+    /// A host weight of 0 overrides all per-service weights, so an operator can move all traffic
+    /// off a host by setting its weight to 0.
     fn weight(
         &self,
         cluster: &Cluster,

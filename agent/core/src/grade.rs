@@ -1,10 +1,12 @@
-//! The grade that a host gives its own connectivity. Hosts compare their grades to decide which of them yields.
+//! The grade that a host gives its own connectivity. Hosts compare their grades to decide which of
+//! them yields.
 
 use serde::{Deserialize, Serialize};
 
 use crate::delivery::{IpVersion, PerVersion};
 
-/// Whether a machine outside the cluster answers a host's probes. `None` means that this is unknown.
+/// Whether a machine outside the cluster answers a host's probes. `None` means that this is
+/// unknown.
 pub type Answered = PerVersion<Option<bool>>;
 
 /// The state of a host's own router probes.
@@ -23,9 +25,11 @@ pub struct ProbeState {
 pub struct Grade {
     /// The result of the host's router probes.
     pub probes: Answered,
-    /// Whether the host has had repeated faults, and gets slices only if no other host can serve them.
+    /// Whether the host has had repeated faults, and gets slices only if no other host can serve
+    /// them.
     pub is_held_down: bool,
-    /// Whether the host can serve the clients of one IP version although it reports a delivery failure.
+    /// Whether the host can serve the clients of one IP version although it reports a delivery
+    /// failure.
     pub serves_some_clients: bool,
 }
 

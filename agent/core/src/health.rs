@@ -1,11 +1,13 @@
 //! Tracks the health of one service on this host, based on its health check results.
 //!
-//! A service becomes healthy after `rise` consecutive successes and unhealthy after `fall` consecutive failures. At
-//! startup the first success is enough, so that a starting cluster does not distribute its slices twice.
+//! A service becomes healthy after `rise` consecutive successes and unhealthy after `fall`
+//! consecutive failures. At startup the first success is enough, so that a starting cluster does
+//! not distribute its slices twice.
 //!
-//! Every state change moves slices, so a service that fails again soon after recovering is held down for a while. The
-//! hold-down time doubles with each such failure and shrinks again once the service has stayed healthy. A service whose
-//! checks stop reporting results is considered unhealthy.
+//! Every state change moves slices, so a service that fails again soon after recovering is held
+//! down for a while. The hold-down time doubles with each such failure and shrinks again once the
+//! service has stayed healthy. A service whose checks stop reporting results is considered
+//! unhealthy.
 
 use core::time::Duration;
 
@@ -13,15 +15,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::time::Time;
 
-/// Maximum hold-down time. This bounds how long an operator has to wait after repairing a flapping service.
+/// Maximum hold-down time. This bounds how long an operator has to wait after repairing a flapping
+/// service.
 pub const MAX_HOLD_DOWN: Duration = Duration::from_secs(300);
 
-/// A failure within this time of a recovery counts as flapping, unless the current hold-down time implies a longer
-/// window. A cluster can sustain one move per minute indefinitely.
+/// A failure within this time of a recovery counts as flapping, unless the current hold-down time
+/// implies a longer window. A cluster can sustain one move per minute indefinitely.
 const FLAP_WINDOW: Duration = Duration::from_secs(60);
 
-/// How long a check may be overdue before the missing result counts as a failure. A machine that starves its checks for
-/// this long is starving its services too.
+/// How long a check may be overdue before the missing result counts as a failure. A machine that
+/// starves its checks for this long is starving its services too.
 const CHECK_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Health check thresholds for a service, taken from the config.
@@ -67,8 +70,8 @@ pub enum Change {
     BecameUnhealthy,
 }
 
-/// The health of one service. It can be saved and then restored by the next agent, provided that it uses the same
-/// clock.
+/// The health of one service. It can be saved and then restored by the next agent, provided that it
+/// uses the same clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Health {
     rules: Rules,
@@ -81,8 +84,8 @@ pub struct Health {
     last_ok: bool,
     /// Number of consecutive checks with the same result as the last one.
     run: u8,
-    /// Flap counter. It is incremented by each failure soon after a recovery and decremented for each long healthy
-    /// period.
+    /// Flap counter. It is incremented by each failure soon after a recovery and decremented for
+    /// each long healthy period.
     strikes: u8,
     /// End of the hold-down period. The service cannot become healthy before this time.
     held_until: Option<Time>,
@@ -113,8 +116,8 @@ impl Health {
         }
     }
 
-    /// Applies new rules after an agent restart or a reload. Earlier results do not count towards the next transition,
-    /// because the check may have changed.
+    /// Applies new rules after an agent restart or a reload. Earlier results do not count towards
+    /// the next transition, because the check may have changed.
     #[must_use]
     pub fn resume_with(self, rules: Rules, now: Time) -> Self {
         Health {
@@ -157,15 +160,16 @@ impl Health {
             && self.held_until.is_some_and(|end| now < end)
     }
 
-    /// Ends the hold-down early if nothing else keeps the service unhealthy. Earlier failures still count towards the
-    /// next hold-down time.
+    /// Ends the hold-down early if nothing else keeps the service unhealthy. Earlier failures still
+    /// count towards the next hold-down time.
     pub fn end_hold_down(&mut self, now: Time) {
         if self.is_held_down(now) {
             self.held_until = Some(now);
         }
     }
 
-    /// Makes the service healthy without a check result. Earlier failures still count towards the next hold-down time.
+    /// Makes the service healthy without a check result. Earlier failures still count towards the
+    /// next hold-down time.
     pub fn assume_healthy(&mut self, now: Time) {
         *self = Health {
             strikes: self.strikes,
@@ -210,8 +214,8 @@ impl Health {
         if self.state != State::Unhealthy && self.has_enough(false) {
             return Some(self.fall(now));
         }
-        // Report one transition at a time. If a timeout has just made the service unhealthy, it can only recover on a
-        // later result.
+        // Report one transition at a time. If a timeout has just made the service unhealthy, it can
+        // only recover on a later result.
         silent.or_else(|| self.rise_if_due(now))
     }
 
@@ -263,8 +267,9 @@ impl Health {
         }
     }
 
-    /// Returns the hold-down time for the current number of strikes. It is zero without strikes, twice the service's
-    /// recovery time for the first strike, and doubles with each further strike.
+    /// Returns the hold-down time for the current number of strikes. It is zero without strikes,
+    /// twice the service's recovery time for the first strike, and doubles with each further
+    /// strike.
     fn hold_down_time(&self) -> Duration {
         let Some(doublings) = self.strikes.checked_sub(1) else {
             return Duration::ZERO;
@@ -280,8 +285,8 @@ impl Health {
 
     /// Returns the window after a recovery in which a failure counts as a strike.
     ///
-    /// It includes the `fall` check intervals that are needed to detect a failure. A service that was held down for a
-    /// long time must also stay healthy for longer.
+    /// It includes the `fall` check intervals that are needed to detect a failure. A service that
+    /// was held down for a long time must also stay healthy for longer.
     fn flap_window(&self) -> Duration {
         let seen = self
             .rules

@@ -1,13 +1,15 @@
 //! The decision logic of onemac, free of I/O.
 //!
-//! This crate determines the owner of each slice ([`ownership`]), which hosts may serve a [`service`], the service's
-//! [`health`] on each host, the [`view`] that the hosts agree on, the [`report`]s that they exchange, and when a kernel
-//! may accept a flow ([`node`]). Everything that a test needs to control is passed in as an argument: the time,
-//! incoming reports and responses from the kernel. The crate is `no_std`, so the compiler rules out clocks, sockets,
-//! files and threads.
+//! This crate determines the owner of each slice ([`ownership`]), which hosts may serve a
+//! [`service`], the service's [`health`] on each host, the [`view`] that the hosts agree on, the
+//! [`report`]s that they exchange, and when a kernel may accept a flow ([`node`]). Everything that
+//! a test needs to control is passed in as an argument: the time, incoming reports and responses
+//! from the kernel. The crate is `no_std`, so the compiler rules out clocks, sockets, files and
+//! threads.
 //!
-//! A daemon passes inputs to [`node::Node::handle`], executes the actions returned by [`node::Node::poll_action`], and
-//! sleeps until [`node::Node::next_deadline`]. A simulator does the same with simulated clocks.
+//! A daemon passes inputs to [`node::Node::handle`], executes the actions returned by
+//! [`node::Node::poll_action`], and sleeps until [`node::Node::next_deadline`]. A simulator does
+//! the same with simulated clocks.
 #![no_std]
 #![forbid(unsafe_code)]
 

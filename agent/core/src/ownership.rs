@@ -1,13 +1,13 @@
 //! Assigns slices to hosts using balanced rendezvous hashing with a home table.
 //!
-//! The assignment is a pure function of the cluster name, the service, the configured hosts and their weights, and
-//! which hosts are currently eligible. It is specified separately in `docs/internals/ownership.md`, with test vectors
-//! from an independent script. In short:
+//! The assignment is a pure function of the cluster name, the service, the configured hosts and
+//! their weights, and which hosts are currently eligible. It is specified separately in
+//! `docs/internals/ownership.md`, with test vectors from an independent script. In short:
 //!
 //! 1. Every (slice, host) pair has a BLAKE3 score.
 //! 2. The *home* table gives each configured host its quota of slices, highest scores first.
-//! 3. Eligible hosts keep their home slices. The slices of the other hosts are distributed, again by score, among the
-//!    eligible hosts that are below their quota.
+//! 3. Eligible hosts keep their home slices. The slices of the other hosts are distributed, again
+//!    by score, among the eligible hosts that are below their quota.
 //!
 //! Because of step 3, the first failure in a complete cluster moves only the failed host's slices.
 
@@ -51,16 +51,19 @@ impl Table {
 /// A configured host, as input to the ownership calculation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// The host's share relative to the other hosts, in the range 0..=100. A host with weight 0 owns no slices.
+    /// The host's share relative to the other hosts, in the range 0..=100. A host with weight 0
+    /// owns no slices.
     pub weight: u8,
-    /// Whether the host may currently own slices, meaning that it is alive, serving and healthy for this service.
+    /// Whether the host may currently own slices, meaning that it is alive, serving and healthy for
+    /// this service.
     pub eligible: bool,
 }
 
 /// Computes the table for one service.
 ///
-/// `hosts` contains every configured host, and `slices` is the number of slices. The cost is one BLAKE3 stream of `8 *
-/// slices` bytes per host, plus sorting the (slice, host) pairs that are considered for assignment.
+/// `hosts` contains every configured host, and `slices` is the number of slices. The cost is one
+/// BLAKE3 stream of `8 * slices` bytes per host, plus sorting the (slice, host) pairs that are
+/// considered for assignment.
 pub fn table(
     cluster: &str,
     service: &str,
@@ -117,11 +120,11 @@ fn refill(home: &[u16], scores: &[Vec<u64>], weights: &[u64], slices: u32) -> Ve
     owners
 }
 
-/// Assigns every unowned slice to a host with remaining quota, taking (slice, host) pairs in descending order of score.
-/// Ties are broken by host name and then by slice.
+/// Assigns every unowned slice to a host with remaining quota, taking (slice, host) pairs in
+/// descending order of score. Ties are broken by host name and then by slice.
 ///
-/// Scores are uniformly distributed, so the pairs are processed in score bands of about four pairs per slice. Most
-/// slices get an owner in the top band, and the pairs below it never need sorting.
+/// Scores are uniformly distributed, so the pairs are processed in score bands of about four pairs
+/// per slice. Most slices get an owner in the top band, and the pairs below it never need sorting.
 fn assign_unowned(owners: &mut [u16], scores: &[Vec<u64>], mut quotas: Vec<u64>) {
     let mut free: Vec<usize> = (0..owners.len()).collect();
     let mut pairs: Vec<(u64, u16, u32)> = Vec::new();
@@ -157,10 +160,11 @@ fn assign_unowned(owners: &mut [u16], scores: &[Vec<u64>], mut quotas: Vec<u64>)
     }
 }
 
-/// Returns each host's quota of slices: its exact share rounded down, or rounded up while there are slices left over.
+/// Returns each host's quota of slices: its exact share rounded down, or rounded up while there are
+/// slices left over.
 ///
-/// Hosts whose home slices (`held`) exceed their rounded-down share are rounded up first, so that rounding moves no
-/// slices. The rest are ordered by largest remainder and then by name.
+/// Hosts whose home slices (`held`) exceed their rounded-down share are rounded up first, so that
+/// rounding moves no slices. The rest are ordered by largest remainder and then by name.
 fn quotas(weights: &[u64], held: &[u64], slices: u32) -> Vec<u64> {
     let total: u64 = weights.iter().sum();
     if total == 0 {
@@ -181,7 +185,8 @@ fn quotas(weights: &[u64], held: &[u64], slices: u32) -> Vec<u64> {
     quotas
 }
 
-/// Returns a host's score for each slice, by splitting a BLAKE3 stream into little-endian 64-bit integers.
+/// Returns a host's score for each slice, by splitting a BLAKE3 stream into little-endian 64-bit
+/// integers.
 fn scores(cluster: &str, service: &str, host: &str, slices: u32) -> Vec<u64> {
     let mut hasher = blake3::Hasher::new();
     hasher.update(CONTEXT);

@@ -1,5 +1,5 @@
-//! Results of the probes that a host sends on the service network, acting as a client. They are shared with the other
-//! hosts.
+//! Results of the probes that a host sends on the service network, acting as a client. They are
+//! shared with the other hosts.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -15,12 +15,12 @@ pub struct ProbeResults {
     /// A foreign host that replies to probes for a VIP, if one was detected.
     #[serde(rename = "stranger")]
     pub foreign_host: Option<ForeignHost>,
-    /// Hosts whose ARP or neighbour discovery replies do not reach this host. The flag is true for each IP version with
-    /// no replies.
+    /// Hosts whose ARP or neighbour discovery replies do not reach this host. The flag is true for
+    /// each IP version with no replies.
     #[serde(rename = "mute")]
     pub cannot_send: BTreeMap<String, PerVersion<bool>>,
-    /// Whether each next hop on the service network replies to this host, keyed by address. Includes only next hops
-    /// that have replied at least once.
+    /// Whether each next hop on the service network replies to this host, keyed by address.
+    /// Includes only next hops that have replied at least once.
     pub routers: BTreeMap<String, bool>,
     /// Faults on this host that affect clients. They are shown to operators on every host.
     pub faults: Vec<Fault>,

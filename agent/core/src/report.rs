@@ -1,7 +1,7 @@
 //! The report in which a host describes its state to its peers.
 //!
-//! The view and the claims are sent together, so that no host sees a new view with old claims. Each report is
-//! self-contained and replaces all earlier ones, so losing a report only causes a delay.
+//! The view and the claims are sent together, so that no host sees a new view with old claims. Each
+//! report is self-contained and replaces all earlier ones, so losing a report only causes a delay.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -28,7 +28,8 @@ pub enum HostState {
     Joining,
     /// The host owns its share of the slices.
     Serving,
-    /// The operator has drained all services. The host remains a member and keeps its established connections.
+    /// The operator has drained all services. The host remains a member and keeps its established
+    /// connections.
     Draining,
     /// The host is handing over its slices in order to leave.
     Leaving,
@@ -57,7 +58,8 @@ pub struct Stamp {
     pub seq: u64,
 }
 
-/// The maximum incarnation number. No clock produces a larger value, and it leaves room to add to it without overflow.
+/// The maximum incarnation number. No clock produces a larger value, and it leaves room to add to
+/// it without overflow.
 pub const INCARNATION_MAX: u64 = (1 << 62) - 1;
 
 impl Stamp {
@@ -67,8 +69,8 @@ impl Stamp {
     }
 }
 
-/// The slices that a kernel may currently be accepting, keyed by service. While a change is in progress, this is a
-/// superset of the kernel's state and never a subset.
+/// The slices that a kernel may currently be accepting, keyed by service. While a change is in
+/// progress, this is a superset of the kernel's state and never a subset.
 pub type Claims = BTreeMap<String, SliceSet>;
 
 /// Returns the slices of one service, or an empty set if `claims` has none.
@@ -90,7 +92,8 @@ pub(crate) fn merge_claims(claims: &mut Claims, more: &Claims) {
 /// Maximum length in bytes of a health check failure reason in a report.
 pub const MAX_REASON_LEN: usize = 64;
 
-/// Starts the remark at the end of a reason that lists further failed endpoints. A report leaves it out if it does not fit.
+/// Starts the remark at the end of a reason that lists further failed endpoints. A report leaves it
+/// out if it does not fit.
 pub const OTHER_FAILURES: &str = " (it also fails ";
 
 /// The state that a host publishes to its peers.
@@ -109,25 +112,29 @@ pub struct Report {
     pub state: HostState,
     /// The host's weight, in the range 0..=100.
     pub weight: u8,
-    /// Whether the host promises to declare no peer down without notice, so that leases need not wait for its acknowledgements.
+    /// Whether the host promises to declare no peer down without notice, so that leases need not
+    /// wait for its acknowledgements.
     ///
-    /// A joining host that sets this is out of the view, and has yet to start its listening period. A serving host keeps its slices.
+    /// A joining host that sets this is out of the view, and has yet to start its listening period.
+    /// A serving host keeps its slices.
     #[serde(rename = "deaf")]
     pub isolated: bool,
-    /// Whether the host is joining and only has to finish listening before it serves, or may soon take over without a
-    /// majority.
+    /// Whether the host is joining and only has to finish listening before it serves, or may soon
+    /// take over without a majority.
     pub candidate: bool,
-    /// The host's view. This is `None` before its first view, and while it hears from a host outside the view that may
-    /// hold slices.
+    /// The host's view. This is `None` before its first view, and while it hears from a host
+    /// outside the view that may hold slices.
     pub view: Option<ViewId>,
     /// The services that the operator has drained on the host.
     pub drained: BTreeSet<String>,
-    /// The services whose health check is failing, each with a reason of at most [`MAX_REASON_LEN`] bytes.
+    /// The services whose health check is failing, each with a reason of at most [`MAX_REASON_LEN`]
+    /// bytes.
     #[serde(rename = "ill")]
     pub health_failures: BTreeMap<String, Unhealthy>,
     /// The `mode: single` services without `preempt` that the host holds.
     pub holds: BTreeSet<String>,
-    /// Whether client traffic reaches other hosts but not this one, in which case it releases its slices.
+    /// Whether client traffic reaches other hosts but not this one, in which case it releases its
+    /// slices.
     #[serde(rename = "blind")]
     pub no_delivery: bool,
     /// The delivery probes that reach the host.
@@ -139,13 +146,15 @@ pub struct Report {
     pub claims: Claims,
     /// Slices that the host's kernel may be relaying, keyed by the receiving host.
     pub relayed: BTreeMap<String, Claims>,
-    /// Slices that the host's kernel is known to accept when they are relayed to it, but not otherwise.
+    /// Slices that the host's kernel is known to accept when they are relayed to it, but not
+    /// otherwise.
     pub ready: Claims,
     /// Slices that the host does not accept but in which it may still have connections.
     pub moving: Claims,
     /// The connections that the host has found in the `moving` slices.
     pub left: RemainingConnections,
-    /// The latest report received from each host. This proves what the sender knew when it sent this report.
+    /// The latest report received from each host. This proves what the sender knew when it sent
+    /// this report.
     pub heard: BTreeMap<String, Stamp>,
 }
 
@@ -185,11 +194,12 @@ impl Report {
 /// The protocol version that this binary implements.
 pub const PROTOCOL_VERSION: u8 = 11;
 
-/// A fault that affects clients. Only operators see it, so the core does not decode it. Each is encoded separately, so that one from
-/// a later release does not hide the others.
+/// A fault that affects clients. Only operators see it, so the core does not decode it. Each is
+/// encoded separately, so that one from a later release does not hide the others.
 pub type EncodedFault = Vec<u8>;
 
-/// The part of a report that describes the host itself, rather than its slices. It rarely changes, and is passed in only when it does.
+/// The part of a report that describes the host itself, rather than its slices. It rarely changes,
+/// and is passed in only when it does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Details {
     /// The host's protocol version, which determines its [capabilities](crate::compat::Capability).
@@ -224,8 +234,8 @@ impl Details {
 
 /// A report as stored by its receiver.
 ///
-/// Most reports from a host differ only in their stamps. In that case only the stamps here are new, and `report` is
-/// shared with the previous one.
+/// Most reports from a host differ only in their stamps. In that case only the stamps here are new,
+/// and `report` is shared with the previous one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReceivedReport {
     /// The contents of the report. Its stamps may be those of an earlier report.

@@ -13,12 +13,14 @@ pub enum Mode {
     Shared,
     /// The most preferred host that can serve the service owns all slices.
     Single {
-        /// Whether a more preferred host takes the service back from the current holder when it returns.
+        /// Whether a more preferred host takes the service back from the current holder when it
+        /// returns.
         preempt: bool,
     },
     /// No host owns a slice.
     Off,
-    /// Distributed in the same way as the named service, so that a client reaches the same host for both.
+    /// Distributed in the same way as the named service, so that a client reaches the same host for
+    /// both.
     Follows(String),
 }
 
@@ -27,8 +29,9 @@ pub enum Mode {
 pub struct Service {
     /// Name of the service.
     pub name: String,
-    /// The hosts that may serve the service, most preferred first, each with its weight for this service. A weight of
-    /// `None` means the host's own weight. An empty list means all configured hosts, ordered by name.
+    /// The hosts that may serve the service, most preferred first, each with its weight for this
+    /// service. A weight of `None` means the host's own weight. An empty list means all configured
+    /// hosts, ordered by name.
     pub hosts: Vec<(String, Option<u8>)>,
     /// How the service is distributed across its hosts.
     pub mode: Mode,
@@ -47,14 +50,16 @@ impl Service {
         }
     }
 
-    /// Returns whether the service is enabled and the config allows the configured host `host` to serve it.
+    /// Returns whether the service is enabled and the config allows the configured host `host` to
+    /// serve it.
     pub(crate) fn is_assigned_to(&self, host: &str) -> bool {
         self.mode != Mode::Off
             && (self.hosts.is_empty() || self.hosts.iter().any(|(name, _)| name == host))
     }
 }
 
-/// The reason why a host owns no slices of a service. If several apply, the first in this order is reported.
+/// The reason why a host owns no slices of a service. If several apply, the first in this order is
+/// reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ineligible {
@@ -78,7 +83,8 @@ pub enum Ineligible {
     Unhealthy,
     /// The host could serve, but another one holds the service (`mode: single`).
     Standby,
-    /// The host could serve, but a linked service that runs on the same hosts is unhealthy or drained on it.
+    /// The host could serve, but a linked service that runs on the same hosts is unhealthy or
+    /// drained on it.
     #[serde(rename = "companion")]
     LinkedService,
     /// The host has had repeated faults, and another one can serve.

@@ -1,6 +1,8 @@
-//! Describes how the kernel treats each slice. While slices move, there are more states than just owned and not owned.
+//! Describes how the kernel treats each slice. While slices move, there are more states than just
+//! owned and not owned.
 //!
-//! The table shows a planned move of a slice from host A to host B, in which no packet is lost or served twice:
+//! The table shows a planned move of a slice from host A to host B, in which no packet is lost or
+//! served twice:
 //!
 //! | Step | A's kernel | B's kernel | Triggered by |
 //! |---|---|---|---|
@@ -12,8 +14,8 @@
 //! | 5 | moving, until no connection is left | *shared*: accepts, silently drops unknown connections | A's `relayed` |
 //! | 6 | drops | accepts, and resets connections that no host knows | A's `moving` |
 //!
-//! At any moment, exactly one host decides what happens to a flooded packet: A up to step 2, and B from step 3 onwards.
-//! During step 2, A's decision is to let B serve the packet.
+//! At any moment, exactly one host decides what happens to a flooded packet: A up to step 2, and B
+//! from step 3 onwards. During step 2, A's decision is to let B serve the packet.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -24,23 +26,24 @@ use serde::{Deserialize, Serialize};
 use crate::report::{Claims, merge_claims};
 use crate::slices::SliceSet;
 
-/// How the kernel treats the slices of one service. Packets for slices that are in none of the sets are dropped.
+/// How the kernel treats the slices of one service. Packets for slices that are in none of the sets
+/// are dropped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceSlices {
     /// Slices in which new flows are accepted.
     pub accepted: SliceSet,
     /// The subset of `accepted` in which an unknown connection may belong to another host.
     pub shared: SliceSet,
-    /// The subset of `shared` for which other hosts have listed their connections. All other unknown connections are
-    /// reset.
+    /// The subset of `shared` for which other hosts have listed their connections. All other
+    /// unknown connections are reset.
     #[serde(rename = "heir")]
     pub successor: SliceSet,
     /// The hosts that provided those lists, and the slices that each one listed.
     pub listed: BTreeMap<String, SliceSet>,
     /// The subset of `accepted` that the previous owner is still relaying to this host.
     pub taking: SliceSet,
-    /// Slices being relayed, keyed by their new owner. Packets that may start a flow are relayed to that host, and
-    /// local connections are accepted.
+    /// Slices being relayed, keyed by their new owner. Packets that may start a flow are relayed to
+    /// that host, and local connections are accepted.
     pub relaying: BTreeMap<String, SliceSet>,
     /// Slices in which local connections and packets relayed by another host are accepted.
     pub incoming: SliceSet,
@@ -60,7 +63,8 @@ pub enum SliceState<'a> {
     Own,
     /// Packets are accepted, but those of unknown connections are silently dropped.
     Shared,
-    /// Packets are accepted, but those of connections known to belong to another host are silently dropped.
+    /// Packets are accepted, but those of connections known to belong to another host are silently
+    /// dropped.
     Successor,
     /// Like `Shared`, but duplicate packets are also dropped.
     Taking,
@@ -104,8 +108,8 @@ impl ServiceSlices {
             .fold(SliceSet::new(), |all, slices| all.union(slices))
     }
 
-    /// Returns the slices that may have local connections even though the kernel does not accept new flows in them
-    /// directly.
+    /// Returns the slices that may have local connections even though the kernel does not accept
+    /// new flows in them directly.
     pub fn connection_only_slices(&self) -> SliceSet {
         self.moving
             .union(&self.all_relaying())
@@ -113,7 +117,8 @@ impl ServiceSlices {
             .difference(&self.accepted)
     }
 
-    /// Returns the union of two states, which is an upper bound while it is unknown which of them the kernel has.
+    /// Returns the union of two states, which is an upper bound while it is unknown which of them
+    /// the kernel has.
     pub fn union(&self, other: &ServiceSlices) -> ServiceSlices {
         ServiceSlices {
             accepted: self.accepted.union(&other.accepted),
@@ -130,13 +135,14 @@ impl ServiceSlices {
 
 /// Transfers slice states to the services that take over their traffic under a new config.
 ///
-/// The hosts cannot agree until all of them have the new config. Until then, each host must accept the same packets as
-/// before, and no connection may be lost.
+/// The hosts cannot agree until all of them have the new config. Until then, each host must accept
+/// the same packets as before, and no connection may be lost.
 ///
-/// A new service whose traffic comes from exactly one other service starts as a copy of that service on every host. Any
-/// other service starts with only its own connections and those of its sources. It accepts nothing new until the hosts
-/// agree, because a host that has not switched yet still classifies some of its traffic using other slices. A service
-/// whose connections are not tracked (`followed`) starts empty.
+/// A new service whose traffic comes from exactly one other service starts as a copy of that
+/// service on every host. Any other service starts with only its own connections and those of its
+/// sources. It accepts nothing new until the hosts agree, because a host that has not switched yet
+/// still classifies some of its traffic using other slices. A service whose connections are not
+/// tracked (`followed`) starts empty.
 pub fn inherit(
     states: &mut SliceStates,
     sources: &BTreeMap<String, BTreeSet<String>>,

@@ -7,12 +7,13 @@ use serde::{Deserialize, Serialize};
 
 /// A compact set of slice numbers, in which 4,096 slices take 512 bytes.
 ///
-/// It is serialised as the bitmap or as the gaps between its members, whichever is shorter. For example, 128 out of
-/// 4,096 slices take 130 bytes.
+/// It is serialised as the bitmap or as the gaps between its members, whichever is shorter. For
+/// example, 128 out of 4,096 slices take 130 bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "Vec<u8>", try_from = "Vec<u8>")]
 pub struct SliceSet {
-    /// Slice `s` is bit `s % 8` of byte `s / 8`. Trailing zero bytes are trimmed so that equal sets compare equal.
+    /// Slice `s` is bit `s % 8` of byte `s / 8`. Trailing zero bytes are trimmed so that equal sets
+    /// compare equal.
     bits: Vec<u8>,
 }
 
@@ -118,8 +119,8 @@ impl From<SliceSet> for Vec<u8> {
         let mut gaps = vec![GAPS];
         let mut next = 0;
         for slice in set.iter() {
-            // Encode as a varint, as in Protocol Buffers: seven bits per byte, least significant first, with the top
-            // bit marking continuation.
+            // Encode as a varint, as in Protocol Buffers: seven bits per byte, least significant
+            // first, with the top bit marking continuation.
             let mut gap = slice - next;
             while gap >= 0x80 {
                 gaps.push(gap as u8 | 0x80);

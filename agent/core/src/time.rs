@@ -1,4 +1,5 @@
-//! Timestamps and protocol timing. The core never reads a clock, so the caller passes in the current time.
+//! Timestamps and protocol timing. The core never reads a clock, so the caller passes in the
+//! current time.
 
 use core::ops::{Add, Sub};
 use core::time::Duration;
@@ -7,8 +8,9 @@ use serde::{Deserialize, Serialize};
 
 /// An instant on one host's monotonic clock, in nanoseconds since an origin chosen by the caller.
 ///
-/// The daemon uses `CLOCK_BOOTTIME`, which keeps running during suspend, so that a host notices that it was suspended.
-/// Instants from different hosts are not comparable and are never sent over the network.
+/// The daemon uses `CLOCK_BOOTTIME`, which keeps running during suspend, so that a host notices
+/// that it was suspended. Instants from different hosts are not comparable and are never sent over
+/// the network.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -58,32 +60,35 @@ pub struct Timing {
 impl Timing {
     /// Returns how long a peer waits beyond the lease before it declares a silent host down.
     ///
-    /// The fixed 20 ms covers the granularity of the kernel's timers and the clock reads around them. A set element can
-    /// outlive its timeout by one jiffy, which is 10 ms at HZ=100. One sixteenth of the lease covers clocks whose rates
-    /// differ by up to 6 %, two orders of magnitude more than NTP's maximum slew of 500 ppm.
+    /// The fixed 20 ms covers the granularity of the kernel's timers and the clock reads around
+    /// them. A set element can outlive its timeout by one jiffy, which is 10 ms at HZ=100. One
+    /// sixteenth of the lease covers clocks whose rates differ by up to 6 %, two orders of
+    /// magnitude more than NTP's maximum slew of 500 ppm.
     pub fn margin(&self) -> Duration {
         Duration::from_millis(20) + self.lease / 16
     }
 
-    /// Returns how long a host must be silent before it is declared down, which is the lease plus the margin.
+    /// Returns how long a host must be silent before it is declared down, which is the lease plus
+    /// the margin.
     pub fn expiry(&self) -> Duration {
         self.lease + self.margin()
     }
 
-    /// Returns how long a peer must be silent before it is presumed down or unreachable and stops limiting our lease. A
-    /// host that receives nothing at all for this long is isolated.
+    /// Returns how long a peer must be silent before it is presumed down or unreachable and stops
+    /// limiting our lease. A host that receives nothing at all for this long is isolated.
     ///
-    /// This is long enough to tolerate two consecutive lost messages with a lease of five heartbeats, and short enough
-    /// that our lease, or those of our peers, can still be renewed.
+    /// This is long enough to tolerate two consecutive lost messages with a lease of five
+    /// heartbeats, and short enough that our lease, or those of our peers, can still be renewed.
     pub fn silence_timeout(&self) -> Duration {
         self.lease / 2
     }
 
-    /// Returns how long a host may receive nothing from outside the cluster, while a peer is silent, before it stops serving. That
-    /// peer may be running and waiting for its slices or, if it is joining, for its vote.
+    /// Returns how long a host may receive nothing from outside the cluster, while a peer is
+    /// silent, before it stops serving. That peer may be running and waiting for its slices or, if
+    /// it is joining, for its vote.
     ///
-    /// The timeout is long because the network may simply be idle, in which case the first client has to wait while
-    /// this host rejoins.
+    /// The timeout is long because the network may simply be idle, in which case the first client
+    /// has to wait while this host rejoins.
     pub fn isolation_timeout(&self) -> Duration {
         (self.expiry() * 12).max(Duration::from_secs(10))
     }

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 pub enum Unhealthy {
     /// The health check has no result yet.
     Pending,
-    /// The service is healthy, but the host waits for `preempt_delay` before it takes the service back.
+    /// The service is healthy, but the host waits for `preempt_delay` before it takes the service
+    /// back.
     PreemptDelay,
     /// The check passes again, but has failed so often that the service is held down.
     Flapping,

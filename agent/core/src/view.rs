@@ -1,5 +1,5 @@
-//! The view and its ID. A view is the set of hosts that one host considers alive, together with all inputs to the
-//! ownership calculation.
+//! The view and its ID. A view is the set of hosts that one host considers alive, together with all
+//! inputs to the ownership calculation.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -50,7 +50,8 @@ pub struct ConfigId(pub [u8; 16]);
 pub struct ViewId(pub [u8; 16]);
 
 impl fmt::Display for ViewId {
-    /// Formats the first four bytes as hex, which is enough for operators to compare views by eye or over the phone.
+    /// Formats the first four bytes as hex, which is enough for operators to compare views by eye
+    /// or over the phone.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0[..4].iter().try_for_each(|b| write!(f, "{b:02x}"))
     }
@@ -62,13 +63,14 @@ impl fmt::Debug for ViewId {
     }
 }
 
-/// Marker in [`Member::drained`] for a host that serves only as a last resort. It cannot collide with a service,
-/// because service names are never empty.
+/// Marker in [`Member::drained`] for a host that serves only as a last resort. It cannot collide
+/// with a service, because service names are never empty.
 ///
-/// The marker appears only in views whose hosts all support this rule. The view ID therefore reflects whether the rule
-/// applies, and is unchanged for hosts that do not support it.
+/// The marker appears only in views whose hosts all support this rule. The view ID therefore
+/// reflects whether the rule applies, and is unchanged for hosts that do not support it.
 const LAST_RESORT: &str = "";
-/// Markers of the same kind for the parts of a host's [`Grade`] that affect ownership. Service names contain no spaces.
+/// Markers of the same kind for the parts of a host's [`Grade`] that affect ownership. Service
+/// names contain no spaces.
 const HELD_DOWN: &str = "held down";
 const SERVES_SOME_CLIENTS: &str = "some clients";
 
@@ -81,12 +83,14 @@ pub struct Member {
     pub weight: u8,
     /// Whether the host may own slices. This is false while it is leaving.
     pub eligible: bool,
-    /// The services that the operator has drained on the host, and possibly markers such as `LAST_RESORT`.
+    /// The services that the operator has drained on the host, and possibly markers such as
+    /// `LAST_RESORT`.
     pub drained: BTreeSet<String>,
     /// The services whose health check is failing on the host.
     #[serde(rename = "ill")]
     pub unhealthy: BTreeSet<String>,
-    /// The `mode: single` services without `preempt` that the host holds. It keeps all of their slices.
+    /// The `mode: single` services without `preempt` that the host holds. It keeps all of their
+    /// slices.
     pub holds: BTreeSet<String>,
     /// Whether the host receives no client traffic.
     #[serde(rename = "blind")]
@@ -94,7 +98,8 @@ pub struct Member {
 }
 
 impl Member {
-    /// Returns whether the host serves when no other host does, even though it is leaving, drained or has weight 0.
+    /// Returns whether the host serves when no other host does, even though it is leaving, drained
+    /// or has weight 0.
     pub fn is_last_resort(&self) -> bool {
         self.drained.contains(LAST_RESORT)
     }
@@ -129,8 +134,8 @@ impl Member {
     }
 }
 
-/// The set of hosts from which a host computes slice ownership. Equal views have the same ID and yield the same
-/// ownership on every host.
+/// The set of hosts from which a host computes slice ownership. Equal views have the same ID and
+/// yield the same ownership on every host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct View {
     /// The view's ID.

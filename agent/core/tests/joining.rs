@@ -29,8 +29,9 @@ fn host_b(now: Time) -> Node {
     Node::new("b", cluster, timing, 1, now)
 }
 
-/// An isolated host does not acknowledge reports, so its peer ignores it and keeps accepting traffic when it stops
-/// hearing from it. If the isolated host were serving by then, it would take over too early.
+/// An isolated host does not acknowledge reports, so its peer ignores it and keeps accepting
+/// traffic when it stops hearing from it. If the isolated host were serving by then, it would take
+/// over too early.
 #[test]
 fn report_before_first_frame_does_not_count_as_ack() {
     let now = Time::from_millis(10_000);
@@ -108,12 +109,12 @@ fn accepts(b: &Node) -> bool {
     b.own_claims().values().any(|slices| !slices.is_empty())
 }
 
-/// The link between a and b was down in both directions, and both have finished listening. Then b starts receiving from
-/// a again, but a still cannot receive from b.
+/// The link between a and b was down in both directions, and both have finished listening. Then b
+/// starts receiving from a again, but a still cannot receive from b.
 ///
-/// In its first report a is only a candidate, which has no effect yet. In its second report it is serving. It is
-/// drained and claims nothing, but the operator may resume it at any time, and it would then take the slice
-/// immediately.
+/// In its first report a is only a candidate, which has no effect yet. In its second report it is
+/// serving. It is drained and claims nothing, but the operator may resume it at any time, and it
+/// would then take the slice immediately.
 #[test]
 fn yields_to_serving_peer_that_cannot_receive() {
     let mut b = host_b(Time::from_millis(10_000));
@@ -151,8 +152,8 @@ fn yields_to_serving_peer_that_cannot_receive() {
     assert!(!accepts(&b), "it goes on accepting, and a may begin to");
 }
 
-/// The agent gets very little CPU time while joining. The peers' reports are queued in its sockets, and it may read its
-/// clock before reading them.
+/// The agent gets very little CPU time while joining. The peers' reports are queued in its sockets,
+/// and it may read its clock before reading them.
 #[test]
 fn stall_does_not_count_towards_listening_period() {
     let mut b = host_b(Time::from_millis(10_000));
@@ -167,9 +168,9 @@ fn stall_does_not_count_towards_listening_period() {
     }
 }
 
-/// Host b receives one report from a at startup and none afterwards. The reports from b only reach a half a lease
-/// later, and then a's kernel hangs. It keeps accepting traffic until its lease expires, regardless of what its agent
-/// requests.
+/// Host b receives one report from a at startup and none afterwards. The reports from b only reach
+/// a half a lease later, and then a's kernel hangs. It keeps accepting traffic until its lease
+/// expires, regardless of what its agent requests.
 #[test]
 fn waits_for_peer_seen_once_without_ack() {
     let (start, heartbeat, lease) = (10_000, HEARTBEAT, 800);

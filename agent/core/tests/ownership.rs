@@ -1,4 +1,5 @@
-//! Checks the ownership table against test vectors from an independent script, and checks its invariants.
+//! Checks the ownership table against test vectors from an independent script, and checks its
+//! invariants.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 
 use std::collections::BTreeMap;

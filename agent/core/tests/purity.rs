@@ -1,7 +1,7 @@
 //! Checks that the core does not use clocks, sockets, files, threads, randomness, netlink or tokio.
 //!
-//! `no_std` keeps std out of the crate itself, and the allow-list below keeps it from being pulled in through a
-//! dependency.
+//! `no_std` keeps std out of the crate itself, and the allow-list below keeps it from being pulled
+//! in through a dependency.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 
 use std::collections::BTreeSet;
@@ -90,7 +90,8 @@ fn core_is_no_std_without_std_features() {
     );
 }
 
-/// These crates use std for collections and addresses, so their sources and direct dependencies are checked instead.
+/// These crates use std for collections and addresses, so their sources and direct dependencies are
+/// checked instead.
 #[test]
 fn decisions_and_director_use_no_io() {
     let libraries = [

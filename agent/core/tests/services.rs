@@ -1,4 +1,5 @@
-//! Tests how slice ownership depends on a service's mode, its host list and the health of the hosts.
+//! Tests how slice ownership depends on a service's mode, its host list and the health of the
+//! hosts.
 
 use std::collections::BTreeMap;
 
@@ -250,7 +251,8 @@ fn drained_leaving_or_zero_weight_hosts_serve_as_last_resort() {
             "joining",
             both("a", "b"),
         ),
-        // A leaving host hands over to any host that remains. It is modelled as `joining`, because both are ineligible.
+        // A leaving host hands over to any host that remains. It is modelled as `joining`, because
+        // both are ineligible.
         ("joining last", "drained last", "joining", all("b")),
         ("joining last", "ill", "joining", all("b")),
         ("joining last", "joining last", "joining", both("a", "b")),
@@ -293,8 +295,9 @@ fn drained_leaving_or_zero_weight_hosts_serve_as_last_resort() {
     assert_eq!(shares(&single(false), &one), all("b"));
 }
 
-/// Computes ownership for two linked services, given the unhealthy and drained services on each host. Returns each
-/// host's slice count for both services, and the number of slices whose owners differ.
+/// Computes ownership for two linked services, given the unhealthy and drained services on each
+/// host. Returns each host's slice count for both services, and the number of slices whose owners
+/// differ.
 fn together(mode: Mode, hosts: &[(&str, &[&str], &[&str])]) -> (Vec<u32>, Vec<u32>, usize) {
     let leader = Service {
         mode,

@@ -1,4 +1,5 @@
-//! The decision logic of one agent. It combines the core with peer messaging, config handling and service health.
+//! The decision logic of one agent. It combines the core with peer messaging, config handling and
+//! service health.
 
 mod probing;
 mod requests;
@@ -34,14 +35,15 @@ use crate::roles::{SplitBrains, holds};
 /// Minimum interval between two [`Output::Ignored`] outputs.
 const IGNORED_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// While no slices are moving, heartbeats that arrive within `1 / TOGETHER` of a heartbeat interval are read as one
-/// batch.
+/// While no slices are moving, heartbeats that arrive within `1 / TOGETHER` of a heartbeat interval
+/// are read as one batch.
 const BATCH_WINDOW_DIVISOR: u32 = 16;
 
 /// An action for the driver to execute.
 #[derive(Debug)]
 pub enum Output {
-    /// Send this host's report using these messages. If any of them is sent, pass [`Input::Sent`] to the agent.
+    /// Send this host's report using these messages. If any of them is sent, pass [`Input::Sent`]
+    /// to the agent.
     Report(Box<Report>, Outgoing),
     /// Send these messages to one host.
     Unicast(Unicast),
@@ -51,26 +53,29 @@ pub enum Output {
     Command(String, u64, AdminCommand),
     /// Reply to a command.
     Reply(Requester, CommandResult),
-    /// Edit the config file, pass its contents to the agent ([`Agent::reload`]), and reply to the command.
+    /// Edit the config file, pass its contents to the agent ([`Agent::reload`]), and reply to the
+    /// command.
     Edit(Requester, Edit),
-    /// A new config has taken effect and must be applied. The value lists the services from which its services take
-    /// over traffic, or is `None` if only host-local keys changed. Unless it is `None`, pass
-    /// [`Input::ConfigInstalled`] to the agent once the kernel has the new config.
+    /// A new config has taken effect and must be applied. The value lists the services from which
+    /// its services take over traffic, or is `None` if only host-local keys changed. Unless it is
+    /// `None`, pass [`Input::ConfigInstalled`] to the agent once the kernel has the new config.
     ConfigApplied(Option<Sources>),
     /// [`Configs::peers`] or the saved config state has changed.
     SavedStateChanged,
-    /// The named host has the secret but is not listed in any local config, so its reports are ignored.
+    /// The named host has the secret but is not listed in any local config, so its reports are
+    /// ignored.
     Ignored(String),
-    /// Execute an action from the core. This is never [`Action::Publish`] or [`Action::ConfigApplied`], which have
-    /// their own outputs.
+    /// Execute an action from the core. This is never [`Action::Publish`] or
+    /// [`Action::ConfigApplied`], which have their own outputs.
     Action(Action),
 }
 
-/// The state machine of an agent. It dereferences to the core for read access, but all changes go through its own
-/// methods.
+/// The state machine of an agent. It dereferences to the core for read access, but all changes go
+/// through its own methods.
 pub struct Agent {
     node: Node,
-    /// Handles frames on the service network. Pass the messages that they contain to [`Self::receive`].
+    /// Handles frames on the service network. Pass the messages that they contain to
+    /// [`Self::receive`].
     pub frames: Frames,
     /// State of the message exchange with other hosts.
     pub exchange: Exchange,
@@ -98,11 +103,13 @@ pub struct Agent {
     outputs: VecDeque<Output>,
     /// The earliest time at which an ignored host may be reported again.
     ignored_due: Time,
-    /// The earliest time at which the core may be notified again of hosts that are serving with a different secret.
+    /// The earliest time at which the core may be notified again of hosts that are serving with a
+    /// different secret.
     other_secret_due: Time,
     /// The core's inputs since the last [`Self::take_recording`], if recording is enabled.
     record: Option<Vec<(Time, Input)>>,
-    /// The protocol version, which is lower than [`PROTOCOL_VERSION`] only if the simulator emulates an earlier release.
+    /// The protocol version, which is lower than [`PROTOCOL_VERSION`] only if the simulator
+    /// emulates an earlier release.
     protocol: u8,
 }
 
@@ -145,8 +152,8 @@ impl Agent {
 
     /// Takes over from the previous agent of this boot. Call this before polling.
     ///
-    /// If the incarnation is resumed, this restores the lease and the known service health. Otherwise it restores the
-    /// operator's overrides.
+    /// If the incarnation is resumed, this restores the lease and the known service health.
+    /// Otherwise it restores the operator's overrides.
     pub fn restore(&mut self, now: Time, lease_until: Option<Time>, decided: OperatorOverrides) {
         self.publish_generation(now);
         let unhealthy = (self.state() != HostState::Joining).then(|| self.as_member().unhealthy);
@@ -213,7 +220,8 @@ impl Agent {
         self.node.handle(now, input);
     }
 
-    /// Records the result of a health check that finished at `at`. `check` is the service and the check's index.
+    /// Records the result of a health check that finished at `at`. `check` is the service and the
+    /// check's index.
     pub fn record_check(
         &mut self,
         now: Time,
@@ -241,7 +249,8 @@ impl Agent {
         }
     }
 
-    /// Records which of this host's interfaces are up. This is only needed if a service has `track_interfaces`.
+    /// Records which of this host's interfaces are up. This is only needed if a service has
+    /// `track_interfaces`.
     pub fn set_links(&mut self, now: Time, up: BTreeSet<String>) {
         self.healths
             .set_links(now, up)
@@ -249,7 +258,8 @@ impl Agent {
             .for_each(|input| self.handle(now, input));
     }
 
-    /// Returns the services whose connections in moved slices must be given up, because this host has lost a link.
+    /// Returns the services whose connections in moved slices must be given up, because this host
+    /// has lost a link.
     pub fn abandoned_services(&self, now: Time) -> BTreeSet<String> {
         let moved = self.moving_slices().keys().cloned();
         moved
@@ -329,7 +339,8 @@ impl Agent {
             .fold(self.node.next_deadline(), Time::min)
     }
 
-    /// Returns how long to wait after reading a frame, so that further frames can be read as a batch.
+    /// Returns how long to wait after reading a frame, so that further frames can be read as a
+    /// batch.
     pub fn batch_delay(&self) -> Duration {
         let config = self.configs.active();
         // With many hosts, running a step for each frame would take longer than the delay.
@@ -452,8 +463,8 @@ impl Agent {
             .set_hosts(self.configs.peers().into_values(), timing);
     }
 
-    /// Starts tracking the health of the services in the active config. Each set contains the services known to be
-    /// unhealthy, or is `None` if no service has been checked yet.
+    /// Starts tracking the health of the services in the active config. Each set contains the
+    /// services known to be unhealthy, or is `None` if no service has been checked yet.
     fn sync_health(
         &mut self,
         now: Time,

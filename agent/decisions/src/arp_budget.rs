@@ -1,7 +1,8 @@
-//! Limits the rate of ARP frames. A switch with dynamic ARP inspection shuts down a port that sends too many, by default more than 15
-//! in a second.
+//! Limits the rate of ARP frames. A switch with dynamic ARP inspection shuts down a port that sends
+//! too many, by default more than 15 in a second.
 //!
-//! An agent sends at most 10 in any second. Router probes have a share of their own, so that nothing can delay them.
+//! An agent sends at most 10 in any second. Router probes have a share of their own, so that
+//! nothing can delay them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,11 +14,14 @@ const WINDOW: Duration = Duration::from_millis(1020);
 
 /// Frames per second for the router probes.
 pub const ROUTER_PROBES: usize = 4;
-/// Frames per second for everything else, except one that is left for the kernel's reply to the cluster's own test request.
+/// Frames per second for everything else, except one that is left for the kernel's reply to the
+/// cluster's own test request.
 pub const BACKGROUND: usize = 5;
-/// A series with one frame for each VIP leaves room for the proofs, which the peers would miss after a few seconds.
+/// A series with one frame for each VIP leaves room for the proofs, which the peers would miss
+/// after a few seconds.
 pub const SERIES: usize = BACKGROUND - 1;
-/// Repeated announcements wait until fewer frames than this have been sent, which leaves room for the replies to a joining host.
+/// Repeated announcements wait until fewer frames than this have been sent, which leaves room for
+/// the replies to a joining host.
 pub const REPEATS: usize = 3;
 
 /// The frames that have been sent in the last second.
@@ -30,7 +34,8 @@ impl ArpBudget {
         ArpBudget(VecDeque::new())
     }
 
-    /// Returns the earliest time at which a frame can be sent without exceeding `limit` frames per second.
+    /// Returns the earliest time at which a frame can be sent without exceeding `limit` frames per
+    /// second.
     pub fn available_at(&self, limit: usize) -> Time {
         self.0
             .iter()

@@ -1,19 +1,23 @@
 //! Datagram authentication and replay protection.
 //!
-//! A datagram is `kind (1) | sender's nonce (8) | receiver's nonce (8) | counter (8) | MAC (16) | body`, with
-//! little-endian integers. A nonce identifies one run of one agent. The MAC is the first half of a keyed BLAKE3 hash
-//! over the sender's and receiver's addresses, the preceding header fields and the body.
+//! A datagram is `kind (1) | sender's nonce (8) | receiver's nonce (8) | counter (8) | MAC (16) |
+//! body`, with little-endian integers. A nonce identifies one run of one agent. The MAC is the
+//! first half of a keyed BLAKE3 hash over the sender's and receiver's addresses, the preceding
+//! header fields and the body.
 //!
-//! - Computing a MAC requires the key, and it is valid only for these two addresses, so a datagram cannot be reflected
-//!   or forwarded to a third host.
-//! - A host knows the receiver's nonce only if it has heard from the receiver's current run, so earlier recordings are
-//!   rejected.
-//! - The counter increases within a run, and a sliding window over the last 64 values rejects duplicates.
-//! - A sender's retired nonces remain rejected, so its old runs cannot be replayed to a running receiver.
+//! - Computing a MAC requires the key, and it is valid only for these two addresses, so a datagram
+//!   cannot be reflected or forwarded to a third host.
+//! - A host knows the receiver's nonce only if it has heard from the receiver's current run, so
+//!   earlier recordings are rejected.
+//! - The counter increases within a run, and a sliding window over the last 64 values rejects
+//!   duplicates.
+//! - A sender's retired nonces remain rejected, so its old runs cannot be replayed to a running
+//!   receiver.
 //!
-//! There are two keys during secret rotation. Each greeting lists the secrets that its sender accepts, and a datagram
-//! is signed with the first key that the peer accepts. Nonces, counters and windows are kept per peer and not per key,
-//! so a datagram is never accepted a second time under another key.
+//! There are two keys during secret rotation. Each greeting lists the secrets that its sender
+//! accepts, and a datagram is signed with the first key that the peer accepts. Nonces, counters and
+//! windows are kept per peer and not per key, so a datagram is never accepted a second time under
+//! another key.
 //!
 //! This module does not provide confidentiality. The cluster state is readable on the network.
 
@@ -33,17 +37,19 @@ use crate::message::AUTH_HEADER_LEN;
 pub const HEADER: usize = AUTH_HEADER_LEN;
 const SIGNED: usize = 25;
 
-/// Maximum number of retired nonces remembered per sender. Each restart of the sender's agent retires one.
+/// Maximum number of retired nonces remembered per sender. Each restart of the sender's agent
+/// retires one.
 const RETIRED_MAX: usize = 4096;
 
-/// Number of datagrams sent to a peer before another greeting advertises the accepted secrets. This works out to about
-/// once a second.
+/// Number of datagrams sent to a peer before another greeting advertises the accepted secrets. This
+/// works out to about once a second.
 const GREETING_EVERY: u32 = 16;
 
 /// The type of a datagram's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A greeting or the reply to one. It carries the nonces and the IDs of the secrets that the sender accepts.
+    /// A greeting or the reply to one. It carries the nonces and the IDs of the secrets that the
+    /// sender accepts.
     Hello,
     /// A chitchat datagram.
     Chitchat,
@@ -66,7 +72,8 @@ impl Kind {
 pub enum Verified<'a> {
     /// The datagram is authentic and has not been seen before.
     New(Kind, &'a [u8]),
-    /// The datagram is authentic but predates this run or the handshake. The caller must reply with a greeting.
+    /// The datagram is authentic but predates this run or the handshake. The caller must reply with
+    /// a greeting.
     NeedsGreeting,
     /// The datagram is authentic but is a duplicate or comes from an earlier run of the sender.
     Replay,
@@ -117,7 +124,8 @@ pub struct PeerSecrets {
 }
 
 impl Authenticator {
-    /// Creates an authenticator for address `me` with one or two keys. `nonce` must be non-zero and unique to this run.
+    /// Creates an authenticator for address `me` with one or two keys. `nonce` must be non-zero and
+    /// unique to this run.
     pub fn new(keys: Vec<Key>, me: SocketAddr, nonce: u64) -> Self {
         Authenticator {
             keys,
@@ -146,14 +154,16 @@ impl Authenticator {
             .unwrap_or_default()
     }
 
-    /// Returns whether it is time to send the peer another greeting that advertises the accepted secrets.
+    /// Returns whether it is time to send the peer another greeting that advertises the accepted
+    /// secrets.
     fn greeting_due(&self, peer: SocketAddr) -> bool {
         self.sessions
             .get(&peer)
             .is_some_and(|p| p.since_greeting >= GREETING_EVERY)
     }
 
-    /// Returns whether the peer's nonce is known. Until it is, the peer accepts only greetings from us.
+    /// Returns whether the peer's nonce is known. Until it is, the peer accepts only greetings from
+    /// us.
     fn knows_peer(&self, peer: SocketAddr) -> bool {
         self.sessions.get(&peer).is_some_and(|p| p.nonce != 0)
     }
@@ -198,8 +208,9 @@ impl Authenticator {
         datagram
     }
 
-    /// Builds the reply to a `datagram` for which [`Authenticator::verify`] requested a greeting. The reply echoes the
-    /// sender's nonce without assuming that the nonce is still current. It is never larger than `datagram`.
+    /// Builds the reply to a `datagram` for which [`Authenticator::verify`] requested a greeting.
+    /// The reply echoes the sender's nonce without assuming that the nonce is still current. It is
+    /// never larger than `datagram`.
     pub fn sign_greeting(&mut self, to: SocketAddr, datagram: &[u8]) -> Vec<u8> {
         let theirs = datagram.get(1..9).map_or(0, number);
         let key = self.find_signing_key(to, datagram).unwrap_or(0);

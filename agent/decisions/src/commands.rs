@@ -1,5 +1,5 @@
-//! Operator commands. This module decides which host executes a command, whether it is rejected, and which core input
-//! it produces.
+//! Operator commands. This module decides which host executes a command, whether it is rejected,
+//! and which core input it produces.
 
 pub(crate) mod pending;
 
@@ -77,11 +77,12 @@ impl fmt::Display for AdminCommand {
     }
 }
 
-/// An edit to the config file, which is then reloaded as with `onemac reload --force`. The same command may arrive
-/// twice.
+/// An edit to the config file, which is then reloaded as with `onemac reload --force`. The same
+/// command may arrive twice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Edit {
-    /// Replace the file with this text unless it already matches, and keep the previous file as a backup.
+    /// Replace the file with this text unless it already matches, and keep the previous file as a
+    /// backup.
     Replace(String),
     /// Restore the previous file if the current one contains this text.
     Rollback(String),
@@ -94,8 +95,8 @@ pub(crate) enum Effect {
     Edit(Edit),
 }
 
-/// Returns the host that should execute a command, or the reason why none can. `wanted` is the host that the operator
-/// named.
+/// Returns the host that should execute a command, or the reason why none can. `wanted` is the host
+/// that the operator named.
 pub(crate) fn target(
     configs: &Configs,
     node: &Node,
@@ -142,8 +143,8 @@ fn check_service(configs: &Configs, command: &AdminCommand) -> Result<(), String
     }
 }
 
-/// Returns the effect of a command on this host, or the reason for rejecting it. `is_own` is true if the command came
-/// from the local operator.
+/// Returns the effect of a command on this host, or the reason for rejecting it. `is_own` is true
+/// if the command came from the local operator.
 pub(crate) fn execute(
     configs: &mut Configs,
     node: &Node,
@@ -228,11 +229,12 @@ fn describe_linked_services(configs: &Configs, service: Option<&str>) -> String 
 
 /// UDP ports of session-based protocols: QUIC, IPsec, OpenVPN and SIP.
 const UDP_SESSION_PORTS: [u16; 5] = [443, 500, 1194, 4500, 5060];
-/// TCP ports of protocols whose sessions open additional connections: FTP (with and without TLS) and PostgreSQL.
+/// TCP ports of protocols whose sessions open additional connections: FTP (with and without TLS)
+/// and PostgreSQL.
 const MULTI_CONNECTION_PORTS: [u16; 3] = [21, 990, 5432];
 
-/// Describes the sessions that draining or setting weight 0 will break. Their state stays on this host, while their
-/// datagrams or new connections go to another one.
+/// Describes the sessions that draining or setting weight 0 will break. Their state stays on this
+/// host, while their datagrams or new connections go to another one.
 fn describe_broken_sessions(configs: &Configs, service: Option<&str>) -> String {
     let names = |protocol, ports: &[u16], is_safe: fn(&Service) -> bool| {
         let breaks = |s: &&Service| {
@@ -279,8 +281,8 @@ fn describe_broken_sessions(configs: &Configs, service: Option<&str>) -> String 
 
 /// Returns an error if this is the last host that serves a service.
 ///
-/// Draining all services is allowed even if the config assigns some of them only to this host. The returned text lists
-/// those services.
+/// Draining all services is allowed even if the config assigns some of them only to this host. The
+/// returned text lists those services.
 fn ensure_other_host_serves(
     configs: &Configs,
     node: &Node,
@@ -296,7 +298,8 @@ fn ensure_other_host_serves(
     for name in wanted {
         let may = |h: &HostStatus| match h.ineligible.get(&name) {
             Some(Ineligible::NotListed | Ineligible::Off) => false,
-            // A weight of 0 excludes a host if it comes from the config, but not if an operator set it.
+            // A weight of 0 excludes a host if it comes from the config, but not if an operator set
+            // it.
             Some(Ineligible::NoWeight) => h.report.weight == 0,
             _ => true,
         };

@@ -1,5 +1,5 @@
-//! Tracks the active config, the staged config that is waiting for other hosts, and the hosts that a change has
-//! removed.
+//! Tracks the active config, the staged config that is waiting for other hosts, and the hosts that
+//! a change has removed.
 
 mod admission;
 mod applied;
@@ -28,8 +28,8 @@ pub use self::keys::differing_keys;
 use crate::core_config;
 use crate::refusal::Refusal;
 
-/// Prefix of the hint at the end of a reload reply, which is followed by the hosts that do not have the new file.
-/// `onemac apply` omits the hint.
+/// Prefix of the hint at the end of a reload reply, which is followed by the hosts that do not have
+/// the new file. `onemac apply` omits the hint.
 pub const RUN_RELOAD: &str = ". Run `onemac reload` on ";
 
 /// Peer names, keyed by gossip address.
@@ -44,7 +44,8 @@ pub struct SavedState {
     pub leaving: Peers,
     /// The most recently applied config.
     pub applied: Applied,
-    /// The generation of the config, or `None` if it cannot be stored. Unlike the other fields, it survives a reboot.
+    /// The generation of the config, or `None` if it cannot be stored. Unlike the other fields, it
+    /// survives a reboot.
     pub history: Option<History>,
 }
 
@@ -112,10 +113,11 @@ impl Configs {
         &self.saved
     }
 
-    /// Returns the generation of the active config, if it is known and generations are to be compared.
+    /// Returns the generation of the active config, if it is known and generations are to be
+    /// compared.
     ///
-    /// They are not compared when a quorum is required. The larger group must then win, because a smaller one could not
-    /// serve.
+    /// They are not compared when a quorum is required. The larger group must then win, because a
+    /// smaller one could not serve.
     pub fn generation(&self) -> Option<Generation> {
         let history = self
             .saved
@@ -124,7 +126,8 @@ impl Configs {
         history.map(|history| history.generation)
     }
 
-    /// Adopts the highest generation among the hosts with the same config. Returns whether ours changed.
+    /// Adopts the highest generation among the hosts with the same config. Returns whether ours
+    /// changed.
     pub(crate) fn adopt_generation(&mut self, node: &Node) -> bool {
         self.saved
             .history
@@ -145,7 +148,8 @@ impl Configs {
         }
     }
 
-    /// Returns the hosts that exchange datagrams with this one: those in the active config and those that are leaving.
+    /// Returns the hosts that exchange datagrams with this one: those in the active config and
+    /// those that are leaving.
     pub fn peers(&self) -> Peers {
         let others = self
             .active()
@@ -158,7 +162,8 @@ impl Configs {
             .collect()
     }
 
-    /// Returns whether a host is in the active or staged config, or was removed but is still running.
+    /// Returns whether a host is in the active or staged config, or was removed but is still
+    /// running.
     pub fn is_known_host(&self, host: &str) -> bool {
         let mut named = [&self.active].into_iter().chain(&self.staged);
         named.any(|named| named.hosts.contains(host))
@@ -178,8 +183,8 @@ impl Configs {
         }
     }
 
-    /// Rejects a config that a running agent cannot load. Unless `force` is set, it also rejects one that would leave
-    /// clients without a host.
+    /// Rejects a config that a running agent cannot load. Unless `force` is set, it also rejects
+    /// one that would leave clients without a host.
     pub fn admit(&self, node: &Node, new: &ClusterConfig, force: bool) -> Result<(), Refusal> {
         let (active, me) = (self.active(), self.me.name.as_str());
         let in_file = |why| format!("{}: {why}", self.file);
@@ -201,8 +206,8 @@ impl Configs {
             .map_err(|why| Refusal::Failed(in_file(why)))
     }
 
-    /// Validates the text from `onemac apply` and stores it for the hosts that are offline. `is_own` is true if it came
-    /// from the local operator.
+    /// Validates the text from `onemac apply` and stores it for the hosts that are offline.
+    /// `is_own` is true if it came from the local operator.
     pub(crate) fn admit_text(
         &mut self,
         node: &Node,
@@ -230,19 +235,22 @@ impl Configs {
         Ok(())
     }
 
-    /// Records that applying `text` has failed or was rolled back, so that offline hosts still get the config before it.
+    /// Records that applying `text` has failed or was rolled back, so that offline hosts still get
+    /// the config before it.
     pub fn forget_applied(&mut self, text: &str) {
         if self.saved.applied.text == text && !self.saved.applied.is_for(&self.active) {
             self.saved.applied = std::mem::take(&mut self.applied_before);
         }
     }
 
-    /// Rejects a config that another host must not impose on this one, whether through `onemac apply` or its rollback.
+    /// Rejects a config that another host must not impose on this one, whether through
+    /// `onemac apply` or its rollback.
     pub fn admit_from_peer(&self, new: &ClusterConfig) -> Result<(), String> {
         local_access::ensure_nothing_new(self.active(), new)
     }
 
-    /// Returns an error if this host takes no config from other hosts. Check this before parsing one.
+    /// Returns an error if this host takes no config from other hosts. Check this before parsing
+    /// one.
     pub(crate) fn ensure_accepts_apply(&self) -> Result<(), String> {
         if self.me.accept_apply {
             return Ok(());
@@ -303,8 +311,8 @@ impl Configs {
         LoadOutcome::Stage(Input::Stage(Box::new(staged)), costs)
     }
 
-    /// Switches to the config ID that the other hosts use, if their configs differ only in host-local keys. Returns an
-    /// input for the core if the ID changes.
+    /// Switches to the config ID that the other hosts use, if their configs differ only in
+    /// host-local keys. Returns an input for the core if the ID changes.
     pub(crate) fn reconcile_id(&mut self, now: Time, node: &Node) -> Option<Input> {
         if !self.naming.update(now, node, &self.active) {
             return None;
@@ -343,8 +351,8 @@ impl Configs {
         self.prune_configured_hosts();
     }
 
-    /// Removes leaving hosts whose name or address appears in the config. A failed host may come back with a different
-    /// address.
+    /// Removes leaving hosts whose name or address appears in the config. A failed host may come
+    /// back with a different address.
     fn prune_configured_hosts(&mut self) {
         let hosts = &self.active.config.hosts;
         self.saved.leaving.retain(|address, name| {

@@ -16,8 +16,8 @@ use onemac_core::view::{Cluster, ConfigId, Member};
 /// Name of the service that is used when a config has no `services`.
 pub const DEFAULT_SERVICE: &str = "default";
 
-/// Looks up a host by name. If there is no exact match, returns the only host whose name differs just by a domain
-/// suffix.
+/// Looks up a host by name. If there is no exact match, returns the only host whose name differs
+/// just by a domain suffix.
 pub fn find_host<'a>(config: &'a ClusterConfig, name: &str) -> Option<&'a Host> {
     let (first, domain) = name.split_once('.').unzip();
     let is_it = |host: &&Host| match domain {
@@ -33,7 +33,8 @@ pub fn find_host<'a>(config: &'a ClusterConfig, name: &str) -> Option<&'a Host> 
         .or_else(|| alike.next().filter(|_| alike.next().is_none()))
 }
 
-/// Returns an error message stating that the config has no such host, and listing the hosts that it has.
+/// Returns an error message stating that the config has no such host, and listing the hosts that it
+/// has.
 pub fn unknown_host_message(config: &ClusterConfig, such: &str) -> String {
     let names: Vec<&str> = config.hosts.iter().map(|h| h.name.as_str()).collect();
     format!(
@@ -61,8 +62,8 @@ pub fn affinity(config: &ClusterConfig, service: &str) -> Affinity {
         .map_or(config.affinity, |s| s.affinity)
 }
 
-/// Returns the names of a config's services. The `default` service handles all remaining traffic (other ports, ARP and
-/// ICMP), and is appended if the config does not list it.
+/// Returns the names of a config's services. The `default` service handles all remaining traffic
+/// (other ports, ARP and ICMP), and is appended if the config does not list it.
 pub fn services(config: &ClusterConfig) -> Vec<String> {
     let mut names: Vec<String> = config.services.iter().map(|s| s.name.clone()).collect();
     if !names.iter().any(|name| name == DEFAULT_SERVICE) {
@@ -132,8 +133,8 @@ pub fn core_service(config: &ClusterConfig, name: &str) -> Service {
     }
 }
 
-/// Returns the ownership table of a service, assuming that it is healthy on all `alive` hosts. No slice has an owner if
-/// they are too few to serve (`partition: majority`).
+/// Returns the ownership table of a service, assuming that it is healthy on all `alive` hosts. No
+/// slice has an owner if they are too few to serve (`partition: majority`).
 pub fn table(config: &ClusterConfig, service: &str, alive: &[String]) -> Table {
     let cluster = cluster(config, ConfigId([0; 16]));
     let member = |h: &Host| Member {
@@ -172,15 +173,16 @@ pub fn timing(config: &ClusterConfig) -> Timing {
 
 /// Returns the services whose connections are tracked.
 ///
-/// Services with `track: never` are excluded, and UDP-only services are included only with `track: sessions`. An
-/// implicit `default` service is tracked whenever another service is, because conntrack is then active for the whole
-/// host.
+/// Services with `track: never` are excluded, and UDP-only services are included only with
+/// `track: sessions`. An implicit `default` service is tracked whenever another service is, because
+/// conntrack is then active for the whole host.
 pub fn connection_tracking(config: &ClusterConfig) -> ConnectionTracking {
     let tcp = |s: &onemac_config::Service| {
         let tcp = s.protocols.is_empty() || s.protocols.contains(&Protocol::Tcp);
-        // Real servers that reply to clients directly hold the connections themselves, and IPVS has its own table. In
-        // both cases every director sends a client to the same server. The exception is a `local` server, which on each
-        // director serves only that director's clients.
+        // Real servers that reply to clients directly hold the connections themselves, and IPVS has
+        // its own table. In both cases every director sends a client to the same server. The
+        // exception is a `local` server, which on each director serves only that director's
+        // clients.
         let passes = s.backends.is_some() && !uses_nft_nat(s) && !is_also_served_locally(config, s);
         tcp && !passes && !s.cut_connections && (s.track != Track::Never || uses_nft_nat(s))
     };
@@ -210,7 +212,8 @@ pub fn connection_tracking(config: &ClusterConfig) -> ConnectionTracking {
     if config.router && config.service(DEFAULT_SERVICE).is_none() {
         services.insert(DEFAULT_SERVICE.into());
     }
-    // Waiting for a paused host helps only the TCP connections that end on it, and would delay all other traffic.
+    // Waiting for a paused host helps only the TCP connections that end on it, and would delay all
+    // other traffic.
     let ends_on_host = |name: &&String| {
         let is_forwarded = config.router && *name == DEFAULT_SERVICE
             || config
@@ -231,8 +234,9 @@ pub fn connection_tracking(config: &ClusterConfig) -> ConnectionTracking {
     }
 }
 
-/// Returns whether nftables forwards some clients unchanged and leaves others to the director itself. If the directors
-/// are each other's real servers, their clients' connections stay in place anyway.
+/// Returns whether nftables forwards some clients unchanged and leaves others to the director
+/// itself. If the directors are each other's real servers, their clients' connections stay in place
+/// anyway.
 fn is_also_served_locally(config: &ClusterConfig, service: &onemac_config::Service) -> bool {
     let is_host = |address: &ServerAddress| {
         config
@@ -260,7 +264,8 @@ pub fn uses_nft_nat(service: &onemac_config::Service) -> bool {
     service.backends.as_ref().is_some_and(by_nft)
 }
 
-/// Returns the services in a new config that take over traffic from other services in the active config.
+/// Returns the services in a new config that take over traffic from other services in the active
+/// config.
 pub fn sources(before: &ClusterConfig, after: &ClusterConfig) -> Sources {
     let mut sources = Sources::new();
     let mut takes = |to: &str, from: &str| {
@@ -303,8 +308,8 @@ pub fn sources(before: &ClusterConfig, after: &ClusterConfig) -> Sources {
     sources
 }
 
-/// Returns the service that handles this port of a VIP. Traffic that is forwarded to other addresses belongs to
-/// `default`.
+/// Returns the service that handles this port of a VIP. Traffic that is forwarded to other
+/// addresses belongs to `default`.
 pub fn service_at(config: &ClusterConfig, vip: IpAddr, protocol: Protocol, port: u16) -> &str {
     let has = |s: &&onemac_config::Service| {
         let is_for = config.vips.contains(&vip) && (s.vips.is_empty() || s.vips.contains(&vip));

@@ -1,7 +1,9 @@
-//! Decides whether client traffic reaches this host, based on the delivery probes that the hosts send each other.
+//! Decides whether client traffic reaches this host, based on the delivery probes that the hosts
+//! send each other.
 //!
-//! [`DeliveryMonitor`] schedules this host's probes, records those of its peers, and tells the core whose probes are
-//! missing and how far they get. On each tick, the driver calls these methods in order:
+//! [`DeliveryMonitor`] schedules this host's probes, records those of its peers, and tells the core
+//! whose probes are missing and how far they get. On each tick, the driver calls these methods in
+//! order:
 //!
 //! 1. [`DeliveryMonitor::begin_tick`];
 //! 2. [`DeliveryMonitor::record`] for each probe that has arrived;
@@ -33,8 +35,9 @@ use crate::agent::Agent;
 
 /// Interval at which received probes are read.
 pub const TICK_INTERVAL: Duration = Duration::from_millis(200);
-/// Every Nth probe is padded to the interface's MTU, since replies to clients can be that large. If only large frames
-/// are dropped, this shows up as partial loss ([`Loss`]) rather than as a total failure.
+/// Every Nth probe is padded to the interface's MTU, since replies to clients can be that large. If
+/// only large frames are dropped, this shows up as partial loss ([`Loss`]) rather than as a total
+/// failure.
 const LARGE_EVERY: u32 = 4;
 
 /// Content of a probe.
@@ -48,11 +51,13 @@ pub struct Probe {
     pub sent_ms: u64,
     /// Whether the probe was sent to an IPv6 address.
     pub v6: bool,
-    /// Sequence number, starting at 1 for each agent run and IP version. It is encoded after the other fields so that
-    /// earlier releases ignore it. Probes from those releases have no sequence number.
+    /// Sequence number, starting at 1 for each agent run and IP version. It is encoded after the
+    /// other fields so that earlier releases ignore it. Probes from those releases have no sequence
+    /// number.
     #[serde(skip)]
     pub number: Option<u32>,
-    /// The sender's part of the [`relay`] test. It is encoded last, and is missing in other link modes and in release 0.3.0.
+    /// The sender's part of the [`relay`] test. It is encoded last, and is missing in other link
+    /// modes and in release 0.3.0.
     #[serde(skip)]
     pub relay: Option<RelayFields>,
 }
@@ -168,8 +173,8 @@ impl DeliveryMonitor {
     /// Starts a tick, which must be due.
     pub fn begin_tick(&mut self, now: Time, agent: &Agent, is_path_up: bool) {
         self.next_tick = now + TICK_INTERVAL;
-        // No probes can arrive while the packet path is down. Reset the history so that this is not treated as a
-        // delivery failure after the path is repaired.
+        // No probes can arrive while the packet path is down. Reset the history so that this is not
+        // treated as a delivery failure after the path is repaired.
         if !is_path_up && !agent.has_delivery_failure() {
             self.history = self.config.new_history(now);
         }
@@ -179,7 +184,8 @@ impl DeliveryMonitor {
             .hosts
             .iter()
             .map(|host| host.name.as_str());
-        // A peer outside the view may have no link for days, and investigating its missing probes would slow down client traffic.
+        // A peer outside the view may have no link for days, and investigating its missing probes
+        // would slow down client traffic.
         let has_link = |host| {
             agent
                 .exchange
@@ -190,7 +196,8 @@ impl DeliveryMonitor {
             agent.is_peer_alive(host) || agent.probing_peer(now, host).is_some() && has_link(host)
         };
         let mut alive: Vec<&str> = hosts.filter(|host| sends_probes(*host)).collect();
-        // The rules recognise relayed packets only from the hosts in the view, so a test with any other would seem to fail.
+        // The rules recognise relayed packets only from the hosts in the view, so a test with any
+        // other would seem to fail.
         let members: Vec<&str> = alive
             .iter()
             .copied()
@@ -237,8 +244,8 @@ impl DeliveryMonitor {
         })
     }
 
-    /// Returns the evidence that [`Self::assess`] needs. Collecting it slows down client traffic, so it is only wanted
-    /// while probes are missing.
+    /// Returns the evidence that [`Self::assess`] needs. Collecting it slows down client traffic,
+    /// so it is only wanted while probes are missing.
     pub fn wanted_evidence(&self, now: Time, node: &Node) -> WantedEvidence {
         let (history, versions) = (&self.history, versions(&self.config.vips));
         let peers = history.live_hosts().count();
@@ -253,12 +260,14 @@ impl DeliveryMonitor {
                 .unwrap_or(now),
         );
         let is_silent = peers > 0 && silence >= history.silence_timeout() - self.config.lease / 2;
-        // Starting and stopping a trace each take a transaction, so wait until probes are definitely overdue.
+        // Starting and stopping a trace each take a transaction, so wait until probes are
+        // definitely overdue.
         let is_overdue = is_silent && silence >= history.interval + TICK_INTERVAL * 2;
         WantedEvidence {
             counters: is_silent || is_missing,
             trace: is_overdue || is_missing,
-            // With only two hosts, client frames are the only way to determine which one is unreachable.
+            // With only two hosts, client frames are the only way to determine which one is
+            // unreachable.
             client_frames: peers == 1 && (is_silent || is_missing || node.peer_misses_our_probes()),
         }
     }
@@ -320,8 +329,9 @@ impl DeliveryMonitor {
         Some(worst.unwrap_or(by_frames))
     }
 
-    /// Returns the IP versions whose client frames show which of two hosts is unreachable. If only the probes of one
-    /// version are missing, in either direction, the clients of the other version say nothing about that.
+    /// Returns the IP versions whose client frames show which of two hosts is unreachable. If only
+    /// the probes of one version are missing, in either direction, the clients of the other version
+    /// say nothing about that.
     fn affected_versions(&self, now: Time, node: &Node) -> PerVersion<bool> {
         let peer = self
             .history

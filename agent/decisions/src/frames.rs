@@ -1,9 +1,10 @@
 //! Filters frames on the service network, keeping the new ones that belong to this cluster.
 //!
-//! Each frame contains one message ([`exchange`]). While two secrets are accepted, every message is sent once with
-//! each, for the benefit of hosts that accept only one. Authentication does not prove when a frame was created, so
-//! replays are rejected when messages are processed. Duplicate messages are already dropped here and never reach the
-//! core. So are messages from another cluster, regardless of its secret and host names.
+//! Each frame contains one message ([`exchange`]). While two secrets are accepted, every message is
+//! sent once with each, for the benefit of hosts that accept only one. Authentication does not
+//! prove when a frame was created, so replays are rejected when messages are processed. Duplicate
+//! messages are already dropped here and never reach the core. So are messages from another
+//! cluster, regardless of its secret and host names.
 
 mod authenticator;
 
@@ -18,12 +19,13 @@ use self::authenticator::{FrameAuthenticator, Verified, content};
 use crate::exchange;
 use crate::message::Header;
 
-/// Maximum number of tracked senders, which is more than a config can have hosts. Adding one requires the secret.
+/// Maximum number of tracked senders, which is more than a config can have hosts. Adding one
+/// requires the secret.
 const MAX_SENDERS: usize = 1024;
 
-/// How long a host that has sent frames with this cluster's mark is expected to keep doing so, unless its machine is
-/// downgraded to release 0.1. During this time, unmarked frames sent in its name by another machine are attributed to
-/// another cluster.
+/// How long a host that has sent frames with this cluster's mark is expected to keep doing so,
+/// unless its machine is downgraded to release 0.1. During this time, unmarked frames sent in its
+/// name by another machine are attributed to another cluster.
 const MARK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Builds and parses the frames of one host.
@@ -65,13 +67,14 @@ impl Frames {
         messages
     }
 
-    /// Returns the hosts that, since the last call, have claimed to be serving or about to serve with a different
-    /// secret. These frames are unauthenticated, so anyone could have sent them.
+    /// Returns the hosts that, since the last call, have claimed to be serving or about to serve
+    /// with a different secret. These frames are unauthenticated, so anyone could have sent them.
     pub(crate) fn take_other_secret_hosts(&mut self) -> BTreeMap<String, ServingRole> {
         std::mem::take(&mut self.senders.other_secret)
     }
 
-    /// Returns whether frames from another cluster that uses our secret have arrived since the last call.
+    /// Returns whether frames from another cluster that uses our secret have arrived since the last
+    /// call.
     pub fn take_secret_reuse_detected(&mut self) -> bool {
         !std::mem::take(&mut self.senders.other_cluster).is_empty()
     }
@@ -79,8 +82,8 @@ impl Frames {
 
 /// Returns the messages in a batch of frames.
 ///
-/// Only the latest heartbeat of each host is kept, so that a host that has fallen behind can catch up. Anyone can
-/// replay an old heartbeat, so one that arrives later does not hide a newer one.
+/// Only the latest heartbeat of each host is kept, so that a host that has fallen behind can catch
+/// up. Anyone can replay an old heartbeat, so one that arrives later does not hide a newer one.
 fn latest_messages<'a>(
     now: Time,
     frames: &'a [impl AsRef<[u8]>],
@@ -182,14 +185,14 @@ fn serving(frame: &[u8]) -> Option<(&str, ServingRole)> {
     (header.part != ServingRole::None).then_some((header.host, header.part))
 }
 
-/// The latest heartbeat of each host. Heartbeats from an earlier incarnation are still let through, because they mean
-/// that the host's clock jumped backwards.
+/// The latest heartbeat of each host. Heartbeats from an earlier incarnation are still let through,
+/// because they mean that the host's clock jumped backwards.
 #[derive(Default)]
 struct Newest(BTreeMap<String, Stamp>);
 
 impl Newest {
-    /// Returns whether a message is newer than the latest heartbeat or is a fragment that belongs to it. A fragment may
-    /// arrive before its heartbeat.
+    /// Returns whether a message is newer than the latest heartbeat or is a fragment that belongs
+    /// to it. A fragment may arrive before its heartbeat.
     fn accept_if_new(&mut self, message: &[u8]) -> bool {
         let Some((host, stamp, kind)) = exchange::origin(message) else {
             return false;
@@ -336,7 +339,8 @@ mod tests {
             .iter()
             .map(|(host, seq, kind)| ours.sign(&message(host, *seq, *kind)).remove(0))
             .collect();
-        // Neither a forged heartbeat nor a replayed one, which anyone could send, counts as the latest.
+        // Neither a forged heartbeat nor a replayed one, which anyone could send, counts as the
+        // latest.
         frames.push(theirs.sign(&message("h1", 9, 0)).remove(0));
         frames.push(frames[0].clone());
         let read = Frames::new("prod", &[key(1)], MAC).read(Time(0), &frames);
@@ -348,8 +352,8 @@ mod tests {
         );
     }
 
-    /// A test cluster uses the same secret and host names as this one. Its frames are dropped, even those from release
-    /// 0.1, as long as our own host with that name is alive.
+    /// A test cluster uses the same secret and host names as this one. Its frames are dropped, even
+    /// those from release 0.1, as long as our own host with that name is alive.
     #[test]
     fn drops_frames_from_other_cluster_with_same_host_name() {
         let message = |seq| {
@@ -390,7 +394,8 @@ mod tests {
         assert!(senders.other_secret.is_empty());
     }
 
-    /// Tests frames corrupted by a host that knows the secret. Frames from other senders fail authentication.
+    /// Tests frames corrupted by a host that knows the secret. Frames from other senders fail
+    /// authentication.
     #[test]
     fn corrupted_frames_do_not_panic() {
         let stamp = Stamp {

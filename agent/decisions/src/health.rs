@@ -1,9 +1,10 @@
-//! Tracks the health of this host's services and turns health check results into inputs for the core.
+//! Tracks the health of this host's services and turns health check results into inputs for the
+//! core.
 //!
-//! A service with a health check is considered unhealthy until its first results arrive, so that a host never serves an
-//! untested service. After a reload the service is already being served, so it is considered healthy until its check
-//! fails. A director must also be able to forward traffic in order to be healthy, and every host needs the links
-//! that a service tracks.
+//! A service with a health check is considered unhealthy until its first results arrive, so that a
+//! host never serves an untested service. After a reload the service is already being served, so it
+//! is considered healthy until its check fails. A director must also be able to forward traffic in
+//! order to be healthy, and every host needs the links that a service tracks.
 
 mod check;
 mod links;
@@ -25,9 +26,9 @@ use self::check::{CheckState, Update};
 use self::links::TrackedLinks;
 use self::preempt_delay::PreemptDelays;
 
-/// Returns whether the service's own health check applies to this host. If the service has real servers, this is only
-/// the case for an `exec` check that is configured in addition to their check. It then determines the director's
-/// health.
+/// Returns whether the service's own health check applies to this host. If the service has real
+/// servers, this is only the case for an `exec` check that is configured in addition to their
+/// check. It then determines the director's health.
 pub fn check_applies_to_host(service: &Service) -> bool {
     let is_command = service
         .check
@@ -44,7 +45,8 @@ pub fn check_applies_to_host(service: &Service) -> bool {
 pub struct HealthTracker {
     /// The checks of each service that has any, in the order of the config.
     checked: BTreeMap<String, Vec<CheckState>>,
-    /// Services with real servers, each mapped to the reason why this host cannot forward it, if any.
+    /// Services with real servers, each mapped to the reason why this host cannot forward it, if
+    /// any.
     forwarded: BTreeMap<String, Option<Unhealthy>>,
     /// Services that are subject to a delay before this host takes them back.
     returning: PreemptDelays,
@@ -52,8 +54,8 @@ pub struct HealthTracker {
 }
 
 impl HealthTracker {
-    /// Updates the set of services with real servers and returns the resulting inputs for the core. `unhealthy` has the same
-    /// meaning as in [`Self::sync_checks`].
+    /// Updates the set of services with real servers and returns the resulting inputs for the core.
+    /// `unhealthy` has the same meaning as in [`Self::sync_checks`].
     pub(crate) fn sync_forwarded_services(
         &mut self,
         config: &ClusterConfig,
@@ -77,8 +79,8 @@ impl HealthTracker {
         inputs
     }
 
-    /// Records whether this host can forward a service and, if not, why. Returns an input for the core if that has
-    /// changed.
+    /// Records whether this host can forward a service and, if not, why. Returns an input for the
+    /// core if that has changed.
     pub(crate) fn set_forwarding_error(
         &mut self,
         service: String,
@@ -92,10 +94,11 @@ impl HealthTracker {
         })
     }
 
-    /// Updates the tracked health checks to match the configuration and returns the resulting inputs for the core.
+    /// Updates the tracked health checks to match the configuration and returns the resulting
+    /// inputs for the core.
     ///
-    /// `unhealthy` lists the services that were unhealthy in the agent that this one resumes from. It is `None` on a fresh
-    /// start.
+    /// `unhealthy` lists the services that were unhealthy in the agent that this one resumes from.
+    /// It is `None` on a fresh start.
     pub(crate) fn sync_checks(
         &mut self,
         now: Time,
@@ -109,7 +112,8 @@ impl HealthTracker {
         let delays = services
             .clone()
             .filter_map(|service| Some((service.name.clone(), service.preempt_delay?)));
-        // A service that was still waiting when the previous agent exited was recorded as unhealthy.
+        // A service that was still waiting when the previous agent exited was recorded as
+        // unhealthy.
         let begins =
             |service: &String| unhealthy.is_none_or(|unhealthy| unhealthy.contains(service));
         let (begin, ended) = self.returning.sync_services(delays, begins, now);
@@ -156,8 +160,8 @@ impl HealthTracker {
         inputs
     }
 
-    /// Records the result of a service's check with this index, which finished at `at`. Returns an input for the core if
-    /// it needs to be updated.
+    /// Records the result of a service's check with this index, which finished at `at`. Returns an
+    /// input for the core if it needs to be updated.
     pub(crate) fn record_check_result(
         &mut self,
         at: Time,
@@ -179,7 +183,8 @@ impl HealthTracker {
         ))
     }
 
-    /// Whether a service's check with this index has to be run. One with `active_only` runs only on the active host.
+    /// Whether a service's check with this index has to be run. One with `active_only` runs only on
+    /// the active host.
     pub fn is_scheduled(&self, service: &str, index: usize) -> bool {
         self.checked
             .get(service)
@@ -197,12 +202,14 @@ impl HealthTracker {
         checks.chain(self.returning.next_deadline()).min()
     }
 
-    /// Handles overdue check results and hold-downs that have ended, and returns the resulting inputs for the core.
+    /// Handles overdue check results and hold-downs that have ended, and returns the resulting
+    /// inputs for the core.
     pub(crate) fn tick(&mut self, now: Time) -> Vec<Input> {
         self.update_checks(now, |_, check| check.tick(now))
     }
 
-    /// Starts and stops the checks with `active_only` as this host's roles change. Returns inputs for the core.
+    /// Starts and stops the checks with `active_only` as this host's roles change. Returns inputs
+    /// for the core.
     pub(crate) fn follow_roles(
         &mut self,
         now: Time,
@@ -239,8 +246,8 @@ impl HealthTracker {
 
     /// Runs the `preempt_delay` timers and returns the resulting inputs for the core.
     ///
-    /// The delay starts once this host is serving and receiving VIP traffic again. It ends early if no other host can
-    /// serve the service.
+    /// The delay starts once this host is serving and receiving VIP traffic again. It ends early if
+    /// no other host can serve the service.
     pub(crate) fn update_preempt_delays(
         &mut self,
         now: Time,
@@ -289,7 +296,8 @@ impl HealthTracker {
             .collect()
     }
 
-    /// Ends the flap damping of services that pass their check again and that no peer can serve. Returns inputs for the core.
+    /// Ends the flap damping of services that pass their check again and that no peer can serve.
+    /// Returns inputs for the core.
     pub(crate) fn end_damping(&mut self, now: Time, node: &Node) -> Vec<Input> {
         self.update_checks(now, |service, check| {
             let is_needed = check.is_held_down(now) && !node.peer_can_serve(service);
@@ -315,7 +323,8 @@ impl HealthTracker {
         }
     }
 
-    /// Returns the earliest time at which a flapping or recently recovered service can be considered healthy.
+    /// Returns the earliest time at which a flapping or recently recovered service can be
+    /// considered healthy.
     pub fn held_down_until(&self, service: &str) -> Option<Time> {
         if could_serve(&self.checked, service) {
             return self.returning.delayed_until(service);
@@ -328,8 +337,9 @@ impl HealthTracker {
     }
 }
 
-/// Carries the state of a service's checks over to a new configuration. An unchanged check keeps its state wherever it is
-/// in the list, and so does an edited one that tests the same thing. The others inherit the remaining states in order.
+/// Carries the state of a service's checks over to a new configuration. An unchanged check keeps
+/// its state wherever it is in the list, and so does an edited one that tests the same thing. The
+/// others inherit the remaining states in order.
 fn reconfigure(
     mut known: Vec<CheckState>,
     checks: &[Check],
@@ -361,7 +371,8 @@ fn reconfigure(
     checks.iter().zip(matched).map(state).collect()
 }
 
-/// Returns why these checks keep their service unhealthy. A fault takes precedence over the reasons of a healthy cluster.
+/// Returns why these checks keep their service unhealthy. A fault takes precedence over the reasons
+/// of a healthy cluster.
 fn failure(checks: &[CheckState]) -> Option<Unhealthy> {
     checks
         .iter()
@@ -413,8 +424,8 @@ fn input_for_update(
 mod tests {
     use super::*;
 
-    /// A flapping service produces one input for the core per state change, and is finally reported as healthy. One
-    /// check result arrives per second.
+    /// A flapping service produces one input for the core per state change, and is finally reported
+    /// as healthy. One check result arrives per second.
     #[test]
     fn flapping_service_is_reported_once_per_state_change() {
         let check = Check {

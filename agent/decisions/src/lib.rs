@@ -1,10 +1,11 @@
-//! The agent's decision logic, free of I/O. It takes the time, received bytes, commands and results as input, and
-//! produces messages and actions.
+//! The agent's decision logic, free of I/O. It takes the time, received bytes, commands and results
+//! as input, and produces messages and actions.
 //!
-//! [`agent::Agent`] combines the core (`onemac-core`, which decides slice ownership) with [`frames`], the [`exchange`]
-//! of messages between hosts, operator [`commands`], configuration handling ([`configs`]), the [`health`] of
-//! services and the [`reachability`] of the router. The binary and the simulator drive it in the same way: pass in the
-//! events, call [`agent::Agent::poll`] until there is nothing left to do, then sleep until the next deadline.
+//! [`agent::Agent`] combines the core (`onemac-core`, which decides slice ownership) with
+//! [`frames`], the [`exchange`] of messages between hosts, operator [`commands`], configuration
+//! handling ([`configs`]), the [`health`] of services and the [`reachability`] of the router. The
+//! binary and the simulator drive it in the same way: pass in the events, call
+//! [`agent::Agent::poll`] until there is nothing left to do, then sleep until the next deadline.
 #![forbid(unsafe_code)]
 
 pub mod agent;

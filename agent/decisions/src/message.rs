@@ -3,22 +3,24 @@
 use onemac_core::node::Input;
 use onemac_core::report::{ReceivedReport, ServingRole, Stamp};
 
-/// Version of the protocol between hosts. Every host in a cluster must be able to read it, and hosts with different
-/// versions never serve at the same time.
+/// Version of the protocol between hosts. Every host in a cluster must be able to read it, and
+/// hosts with different versions never serve at the same time.
 ///
-/// Hosts with this version skip extensions that were added later, up to [`onemac_core::report::PROTOCOL_VERSION`] (see
-/// [`onemac_core::compat::layout`]), so they can serve alongside each other.
+/// Hosts with this version skip extensions that were added later, up to
+/// [`onemac_core::report::PROTOCOL_VERSION`] (see [`onemac_core::compat::layout`]), so they can
+/// serve alongside each other.
 pub const VERSION: u8 = 7;
 
-/// Maximum size of a message body, in bytes. This exceeds the largest report for the largest possible configuration,
-/// which lists the relayed slices of 64 services for each of 255 hosts, all with long names.
+/// Maximum size of a message body, in bytes. This exceeds the largest report for the largest
+/// possible configuration, which lists the relayed slices of 64 services for each of 255 hosts, all
+/// with long names.
 pub const MAX_BODY_LEN: usize = 5 << 18;
 
 /// Length of the authentication header that precedes each datagram, in bytes.
 pub const AUTH_HEADER_LEN: usize = 41;
 
-/// Maximum payload of a frame or datagram, in bytes. This is the minimum IPv6 MTU of 1280 (RFC 8200, section 5) minus
-/// the IPv6, UDP and authentication headers.
+/// Maximum payload of a frame or datagram, in bytes. This is the minimum IPv6 MTU of 1280 (RFC
+/// 8200, section 5) minus the IPv6, UDP and authentication headers.
 pub const MAX_PAYLOAD_LEN: usize = 1280 - 40 - 8 - AUTH_HEADER_LEN;
 
 /// A decoded message to be passed to the core.
@@ -37,7 +39,8 @@ pub enum Message {
         /// Whether the sender's version is newer than ours.
         newer: bool,
     },
-    /// An outdated report that acknowledges a later stamp than ours, because both hosts' clocks jumped backwards.
+    /// An outdated report that acknowledges a later stamp than ours, because both hosts' clocks
+    /// jumped backwards.
     LaterIncarnation {
         /// Sender of the report.
         host: String,
@@ -75,8 +78,8 @@ impl Message {
     }
 }
 
-/// Length of the fixed part of the header, which precedes the host name, in bytes. It is the same in all versions and
-/// contains:
+/// Length of the fixed part of the header, which precedes the host name, in bytes. It is the same
+/// in all versions and contains:
 /// - the version
 /// - the host's role ([`Part`]): 0 for none, 1 for about to serve, 2 for serving
 /// - the host's incarnation and the report's sequence number (8 bytes each, little-endian)

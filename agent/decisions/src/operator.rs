@@ -1,7 +1,7 @@
 //! Operator overrides for this host: its weight and its drained services.
 //!
-//! They persist until the machine reboots, so that a host that was taken out of service for maintenance stays out when
-//! its agent restarts. A [`PersistentDrain`] also outlasts a reboot.
+//! They persist until the machine reboots, so that a host that was taken out of service for
+//! maintenance stays out when its agent restarts. A [`PersistentDrain`] also outlasts a reboot.
 
 use std::collections::BTreeSet;
 
@@ -18,11 +18,12 @@ pub struct OperatorOverrides {
     of: (String, String),
     /// Services that are drained on this host.
     drained: BTreeSet<String>,
-    /// Whether all services were drained. If so, services that a later configuration adds are drained too.
+    /// Whether all services were drained. If so, services that a later configuration adds are
+    /// drained too.
     #[serde(default)]
     all: bool,
-    /// The weight set by the operator, and the configured weight at that time. Changing the configured weight cancels
-    /// the override.
+    /// The weight set by the operator, and the configured weight at that time. Changing the
+    /// configured weight cancels the override.
     weight: Option<(u8, u8)>,
 }
 
@@ -111,8 +112,8 @@ impl PersistentDrain {
         }
     }
 
-    /// Follows a config change, after which the core has the services in `drained` drained. A drain that a new service has inherited
-    /// outlasts a reboot if the original did.
+    /// Follows a config change, after which the core has the services in `drained` drained. A drain
+    /// that a new service has inherited outlasts a reboot if the original did.
     pub(crate) fn follow(&mut self, drained: BTreeSet<String>, sources: &Sources) {
         let stays = |name: &String| {
             self.services.contains(name) || inherits_drain(sources, name, &self.services)
@@ -164,7 +165,8 @@ mod tests {
             services: names(&["web"]),
             ..PersistentDrain::default()
         };
-        // `mail` is drained only until the next reboot, and `default` gets one of the ports of `web`.
+        // `mail` is drained only until the next reboot, and `default` gets one of the ports of
+        // `web`.
         let sources = ["www", "default"].map(|name| (name.to_owned(), names(&["web"])));
         drain.follow(names(&["mail", "www"]), &sources.into());
         assert_eq!(drain.services, names(&["www"]));

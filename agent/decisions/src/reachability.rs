@@ -1,8 +1,10 @@
-//! Probes the router, or a client if the network has no router, to find out whether this host's own network path works.
+//! Probes the router, or a client if the network has no router, to find out whether this host's own
+//! network path works.
 //!
-//! Probes are ARP requests and neighbour solicitations from the host's own address, because every machine must reply to those. The
-//! result becomes part of the host's [`Grade`](onemac_core::grade::Grade), and the core decides what follows from it. Each IP version has
-//! its own `prober`.
+//! Probes are ARP requests and neighbour solicitations from the host's own address, because every
+//! machine must reply to those. The result becomes part of the host's
+//! [`Grade`](onemac_core::grade::Grade), and the core decides what follows from it. Each IP version
+//! has its own `prober`.
 
 mod prober;
 mod target;
@@ -23,7 +25,8 @@ use crate::delivery::version_of;
 pub struct Probe {
     /// The address to resolve.
     pub target: IpAddr,
-    /// The MAC address to send it to. Without one it is broadcast, so that a replaced router is found.
+    /// The MAC address to send it to. Without one it is broadcast, so that a replaced router is
+    /// found.
     pub mac: Option<[u8; 6]>,
 }
 
@@ -56,7 +59,8 @@ pub(crate) struct Peers {
 pub struct Reachability {
     probers: PerVersion<Prober>,
     peers: Peers,
-    /// Set if a frame from outside the cluster has arrived that the core does not know about: whether a probed machine sent one.
+    /// Set if a frame from outside the cluster has arrived that the core does not know about:
+    /// whether a probed machine sent one.
     contact: Option<bool>,
 }
 
@@ -75,8 +79,9 @@ impl Reachability {
 
     /// Sets the routers to probe, which must be outside the cluster.
     ///
-    /// `can_probe` is false for an IP version that has no VIP, or in which this host has no link or no address of its own. A probe from
-    /// the unspecified address would look like duplicate address detection.
+    /// `can_probe` is false for an IP version that has no VIP, or in which this host has no link or
+    /// no address of its own. A probe from the unspecified address would look like duplicate
+    /// address detection.
     pub fn set_routers(&mut self, routers: &[IpAddr], can_probe: PerVersion<bool>) {
         let is_usable = |router: &&IpAddr| *can_probe.get(version_of(router));
         let has_router = routers.iter().any(|router| is_usable(&router));
@@ -103,7 +108,8 @@ impl Reachability {
         }
     }
 
-    /// Handles a client's frame. This is only needed while [`Agent::wants_client_frames`](crate::agent::Agent::wants_client_frames).
+    /// Handles a client's frame. This is only needed while
+    /// [`Agent::wants_client_frames`](crate::agent::Agent::wants_client_frames).
     pub fn handle_client_frame(&mut self, frame: ClientFrame) {
         if let Some(client) = frame.neighbour {
             self.probers
@@ -125,7 +131,8 @@ impl Reachability {
         self.probers().flat_map(Prober::router_states)
     }
 
-    /// Returns whether scattered probes have been lost lately, as on a lossy link. An outage of the router does not count.
+    /// Returns whether scattered probes have been lost lately, as on a lossy link. An outage of the
+    /// router does not count.
     pub fn has_partial_loss(&self) -> bool {
         self.probers().any(Prober::has_partial_loss)
     }
@@ -146,7 +153,8 @@ impl Reachability {
         peers != self.peers || self.next_deadline().is_some_and(|due| now >= due)
     }
 
-    /// Advances to `now`, and returns the probes to send. All received replies must have been passed to [`Self::handle_reply`] before.
+    /// Advances to `now`, and returns the probes to send. All received replies must have been
+    /// passed to [`Self::handle_reply`] before.
     pub(crate) fn poll(&mut self, now: Time, peers: Peers) -> Vec<Probe> {
         let before = std::mem::replace(&mut self.peers, peers);
         let has_lost_peer = peers.unresponsive > before.unresponsive;
@@ -157,8 +165,8 @@ impl Reachability {
 
     /// Returns whether the probes of each IP version are answered.
     ///
-    /// Both versions use the same link. If one fails and the other loses half of its probes, the remaining replies do not show that the
-    /// fault is limited to one version.
+    /// Both versions use the same link. If one fails and the other loses half of its probes, the
+    /// remaining replies do not show that the fault is limited to one version.
     pub(crate) fn results(&self) -> Answered {
         let has_fault = self.probers().any(|prober| prober.result() == Some(false));
         let result = |prober: &Prober| match prober.result() {
@@ -171,7 +179,8 @@ impl Reachability {
         }
     }
 
-    /// Returns whether the latest probe was answered in an IP version whose probes still count as failing.
+    /// Returns whether the latest probe was answered in an IP version whose probes still count as
+    /// failing.
     pub(crate) fn is_improving(&self) -> bool {
         self.probers().any(Prober::is_improving)
     }
@@ -183,7 +192,8 @@ impl Reachability {
             .for_each(|version| self.probers.get_mut(version).handle_stall());
     }
 
-    /// Returns whether a frame from outside the cluster has arrived since the last call and, if so, whether a probed machine sent one.
+    /// Returns whether a frame from outside the cluster has arrived since the last call and, if so,
+    /// whether a probed machine sent one.
     pub(crate) fn take_contact(&mut self) -> Option<bool> {
         self.contact.take()
     }

@@ -1,7 +1,9 @@
-//! Relay mode (`link: relay`): decides which host receives each VIP's traffic, and where each slice's packets go.
+//! Relay mode (`link: relay`): decides which host receives each VIP's traffic, and where each
+//! slice's packets go.
 //!
-//! Neither decision needs agreement. Every host can relay, so it is harmless if two hosts answer ARP for a moment, and the
-//! slice states of the host that a packet is sent to still decide whether it is accepted.
+//! Neither decision needs agreement. Every host can relay, so it is harmless if two hosts answer
+//! ARP for a moment, and the slice states of the host that a packet is sent to still decide whether
+//! it is accepted.
 
 mod impact;
 mod leftover;
@@ -21,8 +23,8 @@ use onemac_core::time::Time;
 pub use self::impact::{BrokenPaths, Outage};
 pub use self::role::{OwnVips, RelayRole, Routes};
 
-/// When announcements are sent, counted from a change. They are repeated because one can be lost, and because some
-/// routers ignore a second change within a second.
+/// When announcements are sent, counted from a change. They are repeated because one can be lost,
+/// and because some routers ignore a second change within a second.
 const ANNOUNCE_AFTER_MS: [u64; 6] = [0, 100, 1100, 2200, 4000, 8000];
 
 /// What the decisions need to know about a live host.
@@ -83,10 +85,11 @@ impl Members {
         )
     }
 
-    /// Returns the host that answers ARP and neighbour solicitations for each VIP, if any host is serving.
+    /// Returns the host that answers ARP and neighbour solicitations for each VIP, if any host is
+    /// serving.
     ///
-    /// The active host of a `mode: single` service is preferred, and then hosts that own slices. Ties are broken in the
-    /// order of the host names, starting at a different host for each VIP.
+    /// The active host of a `mode: single` service is preferred, and then hosts that own slices.
+    /// Ties are broken in the order of the host names, starting at a different host for each VIP.
     pub fn receivers(&self, config: &ClusterConfig) -> BTreeMap<IpAddr, String> {
         let (mut vips, mut names) = (
             config.vips.clone(),
@@ -125,7 +128,8 @@ impl Members {
         vips.into_iter().enumerate().filter_map(receiver).collect()
     }
 
-    /// Returns the routes of a service's slices. `table` decides if two hosts report a claim, or none does.
+    /// Returns the routes of a service's slices. `table` decides if two hosts report a claim, or
+    /// none does.
     pub fn routes(&self, service: &str, table: Option<&Table>) -> BTreeMap<u32, Route> {
         let mut routes: BTreeMap<u32, Route> = BTreeMap::new();
         let of = |claims: &Claims| claims.get(service).cloned().unwrap_or_else(SliceSet::new);
@@ -138,7 +142,8 @@ impl Members {
             for slice in of(&member.claims).union(&of(&member.moving)).iter() {
                 routes.entry(slice).or_default().holders.push(mac);
             }
-            // The new owner already accepts what it is sent. If that is this host, it accepts only what comes back.
+            // The new owner already accepts what it is sent. If that is this host, it accepts only
+            // what comes back.
             for (to, slices) in &member.relayed {
                 let to = self.0.get(to).and_then(|to| to.mac).unwrap_or(mac);
                 of(slices)
@@ -155,7 +160,8 @@ impl Members {
                 }
             }
         }
-        // The successor of a failed host accepts its slices up to a heartbeat before it reports them.
+        // The successor of a failed host accepts its slices up to a heartbeat before it reports
+        // them.
         for (name, mac, _) in peers() {
             for slice in table.into_iter().flat_map(|table| table.slices_of(name)) {
                 routes.entry(slice).or_default().owner.get_or_insert(mac);
@@ -167,8 +173,9 @@ impl Members {
 
 /// The schedule for gratuitous ARP and unsolicited neighbour advertisements.
 ///
-/// It restarts on every change among the members, and not only when the receiver changes. Another host may have considered
-/// itself the receiver for a moment, and neighbours follow whichever announcement came last.
+/// It restarts on every change among the members, and not only when the receiver changes. Another
+/// host may have considered itself the receiver for a moment, and neighbours follow whichever
+/// announcement came last.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Announcer {
     changed: Option<Time>,

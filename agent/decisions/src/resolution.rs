@@ -1,9 +1,10 @@
-//! Checks that clients can resolve the VIPs, by sending the same ARP requests and neighbour solicitations as a client.
-//! This reveals which machines answer for the VIPs and whose replies get through. The results are shared with all
-//! hosts.
+//! Checks that clients can resolve the VIPs, by sending the same ARP requests and neighbour
+//! solicitations as a client. This reveals which machines answer for the VIPs and whose replies get
+//! through. The results are shared with all hosts.
 //!
-//! One host sends requests on behalf of the cluster, and each serving host periodically sends an unsolicited reply.
-//! Each host therefore sends and receives about ten packets per second for this, regardless of cluster size.
+//! One host sends requests on behalf of the cluster, and each serving host periodically sends an
+//! unsolicited reply. Each host therefore sends and receives about ten packets per second for this,
+//! regardless of cluster size.
 
 mod holder;
 mod peers;
@@ -32,11 +33,12 @@ const TICK_INTERVAL: Duration = Duration::from_millis(50);
 const IDLE_TICK_INTERVAL: Duration = Duration::from_millis(150);
 /// Gap between ticks after which this host is considered to have stalled.
 const STALL_THRESHOLD: Duration = Duration::from_millis(500);
-/// Interval between requests for a VIP of the first and second IP version, and the interval while this host is joining.
+/// Interval between requests for a VIP of the first and second IP version, and the interval while
+/// this host is joining.
 const REQUEST_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
 const JOINING_INTERVAL: Duration = Duration::from_millis(300);
-/// Minimum interval between two ARP requests, for all VIPs together, while replies are missing or a foreign host has replied.
-/// Otherwise the VIPs share one request per [`REQUEST_INTERVALS`].
+/// Minimum interval between two ARP requests, for all VIPs together, while replies are missing or a
+/// foreign host has replied. Otherwise the VIPs share one request per [`REQUEST_INTERVALS`].
 const ARP_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a foreign host continues to be reported after its last reply.
 const FOREIGN_HOST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -108,9 +110,11 @@ impl ResolutionMonitor {
         self.next_tick
     }
 
-    /// Returns the frames to send and the inputs for the core. All received replies must be recorded first.
+    /// Returns the frames to send and the inputs for the core. All received replies must be
+    /// recorded first.
     ///
-    /// `is_new_socket` means that replies could not be received until now. `faults` are published with the results.
+    /// `is_new_socket` means that replies could not be received until now. `faults` are published
+    /// with the results.
     pub fn tick(
         &mut self,
         local: &LocalState<'_>,
@@ -184,8 +188,9 @@ impl ResolutionMonitor {
         } else {
             reply.advertised
         };
-        // A machine that advertises a different MAC address takes some of the clients, and is reported. One that
-        // advertises the cluster MAC would cause duplicate replies to all clients.
+        // A machine that advertises a different MAC address takes some of the clients, and is
+        // reported. One that advertises the cluster MAC would cause duplicate replies to all
+        // clients.
         if is_expected {
             self.holder.record_reply(local.now, reply.vip, machine);
         }
@@ -221,7 +226,8 @@ impl ResolutionMonitor {
             .is_some_and(|owner| self.proxied.contains(owner))
     }
 
-    /// Discards outstanding requests and resets the proof timers after this host has stalled or lost its link.
+    /// Discards outstanding requests and resets the proof timers after this host has stalled or
+    /// lost its link.
     fn discard_pending(&mut self, now: Time) {
         self.proofs.reset(now);
         self.vip_probes
@@ -242,8 +248,8 @@ impl ResolutionMonitor {
             return requests;
         }
         let first = versions(&config.vips).first().copied();
-        // Every host has to process the requests of all hosts that start at the same time, so slow down in large
-        // clusters.
+        // Every host has to process the requests of all hosts that start at the same time, so slow
+        // down in large clusters.
         let joining = JOINING_INTERVAL * (config.hosts.len().div_ceil(LARGE_CLUSTER) as u32).min(3);
         // An isolated host can stay that way for hours, and a serving peer explains any reply.
         let is_urgent = local.is_joining() && serving.is_empty() && !local.agent.is_isolated();
@@ -259,7 +265,8 @@ impl ResolutionMonitor {
         if local.agent.is_isolated() || is_urgent && held.is_none() && vips.iter().any(is_unasked) {
             self.holder.resume(now);
         }
-        // The VIPs take turns, except that a joining host keeps asking for one that another machine holds.
+        // The VIPs take turns, except that a joining host keeps asking for one that another machine
+        // holds.
         vips.sort_by_key(|vip| (Some(*vip) != held, last_request(vip)));
         let has_fault = self.foreign_host.is_some()
             || self
@@ -380,8 +387,8 @@ impl ResolutionMonitor {
                 .or_default()
                 .get_mut(version_of(vip)) = true;
         }
-        // Hosts with a different config file are reported separately, and their first report may arrive after their
-        // reply.
+        // Hosts with a different config file are reported separately, and their first report may
+        // arrive after their reply.
         self.foreign_host.take_if(|(at, it)| {
             now.since(*at) >= FOREIGN_HOST_TIMEOUT || agent.is_unlisted_host_mac(it.mac)
         });
@@ -396,7 +403,8 @@ impl ResolutionMonitor {
         }
     }
 
-    /// Takes on the hosts whose replies are not reaching part of the network, if this host is the proxy.
+    /// Takes on the hosts whose replies are not reaching part of the network, if this host is the
+    /// proxy.
     fn update_proxy(&mut self, local: &LocalState<'_>, serving: &[&str], results: &ProbeResults) {
         let peers = serving.iter().filter(|host| **host != local.name());
         let reported = peers.flat_map(|host| &local.agent.probe_results_for(host).cannot_send);

@@ -1,4 +1,5 @@
-//! Determines this host's role in each active/standby service, and which role hooks a change triggers.
+//! Determines this host's role in each active/standby service, and which role hooks a change
+//! triggers.
 //!
 //! Roles follow from what the kernel accepts. They never influence which host serves.
 
@@ -11,7 +12,8 @@ use onemac_core::unhealthy::Unhealthy;
 
 use crate::agent::Agent;
 
-/// This host has taken on a role, a reload has added hooks for its current role, or a split brain has ended.
+/// This host has taken on a role, a reload has added hooks for its current role, or a split brain
+/// has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transition {
     /// The name of the service.
@@ -38,8 +40,9 @@ pub(crate) struct SplitBrains {
 impl SplitBrains {
     /// Examines a report before the core does.
     ///
-    /// A peer that hears this host first releases its slices before any of its reports arrives. It has been active all the
-    /// same if it was able to serve and kept sending heartbeats that were lost, which a paused or rebooted host has not.
+    /// A peer that hears this host first releases its slices before any of its reports arrives. It
+    /// has been active all the same if it was able to serve and kept sending heartbeats that were
+    /// lost, which a paused or rebooted host has not.
     pub(crate) fn observe(
         &mut self,
         node: &Node,
@@ -104,12 +107,14 @@ impl Roles {
         self.current.get(service).map(|(role, _)| *role)
     }
 
-    /// Updates the roles from the agent's state. `is_link_up` is the state of the service interface.
+    /// Updates the roles from the agent's state. `is_link_up` is the state of the service
+    /// interface.
     pub fn update(&mut self, agent: &Agent, is_link_up: bool) -> Vec<Transition> {
         let mut claims = None;
         let mut transitions = self.assign(agent.configs.active(), |service, before| {
             let claims = claims.get_or_insert_with(|| agent.own_claims());
-            // A joining host has no lease, although it claims its old slices until its kernel has dropped them.
+            // A joining host has no lease, although it claims its old slices until its kernel has
+            // dropped them.
             if holds(claims, &service.name) && agent.state() != HostState::Joining {
                 return Role::Active;
             }
@@ -132,7 +137,8 @@ impl Roles {
         transitions
     }
 
-    /// Runs the `active` hooks again once the other active host has stepped down, because its hooks may have undone ours.
+    /// Runs the `active` hooks again once the other active host has stepped down, because its hooks
+    /// may have undone ours.
     fn finish_split_brains(&mut self, agent: &Agent) -> Vec<Transition> {
         let mut transitions = Vec::new();
         for (service, count) in &agent.split_brains.counts {
@@ -178,7 +184,8 @@ impl Roles {
         let mut transitions = Vec::new();
         self.current
             .retain(|name, (role, hooks)| match config.service(name) {
-                // A service that has become active-active is still served here, so no hook may stop its server.
+                // A service that has become active-active is still served here, so no hook may stop
+                // its server.
                 Some(service) => service.mode == Mode::Single,
                 None => {
                     if *role != Role::Stopped {
@@ -221,7 +228,8 @@ impl Roles {
     }
 }
 
-/// Builds a transition from the role `before` with the hooks for `role`, except for those that have already run as part of `done`.
+/// Builds a transition from the role `before` with the hooks for `role`, except for those that have
+/// already run as part of `done`.
 fn transition(
     service: &str,
     (before, role): (Option<Role>, Role),

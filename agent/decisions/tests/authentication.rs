@@ -1,4 +1,5 @@
-//! Simulates datagram authentication between three hosts, with loss, reordering, replays, restarts and secret rotation.
+//! Simulates datagram authentication between three hosts, with loss, reordering, replays, restarts
+//! and secret rotation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -11,14 +12,16 @@ const HOSTS: usize = 3;
 const SEEDS: u64 = 100;
 const TICK_MS: u64 = 50;
 const FAULTY_TICKS: u64 = 200;
-/// Time allowed for all handshakes to complete once loss and restarts have ended. Replays never end.
+/// Time allowed for all handshakes to complete once loss and restarts have ended. Replays never
+/// end.
 const RECOVERY_TICKS: u64 = 100;
 
 fn address(host: usize) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, 11 + host as u8], 7946))
 }
 
-/// Returns the keys for a rotation stage. In odd stages, a host accepts both the new secret and the old one.
+/// Returns the keys for a rotation stage. In odd stages, a host accepts both the new secret and the
+/// old one.
 fn keys(stage: usize) -> Vec<Key> {
     let secrets = (stage / 2..=stage.div_ceil(2)).rev();
     secrets

@@ -1,5 +1,6 @@
-//! Runtime changes that operators make to real servers. Hosts replicate the changes to each other, and the latest
-//! change to a server wins regardless of arrival order, so all hosts converge on the same set.
+//! Runtime changes that operators make to real servers. Hosts replicate the changes to each other,
+//! and the latest change to a server wins regardless of arrival order, so all hosts converge on the
+//! same set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -10,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::pool::{self, Key, Server};
 
-/// Maximum number of changes to keep, so that they fit in one datagram. Larger sets of changes belong in the config
-/// file.
+/// Maximum number of changes to keep, so that they fit in one datagram. Larger sets of changes
+/// belong in the config file.
 const MAX: usize = 256;
 
 /// All changes, by service and server.
@@ -34,26 +35,29 @@ impl From<Changes> for Vec<(Key, Entry)> {
 /// The latest change to one server.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Entry {
-    /// Version, greater than that of every change known to its author. Ties are broken by the author's name.
+    /// Version, greater than that of every change known to its author. Ties are broken by the
+    /// author's name.
     version: u64,
     by: String,
     to: Change,
-    /// The configured weight at the time of the change. Configuring a different weight undoes the change.
+    /// The configured weight at the time of the change. Configuring a different weight undoes the
+    /// change.
     over: Option<u16>,
 }
 
 /// New state of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Change {
-    /// Sets the server's weight, where 0 drains it. A server that is not in the configuration is added.
+    /// Sets the server's weight, where 0 drains it. A server that is not in the configuration is
+    /// added.
     Weight(u16),
     /// The server gets no new clients and is no longer listed.
     Removed,
 }
 
 impl Entry {
-    /// Creates an entry that matches the configuration. A server that is not configured is removed, but a later
-    /// configuration that adds it takes precedence.
+    /// Creates an entry that matches the configuration. A server that is not configured is removed,
+    /// but a later configuration that adds it takes precedence.
     fn matching_config(version: u64, by: &str, defined: Option<u16>) -> Self {
         let to = Change::Weight(defined.unwrap_or(0));
         Entry {
@@ -64,8 +68,8 @@ impl Entry {
         }
     }
 
-    /// Describes for operators how this entry differs from the configuration. `defined` is the server's configured
-    /// weight.
+    /// Describes for operators how this entry differs from the configuration. `defined` is the
+    /// server's configured weight.
     fn deviation(&self, server: &str, defined: Option<u16>) -> Option<String> {
         let by = &self.by;
         let description = match (self.to, defined) {
@@ -136,8 +140,9 @@ impl Changes {
             .collect()
     }
 
-    /// Permanently cancels the changes that conflict with a new configuration. A server that was added at runtime and
-    /// is now also configured follows the configuration from here on. Returns whether any change was cancelled.
+    /// Permanently cancels the changes that conflict with a new configuration. A server that was
+    /// added at runtime and is now also configured follows the configuration from here on. Returns
+    /// whether any change was cancelled.
     pub fn cancel_conflicting(&mut self, me: &str, services: &[Service]) -> bool {
         let version = self.next_version();
         let mut ended = false;
@@ -146,7 +151,8 @@ impl Changes {
             let now = service.and_then(|service| configured_weight(service, server));
             let is_null =
                 |entry: &Entry| *entry == Entry::matching_config(entry.version, &entry.by, now);
-            // A server added at runtime causes no conflict as long as it has never appeared in a configuration.
+            // A server added at runtime causes no conflict as long as it has never appeared in a
+            // configuration.
             if entry.over != now && !is_null(entry) {
                 *entry = Entry::matching_config(version, me, now);
                 ended = true;
@@ -230,8 +236,8 @@ impl Changes {
         Ok(())
     }
 
-    /// Returns the servers of a service: the configured ones with their runtime changes applied, plus those added at
-    /// runtime.
+    /// Returns the servers of a service: the configured ones with their runtime changes applied,
+    /// plus those added at runtime.
     pub fn servers(&self, service: &Service) -> Vec<Server> {
         let Some(backends) = &service.backends else {
             return Vec::new();
@@ -253,7 +259,8 @@ impl Changes {
                 Some(server) if Some(server.weight) == entry.over => {
                     (server.weight, server.removed) = (weight, removed)
                 }
-                // The configuration has changed or added this server since the runtime change was made.
+                // The configuration has changed or added this server since the runtime change was
+                // made.
                 Some(_) => {}
                 None => servers.push(Server {
                     weight,
@@ -387,7 +394,8 @@ pub(super) mod tests {
         assert!(changes.cancel_conflicting("a", std::slice::from_ref(&without)));
         assert_eq!(weights(&changes, &without).len(), 1);
         assert_eq!(changes.deviations(&without), Vec::<String>::new());
-        // A host that receives the change after it was cancelled still ends up with the cancellation.
+        // A host that receives the change after it was cancelled still ends up with the
+        // cancellation.
         let mut late = Changes::default();
         add(&mut late);
         assert!(late.merge(changes.clone()) && !changes.merge(late));

@@ -1,5 +1,5 @@
-//! Decides which real servers are probed through the forwarding path, as a client would reach them, and how the results
-//! count.
+//! Decides which real servers are probed through the forwarding path, as a client would reach them,
+//! and how the results count.
 
 use std::time::Duration;
 
@@ -8,13 +8,13 @@ use onemac_core::health::Rules;
 
 /// Interval between probes.
 pub const INTERVAL: Duration = Duration::from_secs(1);
-/// Number of failures before a server is unhealthy, and of successes before it is healthy again, for services without a
-/// health check.
+/// Number of failures before a server is unhealthy, and of successes before it is healthy again,
+/// for services without a health check.
 const FALL: u8 = 3;
 const RISE: u8 = 2;
 
-/// Returns whether a service's servers get client probes. They do if the service uses TCP, unless replies are
-/// guaranteed to return to the director anyway.
+/// Returns whether a service's servers get client probes. They do if the service uses TCP, unless
+/// replies are guaranteed to return to the director anyway.
 pub fn is_probed(service: &Service, backends: &Backends) -> bool {
     let tcp = !service.ports.is_empty() && service.protocols.contains(&Protocol::Tcp);
     tcp && !(backends.method == Method::Nat && backends.snat)

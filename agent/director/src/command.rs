@@ -26,8 +26,8 @@ pub enum BackendCommand {
 }
 
 impl Changes {
-    /// Applies an operator command on this host. Returns a message describing what was done, or the reason for
-    /// rejecting the command. `reported` holds the servers' health as seen by this host.
+    /// Applies an operator command on this host. Returns a message describing what was done, or the
+    /// reason for rejecting the command. `reported` holds the servers' health as seen by this host.
     pub fn apply_command(
         &mut self,
         me: &str,
@@ -57,8 +57,8 @@ impl Changes {
             .iter_mut()
             .for_each(|server| server.healthy = !reported.is_unhealthy(server, usual));
         let named = |s: &&Server, port| !s.removed && (s.address, s.port) == (address, port);
-        // `onemac backend list` shows the service's port for a server that has no port of its own, so accept both
-        // forms.
+        // `onemac backend list` shows the service's port for a server that has no port of its own,
+        // so accept both forms.
         let known = servers
             .iter()
             .find(|s| named(s, port))
@@ -134,8 +134,8 @@ impl Changes {
     }
 }
 
-/// Rejects draining or removing a server that has clients while the connection table is full. Its connections that did
-/// not fit would be sent to other servers, which would reset them.
+/// Rejects draining or removing a server that has clients while the connection table is full. Its
+/// connections that did not fit would be sent to other servers, which would reset them.
 fn ensure_connections_survive(
     service: &str,
     reported: &Servers,
@@ -162,7 +162,8 @@ fn with_table_warning(message: String, reported: &Servers) -> String {
     }
 }
 
-/// Rejects draining or removing a server unless another server, other than the sorry server, can take its clients.
+/// Rejects draining or removing a server unless another server, other than the sorry server, can
+/// take its clients.
 fn ensure_removable(
     service: &str,
     backends: &Backends,
@@ -389,7 +390,8 @@ mod tests {
         changes
             .run_command("a", &web, "10.0.0.2", BackendCommand::Drain)
             .unwrap();
-        // Exit code 1 means that the current state forbids the command, and 2 means that it is invalid.
+        // Exit code 1 means that the current state forbids the command, and 2 means that it is
+        // invalid.
         for (server, command, code) in [
             ("10.0.0.2:80", BackendCommand::Add(1), 2),
             ("10.0.0.1:8080", BackendCommand::Drain, 1),

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use onemac_config::{Backends, ClusterConfig, Engine};
 
-/// Returns the engine and method of each service that has real servers, such as "ipvs (direct, for `scheduler: wlc`)".
+/// Returns the engine and method of each service that has real servers, such as "ipvs (direct, for
+/// `scheduler: wlc`)".
 pub fn describe_all(config: &ClusterConfig) -> BTreeMap<String, String> {
     let services = config.services.iter();
     services
@@ -12,7 +13,8 @@ pub fn describe_all(config: &ClusterConfig) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// Describes the engine and method and, if the engine was selected automatically, the setting that determined it.
+/// Describes the engine and method and, if the engine was selected automatically, the setting that
+/// determined it.
 pub fn describe(backends: &Backends) -> String {
     let why = match (backends.engine, backends.ipvs_only_setting()) {
         (Engine::Auto, Some(setting)) => format!(", required by `{setting}`"),

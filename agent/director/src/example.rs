@@ -17,7 +17,8 @@ pub fn config(keys: &str) -> ClusterConfig {
     onemac_config::parse("a", &text).unwrap()
 }
 
-/// Returns a configuration with a service `web` on port 80 that has the given keys under `backends`.
+/// Returns a configuration with a service `web` on port 80 that has the given keys under
+/// `backends`.
 pub fn forwarding(backends: &str) -> ClusterConfig {
     config(&format!("ports: [80], backends: {{ {backends} }}"))
 }

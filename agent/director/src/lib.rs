@@ -1,10 +1,12 @@
 //! How a director chooses real servers. This crate uses no clock, I/O or randomness.
 //!
-//! The [`selector`] takes health check results and the time, and decides which servers are healthy. [`pool`] turns that
-//! into weights, applying the quorum and the sorry server, and [`slots`] maps clients to servers by those weights.
+//! The [`selector`] takes health check results and the time, and decides which servers are healthy.
+//! [`pool`] turns that into weights, applying the quorum and the sorry server, and [`slots`] maps
+//! clients to servers by those weights.
 //!
-//! Directors send each other three things: the runtime [`changes`] that operators make with a [`command`], the
-//! [`pinned`] connections that the slots do not predict, and their [`shares`] of each server's traffic.
+//! Directors send each other three things: the runtime [`changes`] that operators make with a
+//! [`command`], the [`pinned`] connections that the slots do not predict, and their [`shares`] of
+//! each server's traffic.
 //!
 //! `agent/src/director` runs the checks and installs the result in the kernel.
 #![forbid(unsafe_code)]

@@ -1,11 +1,11 @@
-//! Distributes client slots among servers using Maglev hashing (Eisenbud et al., "Maglev: A Fast and Reliable Software
-//! Network Load Balancer", NSDI 2016, section 3.4).
+//! Distributes client slots among servers using Maglev hashing (Eisenbud et al., "Maglev: A Fast
+//! and Reliable Software Network Load Balancer", NSDI 2016, section 3.4).
 //!
-//! The same servers and weights always produce the same slots, on every host and across restarts. When a server is
-//! removed, the others keep nearly all of their slots.
+//! The same servers and weights always produce the same slots, on every host and across restarts.
+//! When a server is removed, the others keep nearly all of their slots.
 
-/// Returns the index into `servers` for each slot. `servers` holds names and weights, and `slots` must be a prime
-/// number. The result is empty if all weights are zero.
+/// Returns the index into `servers` for each slot. `servers` holds names and weights, and `slots`
+/// must be a prime number. The result is empty if all weights are zero.
 pub fn slots(servers: &[(String, u16)], slots: u32) -> Vec<u16> {
     let heaviest = servers
         .iter()
@@ -20,14 +20,15 @@ pub fn slots(servers: &[(String, u16)], slots: u32) -> Vec<u16> {
         .filter(|(_, (_, weight))| *weight > 0)
         .map(|(place, (name, weight))| Permutation::new(place, name, u32::from(*weight), slots))
         .collect();
-    // The order decides which server wins a contested slot, so it must not depend on the order in the configuration.
+    // The order decides which server wins a contested slot, so it must not depend on the order in
+    // the configuration.
     permutations.sort_by_key(|server| server.digest);
     let mut taken: Vec<Option<u16>> = vec![None; slots as usize];
     let mut free = slots;
     loop {
         for server in &mut permutations {
-            // The server with the highest weight gets a turn in every round, and the others in proportion to their
-            // weights.
+            // The server with the highest weight gets a turn in every round, and the others in
+            // proportion to their weights.
             server.credit += server.weight;
             if server.credit < heaviest {
                 continue;
@@ -49,8 +50,8 @@ pub fn slots(servers: &[(String, u16)], slots: u32) -> Vec<u16> {
     }
 }
 
-/// Assigns slots while some servers that have a weight in `usual` have none in `now`. The remaining servers take over
-/// those servers' slots and keep all of their own.
+/// Assigns slots while some servers that have a weight in `usual` have none in `now`. The remaining
+/// servers take over those servers' slots and keep all of their own.
 pub fn slots_with_failover(usual: &[(String, u16)], now: &[(String, u16)], slots: u32) -> Vec<u16> {
     let others = self::slots(now, slots);
     if others.is_empty() || usual == now {

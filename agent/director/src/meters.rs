@@ -1,4 +1,5 @@
-//! Monotonic totals and recent per-second rates of the traffic between this host and the real servers.
+//! Monotonic totals and recent per-second rates of the traffic between this host and the real
+//! servers.
 //!
 //! The kernel's counters are reset whenever rules or virtual services are recreated.
 
@@ -70,8 +71,8 @@ impl Meters {
 }
 
 impl Meter {
-    /// Adds new traffic. `passed` is the time since the last reading in milliseconds, or `None` for the first reading,
-    /// which yields no rate.
+    /// Adds new traffic. `passed` is the time since the last reading in milliseconds, or `None` for
+    /// the first reading, which yields no rate.
     fn add(&mut self, more: Traffic, passed: Option<u64>) {
         self.total = more.combine_with(self.total, u64::saturating_add);
         self.per_second = match passed {

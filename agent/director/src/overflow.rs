@@ -1,13 +1,15 @@
-//! Detects that the connection table is full, from a kernel counter of the packets whose connections did not fit.
+//! Detects that the connection table is full, from a kernel counter of the packets whose
+//! connections did not fit.
 //!
-//! The number of entries is not a substitute, because listing millions of them takes minutes and gives an inexact count.
+//! The number of entries is not a substitute, because listing millions of them takes minutes and
+//! gives an inexact count.
 
 use std::time::Duration;
 
 use onemac_core::time::Time;
 
-/// How long the table counts as full after the last packet that did not fit. Once there is room, a connection is stored
-/// with its next packet.
+/// How long the table counts as full after the last packet that did not fit. Once there is room, a
+/// connection is stored with its next packet.
 const HOLD: Duration = Duration::from_secs(60);
 
 /// Tracks the counter of packets that did not fit.
@@ -18,7 +20,8 @@ pub struct Overflow {
 }
 
 impl Overflow {
-    /// Records a reading. The first one is only a baseline, because it includes packets from before the agent started.
+    /// Records a reading. The first one is only a baseline, because it includes packets from before
+    /// the agent started.
     pub fn record(&mut self, now: Time, packets: u64) {
         if self
             .packets

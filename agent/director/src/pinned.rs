@@ -1,7 +1,7 @@
-//! Tracks pinned connections and persistent clients, whose real server differs from the one that their slot maps to.
-//! This happens if they started before the servers or weights changed, or if the mapping will change once all servers
-//! are healthy. They are reported to the other directors, so that a director that takes over their slices forwards them
-//! to the correct server.
+//! Tracks pinned connections and persistent clients, whose real server differs from the one that
+//! their slot maps to. This happens if they started before the servers or weights changed, or if
+//! the mapping will change once all servers are healthy. They are reported to the other directors,
+//! so that a director that takes over their slices forwards them to the correct server.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,17 +12,19 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of connections per message. An IPv4 connection takes about 20 bytes.
 const MAX_PER_MESSAGE: usize = 500;
-/// Maximum number of connections to report. A director only has more than this if its set of servers is unstable.
+/// Maximum number of connections to report. A director only has more than this if its set of
+/// servers is unstable.
 const MAX: usize = 50_000;
-/// Interval between repeated reports of a connection. The first two reports are sent without delay, in case a datagram
-/// is lost.
+/// Interval between repeated reports of a connection. The first two reports are sent without delay,
+/// in case a datagram is lost.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 const IMMEDIATE_REPORTS: u8 = 2;
 
 /// An address and a port.
 pub type Endpoint = (IpAddr, u16);
 
-/// A client endpoint, a VIP endpoint and a server ID. An entry with client port 0 represents a persistent client.
+/// A client endpoint, a VIP endpoint and a server ID. An entry with client port 0 represents a
+/// persistent client.
 pub type Entry = (Endpoint, Endpoint, u32);
 
 /// The pinned connections of one service, as reported by one director to the others.
@@ -39,7 +41,8 @@ pub struct PinnedConnections {
 pub struct ReportSchedule(BTreeMap<(String, Entry), (u8, Time)>);
 
 impl ReportSchedule {
-    /// Returns the reports that are now due, given all connections that the slots map to a different server.
+    /// Returns the reports that are now due, given all connections that the slots map to a
+    /// different server.
     pub fn messages(&mut self, now: Time, all: Vec<(String, Entry)>) -> Vec<PinnedConnections> {
         let before = std::mem::take(&mut self.0);
         let mut due: BTreeMap<String, Vec<_>> = BTreeMap::new();

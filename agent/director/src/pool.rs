@@ -18,8 +18,8 @@ pub struct Server {
     pub address: ServerAddress,
     /// The server's port, if it differs from the service's.
     pub port: Option<u16>,
-    /// Relative weight, from the configuration or set by an operator. A server with weight 0 is drained and keeps its
-    /// existing connections.
+    /// Relative weight, from the configuration or set by an operator. A server with weight 0 is
+    /// drained and keeps its existing connections.
     pub weight: u16,
     /// Number of connections at which IPVS stops sending new ones, or 0 for no limit.
     pub u_threshold: u32,
@@ -27,15 +27,17 @@ pub struct Server {
     pub l_threshold: u32,
     /// Result of the health check. Always true if there is no check.
     pub healthy: bool,
-    /// Fraction of its weight that the server has reached since it became healthy (`slow_start`), in thousandths from 0
-    /// to [`SLOW_START_COMPLETE`].
+    /// Fraction of its weight that the server has reached since it became healthy (`slow_start`),
+    /// in thousandths from 0 to [`SLOW_START_COMPLETE`].
     pub slow_start_progress: u16,
-    /// Percentage of its weight that the server requests based on its load (`feedback`). At 0 it gets no new clients.
+    /// Percentage of its weight that the server requests based on its load (`feedback`). At 0 it
+    /// gets no new clients.
     pub feedback_percent: u8,
-    /// Whether an operator has removed the server. It stays in the list for the sake of its existing connections.
+    /// Whether an operator has removed the server. It stays in the list for the sake of its
+    /// existing connections.
     pub removed: bool,
-    /// Whether the server's machine has stopped responding. Its connections are lost, even if the clients have not
-    /// noticed yet.
+    /// Whether the server's machine has stopped responding. Its connections are lost, even if the
+    /// clients have not noticed yet.
     pub down: bool,
 }
 
@@ -96,7 +98,8 @@ pub fn health_check_for(service: &Service, server: (ServerAddress, Option<u16>))
     own.or(backends.check.as_ref()).or(service.check.first())
 }
 
-/// Formats a real server the way operators write it, including the port if it differs from the service's.
+/// Formats a real server the way operators write it, including the port if it differs from the
+/// service's.
 pub fn format_server(address: ServerAddress, port: Option<u16>) -> String {
     match (address, port) {
         (ServerAddress::Local, None) => "local".into(),
@@ -113,7 +116,8 @@ pub struct Target {
     pub address: ServerAddress,
     /// The server's port, if it differs from the service's.
     pub port: Option<u16>,
-    /// Weight for each IP version. At 0, the server gets no new clients but keeps its existing connections.
+    /// Weight for each IP version. At 0, the server gets no new clients but keeps its existing
+    /// connections.
     pub weight: PerVersion<u16>,
     /// The weight that the server returns to once it is healthy again.
     pub usual_weight: u16,
@@ -121,7 +125,8 @@ pub struct Target {
     pub u_threshold: u32,
     /// Number of connections below which IPVS sends new ones again.
     pub l_threshold: u32,
-    /// Whether clients bound to this server by `persistence` stay on it. This is true for a drained server.
+    /// Whether clients bound to this server by `persistence` stay on it. This is true for a drained
+    /// server.
     pub keeps_clients: bool,
     /// Whether the server is no longer one of the service's regular servers, or never was.
     pub removed: bool,
@@ -141,8 +146,8 @@ pub fn configured(backends: &Backends) -> Vec<Server> {
     backends.servers.iter().map(server).collect()
 }
 
-/// Returns whether enough servers are healthy to satisfy the configured `quorum`. Drained servers do not count, because
-/// they take no clients.
+/// Returns whether enough servers are healthy to satisfy the configured `quorum`. Drained servers
+/// do not count, because they take no clients.
 pub fn has_quorum(backends: &Backends, servers: &[Server]) -> bool {
     let weights = servers
         .iter()
@@ -154,8 +159,8 @@ pub fn has_quorum(backends: &Backends, servers: &[Server]) -> bool {
     }
 }
 
-/// Resolves the hysteresis into a plain threshold: the lower one while the quorum is held, or the upper one needed to
-/// regain it if it is `lost`.
+/// Resolves the hysteresis into a plain threshold: the lower one while the quorum is held, or the
+/// upper one needed to regain it if it is `lost`.
 pub fn effective_quorum(quorum: Quorum, lost: bool) -> Quorum {
     match quorum {
         Quorum::Weight { weight, hysteresis } if lost => Quorum::Weight {
@@ -170,8 +175,8 @@ pub fn effective_quorum(quorum: Quorum, lost: bool) -> Quorum {
     }
 }
 
-/// Describes which servers get the new clients of either IP version while too few are healthy. Returns `None` if enough
-/// are healthy.
+/// Describes which servers get the new clients of either IP version while too few are healthy.
+/// Returns `None` if enough are healthy.
 pub fn last_resort(backends: &Backends, servers: &[Server]) -> Option<String> {
     let takes = |version| {
         let of_version = || {
@@ -196,12 +201,13 @@ pub fn last_resort(backends: &Backends, servers: &[Server]) -> Option<String> {
     IpVersion::BOTH.into_iter().find_map(takes)
 }
 
-/// Computes each server's share. The result lists all servers, plus the sorry server if it is taking clients.
+/// Computes each server's share. The result lists all servers, plus the sorry server if it is
+/// taking clients.
 ///
-/// If fewer servers than `quorum` are healthy, the sorry server takes the clients. Without a sorry server, the healthy
-/// servers keep serving. If no server for an IP version is healthy, the sorry server takes the clients of that version.
-/// Without a sorry server, all servers are then treated as healthy, because the checks may be wrong and there is no
-/// other server to use.
+/// If fewer servers than `quorum` are healthy, the sorry server takes the clients. Without a sorry
+/// server, the healthy servers keep serving. If no server for an IP version is healthy, the sorry
+/// server takes the clients of that version. Without a sorry server, all servers are then treated
+/// as healthy, because the checks may be wrong and there is no other server to use.
 pub fn targets(backends: &Backends, servers: &[Server]) -> Vec<Target> {
     let target = |address, port| Target {
         address,
@@ -266,14 +272,15 @@ pub fn targets(backends: &Backends, servers: &[Server]) -> Vec<Target> {
     targets
 }
 
-/// Returns whether clients of an IP version can be forwarded to this address. A tunnel supports both versions.
+/// Returns whether clients of an IP version can be forwarded to this address. A tunnel supports
+/// both versions.
 pub fn serves(method: Method, address: ServerAddress, version: IpVersion) -> bool {
     method == Method::Tunnel
         || ip(address).is_none_or(|ip| ip.is_ipv4() == (version == IpVersion::V4))
 }
 
-/// Returns a server's weight after applying slow start and feedback. It is at least 1, unless the server is drained or
-/// requests 0 %.
+/// Returns a server's weight after applying slow start and feedback. It is at least 1, unless the
+/// server is drained or requests 0 %.
 fn effective_weight(server: &Server) -> u16 {
     let part = u64::from(server.slow_start_progress.min(SLOW_START_COMPLETE))
         * u64::from(server.feedback_percent.min(100));

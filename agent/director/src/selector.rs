@@ -19,8 +19,8 @@ use super::pool::{self, Key, Server, Target, health_check_for};
 use super::server_health::{ServerHealth, round_to_tens, slow_start_progress};
 use super::status::{Backend, ClusterShare, HealthChange, Servers};
 
-/// Minimum time to keep a server that a reload has removed, so that its connections have been counted before it is
-/// forgotten.
+/// Minimum time to keep a server that a reload has removed, so that its connections have been
+/// counted before it is forgotten.
 const REMOVED_SERVER_GRACE: Duration = Duration::from_secs(60);
 
 /// This host's view of the real servers of all services.
@@ -41,7 +41,8 @@ pub struct Selector {
     tried: BTreeSet<String>,
     /// Services that have lost their quorum.
     below_quorum: BTreeSet<String>,
-    /// Servers that have been removed from the configuration, by service. They keep their existing connections.
+    /// Servers that have been removed from the configuration, by service. They keep their existing
+    /// connections.
     pub former: BTreeSet<Key>,
     /// Time at which the current configuration became active.
     configured_at: Time,
@@ -62,7 +63,8 @@ pub struct PreviousRun {
     pub unhealthy: BTreeSet<Key>,
     /// Servers that a reload had removed while they still had connections.
     pub former: BTreeSet<Key>,
-    /// Whether this agent resumes that agent's incarnation, so that all other servers are assumed to be healthy.
+    /// Whether this agent resumes that agent's incarnation, so that all other servers are assumed
+    /// to be healthy.
     pub continued: bool,
 }
 
@@ -80,7 +82,8 @@ pub struct Machines<'a> {
 pub struct Selection {
     /// State of the servers, for the event loop.
     pub servers: BTreeMap<String, Servers>,
-    /// For each service, the reason why this host cannot forward it to any server, or `None` if it can.
+    /// For each service, the reason why this host cannot forward it to any server, or `None` if it
+    /// can.
     pub unhealthy: BTreeMap<String, Option<String>>,
     /// Servers that get no clients because they are unhealthy.
     pub unhealthy_servers: BTreeSet<Key>,
@@ -105,8 +108,8 @@ impl Selector {
         }
     }
 
-    /// Applies a new configuration. All servers of the previous one are recorded as former servers, which is harmless
-    /// for those that are still configured.
+    /// Applies a new configuration. All servers of the previous one are recorded as former servers,
+    /// which is harmless for those that are still configured.
     pub fn reconfigure(&mut self, services: Vec<Service>, now: Time) {
         self.configured_at = now;
         for old in std::mem::replace(&mut self.services, services) {
@@ -137,7 +140,8 @@ impl Selector {
         }
     }
 
-    /// Updates the health state to match the current set of servers, and returns the health checks to run.
+    /// Updates the health state to match the current set of servers, and returns the health checks
+    /// to run.
     pub fn checks(&mut self, now: Time) -> Vec<(&Service, Server, &Check)> {
         let mut before = std::mem::take(&mut self.known);
         let mut jobs = Vec::new();
@@ -177,8 +181,8 @@ impl Selector {
                     (remote && client_probe::is_probed(service, backends)).then(|| {
                         match known.client_probe.clone() {
                             Some(health) => health.resume_with(rules, now),
-                            // Most servers are configured correctly, so assume that this one is healthy until a probe
-                            // fails, unless it was unhealthy before.
+                            // Most servers are configured correctly, so assume that this one is
+                            // healthy until a probe fails, unless it was unhealthy before.
                             None => Health::with_state(rules, !was_unhealthy, now),
                         }
                     });
@@ -200,7 +204,8 @@ impl Selector {
         jobs
     }
 
-    /// Records the result of a health check that finished at `at`. `percentage` is the load feedback in the response.
+    /// Records the result of a health check that finished at `at`. `percentage` is the load
+    /// feedback in the response.
     pub fn record_check(
         &mut self,
         key: &Key,
@@ -322,8 +327,8 @@ impl Selector {
                     slow_start_progress(known.recovered_at, backends.slow_start, now);
                 server.feedback_percent = known.feedback_percent.unwrap_or(100);
                 let unhealthy = why.as_deref().filter(|_| is_fault);
-                // Do not report a server with weight 0 as unhealthy, and do not report it as recovered just because its
-                // weight is 0.
+                // Do not report a server with weight 0 as unhealthy, and do not report it as
+                // recovered just because its weight is 0.
                 let is_reportable = server.weight > 0 || unhealthy.is_none();
                 if is_reportable
                     && let Some(is_unhealthy) = known.change_to_report(now, unhealthy.is_some())
@@ -331,7 +336,8 @@ impl Selector {
                     changed[usize::from(is_unhealthy)]
                         .push((server.text(), unhealthy.map(str::to_owned)));
                 }
-                // The server's first check, or the resolution of its MAC address, may still be in progress.
+                // The server's first check, or the resolution of its MAC address, may still be in
+                // progress.
                 let lasts = known
                     .unhealthy_since
                     .is_some_and(|(_, is_reported)| is_reported);
@@ -380,8 +386,9 @@ impl Selector {
                     is_silent || is_unhealthy && !server.healthy && !backends.inhibit_on_failure;
                 all.down.extend(server.down.then_some(key));
             }
-            // Wait until every server has been checked. The other directors already know all of them, so with a partial
-            // set this host would send some connections to a different server than they do.
+            // Wait until every server has been checked. The other directors already know all of
+            // them, so with a partial set this host would send some connections to a different
+            // server than they do.
             if !untried {
                 self.tried.insert(service.name.clone());
             }

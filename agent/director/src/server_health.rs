@@ -34,8 +34,9 @@ pub struct ServerHealth {
 }
 
 impl ServerHealth {
-    /// Returns the health change to report to operators now, if any: `true` for unhealthy and `false` for healthy.
-    /// Brief failures are not reported, because it takes a moment to resolve a new server's MAC address.
+    /// Returns the health change to report to operators now, if any: `true` for unhealthy and
+    /// `false` for healthy. Brief failures are not reported, because it takes a moment to resolve a
+    /// new server's MAC address.
     pub fn change_to_report(&mut self, now: Time, is_unhealthy: bool) -> Option<bool> {
         match (&mut self.unhealthy_since, is_unhealthy) {
             (None, true) => self.unhealthy_since = Some((now, false)),
@@ -85,8 +86,8 @@ impl ServerHealth {
     }
 }
 
-/// Returns the fraction of its weight that a server has reached during slow start. It rises in discrete steps because
-/// each one requires a rule update.
+/// Returns the fraction of its weight that a server has reached during slow start. It rises in
+/// discrete steps because each one requires a rule update.
 pub fn slow_start_progress(rose: Option<Time>, slow_start: Option<Duration>, now: Time) -> u16 {
     let (Some(rose), Some(whole)) = (rose, slow_start) else {
         return SLOW_START_COMPLETE;
@@ -95,8 +96,8 @@ pub fn slow_start_progress(rose: Option<Time>, slow_start: Option<Duration>, now
     u16::try_from(step).unwrap_or(STEPS).min(STEPS) * (SLOW_START_COMPLETE / STEPS)
 }
 
-/// Rounds a percentage to a multiple of ten, so that small fluctuations have no effect and all directors usually see
-/// the same value.
+/// Rounds a percentage to a multiple of ten, so that small fluctuations have no effect and all
+/// directors usually see the same value.
 pub fn round_to_tens(percentage: u8) -> u8 {
     match percentage {
         0 => 0,

@@ -1,4 +1,5 @@
-//! Per-director and cluster-wide traffic statistics of real servers. Each director sends its own counts to the others.
+//! Per-director and cluster-wide traffic statistics of real servers. Each director sends its own
+//! counts to the others.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

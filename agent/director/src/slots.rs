@@ -1,4 +1,5 @@
-//! Maps clients to real servers. The kernel hashes a client to a slot, and this module assigns each slot a server.
+//! Maps clients to real servers. The kernel hashes a client to a slot, and this module assigns each
+//! slot a server.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +12,11 @@ use crate::pool::{self, Target};
 /// Number of slots. Maglev hashing requires a prime.
 pub const SLOTS: u32 = 1021;
 
-/// Returns the index into `targets` for each slot, or nothing if no server accepts clients of this IP version.
+/// Returns the index into `targets` for each slot, or nothing if no server accepts clients of this
+/// IP version.
 ///
-/// A server that is not `reachable` gets no slots, unless there is no other server. `all` lists the cluster's services.
+/// A server that is not `reachable` gets no slots, unless there is no other server. `all` lists the
+/// cluster's services.
 pub fn assign(
     all: &[Service],
     service: &Service,
@@ -54,8 +57,8 @@ pub fn assign(
     maglev::slots_with_failover(&usual_weights, &current_weights, SLOTS)
 }
 
-/// Returns the client properties that are hashed to select a server. Schedulers that ignore the client distribute
-/// individual connections.
+/// Returns the client properties that are hashed to select a server. Schedulers that ignore the
+/// client distribute individual connections.
 pub fn affinity(backends: &Backends) -> Affinity {
     let with_port = backends
         .flags
@@ -69,7 +72,8 @@ pub fn affinity(backends: &Backends) -> Affinity {
     }
 }
 
-/// Returns the other services that are linked to this one by `follows` and forward to some of the same machines.
+/// Returns the other services that are linked to this one by `follows` and forward to some of the
+/// same machines.
 pub fn companions<'a>(
     all: &'a [Service],
     service: &'a Service,
@@ -89,8 +93,8 @@ pub fn companions<'a>(
     })
 }
 
-/// Names the servers without their ports, so that companion services give each slot to the same machine. Further
-/// servers on one machine are numbered in the order of their ports.
+/// Names the servers without their ports, so that companion services give each slot to the same
+/// machine. Further servers on one machine are numbered in the order of their ports.
 fn machine_names(targets: &[Target]) -> Vec<String> {
     let mut ordered: Vec<_> = targets.iter().enumerate().collect();
     // Removed servers come last, because directors forget them at different times.
@@ -184,7 +188,8 @@ mod tests {
         }
     }
 
-    /// Directors of release 0.2.0 hash the address and port, and must choose the same servers during an upgrade.
+    /// Directors of release 0.2.0 hash the address and port, and must choose the same servers
+    /// during an upgrade.
     #[test]
     fn unlinked_services_hash_the_port() {
         let all = [service("web", None, &[8080]), service("tls", None, &[8443])];

@@ -1,5 +1,5 @@
-//! The state of real servers as it is reported to operators. The serialised types are part of `onemac status --json`,
-//! so keys may be added but never renamed.
+//! The state of real servers as it is reported to operators. The serialised types are part of
+//! `onemac status --json`, so keys may be added but never renamed.
 
 use onemac_core::unhealthy::Unhealthy;
 use serde::{Deserialize, Serialize};
@@ -24,7 +24,8 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// Returns whether a server's health check is known to be failing on this host. `usual` is the service's port.
+    /// Returns whether a server's health check is known to be failing on this host. `usual` is the
+    /// service's port.
     pub fn is_unhealthy(&self, server: &Server, usual: Option<u16>) -> bool {
         let (address, port) = (
             pool::format_server(server.address, None),
@@ -59,7 +60,8 @@ pub struct Backend {
     pub address: String,
     /// Service port on the server, or `None` if the service covers all ports.
     pub port: Option<u16>,
-    /// Relative share of new clients. At 0, the server gets no new clients but keeps its connections.
+    /// Relative share of new clients. At 0, the server gets no new clients but keeps its
+    /// connections.
     pub weight: u16,
     /// Whether the server may receive clients. Always true if it has no health check.
     pub healthy: bool,
@@ -94,7 +96,8 @@ pub struct ClusterShare {
     pub per_second: Traffic,
 }
 
-/// Traffic through a director. A field is `None` if the engine does not count it or it has not been read yet.
+/// Traffic through a director. A field is `None` if the engine does not count it or it has not been
+/// read yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
     /// Number of new connections.
@@ -129,8 +132,8 @@ impl Traffic {
         })
     }
 
-    /// Applies `combine` to each counter present in `self` and its counterpart in `other`. Counters missing from
-    /// `other` are treated as 0.
+    /// Applies `combine` to each counter present in `self` and its counterpart in `other`. Counters
+    /// missing from `other` are treated as 0.
     pub fn combine_with(self, other: Traffic, combine: impl Fn(u64, u64) -> u64) -> Traffic {
         self.zip(other, |a, b| a.map(|a| combine(a, b.unwrap_or(0))))
     }

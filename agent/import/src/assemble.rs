@@ -1,7 +1,8 @@
 //! Converts LVS virtual services to onemac services and builds the rest of the config around them.
 //!
-//! LVS has one virtual service per address, protocol and port. A onemac service can have several of each, so equivalent
-//! virtual services are merged. Every setting without an equivalent gets a note, so nothing is dropped silently.
+//! LVS has one virtual service per address, protocol and port. A onemac service can have several of
+//! each, so equivalent virtual services are merged. Every setting without an equivalent gets a
+//! note, so nothing is dropped silently.
 
 mod active_standby;
 mod allocate;
@@ -41,8 +42,8 @@ pub(crate) struct Source {
     pub(crate) prefixes: HashMap<IpAddr, u8>,
     /// VIPs that this cluster cannot serve. A note gives the reason for each.
     pub(crate) elsewhere: HashSet<IpAddr>,
-    /// The gateway addresses through which real servers reply to NAT directors, as tuples of line, address and
-    /// interface.
+    /// The gateway addresses through which real servers reply to NAT directors, as tuples of line,
+    /// address and interface.
     pub(crate) gateways: Vec<(usize, IpAddr, String)>,
     /// The known directors, starting with the one that the file belongs to.
     pub(crate) directors: Vec<Director>,
@@ -101,7 +102,8 @@ pub(crate) struct VipGroup {
     pub(crate) hooks: Vec<(usize, RoleHook)>,
     /// Whether the VIPs are still served while no host passes those checks and has those links.
     pub(crate) all_failed: AllFailed,
-    /// Notes about what had to be guessed for these rules. They only matter if a service uses the rules.
+    /// Notes about what had to be guessed for these rules. They only matter if a service uses the
+    /// rules.
     pub(crate) unknown: Vec<Note>,
 }
 
@@ -223,7 +225,8 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, ImportErrors> {
             }
         }
         active_standby::check_directors(holding, &vips, &mut built, &mut lost);
-        // On a router, or alongside an active/standby virtual server, the remaining traffic also stays on the master.
+        // On a router, or alongside an active/standby virtual server, the remaining traffic also
+        // stays on the master.
         let keeps_rest = general.router || is_used;
         let is_balanced = |address: &mut IpAddr| by_mark || served.contains(address);
         let balanced = holding.addresses.extract_if(.., is_balanced).count();
@@ -306,7 +309,8 @@ pub(crate) fn assemble(source: Source) -> Result<Imported, ImportErrors> {
     Ok(imported)
 }
 
-/// Whether a VIP needs its prefix length. It does not if a host's own address is known to be in the same subnet.
+/// Whether a VIP needs its prefix length. It does not if a host's own address is known to be in the
+/// same subnet.
 fn needs_route(vip: IpAddr, length: u8, hosts: &[Director]) -> bool {
     hosts
         .iter()
@@ -420,8 +424,8 @@ fn usable(
     (services, shared)
 }
 
-/// Adds a placeholder VIP for each address family if the file has no other VIPs, because firewall mark services do not
-/// specify an address.
+/// Adds a placeholder VIP for each address family if the file has no other VIPs, because firewall
+/// mark services do not specify an address.
 fn vip_for_marks(
     services: &[VirtualService],
     names_vips: bool,
@@ -466,8 +470,8 @@ fn vip_for_marks(
     stand_ins
 }
 
-/// Adds a note for each virtual service address that is not among the `named` VIPs. Does nothing if the file lists no
-/// VIPs.
+/// Adds a note for each virtual service address that is not among the `named` VIPs. Does nothing if
+/// the file lists no VIPs.
 fn note_unlisted_vips(
     services: &[VirtualService],
     mut named: HashSet<IpAddr>,

@@ -1,4 +1,5 @@
-//! Settings that apply to the whole cluster: timing, routing, and the synchronisation and timeouts of LVS.
+//! Settings that apply to the whole cluster: timing, routing, and the synchronisation and timeouts
+//! of LVS.
 
 use std::time::Duration;
 
@@ -25,7 +26,8 @@ pub(crate) struct GlobalSettings {
     pub(crate) router: bool,
     /// The link mode, if one was chosen.
     pub(crate) link: Option<Link>,
-    /// Whether forwarded sessions must leave a failed router at once. `cut_connections` does not apply to them.
+    /// Whether forwarded sessions must leave a failed router at once. `cut_connections` does not
+    /// apply to them.
     pub(crate) cuts_sessions: bool,
     /// The longest pause of the master that VRRP rides out.
     pause: Duration,
@@ -51,8 +53,8 @@ impl GlobalSettings {
         (self.sync, self.timeouts) = (None, None);
     }
 
-    /// Enables connection synchronisation on this interface. A director runs both a sending and a receiving daemon, so
-    /// the file may have a line for each.
+    /// Enables connection synchronisation on this interface. A director runs both a sending and a
+    /// receiving daemon, so the file may have a line for each.
     pub(crate) fn enable_sync(
         &mut self,
         line: usize,
@@ -118,8 +120,8 @@ impl GlobalSettings {
             .filter(|(_, timeouts)| *timeouts != IpvsTimeouts::default());
     }
 
-    /// Drops the IPVS-only settings if no service uses IPVS. With nftables, every director picks the same server
-    /// without synchronisation, and different timeouts apply.
+    /// Drops the IPVS-only settings if no service uses IPVS. With nftables, every director picks
+    /// the same server without synchronisation, and different timeouts apply.
     pub(crate) fn finalize(
         &mut self,
         services: &[&Service],

@@ -1,9 +1,9 @@
-//! Imports an ipvsadm table, as written by `ipvsadm -S -n` (`ipvsadm-save`) or found in `/etc/ipvsadm.rules` and
-//! startup scripts.
+//! Imports an ipvsadm table, as written by `ipvsadm -S -n` (`ipvsadm-save`) or found in
+//! `/etc/ipvsadm.rules` and startup scripts.
 //!
-//! Each line is a command, so the lines are replayed in order against an in-memory table. Omitted options get ipvsadm's
-//! defaults (scheduler wlc, direct routing, weight 1, persistence of 360 s). A line that ipvsadm would reject is
-//! skipped with a note.
+//! Each line is a command, so the lines are replayed in order against an in-memory table. Omitted
+//! options get ipvsadm's defaults (scheduler wlc, direct routing, weight 1, persistence of 360 s).
+//! A line that ipvsadm would reject is skipped with a note.
 
 mod arguments;
 
@@ -160,7 +160,8 @@ impl Services {
 impl Table {
     /// Executes one command, or adds a note if it is invalid.
     fn take(&mut self, number: usize, words: &[String]) {
-        // In scripts, the arguments follow the name `ipvsadm`, which may itself follow a wrapper such as `sudo`.
+        // In scripts, the arguments follow the name `ipvsadm`, which may itself follow a wrapper
+        // such as `sudo`.
         let is = |word: &String, name: &str| word.rsplit('/').next() == Some(name);
         let start = words
             .iter()

@@ -1,7 +1,9 @@
-//! Imports keepalived.conf: virtual servers become services, and the addresses of VRRP instances become VIPs.
+//! Imports keepalived.conf: virtual servers become services, and the addresses of VRRP instances
+//! become VIPs.
 //!
-//! A [`Reader`] reads the configuration as one node sees it, and `cluster` combines the nodes. `keywords` lists how every keyword
-//! is treated. As in keepalived, an invalid value is skipped; here it also gets a note.
+//! A [`Reader`] reads the configuration as one node sees it, and `cluster` combines the nodes.
+//! `keywords` lists how every keyword is treated. As in keepalived, an invalid value is skipped;
+//! here it also gets a note.
 
 mod addresses;
 mod check;
@@ -47,7 +49,8 @@ pub struct ConfigFile<'a> {
     pub name: Option<&'a str>,
     /// The contents, with included files already inserted.
     pub text: &'a str,
-    /// The absolute path of a copy of the node's `/etc/keepalived`, from which its scripts are read.
+    /// The absolute path of a copy of the node's `/etc/keepalived`, from which its scripts are
+    /// read.
     pub directory: Option<&'a str>,
 }
 
@@ -91,11 +94,13 @@ pub fn keepalived(text: &str) -> Result<Imported, ImportErrors> {
     )
 }
 
-/// Imports the files of a cluster's nodes together. Line numbers in notes continue from one file to the next.
+/// Imports the files of a cluster's nodes together. Line numbers in notes continue from one file to
+/// the next.
 ///
 /// # Errors
 ///
-/// Returns an error if nothing in the files can be converted, or if no VIP is on the chosen interface.
+/// Returns an error if nothing in the files can be converted, or if no VIP is on the chosen
+/// interface.
 pub fn keepalived_cluster(
     files: &[ConfigFile<'_>],
     options: Options<'_>,
@@ -283,7 +288,8 @@ impl Reader<'_> {
         self.source.add_placeholder_once(note);
     }
 
-    /// Notes a setting that has no effect under keepalived either, although its author probably expected one.
+    /// Notes a setting that has no effect under keepalived either, although its author probably
+    /// expected one.
     fn report_ignored(&mut self, statement: &Statement, what: impl Display) {
         self.source.to_fill_in.push(Note::new(statement.line, what));
     }
@@ -295,8 +301,8 @@ impl Reader<'_> {
             .ok()
     }
 
-    /// Adds notes for the statements in a block that onemac has no equivalent for. `kinds` names the keyword groups
-    /// that are valid in the block.
+    /// Adds notes for the statements in a block that onemac has no equivalent for. `kinds` names
+    /// the keyword groups that are valid in the block.
     fn review(&mut self, kinds: &[&str], block: &Statement) {
         for statement in &block.block {
             let keyword = statement.keyword();
@@ -330,8 +336,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Adds a note about extra words after a setting's value. keepalived ignores them, but the author probably expected
-    /// them to have an effect.
+    /// Adds a note about extra words after a setting's value. keepalived ignores them, but the
+    /// author probably expected them to have an effect.
     fn one_value(&mut self, statement: &Statement) {
         const SETTINGS: &str = "delay_loop lb_algo lvs_sched persistence_timeout \
                                 persistence_granularity protocol quorum hysteresis weight \
@@ -406,7 +412,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads `lvs_sync_daemon INTERFACE [[inst] INSTANCE] [id ID] …`. The ID defaults to that of the VRRP instance.
+    /// Reads `lvs_sync_daemon INTERFACE [[inst] INSTANCE] [id ID] …`. The ID defaults to that of
+    /// the VRRP instance.
     fn synchronise(&mut self, statement: &Statement, all: &[Statement]) -> Result<(), String> {
         const OPTIONS: [&str; 4] = ["maxlen", "port", "ttl", "group"];
         let interface = statement

@@ -1,8 +1,8 @@
 //! Converts the configuration of keepalived, or a saved ipvsadm table, into a onemac config.
 //!
-//! [`ipvsadm()`] and [`keepalived_cluster`] return an [`Imported`]: a config, with notes on values to fill in
-//! and on every known difference in behaviour. Both readers produce LVS virtual services, which `assemble` turns into
-//! onemac services. The crate does no I/O.
+//! [`ipvsadm()`] and [`keepalived_cluster`] return an [`Imported`]: a config, with notes on values
+//! to fill in and on every known difference in behaviour. Both readers produce LVS virtual
+//! services, which `assemble` turns into onemac services. The crate does no I/O.
 
 #![forbid(unsafe_code)]
 
@@ -27,8 +27,9 @@ pub use notes::{ImportErrors, Note};
 /// The result of an import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Imported {
-    /// The config in YAML, with comments that repeat the notes. `onemac check` accepts it once every gossip address
-    /// that starts with [`onemac_config::GOSSIP_PLACEHOLDER`] has been filled in.
+    /// The config in YAML, with comments that repeat the notes. `onemac check` accepts it once
+    /// every gossip address that starts with [`onemac_config::GOSSIP_PLACEHOLDER`] has been filled
+    /// in.
     pub yaml: String,
     /// Values to check or fill in, and settings that have no effect under either program.
     pub placeholders: Vec<Note>,

@@ -1,4 +1,5 @@
-//! Limits on the input of an import. They are far above the size of real files, and keep time and memory bounded.
+//! Limits on the input of an import. They are far above the size of real files, and keep time and
+//! memory bounded.
 
 use crate::notes::{ImportErrors, Note};
 
@@ -12,9 +13,11 @@ pub const MAX_INCLUDE_DEPTH: usize = 16;
 pub(crate) const MAX_BLOCK_DEPTH: usize = 32;
 /// Maximum number of VRRP instances on a node.
 pub(crate) const MAX_INSTANCES: usize = 256;
-/// Maximum number of lines of all nodes together, after parameters and repetitions have been expanded.
+/// Maximum number of lines of all nodes together, after parameters and repetitions have been
+/// expanded.
 pub(crate) const MAX_LINES: usize = 200_000;
-/// Maximum number of virtual and real servers of all nodes together, after address ranges have been expanded.
+/// Maximum number of virtual and real servers of all nodes together, after address ranges have been
+/// expanded.
 const MAX_SERVERS: usize = 200_000;
 /// Maximum amount of text that the expansion may handle, including intermediate results.
 const MAX_WORK_BYTES: usize = 32 << 20;
@@ -31,7 +34,8 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    /// Accounts for an intermediate line of this length, which was produced from the line with this number.
+    /// Accounts for an intermediate line of this length, which was produced from the line with this
+    /// number.
     pub(crate) fn add_work(&mut self, number: usize, length: usize) -> Result<(), ImportErrors> {
         self.work_bytes += length + LINE_OVERHEAD_BYTES;
         ensure(self.work_bytes <= MAX_WORK_BYTES, number, || {

@@ -150,8 +150,8 @@ fn words<W: Keyword>() -> String {
         .join(", ")
 }
 
-/// Parses a persistence netmask, which is a dotted mask for IPv4 or a prefix length for IPv6. Returns `None` if it
-/// covers only a single client.
+/// Parses a persistence netmask, which is a dotted mask for IPv4 or a prefix length for IPv6.
+/// Returns `None` if it covers only a single client.
 pub(crate) fn netmask(text: &str) -> Result<Option<Netmask>, String> {
     if let Ok(mask) = text.parse::<Ipv4Addr>() {
         let ones = mask.to_bits().leading_ones();

@@ -1,9 +1,10 @@
-//! Well-known port names. ipvsadm saves ports by name unless `-n` is given, and imported services are named after their
-//! ports.
+//! Well-known port names. ipvsadm saves ports by name unless `-n` is given, and imported services
+//! are named after their ports.
 
 use onemac_config::Protocol;
 
-/// Well-known ports that LVS often serves, with their names in /etc/services. A service gets the first name of its port.
+/// Well-known ports that LVS often serves, with their names in /etc/services. A service gets the
+/// first name of its port.
 const KNOWN: [(&str, u16); 46] = [
     ("ftp-data", 20),
     ("ftp", 21),

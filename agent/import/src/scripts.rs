@@ -1,7 +1,8 @@
-//! Finds what would keep a check or a notify script from working under onemac. The importer and `onemac doctor` share this.
+//! Finds what would keep a check or a notify script from working under onemac. The importer and
+//! `onemac doctor` share this.
 //!
-//! Scripts are not parsed, but searched line by line for well-known commands. A finding is likely but not certain, and a
-//! script without findings may still fail.
+//! Scripts are not parsed, but searched line by line for well-known commands. A finding is likely
+//! but not certain, and a script without findings may still fail.
 
 mod addresses;
 mod servers;
@@ -20,7 +21,8 @@ pub(crate) const INSTALLED_DROP_IN: &str = "/etc/systemd/system/onemac.service.d
 /// The command with which a script finds out whether it runs on the active host.
 pub const IS_ACTIVE: &str = "onemac status --check --service NAME";
 
-/// Directories of the distribution's own scripts, which are not read when another script calls them.
+/// Directories of the distribution's own scripts, which are not read when another script calls
+/// them.
 const SYSTEM: [&str; 7] = [
     "/bin",
     "/sbin",
@@ -62,7 +64,8 @@ pub struct File {
     pub text: Option<String>,
 }
 
-/// Looks up a file by its absolute path, or a program by its name. Returns `None` if it does not exist.
+/// Looks up a file by its absolute path, or a program by its name. Returns `None` if it does not
+/// exist.
 pub type FindFile = fn(&str) -> Option<File>;
 
 /// The reason why a command cannot be started.
@@ -83,7 +86,8 @@ pub struct Analysis {
     pub controls_keepalived: bool,
     /// Whether it tests that keepalived is running.
     pub tests_keepalived: bool,
-    /// Whether it searches the host's addresses, as scripts do to find out if they run on the master.
+    /// Whether it searches the host's addresses, as scripts do to find out if they run on the
+    /// master.
     pub searches_addresses: bool,
     /// Something it does that the sandbox of the systemd unit prevents, phrased to follow "it".
     pub needs_drop_in: Option<String>,
@@ -259,7 +263,8 @@ fn without_message(line: &str) -> String {
     }
 }
 
-/// Returns the words that stand for keepalived: its own names, and the variables that are assigned one of them.
+/// Returns the words that stand for keepalived: its own names, and the variables that are assigned
+/// one of them.
 fn names_of_keepalived<'a>(words: impl Iterator<Item = &'a str>) -> Vec<String> {
     const NAMES: [&str; 3] = ["keepalived", "keepalived.service", "keepalived.pid"];
     let assignments = words.filter_map(|word| word.split_once('='));

@@ -82,8 +82,8 @@ fn virtual_server(settings: &str, real: &str) -> String {
     )
 }
 
-/// Imports a real server whose block contains `real`, and returns its check along with the notes about unconverted
-/// settings.
+/// Imports a real server whose block contains `real`, and returns its check along with the notes
+/// about unconverted settings.
 fn check(settings: &str, real: &str) -> (Check, String) {
     let (config, lost) = read(keepalived, &virtual_server(settings, real));
     (backends(&config.services[0]).check.clone().unwrap(), lost)
@@ -176,8 +176,8 @@ fn parses_shell_startup_script() {
     );
 }
 
-/// The table does not give the address of a firewall mark service, so it gets a placeholder rather than another
-/// service's address.
+/// The table does not give the address of a firewall mark service, so it gets a placeholder rather
+/// than another service's address.
 #[test]
 fn fwmark_service_gets_placeholder_vip() {
     let text = "-A -f 80 -s wlc -p 600\n-a -f 80 -r 192.0.2.31:0 -g\n-A -u 192.0.2.53:53 -s rr\n-a -u 192.0.2.53:53 -r 192.0.2.33:53 -g\n";
@@ -197,7 +197,8 @@ fn fwmark_service_gets_placeholder_vip() {
     );
 }
 
-/// In keepalived, each real server has its own check that names the server, and the quorum counts weights.
+/// In keepalived, each real server has its own check that names the server, and the quorum counts
+/// weights.
 #[test]
 fn merges_server_checks_and_imports_weighted_quorum() {
     let server = |last, weight| {
@@ -524,8 +525,8 @@ fn expands_address_ranges() {
     let (config, notes) = read(keepalived, text);
     assert_eq!(config.vips.len(), 10);
     assert_eq!(config.services[0].vips.len(), 7);
-    // The real server has no address in the other family. One note reports that, and another reports that those
-    // services are skipped.
+    // The real server has no address in the other family. One note reports that, and another
+    // reports that those services are skipped.
     assert_eq!(notes.lines().count(), 2, "{notes}");
 }
 
@@ -565,7 +566,8 @@ fn instance(name: &str, settings: &str, address: &str) -> String {
     )
 }
 
-/// A firewall mark service gets its servers' port. If all directors are also real servers, each serves its own clients.
+/// A firewall mark service gets its servers' port. If all directors are also real servers, each
+/// serves its own clients.
 #[test]
 fn directors_as_real_servers_become_local() {
     let peers = "unicast_src_ip 192.0.2.14\nunicast_peer {\n192.0.2.15\n}";
@@ -712,7 +714,8 @@ fn failure_detection_time_matches_keepalived() {
     }
 }
 
-/// If the config parser rejects a value that the importer accepted, the part that contains it is dropped.
+/// If the config parser rejects a value that the importer accepted, the part that contains it is
+/// dropped.
 #[test]
 fn drops_parts_that_the_parser_rejects() {
     let broken = "HTTP_GET {\nurl {\npath \"no path\"\n}\n}";
@@ -724,7 +727,8 @@ fn drops_parts_that_the_parser_rejects() {
     );
 }
 
-/// If there are more services than a cluster allows, the first ones are converted and a single note covers the rest.
+/// If there are more services than a cluster allows, the first ones are converted and a single note
+/// covers the rest.
 #[test]
 fn truncates_services_beyond_the_limit() {
     let one = |n: u32| {

@@ -1,7 +1,7 @@
 //! Splits command lines into words the way a shell does.
 
-/// Splits a single command into words. Words are separated by whitespace and may be quoted, and `\` is the escape
-/// character.
+/// Splits a single command into words. Words are separated by whitespace and may be quoted, and `\`
+/// is the escape character.
 pub(crate) fn words(text: &str) -> Result<Vec<String>, String> {
     Ok(split(text, false)?.into_iter().next().unwrap_or_default())
 }

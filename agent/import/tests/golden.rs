@@ -1,5 +1,6 @@
-//! Golden tests with realistic input files. `tests/files/NAME.yaml` holds the expected config and `NAME.notes` the
-//! expected notes. Run with `UPDATE=1` to regenerate them, and review the changes before committing.
+//! Golden tests with realistic input files. `tests/files/NAME.yaml` holds the expected config and
+//! `NAME.notes` the expected notes. Run with `UPDATE=1` to regenerate them, and review the changes
+//! before committing.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 
 use std::fmt::Write as _;

@@ -1,4 +1,5 @@
-//! Encodes and decodes netlink attributes, which consist of a length, a type and a value padded to four bytes.
+//! Encodes and decodes netlink attributes, which consist of a length, a type and a value padded to
+//! four bytes.
 
 /// The flag that marks an attribute as containing nested attributes.
 const NESTED: u16 = 0x8000;

@@ -1,4 +1,5 @@
-//! Encodes and decodes messages of the generic netlink family "IPVS", as defined in include/uapi/linux/ip_vs.h.
+//! Encodes and decodes messages of the generic netlink family "IPVS", as defined in
+//! include/uapi/linux/ip_vs.h.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -280,7 +281,8 @@ pub(crate) fn read_service(attributes: &[u8]) -> Option<(Service, Traffic)> {
     Some((found, traffic(all.nested(service::STATS64))))
 }
 
-/// Reads a destination from a dump. `ipv6` is the family of its service: older kernels do not report the destination's.
+/// Reads a destination from a dump. `ipv6` is the family of its service: older kernels do not
+/// report the destination's.
 pub(crate) fn read_destination(attributes: &[u8], ipv6: bool) -> Option<(Destination, Usage)> {
     let all = Reader(attributes).nested(DEST)?;
     let ipv6 = all

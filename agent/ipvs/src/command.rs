@@ -1,4 +1,5 @@
-//! Formats changes as the equivalent `ipvsadm` commands, for `onemac plan`, logs and other human-readable output.
+//! Formats changes as the equivalent `ipvsadm` commands, for `onemac plan`, logs and other
+//! human-readable output.
 
 use std::fmt;
 

@@ -1,12 +1,12 @@
 //! Computes the changes that turn the current table into the desired one.
 //!
-//! IPVS cannot record who owns a service, so the caller keeps a list of its own services. Services created by other
-//! software are never modified. If one has the same key as a desired service, that is reported as an error before any
-//! change is made.
+//! IPVS cannot record who owns a service, so the caller keeps a list of its own services. Services
+//! created by other software are never modified. If one has the same key as a desired service, that
+//! is reported as an error before any change is made.
 //!
-//! The kernel drops the packets of a connection whose server or service has been removed from the table. A server or
-//! service that is no longer wanted is therefore kept with weight 0 while it has connections, and is removed by a later
-//! diff.
+//! The kernel drops the packets of a connection whose server or service has been removed from the
+//! table. A server or service that is no longer wanted is therefore kept with weight 0 while it has
+//! connections, and is removed by a later diff.
 
 use std::collections::BTreeSet;
 
@@ -33,12 +33,13 @@ pub enum Change {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForeignServices(pub Vec<Key>);
 
-/// Returns the changes that make the table contain the `wanted` services and no other services from `own`.
+/// Returns the changes that make the table contain the `wanted` services and no other services from
+/// `own`.
 ///
 /// # Errors
 ///
-/// Returns [`ForeignServices`] if other software has already created one of the wanted services. In that case, no changes may
-/// be applied.
+/// Returns [`ForeignServices`] if other software has already created one of the wanted services. In
+/// that case, no changes may be applied.
 pub fn difference(
     present: &[ServiceState],
     wanted: &[Service],

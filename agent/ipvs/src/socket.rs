@@ -140,7 +140,8 @@ impl Ipvs {
         }
     }
 
-    /// Removes services and their destinations, even if they are in use. Returns the keys of those that existed.
+    /// Removes services and their destinations, even if they are in use. Returns the keys of those
+    /// that existed.
     pub fn remove(&mut self, keys: impl IntoIterator<Item = Key>) -> Result<Vec<Key>, Error> {
         let there: BTreeMap<Key, ()> = self.table()?.iter().map(|p| (p.service.key, ())).collect();
         let mut removed = Vec::new();

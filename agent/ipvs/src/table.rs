@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Key {
-    /// Matches packets to an address and port. Port 0 matches every port that has no service of its own.
+    /// Matches packets to an address and port. Port 0 matches every port that has no service of its
+    /// own.
     Address {
         /// The virtual IP.
         address: IpAddr,
@@ -107,20 +108,20 @@ impl Flags {
 /// A real server of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Destination {
-    /// The server's address. If it is one of the director's own addresses, the director itself acts as the server (the
-    /// "local node").
+    /// The server's address. If it is one of the director's own addresses, the director itself acts
+    /// as the server (the "local node").
     pub address: IpAddr,
     /// The server's port. It equals the service's port unless packets are masqueraded.
     pub port: u16,
     /// How packets are forwarded to the server.
     pub method: Method,
-    /// The server's share relative to the other servers. With weight 0, it keeps its existing connections but gets no
-    /// new ones.
+    /// The server's share relative to the other servers. With weight 0, it keeps its existing
+    /// connections but gets no new ones.
     pub weight: u32,
     /// The connection count at which the server stops getting new connections, or 0 for no limit.
     pub u_threshold: u32,
-    /// The connection count below which the server gets new connections again. If 0, it is three quarters of
-    /// `u_threshold`.
+    /// The connection count below which the server gets new connections again. If 0, it is three
+    /// quarters of `u_threshold`.
     pub l_threshold: u32,
 }
 
@@ -137,7 +138,8 @@ impl Destination {
 pub enum Method {
     /// NAT: addresses are rewritten in both directions (`-m`).
     Masquerade,
-    /// Packets are delivered to the director itself. The kernel reports this method, but ipvsadm has no option for it.
+    /// Packets are delivered to the director itself. The kernel reports this method, but ipvsadm
+    /// has no option for it.
     Local,
     /// Each packet is encapsulated in another packet (`-i`).
     Tunnel(Tunnel),
@@ -175,7 +177,8 @@ pub struct ServiceState {
 pub struct Usage {
     /// Number of established connections.
     pub active: u32,
-    /// Number of connections that are opening, closing or idle. All UDP connections count as inactive.
+    /// Number of connections that are opening, closing or idle. All UDP connections count as
+    /// inactive.
     pub inactive: u32,
     /// Number of clients bound to the destination by persistence.
     pub persistent: u32,

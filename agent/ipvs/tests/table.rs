@@ -1,4 +1,5 @@
-//! Checks that our netlink messages produce the same kernel table as running the ipvsadm commands that we print.
+//! Checks that our netlink messages produce the same kernel table as running the ipvsadm commands
+//! that we print.
 //!
 //! These tests need a kernel with IPVS. Run them with `test-env/vm -- test-env/vm.d/ipvs`.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
@@ -192,7 +193,8 @@ fn table_matches_ipvsadm() -> Result<()> {
             .binary_search_by_key(&service.key, |present| present.service.key)
             .unwrap()];
         let mut found = found.service.clone();
-        // The kernel does not preserve the order of destinations, and those from `services` are sorted.
+        // The kernel does not preserve the order of destinations, and those from `services` are
+        // sorted.
         found.destinations.sort_by_key(Destination::key);
         ensure!(found == *service, "{found:?}\nis not\n{service:?}");
     }

@@ -1,5 +1,5 @@
-//! Shell completion. The completion script calls this binary on every Tab press, so it can offer host and service
-//! names.
+//! Shell completion. The completion script calls this binary on every Tab press, so it can offer
+//! host and service names.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -36,7 +36,8 @@ pub(crate) fn script(shell: clap_complete::Shell) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&script).into_owned())
 }
 
-/// Adds completion candidates to every argument that takes a host name, service name or warning code.
+/// Adds completion candidates to every argument that takes a host name, service name or warning
+/// code.
 fn with_name_candidates(command: Command) -> Command {
     let offer = |arg: Arg| match arg.get_id().as_str() {
         "host" | "alive" => arg.add(ArgValueCandidates::new(|| names().0)),
@@ -53,8 +54,8 @@ fn with_name_candidates(command: Command) -> Command {
         .mut_subcommands(with_name_candidates)
 }
 
-/// Returns the host and service names. They come from the config file on the command line if there is one, otherwise
-/// from the running agent, and otherwise from the default config file.
+/// Returns the host and service names. They come from the config file on the command line if there
+/// is one, otherwise from the running agent, and otherwise from the default config file.
 fn names() -> (Vec<CompletionCandidate>, Vec<CompletionCandidate>) {
     let words: Vec<PathBuf> = env::args_os().map(PathBuf::from).collect();
     let of_file = |file: &Path| {

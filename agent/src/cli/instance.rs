@@ -7,8 +7,8 @@ use clap::{Arg, ArgMatches, Command};
 
 use crate::config::instance;
 
-/// Parses the command line and selects the instance for this process. `defaults` holds the config file and run
-/// directory of the unnamed instance.
+/// Parses the command line and selects the instance for this process. `defaults` holds the config
+/// file and run directory of the unnamed instance.
 pub fn matches(command: Command, defaults: [&str; 2]) -> Result<ArgMatches, clap::Error> {
     let name = command
         .clone()

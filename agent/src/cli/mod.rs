@@ -1,4 +1,5 @@
-//! Command-line interface. The parser, `--help`, shell completions and manual pages are all generated from these types.
+//! Command-line interface. The parser, `--help`, shell completions and manual pages are all
+//! generated from these types.
 
 use std::net::IpAddr;
 use std::ops::Deref;
@@ -21,9 +22,9 @@ mod plan;
 
 /// Highly available, active-active virtual IP for Linux.
 ///
-/// All hosts in a cluster share a virtual IP (VIP) and one MAC address. Every host receives every packet for the VIP,
-/// hashes the client address to a slice, and accepts the packet only if it owns that slice. When a host fails, the
-/// others take over its slices.
+/// All hosts in a cluster share a virtual IP (VIP) and one MAC address. Every host receives every
+/// packet for the VIP, hashes the client address to a slice, and accepts the packet only if it owns
+/// that slice. When a host fails, the others take over its slices.
 #[derive(Debug, Parser)]
 #[command(name = "onemac", version = VERSION.as_str(), max_term_width = 110)]
 #[command(
@@ -34,8 +35,8 @@ pub struct Cli {
     /// The command to run.
     #[command(subcommand)]
     pub command: Command,
-    /// Select one of several agents on this host; changes the default paths to /etc/onemac/NAME.yaml and
-    /// /run/onemac@NAME.
+    /// Select one of several agents on this host; changes the default paths to
+    /// /etc/onemac/NAME.yaml and /run/onemac@NAME.
     #[arg(long, short, global = true, value_name = "NAME", value_parser = crate::config::instance::parse_name)]
     pub instance: Option<String>,
 }
@@ -65,8 +66,8 @@ const DEFAULT_CONFIG: &str = "/etc/onemac/cluster.yaml";
 
 static VERSION: LazyLock<String> = LazyLock::new(messages::version_text);
 
-/// Parses a client address. The zone of a link-local address such as `fe80::1%eth0` is dropped, because it is only
-/// meaningful on this machine.
+/// Parses a client address. The zone of a link-local address such as `fe80::1%eth0` is dropped,
+/// because it is only meaningful on this machine.
 fn client_address(text: &str) -> Result<IpAddr, String> {
     let address = text.split('%').next().unwrap_or_default();
     address.parse().map_err(|_| {
@@ -95,16 +96,16 @@ impl Deref for RunDir {
 pub enum Command {
     /// Run the agent in the foreground.
     ///
-    /// The agent logs to standard error (set ONEMAC_LOG=debug for more detail) and notifies systemd when it is ready.
-    /// SIGHUP reloads the configuration.
+    /// The agent logs to standard error (set ONEMAC_LOG=debug for more detail) and notifies systemd
+    /// when it is ready. SIGHUP reloads the configuration.
     ///
-    /// On SIGTERM the agent shuts down gracefully: it hands its clients to the other hosts, waits for its connections to
-    /// close (at most for `timing.stop_timeout`, 30 seconds by default), and removes its rules and interfaces. A second
-    /// SIGTERM ends the wait.
+    /// On SIGTERM the agent shuts down gracefully: it hands its clients to the other hosts, waits
+    /// for its connections to close (at most for `timing.stop_timeout`, 30 seconds by default), and
+    /// removes its rules and interfaces. A second SIGTERM ends the wait.
     ///
-    /// If the agent is killed, the kernel keeps accepting traffic until the lease expires. An agent that starts before
-    /// then continues without interruption; a later one rejoins the cluster. `onemac clean` removes anything left
-    /// behind.
+    /// If the agent is killed, the kernel keeps accepting traffic until the lease expires. An agent
+    /// that starts before then continues without interruption; a later one rejoins the cluster.
+    /// `onemac clean` removes anything left behind.
     Run {
         /// The config file.
         #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG)]
@@ -121,8 +122,9 @@ pub enum Command {
     },
     /// Set up the first host of a new cluster, and print the command that sets up the others.
     ///
-    /// This detects the interface, writes a commented config file and a new secret, and runs `onemac doctor`. It never
-    /// overwrites a file and does not start the agent. The exit code is 1 if a check fails; the files are then kept.
+    /// This detects the interface, writes a commented config file and a new secret, and runs
+    /// `onemac doctor`. It never overwrites a file and does not start the agent. The exit code is 1
+    /// if a check fails; the files are then kept.
     Init {
         /// Describes the cluster.
         #[command(flatten)]
@@ -133,10 +135,11 @@ pub enum Command {
     },
     /// Set up another host of a new cluster, with the token that `onemac init` printed.
     ///
-    /// This writes the same config file and secret as on the first host, and runs `onemac doctor`. It never overwrites
-    /// a file, does not contact the other hosts and does not start the agent.
+    /// This writes the same config file and secret as on the first host, and runs `onemac doctor`.
+    /// It never overwrites a file, does not contact the other hosts and does not start the agent.
     Join {
-        /// The token; omit it to read it from standard input, which keeps the secret out of the shell history.
+        /// The token; omit it to read it from standard input, which keeps the secret out of the
+        /// shell history.
         token: Option<String>,
         /// The config file to create; the secret is written next to it.
         #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG)]
@@ -150,7 +153,8 @@ pub enum Command {
     },
     /// Print the JSON Schema of the config file, for completion and validation in editors.
     Schema,
-    /// Show the nftables rules, interfaces and sysctls that the agent would set up. Does not need root.
+    /// Show the nftables rules, interfaces and sysctls that the agent would set up. Does not need
+    /// root.
     Plan {
         /// The config file.
         #[arg(default_value = DEFAULT_CONFIG)]
@@ -172,7 +176,8 @@ pub enum Command {
     ///
     /// Queries the running agent, or computes the result offline with --config.
     Owner {
-        /// The client's IP address; IPv4-mapped addresses such as ::ffff:192.0.2.1 are treated as IPv4.
+        /// The client's IP address; IPv4-mapped addresses such as ::ffff:192.0.2.1 are treated as
+        /// IPv4.
         #[arg(value_parser = client_address)]
         client: IpAddr,
         /// The client's source port; required for services with `affinity: client-port`.
@@ -196,27 +201,32 @@ pub enum Command {
     },
     /// Show whether clients are served, which host serves what, and what to do about any problem.
     Status {
-        /// Also show slice counts, heartbeats, the lease, the membership view and conntrack usage, and shorten no list.
+        /// Also show slice counts, heartbeats, the lease, the membership view and conntrack usage,
+        /// and shorten no list.
         #[arg(long, short, conflicts_with_all = ["json", "one_line"])]
         verbose: bool,
         /// Print JSON.
         #[arg(long)]
         json: bool,
-        /// Print one line, and exit with 0 only if this host is serving and the hosts agree on the membership.
+        /// Print one line, and exit with 0 only if this host is serving and the hosts agree on the
+        /// membership.
         ///
-        /// Intended for scripts, or as the health check of a BGP daemon that announces the VIPs. Disagreements
-        /// shorter than twice the failure detection time are ignored, so that one host's failure does not make the
-        /// others withdraw their routes. This option does not need root.
+        /// Intended for scripts, or as the health check of a BGP daemon that announces the VIPs.
+        /// Disagreements shorter than twice the failure detection time are ignored, so that one
+        /// host's failure does not make the others withdraw their routes. This option does not need
+        /// root.
         #[arg(long, group = "one_line", conflicts_with = "json")]
         check: bool,
-        /// Act as a monitoring plugin: print one line, and exit with 0 (OK), 1 (WARNING), 2 (CRITICAL) or 3 (UNKNOWN).
+        /// Act as a monitoring plugin: print one line, and exit with 0 (OK), 1 (WARNING), 2
+        /// (CRITICAL) or 3 (UNKNOWN).
         ///
-        /// Intended for Nagios, Icinga and compatible systems. The verdict covers the whole cluster, so a healthy standby
-        /// is OK, and a service that is unhealthy on every host is CRITICAL, as is an agent that is not running. This
-        /// option does not need root.
+        /// Intended for Nagios, Icinga and compatible systems. The verdict covers the whole
+        /// cluster, so a healthy standby is OK, and a service that is unhealthy on every host is
+        /// CRITICAL, as is an agent that is not running. This option does not need root.
         #[arg(long, group = "one_line", conflicts_with = "json")]
         nagios: bool,
-        /// Consider only this service; by default, --check accepts any service and --nagios covers all.
+        /// Consider only this service; by default, --check accepts any service and --nagios covers
+        /// all.
         #[arg(long, requires = "one_line", value_name = "NAME")]
         service: Option<String>,
         /// Selects the agent.
@@ -225,9 +235,10 @@ pub enum Command {
     },
     /// Diagnose problems on this host and suggest fixes.
     ///
-    /// Without a file, this checks the running agent, its connectivity to the other hosts, and the kernel, interfaces,
-    /// firewall and resource limits. With a file, it checks whether an agent could start and serve with that
-    /// configuration. It changes nothing. The exit code is 1 if a check fails, and 3 if no agent is running.
+    /// Without a file, this checks the running agent, its connectivity to the other hosts, and the
+    /// kernel, interfaces, firewall and resource limits. With a file, it checks whether an agent
+    /// could start and serve with that configuration. It changes nothing. The exit code is 1 if a
+    /// check fails, and 3 if no agent is running.
     Doctor {
         /// A config file to check before the agent's first start.
         file: Option<PathBuf>,
@@ -257,8 +268,9 @@ pub enum Command {
     },
     /// Show recent events, such as failovers, health changes and operator commands.
     ///
-    /// The agent keeps its last 500 events in memory. They survive `onemac restart`, but are lost when the agent is
-    /// stopped or killed. Events are also written to the log. See docs/reference/events.md for the event kinds.
+    /// The agent keeps its last 500 events in memory. They survive `onemac restart`, but are lost
+    /// when the agent is stopped or killed. Events are also written to the log. See
+    /// docs/reference/events.md for the event kinds.
     Events {
         /// Keep printing new events until interrupted.
         #[arg(long, short)]
@@ -272,7 +284,8 @@ pub enum Command {
     },
     /// Print metrics in the Prometheus text format.
     ///
-    /// To serve them over HTTP, set `metrics.listen` in the configuration. See docs/reference/metrics.md for the list.
+    /// To serve them over HTTP, set `metrics.listen` in the configuration. See
+    /// docs/reference/metrics.md for the list.
     Metrics {
         /// Selects the agent.
         #[command(flatten)]
@@ -280,8 +293,8 @@ pub enum Command {
     },
     /// Monitor the cluster interactively, with keys to drain, resume and reweight hosts.
     ///
-    /// Needs a terminal of at least 40 columns and 8 lines, and asks for confirmation before every change. Set NO_COLOR
-    /// to disable colours.
+    /// Needs a terminal of at least 40 columns and 8 lines, and asks for confirmation before every
+    /// change. Set NO_COLOR to disable colours.
     Top {
         /// Selects the agent.
         #[command(flatten)]
@@ -289,8 +302,8 @@ pub enum Command {
     },
     /// Drain a host: send new connections to the other hosts and keep its existing ones.
     ///
-    /// The host stays drained until `onemac resume` or a reboot, even if the agent restarts. With --persist, it also
-    /// stays drained after a reboot.
+    /// The host stays drained until `onemac resume` or a reboot, even if the agent restarts. With
+    /// --persist, it also stays drained after a reboot.
     Drain {
         /// The host; defaults to this one.
         #[arg(long, value_name = "NAME")]
@@ -300,7 +313,8 @@ pub enum Command {
         service: Option<String>,
         /// Stay drained after a reboot, until `onemac resume`.
         ///
-        /// The drained host records this next to its config file, by default in /etc/onemac/cluster.yaml.drain.json.
+        /// The drained host records this next to its config file, by default in
+        /// /etc/onemac/cluster.yaml.drain.json.
         #[arg(long)]
         persist: bool,
         /// Wait until the host has no connections left, showing progress.
@@ -330,8 +344,9 @@ pub enum Command {
     },
     /// Make a host the active one for a service with `mode: single`, and wait until it serves.
     ///
-    /// The service is drained on the hosts that are in the way, and resumed there afterwards. With `preempt`, it stays
-    /// drained on the more preferred hosts, because they would otherwise take it back.
+    /// The service is drained on the hosts that are in the way, and resumed there afterwards. With
+    /// `preempt`, it stays drained on the more preferred hosts, because they would otherwise take
+    /// it back.
     Switchover {
         /// The host that should become active.
         host: String,
@@ -355,8 +370,9 @@ pub enum Command {
     },
     /// List or change a service's real servers in director mode, without editing the configuration.
     ///
-    /// Changes apply to all hosts. They last until `onemac backend reset`, or until a new configuration changes the
-    /// same server. They survive agent restarts, but not a reboot of all hosts.
+    /// Changes apply to all hosts. They last until `onemac backend reset`, or until a new
+    /// configuration changes the same server. They survive agent restarts, but not a reboot of all
+    /// hosts.
     Backend {
         /// The command to run.
         #[command(subcommand)]
@@ -364,9 +380,10 @@ pub enum Command {
     },
     /// Reload the config file on this host.
     ///
-    /// The new configuration becomes active once every running host has loaded it. An invalid file changes nothing, and
-    /// a configuration that would leave no host serving is rejected. Hosts, VIPs, services, weights, the drain timeout
-    /// and the secret (see `onemac keygen`) can be changed this way. Sending SIGHUP to the agent has the same effect.
+    /// The new configuration becomes active once every running host has loaded it. An invalid file
+    /// changes nothing, and a configuration that would leave no host serving is rejected. Hosts,
+    /// VIPs, services, weights, the drain timeout and the secret (see `onemac keygen`) can be
+    /// changed this way. Sending SIGHUP to the agent has the same effect.
     Reload {
         /// Accept the configuration even if no host would be serving with it.
         #[arg(long)]
@@ -380,9 +397,9 @@ pub enum Command {
     },
     /// Distribute a config file to all running hosts and activate it on all of them or none.
     ///
-    /// Each host keeps its previous file as cluster.yaml.former. If any host rejects the new file, the others roll
-    /// back. The secret is not distributed. Other hosts reject a file that adds a hook or an `exec` check; copy
-    /// such a file manually and run `onemac reload`.
+    /// Each host keeps its previous file as cluster.yaml.former. If any host rejects the new file,
+    /// the others roll back. The secret is not distributed. Other hosts reject a file that adds a
+    /// hook or an `exec` check; copy such a file manually and run `onemac reload`.
     Apply {
         /// The config file.
         #[arg(default_value = DEFAULT_CONFIG)]
@@ -419,9 +436,10 @@ pub enum Command {
     },
     /// Generate a cluster secret (32 random bytes in hex), or rotate an existing one.
     ///
-    /// To rotate the secret, run `onemac keygen --add FILE`, copy the file to every host and run `onemac reload` on
-    /// each. When `onemac status` shows that all hosts use the new secret, run `onemac keygen --drop FILE`, then copy
-    /// and reload again. Clients are not affected. A reload that would cut off a running host is rejected.
+    /// To rotate the secret, run `onemac keygen --add FILE`, copy the file to every host and run
+    /// `onemac reload` on each. When `onemac status` shows that all hosts use the new secret, run
+    /// `onemac keygen --drop FILE`, then copy and reload again. Clients are not affected. A reload
+    /// that would cut off a running host is rejected.
     Keygen {
         /// Write the secret to this new file (mode 0600) instead of printing it.
         file: Option<PathBuf>,
@@ -434,8 +452,9 @@ pub enum Command {
     },
     /// Configure this machine as a real server for a service with `backends`.
     ///
-    /// Depending on the forwarding method, this adds the VIPs to the loopback interface and suppresses ARP for them,
-    /// creates a tunnel interface, or routes replies back through the directors. Do not run it on cluster hosts.
+    /// Depending on the forwarding method, this adds the VIPs to the loopback interface and
+    /// suppresses ARP for them, creates a tunnel interface, or routes replies back through the
+    /// directors. Do not run it on cluster hosts.
     Realserver {
         /// The command to run.
         #[command(subcommand)]
@@ -443,9 +462,10 @@ pub enum Command {
     },
     /// Convert a keepalived or ipvsadm configuration to a onemac config file.
     ///
-    /// The result is written to standard output and passes `onemac check`. Notes on standard error mark values to check
-    /// (`review`), behaviour that will change (`differs`) and settings that were not recognised (`unknown`). The exit code
-    /// is 1 if any note is marked `differs` or `unknown`.
+    /// The result is written to standard output and passes `onemac check`. Notes on standard error
+    /// mark values to check (`review`), behaviour that will change (`differs`) and settings that
+    /// were not recognised (`unknown`). The exit code is 1 if any note is marked `differs` or
+    /// `unknown`.
     Import {
         /// The format of the input.
         #[command(subcommand)]
@@ -469,7 +489,8 @@ pub enum Command {
 /// Subcommands of `onemac backend`.
 #[derive(Debug, Subcommand)]
 pub enum Backend {
-    /// List the real servers, with their health as seen from this host and their cluster-wide traffic.
+    /// List the real servers, with their health as seen from this host and their cluster-wide
+    /// traffic.
     List {
         /// The service; defaults to all.
         #[arg(long, value_name = "NAME")]
@@ -552,7 +573,8 @@ pub enum Realserver {
         #[arg(long, value_name = "ADDRESS")]
         server: Option<IpAddr>,
     },
-    /// Configure this machine and record the changes. Settings that are already correct are left alone.
+    /// Configure this machine and record the changes. Settings that are already correct are left
+    /// alone.
     Apply {
         /// Selects the service.
         #[command(flatten)]
@@ -592,7 +614,8 @@ pub enum Import {
     Keepalived {
         /// The input file, or `-` for standard input.
         file: PathBuf,
-        /// The keepalived.conf files of the other nodes. Without them, the other nodes' priorities are unknown.
+        /// The keepalived.conf files of the other nodes. Without them, the other nodes' priorities
+        /// are unknown.
         #[arg(value_name = "PEER_FILE")]
         peers: Vec<PathBuf>,
         /// The VIPs are the clients' default gateway: the hosts forward the clients' traffic.
@@ -601,7 +624,8 @@ pub enum Import {
         /// The VIPs are not a default gateway, even if the file looks like a router's.
         #[arg(long, conflicts_with = "router")]
         no_router: bool,
-        /// How client packets reach the hosts. The default is `relay` where that is safe, and otherwise `unicast`.
+        /// How client packets reach the hosts. The default is `relay` where that is safe, and
+        /// otherwise `unicast`.
         #[arg(long, value_name = "MODE", value_parser = commands::init::link_parser())]
         link: Option<onemac_config::Link>,
         /// Import only the VIPs on this interface, for an agent of their own.

@@ -38,7 +38,8 @@ pub struct Plan {
     #[serde(skip)]
     pub hooks: Vec<Hook>,
     pub slices: u32,
-    /// Slices that the host accepts for `default`, the service that handles traffic not matched by any other.
+    /// Slices that the host accepts for `default`, the service that handles traffic not matched by
+    /// any other.
     pub owned: Vec<u32>,
     /// Slices that the host accepts, by service.
     pub services: BTreeMap<String, Vec<u32>>,
@@ -60,7 +61,8 @@ pub struct Link {
     pub on: String,
     /// Cluster MAC.
     pub mac: String,
-    /// MAC address of the interface itself, which differs from the cluster MAC if that is a multicast address.
+    /// MAC address of the interface itself, which differs from the cluster MAC if that is a
+    /// multicast address.
     pub own_mac: String,
     /// IPv4 multicast group that the interface joins in link mode `igmp`.
     pub group: Option<String>,
@@ -87,8 +89,8 @@ pub struct Setting {
     pub reason: &'static str,
 }
 
-/// Returns the plan for `host`. `wanted` is the part of the desired state that does not depend on which hosts are
-/// alive.
+/// Returns the plan for `host`. `wanted` is the part of the desired state that does not depend on
+/// which hosts are alive.
 pub fn plan(config: &ClusterConfig, host: &Host, alive: Vec<String>, wanted: DesiredState) -> Plan {
     let owned_of = |service: &str| -> Vec<u32> {
         match alive.contains(&host.name) {

@@ -1,8 +1,8 @@
-//! Per-instance resource names, which let several agents run on one host, each with its own configuration and
-//! interface.
+//! Per-instance resource names, which let several agents run on one host, each with its own
+//! configuration and interface.
 //!
-//! A process works with exactly one instance, selected on the command line before anything else happens. The default is
-//! the unnamed instance.
+//! A process works with exactly one instance, selected on the command line before anything else
+//! happens. The default is the unnamed instance.
 
 use std::path::Path;
 use std::sync::OnceLock;
@@ -13,7 +13,8 @@ use onemac_rules::netlink::{Error, Netfilter};
 
 use crate::util::error::Result;
 
-/// Maximum length of an instance name. Interface names are limited to 15 bytes, including the `onemac0-` prefix.
+/// Maximum length of an instance name. Interface names are limited to 15 bytes, including the
+/// `onemac0-` prefix.
 const NAME_MAX: usize = 7;
 
 static NAMES: OnceLock<Names> = OnceLock::new();
@@ -69,8 +70,8 @@ pub fn parse_name(text: &str) -> std::result::Result<String, String> {
     }
 }
 
-/// Selects the instance for this process. The run directory must be named `onemac@NAME`, so that a command cannot
-/// combine the files of one instance with the interfaces of another.
+/// Selects the instance for this process. The run directory must be named `onemac@NAME`, so that a
+/// command cannot combine the files of one instance with the interfaces of another.
 pub fn select(named: Option<&str>, run_dir: Option<&Path>) -> std::result::Result<(), String> {
     let of_dir = run_dir.map(|dir| dir.file_name()?.to_str()?.strip_prefix("onemac@"));
     let chosen = of_dir.unwrap_or(named).map(parse_name).transpose()?;
@@ -89,8 +90,8 @@ pub fn open_netfilter() -> std::result::Result<Netfilter, Error> {
     Ok(Netfilter::open()?.with_table_name(&names().table))
 }
 
-/// Returns the names of all interfaces that agents have created on this host, including those left behind by a killed
-/// agent.
+/// Returns the names of all interfaces that agents have created on this host, including those left
+/// behind by a killed agent.
 pub fn agent_interfaces() -> Vec<String> {
     let Ok(all) = nix::net::if_::if_nameindex() else {
         return Vec::new();
@@ -122,7 +123,8 @@ pub fn describe_owner(device: &str) -> String {
     )
 }
 
-/// Rejects IPVS for named instances, because its firewall marks, timeouts and sync daemons are global to the host.
+/// Rejects IPVS for named instances, because its firewall marks, timeouts and sync daemons are
+/// global to the host.
 pub fn check_ipvs_allowed(config: &ClusterConfig) -> Result<()> {
     let mut services = config.services.iter();
     match services.find(|s| {

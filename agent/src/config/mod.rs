@@ -1,4 +1,5 @@
-//! Loads the config and secret files, and derives this host's settings from them. The YAML parser is a separate crate.
+//! Loads the config and secret files, and derives this host's settings from them. The YAML parser
+//! is a separate crate.
 
 pub mod instance;
 pub mod secret;

@@ -1,10 +1,10 @@
-//! The cluster's secret file. It holds the secret that this host sends with, an optional second secret that it also
-//! accepts, and the seed of the client hash.
+//! The cluster's secret file. It holds the secret that this host sends with, an optional second
+//! secret that it also accepts, and the seed of the client hash.
 //!
-//! Each line is a secret (64 hex digits), `seed` followed by 64 hex digits, a `#` comment, or empty. If the file
-//! contains only a secret, the seed is derived from it. During a rotation, when two secrets are accepted, the seed is
-//! written on its own line. That line is kept after the old secret is removed, because hosts with different seeds would
-//! map clients to different slices.
+//! Each line is a secret (64 hex digits), `seed` followed by 64 hex digits, a `#` comment, or
+//! empty. If the file contains only a secret, the seed is derived from it. During a rotation, when
+//! two secrets are accepted, the seed is written on its own line. That line is kept after the old
+//! secret is removed, because hosts with different seeds would map clients to different slices.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -27,7 +27,8 @@ const MAX_FILE_KIB: u64 = 64;
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret([u8; 32]);
 
-/// Contents of the secret file: one or two secrets. This host uses the first one with every host that accepts it.
+/// Contents of the secret file: one or two secrets. This host uses the first one with every host
+/// that accepts it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secrets {
     first: Secret,
@@ -175,8 +176,8 @@ impl Secrets {
         Self::parse(&text).map_err(|why| usage!("invalid secret file {shown}: {why}"))
     }
 
-    /// Returns the seed of the client hash. It is secret so that an attacker cannot pick client addresses that all map
-    /// to one host.
+    /// Returns the seed of the client hash. It is secret so that an attacker cannot pick client
+    /// addresses that all map to one host.
     pub fn hash_seed(&self) -> u32 {
         let [a, b, c, d, ..] = self.hash_key;
         u32::from_le_bytes([a, b, c, d])

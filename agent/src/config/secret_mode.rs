@@ -12,7 +12,8 @@ pub fn is_acceptable(path: &Path, mode: u32) -> bool {
 
 fn forbidden_bits(path: &Path, in_container: bool) -> u32 {
     if in_container && (path.starts_with("/run/secrets") || path.starts_with("/var/run/secrets")) {
-        // Docker and Podman mount secrets with mode 0444, and Kubernetes with 0644. Only the container sees the mount.
+        // Docker and Podman mount secrets with mode 0444, and Kubernetes with 0644. Only the
+        // container sees the mount.
         0o033
     } else if path.starts_with("/run/credentials") {
         // systemd may grant access with an ACL, which appears as the group's read bit.

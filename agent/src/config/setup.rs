@@ -1,4 +1,5 @@
-//! Builds the agent's context from its files: the configuration, the secret, and everything derived from them.
+//! Builds the agent's context from its files: the configuration, the secret, and everything derived
+//! from them.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -21,8 +22,8 @@ use crate::util::error::{Failure, Result};
 /// Maximum size of a config file. The largest possible configuration is a few hundred KiB.
 const CONFIG_MAX: u64 = 16 << 20;
 
-/// Reads and validates the configuration in `file`. Every command except `check` uses this, so they all accept the same
-/// files.
+/// Reads and validates the configuration in `file`. Every command except `check` uses this, so they
+/// all accept the same files.
 pub fn load_config(file: &Path) -> Result<ClusterConfig> {
     load_config_text(file, &read_text(file)?)
 }
@@ -42,8 +43,8 @@ pub fn load_config_text(file: &Path, text: &str) -> Result<ClusterConfig> {
     }
 }
 
-/// Reads and validates a configuration for `check`, which also accepts and reports keys that the agent does not support
-/// yet.
+/// Reads and validates a configuration for `check`, which also accepts and reports keys that the
+/// agent does not support yet.
 pub fn read_config(file: &Path) -> Result<ClusterConfig> {
     parse(file, &read_text(file)?)
 }
@@ -67,8 +68,8 @@ pub fn read_bytes(file: &Path) -> io::Result<Vec<u8>> {
     read_at_most(file, CONFIG_MAX)
 }
 
-/// Reads a file of at most `max` bytes. Larger files are rejected without being read, because the agent's memory is
-/// locked and a reload must not make it lose its lease.
+/// Reads a file of at most `max` bytes. Larger files are rejected without being read, because the
+/// agent's memory is locked and a reload must not make it lose its lease.
 fn read_at_most(file: &Path, max: u64) -> io::Result<Vec<u8>> {
     let file = File::open(file)?;
     let mut bytes = Vec::new();
@@ -93,8 +94,8 @@ pub fn secret_path(file: &Path, config: &ClusterConfig) -> PathBuf {
         .join(&config.secret_file)
 }
 
-/// Returns the host named by `--host`. Without that option, returns the host that matches the machine's hostname or,
-/// failing that, one of its addresses.
+/// Returns the host named by `--host`. Without that option, returns the host that matches the
+/// machine's hostname or, failing that, one of its addresses.
 pub fn pick_host<'a>(config: &'a ClusterConfig, wanted: Option<&str>) -> Result<&'a Host> {
     let machine = nix::unistd::gethostname()
         .map(|n| n.to_string_lossy().into_owned())
@@ -112,7 +113,8 @@ pub fn pick_host<'a>(config: &'a ClusterConfig, wanted: Option<&str>) -> Result<
     })
 }
 
-/// Finds the host by its gossip address, in case this machine has been renamed since the configuration was written.
+/// Finds the host by its gossip address, in case this machine has been renamed since the
+/// configuration was written.
 fn by_address(config: &ClusterConfig) -> Option<&Host> {
     let ours: BTreeSet<IpAddr> = addresses::list(None)
         .filter(|ip| !ip.is_loopback())
@@ -195,8 +197,8 @@ pub fn require_port(
     }
 }
 
-/// Returns the initial kernel state for this host, in which it accepts no traffic. `director::initial_state` completes
-/// it with the forwarding to real servers.
+/// Returns the initial kernel state for this host, in which it accepts no traffic.
+/// `director::initial_state` completes it with the forwarding to real servers.
 pub fn state_without_forwarding(
     config: &ClusterConfig,
     host: &Host,
@@ -240,7 +242,8 @@ pub fn state_without_forwarding(
     }
 }
 
-/// Returns the services' addresses on other interfaces. Each interface is assumed to exist until it is looked up.
+/// Returns the services' addresses on other interfaces. Each interface is assumed to exist until it
+/// is looked up.
 pub fn service_addresses(config: &ClusterConfig) -> Vec<ServiceAddress> {
     let entries = config
         .service_addresses()
@@ -254,7 +257,8 @@ pub fn service_addresses(config: &ClusterConfig) -> Vec<ServiceAddress> {
     entries.collect()
 }
 
-/// Returns the gateway addresses that real servers send their replies through, and the interface for those addresses.
+/// Returns the gateway addresses that real servers send their replies through, and the interface
+/// for those addresses.
 pub fn gateway(config: &ClusterConfig) -> Option<Gateway> {
     let gateways = config
         .services
@@ -272,8 +276,9 @@ pub fn gateway(config: &ClusterConfig) -> Option<Gateway> {
     })
 }
 
-/// Returns the UDP port for delivery probes. This is the gossip port, which firewalls already allow, or the next port
-/// that no service uses. A single probe frame is delivered to all hosts, so they must all use the same port.
+/// Returns the UDP port for delivery probes. This is the gossip port, which firewalls already
+/// allow, or the next port that no service uses. A single probe frame is delivered to all hosts, so
+/// they must all use the same port.
 pub fn probe_port(config: &ClusterConfig) -> u16 {
     let gossip = config
         .hosts
@@ -383,9 +388,9 @@ mod tests {
         assert!(whole == [0; 3] && longer);
     }
 
-    /// If the digest of an unchanged file ever changed, a cluster would split during an upgrade. The expected value was
-    /// computed with Python's `blake3` over the file's bytes, keyed with `derive_key("onemac 2026-11 client hash seed",
-    /// secret)`.
+    /// If the digest of an unchanged file ever changed, a cluster would split during an upgrade.
+    /// The expected value was computed with Python's `blake3` over the file's bytes, keyed with
+    /// `derive_key("onemac 2026-11 client hash seed", secret)`.
     #[test]
     fn config_digest_is_stable() {
         let text = include_str!("../../config/tests/printed.yaml");
@@ -401,7 +406,8 @@ mod tests {
     /// docs/reference/configuration.md states for each key whether `onemac reload` can change it.
     #[test]
     fn docs_match_reloadable_keys() {
-        // For each key in each table of the manual, an edit that changes its value in the configuration below.
+        // For each key in each table of the manual, an edit that changes its value in the
+        // configuration below.
         let other = [
             ("## Top level", "cluster", "cluster: a", "cluster: b"),
             (

@@ -7,10 +7,12 @@ use crate::observe::plugin::PluginOutput;
 use crate::util::error::Result;
 use crate::util::names::join_abbreviated;
 
-/// Longest membership disagreement that a single host failing or starting can cause, in multiples of the expiry time.
+/// Longest membership disagreement that a single host failing or starting can cause, in multiples
+/// of the expiry time.
 const MAX_DISAGREEMENT_EXPIRIES: u64 = 2;
 
-/// Whether the results may quote the errors of health checks, which can contain command lines and their output.
+/// Whether the results may quote the errors of health checks, which can contain command lines and
+/// their output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Errors {
     Shown,

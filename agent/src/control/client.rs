@@ -56,8 +56,8 @@ pub(super) fn no_agent(socket: &Path, error: &std::io::Error) -> Failure {
     ))
 }
 
-/// Guard that ignores SIGPIPE, so that a write returns an error if the agent closes the connection (for example on
-/// restart). Otherwise the signal would kill the command silently.
+/// Guard that ignores SIGPIPE, so that a write returns an error if the agent closes the connection
+/// (for example on restart). Otherwise the signal would kill the command silently.
 struct IgnoreSigpipeGuard(Option<SigHandler>);
 
 impl IgnoreSigpipeGuard {

@@ -50,7 +50,8 @@ pub async fn note(run_dir: &Path, status: &Status) -> Option<Warning> {
     )
 }
 
-/// Compares the settings, so that comments and layout do not count. `on_disk` is `None` if the file cannot be loaded.
+/// Compares the settings, so that comments and layout do not count. `on_disk` is `None` if the file
+/// cannot be loaded.
 fn compare(
     active: &ClusterConfig,
     on_disk: Option<&ClusterConfig>,

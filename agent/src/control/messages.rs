@@ -16,8 +16,9 @@ pub use crate::observe::status::*;
 
 /// Returns the text that `onemac --version` prints after the binary name.
 ///
-/// Before `onemac restart`, the running agent reads the new binary's version to check that it can take over. Release
-/// 0.2 looks for `(protocol 7)` anywhere in the text, while release 0.1 expects it at the end.
+/// Before `onemac restart`, the running agent reads the new binary's version to check that it can
+/// take over. Release 0.2 looks for `(protocol 7)` anywhere in the text, while release 0.1 expects
+/// it at the end.
 pub fn version_text() -> String {
     let (release, xdp) = (
         env!("CARGO_PKG_VERSION"),
@@ -33,7 +34,8 @@ pub fn version_text() -> String {
     )
 }
 
-/// Returns whether a binary with this `--version` text can communicate with the other hosts in the cluster.
+/// Returns whether a binary with this `--version` text can communicate with the other hosts in the
+/// cluster.
 pub fn is_compatible_version(version: &str) -> bool {
     version.contains(&format!("(protocol {VERSION})"))
 }

@@ -1,7 +1,8 @@
-//! The control socket, which operators use to talk to the agent. It serves JSON over HTTP on a Unix socket in the run
-//! directory.
+//! The control socket, which operators use to talk to the agent. It serves JSON over HTTP on a Unix
+//! socket in the run directory.
 //!
-//! `curl --unix-socket /run/onemac/control.sock http://localhost/status` is an alternative to `onemac status`.
+//! `curl --unix-socket /run/onemac/control.sock http://localhost/status` is an alternative to
+//! `onemac status`.
 
 pub mod check;
 pub mod client;
@@ -14,8 +15,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// Header that carries the deadline after which the client stops waiting for a response to its command. The value is in
-/// nanoseconds on the protocol clock, which is shared by all processes on a machine.
+/// Header that carries the deadline after which the client stops waiting for a response to its
+/// command. The value is in nanoseconds on the protocol clock, which is shared by all processes on
+/// a machine.
 const DEADLINE_HEADER: &str = "onemac-gives-up";
 
 /// Default directory for the agent's runtime files.
@@ -38,7 +40,8 @@ pub fn remove_sockets(run_dir: &Path) {
     }
 }
 
-/// Creates the run directory if it is missing, with a mode that lets every user reach the status socket.
+/// Creates the run directory if it is missing, with a mode that lets every user reach the status
+/// socket.
 pub fn create_run_dir(run_dir: &Path) -> io::Result<()> {
     if run_dir.is_dir() {
         return Ok(());

@@ -1,8 +1,8 @@
 //! The status socket, which lets every user run `onemac status --check` and `--nagios`.
 //!
-//! The agent never reads from it. It sends the results of the check, without the errors of health checks, and closes
-//! the connection. Clients are served one at a time from a cache, so that they cannot use up the agent's file descriptors
-//! or keep its event loop busy.
+//! The agent never reads from it. It sends the results of the check, without the errors of health
+//! checks, and closes the connection. Clients are served one at a time from a cache, so that they
+//! cannot use up the agent's file descriptors or keep its event loop busy.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -19,7 +19,8 @@ use crate::util::error::Result;
 
 /// Minimum age at which the results are computed again.
 const CACHE_TTL: Duration = Duration::from_millis(100);
-/// In a large cluster, the results are kept for this multiple of the time that it took to compute them.
+/// In a large cluster, the results are kept for this multiple of the time that it took to compute
+/// them.
 const CACHE_FACTOR: u32 = 20;
 /// Pause after each client.
 const PAUSE: Duration = Duration::from_millis(5);

@@ -33,7 +33,8 @@ pub enum ControlRequest {
     Slices(oneshot::Sender<Slices>),
     /// Returns the active configuration in its printed form.
     Config(oneshot::Sender<String>),
-    /// Looks up the host that owns a client. The client receives an error if the service does not exist.
+    /// Looks up the host that owns a client. The client receives an error if the service does not
+    /// exist.
     Owner(
         IpAddr,
         Option<u16>,
@@ -43,7 +44,8 @@ pub enum ControlRequest {
     Command(CommandRequest, ReplySender),
     /// Changes a real server on every host.
     Backend(BackendRequest, ReplySender),
-    /// Reloads the configuration. The flag forces the reload even if no host would be serving afterwards.
+    /// Reloads the configuration. The flag forces the reload even if no host would be serving
+    /// afterwards.
     Reload(bool, ReplySender),
     /// Restarts the agent process, keeping the same incarnation.
     Restart(ReplySender),
@@ -61,7 +63,8 @@ const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Creates a socket with the given file mode.
 fn bind(path: &Path, mode: u32) -> Result<UnixListener> {
     let cannot = |e: std::io::Error| failed!("cannot open the socket {}: {e}", path.display());
-    // This process holds the host lock, so any existing socket is a stale one from a previous agent.
+    // This process holds the host lock, so any existing socket is a stale one from a previous
+    // agent.
     match fs::remove_file(path) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(cannot(e)),
         _ => {}
@@ -123,8 +126,8 @@ pub fn open(run_dir: &Path, events: Events) -> Result<mpsc::Receiver<ControlRequ
     Ok(inbox)
 }
 
-/// Creates a socket and serves it in the background. If the socket is deleted, it is recreated, along with its directory
-/// if necessary.
+/// Creates a socket and serves it in the background. If the socket is deleted, it is recreated,
+/// along with its directory if necessary.
 fn listen<F: Future<Output = ()> + Send>(
     path: PathBuf,
     mode: u32,
@@ -200,8 +203,8 @@ async fn list_events(events: Events, Query(query): Query<EventsQuery>) -> Respon
     Json(events.after(after)).into_response()
 }
 
-/// Rejects commands whose client has already timed out. This happens after the agent has stalled, and the client may
-/// have taken other action in the meantime.
+/// Rejects commands whose client has already timed out. This happens after the agent has stalled,
+/// and the client may have taken other action in the meantime.
 async fn reject_expired(request: Request, next: Next) -> Response {
     let gives_up = request
         .headers()

@@ -1,6 +1,6 @@
-//! Sends gratuitous ARP and unsolicited neighbour advertisements for the VIPs. Routers and clients on the segment may
-//! have cached the MAC address of the machine that previously held them, and a router can take minutes or hours to
-//! refresh its cache.
+//! Sends gratuitous ARP and unsolicited neighbour advertisements for the VIPs. Routers and clients
+//! on the segment may have cached the MAC address of the machine that previously held them, and a
+//! router can take minutes or hours to refresh its cache.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use onemac_core::time::Time;
 
 use crate::kernel::{Announce, Kernel};
 
-/// Number of announcements and the interval between them. An announcement can be lost, and Linux ignores a second
-/// change within one second (`locktime` in arp(7)).
+/// Number of announcements and the interval between them. An announcement can be lost, and Linux
+/// ignores a second change within one second (`locktime` in arp(7)).
 const ANNOUNCEMENT_COUNT: u8 = 3;
 const PAUSE: Duration = Duration::from_secs(2);
 
@@ -23,8 +23,8 @@ pub struct Announcements {
 }
 
 impl Announcements {
-    /// Announces the VIPs when this host starts serving. All hosts send identical announcements, so it is safe for
-    /// several to do so. Never blocks.
+    /// Announces the VIPs when this host starts serving. All hosts send identical announcements, so
+    /// it is safe for several to do so. Never blocks.
     pub fn tick(&mut self, now: Time, serves: bool, scope: Announce, kernel: &Arc<Kernel>) {
         if serves && !self.serves {
             (self.left, self.due) = (ANNOUNCEMENT_COUNT, now);

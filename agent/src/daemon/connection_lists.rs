@@ -1,4 +1,5 @@
-//! Converts the connection lists kept by the core ([`onemac_core::connection_lists`]) to and from peer messages.
+//! Converts the connection lists kept by the core ([`onemac_core::connection_lists`]) to and from
+//! peer messages.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,11 +18,11 @@ use crate::gossip::peer_message::{ConnectionList, PeerMessage};
 use crate::util::clock;
 use crate::util::error::Result;
 
-/// Maximum number of clients per message, unless a single slice has more. At up to 20 bytes per client, a message needs
-/// only a few IP fragments.
+/// Maximum number of clients per message, unless a single slice has more. At up to 20 bytes per
+/// client, a message needs only a few IP fragments.
 const CLIENTS: usize = 500;
-/// Maximum number of clients in one slice that fit in a datagram. A slice with more is not listed, and its new owner
-/// does not respond to unknown connections.
+/// Maximum number of clients in one slice that fit in a datagram. A slice with more is not listed,
+/// and its new owner does not respond to unknown connections.
 const CLIENTS_MAX: usize = 3000;
 
 /// This host's connections, and the connection lists received from other hosts.
@@ -45,8 +46,9 @@ impl Connections {
             .start(context, agent, self.lists.has_pending_requests(), abandoned);
     }
 
-    /// Responds to all pending requests from a scan, provided that its clients were grouped by the services of the
-    /// active configuration. Returns the scan and the messages to send, with their recipients.
+    /// Responds to all pending requests from a scan, provided that its clients were grouped by the
+    /// services of the active configuration. Returns the scan and the messages to send, with their
+    /// recipients.
     pub fn handle_scan(
         &mut self,
         node: &Node,
@@ -70,8 +72,8 @@ impl Connections {
         (scan, answers)
     }
 
-    /// Processes a connection list from another host. Returns an input for the core if the list was useful and has been
-    /// stored.
+    /// Processes a connection list from another host. Returns an input for the core if the list was
+    /// useful and has been stored.
     pub fn handle_list(
         &mut self,
         context: &Context,
@@ -184,7 +186,8 @@ mod tests {
         (u128::from(address) >> 64) as u32
     }
 
-    /// Returns a host's replies to a request for `slices`. `of` gives the number of connections in each slice.
+    /// Returns a host's replies to a request for `slices`. `of` gives the number of connections in
+    /// each slice.
     fn replies(slices: &[u32], of: &[(u32, u32)]) -> Vec<PeerMessage> {
         let requested = [("dns".into(), slices.iter().copied().collect())].into();
         let list = |&(slice, many)| {

@@ -1,5 +1,5 @@
-//! Conntrack scans. All tracked connections are listed periodically for as long as handed-over slices may still have
-//! connections on this host.
+//! Conntrack scans. All tracked connections are listed periodically for as long as handed-over
+//! slices may still have connections on this host.
 
 mod stranded;
 
@@ -24,8 +24,8 @@ use crate::util::clock;
 use crate::util::error::Result;
 use crate::util::names::NAMED_CONNECTIONS;
 
-/// Delay between a handover and the first scan, minimum interval between scans, and minimum pause as a multiple of the
-/// last scan's duration. Each scan has to list all of the host's connections.
+/// Delay between a handover and the first scan, minimum interval between scans, and minimum pause
+/// as a multiple of the last scan's duration. Each scan has to list all of the host's connections.
 const FIRST: Duration = Duration::from_millis(50);
 const NEXT: Duration = Duration::from_secs(1);
 const PAUSE: u32 = 10;
@@ -74,8 +74,8 @@ type LiveConnectionsBySlice = BTreeMap<(String, u32), LiveConnections>;
 /// All clients with their ports, by service and slice, including those with closed connections.
 pub type Clients = BTreeMap<(String, u32), Vec<(IpAddr, u16)>>;
 
-/// Start time of a scan and its result, which is `None` if the scan failed. Clients are included only if they were
-/// requested.
+/// Start time of a scan and its result, which is `None` if the scan failed. Clients are included
+/// only if they were requested.
 type ScanResult = (
     Time,
     Option<(LiveConnectionsBySlice, Option<(ConfigId, Clients)>)>,
@@ -145,7 +145,8 @@ impl ConntrackScanner {
             .map(|due| due.min(clock::now()).max(self.not_before));
     }
 
-    /// Sets the VIPs whose packets cannot be relayed to this host. Their connections in moved slices are reset.
+    /// Sets the VIPs whose packets cannot be relayed to this host. Their connections in moved
+    /// slices are reset.
     pub fn set_stranded_vips(&mut self, vips: BTreeSet<IpAddr>) {
         if !vips.is_subset(&self.stranded_vips) {
             self.expedite();
@@ -213,9 +214,10 @@ impl ConntrackScanner {
     }
 }
 
-/// Deletes the conntrack entries of the TCP connections to the VIPs in these slices, which a stopping agent has given up.
-/// Their clients' resets go to other hosts, so the entries would stay for days and hold up every later stop and drain.
-/// The sockets are left open, because an idle client can still continue if its slice returns.
+/// Deletes the conntrack entries of the TCP connections to the VIPs in these slices, which a
+/// stopping agent has given up. Their clients' resets go to other hosts, so the entries would stay
+/// for days and hold up every later stop and drain. The sockets are left open, because an idle
+/// client can still continue if its slice returns.
 pub fn forget_connections(context: &Context, slices: &BTreeSet<(String, u32)>) {
     let (config, seed) = (&context.config, context.secrets.hash_seed());
     let is_given_up = |c: &Connection| {
@@ -231,8 +233,9 @@ pub fn forget_connections(context: &Context, slices: &BTreeSet<(String, u32)>) {
     }
 }
 
-/// Main loop of the scanner thread. The socket is kept open between scans, because closing a netfilter socket makes the
-/// kernel finish cleaning up earlier transactions, which blocks new transactions for every process on the machine.
+/// Main loop of the scanner thread. The socket is kept open between scans, because closing a
+/// netfilter socket makes the kernel finish cleaning up earlier transactions, which blocks new
+/// transactions for every process on the machine.
 fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSender<ScanResult>) {
     let mut socket = None;
     while let Ok(Scan {
@@ -275,8 +278,8 @@ fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSende
                     && abandoned.contains(service_of(&config, c))
                     && needs_slice(c)
             };
-            // With the entries left in place, this host would accept those sessions again when their slices return,
-            // although another host has them by then.
+            // With the entries left in place, this host would accept those sessions again when
+            // their slices return, although another host has them by then.
             if let Some(rules) = socket
                 .as_mut()
                 .filter(|_| connections.iter().any(is_abandoned))
@@ -305,9 +308,9 @@ fn scan_all(inbox: &std::sync::mpsc::Receiver<Scan>, done: &mpsc::UnboundedSende
     }
 }
 
-/// Returns whether a connection comes from the network, either to a VIP or routed through this host. Local connections,
-/// such as health checks, originate from the VIP itself and do not need a slice. `own` holds this host's addresses if
-/// it is a router.
+/// Returns whether a connection comes from the network, either to a VIP or routed through this
+/// host. Local connections, such as health checks, originate from the VIP itself and do not need a
+/// slice. `own` holds this host's addresses if it is a router.
 fn is_from_outside(
     vips: &[IpAddr],
     own: &BTreeSet<IpAddr>,
@@ -423,7 +426,8 @@ mod tests {
         assert_eq!(all.clients(), [40, 30, 20].map(client));
     }
 
-    /// A scan that took one second is followed by a ten-second pause, even if the next scan is urgent.
+    /// A scan that took one second is followed by a ten-second pause, even if the next scan is
+    /// urgent.
     #[tokio::test]
     async fn urgent_request_respects_pause_after_long_scan() {
         let mut scanner = ConntrackScanner::new().unwrap();

@@ -11,7 +11,8 @@ use crate::control::messages::{self, ProcessInfo};
 use crate::observe::log::Log;
 use crate::observe::warnings::Warnings;
 
-/// The configuration that the kernel is set up for, this host's entry in it, and the agent's runtime environment.
+/// The configuration that the kernel is set up for, this host's entry in it, and the agent's
+/// runtime environment.
 pub struct Context {
     pub config: ClusterConfig,
     pub host: Host,

@@ -1,7 +1,7 @@
 //! The file next to the config that makes a drain outlast a reboot.
 //!
-//! It is written on another thread, so that a slow disk cannot delay lease renewal. The reply to the operator waits
-//! until the change is on disk.
+//! It is written on another thread, so that a slow disk cannot delay lease renewal. The reply to
+//! the operator waits until the change is on disk.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};

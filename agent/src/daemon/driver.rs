@@ -1,4 +1,5 @@
-//! The event loop. It waits for events, feeds them to the agent, and executes the agent's decisions.
+//! The event loop. It waits for events, feeds them to the agent, and executes the agent's
+//! decisions.
 
 mod activation;
 mod config;
@@ -54,7 +55,8 @@ const RECORDER_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 pub enum ExitState {
     /// The host is no longer serving any traffic.
     HandedOver,
-    /// No host could take over, so the kernel keeps serving until its lease expires or a new agent resumes.
+    /// No host could take over, so the kernel keeps serving until its lease expires or a new agent
+    /// resumes.
     KernelStillServing,
 }
 
@@ -63,7 +65,8 @@ pub struct Driver {
     pub agent: Agent,
     pub context: Context,
     pub kernel: Arc<Kernel>,
-    /// Last reported state of the packet path. The event loop does not wait for the path to be repaired.
+    /// Last reported state of the packet path. The event loop does not wait for the path to be
+    /// repaired.
     pub path: PathState,
     pub transports: Transports,
     pub probes: Probes,
@@ -111,7 +114,8 @@ impl Driver {
         self.process_outputs();
         while !self.should_exit() {
             self.transports.update_interface(clock::now(), &self.path);
-            // Sources that belong to the previous configuration are not read while a new one is being installed.
+            // Sources that belong to the previous configuration are not read while a new one is
+            // being installed.
             let is_installed = !self.activation.is_installing();
             let probes_due = self.probes.due(&self.context, &self.agent);
             let due = probes_due
@@ -164,7 +168,8 @@ impl Driver {
             self.finish_iteration().await;
             self.checks.follow_roles(&self.agent.healths);
         }
-        // Give the final report time to leave the socket's send queue, since the core does not wait for it.
+        // Give the final report time to leave the socket's send queue, since the core does not wait
+        // for it.
         tokio::time::sleep(Duration::from_millis(20)).await;
         Ok(())
     }
@@ -207,8 +212,8 @@ impl Driver {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Returns the timestamp for the agent's next input. If the kernel lease has been renewed since the last call, the
-    /// agent is notified of the new expiry first.
+    /// Returns the timestamp for the agent's next input. If the kernel lease has been renewed since
+    /// the last call, the agent is notified of the new expiry first.
     fn now(&mut self) -> Time {
         if let Some(until) = self.kernel.netfilter.renewed() {
             self.housekeeping.counts.counters.renewals += 1;
@@ -222,7 +227,8 @@ impl Driver {
         self.agent.handle(now, input);
     }
 
-    /// Passes frames received on the service network to the agent. Returns whether any of them were new.
+    /// Passes frames received on the service network to the agent. Returns whether any of them were
+    /// new.
     fn receive_frames(&mut self) -> bool {
         let now = self.now();
         self.transports

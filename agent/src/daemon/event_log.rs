@@ -1,6 +1,6 @@
-//! Decides which core events become operator events ([`Events`]), and suppresses duplicates. The protocol's own steps
-//! are logged only at the debug level.
-//! Their messages are defined in [`crate::observe::conditions::event`].
+//! Decides which core events become operator events ([`Events`]), and suppresses duplicates. The
+//! protocol's own steps are logged only at the debug level. Their messages are defined in
+//! [`crate::observe::conditions::event`].
 
 use std::collections::BTreeSet;
 use std::mem::{Discriminant, discriminant};
@@ -13,9 +13,11 @@ use super::shares::Shares;
 use crate::observe::conditions::event::{admin_change, describe, hold_text};
 use crate::observe::events::{Events, Kind, Level, NewEvent};
 
-/// Idle time after which a handover is reported even if it has not finished. All of its steps are reported as one event.
+/// Idle time after which a handover is reported even if it has not finished. All of its steps are
+/// reported as one event.
 const QUIET: Duration = Duration::from_secs(1);
-/// How long the host must wait without serving before this is reported. Shorter waits are a normal part of startup.
+/// How long the host must wait without serving before this is reported. Shorter waits are a normal
+/// part of startup.
 const HOLD_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// Quiet period after which another machine using this host's name is reported again.
 const DUPLICATE_NAME_QUIET_PERIOD: Duration = Duration::from_secs(10);
@@ -35,7 +37,8 @@ pub struct EventLog {
     hold: Option<(Time, String)>,
     /// Hosts reported as alive.
     alive: BTreeSet<String>,
-    /// Services reported as unhealthy, as (host, service) pairs. A host of `None` is the local host.
+    /// Services reported as unhealthy, as (host, service) pairs. A host of `None` is the local
+    /// host.
     unhealthy: BTreeSet<(Option<String>, String)>,
     /// Time of the latest step of a handover that has not been reported yet.
     moved: Option<Time>,
@@ -109,7 +112,8 @@ impl EventLog {
                 Event::ViewChanged { .. } | Event::Agreed { .. } | Event::SlicesMoved { .. } => {
                     tracing::debug!("{text}")
                 }
-                // Brief waits occur on every start. If one persists, `flush_pending` reports it with advice.
+                // Brief waits occur on every start. If one persists, `flush_pending` reports it
+                // with advice.
                 Event::Holding {
                     why: HoldReason::Isolated,
                 } => {
@@ -155,10 +159,12 @@ impl EventLog {
         }
     }
 
-    /// Returns the operator event kind, or `None` if the event is only logged or has already been reported.
+    /// Returns the operator event kind, or `None` if the event is only logged or has already been
+    /// reported.
     fn kind(&mut self, now: Time, event: &Event) -> Option<Kind> {
         let kind = match event {
-            // Report only the first start. Later incarnations are caused by events that have already been reported.
+            // Report only the first start. Later incarnations are caused by events that have
+            // already been reported.
             Event::Started { .. } => {
                 (self.held, self.hold) = (None, None);
                 // The clients of the previous incarnation were lost along with it.
@@ -227,7 +233,8 @@ impl EventLog {
         Some(kind)
     }
 
-    /// Records why the host is waiting. The same reason is not reported again if only the hosts involved change.
+    /// Records why the host is waiting. The same reason is not reported again if only the hosts
+    /// involved change.
     fn record_hold(&mut self, now: Time, why: &HoldReason, text: &str) {
         let held = Some(discriminant(why));
         if std::mem::replace(&mut self.held, held) != held {

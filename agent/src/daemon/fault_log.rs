@@ -1,4 +1,5 @@
-//! Logs the faults that are derived from the cluster's state, and that therefore have no event of their own.
+//! Logs the faults that are derived from the cluster's state, and that therefore have no event of
+//! their own.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +8,8 @@ use onemac_core::time::Time;
 
 use crate::control::messages::Problem;
 
-/// How long a problem must last to be logged. The hosts' probe results disagree briefly whenever one of them starts.
+/// How long a problem must last to be logged. The hosts' probe results disagree briefly whenever
+/// one of them starts.
 const GRACE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, PartialEq, Eq)]
@@ -19,12 +21,14 @@ enum Line {
 #[derive(Default)]
 pub struct FaultLog {
     is_held_down: bool,
-    /// The urgent problems by their text, each with the time at which it began and whether it has been logged.
+    /// The urgent problems by their text, each with the time at which it began and whether it has
+    /// been logged.
     problems: BTreeMap<String, (Time, bool)>,
 }
 
 impl FaultLog {
-    /// Logs the start and the end of this host's hold-down and of the urgent problems. Call this about once per second.
+    /// Logs the start and the end of this host's hold-down and of the urgent problems. Call this
+    /// about once per second.
     pub fn update(&mut self, now: Time, is_held_down: bool, problems: &[Problem]) {
         for line in self.changes(now, is_held_down, problems) {
             match line {

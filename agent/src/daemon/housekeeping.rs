@@ -1,5 +1,5 @@
-//! The parts of the daemon that report its state externally and monitor its environment. None of them provides input to
-//! the agent.
+//! The parts of the daemon that report its state externally and monitor its environment. None of
+//! them provides input to the agent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,7 +91,8 @@ impl Housekeeping {
         self.event_log.record(now, event);
     }
 
-    /// Reports a change in this host's share of the clients. Call this after every step of the agent.
+    /// Reports a change in this host's share of the clients. Call this after every step of the
+    /// agent.
     pub fn report_shares(&mut self, now: Time, agent: &Agent) {
         self.event_log
             .report_shares(now, || agent.is_settled(), || Shares::current(agent));

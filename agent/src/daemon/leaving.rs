@@ -10,8 +10,8 @@ use onemac_decisions::configs::Configs;
 use crate::control::messages::Problem;
 use crate::observe::conditions::Condition;
 
-/// Returns a warning with advice if no host would be serving after this one leaves. Returns `None` if another host
-/// would serve, or if none is serving now.
+/// Returns a warning with advice if no host would be serving after this one leaves. Returns `None`
+/// if another host would serve, or if none is serving now.
 pub fn quorum_loss_warning(configs: &Configs, status: &Status) -> Option<Problem> {
     let me = &configs.me.name;
     if !status.state.is_serving() {

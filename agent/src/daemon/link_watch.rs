@@ -1,7 +1,7 @@
 //! Watches the link state of this host's interfaces, for `track_interfaces` and `addresses`.
 //!
-//! A thread lists the interfaces whenever the kernel announces a change. The event loop must not do that, because the
-//! listing waits for every other program that is configuring the network.
+//! A thread lists the interfaces whenever the kernel announces a change. The event loop must not do
+//! that, because the listing waits for every other program that is configuring the network.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,7 +17,8 @@ use tokio::sync::watch;
 use crate::util::error::{Failure, Result};
 use crate::util::runtime::thread;
 
-/// Minimum interval between two listings, which limits the cost on a host where containers come and go.
+/// Minimum interval between two listings, which limits the cost on a host where containers come and
+/// go.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// The names of the interfaces that are up, or `None` until a configuration tracks one.
@@ -25,7 +26,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub struct LinkWatch(Option<watch::Receiver<BTreeSet<String>>>);
 
 impl LinkWatch {
-    /// Starts watching if the configuration is the first to need it, and then returns the interfaces that are up.
+    /// Starts watching if the configuration is the first to need it, and then returns the
+    /// interfaces that are up.
     pub fn reconfigure(&mut self, config: &ClusterConfig) -> Result<Option<BTreeSet<String>>> {
         if self.0.is_some()
             || config
@@ -44,7 +46,8 @@ impl LinkWatch {
         Ok(Some(up))
     }
 
-    /// Waits for a change, and returns the interfaces that are up. Never completes if none is tracked.
+    /// Waits for a change, and returns the interfaces that are up. Never completes if none is
+    /// tracked.
     pub async fn changed(&mut self) -> Result<BTreeSet<String>> {
         let Some(up) = &mut self.0 else {
             return std::future::pending().await;
@@ -80,7 +83,8 @@ fn report_changes(socket: &Socket, sender: &watch::Sender<BTreeSet<String>>) {
     }
 }
 
-/// Returns the interfaces that are administratively up and operational, which is also keepalived's test.
+/// Returns the interfaces that are administratively up and operational, which is also keepalived's
+/// test.
 fn interfaces_up() -> io::Result<BTreeSet<String>> {
     let all = nix::ifaddrs::getifaddrs()?;
     let up = all.filter(|it| {

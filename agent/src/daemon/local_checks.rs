@@ -1,6 +1,7 @@
-//! Detects local faults that silently block clients: a VIP configured on another interface of this host, or a local
-//! firewall that drops all of a service's requests or replies. The checks run once a minute and whenever another
-//! process changes its firewall rules, and every few seconds during a conflict, so that its warning ends promptly.
+//! Detects local faults that silently block clients: a VIP configured on another interface of this
+//! host, or a local firewall that drops all of a service's requests or replies. The checks run once
+//! a minute and whenever another process changes its firewall rules, and every few seconds during a
+//! conflict, so that its warning ends promptly.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The daemon: a single event loop that waits for events, feeds them to the agent, and executes its decisions.
+//! The daemon: a single event loop that waits for events, feeds them to the agent, and executes its
+//! decisions.
 
 mod announcements;
 mod checks;
@@ -85,7 +86,8 @@ use crate::util::error::{Failure, Result};
 use crate::util::memory;
 use crate::util::random;
 
-/// Everything that is set up before the packet path: sockets, files, signals and the previous agent's state.
+/// Everything that is set up before the packet path: sockets, files, signals and the previous
+/// agent's state.
 struct Endpoints {
     socket: Arc<GossipSocket>,
     incoming: mpsc::Receiver<Incoming>,
@@ -158,7 +160,8 @@ pub async fn run(
     let last = file.take_over();
     let neighbours =
         match neighbours::validate_direct_servers(&context.config, &context.host.interface).await {
-            // The previous agent was serving despite this error and has live connections, so continue.
+            // The previous agent was serving despite this error and has live connections, so
+            // continue.
             Err(error) if last.is_some() => {
                 tracing::warn!("{error}");
                 Neighbours::new()
@@ -218,8 +221,9 @@ pub async fn run(
                 checkpoint,
             };
             let served = serve(context, Arc::clone(&kernel), leftover, commits, endpoints).await;
-            // keepalived adopts the IPVS virtual services and the addresses that already exist. A delayed cleanup
-            // would delete them under it, so they outlive this agent only for a restart.
+            // keepalived adopts the IPVS virtual services and the addresses that already exist. A
+            // delayed cleanup would delete them under it, so they outlive this agent only for a
+            // restart.
             if matches!(served, Ok(ExitState::KernelStillServing)) {
                 let is_restart = restart.is_restart();
                 if is_restart || !(table.has_entries() || kernel.has_service_addresses()) {
@@ -244,8 +248,9 @@ pub async fn run(
     result
 }
 
-/// Exits without cleaning up, as a crash would, so that an agent started right away can resume without breaking
-/// connections. Unless that agent is certain to start, a child process removes the leftover state after a while.
+/// Exits without cleaning up, as a crash would, so that an agent started right away can resume
+/// without breaking connections. Unless that agent is certain to start, a child process removes the
+/// leftover state after a while.
 fn exit_without_teardown(run_dir: &Path, is_restart: bool) -> ! {
     control::remove_sockets(run_dir);
     if is_restart {
@@ -257,7 +262,8 @@ fn exit_without_teardown(run_dir: &Path, is_restart: bool) -> ! {
         .args(["clean", "--left", "--run-dir"])
         .arg(run_dir)
         .stdin(Stdio::null());
-    // A container's other processes are killed when its main process exits, so that process has to clean up itself.
+    // A container's other processes are killed when its main process exits, so that process has to
+    // clean up itself.
     let started = if container::is_main_process() {
         Err(remover.exec())
     } else {
@@ -401,7 +407,8 @@ async fn serve(
     driver.sync_config_files();
     driver.update_network_info();
     driver.reconfigure_services(continued)?;
-    // The configuration may have revoked some operator overrides, and a resuming agent may have more state to save.
+    // The configuration may have revoked some operator overrides, and a resuming agent may have
+    // more state to save.
     driver.persist_state();
     if unread {
         tracing::warn!(

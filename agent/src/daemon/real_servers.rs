@@ -1,5 +1,6 @@
-//! The event loop's interface to the real servers in director mode. It receives updates from the thread that manages
-//! them, and handles operators' runtime changes, which every host replicates to the others.
+//! The event loop's interface to the real servers in director mode. It receives updates from the
+//! thread that manages them, and handles operators' runtime changes, which every host replicates to
+//! the others.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -29,8 +30,8 @@ use crate::observe::events::Events;
 use crate::util::clock;
 use crate::util::error::{Failure, Result};
 
-/// Interval at which the full set of changes is sent to one other host, in round-robin order, so that a host that
-/// missed a change catches up.
+/// Interval at which the full set of changes is sent to one other host, in round-robin order, so
+/// that a host that missed a change catches up.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct RealServers {
@@ -48,14 +49,15 @@ pub struct RealServers {
     turn: usize,
     /// Queued messages for the other directors that run this release.
     outbox: Vec<PeerMessage>,
-    /// The servers' connections and traffic through other directors, and when this director last reported its own
-    /// counts.
+    /// The servers' connections and traffic through other directors, and when this director last
+    /// reported its own counts.
     others: PeerShares,
     shared: Time,
 }
 
 impl RealServers {
-    /// Creates the state. `forwarded` holds the servers that the rules were initially installed with.
+    /// Creates the state. `forwarded` holds the servers that the rules were initially installed
+    /// with.
     pub fn new(run_dir: PathBuf, saved: SavedState, forwarded: Vec<Forward>, table: Table) -> Self {
         RealServers {
             run_dir,
@@ -72,8 +74,8 @@ impl RealServers {
         }
     }
 
-    /// Starts managing the real servers of the active configuration. `continued` is true if this agent has just resumed
-    /// the previous agent's incarnation.
+    /// Starts managing the real servers of the active configuration. `continued` is true if this
+    /// agent has just resumed the previous agent's incarnation.
     pub fn reconfigure(
         &mut self,
         context: &Context,
@@ -132,7 +134,8 @@ impl RealServers {
         }
     }
 
-    /// Waits for the next update from the worker thread. Never completes if there are no real servers.
+    /// Waits for the next update from the worker thread. Never completes if there are no real
+    /// servers.
     pub async fn next_update(&mut self) -> Option<Update> {
         match &mut self.worker {
             Some((_, news)) => news.recv().await,
@@ -140,8 +143,8 @@ impl RealServers {
         }
     }
 
-    /// Processes an update from the worker thread. Returns each service along with the reason, if any, why this host
-    /// cannot forward it.
+    /// Processes an update from the worker thread. Returns each service along with the reason, if
+    /// any, why this host cannot forward it.
     pub fn handle_update(
         &mut self,
         news: Option<Update>,
@@ -172,8 +175,8 @@ impl RealServers {
         self.reported.get(service).cloned().unwrap_or_default()
     }
 
-    /// Returns a service's real servers with the counts of the other live `hosts` included, and the hosts whose counts
-    /// are missing.
+    /// Returns a service's real servers with the counts of the other live `hosts` included, and the
+    /// hosts whose counts are missing.
     pub fn cluster_totals(&self, service: &str, hosts: &[&str]) -> (Servers, Vec<String>) {
         let (mut servers, now) = (self.for_service(service), clock::now());
         if servers.listed.is_empty() {
@@ -193,7 +196,8 @@ impl RealServers {
         self.others.record(clock::now(), from, shares);
     }
 
-    /// Applies an operator command on this host. The change is then sent to the other hosts immediately.
+    /// Applies an operator command on this host. The change is then sent to the other hosts
+    /// immediately.
     pub fn apply_command(&mut self, context: &Context, request: BackendRequest) -> Result<String> {
         let with_backends: Vec<_> = context
             .config
@@ -269,7 +273,8 @@ impl RealServers {
         }
     }
 
-    /// Records another director's pinned connections, whose servers cannot be derived from the slots.
+    /// Records another director's pinned connections, whose servers cannot be derived from the
+    /// slots.
     pub fn record_pinned(&self, report: PinnedConnections) {
         self.instruct(Instruction::Pinned(report));
     }
@@ -284,7 +289,8 @@ impl RealServers {
         PeerMessage::RealServers(self.changes.clone())
     }
 
-    /// Returns when the changes are next due to be sent to a host, or `None` if there are no changes.
+    /// Returns when the changes are next due to be sent to a host, or `None` if there are no
+    /// changes.
     pub fn due(&self) -> Option<Time> {
         (!self.changes.is_empty()).then_some(self.due)
     }

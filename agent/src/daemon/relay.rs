@@ -1,5 +1,6 @@
-//! Carries out the decisions of relay mode: it keeps the kernel's routes current, answers for the VIPs that this host
-//! receives, and keeps a stopping agent running while neighbours still send to it.
+//! Carries out the decisions of relay mode: it keeps the kernel's routes current, answers for the
+//! VIPs that this host receives, and keeps a stopping agent running while neighbours still send to
+//! it.
 
 mod misdirected;
 
@@ -24,10 +25,11 @@ use crate::kernel::{Kernel, PathState, arp_budget};
 use crate::observe::conditions::codes::network::{RELAYED_PACKETS_DROPPED, TRAFFIC_NOT_MOVED};
 use crate::observe::conditions::{ClientFault, KernelFault, Slot};
 
-/// How long an outage must last before it is reported. A service and the receiver of its VIP do not move at quite the
-/// same time.
+/// How long an outage must last before it is reported. A service and the receiver of its VIP do not
+/// move at quite the same time.
 const OUTAGE_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of hosts and of services that the warning names, because it travels in this host's reports.
+/// Maximum number of hosts and of services that the warning names, because it travels in this
+/// host's reports.
 const NAMES_MAX: usize = 8;
 
 #[derive(Default)]
@@ -36,7 +38,8 @@ pub struct Relay {
     /// The receivers that were last written to the log.
     logged: BTreeMap<IpAddr, String>,
     responder: Option<Responder>,
-    /// The VIPs that this host has announced since it became their receiver, and those whose next announcement is due.
+    /// The VIPs that this host has announced since it became their receiver, and those whose next
+    /// announcement is due.
     announced: std::collections::BTreeSet<IpAddr>,
     to_announce: Vec<IpAddr>,
     /// The pending request for the number of packets to relay.
@@ -44,7 +47,8 @@ pub struct Relay {
     next_reading: Time,
     /// Since when the network has been dropping the packets that are relayed to this host's slices.
     outage_since: Option<Time>,
-    /// Whether the relay test has found all other hosts behind a router, and what the kernel was last told about that.
+    /// Whether the relay test has found all other hosts behind a router, and what the kernel was
+    /// last told about that.
     are_all_routed: bool,
     is_relaying_off: bool,
     /// Used instead of the other fields in the link modes that flood.
@@ -72,7 +76,8 @@ impl Relay {
         }
     }
 
-    /// Keeps answering for this host's VIPs, and watches the relayed traffic after a drain or stop. Never blocks.
+    /// Keeps answering for this host's VIPs, and watches the relayed traffic after a drain or stop.
+    /// Never blocks.
     pub fn tick(
         &mut self,
         now: Time,
@@ -99,8 +104,8 @@ impl Relay {
         );
     }
 
-    /// Acts on the results of the relay test: warns about clients that get no reply, and gives up the connections that
-    /// cannot be relayed to this host after their slices have moved.
+    /// Acts on the results of the relay test: warns about clients that get no reply, and gives up
+    /// the connections that cannot be relayed to this host after their slices have moved.
     pub fn apply_test_results(
         &mut self,
         now: Time,
@@ -138,7 +143,8 @@ impl Relay {
                  receivers,
                  services,
              }| {
-                // Two hosts that relay to each other get the same text, which the status shows only once.
+                // Two hosts that relay to each other get the same text, which the status shows only
+                // once.
                 let mut hosts = Vec::from_iter(receivers.into_iter().take(NAMES_MAX));
                 hosts.push(context.host.name.clone());
                 hosts.sort();
@@ -211,7 +217,8 @@ impl Relay {
                 .collect();
             self.to_announce.extend(new);
         }
-        // Failover waits for the first announcement of a VIP, so only the repeats count towards the ARP budget.
+        // Failover waits for the first announcement of a VIP, so only the repeats count towards the
+        // ARP budget.
         self.to_announce.retain(|vip| {
             let may_send = self.announced.insert(*vip)
                 || vip.is_ipv6()

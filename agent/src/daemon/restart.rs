@@ -1,4 +1,5 @@
-//! In-place restart of the agent at an operator's request, from validating the new binary to executing it.
+//! In-place restart of the agent at an operator's request, from validating the new binary to
+//! executing it.
 
 use std::ffi::{OsStr, OsString};
 use std::io::ErrorKind;
@@ -53,8 +54,8 @@ impl Restart {
         });
     }
 
-    /// If validation succeeded, schedules the restart for when all handovers have finished. Otherwise rejects the
-    /// request.
+    /// If validation succeeded, schedules the restart for when all handovers have finished.
+    /// Otherwise rejects the request.
     pub fn decide(&mut self, now: Time, (result, answer): CheckResult) {
         match result {
             Ok(()) => self.pending = Some((now + SETTLE, answer)),
@@ -62,8 +63,8 @@ impl Restart {
         }
     }
 
-    /// Returns whether to restart at the end of this loop iteration. A restart only happens right after a lease
-    /// renewal.
+    /// Returns whether to restart at the end of this loop iteration. A restart only happens right
+    /// after a lease renewal.
     pub fn is_due(&mut self, now: Time, settled: bool) -> bool {
         std::mem::take(&mut self.renewed)
             && self
@@ -82,8 +83,8 @@ pub fn refuse(answer: ReplySender, why: Failure) {
     }));
 }
 
-/// Replaces this process with `program`. The host name is passed explicitly, because the machine's hostname may have
-/// changed. Returns only on failure.
+/// Replaces this process with `program`. The host name is passed explicitly, because the machine's
+/// hostname may have changed. Returns only on failure.
 pub fn execute(program: &Path, host: &str) {
     let error = Command::new(program)
         .args(with_host_argument(
@@ -107,8 +108,8 @@ fn with_host_argument(mut arguments: Vec<OsString>, host: &str) -> Vec<OsString>
     arguments
 }
 
-/// Closes netfilter sockets that an older release leaked when it executed this binary. Must be called before anything
-/// else is opened.
+/// Closes netfilter sockets that an older release leaked when it executed this binary. Must be
+/// called before anything else is opened.
 pub fn close_inherited() {
     let descriptors = std::fs::read_dir("/proc/self/fd")
         .into_iter()
@@ -119,8 +120,8 @@ pub fn close_inherited() {
         .filter(|fd| *fd > 2)
         .collect();
     for fd in numbers {
-        // SAFETY: nothing closes the descriptor while it is borrowed, and if it is already closed the kernel just
-        // returns an error.
+        // SAFETY: nothing closes the descriptor while it is borrowed, and if it is already closed
+        // the kernel just returns an error.
         let socket = unsafe { BorrowedFd::borrow_raw(fd) };
         let socket = SockRef::from(&socket);
         let netlink = socket
@@ -137,8 +138,8 @@ pub fn close_inherited() {
     }
 }
 
-/// Returns an error if this machine no longer has its gossip address. The new agent would be unable to bind to it and
-/// would exit.
+/// Returns an error if this machine no longer has its gossip address. The new agent would be unable
+/// to bind to it and would exit.
 pub fn ensure_local_address(gossip: IpAddr) -> Result<()> {
     match UdpSocket::bind((gossip, 0)) {
         Err(error) if error.kind() == ErrorKind::AddrNotAvailable => Err(failed!(
@@ -149,9 +150,9 @@ pub fn ensure_local_address(gossip: IpAddr) -> Result<()> {
     }
 }
 
-/// Validates a binary before a restart. A binary that cannot read the configuration would leave the kernel unattended
-/// until the lease expires. A binary with a different protocol version could not resume this incarnation, which would
-/// break its connections.
+/// Validates a binary before a restart. A binary that cannot read the configuration would leave the
+/// kernel unattended until the lease expires. A binary with a different protocol version could not
+/// resume this incarnation, which would break its connections.
 fn validate_binary(program: &Path, file: &Path) -> Result<()> {
     let name = program.display();
     let run = |arguments: &[&OsStr]| {

@@ -27,7 +27,8 @@ pub struct RoleReporter {
 }
 
 impl RoleReporter {
-    /// `continued` is true if this agent resumes the previous agent's incarnation, and with it its roles.
+    /// `continued` is true if this agent resumes the previous agent's incarnation, and with it its
+    /// roles.
     pub fn new(context: &Context, addresses: AddressKeeper, continued: bool) -> Result<Self> {
         let (hooks, completed) = HookThread::start(&context.run_dir, addresses.clone(), continued)?;
         Ok(RoleReporter {
@@ -48,7 +49,8 @@ impl RoleReporter {
         self.report(context, transitions);
     }
 
-    /// Gives up all roles. Call this repeatedly before the agent exits, for as long as hooks are pending.
+    /// Gives up all roles. Call this repeatedly before the agent exits, for as long as hooks are
+    /// pending.
     pub fn stop(&mut self, context: &Context) {
         let transitions = self.roles.stop(&context.config);
         self.report(context, transitions);

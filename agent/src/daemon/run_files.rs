@@ -1,4 +1,5 @@
-//! Files in the run directory that let a later agent resume within the same boot, and the recording file.
+//! Files in the run directory that let a later agent resume within the same boot, and the recording
+//! file.
 
 use std::fs;
 use std::path::Path;
@@ -60,8 +61,9 @@ pub fn load_config_state(run_dir: &Path) -> SavedState {
     }
 }
 
-/// Picks and stores the next incarnation number. This is the wall clock time in milliseconds, or the previous number
-/// plus one if the clock has gone backwards. If the clock is wrong after a reboot, the peers correct the number.
+/// Picks and stores the next incarnation number. This is the wall clock time in milliseconds, or
+/// the previous number plus one if the clock has gone backwards. If the clock is wrong after a
+/// reboot, the peers correct the number.
 pub fn next_incarnation(run_dir: &Path) -> Result<u64> {
     let file = run_dir.join("incarnation");
     let last: u64 = files::read(&file).unwrap_or(0);
@@ -76,9 +78,10 @@ pub fn load_overrides(run_dir: &Path) -> OperatorOverrides {
     load(run_dir, OVERRIDES)
 }
 
-/// Returns the configuration of a killed agent if the config file has changed since then. The next agent resumes with
-/// it to preserve connections, and then reloads the file as `onemac reload` does. Returns `None` if the file has
-/// changes that cannot be applied by a reload, since those are intended for a fresh start.
+/// Returns the configuration of a killed agent if the config file has changed since then. The next
+/// agent resumes with it to preserve connections, and then reloads the file as `onemac reload`
+/// does. Returns `None` if the file has changes that cannot be applied by a reload, since those are
+/// intended for a fresh start.
 pub fn killed_agent_config(
     run_dir: &Path,
     host: Option<&str>,
@@ -118,8 +121,8 @@ pub fn save_overrides(agent: &Agent, context: &Context) {
     context.warnings.set(Slot::OVERRIDES, fault);
 }
 
-/// Removes the files that describe the kernel state once that state has been torn down, so that the next agent starts
-/// from its config file. If `all` is set, the operator overrides are removed too.
+/// Removes the files that describe the kernel state once that state has been torn down, so that the
+/// next agent starts from its config file. If `all` is set, the operator overrides are removed too.
 pub fn remove(run_dir: &Path, all: bool) {
     let decisions = [OVERRIDES, APPLIED].into_iter().filter(|_| all);
     for name in [checkpoint::FILE, active_config::FILE]

@@ -1,4 +1,5 @@
-//! Secret rotation in the daemon: checks whether a new secret file is safe to load, and reports the remaining steps.
+//! Secret rotation in the daemon: checks whether a new secret file is safe to load, and reports the
+//! remaining steps.
 
 use std::collections::HashMap;
 
@@ -106,8 +107,9 @@ fn live_peers<'a>(
     others.map(peer).collect()
 }
 
-/// Returns the live hosts that would be cut off, because they would share no secret with this host or are still sending
-/// with one that it would drop. A host whose secrets are unknown is safe only if all current secrets are kept.
+/// Returns the live hosts that would be cut off, because they would share no secret with this host
+/// or are still sending with one that it would drop. A host whose secrets are unknown is safe only
+/// if all current secrets are kept.
 fn cut_off<'a>(before: &[SecretId], ours: &[SecretId], live: &[Peer<'a>]) -> Vec<&'a str> {
     let common = |peer: &Peer<'_>| match peer.peer_secrets.last {
         Some(last) => ours.contains(&last),

@@ -8,8 +8,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::util::error::Result;
 
-/// Two termination signals within this time count as one, because the same signal often arrives twice, from the
-/// supervisor and through the process group.
+/// Two termination signals within this time count as one, because the same signal often arrives
+/// twice, from the supervisor and through the process group.
 const SAME_SIGNAL: Duration = Duration::from_millis(500);
 
 /// The signals that the agent handles.
@@ -33,8 +33,8 @@ impl Signals {
     }
 }
 
-/// Detects that systemd is stopping the agent in order to start it again. The unit's `RestartKillSignal` is SIGINT,
-/// because older agents handle that like SIGTERM.
+/// Detects that systemd is stopping the agent in order to start it again. The unit's
+/// `RestartKillSignal` is SIGINT, because older agents handle that like SIGTERM.
 pub struct RestartWatch(Option<Signal>);
 
 impl RestartWatch {
@@ -69,8 +69,8 @@ pub enum TerminationSignal {
 pub struct TerminationTracker(Option<Time>);
 
 impl TerminationTracker {
-    /// Records a termination signal. `leaves` is false if the operator has cancelled the shutdown since the previous
-    /// signal.
+    /// Records a termination signal. `leaves` is false if the operator has cancelled the shutdown
+    /// since the previous signal.
     pub fn record(&mut self, now: Time, leaves: bool) -> TerminationSignal {
         match self.0.filter(|_| leaves) {
             Some(at) if now.since(at) < SAME_SIGNAL => TerminationSignal::Duplicate,

@@ -1,5 +1,5 @@
-//! Converts slice states between the core's representation and that of the rules. The kernel layer only uses the
-//! latter.
+//! Converts slice states between the core's representation and that of the rules. The kernel layer
+//! only uses the latter.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,9 @@ use onemac_rules::{MacAddr, Service, SliceState};
 
 use crate::config::setup;
 
-/// Returns all configured services with the slice states that the core requests. Packets cannot be relayed to a host
-/// whose MAC address is unknown, so such a slice accepts only its existing connections.
+/// Returns all configured services with the slice states that the core requests. Packets cannot be
+/// relayed to a host whose MAC address is unknown, so such a slice accepts only its existing
+/// connections.
 pub fn services(
     config: &ClusterConfig,
     states: &SliceStates,
@@ -44,8 +45,9 @@ fn state(held: &ServiceSlices, slice: u32, mac_of: &dyn Fn(&str) -> Option<[u8; 
     }
 }
 
-/// Converts the slice states that a previous run left in the kernel for the core of a resuming agent. The target of a
-/// relayed slice is no longer known, so such a slice accepts only its existing connections.
+/// Converts the slice states that a previous run left in the kernel for the core of a resuming
+/// agent. The target of a relayed slice is no longer known, so such a slice accepts only its
+/// existing connections.
 pub fn for_core(services: &BTreeMap<String, BTreeMap<u32, SliceState>>) -> SliceStates {
     let mut states = SliceStates::new();
     for (name, slices) in services {

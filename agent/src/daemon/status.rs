@@ -415,7 +415,8 @@ fn names(ids: &[SecretId]) -> Vec<String> {
     ids.iter().map(ToString::to_string).collect()
 }
 
-/// Formats the first four bytes of a configuration ID, which is short enough to compare over the phone.
+/// Formats the first four bytes of a configuration ID, which is short enough to compare over the
+/// phone.
 fn short_id(id: ConfigId) -> String {
     id.0[..4].iter().map(|b| format!("{b:02x}")).collect()
 }

@@ -127,7 +127,8 @@ pub struct WaitLog {
 }
 
 impl WaitLog {
-    /// Logs the wait if it is new or has not been mentioned for a while. Call this about once per second.
+    /// Logs the wait if it is new or has not been mentioned for a while. Call this about once per
+    /// second.
     pub fn update(&mut self, now: Time, wait: Option<StopWait>) {
         if let Some(wait) = self.due(now, wait) {
             tracing::info!("{wait}");

@@ -1,7 +1,7 @@
 //! Sends readiness, watchdog and status notifications to systemd without ever blocking the agent.
 //!
-//! The message types come from the `sd_notify` crate. Its send functions are not used because they block while systemd
-//! is busy.
+//! The message types come from the `sd_notify` crate. Its send functions are not used because they
+//! block while systemd is busy.
 
 use std::env;
 use std::ffi::OsString;
@@ -19,12 +19,14 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before retrying a message that could not be sent because the socket was full.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Longest `stop_timeout` that the unit's `TimeoutStopSec` covers without the agent requesting an extension.
+/// Longest `stop_timeout` that the unit's `TimeoutStopSec` covers without the agent requesting an
+/// extension.
 const MAX_WAIT_WITHOUT_EXTENSION: Duration = Duration::from_secs(600);
-/// Timeout extension requested from systemd for longer waits. The request is repeated every third of this period.
+/// Timeout extension requested from systemd for longer waits. The request is repeated every third
+/// of this period.
 const TIMEOUT_EXTENSION: Duration = Duration::from_secs(60);
-/// Time after which the agent stops requesting extensions. A reboot is forced after 30 minutes (`JobTimeoutSec` of
-/// reboot.target), and other services also need time to stop before then.
+/// Time after which the agent stops requesting extensions. A reboot is forced after 30 minutes
+/// (`JobTimeoutSec` of reboot.target), and other services also need time to stop before then.
 const LEAVE_MAX: Duration = Duration::from_secs(25 * 60);
 
 /// The systemd notification socket and the pending notifications.
@@ -73,19 +75,21 @@ impl Systemd {
         self.to.is_some()
     }
 
-    /// Returns when [`notify`](Self::notify) should next be called, or `None` if it never needs to be.
+    /// Returns when [`notify`](Self::notify) should next be called, or `None` if it never needs to
+    /// be.
     pub fn due(&self) -> Option<Time> {
         self.to.as_ref().map(|_| self.due)
     }
 
-    /// Records that the agent was told to stop and may wait up to `stop_timeout` for its connections to close.
+    /// Records that the agent was told to stop and may wait up to `stop_timeout` for its
+    /// connections to close.
     pub fn stopping(&mut self, now: Time, stop_timeout: Duration) {
         (self.stopping, self.stop_requested_at, self.due) = (true, Some(now), now);
         self.more_due = (stop_timeout > MAX_WAIT_WITHOUT_EXTENSION).then_some(now);
     }
 
-    /// Returns whether systemd is about to kill the agent because it is still draining connections long after being
-    /// told to stop.
+    /// Returns whether systemd is about to kill the agent because it is still draining connections
+    /// long after being told to stop.
     pub fn is_stop_timeout_imminent(&self, now: Time) -> bool {
         self.to.is_some()
             && self

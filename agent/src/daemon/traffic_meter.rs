@@ -1,4 +1,5 @@
-//! Measures how many packets this host accepts for each service. The rates are only displayed, and decide nothing.
+//! Measures how many packets this host accepts for each service. The rates are only displayed, and
+//! decide nothing.
 
 use std::collections::BTreeMap;
 use std::thread::sleep;
@@ -15,10 +16,12 @@ use crate::util::runtime::thread;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// Starts measuring. The channel gets `None` for an interval in which the counters could not be read.
+/// Starts measuring. The channel gets `None` for an interval in which the counters could not be
+/// read.
 pub fn start() -> Result<mpsc::Receiver<Option<PacketRates>>> {
     let (sender, rates) = mpsc::channel(1);
-    // Reading the counters means listing all rules, which must delay neither a renewal nor a failover.
+    // Reading the counters means listing all rules, which must delay neither a renewal nor a
+    // failover.
     thread("traffic", move || {
         let _ = drop_realtime_priority();
         let (mut rules, mut before) = (None, None);
@@ -49,7 +52,8 @@ struct Reading {
 }
 
 impl Reading {
-    /// Returns the rates to one decimal place, without the services whose counters are new or have been reset.
+    /// Returns the rates to one decimal place, without the services whose counters are new or have
+    /// been reset.
     fn since(&self, before: &Reading) -> PacketRates {
         let seconds = (self.at - before.at).as_secs_f64();
         let rate = |(service, now): (&String, &PacketCounts)| {

@@ -1,4 +1,5 @@
-//! The transports for this host's messages: the gossip socket, chitchat, and raw frames on the service network.
+//! The transports for this host's messages: the gossip socket, chitchat, and raw frames on the
+//! service network.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,8 +23,8 @@ use crate::observe::conditions::LocalFault;
 use crate::observe::conditions::codes::network::BACKUP_HEARTBEAT_FAILED;
 use crate::observe::warnings::Warnings;
 
-/// How long a send failure on the layer 2 path stays in the status. A successful send does not clear it, because large
-/// reports may fail while small ones succeed.
+/// How long a send failure on the layer 2 path stays in the status. A successful send does not
+/// clear it, because large reports may fail while small ones succeed.
 const SEND_WARNING_DURATION: Duration = Duration::from_secs(10);
 /// Minimum interval between attempts to open the layer 2 socket.
 const REOPEN: Duration = Duration::from_secs(1);
@@ -34,7 +35,8 @@ pub struct Transports {
     pub socket: Arc<GossipSocket>,
     /// The chitchat instance, which disseminates report bodies.
     pub anti_entropy: AntiEntropy,
-    /// The newest report body that has not been published to chitchat yet, and when it was produced.
+    /// The newest report body that has not been published to chitchat yet, and when it was
+    /// produced.
     unpublished: Option<(Time, Vec<u8>)>,
     /// Socket for frames on the service network.
     pub beacon: Beacon,
@@ -71,7 +73,8 @@ impl Transports {
             .send_to_hosts(Some(host), Kind::PeerMessage, &message.encode());
     }
 
-    /// Returns the earlier of the agent's next deadline and the time at which queued frames should be read.
+    /// Returns the earlier of the agent's next deadline and the time at which queued frames should
+    /// be read.
     pub fn due(&self, now: Time, agent: &Agent) -> Time {
         self.beacon
             .next_read(now, agent.batch_delay())
@@ -79,9 +82,9 @@ impl Transports {
             .fold(agent.next_deadline(), Time::min)
     }
 
-    /// Passes frames from the service network to the agent, and returns whether any were new. Forged and duplicate
-    /// frames do not trigger a step. The usual pause between reads is skipped if the batch contained exactly one
-    /// message for each of the `others` hosts and nothing else.
+    /// Passes frames from the service network to the agent, and returns whether any were new.
+    /// Forged and duplicate frames do not trigger a step. The usual pause between reads is skipped
+    /// if the batch contained exactly one message for each of the `others` hosts and nothing else.
     pub fn receive_frames(&mut self, now: Time, agent: &mut Agent, others: usize) -> bool {
         let frames = self.beacon.read(now, agent.batch_delay());
         let messages = agent.frames.read(now, &frames);
@@ -132,8 +135,8 @@ impl Transports {
         left
     }
 
-    /// Publishes the newest report body to chitchat once it has been stable for a while. While hosts are joining, each
-    /// host's body changes with every heartbeat.
+    /// Publishes the newest report body to chitchat once it has been stable for a while. While
+    /// hosts are joining, each host's body changes with every heartbeat.
     pub async fn publish_if_stable(&mut self, now: Time) {
         if let Some((_, body)) = self
             .unpublished
@@ -156,8 +159,8 @@ impl Transports {
             .iter()
             .try_for_each(|message| self.beacon.send(&frames.sign(message)));
         let Err(error) = sent else { return true };
-        // Do not warn if the interface's queue is briefly full, or if the interface is down or missing, which the
-        // kernel layer already reports.
+        // Do not warn if the interface's queue is briefly full, or if the interface is down or
+        // missing, which the kernel layer already reports.
         if !matches!(
             error.raw_os_error(),
             Some(libc::ENOBUFS | libc::EAGAIN | libc::ENETDOWN | libc::ENXIO)
@@ -190,8 +193,8 @@ impl Transports {
         self.warnings.set(&BACKUP_HEARTBEAT_FAILED, fault);
     }
 
-    /// Keeps a host that is being added from being reported as a foreign one. Its address is unknown until the new
-    /// configuration is active, and other warnings describe that.
+    /// Keeps a host that is being added from being reported as a foreign one. Its address is
+    /// unknown until the new configuration is active, and other warnings describe that.
     pub fn excuse_new_hosts(&self, agent: &Agent) {
         if self.socket.last_unknown_sender().is_some() && expects_unknown_senders(agent) {
             self.socket.forget_unknown_sender();
@@ -211,7 +214,8 @@ impl Transports {
     }
 }
 
-/// Returns whether a host of this cluster may be running although the active configuration does not list it.
+/// Returns whether a host of this cluster may be running although the active configuration does not
+/// list it.
 pub fn expects_unknown_senders(agent: &Agent) -> bool {
     agent.unlisted_hosts().next().is_some() || agent.staged().is_some()
 }
@@ -219,11 +223,12 @@ pub fn expects_unknown_senders(agent: &Agent) -> bool {
 /// How long a report body must remain unchanged before it is published to chitchat.
 const PUBLISH_DELAY: Duration = Duration::from_secs(10);
 
-/// Quiet period after which rejected datagrams are no longer reported. A running agent sends in every round of chitchat,
-/// and this is three rounds.
+/// Quiet period after which rejected datagrams are no longer reported. A running agent sends in
+/// every round of chitchat, and this is three rounds.
 const REJECTION_WARNING_DURATION: Duration = Duration::from_secs(15);
 
-/// Counts of rejected datagrams by kind: the running totals, and the totals as of the last quiet period.
+/// Counts of rejected datagrams by kind: the running totals, and the totals as of the last quiet
+/// period.
 #[derive(Debug, Default)]
 pub struct RejectionCounts {
     all: [u64; 4],
@@ -240,8 +245,8 @@ impl RejectionCounts {
         }
     }
 
-    /// Returns how many recent datagrams failed authentication, were replayed, came from unknown addresses, or could
-    /// not be decoded.
+    /// Returns how many recent datagrams failed authentication, were replayed, came from unknown
+    /// addresses, or could not be decoded.
     pub fn recent(&self) -> [u64; 4] {
         std::array::from_fn(|kind| self.all[kind] - self.before[kind])
     }

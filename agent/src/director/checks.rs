@@ -10,7 +10,8 @@ use onemac_director::selector::Selector;
 
 use super::pool::Server;
 
-/// Returns the jobs for the selector's current servers. `base` is the directory for relative paths in health checks.
+/// Returns the jobs for the selector's current servers. `base` is the directory for relative paths
+/// in health checks.
 pub fn jobs(selector: &mut Selector, vips: &[IpAddr], base: &Path, now: Time) -> Vec<Job> {
     let own = selector.hosts.own;
     let job = |(service, server, check): (&Service, Server, &Check)| {
@@ -26,7 +27,8 @@ pub fn jobs(selector: &mut Selector, vips: &[IpAddr], base: &Path, now: Time) ->
         let target = Target {
             addresses: match server.address {
                 ServerAddress::Ip(address) => vec![address],
-                // IPVS would forward a connection to the VIP to an arbitrary server, so use this host's own address.
+                // IPVS would forward a connection to the VIP to an arbitrary server, so use this
+                // host's own address.
                 ServerAddress::Local if by_ipvs => own.into_iter().collect(),
                 ServerAddress::Local => vips.to_vec(),
             },

@@ -1,4 +1,5 @@
-//! Probes real servers through the forwarding path, as a client would reach them, and evaluates the results.
+//! Probes real servers through the forwarding path, as a client would reach them, and evaluates the
+//! results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -15,11 +16,12 @@ use super::pool::{Key, Server, health_check_for};
 
 /// Minimum time to wait for replies.
 const MIN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum time to wait for replies, regardless of the health check's timeout, so that one server that is down does not
-/// delay probing the others.
+/// Maximum time to wait for replies, regardless of the health check's timeout, so that one server
+/// that is down does not delay probing the others.
 const MAX_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the test client addresses. No machine has them, so servers' replies to them are consumed by this host.
+/// Returns the test client addresses. No machine has them, so servers' replies to them are consumed
+/// by this host.
 pub fn clients(config: &ClusterConfig) -> BTreeSet<IpAddr> {
     let services = config
         .services
@@ -44,7 +46,8 @@ fn client(backends: &Backends, server: IpAddr) -> IpAddr {
     })
 }
 
-/// Builds the probe for one server. Returns `None` if there is nothing to probe or the server's MAC address is unknown.
+/// Builds the probe for one server. Returns `None` if there is nothing to probe or the server's MAC
+/// address is unknown.
 pub fn build_probe(
     service: &Service,
     vips: &[IpAddr],
@@ -94,8 +97,8 @@ pub fn build_probe(
     })
 }
 
-/// Sends all probes, each on the interface with the given index, and returns whether each server replied. Blocks until
-/// the results are known.
+/// Sends all probes, each on the interface with the given index, and returns whether each server
+/// replied. Blocks until the results are known.
 pub fn send_probes(
     probes: BTreeMap<u32, Vec<Probe>>,
     gateway: Option<MacAddr>,

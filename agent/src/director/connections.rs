@@ -1,5 +1,5 @@
-//! Tracks real server connections that pass through this host. It counts connections and traffic per server, and finds
-//! the clients whose datagrams must be moved to another server.
+//! Tracks real server connections that pass through this host. It counts connections and traffic
+//! per server, and finds the clients whose datagrams must be moved to another server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,7 +24,8 @@ pub struct ConnectionCounts {
     pub traffic: BTreeMap<Key, Traffic>,
     /// Utilisation of the kernel's connection maps, as a percentage.
     pub full_percent: u64,
-    /// Connections and clients that other directors would forward to a different server, by service.
+    /// Connections and clients that other directors would forward to a different server, by
+    /// service.
     pub pinned: Vec<(String, Entry)>,
 }
 
@@ -57,8 +58,8 @@ pub fn forwarded_traffic(
     Ok(traffic)
 }
 
-/// Counts the live TCP connections per server for services forwarded by nftables, and finds those that other directors
-/// would forward to a different server.
+/// Counts the live TCP connections per server for services forwarded by nftables, and finds those
+/// that other directors would forward to a different server.
 pub fn count(
     services: &[(Service, Vec<Server>)],
     vips: &[IpAddr],
@@ -110,7 +111,8 @@ pub fn count(
         let forwarded = rules.forwarded_connections()?;
         full_percent = forwarded.full_percent;
         let current = forwarded.connections.into_iter().map(|kept| (kept, true));
-        // Other directors also need to know about closing connections, because their servers may still be sending.
+        // Other directors also need to know about closing connections, because their servers may
+        // still be sending.
         let ending = forwarded.ending.into_iter().map(|kept| (kept, false));
         for (kept, lives) in current.chain(ending) {
             let is_it =
@@ -153,7 +155,8 @@ pub fn count(
     })
 }
 
-/// Adds the connections of services forwarded by IPVS. One service may consist of several IPVS virtual services.
+/// Adds the connections of services forwarded by IPVS. One service may consist of several IPVS
+/// virtual services.
 pub fn add_ipvs_usage(
     to: &mut ConnectionCounts,
     services: &[(Service, Vec<Server>)],
@@ -181,9 +184,10 @@ pub fn add_ipvs_usage(
     to.traffic.extend(counted.traffic);
 }
 
-/// Deletes the conntrack entries for unhealthy servers. Otherwise conntrack would keep sending a client's datagrams to
-/// the server that received the first one, and a client connecting to a failed server would keep retrying that server.
-/// `down` holds the servers that are down, whose established connections are deleted too.
+/// Deletes the conntrack entries for unhealthy servers. Otherwise conntrack would keep sending a
+/// client's datagrams to the server that received the first one, and a client connecting to a
+/// failed server would keep retrying that server. `down` holds the servers that are down, whose
+/// established connections are deleted too.
 pub fn flush_unhealthy_servers(
     services: &[(Service, Vec<Server>)],
     vips: &[IpAddr],

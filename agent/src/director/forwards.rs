@@ -18,7 +18,8 @@ const _: () = assert!(FORWARD_SLOTS == slots::SLOTS);
 /// Known link-layer addresses of real servers.
 pub type Neighbours = BTreeMap<IpAddr, MacAddr>;
 
-/// Returns whether cluster hosts act as each other's real servers, listed by their own addresses with method `direct`.
+/// Returns whether cluster hosts act as each other's real servers, listed by their own addresses
+/// with method `direct`.
 pub fn hosts_are_real_servers(config: &ClusterConfig) -> bool {
     let is_host = |address| matches!(address, ServerAddress::Ip(ip) if config.is_host(ip));
     let backends = config
@@ -30,8 +31,8 @@ pub fn hosts_are_real_servers(config: &ClusterConfig) -> bool {
     direct.any(|backends| pool::addresses(backends).any(is_host))
 }
 
-/// Returns how many TCP connections to track per IP version on a machine with this much memory. At about 100 bytes
-/// each, they use less than 1 % of it.
+/// Returns how many TCP connections to track per IP version on a machine with this much memory. At
+/// about 100 bytes each, they use less than 1 % of it.
 pub fn max_connections(memory_kib: u64) -> u32 {
     let one_in_16_kib = u32::try_from(memory_kib / 16)
         .unwrap_or(u32::MAX)
@@ -39,7 +40,8 @@ pub fn max_connections(memory_kib: u64) -> u32 {
     one_in_16_kib.next_power_of_two().max(1 << 18)
 }
 
-/// Returns the initial forwarding rules for a configuration, when only some of the servers' MAC addresses are known.
+/// Returns the initial forwarding rules for a configuration, when only some of the servers' MAC
+/// addresses are known.
 pub fn initial(config: &ClusterConfig, hosts: &Hosts, neighbours: &Neighbours) -> Vec<Forward> {
     let of = |service: &Service| {
         let backends = service.backends.as_ref()?;
@@ -49,8 +51,8 @@ pub fn initial(config: &ClusterConfig, hosts: &Hosts, neighbours: &Neighbours) -
     config.services.iter().filter_map(of).collect()
 }
 
-/// Returns the slots that a service will have once all of these healthy servers are reachable. The MAC addresses are
-/// placeholders, so the result must not be installed as rules.
+/// Returns the slots that a service will have once all of these healthy servers are reachable. The
+/// MAC addresses are placeholders, so the result must not be installed as rules.
 pub fn projected(all: &[Service], service: &Service, servers: &[Server]) -> Option<Forward> {
     let reached = servers
         .iter()
@@ -65,8 +67,8 @@ pub fn projected(all: &[Service], service: &Service, servers: &[Server]) -> Opti
     )
 }
 
-/// Returns the forwarding rules for one service, or `None` if nftables is not involved in forwarding it. `all` lists
-/// the cluster's services.
+/// Returns the forwarding rules for one service, or `None` if nftables is not involved in
+/// forwarding it. `all` lists the cluster's services.
 pub fn forward(
     all: &[Service],
     service: &Service,
@@ -158,8 +160,8 @@ pub fn services_with_changed_slots(old: &[Forward], new: &[Forward]) -> Vec<Stri
     changed.map(|new| new.service.clone()).collect()
 }
 
-/// Returns the nftables part of forwarding with IPVS, which marks packets and accepts the replies that arrive through
-/// the gateway.
+/// Returns the nftables part of forwarding with IPVS, which marks packets and accepts the replies
+/// that arrive through the gateway.
 fn ipvs_forward(service: &Service, backends: &Backends, targets: &[Target]) -> Option<Forward> {
     let answering = backends.method == Method::Nat && backends.gateway.is_some();
     if backends.fwmark.is_none() && !answering {
@@ -194,8 +196,8 @@ fn ipvs_forward(service: &Service, backends: &Backends, targets: &[Target]) -> O
     })
 }
 
-/// Returns the indices of the servers that keep their persistent clients: those that accept new clients, and drained
-/// ones.
+/// Returns the indices of the servers that keep their persistent clients: those that accept new
+/// clients, and drained ones.
 fn persistent_server_indices(targets: &[Target]) -> Vec<u16> {
     let keeps =
         |target: &Target| target.keeps_clients || target.weight.v4 > 0 || target.weight.v6 > 0;
@@ -206,8 +208,8 @@ fn persistent_server_indices(targets: &[Target]) -> Vec<u16> {
         .collect()
 }
 
-/// Returns the ID that connections use to refer to a server. It is stable across restarts and ranges from 1 to 2^31 -
-/// 1.
+/// Returns the ID that connections use to refer to a server. It is stable across restarts and
+/// ranges from 1 to 2^31 - 1.
 pub fn server_id(address: ServerAddress, port: Option<u16>) -> u32 {
     let digest = blake3::hash(pool::format_server(address, port).as_bytes());
     digest
@@ -279,8 +281,8 @@ mod tests {
         assert_eq!(served(&forward_of(servers, &[]).slots4), [0, 1]);
     }
 
-    /// Another director may not know about the failure yet, and must still map the other servers' connections correctly
-    /// by their slots.
+    /// Another director may not know about the failure yet, and must still map the other servers'
+    /// connections correctly by their slots.
     #[test]
     fn server_failure_does_not_remap_other_clients() {
         let servers = "{ address: 10.0.0.1 }, { address: 10.0.0.2, weight: 3 }, { address: \

@@ -1,10 +1,11 @@
 //! Checks whether a real server would respond to clients.
 //!
-//! A health check against the server's own address cannot show this. A server that lacks the VIP drops client packets,
-//! and replies that leave through another machine are not recognised by the client. The director therefore probes along
-//! the same path as client traffic: it sends a SYN, captures the reply from the interface, and resets the connection. A
-//! normal socket would not work, because the VIP is one of the director's own addresses and no machine has the address
-//! of the simulated client.
+//! A health check against the server's own address cannot show this. A server that lacks the VIP
+//! drops client packets, and replies that leave through another machine are not recognised by the
+//! client. The director therefore probes along the same path as client traffic: it sends a SYN,
+//! captures the reply from the interface, and resets the connection. A normal socket would not
+//! work, because the VIP is one of the director's own addresses and no machine has the address of
+//! the simulated client.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -39,8 +40,8 @@ pub struct Probe {
 /// How packets are delivered to the server.
 #[derive(Clone, Copy, Debug)]
 pub enum ProbePath {
-    /// Method `direct`: sent untranslated to the server's MAC address. If the server is another director, it serves
-    /// packets that come from this director's secondary MAC address.
+    /// Method `direct`: sent untranslated to the server's MAC address. If the server is another
+    /// director, it serves packets that come from this director's secondary MAC address.
     Frame { to: MacAddr, is_director: bool },
     /// Method `tunnel`: encapsulated.
     Tunnelled(Tunnel),
@@ -48,8 +49,8 @@ pub enum ProbePath {
     Routed(IpAddr),
 }
 
-/// Probes all servers concurrently. Returns those whose replies arrive on the interface with index `device`, addressed
-/// to this host or to the servers' gateway. Blocks for up to `timeout`.
+/// Probes all servers concurrently. Returns those whose replies arrive on the interface with index
+/// `device`, addressed to this host or to the servers' gateway. Blocks for up to `timeout`.
 pub fn probe_servers(
     device: u32,
     gateway: Option<MacAddr>,
@@ -58,7 +59,8 @@ pub fn probe_servers(
 ) -> io::Result<BTreeSet<Key>> {
     let socket =
         PacketSocket::open_with_filter(device, libc::ETH_P_ALL as u16, &segment::syn_ack_filter())?;
-    // Replies are not read until all probes have been sent, and the default buffer only holds about 200.
+    // Replies are not read until all probes have been sent, and the default buffer only holds
+    // about 200.
     socket.set_buffers(BUFFER_BYTES_PER_FRAME * (probes.len() + 64));
     let wire = ProbeSocket {
         socket,
@@ -70,8 +72,8 @@ pub fn probe_servers(
     let mut pending = Vec::new();
     for ((probe, port), number) in probes.iter().zip(ports).zip(0..) {
         let Ok(client) = probe.client() else { continue };
-        // Give each probe a unique sequence number, so that its reply can be matched even if addresses were translated
-        // along the way.
+        // Give each probe a unique sequence number, so that its reply can be matched even if
+        // addresses were translated along the way.
         let sequence = random.wrapping_add(number << 16);
         let from = SocketAddr::new(client, port);
         let segment = Segment {
@@ -110,7 +112,8 @@ pub fn probe_servers(
                 .map(|(probe, _)| probe.key.clone()),
         );
     }
-    // Reset all connections, because a server whose reply did not arrive here may have replied over another path.
+    // Reset all connections, because a server whose reply did not arrive here may have replied over
+    // another path.
     for (probe, segment) in &pending {
         let reset = Segment {
             sequence: segment.sequence.wrapping_add(1),
@@ -173,7 +176,8 @@ impl ProbeSocket {
     }
 }
 
-/// Returns the MAC address of an interface, or `None` for a non-Ethernet interface such as a tunnel.
+/// Returns the MAC address of an interface, or `None` for a non-Ethernet interface such as a
+/// tunnel.
 fn mac_of(device: u32) -> io::Result<Option<MacAddr>> {
     let mut addresses = nix::ifaddrs::getifaddrs()?.filter_map(|address| address.address);
     let found = addresses.find_map(|address| {
@@ -213,8 +217,8 @@ fn send_encapsulated(packet: &[u8], server: IpAddr, tunnel: Tunnel) -> io::Resul
     }
 }
 
-/// Sends `bytes` as the payload of an IP packet with the given protocol. With `IPPROTO_RAW`, `bytes` includes the IP
-/// header.
+/// Sends `bytes` as the payload of an IP packet with the given protocol. With `IPPROTO_RAW`,
+/// `bytes` includes the IP header.
 fn send_raw(bytes: &[u8], to: IpAddr, protocol: i32) -> io::Result<()> {
     let domain = if to.is_ipv4() {
         Domain::IPV4

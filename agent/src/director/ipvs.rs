@@ -1,8 +1,8 @@
 //! The IPVS engine, which keeps the kernel's virtual service table in the desired state.
 //!
-//! IPVS entries have no names, so the engine records which ones it owns in the run directory. It does so before
-//! creating them, so that `onemac clean` can find the entries of a killed agent. Entries created by other software are
-//! never modified.
+//! IPVS entries have no names, so the engine records which ones it owns in the run directory. It
+//! does so before creating them, so that `onemac clean` can find the entries of a killed agent.
+//! Entries created by other software are never modified.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -26,14 +26,16 @@ use crate::observe::warnings::Warnings;
 use crate::storage::kernel_objects::{Persisted, create_directory};
 use crate::util::error::{Failure, Result};
 
-/// Utilisation of the connection maps, as a percentage, at which the warning is raised and below which it is cleared.
+/// Utilisation of the connection maps, as a percentage, at which the warning is raised and below
+/// which it is cleared.
 const FULL_PERCENT: u64 = 80;
 const CLEAR_PERCENT: u64 = 70;
 
 /// The entries owned by this agent.
 type OwnedEntries = Persisted<BTreeSet<table::Key>>;
 
-/// This host's IPVS table, shared between the real server worker thread and the thread that shuts the agent down.
+/// This host's IPVS table, shared between the real server worker thread and the thread that shuts
+/// the agent down.
 #[derive(Clone)]
 pub struct Table {
     run_dir: PathBuf,
@@ -63,8 +65,8 @@ impl Table {
         })
     }
 
-    /// Reconciles the table with `wanted`. Must be called repeatedly, because servers that are no longer wanted are
-    /// only removed once their connections have closed.
+    /// Reconciles the table with `wanted`. Must be called repeatedly, because servers that are no
+    /// longer wanted are only removed once their connections have closed.
     pub fn reconcile(&self, wanted: &DesiredState) {
         let mut state = self.state.lock();
         let followed = match &mut *state {
@@ -88,7 +90,8 @@ impl Table {
         }
     }
 
-    /// Sets the idle connection timeouts. Services do not depend on them, so errors are only reported.
+    /// Sets the idle connection timeouts. Services do not depend on them, so errors are only
+    /// reported.
     fn apply_timeouts(&self, engine: &mut Engine, wanted: &DesiredState) {
         let Engine {
             ipvs,
@@ -107,8 +110,8 @@ impl Table {
         self.warnings.set(&codes::IPVS_TIMEOUTS_NOT_SET, fault);
     }
 
-    /// Configures connection synchronisation with other directors. Services do not depend on it, so errors are reported
-    /// and the setup is retried later.
+    /// Configures connection synchronisation with other directors. Services do not depend on it, so
+    /// errors are reported and the setup is retried later.
     fn synchronise(&self, engine: &mut Engine, wanted: &DesiredState) {
         let sync = wanted.general.sync.as_ref();
         let done = engine
@@ -130,8 +133,8 @@ impl Table {
         self.warnings.set(&codes::IPVS_SYNC_FAILED, fault);
     }
 
-    /// Warns when the nftables connection maps are nearly full. Connections that do not fit are forwarded by hash
-    /// alone.
+    /// Warns when the nftables connection maps are nearly full. Connections that do not fit are
+    /// forwarded by hash alone.
     pub fn warn_of_full_maps(&self, full_percent: u64) {
         let set = |fault| self.warnings.set(&codes::CONNECTION_TABLE_FULL, fault);
         match full_percent {
@@ -141,7 +144,8 @@ impl Table {
         }
     }
 
-    /// Returns the established connections and the traffic in both directions for each real server of these services.
+    /// Returns the established connections and the traffic in both directions for each real server
+    /// of these services.
     pub fn connections(&self, of: &[VirtualService]) -> Result<Vec<ServerUsage>> {
         let State::On(engine) = &mut *self.state.lock() else {
             return Ok(Vec::new());
@@ -193,7 +197,8 @@ pub struct ServerUsage {
     pub traffic: Traffic,
 }
 
-/// Converts IPVS counters. Reply counters are only included for NAT, since replies bypass this host otherwise.
+/// Converts IPVS counters. Reply counters are only included for NAT, since replies bypass this host
+/// otherwise.
 fn traffic(server: &Destination, Usage { traffic, .. }: &Usage) -> Traffic {
     let back = |count| Some(count).filter(|_| server.method == Method::Masquerade);
     Traffic {
@@ -281,8 +286,8 @@ fn open(run_dir: &Path) -> Result<ManagedState> {
 }
 
 impl Engine {
-    /// Sets up the table alongside other software's entries, and adopts those of a previous agent. On failure, the
-    /// table is left as it was.
+    /// Sets up the table alongside other software's entries, and adopts those of a previous agent.
+    /// On failure, the table is left as it was.
     fn start(run_dir: &Path, wanted: &DesiredState) -> Result<Self> {
         let ipvs = Ipvs::open().map_err(Failure::failed)?;
         create_directory(&directory(run_dir))?;
@@ -295,7 +300,8 @@ impl Engine {
         match engine.reconcile(wanted) {
             Ok(_) => Ok(engine),
             Err(error) => {
-                // Only roll back a fresh table, because a previous agent's entries may have live connections.
+                // Only roll back a fresh table, because a previous agent's entries may have live
+                // connections.
                 if new && let Err(undone) = engine.remove() {
                     tracing::error!("while cleaning up: {undone}");
                 }
@@ -304,8 +310,9 @@ impl Engine {
         }
     }
 
-    /// Reconciles the table with `wanted` and returns the changes. Must be called repeatedly, because servers that are
-    /// no longer wanted are only removed once their connections have closed.
+    /// Reconciles the table with `wanted` and returns the changes. Must be called repeatedly,
+    /// because servers that are no longer wanted are only removed once their connections have
+    /// closed.
     fn reconcile(&mut self, wanted: &DesiredState) -> Result<Vec<Change>> {
         let mut present = self.ipvs.table().map_err(Failure::failed)?;
         let all = present.iter().map(|present| present.service.key);
@@ -344,7 +351,8 @@ impl Engine {
         Ok(changes)
     }
 
-    /// Removes everything that agents have created, even if it is in use, and returns a description of each item.
+    /// Removes everything that agents have created, even if it is in use, and returns a description
+    /// of each item.
     fn remove(&mut self) -> Result<Vec<String>> {
         let own = std::mem::take(&mut self.managed.own.value);
         let settings = self.managed.sysctls.paths();
@@ -399,7 +407,8 @@ pub fn clean(run_dir: &Path) -> Result<Vec<String>> {
     .remove()
 }
 
-/// Returns other software's virtual services that ours would shadow, because the kernel matches firewall marks first.
+/// Returns other software's virtual services that ours would shadow, because the kernel matches
+/// firewall marks first.
 fn shadowed_services(
     others: impl Iterator<Item = table::Key>,
     wanted: &[VirtualService],
@@ -438,7 +447,8 @@ fn conflict_error(ForeignServices(keys): &ForeignServices) -> Failure {
 /// Interval at which active connections are resent to the other directors, in seconds.
 const REFRESH_S: u32 = 10;
 
-/// Returns the IPVS sysctls. `stranded` is true if persistence is keeping clients on an unhealthy or removed server.
+/// Returns the IPVS sysctls. `stranded` is true if persistence is keeping clients on an unhealthy
+/// or removed server.
 fn settings(
     DesiredState {
         services,

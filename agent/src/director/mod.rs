@@ -1,12 +1,13 @@
 //! Director mode, in which the owner of each slice forwards a service's traffic to real servers.
 //!
-//! This module is the I/O layer around [`onemac_director`], which chooses the servers. [`worker`] is a normal-priority
-//! thread that runs the health [`checks`], tracks MAC addresses and counts connections. It updates the kernel itself,
-//! and sends [`updates`] on the servers' states to the event loop. [`client_probe`] checks something that the health
-//! checks cannot: whether clients would get a reply.
+//! This module is the I/O layer around [`onemac_director`], which chooses the servers. [`worker`]
+//! is a normal-priority thread that runs the health [`checks`], tracks MAC addresses and counts
+//! connections. It updates the kernel itself, and sends [`updates`] on the servers' states to the
+//! event loop. [`client_probe`] checks something that the health checks cannot: whether clients
+//! would get a reply.
 //!
-//! [`forwards`] turns the chosen servers into nftables rules, and [`virtual_services`] turns them into IPVS entries.
-//! [`saved`] holds the state that the next agent needs.
+//! [`forwards`] turns the chosen servers into nftables rules, and [`virtual_services`] turns them
+//! into IPVS entries. [`saved`] holds the state that the next agent needs.
 
 mod checks;
 pub mod client_probe;

@@ -1,5 +1,5 @@
-//! Routes to real servers and their MAC addresses. The kernel resolves and tracks the addresses: this module sends a
-//! datagram to trigger resolution and then reads the neighbour table.
+//! Routes to real servers and their MAC addresses. The kernel resolves and tracks the addresses:
+//! this module sends a datagram to trigger resolution and then reads the neighbour table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -24,7 +24,8 @@ use crate::util::error::Result;
 
 /// Port of the discard service.
 const DISCARD: u16 = 9;
-/// Time without a reply after which a machine is considered unresponsive. The kernel sends one request per second.
+/// Time without a reply after which a machine is considered unresponsive. The kernel sends one
+/// request per second.
 const SILENT: Duration = Duration::from_secs(2);
 
 /// Reads the kernel's neighbour table and triggers address resolution.
@@ -36,8 +37,8 @@ pub struct NeighbourMonitor {
 /// State of the real servers' machines, accumulated from the kernel's neighbour table.
 #[derive(Debug, Default)]
 pub struct ServerReachability {
-    /// Last known MAC address of each server on the service network. Connections keep using it while the kernel
-    /// resolves the address again.
+    /// Last known MAC address of each server on the service network. Connections keep using it
+    /// while the kernel resolves the address again.
     pub known: Neighbours,
     /// Servers on the service network that respond to address resolution.
     pub responding: BTreeSet<IpAddr>,
@@ -57,7 +58,8 @@ pub struct WatchedServers {
 }
 
 impl ServerReachability {
-    /// Updates the state from the neighbour table as read at `now`. `device` is the index of the service interface.
+    /// Updates the state from the neighbour table as read at `now`. `device` is the index of the
+    /// service interface.
     fn update(
         &mut self,
         now: Time,
@@ -75,11 +77,13 @@ impl ServerReachability {
             };
             let is_heard = entries().any(|entry| matches!(entry, Entry::Known { fresh: true, .. }));
             let has_failed = entries().any(|entry| matches!(entry, Entry::Failed));
-            // A stale entry on another interface, such as the gateway interface, is irrelevant here.
+            // A stale entry on another interface, such as the gateway interface, is irrelevant
+            // here.
             let is_resolving = entries().any(|entry| matches!(entry, Entry::Incomplete));
             match (is_heard, has_failed, is_resolving) {
                 (false, true, _) => drop(self.silent.insert(*address)),
-                // While packets keep arriving for a machine, the kernel restarts resolution as soon as it fails.
+                // While packets keep arriving for a machine, the kernel restarts resolution as soon
+                // as it fails.
                 (false, false, true) => {
                     let since = *self.unresolved_since.entry(*address).or_insert(now);
                     if now.since(since) >= SILENT {
@@ -135,7 +139,8 @@ impl NeighbourMonitor {
         };
         let device = if_nametoindex(device).ok();
         self.reachability.update(now, &table, device, watched);
-        // The kernel considers a machine reachable for about 30 seconds, so force a probe of unhealthy ones.
+        // The kernel considers a machine reachable for about 30 seconds, so force a probe of
+        // unhealthy ones.
         let believed = |one: &&Neighbour| matches!(one.entry, Entry::Known { believed: true, .. });
         for one in table
             .iter()
@@ -151,14 +156,15 @@ impl NeighbourMonitor {
             entries.any(|one| matches!(one.entry, Entry::Known { fresh: true, .. }))
         };
         let stale = watched.direct.iter().filter(|server| !is_fresh(server));
-        // An unresponsive server gets no client traffic, so without a health check nothing else would reveal that it is
-        // back.
+        // An unresponsive server gets no client traffic, so without a health check nothing else
+        // would reveal that it is back.
         stale
             .chain(self.reachability.silent.difference(&watched.direct))
             .for_each(|server| trigger_resolution(*server));
     }
 
-    /// Returns the index of the outgoing interface for each server. Unreachable and local servers are omitted.
+    /// Returns the index of the outgoing interface for each server. Unreachable and local servers
+    /// are omitted.
     pub async fn egress_interfaces(
         &self,
         servers: impl IntoIterator<Item = IpAddr>,
@@ -251,7 +257,8 @@ fn read(neighbour: &NeighbourMessage) -> Option<Neighbour> {
     })
 }
 
-/// Sends a datagram to a server, which makes the kernel resolve its MAC address or confirm a stale one.
+/// Sends a datagram to a server, which makes the kernel resolve its MAC address or confirm a stale
+/// one.
 fn trigger_resolution(server: IpAddr) {
     // Ignore errors, because failures show up in the neighbour table.
     if let Ok(socket) = addresses::socket_for(server) {
@@ -260,8 +267,9 @@ fn trigger_resolution(server: IpAddr) {
     }
 }
 
-/// Rejects servers with method `direct` that are not on the service network. This runs before any kernel state is
-/// created. Returns the MAC addresses that the kernel already knows for the valid servers.
+/// Rejects servers with method `direct` that are not on the service network. This runs before any
+/// kernel state is created. Returns the MAC addresses that the kernel already knows for the valid
+/// servers.
 pub async fn validate_direct_servers(config: &ClusterConfig, device: &str) -> Result<Neighbours> {
     let direct: BTreeSet<IpAddr> = servers(config, Method::Direct).collect();
     if direct.is_empty() {
@@ -292,7 +300,8 @@ pub async fn validate_direct_servers(config: &ClusterConfig, device: &str) -> Re
             Some(_) => "on another interface's network",
             None => "unreachable (no route)",
         };
-        // This is not a configuration error, because an address or route may appear shortly, for example during boot.
+        // This is not a configuration error, because an address or route may appear shortly, for
+        // example during boot.
         return Err(failed!(
             "real server {server} is {why}, but method `direct` can only reach servers on the \
              same segment as {device}; give {device} an address in the server's subnet, or use \
@@ -322,7 +331,8 @@ pub fn servers(config: &ClusterConfig, method: Method) -> impl Iterator<Item = I
 mod tests {
     use super::*;
 
-    /// While packets keep arriving for a failed machine, the neighbour table rarely shows the failed state.
+    /// While packets keep arriving for a failed machine, the neighbour table rarely shows the
+    /// failed state.
     #[test]
     fn detects_unresponsive_neighbour() {
         let address: IpAddr = [10, 77, 0, 151].into();

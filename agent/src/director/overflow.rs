@@ -11,7 +11,8 @@ use tokio::task::JoinHandle;
 
 use crate::util::clock;
 
-/// Minimum pause between two readings, and the pause as a multiple of the CPU time that a reading took.
+/// Minimum pause between two readings, and the pause as a multiple of the CPU time that a reading
+/// took.
 const INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE: u32 = 50;
 
@@ -22,7 +23,8 @@ pub struct OverflowReader {
 }
 
 impl OverflowReader {
-    /// Returns the result of a finished reading, or starts the next one on another thread if it is due. Never waits.
+    /// Returns the result of a finished reading, or starts the next one on another thread if it is
+    /// due. Never waits.
     pub async fn poll(&mut self, now: Time, forwards: &[Forward]) -> Option<u64> {
         if let Some(finished) = self.running.take_if(|job| job.is_finished()) {
             let (packets, worked) = finished.await.ok()?;

@@ -1,4 +1,5 @@
-//! Finds the [pinned connections](onemac_director::pinned) among those in the kernel, by repeating the kernel's hash.
+//! Finds the [pinned connections](onemac_director::pinned) among those in the kernel, by repeating
+//! the kernel's hash.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,11 +14,11 @@ pub struct Slots<'a> {
     /// Seed of the kernel's slice hash.
     pub seed: u32,
     pub forwards: &'a [Forward],
-    /// The slot tables that will apply once all servers are healthy, which may happen between this director's failure
-    /// and a client's next packet.
+    /// The slot tables that will apply once all servers are healthy, which may happen between this
+    /// director's failure and a client's next packet.
     pub coming: &'a [Forward],
-    /// Services whose IPv6 slots have changed recently. This is needed because the full client address of their
-    /// connections is not known.
+    /// Services whose IPv6 slots have changed recently. This is needed because the full client
+    /// address of their connections is not known.
     pub changed: &'a BTreeSet<String>,
 }
 
@@ -47,7 +48,8 @@ impl Slots<'_> {
             .filter(|forward| forward.service == service.name)
     }
 
-    /// Returns whether the slots map a connection of this service to a server other than its current one.
+    /// Returns whether the slots map a connection of this service to a server other than its
+    /// current one.
     pub fn misdirects_connection(&self, service: &Service, kept: &ForwardedConnection) -> bool {
         if kept.client.0.is_ipv4() || !kept.at.0.is_unspecified() {
             return self.maps_elsewhere(service, kept.client, kept.server);
@@ -77,7 +79,8 @@ pub fn client_entry(kept: &PersistentClient) -> Entry {
     ((kept.client, 0), (none, 0), kept.server)
 }
 
-/// Splits a report into connections and persistent clients. The clients stay with their servers for `persistence`.
+/// Splits a report into connections and persistent clients. The clients stay with their servers for
+/// `persistence`.
 pub fn split_entries(
     report: &PinnedConnections,
     persistence: Option<Duration>,
@@ -114,7 +117,8 @@ mod tests {
         }
     }
 
-    /// All directors have the same slots, so they can derive the servers of the remaining connections themselves.
+    /// All directors have the same slots, so they can derive the servers of the remaining
+    /// connections themselves.
     #[test]
     fn pins_only_connections_that_differ_from_slots() {
         let config = example::forwarding(
@@ -135,8 +139,8 @@ mod tests {
         assert_eq!(misdirected, 1);
     }
 
-    /// A server that is not healthy yet will get some of the slots later, and a director that takes over may not wait
-    /// for that to happen.
+    /// A server that is not healthy yet will get some of the slots later, and a director that takes
+    /// over may not wait for that to happen.
     #[test]
     fn pins_connections_before_a_server_becomes_healthy() {
         let web = example::web(

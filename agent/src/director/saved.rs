@@ -1,5 +1,5 @@
-//! Real server state saved to a file in the run directory, so that the next agent can start without changing the
-//! forwarding.
+//! Real server state saved to a file in the run directory, so that the next agent can start without
+//! changing the forwarding.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -28,8 +28,8 @@ pub struct SavedState {
     #[serde(default)]
     pub former: BTreeSet<Key>,
     neighbours: Vec<(IpAddr, [u8; 6])>,
-    /// Whether this agent resumes the incarnation of the agent that wrote the file. If so, servers that were healthy
-    /// are assumed to still be healthy.
+    /// Whether this agent resumes the incarnation of the agent that wrote the file. If so, servers
+    /// that were healthy are assumed to still be healthy.
     #[serde(skip)]
     pub continued: bool,
 }
@@ -120,7 +120,8 @@ impl SavedState {
         config.services.iter().flat_map(of).collect()
     }
 
-    /// Returns the initial forwarding rules, which match the previous agent's if nothing has changed since.
+    /// Returns the initial forwarding rules, which match the previous agent's if nothing has
+    /// changed since.
     pub fn forwards(
         &self,
         config: &ClusterConfig,

@@ -29,7 +29,8 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// Encodes the segment as an IP packet. Returns `None` if the two endpoints have different IP versions.
+    /// Encodes the segment as an IP packet. Returns `None` if the two endpoints have different IP
+    /// versions.
     pub fn packet(&self) -> Option<Vec<u8>> {
         let header = if self.to.is_ipv4() { IPV4 } else { IPV6 };
         let mut packet = vec![0; header + TCP];
@@ -117,8 +118,8 @@ pub fn parse_syn_ack(packet: &[u8]) -> Option<SynAck> {
     })
 }
 
-/// Returns a socket filter that passes only the packets that [`parse_syn_ack`] can use, since a director's interface carries a
-/// lot of other traffic. It works on any type of interface.
+/// Returns a socket filter that passes only the packets that [`parse_syn_ack`] can use, since a
+/// director's interface carries a lot of other traffic. It works on any type of interface.
 pub fn syn_ack_filter() -> [SockFilter; 16] {
     const ACCEPTS: u32 = 0x12;
     // Offsets are relative to the IP header.

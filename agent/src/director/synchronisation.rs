@@ -1,7 +1,9 @@
-//! IPVS connection synchronisation, in which the kernel sends its connections to the other directors and stores theirs.
+//! IPVS connection synchronisation, in which the kernel sends its connections to the other
+//! directors and stores theirs.
 //!
-//! IPVS has two sync daemons, which have no names. This agent records its daemons in the run directory before starting
-//! them, so that `onemac clean` can stop those of a killed agent. Daemons started by other software are never touched.
+//! IPVS has two sync daemons, which have no names. This agent records its daemons in the run
+//! directory before starting them, so that `onemac clean` can stop those of a killed agent. Daemons
+//! started by other software are never touched.
 
 use std::fs;
 use std::path::Path;
@@ -15,9 +17,10 @@ use serde::{Deserialize, Serialize};
 use crate::storage::kernel_objects::Persisted;
 use crate::util::error::{Failure, Result};
 
-/// The sync threshold consists of two numbers. By default a connection is synchronised at its third packet and then at
-/// every fiftieth, so a slow connection would expire on the other directors. With both set to zero, it is synchronised
-/// when it is established and then once per `sync_refresh_period`.
+/// The sync threshold consists of two numbers. By default a connection is synchronised at its third
+/// packet and then at every fiftieth, so a slow connection would expire on the other directors.
+/// With both set to zero, it is synchronised when it is established and then once per
+/// `sync_refresh_period`.
 const THRESHOLD: &str = "/proc/sys/net/ipv4/vs/sync_threshold";
 const WHEN_ESTABLISHED: &str = "0 0";
 
@@ -26,7 +29,8 @@ const WHEN_ESTABLISHED: &str = "0 0";
 struct OwnedState {
     /// Interface and sync ID of the daemons.
     daemons: Option<(String, u8)>,
-    /// Index of the interface. A recreated interface gets a new index, while the daemons stay bound to the old one.
+    /// Index of the interface. A recreated interface gets a new index, while the daemons stay bound
+    /// to the old one.
     #[serde(default)]
     index: Option<u32>,
     /// Previous value of the threshold.
@@ -35,7 +39,8 @@ struct OwnedState {
 
 pub struct Synchronisation(Persisted<OwnedState>);
 
-/// Returns the master and backup daemons. Every director runs both, because it both sends and receives connections.
+/// Returns the master and backup daemons. Every director runs both, because it both sends and
+/// receives connections.
 pub fn daemons(ConnectionSync { interface, id }: &ConnectionSync) -> [SyncDaemon; 2] {
     let daemon = |role| SyncDaemon {
         role,
@@ -55,7 +60,8 @@ impl Synchronisation {
         self.0.value.daemons.is_none() && self.0.value.threshold.is_none()
     }
 
-    /// Starts the wanted daemons and stops any others that this agent started. Returns a description of each action.
+    /// Starts the wanted daemons and stops any others that this agent started. Returns a
+    /// description of each action.
     pub fn reconcile(
         &mut self,
         ipvs: &mut Ipvs,

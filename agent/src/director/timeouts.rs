@@ -1,8 +1,8 @@
 //! Manages the timeouts after which IPVS expires idle connections.
 //!
-//! IPVS has a single set of timeouts for all virtual services on a host. They are therefore only changed if all virtual
-//! services belong to the agent, and are restored when it shuts down. The previous values are saved in the run
-//! directory before they are changed.
+//! IPVS has a single set of timeouts for all virtual services on a host. They are therefore only
+//! changed if all virtual services belong to the agent, and are restored when it shuts down. The
+//! previous values are saved in the run directory before they are changed.
 
 use std::path::Path;
 use std::time::Duration;
@@ -48,8 +48,8 @@ impl ManagedTimeouts {
         self.0.value.is_none()
     }
 
-    /// Sets the configured timeouts and restores the others. Returns a description of the change, if any. `shared` is
-    /// true if other software also has virtual services on this host.
+    /// Sets the configured timeouts and restores the others. Returns a description of the change,
+    /// if any. `shared` is true if other software also has virtual services on this host.
     pub fn reconcile(
         &mut self,
         ipvs: &mut Ipvs,
@@ -77,8 +77,8 @@ impl ManagedTimeouts {
         Ok(Some(to.to_string()))
     }
 
-    /// Restores the previous timeouts, unless other software has changed them in the meantime. Returns a description of
-    /// the change, if any.
+    /// Restores the previous timeouts, unless other software has changed them in the meantime.
+    /// Returns a description of the change, if any.
     pub fn restore(&mut self, ipvs: &mut Ipvs) -> Result<Option<String>> {
         let Some(Change { from, to }) = self.0.value else {
             return Ok(None);

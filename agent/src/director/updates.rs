@@ -14,8 +14,8 @@ use crate::observe::events::{self, Kind, Level};
 
 /// A message to the worker thread.
 pub enum Instruction {
-    /// Applies a new active configuration. `base` is the directory for relative paths in health checks, `device` is the
-    /// service interface, and `seed` is the seed of the slice hash.
+    /// Applies a new active configuration. `base` is the directory for relative paths in health
+    /// checks, `device` is the service interface, and `seed` is the seed of the slice hash.
     Reconfigure {
         config: Box<ClusterConfig>,
         hosts: Hosts,
@@ -33,7 +33,8 @@ pub enum Instruction {
 pub struct Update {
     /// All real servers, by service.
     pub servers: BTreeMap<String, Servers>,
-    /// For each service, the reason why this host cannot forward it to any server, or `None` if it can.
+    /// For each service, the reason why this host cannot forward it to any server, or `None` if it
+    /// can.
     pub unhealthy: BTreeMap<String, Option<String>>,
     /// Servers that have become healthy or unhealthy.
     pub health_changes: Vec<HealthChange>,

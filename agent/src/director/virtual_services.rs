@@ -1,5 +1,5 @@
-//! Describes the configured virtual services as IPVS table entries. This module is pure, and the entries are installed
-//! elsewhere.
+//! Describes the configured virtual services as IPVS table entries. This module is pure, and the
+//! entries are installed elsewhere.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -41,19 +41,20 @@ pub struct MarkMatch {
 }
 
 impl VirtualService {
-    /// Returns whether the server is selected by hashing the client, which gives the same result on every director.
+    /// Returns whether the server is selected by hashing the client, which gives the same result on
+    /// every director.
     pub fn is_hashed(&self) -> bool {
         matches!(self.entry.scheduler.as_str(), "mh" | "sh")
     }
 
-    /// Returns the entry to install next, given the kernel's current entry. Clears the usage counts in `present` for
-    /// servers whose connections are lost.
+    /// Returns the entry to install next, given the kernel's current entry. Clears the usage counts
+    /// in `present` for servers whose connections are lost.
     pub fn next_entry(&self, present: Option<&mut ServiceState>) -> table::Service {
         let mut entry = self.entry.clone();
         if self.is_hashed() {
-            // Without the fallback flag, the kernel rejects clients that hash to a server with weight 0. Servers are
-            // never removed here, because one that is added back would get a different position in the table, and the
-            // directors would no longer hash consistently.
+            // Without the fallback flag, the kernel rejects clients that hash to a server with
+            // weight 0. Servers are never removed here, because one that is added back would get a
+            // different position in the table, and the directors would no longer hash consistently.
             let there = present
                 .iter()
                 .flat_map(|present| &present.service.destinations);
@@ -68,8 +69,8 @@ impl VirtualService {
             .iter()
             .any(|server| server.weight > 0 && !self.down.contains(&server.key()))
         {
-            // Removing a server from the table makes the kernel drop its connections, so each client's next segment
-            // gets a reset.
+            // Removing a server from the table makes the kernel drop its connections, so each
+            // client's next segment gets a reset.
             entry
                 .destinations
                 .retain(|server| !self.down.contains(&server.key()));
@@ -83,8 +84,8 @@ impl VirtualService {
         entry
     }
 
-    /// Returns whether persistence is keeping clients on a server that should lose them, meaning one that is unhealthy
-    /// or removed rather than drained.
+    /// Returns whether persistence is keeping clients on a server that should lose them, meaning
+    /// one that is unhealthy or removed rather than drained.
     pub fn has_stranded_clients(&self, present: &ServiceState) -> bool {
         let keeps = |server: &Destination| {
             self.takes_clients(server) || self.keeping.contains(&server.key())
@@ -124,8 +125,8 @@ pub fn commands(wanted: &[VirtualService]) -> Vec<String> {
     changes.iter().map(ToString::to_string).collect()
 }
 
-/// Returns the virtual services for a service with these servers, if it is forwarded by IPVS. `vips` holds all of the
-/// cluster's VIPs.
+/// Returns the virtual services for a service with these servers, if it is forwarded by IPVS.
+/// `vips` holds all of the cluster's VIPs.
 pub fn for_service(vips: &[IpAddr], service: &Service, servers: &[Server]) -> Vec<VirtualService> {
     let targets = service
         .backends
@@ -240,9 +241,9 @@ fn transport(protocol: &Protocol) -> table::Protocol {
     }
 }
 
-/// Removes duplicate destinations, keeping the one with the higher weight. To the kernel, a server with the service's
-/// port is the same as one without a port. Such duplicates can come from a server that a reload has removed or that an
-/// operator has added.
+/// Removes duplicate destinations, keeping the one with the higher weight. To the kernel, a server
+/// with the service's port is the same as one without a port. Such duplicates can come from a
+/// server that a reload has removed or that an operator has added.
 fn deduplicate(destinations: impl Iterator<Item = Destination>) -> Vec<Destination> {
     let mut all: Vec<Destination> = Vec::new();
     for next in destinations {
@@ -255,7 +256,8 @@ fn deduplicate(destinations: impl Iterator<Item = Destination>) -> Vec<Destinati
     all
 }
 
-/// Returns the packets that get a service's firewall mark. The list is empty for a service without ports.
+/// Returns the packets that get a service's firewall mark. The list is empty for a service without
+/// ports.
 fn marked(vips: &[IpAddr], service: &Service, ipv6: bool) -> Vec<MarkMatch> {
     let mut all = Vec::new();
     for &address in vips.iter().filter(|vip| vip.is_ipv6() == ipv6) {
@@ -270,8 +272,8 @@ fn marked(vips: &[IpAddr], service: &Service, ipv6: bool) -> Vec<MarkMatch> {
     all
 }
 
-/// Returns the IPVS destination for a server. A server only serves VIPs of its own IP version, except that a tunnel
-/// supports both.
+/// Returns the IPVS destination for a server. A server only serves VIPs of its own IP version,
+/// except that a tunnel supports both.
 fn destination(target: &Target, key: Key, backends: &Backends) -> Option<Destination> {
     let ipv6 = key.is_ipv6();
     let own: IpAddr = if ipv6 {
@@ -281,7 +283,8 @@ fn destination(target: &Target, key: Key, backends: &Backends) -> Option<Destina
     };
     let address = pool::ip(target.address).unwrap_or(own);
     let method = match (backends.method, backends.tunnel) {
-        // Equivalent to `ipvsadm -g` with one of the director's own addresses. The kernel detects that it is local.
+        // Equivalent to `ipvsadm -g` with one of the director's own addresses. The kernel detects
+        // that it is local.
         _ if address == own => table::Method::Route,
         (Method::Nat, _) => table::Method::Masquerade,
         (Method::Direct, _) => table::Method::Route,
@@ -431,8 +434,8 @@ mod tests {
         assert_eq!(v6["destinations"].as_array().unwrap().len(), 0);
     }
 
-    /// Returns a virtual service after `change` has been applied to its two servers, and the kernel's previous entry,
-    /// in which both servers have clients.
+    /// Returns a virtual service after `change` has been applied to its two servers, and the
+    /// kernel's previous entry, in which both servers have clients.
     fn changed(scheduler: &str, change: fn(&mut [Server])) -> (VirtualService, ServiceState) {
         let servers = "servers: [{ address: 10.0.0.1 }, { address: 10.0.0.2 }]";
         let service = example::web(&format!(

@@ -1,8 +1,8 @@
-//! The real server worker thread. It schedules health checks, tracks the servers' MAC addresses, counts their
-//! connections, and updates the rules with the servers that should get new clients.
+//! The real server worker thread. It schedules health checks, tracks the servers' MAC addresses,
+//! counts their connections, and updates the rules with the servers that should get new clients.
 //!
-//! It runs at normal priority and no other thread waits for it. The rules keep working with the last state that it
-//! installed.
+//! It runs at normal priority and no other thread waits for it. The rules keep working with the
+//! last state that it installed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -38,15 +38,15 @@ use crate::util::random;
 
 /// Timer interval for advancing slow start and for retrying unresolved MAC addresses.
 const TICK: Duration = Duration::from_millis(200);
-/// Pause between two evaluations of the servers, as a multiple of the time that one takes, and the minimum below which
-/// the pause is skipped.
+/// Pause between two evaluations of the servers, as a multiple of the time that one takes, and the
+/// minimum below which the pause is skipped.
 const EVALUATION_PAUSE: u32 = 8;
 const REST_MIN: Duration = Duration::from_millis(5);
 /// Interval between MAC address lookups once all are known, and interval between connection counts.
 const NEIGHBOUR_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const COUNT: Duration = Duration::from_secs(2);
-/// Pause after counting connections, as a multiple of the CPU time that it took. The second value applies if servers
-/// have changed since the last count.
+/// Pause after counting connections, as a multiple of the CPU time that it took. The second value
+/// applies if servers have changed since the last count.
 const COUNT_PAUSE: u32 = 20;
 const COUNT_PAUSE_URGENT: u32 = 2;
 /// How long connections that predate a slot change are assumed to last.
@@ -76,7 +76,8 @@ struct Worker {
     seed: u32,
     /// Time of each service's last slot change, if it was recent.
     slots_changed: BTreeMap<String, Time>,
-    /// Schedule of the pinned connection reports sent to other directors, and the reports still to be sent.
+    /// Schedule of the pinned connection reports sent to other directors, and the reports still to
+    /// be sent.
     pinned_reports: ReportSchedule,
     outbox: Vec<PinnedConnections>,
     saved: Option<SavedState>,
@@ -88,8 +89,8 @@ struct Worker {
     wanted: ipvs::DesiredState,
 }
 
-/// Starts the worker thread. `forwarded` is the initial forwarding state of the rules, and `tell` is called to update
-/// it.
+/// Starts the worker thread. `forwarded` is the initial forwarding state of the rules, and `tell`
+/// is called to update it.
 pub fn start(
     run_dir: PathBuf,
     saved: SavedState,
@@ -150,7 +151,8 @@ impl Worker {
         updates: Sender<Update>,
     ) {
         let (mut looked, mut followed) = (Time::default(), Time::default());
-        // When the last count finished and how much CPU time it took, or `None` while a count is running.
+        // When the last count finished and how much CPU time it took, or `None` while a count is
+        // running.
         let mut counted = Some((Time::default(), Duration::ZERO));
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -163,7 +165,8 @@ impl Worker {
             tokio::select! {
                 instruction = instructions.recv() => match instruction {
                     Some(instruction) => {
-                        // Changing the servers affects the future slots, even if the current ones stay the same.
+                        // Changing the servers affects the future slots, even if the current ones
+                        // stay the same.
                         counts_at_once |= !matches!(instruction, Instruction::Pinned(_));
                         self.handle_instruction(instruction);
                         looked = Time::default();
@@ -172,7 +175,8 @@ impl Worker {
                 },
                 outcome = outcomes.recv() => match outcome {
                     Some(outcome) => {
-                        // Every evaluation covers all servers, so batch the results that arrive shortly after one.
+                        // Every evaluation covers all servers, so batch the results that arrive
+                        // shortly after one.
                         let rest = rests_until.since(clock::now());
                         if rest >= REST_MIN {
                             tokio::time::sleep(rest).await;
@@ -221,14 +225,15 @@ impl Worker {
                 last_probed = now + Duration::from_secs(3600);
                 self.send_client_probes(tests.clone()).await;
             }
-            // Count immediately if a server has become unhealthy or slots have changed. Neither the clients connecting
-            // to that server nor the directors that would take over from this one should have to wait for the next
-            // regular count.
+            // Count immediately if a server has become unhealthy or slots have changed. Neither the
+            // clients connecting to that server nor the directors that would take over from this
+            // one should have to wait for the next regular count.
             let began = clock::now();
             counts_at_once |= self.decide(now);
             rests_until = clock::now() + (clock::now().since(began) * EVALUATION_PAUSE).min(TICK);
             let pause = |worked: Duration| match counts_at_once {
-                // Skip the pause if counting is cheap, because even a short pause would last until the next tick.
+                // Skip the pause if counting is cheap, because even a short pause would last until
+                // the next tick.
                 true if worked * COUNT_PAUSE <= COUNT => Duration::ZERO,
                 true => worked * COUNT_PAUSE_URGENT,
                 false => COUNT.max(worked * COUNT_PAUSE),
@@ -274,8 +279,8 @@ impl Worker {
             .warn_of_full_maps(if is_full { 100 } else { counted_percent });
     }
 
-    /// Evaluates the servers and updates the rules. Returns whether a server has become unhealthy or any slots have
-    /// changed.
+    /// Evaluates the servers and updates the rules. Returns whether a server has become unhealthy
+    /// or any slots have changed.
     fn decide(&mut self, now: Time) -> bool {
         let reachability = &self.watch.reachability;
         let machines = Machines {
@@ -339,8 +344,8 @@ impl Worker {
         is_urgent
     }
 
-    /// Updates the desired IPVS state, looking up the interfaces that the virtual services need. Returns whether the
-    /// services or settings have changed.
+    /// Updates the desired IPVS state, looking up the interfaces that the virtual services need.
+    /// Returns whether the services or settings have changed.
     async fn update_desired_ipvs(&mut self) -> bool {
         if self.virtual_services == self.wanted.services && self.general == self.wanted.general {
             return false;
@@ -424,8 +429,8 @@ impl Worker {
         });
     }
 
-    /// Adds another director's pinned connections to the rules, because this director may take over their slices. Runs
-    /// on another thread.
+    /// Adds another director's pinned connections to the rules, because this director may take over
+    /// their slices. Runs on another thread.
     fn import_pinned(&self, report: PinnedConnections) {
         let service = self
             .selector
@@ -453,7 +458,8 @@ impl Worker {
         });
     }
 
-    /// Counts each server's connections on another thread. The result includes the start time and the CPU time used.
+    /// Counts each server's connections on another thread. The result includes the start time and
+    /// the CPU time used.
     fn count(&self, done: UnboundedSender<(ConnectionCounts, Time, Duration)>) {
         let vips = self.vips.clone();
         let all = self.selector.services.clone();

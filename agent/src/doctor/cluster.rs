@@ -1,4 +1,5 @@
-//! Diagnostics based on the agent's status: the agent itself, the other hosts, and the agent's warnings.
+//! Diagnostics based on the agent's status: the agent itself, the other hosts, and the agent's
+//! warnings.
 
 use super::Report;
 use crate::control::messages::{Status, version_text};

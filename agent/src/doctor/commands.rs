@@ -1,5 +1,5 @@
-//! Examines the commands of checks and hooks, and the interfaces that services track, without running anything. A role
-//! hook would otherwise fail for the first time during a failover.
+//! Examines the commands of checks and hooks, and the interfaces that services track, without
+//! running anything. A role hook would otherwise fail for the first time during a failover.
 
 use std::fs;
 use std::io::{ErrorKind, Read};

@@ -1,4 +1,5 @@
-//! Checks this machine against its host entry in a configuration: files, interfaces, addresses and firewall.
+//! Checks this machine against its host entry in a configuration: files, interfaces, addresses and
+//! firewall.
 
 use std::net::{IpAddr, UdpSocket};
 
@@ -315,7 +316,8 @@ impl Site<'_> {
         }
     }
 
-    /// Checks whether another interface or a machine outside the cluster has claimed a VIP since the agent started.
+    /// Checks whether another interface or a machine outside the cluster has claimed a VIP since
+    /// the agent started.
     async fn check_vip_conflicts(
         &self,
         report: &mut Report,
@@ -399,8 +401,8 @@ impl Site<'_> {
             Ok(()) => links.ensure_no_local_conflict(vips).await,
             refused => refused,
         };
-        // Skip the VIPs that this host already serves. Its peers would reply for them, possibly with the MAC address
-        // of an earlier configuration.
+        // Skip the VIPs that this host already serves. Its peers would reply for them, possibly
+        // with the MAC address of an earlier configuration.
         let served: Vec<IpAddr> = addresses::list(Some(&names().vip_interface)).collect();
         let mut new = wanted.clone();
         new.vips.retain(|vip| !served.contains(vip));

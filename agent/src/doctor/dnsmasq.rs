@@ -1,8 +1,8 @@
 //! Detects a dnsmasq that is restricted to the service interface.
 //!
-//! Such a dnsmasq rejects TCP connections to a VIP, because the VIP belongs to the macvlan interface. With
-//! `bind-dynamic` it also ignores UDP. The restriction is not visible on its sockets, so this module reads its
-//! configuration.
+//! Such a dnsmasq rejects TCP connections to a VIP, because the VIP belongs to the macvlan
+//! interface. With `bind-dynamic` it also ignores UDP. The restriction is not visible on its
+//! sockets, so this module reads its configuration.
 
 use std::fs;
 use std::net::IpAddr;
@@ -33,7 +33,8 @@ const FILES_MAX: usize = 256;
 /// An option's long name and its value.
 type Setting = (String, String);
 
-/// Returns a fault if this process is a dnsmasq that listens on the service interface but not on the VIPs.
+/// Returns a fault if this process is a dnsmasq that listens on the service interface but not on
+/// the VIPs.
 pub fn check(owner: &Owner, interface: &str, vips: &[IpAddr]) -> Option<ServerFault> {
     let (program, default_files) = BINARIES
         .into_iter()
@@ -101,7 +102,8 @@ fn parse_config_file(text: &str) -> impl Iterator<Item = Setting> {
     settings.map(|(key, value)| (key.trim().to_owned(), value.trim().to_owned()))
 }
 
-/// Appends the settings from all files included by `settings`. `root` is the root directory of the process.
+/// Appends the settings from all files included by `settings`. `root` is the root directory of the
+/// process.
 fn read_included(settings: &mut Vec<Setting>, root: &Path) {
     let (mut next, mut files_left) = (0, FILES_MAX);
     while let Some((key, value)) = settings.get(next).cloned() {
@@ -126,8 +128,8 @@ fn read_included(settings: &mut Vec<Setting>, root: &Path) {
     }
 }
 
-/// Lists the files in a `conf-dir`. A suffix that starts with `*` includes matching files, and any other suffix
-/// excludes them.
+/// Lists the files in a `conf-dir`. A suffix that starts with `*` includes matching files, and any
+/// other suffix excludes them.
 fn list_conf_dir(directory: &Path, endings: &[&str]) -> Vec<PathBuf> {
     let selected: Vec<&str> = endings
         .iter()

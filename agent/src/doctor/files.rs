@@ -1,6 +1,7 @@
 //! Checks that the secret is valid, and that the systemd unit can read it and the config file.
 //!
-//! Root in a shell can read any file. In the unit it lacks `CAP_DAC_OVERRIDE`, so permissions apply to it as to any user.
+//! Root in a shell can read any file. In the unit it lacks `CAP_DAC_OVERRIDE`, so permissions apply
+//! to it as to any user.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -51,8 +52,8 @@ pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
     }
 }
 
-/// Reports why the unit cannot read a file, and returns `true` if it can. That is only a note unless the unit is known to
-/// use the file.
+/// Reports why the unit cannot read a file, and returns `true` if it can. That is only a note
+/// unless the unit is known to use the file.
 fn check_access(report: &mut Report, file: &Path, unit: Option<&Unit>, is_installed: bool) -> bool {
     let Ok(real) = file.canonicalize() else {
         return true;
@@ -115,7 +116,8 @@ mod tests {
     const UNIT: &str = include_str!("../../../examples/systemd/onemac.service");
     const DROP_IN: &str = include_str!("../../../examples/systemd/scripts.conf");
 
-    /// Returns the severity and the advice for a file, under the shipped unit with these further settings.
+    /// Returns the severity and the advice for a file, under the shipped unit with these further
+    /// settings.
     fn finding(file: &Path, settings: &str, is_installed: bool) -> Option<(bool, String)> {
         let mut report = Report::default();
         check_access(

@@ -1,5 +1,5 @@
-//! Checks that the local firewalls accept the required inbound packets and their replies, and that NAT rules see the
-//! packets they are meant to translate.
+//! Checks that the local firewalls accept the required inbound packets and their replies, and that
+//! NAT rules see the packets they are meant to translate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -17,15 +17,18 @@ use crate::kernel::link::{Links, ServiceInterface};
 use crate::observe::conditions::{DropDetails, FirewallFault, Traffic};
 use crate::util::error::Failure;
 
-/// IPv4 and IPv6 client addresses that no rule should mention, taken from the documentation ranges (RFC 5737 and 3849).
+/// IPv4 and IPv6 client addresses that no rule should mention, taken from the documentation ranges
+/// (RFC 5737 and 3849).
 const CLIENT: (Ipv4Addr, Ipv6Addr) = (
     Ipv4Addr::new(203, 0, 113, 1),
     Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1),
 );
 
-/// Limits [`Ports::InUse`] for each service and protocol, because the agent repeats its test every minute.
+/// Limits [`Ports::InUse`] for each service and protocol, because the agent repeats its test every
+/// minute.
 const MAX_PORTS_IN_USE: usize = 64;
-/// A service with more ports than this stands for "everything else", and a firewall is expected to close most of them.
+/// A service with more ports than this stands for "everything else", and a firewall is expected to
+/// close most of them.
 const CATCH_ALL_PORTS: usize = 60_000;
 
 /// A packet to evaluate against the firewall rules, and the traffic that it represents.
@@ -38,7 +41,8 @@ struct TestPacket {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Ports {
     All,
-    /// The first one, and those on which a server listens. A closed port that nothing uses must not raise an alarm.
+    /// The first one, and those on which a server listens. A closed port that nothing uses must not
+    /// raise an alarm.
     InUse,
 }
 
@@ -73,7 +77,8 @@ pub async fn check(
     let gossip = gossip(site, gossip_device);
     let device = (service.index, service.name.clone());
     let mut services = services(site, &device, ports);
-    // Packets for a container's published port are forwarded, so the input rules do not apply to them.
+    // Packets for a container's published port are forwarded, so the input rules do not apply to
+    // them.
     services.retain(|TestPacket { packet, .. }| {
         let client = if packet.to.is_ipv4() {
             CLIENT.0.into()
@@ -156,8 +161,8 @@ fn report_drops(report: &mut Report, firewall: &Firewall, tests: &[TestPacket]) 
     open
 }
 
-/// Returns whether conntrack, if enabled, sees all packets. When connections are followed or real servers reply through
-/// IPVS, the ruleset exempts packets that do not need tracking.
+/// Returns whether conntrack, if enabled, sees all packets. When connections are followed or real
+/// servers reply through IPVS, the ruleset exempts packets that do not need tracking.
 fn all_tracked(config: &ClusterConfig) -> bool {
     let replies_through_ipvs = |backends: &Backends| {
         let by_gateway = backends.method == Method::Nat && backends.gateway.is_some();
@@ -279,8 +284,8 @@ fn services(site: &Site<'_>, interface: &(u32, String), which: Ports) -> Vec<Tes
     tests
 }
 
-/// Returns the replies to the test packets that the firewall accepts, plus replies from servers whose ports do not
-/// belong to any configured service.
+/// Returns the replies to the test packets that the firewall accepts, plus replies from servers
+/// whose ports do not belong to any configured service.
 fn reply_packets(
     site: &Site<'_>,
     interface: &(u32, String),
@@ -316,8 +321,9 @@ fn reply_packets(
     packets.into_iter().map(reply).collect()
 }
 
-/// Reports ports that have a DNAT rule, such as a container's published ports, but whose VIP traffic bypasses
-/// conntrack. Those packets are not translated and are delivered to the host itself.
+/// Reports ports that have a DNAT rule, such as a container's published ports, but whose VIP
+/// traffic bypasses conntrack. Those packets are not translated and are delivered to the host
+/// itself.
 fn check_published(
     report: &mut Report,
     site: &Site<'_>,

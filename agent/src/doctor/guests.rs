@@ -1,4 +1,5 @@
-//! Reports the containers, virtual machines and VPN clients of this host that cannot reach a VIP on another host.
+//! Reports the containers, virtual machines and VPN clients of this host that cannot reach a VIP on
+//! another host.
 
 use std::net::IpAddr;
 

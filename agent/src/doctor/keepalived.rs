@@ -1,4 +1,5 @@
-//! Detects a keepalived that still manages the VIPs, so that the cutover can be rehearsed while it runs.
+//! Detects a keepalived that still manages the VIPs, so that the cutover can be rehearsed while it
+//! runs.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -13,7 +14,8 @@ use crate::config::instance::names;
 
 const DEFAULT_CONFIG: &str = "/etc/keepalived/keepalived.conf";
 
-/// Whether keepalived runs in this network namespace, and is not known to manage only other addresses.
+/// Whether keepalived runs in this network namespace, and is not known to manage only other
+/// addresses.
 pub fn manages(vips: &[IpAddr]) -> bool {
     let own = fs::read_link("/proc/self/ns/net").ok();
     let mut processes = fs::read_dir("/proc")

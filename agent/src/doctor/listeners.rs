@@ -1,8 +1,8 @@
 //! Checks that the servers on this machine respond to clients of the VIPs.
 //!
-//! A server that binds each existing address at startup misses the VIPs, which are added later. A UDP server that binds
-//! the wildcard address and does not request each datagram's destination from the kernel replies from the host's own
-//! address.
+//! A server that binds each existing address at startup misses the VIPs, which are added later. A
+//! UDP server that binds the wildcard address and does not request each datagram's destination from
+//! the kernel replies from the host's own address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -17,17 +17,18 @@ use crate::config::setup;
 use crate::kernel::sysctl;
 use crate::observe::conditions::ServerFault;
 
-/// UDP ports whose clients expect no reply or use broadcast: DHCP, NetBIOS, SNMP traps, syslog, flow export and
-/// metrics.
+/// UDP ports whose clients expect no reply or use broadcast: DHCP, NetBIOS, SNMP traps, syslog,
+/// flow export and metrics.
 const ONE_WAY: [u16; 9] = [67, 68, 137, 138, 162, 514, 2055, 6343, 8125];
-/// Programs that bind a container's published port to reserve it. A DNAT rule takes the clients' packets past them.
+/// Programs that bind a container's published port to reserve it. A DNAT rule takes the clients'
+/// packets past them.
 const PORT_HOLDERS: [&str; 2] = ["conmon", "dockerd"];
 const DNS: u16 = 53;
-/// Start of the kernel's ephemeral port range. In the `default` service, sockets on these ports are not treated as
-/// servers.
+/// Start of the kernel's ephemeral port range. In the `default` service, sockets on these ports are
+/// not treated as servers.
 const EPHEMERAL: u16 = 32_768;
-/// Idle time that a UDP session must survive, in seconds. Tunnels send keepalives every 10 to 30 s, and one may be
-/// lost.
+/// Idle time that a UDP session must survive, in seconds. Tunnels send keepalives every 10 to 30 s,
+/// and one may be lost.
 const SESSION_PAUSE_S: u32 = 60;
 
 const MAX_LISTED_PORTS: usize = 20;
@@ -42,8 +43,8 @@ struct Listener {
 }
 
 impl Listener {
-    /// Returns whether the socket receives packets for this address. By default, an IPv6 wildcard socket also accepts
-    /// IPv4.
+    /// Returns whether the socket receives packets for this address. By default, an IPv6 wildcard
+    /// socket also accepts IPv4.
     fn accepts(&self, address: IpAddr) -> bool {
         self.address == address
             || self.address.is_unspecified() && (self.address.is_ipv6() || address.is_ipv4())
@@ -68,8 +69,8 @@ impl Listening {
     }
 }
 
-/// Returns a warning for each problem with this host's servers. `agent` is the PID of a process in their network
-/// namespace, or `None` for the current process.
+/// Returns a warning for each problem with this host's servers. `agent` is the PID of a process in
+/// their network namespace, or `None` for the current process.
 pub fn check(config: &ClusterConfig, host: &Host, agent: Option<u32>) -> Vec<ServerFault> {
     let owners = |inodes: &BTreeSet<u64>| process::owners(inodes);
     let listeners = read(agent);
@@ -92,7 +93,8 @@ pub fn check(config: &ClusterConfig, host: &Host, agent: Option<u32>) -> Vec<Ser
         .collect()
 }
 
-/// Returns the UDP ports on which servers receive datagrams for a VIP and that do not belong to any configured service.
+/// Returns the UDP ports on which servers receive datagrams for a VIP and that do not belong to any
+/// configured service.
 pub fn udp_server_ports(
     config: &ClusterConfig,
     host: &Host,
@@ -115,7 +117,8 @@ pub fn udp_server_ports(
         .collect()
 }
 
-/// Lists the ports that have a listener on a VIP but no health check. A healthy host has such ports, so this is only a note.
+/// Lists the ports that have a listener on a VIP but no health check. A healthy host has such
+/// ports, so this is only a note.
 pub fn unchecked_ports(config: &ClusterConfig, host: &Host, agent: Option<u32>) -> Option<Note> {
     let ports = find_unchecked(config, host, &read(agent));
     let owners = process::owners(&ports.values().copied().collect());
@@ -176,7 +179,8 @@ fn find_unchecked(
         .collect()
 }
 
-/// Reads the listening sockets in the network namespace of the given process, or of the current process if `None`.
+/// Reads the listening sockets in the network namespace of the given process, or of the current
+/// process if `None`.
 fn read(agent: Option<u32>) -> Vec<Listener> {
     let process = agent.map_or("self".to_owned(), |pid| pid.to_string());
     let mut listeners = Vec::new();
@@ -190,7 +194,8 @@ fn read(agent: Option<u32>) -> Vec<Listener> {
             continue;
         };
         let lines = BufReader::new(file).lines().skip(1).map_while(Result::ok);
-        // Listening TCP sockets come first in the file, so stop before the potentially long list of connections.
+        // Listening TCP sockets come first in the file, so stop before the potentially long list of
+        // connections.
         let listening = lines
             .map(|line| listener(&line, protocol))
             .take_while(|l| l.is_some() || protocol == Protocol::Udp);
@@ -199,13 +204,14 @@ fn read(agent: Option<u32>) -> Vec<Listener> {
     listeners
 }
 
-/// Parses a line of `/proc/net/tcp` or a similar file. The columns are the index, local address, remote address and
-/// state, and the tenth is the inode.
+/// Parses a line of `/proc/net/tcp` or a similar file. The columns are the index, local address,
+/// remote address and state, and the tenth is the inode.
 fn listener(line: &str, protocol: Protocol) -> Option<Listener> {
     let words: Vec<&str> = line.split_whitespace().take(10).collect();
     let (address, port) = words.get(1)?.split_once(':')?;
     let (_, other_port) = words.get(2)?.split_once(':')?;
-    // `0A` is TCP_LISTEN in the kernel's net/tcp_states.h. A connected UDP socket belongs to a client.
+    // `0A` is TCP_LISTEN in the kernel's net/tcp_states.h. A connected UDP socket belongs to a
+    // client.
     let listens = if protocol == Protocol::Tcp {
         words.get(3) == Some(&"0A")
     } else {
@@ -288,8 +294,8 @@ fn check_listeners(
                 .filter(|it| it.address.is_ipv4() == vip.is_ipv4())
                 .collect();
             if !here.iter().any(|listener| listener.accepts(*vip)) {
-                // If the port belongs to no configured service, assume that the server is meant for VIP clients only if
-                // it binds every existing address.
+                // If the port belongs to no configured service, assume that the server is meant for
+                // VIP clients only if it binds every existing address.
                 let binds_all = same.len() > 1 && same.iter().any(|it| !it.address.is_loopback());
                 if !same.is_empty() && (is_named || binds_all) {
                     missed.push((*vip, same));
@@ -360,7 +366,8 @@ fn check_listeners(
     warnings
 }
 
-/// Warns about conntrack timeouts that are too short for the connections or sessions being followed.
+/// Warns about conntrack timeouts that are too short for the connections or sessions being
+/// followed.
 pub fn check_timeouts(config: &ClusterConfig) -> Vec<ServerFault> {
     let follow = setup::connection_tracking(config);
     let keepalive = sysctl::read("net/ipv4/tcp_keepalive_time").unwrap_or_default();
@@ -402,8 +409,9 @@ pub fn check_timeouts(config: &ClusterConfig) -> Vec<ServerFault> {
 mod tests {
     use super::*;
 
-    /// Returns the warnings for a host with the given (protocol, address, port) sockets, all owned by one process.
-    /// `learns` is whether that process receives each datagram's destination address.
+    /// Returns the warnings for a host with the given (protocol, address, port) sockets, all owned
+    /// by one process. `learns` is whether that process receives each datagram's destination
+    /// address.
     fn warnings_for(
         services: &str,
         sockets: &[(Protocol, &str, u16)],
@@ -487,7 +495,8 @@ mod tests {
             warnings_for(sip, &[(Tcp, "127.0.0.1", 5060)], true).len(),
             1
         );
-        // Binding one specific address is assumed to be intentional if the port belongs to no configured service.
+        // Binding one specific address is assumed to be intentional if the port belongs to no
+        // configured service.
         assert_eq!(
             warnings_for(
                 "",

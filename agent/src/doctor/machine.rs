@@ -86,8 +86,8 @@ pub fn check_kernel_features(report: &mut Report) {
     }
 }
 
-/// Adds the result of a kernel feature test to the report. The kernel's version is not compared, because distributions
-/// backport features.
+/// Adds the result of a kernel feature test to the report. The kernel's version is not compared,
+/// because distributions backport features.
 pub fn report_trial(report: &mut Report, trial: Trial) {
     match trial {
         Trial::Passed => report.good(
@@ -144,10 +144,11 @@ fn check_priority(report: &mut Report, agent: Option<&Status>) {
     }
 }
 
-/// Checks that the clock is synchronised. Hosts do not compare clocks, but the kernel uses this clock to expire the
-/// lease, so it must not jump.
+/// Checks that the clock is synchronised. Hosts do not compare clocks, but the kernel uses this
+/// clock to expire the lease, so it must not jump.
 fn check_clock(report: &mut Report) {
-    // SAFETY: `timex` contains only integers, so all zeros is a valid value. It requests no clock adjustment.
+    // SAFETY: `timex` contains only integers, so all zeros is a valid value. It requests no clock
+    // adjustment.
     let state = unsafe {
         let mut clock: libc::timex = std::mem::zeroed();
         (libc::adjtimex(&raw mut clock) >= 0).then_some(clock.status & libc::STA_UNSYNC == 0)

@@ -1,7 +1,8 @@
 //! Implements `onemac doctor`, which checks this machine for all known problems.
 //!
-//! If an agent is running, it reports the agent's view and checks its environment. Before the first start, it runs the
-//! agent's startup checks and each health check. It changes nothing itself, and never runs a hook.
+//! If an agent is running, it reports the agent's view and checks its environment. Before the first
+//! start, it runs the agent's startup checks and each health check. It changes nothing itself, and
+//! never runs a hook.
 
 mod cluster;
 mod commands;
@@ -129,7 +130,8 @@ impl Report {
     }
 }
 
-/// Returns a fault for each required packet that third-party firewall rules on this machine are certain to drop.
+/// Returns a fault for each required packet that third-party firewall rules on this machine are
+/// certain to drop.
 pub async fn firewall_failures(
     site: &Site<'_>,
     service: &ServiceInterface,
@@ -144,8 +146,8 @@ pub async fn firewall_failures(
         .collect()
 }
 
-/// Returns warnings about local servers and settings that cause problems for VIP clients. `agent` is the PID of the
-/// agent, if it is running.
+/// Returns warnings about local servers and settings that cause problems for VIP clients. `agent`
+/// is the PID of the agent, if it is running.
 pub fn check_servers(config: &ClusterConfig, host: &Host, agent: Option<u32>) -> Vec<Warning> {
     let faults = listeners::check(config, host, agent)
         .into_iter()

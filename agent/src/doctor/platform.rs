@@ -154,7 +154,8 @@ const fn signature(
 /// `sys` is the mount point of sysfs.
 fn detect_in(sys: &Path, interface: &str) -> Option<&'static Platform> {
     let nics = nics(&sys.join("class/net").join(interface));
-    // The platform says nothing about a network that exists only inside this machine, such as that of a container.
+    // The platform says nothing about a network that exists only inside this machine, such as that
+    // of a container.
     if nics.is_empty() {
         return None;
     }
@@ -191,8 +192,8 @@ fn is_wireless(interface: &Path) -> bool {
         .any(|entry| interface.join(entry).exists())
 }
 
-/// Returns whether sysfs describes this interface. It does not if the process has entered another network namespace
-/// without mounting sysfs again.
+/// Returns whether sysfs describes this interface. It does not if the process has entered another
+/// network namespace without mounting sysfs again.
 fn is_in_sysfs(sys: &Path, interface: &str) -> bool {
     let listed = fs::read_to_string(sys.join("class/net").join(interface).join("address"))
         .unwrap_or_default();

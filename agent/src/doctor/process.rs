@@ -13,8 +13,8 @@ pub struct Owner {
     pub pid: i32,
     /// Name of the process.
     pub program: String,
-    /// Whether the kernel passes each datagram's destination address to the process, or `None` if this cannot be
-    /// determined.
+    /// Whether the kernel passes each datagram's destination address to the process, or `None` if
+    /// this cannot be determined.
     pub receives_destination: Option<bool>,
 }
 
@@ -93,7 +93,8 @@ fn receives_destination(pid: i32, descriptor: i32) -> Option<bool> {
     Some(options.into_iter().any(is_set))
 }
 
-/// Duplicates a socket descriptor from another process without affecting that process (pidfd_getfd(2)).
+/// Duplicates a socket descriptor from another process without affecting that process
+/// (pidfd_getfd(2)).
 fn duplicate_fd(pid: i32, descriptor: i32) -> Option<OwnedFd> {
     let own = |number: libc::c_long| {
         let number = i32::try_from(number).ok().filter(|number| *number >= 0)?;

@@ -1,5 +1,5 @@
-//! Rehearses the agent's first start: runs each health check once, as the agent would, and looks for what a cutover from
-//! keepalived would change.
+//! Rehearses the agent's first start: runs each health check once, as the agent would, and looks
+//! for what a cutover from keepalived would change.
 
 mod cron;
 mod master;
@@ -24,7 +24,8 @@ const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(20);
 /// The exit status of timeout(1) after a timeout.
 const TIMED_OUT: i32 = 124;
 
-/// `is_migration` is true while keepalived serves the clients, so that the servers are expected to be running.
+/// `is_migration` is true while keepalived serves the clients, so that the servers are expected to
+/// be running.
 pub async fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>, is_migration: bool) {
     let base = site.file.parent().unwrap_or(Path::new("."));
     let local: Vec<IpAddr> = addresses::list(None).collect();
@@ -214,8 +215,9 @@ async fn run_in_unit(
     })
 }
 
-/// Returns a command that turns into the given one, but has its words only as octal escapes. systemd-run and timeout keep
-/// running with their arguments, where `pgrep -f` or `ps | grep` would otherwise find the very text that they look for.
+/// Returns a command that turns into the given one, but has its words only as octal escapes.
+/// systemd-run and timeout keep running with their arguments, where `pgrep -f` or `ps | grep` would
+/// otherwise find the very text that they look for.
 fn encoded(command: &[String]) -> [String; 4] {
     let quoted: Vec<String> = command
         .iter()
@@ -234,7 +236,8 @@ fn encoded(command: &[String]) -> [String; 4] {
     ]
 }
 
-/// Whether a command is `pgrep -f` with a pattern that occurs in this command line, for example in a config file's name.
+/// Whether a command is `pgrep -f` with a pattern that occurs in this command line, for example in
+/// a config file's name.
 fn matches_process(command: &[String], command_line: &str) -> bool {
     matches!(without_env(command), [program, option, pattern] if program.ends_with("pgrep") && option == "-f" && command_line.contains(pattern))
 }

@@ -1,4 +1,5 @@
-//! Relay mode: reports the results of the agent's relay test, including failures that affect no client yet.
+//! Relay mode: reports the results of the agent's relay test, including failures that affect no
+//! client yet.
 
 use onemac_decisions::delivery::relay::Cause;
 

@@ -53,7 +53,8 @@ pub async fn check(report: &mut Report, site: &Site<'_>, links: &Links, wanted: 
 
 async fn find_conflicts(links: &Links, wanted: &DesiredState) -> Result<Vec<AddressFault>> {
     let mut found = conflicts::on_this_host(&wanted.addresses).await?;
-    // If this host serves the VIPs, nobody replies for them, although a peer may be active for the addresses.
+    // If this host serves the VIPs, nobody replies for them, although a peer may be active for the
+    // addresses.
     if !links.exists(&names().vip_interface).await? {
         found.extend(conflicts::before_start(wanted).await?);
     }

@@ -1,4 +1,5 @@
-//! Reads the settings of the agent's systemd unit, so that a command can be run with the same restrictions.
+//! Reads the settings of the agent's systemd unit, so that a command can be run with the same
+//! restrictions.
 
 use std::fs;
 use std::path::Path;
@@ -27,7 +28,8 @@ const SANDBOX: [&str; 15] = [
     "SystemCall",
     "UMask",
 ];
-/// Settings whose assignments add up until an empty one resets them. For all others, the last assignment counts.
+/// Settings whose assignments add up until an empty one resets them. For all others, the last
+/// assignment counts.
 const LISTS: [&str; 7] = [
     "Paths",
     "Filter",
@@ -56,7 +58,8 @@ pub struct Unit {
     has_other_user: bool,
 }
 
-/// Returns the `PATH` that the agent gives to commands. Without a unit, it is assumed to be started from this shell.
+/// Returns the `PATH` that the agent gives to commands. Without a unit, it is assumed to be started
+/// from this shell.
 pub fn search_path() -> &'static str {
     static PATH: LazyLock<String> = LazyLock::new(|| {
         let default = || assigned_path(systemctl(&["show-environment"])?.lines());
@@ -66,7 +69,8 @@ pub fn search_path() -> &'static str {
 }
 
 impl Unit {
-    /// Returns `None` if the unit is not installed, or if systemd would not run it in this network namespace.
+    /// Returns `None` if the unit is not installed, or if systemd would not run it in this network
+    /// namespace.
     pub fn read() -> Option<Self> {
         let is_booted = Path::new("/run/systemd/system").exists();
         let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/net")).ok();
@@ -99,7 +103,8 @@ impl Unit {
             && !allowed().any(|set| set.contains("CAP_DAC_"))
     }
 
-    /// Returns the directory above a file that the sandbox of the shipped unit hides, unless that has been changed.
+    /// Returns the directory above a file that the sandbox of the shipped unit hides, unless that
+    /// has been changed.
     pub fn hidden_directory(&self, file: &Path) -> Option<&'static str> {
         let in_effect = HIDDEN
             .iter()
@@ -131,7 +136,8 @@ impl Unit {
                 unit.restrictions
                     .retain(|earlier| earlier.split('=').next() != Some(key));
             }
-            // An empty bounding set is a restriction, whereas other empty values restore the default.
+            // An empty bounding set is a restriction, whereas other empty values restore the
+            // default.
             if value != "~" && (!value.is_empty() || key == "CapabilityBoundingSet") {
                 unit.restrictions.push(format!("{key}={value}"));
             }

@@ -1,8 +1,9 @@
 //! Anti-entropy protocol, implemented by running chitchat over the gossip socket.
 //!
-//! It ensures that every report body eventually reaches every host despite packet loss, through other hosts if
-//! necessary. It also carries each host's measured traffic. Liveness is decided only by heartbeats and the core.
-//! chitchat's own failure detector is used only to choose gossip partners and to discard stale measurements.
+//! It ensures that every report body eventually reaches every host despite packet loss, through
+//! other hosts if necessary. It also carries each host's measured traffic. Liveness is decided only
+//! by heartbeats and the core. chitchat's own failure detector is used only to choose gossip
+//! partners and to discard stale measurements.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,18 +25,20 @@ use crate::observe::status::PacketRates;
 
 /// Key under which chitchat stores each host's report body.
 const BODY_KEY: &str = "body";
-/// Key of the measured traffic, as JSON. Every release takes any key that starts with [`BODY_KEY`] for a report body.
+/// Key of the measured traffic, as JSON. Every release takes any key that starts with [`BODY_KEY`]
+/// for a report body.
 const TRAFFIC_KEY: &str = "traffic";
 
-/// Interval between chitchat rounds. A host requests lost messages at the next heartbeat, so the rounds only repair
-/// losses that it cannot detect.
+/// Interval between chitchat rounds. A host requests lost messages at the next heartbeat, so the
+/// rounds only repair losses that it cannot detect.
 pub const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Maximum size of a value, in bytes. Larger bodies are not published, because chitchat never replicates a 64 KiB value
-/// and it would block all later updates.
+/// Maximum size of a value, in bytes. Larger bodies are not published, because chitchat never
+/// replicates a 64 KiB value and it would block all later updates.
 const VALUE_MAX: usize = 48 << 10;
 
-/// Phi threshold above which chitchat gossips with a host less often. It corresponds to 6 to 8 intervals.
+/// Phi threshold above which chitchat gossips with a host less often. It corresponds to 6 to 8
+/// intervals.
 const PHI: f64 = 8.0;
 
 /// Background task that replicates report bodies to all hosts.
@@ -56,8 +59,8 @@ pub struct Identity {
 }
 
 impl AntiEntropy {
-    /// Starts gossiping with `seeds` over `socket`. Datagrams are read from `incoming`, and other hosts' report bodies
-    /// are sent to `bodies`.
+    /// Starts gossiping with `seeds` over `socket`. Datagrams are read from `incoming`, and other
+    /// hosts' report bodies are sent to `bodies`.
     pub async fn start(
         me: Identity,
         seeds: &[SocketAddr],
@@ -173,7 +176,8 @@ impl Socket for ChitchatSocket {
         Ok(())
     }
 
-    // chitchat cancels this future on every round. That is safe because unread datagrams stay in the queue.
+    // chitchat cancels this future on every round. That is safe because unread datagrams stay in
+    // the queue.
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         loop {
             let (from, bytes) = self

@@ -1,8 +1,9 @@
-//! Sends messages as broadcast frames on the service network, so that a single frame delivers a heartbeat to all hosts.
+//! Sends messages as broadcast frames on the service network, so that a single frame delivers a
+//! heartbeat to all hosts.
 //!
-//! The frames also provide a redundant path. Without them, if the gossip network failed while the hosts still shared
-//! the client-facing segment, each host would consider the others down and take over their clients.
-//! [`onemac_decisions::frames`] encodes and decodes the frames.
+//! The frames also provide a redundant path. Without them, if the gossip network failed while the
+//! hosts still shared the client-facing segment, each host would consider the others down and take
+//! over their clients. [`onemac_decisions::frames`] encodes and decodes the frames.
 
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
@@ -16,13 +17,14 @@ use tokio::io::unix::AsyncFd;
 
 use crate::kernel::packet::PacketSocket;
 
-/// Maximum size of a received frame in bytes, which is the Ethernet limit. The frames we send are smaller.
+/// Maximum size of a received frame in bytes, which is the Ethernet limit. The frames we send are
+/// smaller.
 const FRAME_MAX: usize = 1514;
-/// Socket buffer size in bytes. It is large enough for all fragments of the largest report body, even from many hosts
-/// at once.
+/// Socket buffer size in bytes. It is large enough for all fragments of the largest report body,
+/// even from many hosts at once.
 const BUFFER: usize = 8 << 20;
-/// Maximum number of frames read per batch, and the delay before the next batch if more are pending. These keep a flood
-/// from using a whole CPU.
+/// Maximum number of frames read per batch, and the delay before the next batch if more are
+/// pending. These keep a flood from using a whole CPU.
 const BATCH_SIZE: usize = 256;
 const BATCH_DELAY: Duration = Duration::from_millis(1);
 
@@ -50,7 +52,8 @@ impl Beacon {
         })
     }
 
-    /// Returns whether this beacon is bound to the given interface and is still receiving its frames.
+    /// Returns whether this beacon is bound to the given interface and is still receiving its
+    /// frames.
     pub fn is_bound_to(&self, index: u32) -> bool {
         self.socket.is_bound_to(index) && !self.failed
     }
@@ -64,8 +67,8 @@ impl Beacon {
         sent.unwrap_or_else(|| Err(io::ErrorKind::InvalidInput.into()))
     }
 
-    /// Returns the time of the next read, given the caller's batching delay `pause`. Returns `None` if no read is
-    /// scheduled and [`Self::wait`] signals new frames instead.
+    /// Returns the time of the next read, given the caller's batching delay `pause`. Returns `None`
+    /// if no read is scheduled and [`Self::wait`] signals new frames instead.
     pub fn next_read(&self, now: Time, pause: Duration) -> Option<Time> {
         Some(self.paused_until?.min(now + pause.max(BATCH_DELAY)))
     }
@@ -73,7 +76,8 @@ impl Beacon {
     /// Waits for a frame. Never completes while a read is already scheduled.
     pub async fn wait(&mut self) {
         if self.paused_until.is_some() || self.failed {
-            // Deregister the socket so that frames arriving in the meantime do not wake the event loop.
+            // Deregister the socket so that frames arriving in the meantime do not wake the event
+            // loop.
             self.waiting = None;
             return std::future::pending().await;
         }
@@ -85,8 +89,8 @@ impl Beacon {
     async fn frame(&mut self) -> io::Result<()> {
         if self.waiting.is_none() {
             let readable = Readable(Arc::clone(&self.socket));
-            // SAFETY: `Readable` keeps the socket alive and never replaces it, so the descriptor stays open and
-            // unchanged for as long as it is registered.
+            // SAFETY: `Readable` keeps the socket alive and never replaces it, so the descriptor
+            // stays open and unchanged for as long as it is registered.
             let waiting = unsafe { AsyncFd::register_with_interest(readable, Interest::READABLE) };
             // Frames that are already queued also trigger readiness.
             self.waiting = Some(waiting.map_err(io::Error::from)?);
@@ -97,8 +101,8 @@ impl Beacon {
         Ok(())
     }
 
-    /// Reads a batch of pending frames. If more are expected soon, they are read together after `pause`, because waking
-    /// up for each frame costs more than reading it.
+    /// Reads a batch of pending frames. If more are expected soon, they are read together after
+    /// `pause`, because waking up for each frame costs more than reading it.
     pub fn read(&mut self, now: Time, pause: Duration) -> Vec<Vec<u8>> {
         let mut frames = Vec::new();
         if self.failed {

@@ -12,7 +12,8 @@ use onemac_decisions::message::Message;
 /// Secret of the recorded cluster, which consists of hosts h1 and h2.
 const SECRET: &str = "1ba24460eae7ed167cdf1fde4753d1de4c3b5e3e0d9333c9147b4f8be30615fa";
 
-/// Frames that h1 sent on the service network. The first heartbeat includes a report body, and the later one does not.
+/// Frames that h1 sent on the service network. The first heartbeat includes a report body, and the
+/// later one does not.
 const FRAMES: [&str; 2] = [
     "ffffffffffffc692ec9f66a488b5010d5fe88b602d8842d0eedeac6fafa26a2107029abb4a9ca20100000c00000000000000\
     02683101143157bef5f5640300020021004a35adbbf6ad2afc0194c3a9dcdda0b76c0268319af7aae2a934009d4b7e6b12cc\

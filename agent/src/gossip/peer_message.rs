@@ -1,5 +1,5 @@
-//! Agent-to-agent messages other than reports, such as operator commands for another host, their results, and
-//! connection lists for the successors of a failed host.
+//! Agent-to-agent messages other than reports, such as operator commands for another host, their
+//! results, and connection lists for the successors of a failed host.
 
 use std::net::IpAddr;
 
@@ -44,8 +44,8 @@ pub enum PeerMessage {
         /// A human-readable description of the result, or the reason for the failure.
         result: Result<String, String>,
     },
-    /// Requests a list of the connections in these slices, because their previous owner has failed and its connections
-    /// are lost.
+    /// Requests a list of the connections in these slices, because their previous owner has failed
+    /// and its connections are lost.
     ListConnections {
         /// ID of the request, echoed in the reply.
         round: Stamp,
@@ -56,10 +56,12 @@ pub enum PeerMessage {
     Connections(ConnectionList),
     /// All runtime changes that operators have made to real servers.
     RealServers(Changes),
-    /// Connections whose real server the receiver could not determine on its own. Requires protocol version 8.
+    /// Connections whose real server the receiver could not determine on its own. Requires protocol
+    /// version 8.
     #[serde(rename = "Astray")]
     PinnedConnections(PinnedConnections),
-    /// Connection and traffic counts for each real server, as forwarded by the sender. Requires protocol version 8.
+    /// Connection and traffic counts for each real server, as forwarded by the sender. Requires
+    /// protocol version 8.
     Shares(Vec<Share>),
     /// An encrypted `Command` or `Reply`. Requires protocol version 9.
     Sealed(Sealed),
@@ -71,7 +73,8 @@ impl PeerMessage {
         postcard::to_extend(self, vec![VERSION]).unwrap_or_default()
     }
 
-    /// Decodes a message. Returns `None` if the bytes are malformed or have a different format version.
+    /// Decodes a message. Returns `None` if the bytes are malformed or have a different format
+    /// version.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let message = bytes.strip_prefix(&[VERSION])?;
         let (message, rest) = postcard::take_from_bytes(message).ok()?;

@@ -1,13 +1,15 @@
-//! Encodes and decodes delivery probes. A probe is a datagram that a host sends the way a client would, to verify that
-//! client traffic arrives. This module does no I/O.
+//! Encodes and decodes delivery probes. A probe is a datagram that a host sends the way a client
+//! would, to verify that client traffic arrives. This module does no I/O.
 //!
-//! The frame is addressed to the cluster MAC and the packet to a VIP. A padding IP option lets the ruleset distinguish
-//! it from client traffic. The payload is `count (1) | authentication (16), once for each accepted secret | content`,
-//! where the authentication tag is a keyed BLAKE3 hash of the content.
+//! The frame is addressed to the cluster MAC and the packet to a VIP. A padding IP option lets the
+//! ruleset distinguish it from client traffic. The payload is `count (1) | authentication (16),
+//! once for each accepted secret | content`, where the authentication tag is a keyed BLAKE3 hash of
+//! the content.
 //!
-//! A probe contains the sender's incarnation and a timestamp from the sender's clock. To prevent replays, a receiver
-//! rejects a probe if its incarnation differs from the one in the sender's reports, if it is not newer than the
-//! previous probe, or if it took seconds longer to arrive than other probes.
+//! A probe contains the sender's incarnation and a timestamp from the sender's clock. To prevent
+//! replays, a receiver rejects a probe if its incarnation differs from the one in the sender's
+//! reports, if it is not newer than the previous probe, or if it took seconds longer to arrive than
+//! other probes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -66,7 +68,8 @@ fn authentication(key: &Key, content: &[u8]) -> Mac {
     mac(&blake3::keyed_hash(&key, content))
 }
 
-/// Builds an Ethernet frame containing a UDP datagram. Returns `None` if `from` and `to` have different IP versions.
+/// Builds an Ethernet frame containing a UDP datagram. Returns `None` if `from` and `to` have
+/// different IP versions.
 pub fn frame(macs: Macs, from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Option<Vec<u8>> {
     let mut udp = vec![0; UDP + payload.len()];
     let length = udp.len() as u16;

@@ -1,4 +1,5 @@
-//! Builds and parses the packets of the relay test ([`onemac_decisions::delivery::relay`]). This module does no I/O.
+//! Builds and parses the packets of the relay test ([`onemac_decisions::delivery::relay`]). This
+//! module does no I/O.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -26,7 +27,8 @@ pub struct Received {
     pub client_port: u16,
 }
 
-/// Builds the frame for a test packet. Datagrams go to `probe_port`, which firewalls must admit anyway.
+/// Builds the frame for a test packet. Datagrams go to `probe_port`, which firewalls must admit
+/// anyway.
 pub fn frame(
     macs: Macs,
     vip: IpAddr,

@@ -1,7 +1,9 @@
-//! Encrypts commands and their replies between hosts, because `onemac apply` sends configs, which may hold credentials.
+//! Encrypts commands and their replies between hosts, because `onemac apply` sends configs, which
+//! may hold credentials.
 //!
-//! The cipher is AES-256-GCM with a random nonce and a key derived from the cluster's secret. Replays and the sender's
-//! identity are checked by the datagram's own authentication ([`super::auth`]).
+//! The cipher is AES-256-GCM with a random nonce and a key derived from the cluster's secret.
+//! Replays and the sender's identity are checked by the datagram's own authentication
+//! ([`super::auth`]).
 
 use openssl::symm::{Cipher, decrypt_aead, encrypt_aead};
 use serde::{Deserialize, Serialize};

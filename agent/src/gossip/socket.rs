@@ -25,25 +25,26 @@ pub const DATAGRAM_MAX: usize = 65_507;
 /// Time without authentication failures from an address after which the next one is logged.
 const UNAUTHENTICATED_LOG_GAP: Duration = Duration::from_secs(60);
 
-/// Send buffer size in bytes. Datagrams for hosts that do not respond to ARP stay in this buffer, so it must hold three
-/// seconds of traffic for each of 63 peers. That is about 60 datagrams per peer at 2 KiB each, including kernel
-/// overhead.
+/// Send buffer size in bytes. Datagrams for hosts that do not respond to ARP stay in this buffer,
+/// so it must hold three seconds of traffic for each of 63 peers. That is about 60 datagrams per
+/// peer at 2 KiB each, including kernel overhead.
 const SEND_BUFFER: usize = 8 << 20;
 
-/// Receive buffer size in bytes. It holds about ten thousand small datagrams, in case a flood arrives while the event
-/// loop is busy.
+/// Receive buffer size in bytes. It holds about ten thousand small datagrams, in case a flood
+/// arrives while the event loop is busy.
 const RECEIVE_BUFFER: usize = 8 << 20;
 
-/// Maximum number of datagrams read per batch. If more are pending, the reader sleeps before the next batch, so a flood
-/// uses at most about half a CPU and the event loop can run in between. A normal round in the largest cluster fits in
-/// one batch.
+/// Maximum number of datagrams read per batch. If more are pending, the reader sleeps before the
+/// next batch, so a flood uses at most about half a CPU and the event loop can run in between. A
+/// normal round in the largest cluster fits in one batch.
 const BATCH_SIZE: usize = 512;
-/// Maximum number of bytes read per batch. Verifying one large datagram takes as long as verifying fifty small ones.
+/// Maximum number of bytes read per batch. Verifying one large datagram takes as long as verifying
+/// fifty small ones.
 const BATCH_BYTES: usize = 1 << 20;
 const BATCH_DELAY: Duration = Duration::from_millis(1);
 
-/// Capacity of the queue of incoming messages for the event loop, enough for several rounds in the largest cluster.
-/// When it is full, new messages are dropped and gossip repairs the loss.
+/// Capacity of the queue of incoming messages for the event loop, enough for several rounds in the
+/// largest cluster. When it is full, new messages are dropped and gossip repairs the loss.
 const QUEUE: usize = 1024;
 
 /// Source address and payload of a datagram.
@@ -69,7 +70,8 @@ pub struct Counts {
     pub accepted: AtomicU64,
     /// Datagrams that were sent successfully.
     pub sent: AtomicU64,
-    /// Datagrams that could not be sent, for example because the buffer was full or there was no route.
+    /// Datagrams that could not be sent, for example because the buffer was full or there was no
+    /// route.
     pub unsent: AtomicU64,
     /// Datagrams that failed authentication.
     pub forged: AtomicU64,
@@ -112,7 +114,8 @@ pub struct GossipSocket {
     me: SocketAddr,
     socket: UdpSocket,
     authenticator: Mutex<Authenticator>,
-    /// When each configured host was last reported as unauthenticated. The source address may be spoofed.
+    /// When each configured host was last reported as unauthenticated. The source address may be
+    /// spoofed.
     reported: Mutex<HashMap<SocketAddr, Time>>,
     peers: RwLock<HashMap<SocketAddr, String>>,
     /// Address of the most recent sender that is not a configured host.
@@ -122,8 +125,8 @@ pub struct GossipSocket {
 }
 
 impl GossipSocket {
-    /// Binds the socket to `me`. `keys` has one or two entries, and the first is used with every host that accepts it.
-    /// `peers` maps the other hosts' addresses to their names.
+    /// Binds the socket to `me`. `keys` has one or two entries, and the first is used with every
+    /// host that accepts it. `peers` maps the other hosts' addresses to their names.
     pub async fn open(
         me: SocketAddr,
         keys: Vec<Key>,
@@ -149,11 +152,11 @@ impl GossipSocket {
         }))
     }
 
-    /// Sends `body` to `to`, or a greeting instead if the handshake is not complete. Returns whether a datagram was
-    /// sent.
+    /// Sends `body` to `to`, or a greeting instead if the handshake is not complete. Returns
+    /// whether a datagram was sent.
     ///
-    /// Datagrams addressed to this host itself are discarded. They occur because chitchat treats an earlier agent at
-    /// this address as a separate member.
+    /// Datagrams addressed to this host itself are discarded. They occur because chitchat treats an
+    /// earlier agent at this address as a separate member.
     pub fn send(&self, to: SocketAddr, kind: Kind, body: &[u8]) -> bool {
         if to == self.me {
             return false;
@@ -180,7 +183,8 @@ impl GossipSocket {
             .collect()
     }
 
-    /// Sends `body` to one host, or to all hosts if `only` is `None`. Returns whether any datagram was sent.
+    /// Sends `body` to one host, or to all hosts if `only` is `None`. Returns whether any datagram
+    /// was sent.
     pub fn send_to_hosts(&self, only: Option<&str>, kind: Kind, body: &[u8]) -> bool {
         let mut left = false;
         for (&address, host) in &*self.peers.read() {
@@ -240,7 +244,8 @@ impl GossipSocket {
                     }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return true,
-                // ICMP errors from earlier sends and out-of-memory errors are not fatal for the socket.
+                // ICMP errors from earlier sends and out-of-memory errors are not fatal for the
+                // socket.
                 Err(error) => tracing::debug!(%error, "gossip socket"),
             }
         }
@@ -308,8 +313,9 @@ impl GossipSocket {
         }
     }
 
-    /// Sends a datagram without blocking, and drops it if the send buffer is full. Datagrams for hosts whose MAC
-    /// address does not resolve can fill the buffer for seconds, and the event loop must not wait for them.
+    /// Sends a datagram without blocking, and drops it if the send buffer is full. Datagrams for
+    /// hosts whose MAC address does not resolve can fill the buffer for seconds, and the event loop
+    /// must not wait for them.
     fn try_send(&self, to: SocketAddr, datagram: &[u8]) -> bool {
         match self.socket.try_send_to(datagram, to) {
             Ok(_) => {

@@ -13,7 +13,8 @@ pub fn try_spend(limit: usize) -> bool {
     BUDGET.lock().spend(clock::now(), limit)
 }
 
-/// Blocks until an ARP frame can be sent without exceeding `limit` frames per second, and counts it.
+/// Blocks until an ARP frame can be sent without exceeding `limit` frames per second, and counts
+/// it.
 pub fn wait(limit: usize) {
     while !BUDGET.lock().spend(clock::now(), limit) {
         let available_at = BUDGET.lock().available_at(limit);

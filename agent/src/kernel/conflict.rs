@@ -1,8 +1,9 @@
-//! Duplicate address detection for the VIPs. The cluster may announce a VIP only if no machine outside the cluster uses
-//! it on the segment.
+//! Duplicate address detection for the VIPs. The cluster may announce a VIP only if no machine
+//! outside the cluster uses it on the segment.
 //!
-//! The agent runs this check before it creates anything. Cluster hosts reply with the cluster MAC, so a reply with any
-//! other MAC comes from a foreign machine. While the agent is running, `daemon::probes::answers` sends the probes.
+//! The agent runs this check before it creates anything. Cluster hosts reply with the cluster MAC,
+//! so a reply with any other MAC comes from a foreign machine. While the agent is running,
+//! `daemon::probes::answers` sends the probes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,8 +21,8 @@ use super::packet_filter::{ADVERTISEMENT, arp_or_icmpv6};
 use crate::util::addresses;
 use crate::util::error::{Failure, Result};
 
-/// Number of probes per address, and how long to wait for replies to each. A reply takes a fraction of a millisecond on
-/// a LAN, but one probe may be lost.
+/// Number of probes per address, and how long to wait for replies to each. A reply takes a fraction
+/// of a millisecond on a LAN, but one probe may be lost.
 const PROBES: u32 = 2;
 const WAIT: Duration = Duration::from_millis(150);
 /// How long to wait after the first ARP probe, to see whether a host of the cluster replies.
@@ -31,11 +32,11 @@ const ADDRESSES_MAX_AGE: Duration = Duration::from_millis(50);
 /// Maximum number of bytes read from each frame.
 const LENGTH: usize = 2048;
 
-/// Fails if a machine outside the cluster responds for one of the VIPs. Otherwise returns the hardware address of a
-/// machine that responds with the cluster MAC, if there is one.
+/// Fails if a machine outside the cluster responds for one of the VIPs. Otherwise returns the
+/// hardware address of a machine that responds with the cluster MAC, if there is one.
 ///
-/// This is the check at startup. If a host of the cluster answers for the first IPv4 VIP, the others are skipped: that host
-/// has checked them, and would have to reply to every probe.
+/// This is the check at startup. If a host of the cluster answers for the first IPv4 VIP, the
+/// others are skipped: that host has checked them, and would have to reply to every probe.
 pub async fn ensure_no_address_conflict(wanted: &DesiredState) -> Result<Option<MacAddr>> {
     probe(wanted, true).await?.ensure_no_conflict(wanted)
 }
@@ -67,8 +68,8 @@ async fn probe(wanted: &DesiredState, is_startup: bool) -> Result<Holders> {
         .map_err(cannot)
 }
 
-/// Returns a description of the foreign machine that responds for a VIP, if there is one. Returns an error if the
-/// probes cannot be sent.
+/// Returns a description of the foreign machine that responds for a VIP, if there is one. Returns
+/// an error if the probes cannot be sent.
 pub async fn describe_conflict(wanted: &DesiredState) -> Result<Option<String>> {
     Ok(holders(wanted).await?.describe_conflict(wanted))
 }
@@ -91,7 +92,8 @@ impl Holders {
     }
 }
 
-/// Sends gratuitous ARP and unsolicited neighbour advertisements that map the VIPs to the cluster MAC.
+/// Sends gratuitous ARP and unsolicited neighbour advertisements that map the VIPs to the cluster
+/// MAC.
 pub async fn announce(wanted: DesiredState, is_repeat: bool) -> Result<()> {
     let announce = move || {
         let socket = PacketSocket::open(if_nametoindex(wanted.interface.as_str())?, 0)?;
@@ -165,8 +167,8 @@ fn probe_vips(wanted: &DesiredState, is_startup: bool) -> io::Result<Holders> {
     Ok(found)
 }
 
-/// Opens a socket for ARP and neighbour advertisements. Client frames are filtered out, because they would crowd out
-/// the replies and each one would wake the reader.
+/// Opens a socket for ARP and neighbour advertisements. Client frames are filtered out, because
+/// they would crowd out the replies and each one would wake the reader.
 fn open(index: u32) -> io::Result<PacketSocket> {
     let program = arp_or_icmpv6(None, ADVERTISEMENT, LENGTH as u32);
     // An `ETH_P_ALL` socket receives frames before this host's own rules see them.
@@ -191,8 +193,8 @@ fn listen(
         };
         let answer = parse_reply(&buffer[..len]).filter(|(vip, _)| wanted.vips.contains(vip));
         match answer {
-            // In relay mode, a cluster host replies with its own MAC address, like any other machine. The core keeps this
-            // host from serving unless it hears from a serving peer.
+            // In relay mode, a cluster host replies with its own MAC address, like any other
+            // machine. The core keeps this host from serving unless it hears from a serving peer.
             Some((_, mac)) if mac == wanted.cluster_mac || wanted.is_relay_mode() => {
                 found.with_cluster_mac = buffer[6..].first_chunk().copied().map(MacAddr);
             }

@@ -1,5 +1,5 @@
-//! Lists the ports of local servers and resets their connections through sock_diag(7), like `ss -l` and `ss -K`. Both
-//! endpoints of a connection get an error immediately.
+//! Lists the ports of local servers and resets their connections through sock_diag(7), like `ss -l`
+//! and `ss -K`. Both endpoints of a connection get an error immediately.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -30,8 +30,8 @@ type Identity = [u8; IDENTITY];
 /// An address and a port.
 pub type Endpoint = (IpAddr, u16);
 
-/// Returns the services whose local connections must be reset now, because they allow only one host at a time and this
-/// host has just stopped serving them.
+/// Returns the services whose local connections must be reset now, because they allow only one host
+/// at a time and this host has just stopped serving them.
 pub fn services_to_reset<'a>(
     from: &'a [Service],
     to: &'a [Service],
@@ -60,7 +60,8 @@ pub fn reset_connections(wanted: &DesiredState, service: &Service) -> io::Result
     reset_selected(|(address, port), _| vips.contains(&address) && has(port))
 }
 
-/// Resets the local TCP connections that are selected by their local and remote end. Returns how many were reset.
+/// Resets the local TCP connections that are selected by their local and remote end. Returns how
+/// many were reset.
 pub fn reset_selected(is_selected: impl Fn(Endpoint, Endpoint) -> bool) -> io::Result<usize> {
     let (socket, mut count) = (open()?, 0);
     for family in [AF_INET, AF_INET6] {

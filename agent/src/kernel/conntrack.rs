@@ -1,5 +1,5 @@
-//! Monitors usage of the host-wide conntrack table, and checks the boot-time nftables file for a saved copy of our
-//! rules.
+//! Monitors usage of the host-wide conntrack table, and checks the boot-time nftables file for a
+//! saved copy of our rules.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -22,7 +22,8 @@ const CLEAR_THRESHOLD: u64 = 80;
 /// The files from which nftables.service loads its rules, on Debian and on RHEL.
 const BOOT_FILES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf"];
 
-/// Reads the current and maximum number of tracked connections. Returns `None` if the kernel has no conntrack.
+/// Reads the current and maximum number of tracked connections. Returns `None` if the kernel has no
+/// conntrack.
 pub fn table() -> Option<Conntrack> {
     let read = |what| {
         super::sysctl::read(&format!("net/netfilter/nf_conntrack_{what}"))

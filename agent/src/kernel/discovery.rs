@@ -27,8 +27,8 @@ const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 /// A multicast group that no machine joins. The group ID spells "onemac".
 const UNUSED_GROUP: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0x6f6e, 0x656d, 0x6163);
 
-/// Builds an ARP probe (RFC 5227, 2.1.1) or a neighbour solicitation from the unspecified address (RFC 4862, 5.4.2). It
-/// has no sender IP address, so it does not change any neighbour cache.
+/// Builds an ARP probe (RFC 5227, 2.1.1) or a neighbour solicitation from the unspecified address
+/// (RFC 4862, 5.4.2). It has no sender IP address, so it does not change any neighbour cache.
 pub fn address_probe(from: MacAddr, vip: IpAddr) -> Option<Vec<u8>> {
     match vip {
         IpAddr::V4(vip) => arp_request(from, (from, Ipv4Addr::UNSPECIFIED), vip),
@@ -39,8 +39,8 @@ pub fn address_probe(from: MacAddr, vip: IpAddr) -> Option<Vec<u8>> {
 /// The MAC and IP address of a request's sender or receiver.
 pub type Endpoint = (MacAddr, IpAddr);
 
-/// Builds an ARP request or neighbour solicitation from a client that has an IP address. It is unicast to `of` if the
-/// target's MAC is known, and broadcast or multicast otherwise.
+/// Builds an ARP request or neighbour solicitation from a client that has an IP address. It is
+/// unicast to `of` if the target's MAC is known, and broadcast or multicast otherwise.
 pub fn request((mac, own): Endpoint, target: IpAddr, of: Option<MacAddr>) -> Option<Vec<u8>> {
     let mut frame = match (own, target) {
         (IpAddr::V4(own), IpAddr::V4(target)) => arp_request(mac, (mac, own), target)?,
@@ -56,8 +56,8 @@ pub fn request((mac, own): Endpoint, target: IpAddr, of: Option<MacAddr>) -> Opt
     Some(frame)
 }
 
-/// Builds the reply to an ARP request or neighbour solicitation for a VIP, as the kernel would for this host's slices.
-/// `from` is the sender's own MAC address.
+/// Builds the reply to an ARP request or neighbour solicitation for a VIP, as the kernel would for
+/// this host's slices. `from` is the sender's own MAC address.
 pub fn reply(
     from: MacAddr,
     (vip, mac): (IpAddr, MacAddr),
@@ -73,7 +73,8 @@ pub fn reply(
             Some(frame)
         }
         (IpAddr::V6(vip), IpAddr::V6(to)) => {
-            // A request from the unspecified address is answered to the all-nodes group (RFC 4861, 7.2.4).
+            // A request from the unspecified address is answered to the all-nodes group (RFC 4861,
+            // 7.2.4).
             let (to, flags) = if to.is_unspecified() {
                 (ALL_NODES, 0)
             } else {
@@ -95,8 +96,9 @@ pub fn reply(
     }
 }
 
-/// Builds an unsolicited test reply for the other hosts. If it does not arrive, replies to clients do not arrive
-/// either. `own` is one of the sender's addresses, so that the receiver's kernel ignores the frame.
+/// Builds an unsolicited test reply for the other hosts. If it does not arrive, replies to clients
+/// do not arrive either. `own` is one of the sender's addresses, so that the receiver's kernel
+/// ignores the frame.
 pub fn test_reply((from, own): Endpoint, vip: IpAddr, mac: MacAddr) -> Option<Vec<u8>> {
     let to = if vip.is_ipv6() {
         UNUSED_GROUP.into()
@@ -110,8 +112,8 @@ pub fn test_reply((from, own): Endpoint, vip: IpAddr, mac: MacAddr) -> Option<Ve
 
 /// Parses an ARP request or neighbour solicitation. Returns the sender and the target address.
 ///
-/// The sender's MAC address is the one in the request (RFC 826; RFC 4861, 7.2.3). Routers with a virtual MAC address, and
-/// some bonds, send the frame from a different one.
+/// The sender's MAC address is the one in the request (RFC 826; RFC 4861, 7.2.3). Routers with a
+/// virtual MAC address, and some bonds, send the frame from a different one.
 pub fn parse_request(frame: &[u8]) -> Option<(Endpoint, IpAddr)> {
     let ethernet = EthernetPacket::new(frame)?;
     if ethernet.get_ethertype() == EtherTypes::Arp {
@@ -136,8 +138,8 @@ pub fn parse_request(frame: &[u8]) -> Option<(Endpoint, IpAddr)> {
     ))
 }
 
-/// Builds an ARP announcement (RFC 5227, 2.3) or unsolicited neighbour advertisement (RFC 4861, 7.2.6) that maps `vip`
-/// to `mac`. `from` is the sender's own MAC address.
+/// Builds an ARP announcement (RFC 5227, 2.3) or unsolicited neighbour advertisement (RFC 4861,
+/// 7.2.6) that maps `vip` to `mac`. `from` is the sender's own MAC address.
 pub fn announcement(from: MacAddr, vip: IpAddr, mac: MacAddr) -> Option<Vec<u8>> {
     match vip {
         IpAddr::V4(vip) => arp_request(from, (mac, vip), vip),
@@ -145,8 +147,8 @@ pub fn announcement(from: MacAddr, vip: IpAddr, mac: MacAddr) -> Option<Vec<u8>>
     }
 }
 
-/// Sets the Router flag in a neighbour advertisement if the VIP is a gateway. Without it, clients drop their default route
-/// (RFC 4861, 7.2.5). Other frames are returned unchanged.
+/// Sets the Router flag in a neighbour advertisement if the VIP is a gateway. Without it, clients
+/// drop their default route (RFC 4861, 7.2.5). Other frames are returned unchanged.
 pub fn with_router_flag(mut frame: Vec<u8>, is_router: bool) -> Option<Vec<u8>> {
     if is_router && EthernetPacket::new(&frame)?.get_ethertype() == EtherTypes::Ipv6 {
         let (headers, message) = frame.split_at_mut(ETHERNET + IPV6);
@@ -206,8 +208,8 @@ fn solicitation(from: MacAddr, vip: Ipv6Addr) -> Option<Vec<u8>> {
     )
 }
 
-/// Builds a neighbour solicitation or advertisement with a single link-layer address option. Both messages have the
-/// same layout.
+/// Builds a neighbour solicitation or advertisement with a single link-layer address option. Both
+/// messages have the same layout.
 fn message(
     kind: Icmpv6Type,
     target: Ipv6Addr,
@@ -225,8 +227,8 @@ fn message(
     Some(message)
 }
 
-/// Fills in the ICMPv6 checksum and wraps the message in a frame addressed to the multicast group's Ethernet address
-/// (RFC 2464, 7).
+/// Fills in the ICMPv6 checksum and wraps the message in a frame addressed to the multicast group's
+/// Ethernet address (RFC 2464, 7).
 fn icmpv6(
     from: MacAddr,
     (sender, to): (Ipv6Addr, Ipv6Addr),
@@ -275,16 +277,16 @@ pub fn parse_reply(frame: &[u8]) -> Option<(IpAddr, MacAddr)> {
     Some((advert.get_target_addr().into(), MacAddr(mac)))
 }
 
-/// Reads the source or target link-layer address from a message's options. pnet's parser is not used because it panics on
-/// option lengths of 32 or more.
+/// Reads the source or target link-layer address from a message's options. pnet's parser is not
+/// used because it panics on option lengths of 32 or more.
 fn link_layer_option(message: &[u8], wanted: u8) -> Option<[u8; 6]> {
     let mut options = message.get(SOLICITATION..)?;
     while let [kind, length, value @ ..] = options {
         if *kind == wanted {
             return value.first_chunk().copied();
         }
-        // The length is in units of eight bytes and includes the type and length fields. A length of 0 would loop
-        // forever.
+        // The length is in units of eight bytes and includes the type and length fields. A length
+        // of 0 would loop forever.
         options = options
             .get(usize::from(*length) * 8..)
             .filter(|_| *length > 0)?;
@@ -405,8 +407,8 @@ mod tests {
             );
             assert_eq!(proof[..12], [[0xff; 6], MINE.0].concat());
         }
-        // A machine performing duplicate address detection (RFC 4862, 5.4.2) receives the reply through the all-nodes
-        // group.
+        // A machine performing duplicate address detection (RFC 4862, 5.4.2) receives the reply
+        // through the all-nodes group.
         let vip: IpAddr = "2001:db8::53".parse().unwrap();
         let reply = reply(
             MINE,

@@ -1,4 +1,5 @@
-//! Reads and changes a NIC's offload settings through the legacy ethtool ioctl. Reading requires no privileges.
+//! Reads and changes a NIC's offload settings through the legacy ethtool ioctl. Reading requires no
+//! privileges.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -6,8 +7,8 @@ use std::os::fd::AsRawFd;
 use nix::libc;
 use socket2::{Domain, Socket, Type};
 
-/// Constants from linux/ethtool.h. They are the commands that get the feature names, count and states, the ID of the
-/// feature name set, and the length of a name.
+/// Constants from linux/ethtool.h. They are the commands that get the feature names, count and
+/// states, the ID of the feature name set, and the length of a name.
 const ETHTOOL_GSTRINGS: u32 = 0x1b;
 const ETHTOOL_GSSET_INFO: u32 = 0x37;
 const ETHTOOL_GFEATURES: u32 = 0x3a;
@@ -23,12 +24,14 @@ pub const LRO: &str = "rx-lro";
 /// Layer 2 forwarding offload, in which the NIC delivers frames directly to macvlan interfaces.
 pub const L2_FWD_OFFLOAD: &str = "l2-fwd-offload";
 
-/// Returns whether a NIC feature, named as in `ethtool -k`, is enabled. Returns `false` if the NIC does not report it.
+/// Returns whether a NIC feature, named as in `ethtool -k`, is enabled. Returns `false` if the NIC
+/// does not report it.
 pub fn is_enabled(device: &str, feature: &str) -> bool {
     state(device, feature).unwrap_or(false)
 }
 
-/// Returns whether LRO is on. This takes a single call, so it is cheap enough to check every second.
+/// Returns whether LRO is on. This takes a single call, so it is cheap enough to check every
+/// second.
 pub fn lro(device: &str) -> io::Result<bool> {
     Ok(flags(device)? & ETH_FLAG_LRO != 0)
 }
@@ -79,8 +82,8 @@ fn state(device: &str, feature: &str) -> Option<bool> {
     Some(features.get(2 + place / 32 * 4 + 2)? >> (place % 32) & 1 == 1)
 }
 
-/// Sends an ethtool request whose first word is the command. The kernel writes the reply into `words`, which must be
-/// large enough for it.
+/// Sends an ethtool request whose first word is the command. The kernel writes the reply into
+/// `words`, which must be large enough for it.
 fn ethtool_ioctl(device: &str, words: &mut [u32]) -> io::Result<()> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
     // SAFETY: `ifreq` contains only integers and raw pointers, so all zeros is a valid value.
@@ -93,8 +96,8 @@ fn ethtool_ioctl(device: &str, words: &mut [u32]) -> io::Result<()> {
         .zip(device.bytes().take(room))
         .for_each(|(to, byte)| *to = byte as libc::c_char);
     request.ifr_ifru.ifru_data = words.as_mut_ptr().cast();
-    // SAFETY: the socket is open, `request` and `words` outlive the call, and the sizes in the request match the length
-    // of `words`.
+    // SAFETY: the socket is open, `request` and `words` outlive the call, and the sizes in the
+    // request match the length of `words`.
     let result =
         unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut request) };
     if result == 0 {

@@ -1,17 +1,18 @@
-//! The secondary fence, which consists of two tc filters on each macvlan interface. They keep a host from disrupting
-//! the cluster while its nftables rules are missing.
+//! The secondary fence, which consists of two tc filters on each macvlan interface. They keep a
+//! host from disrupting the cluster while its nftables rules are missing.
 //!
-//! `nft flush ruleset` removes the slice lookup and the source MAC rewrite. Without the fence, the host would then
-//! accept and reset the connections of every other host's clients, and the switch would learn a port for the cluster
-//! MAC from its frames.
+//! `nft flush ruleset` removes the slice lookup and the source MAC rewrite. Without the fence, the
+//! host would then accept and reset the connections of every other host's clients, and the switch
+//! would learn a port for the cluster MAC from its frames.
 //!
-//! The filters are stateless, so they work even if the agent has hung or crashed. They drop no VIP traffic while the
-//! rules are in place, because the rules pass accepted packets to the service interface and rewrite the source address before tc
-//! sees a frame. The filters are classic BPF, which requires only `CAP_NET_ADMIN`, and they are removed together with
-//! the interface.
+//! The filters are stateless, so they work even if the agent has hung or crashed. They drop no VIP
+//! traffic while the rules are in place, because the rules pass accepted packets to the service
+//! interface and rewrite the source address before tc sees a frame. The filters are classic BPF,
+//! which requires only `CAP_NET_ADMIN`, and they are removed together with the interface.
 //!
-//! They also hide the interface from other daemons. Every broadcast and multicast would otherwise arrive a second time on it,
-//! so that a DHCP server replies twice, and Avahi takes its own announcements for a name conflict.
+//! They also hide the interface from other daemons. Every broadcast and multicast would otherwise
+//! arrive a second time on it, so that a DHCP server replies twice, and Avahi takes its own
+//! announcements for a name conflict.
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{
@@ -53,8 +54,8 @@ pub(super) enum Fence {
 }
 
 impl Kernel {
-    /// Attaches the secondary fence to these interfaces. The host can still serve without it, so a failure only raises
-    /// a warning.
+    /// Attaches the secondary fence to these interfaces. The host can still serve without it, so a
+    /// failure only raises a warning.
     pub(super) async fn ensure_fences(
         &self,
         fenced: &mut Vec<u32>,
@@ -84,8 +85,9 @@ impl Kernel {
 }
 
 impl Links {
-    /// Attaches the filters to a macvlan interface with this MAC address. If `replace` is set, filters left by a
-    /// previous agent are overwritten, since it may have been a different version.
+    /// Attaches the filters to a macvlan interface with this MAC address. If `replace` is set,
+    /// filters left by a previous agent are overwritten, since it may have been a different
+    /// version.
     pub(super) async fn ensure_fence(
         &self,
         index: u32,
@@ -149,8 +151,8 @@ fn filter(index: u32, hook: u16, program: &[Instruction]) -> RouteNetlinkMessage
     RouteNetlinkMessage::NewTrafficFilter(filter)
 }
 
-/// Builds the filter that drops frames whose source address the rules have not rewritten. It also drops multicast DNS,
-/// which would advertise a VIP as the address of this host's name.
+/// Builds the filter that drops frames whose source address the rules have not rewritten. It also
+/// drops multicast DNS, which would advertise a VIP as the address of this host's name.
 fn egress(mac: MacAddr) -> Vec<Instruction> {
     let [mdns4, mdns6] = MDNS_GROUPS.map(|group| if_mac(DESTINATION, group, DROP));
     [
@@ -162,8 +164,9 @@ fn egress(mac: MacAddr) -> Vec<Instruction> {
     .concat()
 }
 
-/// Builds the filter that drops client packets. It passes ARP, neighbour discovery, and multicast other than UDP. It also
-/// passes replies to local clients and guests, whose source the rules set to the interface's own address.
+/// Builds the filter that drops client packets. It passes ARP, neighbour discovery, and multicast
+/// other than UDP. It also passes replies to local clients and guests, whose source the rules set
+/// to the interface's own address.
 fn ingress(mac: MacAddr) -> Vec<Instruction> {
     let ipv4 = [
         // First byte of the destination, then the protocol.
@@ -219,8 +222,8 @@ fn load(size: u32, offset: u32) -> Instruction {
     instruction(libc::BPF_LD | size | libc::BPF_ABS, 0, 0, offset)
 }
 
-/// Builds a conditional jump that skips `yes` instructions if the loaded value passes the test, and `no` instructions
-/// otherwise.
+/// Builds a conditional jump that skips `yes` instructions if the loaded value passes the test, and
+/// `no` instructions otherwise.
 fn jump(test: u32, value: u32, yes: u8, no: u8) -> Instruction {
     instruction(libc::BPF_JMP | test | libc::BPF_K, yes, no, value)
 }

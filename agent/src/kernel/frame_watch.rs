@@ -1,10 +1,11 @@
-//! Monitors whether frames from other machines arrive on the service interface. A host that receives none must not
-//! serve.
+//! Monitors whether frames from other machines arrive on the service interface. A host that
+//! receives none must not serve.
 //!
-//! Normally, reports from other hosts on that segment are sufficient evidence. Only when none has arrived for a while
-//! does a thread open a packet socket and wait for any frame, because the socket adds overhead to every frame.
-//! Interface counters are not suitable. rtnetlink reads them under a lock that can be held for a long time, and they
-//! include the host's own frames, which a switch sends back to the idle NIC of a bond.
+//! Normally, reports from other hosts on that segment are sufficient evidence. Only when none has
+//! arrived for a while does a thread open a packet socket and wait for any frame, because the
+//! socket adds overhead to every frame. Interface counters are not suitable. rtnetlink reads them
+//! under a lock that can be held for a long time, and they include the host's own frames, which a
+//! switch sends back to the idle NIC of a bond.
 
 use std::io;
 use std::sync::Arc;
@@ -36,8 +37,8 @@ pub struct FrameWatch {
     listener: Thread,
 }
 
-/// Returns how long the link must be silent before the thread starts listening. Reports arrive once per heartbeat and
-/// may be slightly late.
+/// Returns how long the link must be silent before the thread starts listening. Reports arrive once
+/// per heartbeat and may be slightly late.
 fn silence_threshold(heartbeat: Duration) -> Duration {
     heartbeat * 3 / 2
 }
@@ -55,8 +56,8 @@ impl FrameWatch {
         }
     }
 
-    /// Records a frame from another host. Returns whether it should be reported, which is true for one frame per
-    /// heartbeat.
+    /// Records a frame from another host. Returns whether it should be reported, which is true for
+    /// one frame per heartbeat.
     pub fn record_frame(&mut self, now: Time) -> bool {
         self.last.store(now.0, Ordering::Relaxed);
         if now < self.due {
@@ -85,7 +86,8 @@ impl Sender {
     /// Classifies a frame by its Ethernet header.
     fn of(header: [u8; 14]) -> Self {
         match header {
-            // The link-local group of STP, LACP and LLDP (IEEE 802.1Q); Cisco's for CDP and PVST+; a loopback keepalive.
+            // The link-local group of STP, LACP and LLDP (IEEE 802.1Q); Cisco's for CDP and PVST+;
+            // a loopback keepalive.
             [0x01, 0x80, 0xc2, 0, 0, 0x00..=0x0f, ..]
             | [0x01, 0, 0x0c, 0xcc, 0xcc, 0xcc | 0xcd, ..]
             | [.., 0x90, 0] => Sender::SwitchPort,
@@ -94,8 +96,8 @@ impl Sender {
     }
 }
 
-/// Starts the thread that listens on the service interface given by `path`. The returned channel signals received
-/// frames.
+/// Starts the thread that listens on the service interface given by `path`. The returned channel
+/// signals received frames.
 pub fn open(
     path: watch::Receiver<PathState>,
     heartbeat: Duration,
@@ -159,8 +161,8 @@ impl Listener {
         }
     }
 
-    /// Waits for a frame from another machine. Returns `false` if the interface changes or a report from another host
-    /// arrives first.
+    /// Waits for a frame from another machine. Returns `false` if the interface changes or a report
+    /// from another host arrives first.
     fn await_frame(&self, index: u32, mac: [u8; 6]) -> io::Result<bool> {
         let socket = PacketSocket::open_with_filter(
             index,
@@ -191,15 +193,16 @@ impl Listener {
     }
 }
 
-/// Returns whether the error means that the interface was removed or is down. The packet path reports those conditions.
+/// Returns whether the error means that the interface was removed or is down. The packet path
+/// reports those conditions.
 fn is_interface_down(error: &io::Error) -> bool {
     [Errno::ENODEV, Errno::ENXIO, Errno::ENETDOWN]
         .iter()
         .any(|e| error.raw_os_error() == Some(*e as i32))
 }
 
-/// Builds a filter that captures the Ethernet header of each untagged incoming frame. It excludes frames with this host's own
-/// source address, which a switch may send back.
+/// Builds a filter that captures the Ethernet header of each untagged incoming frame. It excludes
+/// frames with this host's own source address, which a switch may send back.
 fn incoming_frame_filter(mac: [u8; 6]) -> [SockFilter; 10] {
     let [a, b, c, d, e, f] = mac;
     [

@@ -1,7 +1,8 @@
 //! Takes the macvlan interfaces down while the nftables rules cannot be installed.
 //!
-//! The thread that owns the rules does this directly, with one netlink message per interface, so it never waits for
-//! another thread. On a kernel without the secondary fence (`fence`), it also does so after every ruleset flush.
+//! The thread that owns the rules does this directly, with one netlink message per interface, so it
+//! never waits for another thread. On a kernel without the secondary fence (`fence`), it also does
+//! so after every ruleset flush.
 
 use std::fs::File;
 use std::io;
@@ -18,7 +19,8 @@ use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage, NetlinkPa
 
 use super::routes;
 
-/// Tracks the interface indices and whether the agent has taken the interfaces down. Clones share the same state.
+/// Tracks the interface indices and whether the agent has taken the interfaces down. Clones share
+/// the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Gate(Arc<Mutex<State>>);
 
@@ -54,9 +56,9 @@ impl Gate {
         self.0.lock().devices.clone()
     }
 
-    /// Takes the interfaces down and removes the IPv4 VIPs from them. Otherwise the kernel would keep responding for
-    /// those addresses on all other interfaces. IPv6 addresses are removed automatically. A missing interface is not an
-    /// error.
+    /// Takes the interfaces down and removes the IPv4 VIPs from them. Otherwise the kernel would
+    /// keep responding for those addresses on all other interfaces. IPv6 addresses are removed
+    /// automatically. A missing interface is not an error.
     pub fn close(&self, vips: &[IpAddr]) -> io::Result<()> {
         let v4 = vips.iter().filter_map(|vip| match vip {
             IpAddr::V4(vip) => Some(*vip),
@@ -124,7 +126,8 @@ fn remove_address(index: u32, vip: Ipv4Addr) -> io::Result<()> {
     send_request(RouteNetlinkMessage::DelAddress(message))
 }
 
-/// A reserved file descriptor that is released if the process runs out, so that the interfaces can still be taken down.
+/// A reserved file descriptor that is released if the process runs out, so that the interfaces can
+/// still be taken down.
 static SPARE: Mutex<Option<File>> = Mutex::new(None);
 
 fn socket() -> io::Result<Socket> {
@@ -172,7 +175,8 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn takes_interfaces_down_when_out_of_file_descriptors() {
-        // The limit applies to the whole process, so rerun this test in a child process to avoid affecting other tests.
+        // The limit applies to the whole process, so rerun this test in a child process to avoid
+        // affecting other tests.
         const ALONE: &str = "ONEMAC_TEST_ALONE";
         if env::var_os(ALONE).is_none() {
             let test = "kernel::gate::tests::takes_interfaces_down_when_out_of_file_descriptors";

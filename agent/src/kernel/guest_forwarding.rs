@@ -1,7 +1,9 @@
-//! The neighbour entries and the sysctl with which guests reach another host (`rules/src/desired/guests.rs`).
+//! The neighbour entries and the sysctl with which guests reach another host
+//! (`rules/src/desired/guests.rs`).
 //!
-//! ARP cannot resolve a VIP, because this host may be the one that would have to reply. The entries are refreshed with every
-//! check instead of being permanent, so that they expire after a crash or a rollback.
+//! ARP cannot resolve a VIP, because this host may be the one that would have to reply. The entries
+//! are refreshed with every check instead of being permanent, so that they expire after a crash or
+//! a rollback.
 
 use std::net::IpAddr;
 
@@ -39,8 +41,8 @@ impl GuestForwarding {
         self.has_guests && wanted.vips.iter().any(IpAddr::is_ipv4)
     }
 
-    /// Lets the macvlan interface forward replies to the guests, but only if `is_fenced`. Without the tc filters, it would
-    /// forward flooded packets while the ruleset is flushed.
+    /// Lets the macvlan interface forward replies to the guests, but only if `is_fenced`. Without
+    /// the tc filters, it would forward flooded packets while the ruleset is flushed.
     pub fn adjust_sysctls(
         &mut self,
         settings: &mut [Sysctl],

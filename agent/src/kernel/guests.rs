@@ -1,5 +1,5 @@
-//! Finds guest interfaces, meaning macvlan, macvtap and ipvlan interfaces that other software has created on the
-//! service interface.
+//! Finds guest interfaces, meaning macvlan, macvtap and ipvlan interfaces that other software has
+//! created on the service interface.
 
 use std::collections::BTreeSet;
 
@@ -15,14 +15,14 @@ use super::rtnl;
 use crate::util::error::Result;
 
 impl Links {
-    /// Returns the names of the guest interfaces on top of this interface. The kernel does not list those in other
-    /// namespaces, so they are detected by the MAC addresses that this interface listens for. That does not work for
-    /// ipvlan, which has no MAC address of its own.
+    /// Returns the names of the guest interfaces on top of this interface. The kernel does not list
+    /// those in other namespaces, so they are detected by the MAC addresses that this interface
+    /// listens for. That does not work for ipvlan, which has no MAC address of its own.
     pub async fn guest_interfaces(&self, index: u32) -> Result<Vec<String>> {
         let links = self.all().await?;
         let known: BTreeSet<MacAddr> = links.iter().filter_map(|link| link.mac).collect();
-        // These interface types exchange frames with their siblings directly, bypassing the rules on the parent
-        // interface.
+        // These interface types exchange frames with their siblings directly, bypassing the rules
+        // on the parent interface.
         let kinds = [
             InfoKind::MacVlan,
             InfoKind::MacVtap,

@@ -23,7 +23,8 @@ pub(super) fn sources(addresses: &[HostAddress], interface: u32) -> Vec<IpAddr> 
     good.map(|it| it.address.addr()).collect()
 }
 
-/// Returns the settings that keep a second NIC on the VIPs' subnet from answering ARP requests for them.
+/// Returns the settings that keep a second NIC on the VIPs' subnet from answering ARP requests for
+/// them.
 pub(super) fn arp_settings(
     addresses: &[HostAddress],
     vips: &[IpAddr],
@@ -43,10 +44,12 @@ pub(super) fn arp_settings(
         .collect()
 }
 
-/// Returns the settings that keep the kernel from choosing a VIP as the source of the host's own IPv6 connections.
+/// Returns the settings that keep the kernel from choosing a VIP as the source of the host's own
+/// IPv6 connections.
 ///
-/// VIPs are deprecated, so any other global address wins. Without one, a VIP wins over link-local addresses. The settings then
-/// limit the choice to the addresses of the outgoing interface, which excludes nothing but the VIPs.
+/// VIPs are deprecated, so any other global address wins. Without one, a VIP wins over link-local
+/// addresses. The settings then limit the choice to the addresses of the outgoing interface, which
+/// excludes nothing but the VIPs.
 pub(super) fn source_settings(addresses: &[HostAddress], vips: &[IpAddr]) -> Vec<Sysctl> {
     if !vips.iter().any(IpAddr::is_ipv6) || addresses.iter().any(|it| it.address.addr().is_ipv6()) {
         return Vec::new();

@@ -1,5 +1,5 @@
-//! Detects modes and settings of the interfaces underneath the macvlan that keep clients from reaching their host, even
-//! though each interface is working.
+//! Detects modes and settings of the interfaces underneath the macvlan that keep clients from
+//! reaching their host, even though each interface is working.
 
 use std::fs;
 use std::path::Path;
@@ -20,8 +20,8 @@ struct Mode {
     feeds_macvlans: bool,
 }
 
-/// Returns an interface and all interfaces below it, each before its own lower interfaces. Bridge ports are skipped
-/// because they also carry other machines' frames.
+/// Returns an interface and all interfaces below it, each before its own lower interfaces. Bridge
+/// ports are skipped because they also carry other machines' frames.
 pub(super) fn stack(service: &str) -> Vec<String> {
     let (mut found, mut names) = (Vec::new(), vec![service.to_owned()]);
     while let Some(name) = names.pop() {

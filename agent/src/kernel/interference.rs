@@ -7,13 +7,14 @@ use super::Kernel;
 use crate::observe::conditions::KernelFault;
 use crate::observe::conditions::codes::host::RULES_OVERWRITTEN;
 
-/// Number of ruleset repairs within the [`INTERFERENCE`] window that indicates interference by another process. A firewall
-/// reload causes one or two repairs and interrupts only this host's clients for a few milliseconds, so a burst of
-/// reloads should not make the host release its slices.
+/// Number of ruleset repairs within the [`INTERFERENCE`] window that indicates interference by
+/// another process. A firewall reload causes one or two repairs and interrupts only this host's
+/// clients for a few milliseconds, so a burst of reloads should not make the host release its
+/// slices.
 const RULE_REPAIRS: usize = 100;
 
-/// This many repairs within this window indicate that another process keeps undoing the agent's changes. The condition
-/// clears after a full window without repairs.
+/// This many repairs within this window indicate that another process keeps undoing the agent's
+/// changes. The condition clears after a full window without repairs.
 const INTERFERENCE: (usize, Duration) = (20, Duration::from_secs(10));
 
 impl Kernel {
@@ -51,7 +52,8 @@ pub(super) struct Interference {
 }
 
 impl Interference {
-    /// Records a check of the packet path. `rules` is the total number of ruleset repairs since startup.
+    /// Records a check of the packet path. `rules` is the total number of ruleset repairs since
+    /// startup.
     fn note(&mut self, now: Instant, repaired: bool, rules: u64) {
         let (many, span) = INTERFERENCE;
         let rules = rules.saturating_sub(std::mem::replace(&mut self.rules, rules));

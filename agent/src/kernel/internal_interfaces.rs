@@ -1,9 +1,11 @@
-//! Detects internal interfaces, which lead to this host's own containers, virtual machines and VPN peers. A client
-//! behind one cannot reach any other cluster host, so it may use the VIPs regardless of its slice.
+//! Detects internal interfaces, which lead to this host's own containers, virtual machines and VPN
+//! peers. A client behind one cannot reach any other cluster host, so it may use the VIPs
+//! regardless of its slice.
 //!
-//! The ruleset drops packets from every interface except the service interface. This module adds and removes exceptions
-//! for internal interfaces. An interface of uncertain type stays blocked, because otherwise this host could respond to
-//! packets from a second NIC without holding the slice or a lease.
+//! The ruleset drops packets from every interface except the service interface. This module adds
+//! and removes exceptions for internal interfaces. An interface of uncertain type stays blocked,
+//! because otherwise this host could respond to packets from a second NIC without holding the slice
+//! or a lease.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -41,8 +43,8 @@ use crate::util::error::Result;
 
 /// How long to wait for more notifications after the first one.
 const DEBOUNCE: Duration = Duration::from_millis(20);
-/// Minimum delay between two scans, as a fixed duration and as a multiple of the last scan's duration. Scans can be
-/// slow because some hosts have a million routes.
+/// Minimum delay between two scans, as a fixed duration and as a multiple of the last scan's
+/// duration. Scans can be slow because some hosts have a million routes.
 const MIN_SCAN_DELAY: Duration = Duration::from_millis(100);
 const SCAN_DELAY_FACTOR: u32 = 20;
 
@@ -68,7 +70,8 @@ struct NetworkSnapshot {
     devices: Vec<Interface>,
     /// Networks that are directly connected or behind an IP tunnel, each with its interface index.
     on_link: Vec<(u32, IpNet)>,
-    /// Interfaces that have a default route or, unless they are IP tunnels, a route through a gateway.
+    /// Interfaces that have a default route or, unless they are IP tunnels, a route through a
+    /// gateway.
     uplinks: BTreeSet<u32>,
     /// The interfaces for which [`is_ip_tunnel`] holds.
     ip_tunnels: BTreeSet<u32>,
@@ -96,7 +99,8 @@ impl NetworkSnapshot {
             .iter()
             .filter(|(index, _)| *index == outside.service)
             .map(|(_, address)| address);
-        // The kernel rejects a VIP as the source until the agent has started, so also try the host's own addresses.
+        // The kernel rejects a VIP as the source until the agent has started, so also try the
+        // host's own addresses.
         let sources = outside.vips.iter().filter(|vip| vip.is_ipv4()).chain(own);
         let interfaces =
             reverse_path::interfaces_to_clients(handle, sources.copied().collect()).await;
@@ -125,8 +129,8 @@ impl NetworkSnapshot {
             .collect()
     }
 
-    /// Returns the routes available for replies to clients. Returns `None` while the service interface has no carrier
-    /// and therefore no routes.
+    /// Returns the routes available for replies to clients. Returns `None` while the service
+    /// interface has no carrier and therefore no routes.
     fn return_paths(&self, outside: &ExternalNetwork) -> Option<PerVersion<Connectivity>> {
         self.devices
             .iter()
@@ -176,8 +180,8 @@ pub async fn default_routes() -> Result<PerVersion<bool>> {
     })
 }
 
-/// Spawns a task that keeps the ruleset's list of internal interfaces up to date. It also warns about routes that cause
-/// client requests to be dropped.
+/// Spawns a task that keeps the ruleset's list of internal interfaces up to date. It also warns
+/// about routes that cause client requests to be dropped.
 pub fn spawn_monitor(
     mut outside: watch::Receiver<ExternalNetwork>,
     now: BTreeSet<u32>,
@@ -199,7 +203,8 @@ pub fn spawn_monitor(
             drain_during(&mut news, tokio::time::sleep(DEBOUNCE)).await;
             let began = Instant::now();
             let apart_from = outside.borrow_and_update().clone();
-            // Scanning does not itself cause notifications, so any that arrive during it trigger another scan.
+            // Scanning does not itself cause notifications, so any that arrive during it trigger
+            // another scan.
             let (read, more) = drain_during(&mut news, read_snapshot(&handle)).await;
             let was_read = read.is_ok();
             let found = match read {
@@ -256,8 +261,8 @@ pub fn spawn_monitor(
     Ok(())
 }
 
-/// Awaits `wait` while draining the notification queue, which would otherwise grow without bound. Also returns whether
-/// any notifications arrived.
+/// Awaits `wait` while draining the notification queue, which would otherwise grow without bound.
+/// Also returns whether any notifications arrived.
 async fn drain_during<T>(
     news: &mut (impl Stream + Unpin),
     wait: impl Future<Output = T>,
@@ -275,8 +280,8 @@ async fn drain_during<T>(
     }
 }
 
-/// Whether an interface is a VPN without Ethernet frames. It delivers each packet to one machine, so a gateway on it means
-/// nothing. OpenVPN's default topology routes its clients through one.
+/// Whether an interface is a VPN without Ethernet frames. It delivers each packet to one machine,
+/// so a gateway on it means nothing. OpenVPN's default topology routes its clients through one.
 fn is_ip_tunnel(device: &Interface) -> bool {
     match &device.kind {
         Some(InfoKind::Tun) => device.mac.is_none(),

@@ -1,8 +1,8 @@
 //! Undoes the changes that release 0.2.0 made to the host's routing policy.
 //!
-//! That release put two rules at priority 0 and moved the kernel's `local` rule behind them. Rules that other programs then
-//! added without a priority landed at 0 too, in the wrong order. After a restart of the agent they came before the `local`
-//! rule, which can make the host unreachable.
+//! That release put two rules at priority 0 and moved the kernel's `local` rule behind them. Rules
+//! that other programs then added without a priority landed at 0 too, in the wrong order. After a
+//! restart of the agent they came before the `local` rule, which can make the host unreachable.
 
 use std::net::IpAddr;
 
@@ -31,9 +31,9 @@ pub const TABLE: u32 = 7947;
 pub const LOCAL_DELIVERY_TABLE: u32 = 7948;
 
 impl Links {
-    /// Makes the VIPs unreachable for local clients until [`Self::remove_legacy_routing`] is called. Otherwise the old
-    /// routes combined with the new nftables rules would send every packet to another host, which would reset this
-    /// host's connections.
+    /// Makes the VIPs unreachable for local clients until [`Self::remove_legacy_routing`] is
+    /// called. Otherwise the old routes combined with the new nftables rules would send every
+    /// packet to another host, which would reset this host's connections.
     pub(super) async fn hold_legacy_routes(&self, vips: &[IpAddr]) -> Result<()> {
         for vip in vips {
             let query = self.handle().route().get(rtnl::route_to(*vip)?).execute();
@@ -55,9 +55,9 @@ impl Links {
         Ok(())
     }
 
-    /// Removes the routes and rules of 0.2.0, except those that another instance still uses, and restores the order of
-    /// the host's own rules. `follows_old_release` is set if a 0.2.0 agent removed its rules just before it executed
-    /// this binary.
+    /// Removes the routes and rules of 0.2.0, except those that another instance still uses, and
+    /// restores the order of the host's own rules. `follows_old_release` is set if a 0.2.0 agent
+    /// removed its rules just before it executed this binary.
     pub(super) async fn remove_legacy_routing(&self, follows_old_release: bool) -> Result<()> {
         let others = self
             .all_addresses()
@@ -86,7 +86,8 @@ impl Links {
         Ok(())
     }
 
-    /// Removes a route and its neighbour entry. Errors are ignored because another instance may be doing the same.
+    /// Removes a route and its neighbour entry. Errors are ignored because another instance may be
+    /// doing the same.
     async fn remove_legacy_route(&self, vip: IpAddr, route: RouteMessage) {
         if let Some(interface) = attribute!(route.attributes, RouteAttribute::Oif) {
             let mut neighbour = NeighbourMessage::default();
@@ -158,11 +159,12 @@ impl Links {
     }
 }
 
-/// Returns the rules that have landed at priority 0, each with the priority that the kernel would have given it.
+/// Returns the rules that have landed at priority 0, each with the priority that the kernel would
+/// have given it.
 fn displaced(rules: &[RuleMessage], follows_old_release: bool) -> Vec<(&RuleMessage, u32)> {
     let at_zero = || rules.iter().filter(|rule| priority(rule) == 0);
-    // An administrator who deliberately puts a rule before the `local` rule has to re-add the `local` rule, which
-    // changes its protocol.
+    // An administrator who deliberately puts a rule before the `local` rule has to re-add the
+    // `local` rule, which changes its protocol.
     let was_moved = at_zero()
         .skip(1)
         .any(|rule| is_local(rule) && is_kernel_rule(rule));
@@ -216,8 +218,8 @@ fn is_legacy(rule: &RuleMessage) -> bool {
 mod tests {
     use super::*;
 
-    /// Returns the table and new priority of each moved rule. Each input rule is a tuple of priority, table and whether
-    /// its protocol is `kernel`.
+    /// Returns the table and new priority of each moved rule. Each input rule is a tuple of
+    /// priority, table and whether its protocol is `kernel`.
     fn moved(first: &[(u32, u32, bool)], follows_old_release: bool) -> Vec<(u32, u32)> {
         let rule = |&(priority, table, is_kernels): &(u32, u32, bool)| {
             let mut rule = RuleMessage::default();

@@ -39,7 +39,8 @@ const GROUP_LEAVE_DELAY: Duration = Duration::from_millis(50);
 /// Provides access to this host's network interfaces.
 pub struct Links {
     handle: Mutex<Handle>,
-    /// Held during a netlink dump. The kernel allows one dump at a time per socket and rejects others with EBUSY.
+    /// Held during a netlink dump. The kernel allows one dump at a time per socket and rejects
+    /// others with EBUSY.
     dump_lock: tokio::sync::Mutex<()>,
     /// The runtime that runs all interface requests.
     pub runtime: runtime::Handle,
@@ -84,7 +85,8 @@ pub struct AttachedXdp {
 }
 
 impl Interface {
-    /// Converts this into a service interface. Fails unless it is up, has a MAC address and is not a macvlan.
+    /// Converts this into a service interface. Fails unless it is up, has a MAC address and is not
+    /// a macvlan.
     pub fn into_service_interface(self) -> Result<ServiceInterface> {
         let Interface {
             index,
@@ -132,8 +134,8 @@ pub struct ServiceInterface {
     pub mtu: u32,
 }
 
-/// A stream of kernel notifications about interfaces and addresses. Notifications can be lost, so the reader must also
-/// poll periodically.
+/// A stream of kernel notifications about interfaces and addresses. Notifications can be lost, so
+/// the reader must also poll periodically.
 pub struct Events(BoxStream<'static, NetlinkMessage<RouteNetlinkMessage>>);
 
 impl Events {
@@ -150,8 +152,8 @@ impl Events {
         Ok(Events(messages.map(|(message, _)| message).boxed()))
     }
 
-    /// Waits for a notification about an interface with one of these indices or names. Returns `false` if the stream
-    /// has ended.
+    /// Waits for a notification about an interface with one of these indices or names. Returns
+    /// `false` if the stream has ended.
     pub async fn wait_for_change(&mut self, of: &[u32], named: &[&str]) -> bool {
         loop {
             let Some(message) = self.0.next().await else {
@@ -181,9 +183,9 @@ fn concerns(message: &NetlinkMessage<RouteNetlinkMessage>, of: &[u32], named: &[
 }
 
 impl Links {
-    /// Starts a dedicated thread and runtime for interface requests. The kernel handles each request synchronously
-    /// during the send, under a lock that others may hold for seconds, and the agent's event loop must not block on
-    /// that.
+    /// Starts a dedicated thread and runtime for interface requests. The kernel handles each
+    /// request synchronously during the send, under a lock that others may hold for seconds, and
+    /// the agent's event loop must not block on that.
     pub fn open() -> Result<Self> {
         let own = crate::util::runtime::runtime()?;
         let runtime = own.handle().clone();
@@ -320,8 +322,8 @@ impl Links {
         Ok(self.by_name(name).await?.is_some())
     }
 
-    /// Creates the macvlan on top of the service interface in the down state, or reuses the existing one. The returned
-    /// flag is `true` if it was newly created.
+    /// Creates the macvlan on top of the service interface in the down state, or reuses the
+    /// existing one. The returned flag is `true` if it was newly created.
     pub async fn ensure_macvlan(
         &self,
         name: &str,
@@ -376,8 +378,8 @@ impl Links {
         })
     }
 
-    /// Adds a multicast MAC address to this interface and its lower interfaces, because a NIC only accepts groups that
-    /// are in its filter. Returns whether the address was missing.
+    /// Adds a multicast MAC address to this interface and its lower interfaces, because a NIC only
+    /// accepts groups that are in its filter. Returns whether the address was missing.
     pub async fn add_multicast_mac(&self, name: &str, index: u32, group: MacAddr) -> Result<bool> {
         let request = self
             .handle()
@@ -398,8 +400,8 @@ impl Links {
         }
     }
 
-    /// Attaches an XDP program to an interface, or detaches it if `program` is -1. `flags` are defined in
-    /// linux/if_link.h.
+    /// Attaches an XDP program to an interface, or detaches it if `program` is -1. `flags` are
+    /// defined in linux/if_link.h.
     pub async fn set_xdp(
         &self,
         index: u32,
@@ -428,8 +430,9 @@ impl Links {
             .collect())
     }
 
-    /// Sets the interface's addresses to exactly `vips` and returns a description of each change. If one is an IPv4
-    /// multicast address, the kernel stays in that group for as long as the interface has the address.
+    /// Sets the interface's addresses to exactly `vips` and returns a description of each change.
+    /// If one is an IPv4 multicast address, the kernel stays in that group for as long as the
+    /// interface has the address.
     pub async fn set_addresses(
         &self,
         name: &str,
@@ -460,8 +463,9 @@ impl Links {
         Ok(changed)
     }
 
-    /// Adds an address with no broadcast address. Duplicate address detection is disabled because all hosts have the
-    /// same VIPs. IPv6 addresses are marked deprecated so that the host never chooses them as a source.
+    /// Adds an address with no broadcast address. Duplicate address detection is disabled because
+    /// all hosts have the same VIPs. IPv6 addresses are marked deprecated so that the host never
+    /// chooses them as a source.
     pub async fn add_address(&self, name: &str, index: u32, address: IpAddr) -> Result<()> {
         let mut request = self
             .handle()
@@ -529,7 +533,8 @@ impl Links {
         }
     }
 
-    /// Lists the global addresses of this host that have passed duplicate address detection, except those on these interfaces.
+    /// Lists the global addresses of this host that have passed duplicate address detection, except
+    /// those on these interfaces.
     pub(super) async fn host_addresses(&self, except: &[u32]) -> Result<Vec<HostAddress>> {
         let parse = |message: &AddressMessage| {
             let header = &message.header;
@@ -565,7 +570,8 @@ impl Links {
         Ok(device.is_some_and(|device| device.kind == Some(InfoKind::Bridge)))
     }
 
-    /// Sends a request with custom flags, which the `rtnetlink` builders do not support, and waits for the result.
+    /// Sends a request with custom flags, which the `rtnetlink` builders do not support, and waits
+    /// for the result.
     pub(super) async fn request(
         &self,
         request: RouteNetlinkMessage,
@@ -666,8 +672,8 @@ impl Links {
         Ok(true)
     }
 
-    /// Removes the multicast addresses that made the kernel join a group. The kernel does not leave these groups when
-    /// the interface is removed, and the number of memberships is limited.
+    /// Removes the multicast addresses that made the kernel join a group. The kernel does not leave
+    /// these groups when the interface is removed, and the number of memberships is limited.
     async fn leave_groups(&self, index: u32) -> Result<()> {
         let mut left = false;
         for message in self.addresses(Some(index)).await? {
@@ -684,7 +690,8 @@ impl Links {
         Ok(())
     }
 
-    /// Waits until no dump is running on this connection. The caller may start one while it holds the returned guard.
+    /// Waits until no dump is running on this connection. The caller may start one while it holds
+    /// the returned guard.
     pub(super) async fn lock_for_dump(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.dump_lock.lock().await
     }

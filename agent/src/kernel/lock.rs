@@ -1,8 +1,8 @@
 //! File locks that keep agents from conflicting with each other.
 //!
-//! Only one agent may run per instance and network namespace, because two would compete for the same interface and
-//! rules. Only one may use a run directory, which several namespaces may share. A third lock serialises changes to the
-//! state that all instances on a host share.
+//! Only one agent may run per instance and network namespace, because two would compete for the
+//! same interface and rules. Only one may use a run directory, which several namespaces may share.
+//! A third lock serialises changes to the state that all instances on a host share.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
@@ -14,14 +14,16 @@ use std::time::{Duration, Instant};
 use crate::config::instance::names;
 use crate::util::error::{Failure, Result};
 
-/// Directory that holds the lock files. Only root can write to its parent, so no other user can create it first.
+/// Directory that holds the lock files. Only root can write to its parent, so no other user can
+/// create it first.
 const DIRECTORY: &str = "/run/onemac-lock";
 
 /// How long to wait for a killed agent's lock to be released.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A lock that an agent holds while it runs. The kernel releases it when the process exits for any reason. There is one
-/// lock file for the instance in its network namespace and one for the run directory.
+/// A lock that an agent holds while it runs. The kernel releases it when the process exits for any
+/// reason. There is one lock file for the instance in its network namespace and one for the run
+/// directory.
 pub struct Lock {
     #[expect(dead_code, reason = "held, not used")]
     file: File,
@@ -29,8 +31,8 @@ pub struct Lock {
 }
 
 impl Drop for Lock {
-    /// Removes the lock file, since a host may go through thousands of network namespaces. A process that has already
-    /// opened the file detects the removal.
+    /// Removes the lock file, since a host may go through thousands of network namespaces. A
+    /// process that has already opened the file detects the removal.
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path);
     }
@@ -121,8 +123,8 @@ pub fn common_file(name: &str) -> Result<PathBuf> {
     Ok(Path::new(DIRECTORY).join(format!("{name}-{}.json", namespace()?)))
 }
 
-/// Returns the inode number of this thread's network namespace. During a kernel feature test, it differs from the
-/// process's namespace.
+/// Returns the inode number of this thread's network namespace. During a kernel feature test, it
+/// differs from the process's namespace.
 fn namespace() -> Result<u64> {
     Ok(fs::metadata("/proc/thread-self/ns/net")
         .map_err(Failure::failed)?

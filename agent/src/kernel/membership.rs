@@ -1,9 +1,11 @@
-//! Sends multicast membership reports for the group of link mode `igmp` and for the solicited-node groups of IPv6 VIPs.
+//! Sends multicast membership reports for the group of link mode `igmp` and for the solicited-node
+//! groups of IPv6 VIPs.
 //!
-//! The kernel joins these groups and responds to queriers, even without the agent. However, it does not report again
-//! when a cable is moved to another port or when there is no querier, and a firewall that drops IGMP hides queriers
-//! from it. The agent therefore also sends periodic reports. Otherwise a switch that knows of only one member would
-//! forward traffic to that host alone.
+//! The kernel joins these groups and responds to queriers, even without the agent. However, it does
+//! not report again when a cable is moved to another port or when there is no querier, and a
+//! firewall that drops IGMP hides queriers from it. The agent therefore also sends periodic
+//! reports. Otherwise a switch that knows of only one member would forward traffic to that host
+//! alone.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -16,8 +18,9 @@ use pnet::util::{checksum, ipv6_checksum};
 use super::link::ServiceInterface;
 use super::packet::PacketSocket;
 
-/// Interval between reports. Switches expire a member after about four minutes. When another member leaves, switches
-/// that query all ports also drop any member that does not respond within two seconds.
+/// Interval between reports. Switches expire a member after about four minutes. When another member
+/// leaves, switches that query all ports also drop any member that does not respond within two
+/// seconds.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// The interface index and time of the last report, or `None` while the interface has no carrier.
@@ -66,8 +69,8 @@ fn solicited_node_groups(vips: &[IpAddr]) -> BTreeSet<Ipv6Addr> {
     vips.iter().filter_map(group).collect()
 }
 
-/// Builds an IGMPv2 membership report (RFC 2236, 2) with the Router Alert option (RFC 2113). IGMPv3 routers and
-/// switches also understand it.
+/// Builds an IGMPv2 membership report (RFC 2236, 2) with the Router Alert option (RFC 2113). IGMPv3
+/// routers and switches also understand it.
 fn frame(to: [u8; 6], from: [u8; 6], source: Ipv4Addr, group: Ipv4Addr) -> Vec<u8> {
     let mut ip = vec![0x46, 0xc0, 0, 32, 0, 0, 0x40, 0, 1, 2, 0, 0];
     ip.extend(source.octets());
@@ -81,8 +84,8 @@ fn frame(to: [u8; 6], from: [u8; 6], source: Ipv4Addr, group: Ipv4Addr) -> Vec<u
     [&to[..], &from, &[8, 0], &ip, &igmp].concat()
 }
 
-/// Builds an MLDv2 listener report like the one the kernel sends from an interface without a link-local address (RFC
-/// 3810, 5.2). An MLDv1 report would suppress the other hosts' reports.
+/// Builds an MLDv2 listener report like the one the kernel sends from an interface without a
+/// link-local address (RFC 3810, 5.2). An MLDv1 report would suppress the other hosts' reports.
 fn listener_frame(from: [u8; 6], groups: &BTreeSet<Ipv6Addr>) -> Vec<u8> {
     const MLD_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x16);
     const EXCLUDE_NO_SOURCES: [u8; 4] = [2, 0, 0, 0];
@@ -141,7 +144,8 @@ mod tests {
             group,
         );
         assert_eq!(frame.len(), 14 + 24 + 8);
-        // Checksumming data that includes a correct checksum yields zero, as long as no word is skipped.
+        // Checksumming data that includes a correct checksum yields zero, as long as no word is
+        // skipped.
         assert_eq!(
             [
                 checksum(&frame[14..38], usize::MAX),

@@ -1,9 +1,11 @@
-//! Manages a host's kernel state: the macvlan interface, its addresses, the nftables rules and the sysctls.
+//! Manages a host's kernel state: the macvlan interface, its addresses, the nftables rules and the
+//! sysctls.
 //!
-//! The switch must never learn the cluster MAC, so the rules are installed before the interface comes up and removed
-//! only after it is deleted. [`netfilter`] manages the rules on a dedicated thread, [`link`] creates the interface, and
-//! [`sysctl`] applies the settings. [`conflict`] probes the network for other machines that use the VIPs. A single
-//! function in `packet_path` both creates and repairs all of this.
+//! The switch must never learn the cluster MAC, so the rules are installed before the interface
+//! comes up and removed only after it is deleted. [`netfilter`] manages the rules on a dedicated
+//! thread, [`link`] creates the interface, and [`sysctl`] applies the settings. [`conflict`] probes
+//! the network for other machines that use the VIPs. A single function in `packet_path` both
+//! creates and repairs all of this.
 
 pub mod arp_budget;
 pub mod conflict;
@@ -82,7 +84,8 @@ pub struct Kernel {
     /// Whether there is an IPv6 VIP but the service interface cannot use IPv6.
     lacks_ipv6: AtomicBool,
     pub warnings: Warnings,
-    /// MAC address of the machine that responded for a VIP with the cluster MAC when this agent started.
+    /// MAC address of the machine that responded for a VIP with the cluster MAC when this agent
+    /// started.
     pub held_by: Option<[u8; 6]>,
     /// The VIPs that have passed duplicate address detection. A reload may add others.
     checked_vips: Mutex<Vec<IpAddr>>,
@@ -93,12 +96,14 @@ pub struct Kernel {
 pub enum Announce {
     /// None, because the address resolution probes have found a conflict.
     Nothing,
-    /// Not those that a reload has added. One host probes them, because a single host's kernel replies to all probes.
+    /// Not those that a reload has added. One host probes them, because a single host's kernel
+    /// replies to all probes.
     Checked,
     All,
 }
 
-/// Returns a description of the conflict if another local interface or a machine outside the cluster has a VIP.
+/// Returns a description of the conflict if another local interface or a machine outside the
+/// cluster has a VIP.
 pub async fn describe_vip_conflict(links: &Links, wanted: &DesiredState) -> Result<Option<String>> {
     match links.find_local_conflict(&wanted.vips).await? {
         None => conflict::describe_conflict(wanted).await,
@@ -106,8 +111,8 @@ pub async fn describe_vip_conflict(links: &Links, wanted: &DesiredState) -> Resu
     }
 }
 
-/// Returns a copy of `wanted` for the real servers' network, with their interface and with the gateway addresses as
-/// VIPs.
+/// Returns a copy of `wanted` for the real servers' network, with their interface and with the
+/// gateway addresses as VIPs.
 async fn for_gateway(
     links: &Links,
     wanted: &DesiredState,
@@ -128,11 +133,12 @@ async fn for_gateway(
 }
 
 impl Kernel {
-    /// Creates everything that `wanted` requires. If `take_over` is set, the previous run's slice states remain in
-    /// effect for the rest of their lease. Otherwise the kernel accepts no traffic yet.
+    /// Creates everything that `wanted` requires. If `take_over` is set, the previous run's slice
+    /// states remain in effect for the rest of their lease. Otherwise the kernel accepts no traffic
+    /// yet.
     ///
-    /// `hosts` lists the hosts' own addresses. The returned channel reports the results of later changes. On error,
-    /// everything that was created is removed.
+    /// `hosts` lists the hosts' own addresses. The returned channel reports the results of later
+    /// changes. On error, everything that was created is removed.
     pub async fn bring_up(
         wanted: DesiredState,
         xdp: xdp::Mode,
@@ -144,8 +150,8 @@ impl Kernel {
         let links = Links::open()?;
         let named = wanted.interface.clone();
         let service = links.service_interface(&named).await;
-        // If the service interface was renamed during a previous run, the macvlan's parent is still the right one. Do
-        // not fall back to it if the configured interface exists but is down.
+        // If the service interface was renamed during a previous run, the macvlan's parent is still
+        // the right one. Do not fall back to it if the configured interface exists but is down.
         let service = match (service, links.macvlan_parent(&names().vip_interface).await?) {
             (Err(_), Some(device)) if !links.exists(&named).await? => {
                 device.into_service_interface()
@@ -161,8 +167,9 @@ impl Kernel {
             .ensure_no_name_conflict(&names().vip_interface)
             .await?;
         links.ensure_no_other_instance(&service).await?;
-        // A host that already has the VIPs checked for conflicts before adding them, and exiting now would break its
-        // connections. A conflict that has appeared since then is reported in the status.
+        // A host that already has the VIPs checked for conflicts before adding them, and exiting
+        // now would break its connections. A conflict that has appeared since then is reported in
+        // the status.
         let mut held_by = None;
         if !take_over || !links.exists(&names().vip_interface).await? {
             links.ensure_no_local_conflict(&wanted.vips).await?;
@@ -202,8 +209,9 @@ impl Kernel {
             ..wanted
         };
 
-        // The rules refer to the agent's interfaces, so create those first and leave them down. The lock ensures that
-        // if two instances start on the same interface at once, the second sees the first.
+        // The rules refer to the agent's interfaces, so create those first and leave them down. The
+        // lock ensures that if two instances start on the same interface at once, the second sees
+        // the first.
         let common = lock::Lock::acquire_common();
         let gateway = reconcile_gateway(&links, &mut wanted).await?;
         let mac = macvlan_mac(wanted.cluster_mac);
@@ -236,8 +244,8 @@ impl Kernel {
             Ok(installed) => installed,
             Err(error) => {
                 let _ = links.remove_legacy_routing(follows_old_release).await;
-                // Remove the rules that failed verification. If an interface from a previous run still needs them to
-                // mask the cluster MAC, take that interface down instead.
+                // Remove the rules that failed verification. If an interface from a previous run
+                // still needs them to mask the cluster MAC, take that interface down instead.
                 if new {
                     let _ = links.remove(&names().gateway).await;
                     let _ = links.remove(&names().vip_interface).await;
@@ -300,8 +308,8 @@ impl Kernel {
             .send_modify(|outside| (outside.vips, outside.hosts) = (shared, hosts));
     }
 
-    /// Changes the VIPs and services without interrupting traffic. The rules cover each address for as long as the
-    /// interface has it.
+    /// Changes the VIPs and services without interrupting traffic. The rules cover each address for
+    /// as long as the interface has it.
     pub async fn change(
         &self,
         before: &[IpAddr],
@@ -327,7 +335,8 @@ impl Kernel {
         let based = path.based.take();
         let gateway = reconcile_gateway(&self.links, &mut wanted).await?;
         path.wanted = wanted.clone();
-        // The rules must cover an address until it has been removed, which then takes a second update.
+        // The rules must cover an address until it has been removed, which then takes a second
+        // update.
         let gone: Vec<IpAddr> = before
             .iter()
             .copied()
@@ -350,8 +359,9 @@ impl Kernel {
         Ok(())
     }
 
-    /// Returns whether this host is known to be unable to serve clients of the given IP version. Delivery probes do not
-    /// detect these failures, because they come from neighbours and need no reply.
+    /// Returns whether this host is known to be unable to serve clients of the given IP version.
+    /// Delivery probes do not detect these failures, because they come from neighbours and need no
+    /// reply.
     pub fn cannot_serve(&self, version: IpVersion) -> bool {
         self.return_path.is_broken(version)
             || match version {
@@ -371,8 +381,9 @@ impl Kernel {
         self.links.find_local_conflict(&vips).await
     }
 
-    /// Sends gratuitous ARP and unsolicited neighbour advertisements for the VIPs and for the real servers' gateway.
-    /// This is skipped if something else has the address, because it would lose its clients.
+    /// Sends gratuitous ARP and unsolicited neighbour advertisements for the VIPs and for the real
+    /// servers' gateway. This is skipped if something else has the address, because it would lose
+    /// its clients.
     pub async fn announce(&self, scope: Announce, is_repeat: bool) -> Result<()> {
         let mut wanted = self.path.lock().await.wanted.clone();
         if self
@@ -405,7 +416,8 @@ impl Kernel {
         Ok(())
     }
 
-    /// Probes the VIPs that a reload has added, and returns whether no machine outside the cluster has one of them.
+    /// Probes the VIPs that a reload has added, and returns whether no machine outside the cluster
+    /// has one of them.
     async fn are_added_vips_free(&self, wanted: &DesiredState) -> Result<bool> {
         let mut added = wanted.clone();
         added
@@ -431,16 +443,16 @@ impl Kernel {
         if let Ok(Some(device)) = self.links.by_index(service.index).await {
             xdp::detach(&self.links, &device).await;
         }
-        // Remove the routes before the interface and its rules, because a local route alone would make the host accept
-        // packets for the VIP.
+        // Remove the routes before the interface and its rules, because a local route alone would
+        // make the host accept packets for the VIP.
         let routes = self.links.set_routes(&BTreeSet::new()).await;
         self.links.remove_vip_neighbours().await;
         let gateway = self.links.remove(&names().gateway).await;
         let device = gateway
             .and(self.links.remove(&names().vip_interface).await)
             .map(drop);
-        // The rules that mask the cluster MAC must remain for as long as the interface exists, and the fence for as long as
-        // the addresses do.
+        // The rules that mask the cluster MAC must remain for as long as the interface exists, and
+        // the fence for as long as the addresses do.
         let rules = match device.as_ref().and(addresses.as_ref()) {
             Ok(()) => self.netfilter.remove().await,
             Err(_) => Ok(()),
@@ -453,8 +465,8 @@ impl Kernel {
     }
 }
 
-/// Creates the real servers' gateway interface, or removes one left by a previous configuration. A new interface stays
-/// down until the rules that mask its MAC are installed.
+/// Creates the real servers' gateway interface, or removes one left by a previous configuration. A
+/// new interface stays down until the rules that mask its MAC are installed.
 async fn reconcile_gateway(
     links: &Links,
     wanted: &mut DesiredState,

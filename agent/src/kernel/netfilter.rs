@@ -1,8 +1,8 @@
 //! Manages the nftables rules from a thread that owns the netfilter socket.
 //!
-//! The thread remembers the rules it last installed. If a change fails or another process modifies our rules (for
-//! example with `nft flush ruleset`), it reinstalls everything. If that also fails, it fails closed by taking the
-//! macvlan interface down before reporting anything.
+//! The thread remembers the rules it last installed. If a change fails or another process modifies
+//! our rules (for example with `nft flush ruleset`), it reinstalls everything. If that also fails,
+//! it fails closed by taking the macvlan interface down before reporting anything.
 
 mod inheritance;
 mod lease;
@@ -95,7 +95,8 @@ pub struct Committed {
 pub struct Shared {
     pub gate: Gate,
     pub warnings: Warnings,
-    /// Notified when the rules are installed, lost or repaired, and when the internal interfaces change.
+    /// Notified when the rules are installed, lost or repaired, and when the internal interfaces
+    /// change.
     pub state_changed: Arc<Notify>,
     /// Whether a check is queued because another process committed a change.
     pub check_queued: Arc<AtomicBool>,
@@ -132,21 +133,25 @@ enum Request {
     Routes(Routes),
     /// Set whether the network is routed.
     NetworkRouted(bool),
-    /// Read the number of packets that other machines have sent for relaying, replying with `None` on failure.
+    /// Read the number of packets that other machines have sent for relaying, replying with `None`
+    /// on failure.
     PacketsToRelay { done: oneshot::Sender<Option<u64>> },
-    /// Read the delivery probe counters, replying with `None` on failure. If `trace` is set, also start counting probes
-    /// in the input rules.
+    /// Read the delivery probe counters, replying with `None` on failure. If `trace` is set, also
+    /// start counting probes in the input rules.
     ProbeCounters {
         trace: bool,
         done: oneshot::Sender<Option<Traces>>,
     },
     /// Reply once all earlier requests have completed.
     Finish { done: oneshot::Sender<()> },
-    /// The lease was renewed. Sent only when requested with [`LeaseHandle::notify_on_next_renewal`].
+    /// The lease was renewed. Sent only when requested with
+    /// [`LeaseHandle::notify_on_next_renewal`].
     Renewed,
-    /// The lease could not be renewed. `installs` is the installation count at the time of the failure.
+    /// The lease could not be renewed. `installs` is the installation count at the time of the
+    /// failure.
     Repair { error: Error, installs: u64 },
-    /// Check that the rules are intact, either on request (with `done`) or after a commit by another process.
+    /// Check that the rules are intact, either on request (with `done`) or after a commit by
+    /// another process.
     Check {
         done: Option<oneshot::Sender<RulesState>>,
     },
@@ -161,9 +166,9 @@ enum Request {
 }
 
 impl Netfilter {
-    /// Installs the rules for `wanted` and starts the thread. If `take_over` is set, the slice states from a previous
-    /// run are kept and returned. The XDP program is kept in sync with the rules. The thread never blocks on the
-    /// returned channel.
+    /// Installs the rules for `wanted` and starts the thread. If `take_over` is set, the slice
+    /// states from a previous run are kept and returned. The XDP program is kept in sync with the
+    /// rules. The thread never blocks on the returned channel.
     pub async fn install(
         wanted: DesiredState,
         take_over: bool,
@@ -209,8 +214,9 @@ impl Netfilter {
         ))
     }
 
-    /// Sets the kernel's slice states to exactly these. For slices that this host holds as a successor, packets from
-    /// the clients in `elsewhere` are silently dropped. The result is reported as [`Committed`].
+    /// Sets the kernel's slice states to exactly these. For slices that this host holds as a
+    /// successor, packets from the clients in `elsewhere` are silently dropped. The result is
+    /// reported as [`Committed`].
     pub fn change(&self, change: u64, services: Vec<Service>, elsewhere: BTreeSet<(IpAddr, u16)>) {
         let _ = self.requests.send(Request::Change {
             change,
@@ -219,8 +225,8 @@ impl Netfilter {
         });
     }
 
-    /// Replaces the rules for a new set of addresses and services. The lease and the slice states of the remaining
-    /// services are kept.
+    /// Replaces the rules for a new set of addresses and services. The lease and the slice states
+    /// of the remaining services are kept.
     pub async fn rebase(&self, wanted: DesiredState, sources: Sources) -> Result<()> {
         match self
             .call(|done| Request::Rebase {
@@ -238,8 +244,9 @@ impl Netfilter {
         }
     }
 
-    /// Returns a function that replaces the list of internal interfaces (see [`DesiredState::internal_interfaces`]). The function returns
-    /// `false` once the thread has exited.
+    /// Returns a function that replaces the list of internal interfaces (see
+    /// [`DesiredState::internal_interfaces`]). The function returns `false` once the thread has
+    /// exited.
     pub fn internal_interface_updater(&self) -> impl Fn(BTreeSet<u32>) -> bool + Send + use<> {
         let requests = self.requests.clone();
         move |devices| requests.send(Request::InternalInterfaces(devices)).is_ok()
@@ -278,8 +285,8 @@ impl Netfilter {
         answer
     }
 
-    /// Requests the counters of recent delivery probes from the thread. Probes are traced through to the input rules
-    /// for as long as requests keep arriving with `trace` set.
+    /// Requests the counters of recent delivery probes from the thread. Probes are traced through
+    /// to the input rules for as long as requests keep arriving with `trace` set.
     pub fn probe_counters(&self, trace: bool) -> oneshot::Receiver<Option<Traces>> {
         let (done, answer) = oneshot::channel();
         let _ = self.requests.send(Request::ProbeCounters { trace, done });
@@ -313,14 +320,15 @@ impl Netfilter {
         let _ = self.call(|done| Request::Finish { done }).await;
     }
 
-    /// Sets the end of the kernel's lease, or revokes the lease if `until` is `None`. The result is available from
-    /// [`Netfilter::renewed`].
+    /// Sets the end of the kernel's lease, or revokes the lease if `until` is `None`. The result is
+    /// available from [`Netfilter::renewed`].
     pub fn set_lease(&self, until: Option<Time>) {
         self.lease.set_deadline(until);
     }
 
-    /// Returns the time until which the kernel's lease is guaranteed to be valid, if a renewal has succeeded since the
-    /// last call. Renewals do not wake any task, so the caller polls this before making a decision.
+    /// Returns the time until which the kernel's lease is guaranteed to be valid, if a renewal has
+    /// succeeded since the last call. Renewals do not wake any task, so the caller polls this
+    /// before making a decision.
     pub fn renewed(&self) -> Option<Time> {
         Some(Time(self.renewed.swap(0, Ordering::AcqRel))).filter(|until| *until > Time::default())
     }

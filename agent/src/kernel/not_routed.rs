@@ -7,8 +7,8 @@ use crate::observe::conditions::KernelFault;
 use crate::observe::conditions::codes::network::ROUTING_DISABLED;
 use crate::observe::warnings::Warnings;
 
-/// Raises or clears the warning. `destinations` lists the destination addresses of packets that the rules recently
-/// dropped.
+/// Raises or clears the warning. `destinations` lists the destination addresses of packets that the
+/// rules recently dropped.
 pub(super) fn update_warning(
     destinations: &[IpAddr],
     own: &[HostAddress],

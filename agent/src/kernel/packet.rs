@@ -20,8 +20,8 @@ pub struct PacketSocket {
 }
 
 impl PacketSocket {
-    /// Opens a socket on the interface with this index. `ethertype` is in host byte order, and `ETH_P_ALL` matches
-    /// every frame. Requires CAP_NET_RAW.
+    /// Opens a socket on the interface with this index. `ethertype` is in host byte order, and
+    /// `ETH_P_ALL` matches every frame. Requires CAP_NET_RAW.
     pub fn open(index: u32, ethertype: u16) -> io::Result<Self> {
         Self::open_with_filter(index, ethertype, &[])
     }
@@ -32,8 +32,9 @@ impl PacketSocket {
         ethertype: u16,
         program: &[SockFilter],
     ) -> io::Result<Self> {
-        // With no protocol, the socket receives nothing until it is bound. With one, it would start out listening on
-        // all interfaces, and rebinding it would cost a kernel grace period, which is long on a busy machine.
+        // With no protocol, the socket receives nothing until it is bound. With one, it would start
+        // out listening on all interfaces, and rebinding it would cost a kernel grace period, which
+        // is long on a busy machine.
         let socket = Socket::new(Domain::PACKET, Type::RAW, None)?;
         ignore_outgoing(&socket);
         if !program.is_empty() {
@@ -52,9 +53,9 @@ impl PacketSocket {
         self.socket.as_raw_fd()
     }
 
-    /// Returns whether the socket is bound to this interface and the interface has not gone down since. The socket
-    /// resumes receiving if the same interface comes back up, but not if it is deleted and recreated, even with the
-    /// same index.
+    /// Returns whether the socket is bound to this interface and the interface has not gone down
+    /// since. The socket resumes receiving if the same interface comes back up, but not if it is
+    /// deleted and recreated, even with the same index.
     pub fn is_bound_to(&self, index: u32) -> bool {
         self.index == index && !self.went_down.load(Ordering::Relaxed)
     }
@@ -82,7 +83,8 @@ impl PacketSocket {
         self.length(recv(self.socket.as_raw_fd(), buffer, MsgFlags::empty()))
     }
 
-    /// Sets the size of both socket buffers, if permitted. The size is in bytes and includes kernel overhead.
+    /// Sets the size of both socket buffers, if permitted. The size is in bytes and includes kernel
+    /// overhead.
     pub fn set_buffers(&self, bytes: usize) {
         let _ = setsockopt(&*self.socket, RcvBufForce, &bytes);
         let _ = setsockopt(&*self.socket, SndBufForce, &bytes);
@@ -101,8 +103,8 @@ impl PacketSocket {
         }
     }
 
-    /// Records whether the error means that the interface is down. The kernel reports this only once, on the next read
-    /// or send.
+    /// Records whether the error means that the interface is down. The kernel reports this only
+    /// once, on the next read or send.
     fn record_error(&self, error: Option<Errno>) {
         if matches!(error, Some(Errno::ENETDOWN | Errno::ENXIO)) {
             self.went_down.store(true, Ordering::Relaxed);
@@ -110,8 +112,8 @@ impl PacketSocket {
     }
 }
 
-/// A socket that is closed on a background thread. Closing an AF_PACKET socket waits for a kernel grace period, which
-/// takes 10 ms, or 100 ms if all CPUs are busy.
+/// A socket that is closed on a background thread. Closing an AF_PACKET socket waits for a kernel
+/// grace period, which takes 10 ms, or 100 ms if all CPUs are busy.
 struct BackgroundClose(Option<Socket>);
 
 impl Deref for BackgroundClose {
@@ -134,8 +136,8 @@ impl Drop for BackgroundClose {
     }
 }
 
-/// Stops the kernel from copying every outgoing frame to the socket, which it does even if the filter rejects them all.
-/// Has no effect before Linux 4.20.
+/// Stops the kernel from copying every outgoing frame to the socket, which it does even if the
+/// filter rejects them all. Has no effect before Linux 4.20.
 fn ignore_outgoing(socket: &Socket) {
     let (level, option, on) = (
         nix::libc::SOL_PACKET,

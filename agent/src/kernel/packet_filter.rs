@@ -1,4 +1,5 @@
-//! Classic BPF programs for filtering packet sockets. Offsets are relative to the start of the Ethernet header.
+//! Classic BPF programs for filtering packet sockets. Offsets are relative to the start of the
+//! Ethernet header.
 
 use nix::libc;
 use socket2::SockFilter;
@@ -11,8 +12,8 @@ pub const ICMPV6: u32 = 58;
 pub const SOLICITATION: u32 = 135;
 pub const ADVERTISEMENT: u32 = 136;
 
-/// Builds a filter that captures the first `bytes` bytes of ARP frames with the given operation (any if `None`) and of
-/// ICMPv6 messages of the given type.
+/// Builds a filter that captures the first `bytes` bytes of ARP frames with the given operation
+/// (any if `None`) and of ICMPv6 messages of the given type.
 pub fn arp_or_icmpv6(operation: Option<u32>, kind: u32, bytes: u32) -> [SockFilter; 11] {
     [
         load(2, 12),
@@ -51,7 +52,8 @@ pub fn jump_if_equal(value: u32, yes: u8, no: u8) -> SockFilter {
     )
 }
 
-/// Returns from the program, capturing this many bytes of the frame. A value of 0 rejects the frame.
+/// Returns from the program, capturing this many bytes of the frame. A value of 0 rejects the
+/// frame.
 pub fn capture(bytes: u32) -> SockFilter {
     SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, bytes)
 }

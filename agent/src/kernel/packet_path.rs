@@ -1,9 +1,11 @@
-//! Reconciles a host's packet path, which consists of the service interface, the rules, the sysctls, and the macvlan
-//! interface with its addresses. A single function brings all of it from any state to the desired one. It runs at
-//! startup, on configuration changes, and whenever another process has changed something.
+//! Reconciles a host's packet path, which consists of the service interface, the rules, the
+//! sysctls, and the macvlan interface with its addresses. A single function brings all of it from
+//! any state to the desired one. It runs at startup, on configuration changes, and whenever another
+//! process has changed something.
 //!
-//! The macvlan is created in the down state and brought up last, once the rules are installed. Otherwise the switch
-//! could learn the cluster MAC, and this host could accept other hosts' clients.
+//! The macvlan is created in the down state and brought up last, once the rules are installed.
+//! Otherwise the switch could learn the cluster MAC, and this host could accept other hosts'
+//! clients.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -36,8 +38,8 @@ use crate::observe::events::{Kind, NewEvent};
 use crate::util::addresses::IPV6_MTU;
 use crate::util::error::Result;
 
-/// Interval between full checks. Notifications alone are not enough, because the kernel sends none for sysctl changes
-/// and others can be lost.
+/// Interval between full checks. Notifications alone are not enough, because the kernel sends none
+/// for sysctl changes and others can be lost.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout for a check, after which the kernel's reply is considered lost.
@@ -55,7 +57,8 @@ pub(super) struct PacketPath {
     pub based: Option<Base>,
     /// Whether the rules have been regenerated since the interface's XDP program was last checked.
     remade: bool,
-    /// Whether the rules were just replaced, in which case the netfilter thread verifies them on its own.
+    /// Whether the rules were just replaced, in which case the netfilter thread verifies them on
+    /// its own.
     pub replaced: bool,
     /// Whether the path has been torn down and must not be set up again.
     pub torn_down: bool,
@@ -78,7 +81,8 @@ pub(super) struct Base {
     pub service: (u32, String, MacAddr),
     /// Index of the macvlan interface.
     pub shared: u32,
-    /// MAC address of the interface facing the real servers, and the index of the gateway macvlan on top of it.
+    /// MAC address of the interface facing the real servers, and the index of the gateway macvlan
+    /// on top of it.
     pub gateway: Option<(MacAddr, u32)>,
 }
 
@@ -93,7 +97,8 @@ struct ManagedInterface {
 /// The state of the packet path, as reported to the daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathState {
-    /// Whether the path is ready for client traffic, meaning that there is a carrier and everything is set up.
+    /// Whether the path is ready for client traffic, meaning that there is a carrier and everything
+    /// is set up.
     pub up: bool,
     /// Whether the service interface has a carrier.
     pub carrier: bool,
@@ -234,7 +239,8 @@ impl Kernel {
             if !device.arp || device.mtu != *mtu {
                 let arp = if device.arp { "on" } else { "off" };
                 repairs.push(format!("{name} had MTU {} and ARP {arp}", device.mtu));
-                // Set the MTU first, because an interface whose MTU is too small for IPv6 has no IPv6 sysctls.
+                // Set the MTU first, because an interface whose MTU is too small for IPv6 has no
+                // IPv6 sysctls.
                 self.links
                     .set_mtu_and_enable_arp(name, device.index, *mtu)
                     .await?;
@@ -244,7 +250,8 @@ impl Kernel {
         path.guests
             .adjust_sysctls(&mut of_shared, &path.wanted, self.gate.is_fenced())?;
         of_service.extend(forwarding(&path.wanted).await?);
-        // Reading `addr_gen_mode` can busy-wait for a lock, so its value is taken from the interface's attributes.
+        // Reading `addr_gen_mode` can busy-wait for a lock, so its value is taken from the
+        // interface's attributes.
         let (modes, others): (Vec<_>, Vec<_>) = of_shared
             .iter()
             .chain(&of_service)
@@ -269,8 +276,8 @@ impl Kernel {
         }
         self.protect_other_interfaces(&own, path)?;
         if let Some(made) = all.iter().find(|made| !made.device.up) {
-            // This does not count as a repair if the agent itself took the interfaces down because the rules were
-            // missing.
+            // This does not count as a repair if the agent itself took the interfaces down because
+            // the rules were missing.
             if !self.gate.is_down() {
                 repairs.push(format!("{} was down", made.name));
             }
@@ -318,8 +325,8 @@ impl Kernel {
         Ok(repairs)
     }
 
-    /// Applies the sysctls that depend on other interfaces' addresses. Those addresses can change at any time, so this
-    /// does not count as a repair.
+    /// Applies the sysctls that depend on other interfaces' addresses. Those addresses can change
+    /// at any time, so this does not count as a repair.
     fn protect_other_interfaces(&self, own: &[HostAddress], path: &PacketPath) -> Result<()> {
         let sources = host_addresses::source_settings(own, &path.wanted.vips);
         let mut sysctls = self.sysctls.lock();
@@ -334,8 +341,9 @@ impl Kernel {
             .map(drop)
     }
 
-    /// Returns `false` if there is an IPv6 VIP but the service interface cannot use IPv6. Such a host continues with
-    /// IPv4 only, and other hosts take over its slices if IPv6 clients can reach them.
+    /// Returns `false` if there is an IPv6 VIP but the service interface cannot use IPv6. Such a
+    /// host continues with IPv4 only, and other hosts take over its slices if IPv6 clients can
+    /// reach them.
     fn check_ipv6(&self, vips: &[IpAddr], service: &ServiceInterface) -> Result<bool> {
         let refused = ipv6_problem(service).filter(|_| vips.iter().any(IpAddr::is_ipv6));
         self.lacks_ipv6.store(refused.is_some(), Ordering::Relaxed);
@@ -350,8 +358,8 @@ impl Kernel {
         Ok(true)
     }
 
-    /// Finds the service interface, even if it was renamed. If it was deleted, falls back to the interface with the
-    /// configured name.
+    /// Finds the service interface, even if it was renamed. If it was deleted, falls back to the
+    /// interface with the configured name.
     async fn find_service_interface(&self, path: &PacketPath) -> Result<ServiceInterface> {
         let before = &path.service;
         let mut device = self.links.by_index(before.index).await?;
@@ -403,7 +411,8 @@ impl Kernel {
         Ok(device)
     }
 
-    /// Spawns a task that keeps checking the packet path until it is torn down or the receiver is dropped.
+    /// Spawns a task that keeps checking the packet path until it is torn down or the receiver is
+    /// dropped.
     pub fn spawn_monitor(self: &Arc<Self>, first: PathState) -> watch::Receiver<PathState> {
         let (state_sender, state) = watch::channel(first);
         let kernel = Arc::clone(self);
@@ -428,8 +437,8 @@ impl Kernel {
                     _ = tick.tick() => {}
                     goes_on = wait_for_change(&mut events, &of, &watched), if interest.is_some() => {
                         if !goes_on {
-                            // The socket has failed and notifications may have been lost. The next check opens a new
-                            // one.
+                            // The socket has failed and notifications may have been lost. The next
+                            // check opens a new one.
                             events = None;
                             tick.tick().await;
                         }
@@ -449,7 +458,8 @@ impl Kernel {
         state
     }
 
-    /// Checks everything once and repairs what it can. Returns `None` if the path has been torn down.
+    /// Checks everything once and repairs what it can. Returns `None` if the path has been torn
+    /// down.
     async fn maintain(&self) -> Option<PathState> {
         let mut path = self.path.lock().await;
         if path.torn_down {
@@ -457,8 +467,8 @@ impl Kernel {
         }
         let mut outcome = self.ensure_with_retry(&mut path).await;
         if outcome.is_err() {
-            // A concurrent change by another process may have made the kernel's reply inconsistent, or the netlink
-            // connection may have failed permanently. Reconnect and retry once.
+            // A concurrent change by another process may have made the kernel's reply inconsistent,
+            // or the netlink connection may have failed permanently. Reconnect and retry once.
             self.reconnect();
             outcome = self.ensure_with_retry(&mut path).await;
         }
@@ -493,8 +503,9 @@ impl Kernel {
         Some(path.state(up))
     }
 
-    /// Calls [`Self::ensure`] and retries whenever the kernel does not reply in time. That happens if the reply is lost
-    /// or another process holds the kernel's lock, which does not affect this host's traffic.
+    /// Calls [`Self::ensure`] and retries whenever the kernel does not reply in time. That happens
+    /// if the reply is lost or another process holds the kernel's lock, which does not affect this
+    /// host's traffic.
     pub(super) async fn ensure_with_retry(&self, path: &mut PacketPath) -> Result<Vec<String>> {
         loop {
             if let Ok(outcome) = tokio::time::timeout(CHECK_TIMEOUT, self.ensure(path)).await {
@@ -522,8 +533,8 @@ impl Kernel {
     }
 }
 
-/// Returns the reason why the service interface cannot use IPv6, if any. Its settings matter because VIP packets arrive
-/// through it.
+/// Returns the reason why the service interface cannot use IPv6, if any. Its settings matter
+/// because VIP packets arrive through it.
 fn ipv6_problem(ServiceInterface { name, mtu, .. }: &ServiceInterface) -> Option<Ipv6Fault> {
     let setting = format!("net/ipv6/conf/{name}/disable_ipv6");
     match sysctl::read(&setting) {
@@ -550,8 +561,8 @@ async fn wait_for_change(events: &mut Option<Events>, of: &[u32], named: &[&str]
     }
 }
 
-/// Creates the real servers' gateway macvlan in the down state, or reuses the existing one. Returns the parent
-/// interface and the macvlan.
+/// Creates the real servers' gateway macvlan in the down state, or reuses the existing one. Returns
+/// the parent interface and the macvlan.
 pub(super) async fn ensure_gateway_interface(
     links: &Links,
     wanted: &mut DesiredState,
@@ -650,8 +661,8 @@ async fn forwarding(wanted: &DesiredState) -> Result<Vec<Sysctl>> {
     ))
 }
 
-/// Returns two lists of sysctls: those of the interfaces that the agent created, and those of their parent interfaces
-/// and the host.
+/// Returns two lists of sysctls: those of the interfaces that the agent created, and those of their
+/// parent interfaces and the host.
 fn settings(wanted: &DesiredState, takes_v6: bool) -> (Vec<Sysctl>, Vec<Sysctl>) {
     let of_made = |path: &str| {
         [&names().vip_interface, &names().gateway]

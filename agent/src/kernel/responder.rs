@@ -1,8 +1,8 @@
-//! Relay mode: answers ARP requests and neighbour solicitations for the VIPs that this host receives, with its own MAC
-//! address.
+//! Relay mode: answers ARP requests and neighbour solicitations for the VIPs that this host
+//! receives, with its own MAC address.
 //!
-//! The replies are sent from threads at normal priority, so that a flood of requests cannot delay lease renewal. They stop
-//! when the lease expires, even if the event loop is stuck.
+//! The replies are sent from threads at normal priority, so that a flood of requests cannot delay
+//! lease renewal. They stop when the lease expires, even if the event loop is stuck.
 
 use std::io;
 use std::net::IpAddr;
@@ -24,7 +24,8 @@ use crate::util::{clock, runtime};
 const LENGTH: usize = 128;
 /// How often an idle thread checks whether it is still needed.
 const IDLE: Duration = Duration::from_secs(1);
-/// Offset of the IPv6 hop limit, which is 255 unless a router has forwarded the packet (RFC 4861, 7.1.1).
+/// Offset of the IPv6 hop limit, which is 255 unless a router has forwarded the packet (RFC 4861,
+/// 7.1.1).
 const HOP_LIMIT: usize = 21;
 
 /// What this host answers.
@@ -70,8 +71,8 @@ impl Responder {
         *self.answers.lock() = answers;
     }
 
-    /// Sends gratuitous ARP or an unsolicited neighbour advertisement, if this host answers for the VIP. Errors are ignored,
-    /// because the caller repeats it.
+    /// Sends gratuitous ARP or an unsolicited neighbour advertisement, if this host answers for the
+    /// VIP. Errors are ignored, because the caller repeats it.
     pub fn announce(&self, vip: IpAddr) {
         let answers = self.answers.lock().clone();
         let mac = MacAddr(answers.mac);
@@ -108,7 +109,8 @@ impl Answers {
     }
 }
 
-/// Opens a socket for requests. It also sees those of VLANs on top of the interface, which the filter rejects.
+/// Opens a socket for requests. It also sees those of VLANs on top of the interface, which the
+/// filter rejects.
 fn open(index: u32, ethertype: libc::c_int) -> io::Result<PacketSocket> {
     let on_this_network = [
         load(4, (libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX) as u32),
@@ -127,7 +129,8 @@ fn serve(socket: &PacketSocket, answers: &Weak<Mutex<Answers>>) {
     let mut buffer = [0; LENGTH];
     loop {
         let received = socket.receive(&mut buffer, IDLE);
-        // Copy the state, so that the event loop does not wait for this thread while it builds the reply.
+        // Copy the state, so that the event loop does not wait for this thread while it builds the
+        // reply.
         let Some(answers) = answers.upgrade().map(|answers| answers.lock().clone()) else {
             return;
         };

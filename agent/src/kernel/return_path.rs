@@ -1,6 +1,6 @@
-//! Monitors the return path, meaning the routes and addresses that this host needs to reply to clients. When the
-//! service interface goes down and comes back up, the kernel drops its default route and IPv6 addresses, so requests
-//! arrive but replies cannot be sent.
+//! Monitors the return path, meaning the routes and addresses that this host needs to reply to
+//! clients. When the service interface goes down and comes back up, the kernel drops its default
+//! route and IPv6 addresses, so requests arrive but replies cannot be sent.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -25,8 +25,8 @@ pub struct ReturnPath {
 }
 
 impl ReturnPath {
-    /// Compares the current routes and addresses with the baseline for each IP version that has a VIP, and warns if any
-    /// were lost.
+    /// Compares the current routes and addresses with the baseline for each IP version that has a
+    /// VIP, and warns if any were lost.
     pub(super) fn check(
         &self,
         baseline: &mut Baseline,
@@ -55,8 +55,8 @@ impl ReturnPath {
         }
     }
 
-    /// Sets whether the default route may disappear. A route that needs one of a service's `addresses` exists only on the
-    /// active host, and a standby must remain able to take over.
+    /// Sets whether the default route may disappear. A route that needs one of a service's
+    /// `addresses` exists only on the active host, and a standby must remain able to take over.
     pub(super) fn ignore_default_route(&self, is_ignored: bool) {
         self.ignores_default_route
             .store(is_ignored, Ordering::Relaxed);

@@ -1,6 +1,6 @@
-//! Monitors the kernel's IPv4 reverse path filter, `rp_filter`. If it is strict and replies to remote clients leave
-//! through an interface other than the service interface, this host drops their requests, even though delivery probes
-//! from its neighbours get through.
+//! Monitors the kernel's IPv4 reverse path filter, `rp_filter`. If it is strict and replies to
+//! remote clients leave through an interface other than the service interface, this host drops
+//! their requests, even though delivery probes from its neighbours get through.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -18,20 +18,22 @@ use crate::observe::conditions::ClientFault;
 use crate::observe::conditions::codes::network::REVERSE_PATH_FILTER;
 use crate::observe::warnings::Warnings;
 
-/// An address that only a default route should match. It is reserved for benchmarking (RFC 2544), and nothing is sent
-/// to it.
+/// An address that only a default route should match. It is reserved for benchmarking (RFC 2544),
+/// and nothing is sent to it.
 const DISTANT_CLIENT: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 254);
 
 /// A route to remote clients that does not use the service interface.
 #[derive(Clone, Debug)]
 pub(super) struct ReturnRoute {
     pub interface: String,
-    /// Whether other routes use a router on the service interface, in which case all actual clients may be behind it.
+    /// Whether other routes use a router on the service interface, in which case all actual clients
+    /// may be behind it.
     pub has_routed_clients: bool,
 }
 
-/// Returns the interfaces through which the kernel would reply to a remote client, using the first of these source
-/// addresses that it accepts. The filter performs the same lookup, so this respects policy routing.
+/// Returns the interfaces through which the kernel would reply to a remote client, using the first
+/// of these source addresses that it accepts. The filter performs the same lookup, so this respects
+/// policy routing.
 pub(super) async fn interfaces_to_clients(handle: &Handle, sources: Vec<IpAddr>) -> Vec<u32> {
     for source in sources {
         let Ok(mut query) = rtnl::route_to(DISTANT_CLIENT.into()) else {
@@ -61,7 +63,8 @@ pub(super) async fn interfaces_to_clients(handle: &Handle, sources: Vec<IpAddr>)
 #[derive(Clone, Debug, Default)]
 pub struct ReversePath {
     drops: Arc<Mutex<FilterDrops>>,
-    /// Name of the service interface, and the route to remote clients if it uses a different interface.
+    /// Name of the service interface, and the route to remote clients if it uses a different
+    /// interface.
     routes: Arc<Mutex<(String, Option<ReturnRoute>)>>,
 }
 
@@ -77,8 +80,8 @@ impl ReversePath {
         self.check(warnings);
     }
 
-    /// Reads the sysctls and updates the warning. They must be polled because the kernel sends no notification when
-    /// they change.
+    /// Reads the sysctls and updates the warning. They must be polled because the kernel sends no
+    /// notification when they change.
     pub(super) fn check(&self, warnings: &Warnings) {
         let (service, route) = self.routes.lock().clone();
         let value =
@@ -97,15 +100,15 @@ impl ReversePath {
         warnings.set(&REVERSE_PATH_FILTER, fault);
     }
 
-    /// Returns whether this host is known to drop client packets. This stays `false` as long as all clients are on its
-    /// own network.
+    /// Returns whether this host is known to drop client packets. This stays `false` as long as all
+    /// clients are on its own network.
     pub fn drops_clients(&self) -> bool {
         self.drops.lock().drops_clients()
     }
 }
 
-/// Parses the number of packets dropped since boot from `/proc/net/netstat`, which has a line of names followed by a
-/// line of values.
+/// Parses the number of packets dropped since boot from `/proc/net/netstat`, which has a line of
+/// names followed by a line of values.
 fn dropped(netstat: &str) -> Option<u64> {
     let mut lines = netstat.lines().filter(|line| line.starts_with("TcpExt:"));
     let [names, numbers] = [lines.next()?, lines.next()?].map(str::split_whitespace);

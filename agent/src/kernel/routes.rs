@@ -1,9 +1,11 @@
-//! Manages the agent's routes. The agent adds no routing rules or tables, so the host's routing policy is unaffected.
+//! Manages the agent's routes. The agent adds no routing rules or tables, so the host's routing
+//! policy is unaffected.
 //!
-//! Each VIP gets a local route that takes precedence over the kernel's. It gives local clients the host's own address
-//! as their source, so that another host can serve them (`rules/src/desired/hairpin.rs`). It also names the service
-//! interface, so that servers bound to that interface accept local clients and health checks. A VIP with a prefix
-//! length also gets a route to its subnet.
+//! Each VIP gets a local route that takes precedence over the kernel's. It gives local clients the
+//! host's own address as their source, so that another host can serve them
+//! (`rules/src/desired/hairpin.rs`). It also names the service interface, so that servers bound to
+//! that interface accept local clients and health checks. A VIP with a prefix length also gets a
+//! route to its subnet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -32,7 +34,8 @@ const _: () = assert!(
         && CHECKS_GROUP == onemac_checks::LOCAL_CHECK_GID
 );
 
-/// Protocol number that identifies the agent's routes. List them with `ip route show table all proto 147`.
+/// Protocol number that identifies the agent's routes. List them with
+/// `ip route show table all proto 147`.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(147);
 /// The kernel's `local` routing table (linux/rtnetlink.h).
 pub(super) const LOCAL_TABLE: u8 = 255;
@@ -69,8 +72,8 @@ pub(super) fn desired_routes(
             source: None,
             mtu: None,
         };
-        // No IPv6 route can take precedence over the kernel's, which has metric 0. This one replaces it and is removed
-        // with the interface.
+        // No IPv6 route can take precedence over the kernel's, which has metric 0. This one
+        // replaces it and is removed with the interface.
         routes.extend(vip.is_ipv6().then_some(local));
         if let Some(own) = own.iter().find(|own| own.is_ipv4() == vip.is_ipv4()) {
             let (interface, metric) = (service.index, u32::from(vip.is_ipv6()));
@@ -132,7 +135,8 @@ pub(super) fn deletion(vip: IpAddr) -> RouteMessage {
 }
 
 impl Kernel {
-    /// Installs the routes unless the kernel still has them. `installed` records the last successful installation.
+    /// Installs the routes unless the kernel still has them. `installed` records the last
+    /// successful installation.
     pub(super) async fn ensure_routes(
         &self,
         installed: &mut Option<BTreeSet<Route>>,
@@ -151,7 +155,8 @@ impl Kernel {
 }
 
 impl Links {
-    /// Whether the kernel still has these routes. This is much cheaper than listing all routes, of which a router has a million.
+    /// Whether the kernel still has these routes. This is much cheaper than listing all routes, of
+    /// which a router has a million.
     pub(super) async fn has_routes(&self, routes: &BTreeSet<Route>) -> bool {
         for route in routes {
             let is_there = match route.is_local {
@@ -160,8 +165,8 @@ impl Links {
                     .await
                     .is_some_and(|used| used.is_local),
                 true => self.route_used_for(route.to.addr()).await == Some(*route),
-                // Try to add the route instead of looking it up, because a lookup could match a better route on the
-                // host.
+                // Try to add the route instead of looking it up, because a lookup could match a
+                // better route on the host.
                 false => {
                     self.request(NewRoute(route.message()), NLM_F_CREATE).await
                         == Err(Errno::EEXIST)
@@ -209,8 +214,9 @@ impl Links {
         Ok(())
     }
 
-    /// Removes the local routes that would outlive the macvlan interface. Call this before another release takes over,
-    /// because 0.2.0 would never remove them and the host would keep the VIPs after that agent stopped.
+    /// Removes the local routes that would outlive the macvlan interface. Call this before another
+    /// release takes over, because 0.2.0 would never remove them and the host would keep the VIPs
+    /// after that agent stopped.
     pub async fn remove_persistent_routes(&self, keep: &[IpAddr]) -> Result<()> {
         let goes = |route: &&Route| route.source.is_some() && !keep.contains(&route.to.addr());
         for route in self.routes_of_instance().await?.iter().filter(goes) {
@@ -283,8 +289,8 @@ impl Links {
     }
 
     async fn delete_route(&self, route: &Route) -> Result<()> {
-        // Omit the MTU. The kernel reports metrics that were never set, and rejects a deletion whose metrics do not
-        // match.
+        // Omit the MTU. The kernel reports metrics that were never set, and rejects a deletion
+        // whose metrics do not match.
         match self
             .request(
                 DelRoute(

@@ -11,7 +11,8 @@ use rtnetlink::{Handle, RouteMessageBuilder};
 
 use crate::util::error::{Failure, Result};
 
-/// Protocol of our routes and rules. systemd-networkd removes those with any other protocol whenever it starts.
+/// Protocol of our routes and rules. systemd-networkd removes those with any other protocol
+/// whenever it starts.
 pub const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Kernel;
 
 /// Returns the value of the first attribute of this kind in a list.

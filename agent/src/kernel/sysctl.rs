@@ -1,8 +1,9 @@
-//! Reads and writes sysctls, and saves their original values so that they can be restored. The LRO setting of NICs is
-//! saved in the same way, under the path `ethtool/DEVICE/lro`.
+//! Reads and writes sysctls, and saves their original values so that they can be restored. The LRO
+//! setting of NICs is saved in the same way, under the path `ethtool/DEVICE/lro`.
 //!
-//! Some sysctls need the kernel's RTNL lock, and the kernel busy-waits for it by restarting the system call. A real-time
-//! thread would then keep the lock's holder from running, so these accesses are made with normal priority.
+//! Some sysctls need the kernel's RTNL lock, and the kernel busy-waits for it by restarting the
+//! system call. A real-time thread would then keep the lock's holder from running, so these
+//! accesses are made with normal priority.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -24,8 +25,8 @@ use crate::util::files;
 use crate::util::files::Origin;
 use crate::util::priority::without_realtime;
 
-/// The original values of changed sysctls that outlive the agent. They are stored in the run directory so that `onemac
-/// clean` can restore them after an agent is killed.
+/// The original values of changed sysctls that outlive the agent. They are stored in the run
+/// directory so that `onemac clean` can restore them after an agent is killed.
 pub struct SavedSysctls {
     file: PathBuf,
     former: Vec<SavedValue>,
@@ -50,8 +51,8 @@ struct SavedValue {
 }
 
 impl SavedSysctls {
-    /// Loads the sysctls that a previous run in this directory changed and did not restore. An unreadable file is
-    /// renamed, since its contents cannot be recovered anyway.
+    /// Loads the sysctls that a previous run in this directory changed and did not restore. An
+    /// unreadable file is renamed, since its contents cannot be recovered anyway.
     pub fn load(run_dir: &Path, warnings: &Warnings) -> Result<Self> {
         Self::from_file(run_dir.join("sysctls.json"), warnings)
     }
@@ -82,11 +83,13 @@ impl SavedSysctls {
         Ok(changed)
     }
 
-    /// Turns off LRO on an interface and below it, as the kernel does when forwarding is enabled. Packets that the NIC has
-    /// merged cannot be sent on. Returns a description of each change, and the first failure.
+    /// Turns off LRO on an interface and below it, as the kernel does when forwarding is enabled.
+    /// Packets that the NIC has merged cannot be sent on. Returns a description of each change, and
+    /// the first failure.
     pub fn disable_lro(&mut self, interface: &str) -> (Vec<String>, Option<KernelFault>) {
         let (mut changed, mut fault) = (Vec::new(), None);
-        // Turning it off on a bond also changes its members, so they come first here, and last when it is restored.
+        // Turning it off on a bond also changes its members, so they come first here, and last when
+        // it is restored.
         for device in interface_modes::stack(interface).into_iter().rev() {
             if !ethtool::lro(&device).unwrap_or(false) {
                 continue;
@@ -115,7 +118,8 @@ impl SavedSysctls {
         (changed, fault)
     }
 
-    /// Restores the sysctls with this name that are no longer needed, meaning those not in `wanted`.
+    /// Restores the sysctls with this name that are no longer needed, meaning those not in
+    /// `wanted`.
     pub fn release(&mut self, name: &str, wanted: &[Sysctl]) -> Result<()> {
         let goes = |former: &mut SavedValue| {
             former.path.rsplit('/').next() == Some(name)
@@ -153,8 +157,9 @@ impl SavedSysctls {
         self.save()
     }
 
-    /// Clears any `all` sysctl that would override these settings. Its value is first copied to every other interface
-    /// and to the default for new ones, so that their behaviour does not change.
+    /// Clears any `all` sysctl that would override these settings. Its value is first copied to
+    /// every other interface and to the default for new ones, so that their behaviour does not
+    /// change.
     pub fn clear_global_overrides(&mut self, settings: &[Sysctl]) -> Result<Vec<String>> {
         let mut changed = Vec::new();
         for setting in settings {
@@ -188,7 +193,8 @@ impl SavedSysctls {
 
     fn remember(&mut self, path: &str, was: u32, now: u32) -> Result<()> {
         if self.former.iter().any(|f| f.path == path && f.now == now) {
-            // Another process has reset the value. Skip saving, so that a full disk cannot prevent setting it again.
+            // Another process has reset the value. Skip saving, so that a full disk cannot prevent
+            // setting it again.
             return Ok(());
         }
         let before = self.former.clone();
@@ -208,10 +214,12 @@ impl SavedSysctls {
         self.save().inspect_err(|_| self.former = before)
     }
 
-    /// Restores the original values, except those that another process has changed since. Other instances may rely on
-    /// sysctls that were already set, so the last instance to stop restores them.
+    /// Restores the original values, except those that another process has changed since. Other
+    /// instances may rely on sysctls that were already set, so the last instance to stop restores
+    /// them.
     pub fn restore(&mut self) -> Result<()> {
-        // Two instances may stop at the same time. Restore the values even if the lock cannot be acquired.
+        // Two instances may stop at the same time. Restore the values even if the lock cannot be
+        // acquired.
         let _common = Lock::acquire_common();
         let mut left = Self::from_file(common_file("sysctls")?, &Warnings::default())?;
         if instance::other_instances_exist() {
@@ -226,7 +234,8 @@ impl SavedSysctls {
         self.write_original_values()
     }
 
-    /// Moves the saved values from `other` into this list, merging consecutive changes to the same sysctl.
+    /// Moves the saved values from `other` into this list, merging consecutive changes to the same
+    /// sysctl.
     fn take_from(&mut self, other: &mut Self) {
         for new in std::mem::take(&mut other.former) {
             match self.former.iter_mut().find(|known| known.path == new.path) {
@@ -243,8 +252,8 @@ impl SavedSysctls {
         let mut failure = Ok(());
         for former in std::mem::take(&mut self.former).into_iter().rev() {
             match read(&former.path) {
-                // Enabling forwarding globally overwrote the value on every interface, so it is no longer ours to
-                // restore.
+                // Enabling forwarding globally overwrote the value on every interface, so it is no
+                // longer ours to restore.
                 Ok(_) if !former.forwarded && forwards_on_all(&former.path) => {
                     tracing::info!(
                         "forwarding is now enabled on all interfaces, so {} is not restored",
@@ -296,8 +305,9 @@ fn rename_corrupt_file(file: &Path, error: &serde_json::Error, warnings: &Warnin
     Ok(())
 }
 
-/// Fails if IP forwarding is disabled on this interface for the address family of any VIP. The agent leaves enabling it
-/// to the operator, because it does not know where the host is allowed to forward traffic.
+/// Fails if IP forwarding is disabled on this interface for the address family of any VIP. The
+/// agent leaves enabling it to the operator, because it does not know where the host is allowed to
+/// forward traffic.
 pub fn require_forwarding(device: &str, vips: &[IpAddr]) -> Result<()> {
     for (is_v4, version, all) in [
         (true, "ipv4", "ipv4.ip_forward"),
@@ -314,12 +324,14 @@ pub fn require_forwarding(device: &str, vips: &[IpAddr]) -> Result<()> {
     Ok(())
 }
 
-/// Enables all IP forwarding. This is meant for temporary network namespaces, which no operator configures.
+/// Enables all IP forwarding. This is meant for temporary network namespaces, which no operator
+/// configures.
 pub fn forward_all() -> Result<()> {
     write("net/ipv4/ip_forward", 1).and(write("net/ipv6/conf/all/forwarding", 1))
 }
 
-/// Returns whether this path is a per-interface forwarding sysctl and forwarding is enabled globally.
+/// Returns whether this path is a per-interface forwarding sysctl and forwarding is enabled
+/// globally.
 fn forwards_on_all(path: &str) -> bool {
     let one = path
         .split_once("/conf/")
@@ -329,7 +341,8 @@ fn forwards_on_all(path: &str) -> bool {
     })
 }
 
-/// Returns the path of this sysctl for every interface, starting with the default for new interfaces.
+/// Returns the path of this sysctl for every interface, starting with the default for new
+/// interfaces.
 fn per_interface_paths(all: &str) -> Result<Vec<String>> {
     let Some((conf, name)) = all.split_once("/all/") else {
         return Ok(Vec::new());
@@ -347,8 +360,8 @@ fn per_interface_paths(all: &str) -> Result<Vec<String>> {
         .collect())
 }
 
-/// Sets sysctls that are removed with their interface and therefore need no restoring. Returns a description of each
-/// change.
+/// Sets sysctls that are removed with their interface and therefore need no restoring. Returns a
+/// description of each change.
 pub fn apply_without_saving(settings: &[Sysctl]) -> Result<Vec<String>> {
     let mut changed = Vec::new();
     for setting in settings {
@@ -428,8 +441,8 @@ pub(super) fn is_addr_gen_mode(path: &str) -> bool {
     path.ends_with("/addr_gen_mode")
 }
 
-/// Fails if bridges pass frames of a VIP's IP version to conntrack before the rules have looked up their slice. The rules
-/// recognise such frames by the cluster MAC, which relay mode does not use.
+/// Fails if bridges pass frames of a VIP's IP version to conntrack before the rules have looked up
+/// their slice. The rules recognise such frames by the cluster MAC, which relay mode does not use.
 pub fn require_no_bridge_netfilter(interface: &str, vips: &[std::net::IpAddr]) -> Result<()> {
     for vip in vips {
         let setting = format!(
@@ -449,7 +462,8 @@ pub fn require_no_bridge_netfilter(interface: &str, vips: &[std::net::IpAddr]) -
 
 /// Reads the current value from an open sysctl file.
 pub(super) fn read_value(file: &fs::File) -> io::Result<u32> {
-    // The file size does not indicate the length, but the kernel returns the whole number in one read.
+    // The file size does not indicate the length, but the kernel returns the whole number in one
+    // read.
     let mut bytes = [0; 32];
     let length = file.read_at(&mut bytes, 0)?;
     let text = String::from_utf8_lossy(&bytes[..length]);
@@ -460,7 +474,8 @@ pub(super) fn read_value(file: &fs::File) -> io::Result<u32> {
 
 pub(super) fn write(path: &str, value: u32) -> Result<()> {
     if let Some(device) = lro_device(path) {
-        // A NIC may refuse LRO for reasons of its own, such as having joined a bridge. That must not fail the cleanup.
+        // A NIC may refuse LRO for reasons of its own, such as having joined a bridge. That must
+        // not fail the cleanup.
         if let Err(error) = ethtool::set_lro(device, value != 0) {
             tracing::info!("cannot restore the LRO setting of {device}: {error}");
         }

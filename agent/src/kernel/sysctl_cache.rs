@@ -1,5 +1,5 @@
-//! Keeps sysctl files open for the check that runs every second, because opening one costs several times as much as
-//! reading it.
+//! Keeps sysctl files open for the check that runs every second, because opening one costs several
+//! times as much as reading it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -14,8 +14,8 @@ use super::sysctl::read_value;
 pub(super) struct SysctlCache(BTreeMap<String, File>);
 
 impl SysctlCache {
-    /// Returns whether all of these settings are known to be in effect. If not, closes the cached files, because those
-    /// of a removed or renamed interface can no longer be read.
+    /// Returns whether all of these settings are known to be in effect. If not, closes the cached
+    /// files, because those of a removed or renamed interface can no longer be read.
     pub(super) fn all_satisfied<'a>(
         &mut self,
         settings: impl IntoIterator<Item = &'a Sysctl>,

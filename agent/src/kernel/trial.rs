@@ -1,4 +1,5 @@
-//! Tests whether this kernel supports everything the agent needs, using a temporary network namespace.
+//! Tests whether this kernel supports everything the agent needs, using a temporary network
+//! namespace.
 
 use std::net::IpAddr;
 use std::thread;
@@ -24,8 +25,9 @@ pub enum Trial {
     Skipped(String),
 }
 
-/// Creates everything that `wanted` requires, as the agent does at startup, and then removes it. The machine's own
-/// network is not affected, although the kernel may load the same modules as it would for an agent.
+/// Creates everything that `wanted` requires, as the agent does at startup, and then removes it.
+/// The machine's own network is not affected, although the kernel may load the same modules as it
+/// would for an agent.
 pub fn run(wanted: DesiredState, hosts: Vec<IpAddr>) -> Trial {
     if container::sysctls_are_read_only() {
         return Trial::Skipped("/proc/sys/net is read-only".into());

@@ -1,9 +1,9 @@
 //! Loads and attaches the optional XDP program that runs ahead of the nftables rules.
 //!
-//! The program is only an optimisation, since it drops packets that the rules would drop anyway. It passes everything
-//! if it is not renewed, so a failure costs performance and raises a warning but never loses a packet. It stays
-//! attached when the agent exits, because detaching it resets some NICs. The next agent replaces it, and `onemac clean`
-//! removes it.
+//! The program is only an optimisation, since it drops packets that the rules would drop anyway. It
+//! passes everything if it is not renewed, so a failure costs performance and raises a warning but
+//! never loses a packet. It stays attached when the agent exits, because detaching it resets some
+//! NICs. The next agent replaces it, and `onemac clean` removes it.
 
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -32,8 +32,8 @@ pub struct XdpProgram {
     program: Option<Program>,
     /// The mode in which the program is currently attached, as shown by `onemac status`.
     attached_mode: Mutex<&'static str>,
-    /// Index of the interface that rejected the program. Attaching is not retried, because some drivers reset the NIC
-    /// on each attempt.
+    /// Index of the interface that rejected the program. Attaching is not retried, because some
+    /// drivers reset the NIC on each attempt.
     refused_by: AtomicU32,
     warnings: Warnings,
 }
@@ -48,8 +48,8 @@ pub struct XdpStatus {
 }
 
 impl XdpProgram {
-    /// Loads the program if the configuration enables it. The second return value is for the thread that updates the
-    /// rules.
+    /// Loads the program if the configuration enables it. The second return value is for the thread
+    /// that updates the rules.
     pub fn load(mode: Mode, warnings: Warnings) -> (Self, XdpFilter) {
         let warn = |error| warnings.raise(KernelFault::XdpNotLoaded { error });
         let load = || {
@@ -194,7 +194,8 @@ impl XdpFilter {
         self.attempt(|reject| reject.commit(wanted));
     }
 
-    /// Keeps the program active for two more lease periods, so that it does not expire between renewals.
+    /// Keeps the program active for two more lease periods, so that it does not expire between
+    /// renewals.
     pub fn renew(&mut self, lease: Duration) {
         self.attempt(|reject| reject.renew(lease * 2));
     }
@@ -204,8 +205,8 @@ impl XdpFilter {
         self.attempt(|reject| reject.renew(Duration::ZERO));
     }
 
-    /// Runs an update. After a failure the program receives no more updates, so it starts passing everything two lease
-    /// periods later.
+    /// Runs an update. After a failure the program receives no more updates, so it starts passing
+    /// everything two lease periods later.
     fn attempt(
         &mut self,
         act: impl FnOnce(&mut onemac_xdp::XdpFilter) -> Result<(), onemac_xdp::Error>,

@@ -148,7 +148,8 @@ async fn conversation() -> Vec<Vec<u8>> {
 
 #[test]
 fn damaged_chitchat_messages_do_not_panic() {
-    /// Number of messages to feed to one node before replacing it, since it remembers every host it hears about.
+    /// Number of messages to feed to one node before replacing it, since it remembers every host it
+    /// hears about.
     const MESSAGES: u64 = 500;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -167,7 +168,8 @@ fn damaged_chitchat_messages_do_not_panic() {
                     assert!(feed.send(message).await.is_ok(), "chitchat has ended");
                 }
             }
-            // Wait until the last messages have been read. This fails if the chitchat task has exited.
+            // Wait until the last messages have been read. This fails if the chitchat task has
+            // exited.
             while feed.capacity() < feed.max_capacity() {
                 assert!(!feed.is_closed(), "chitchat has ended");
                 tokio::task::yield_now().await;

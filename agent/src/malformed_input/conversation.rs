@@ -117,7 +117,8 @@ impl Host {
     }
 }
 
-/// Returns the messages that two hosts exchange until both are serving, and during a subsequent drain.
+/// Returns the messages that two hosts exchange until both are serving, and during a subsequent
+/// drain.
 pub fn conversation() -> Vec<Vec<u8>> {
     let (mut a, mut b) = (Host::new("a", 1), Host::new("b", 2));
     let mut all = Vec::new();

@@ -1,4 +1,5 @@
-//! Feeds randomly corrupted samples to the parsers that have no target in `fuzz`, and checks that none panics.
+//! Feeds randomly corrupted samples to the parsers that have no target in `fuzz`, and checks that
+//! none panics.
 //!
 //! Private parsers have similarly named tests in their own modules.
 
@@ -19,7 +20,8 @@ fn address(n: u8) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, n], 7946))
 }
 
-/// Feeds in correctly authenticated messages with garbage content, as an agent with corrupted memory might send.
+/// Feeds in correctly authenticated messages with garbage content, as an agent with corrupted
+/// memory might send.
 #[test]
 fn damaged_reports_do_not_panic() {
     /// Number of messages to feed to one agent before replacing it.

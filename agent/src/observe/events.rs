@@ -1,7 +1,8 @@
 //! Operator-facing events, each reported as a single line and deduplicated.
 //!
-//! All events go through [`Events::emit`], which writes the log line and stores the event for `onemac events`, the
-//! `on_event` command and the status page. Details that only belong in the full log go directly to `tracing`.
+//! All events go through [`Events::emit`], which writes the log line and stores the event for
+//! `onemac events`, the `on_event` command and the status page. Details that only belong in the
+//! full log go directly to `tracing`.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -17,15 +18,17 @@ use tokio::sync::watch;
 use crate::util::clock;
 use crate::util::files;
 
-/// Log target for lines that carry an event's structured fields. These are meant only for the journal, so text logs
-/// disable this target.
+/// Log target for lines that carry an event's structured fields. These are meant only for the
+/// journal, so text logs disable this target.
 pub const JOURNAL: &str = "journal";
 
 /// Number of events to retain. This covers several weeks in a quiet cluster.
 const MAX_EVENTS: usize = 500;
-/// Maximum length of an event's text, in bytes. This keeps an event within one page, so it fits in any pipe buffer.
+/// Maximum length of an event's text, in bytes. This keeps an event within one page, so it fits in
+/// any pipe buffer.
 const MAX_TEXT_LEN: usize = 1000;
-/// Identical events within this window are deduplicated, unless the same host or service had another event in between.
+/// Identical events within this window are deduplicated, unless the same host or service had
+/// another event in between.
 const DEDUP_WINDOW: Duration = Duration::from_secs(60);
 
 /// Type of an event. The names are a contract (docs/reference/events.md).
@@ -87,11 +90,13 @@ pub enum Kind {
     #[serde(rename = "holds_back")]
     #[value(name = "holds_back")]
     NotServing,
-    /// The kernel of this host has stopped accepting because the lease expired; the host joins anew.
+    /// The kernel of this host has stopped accepting because the lease expired; the host joins
+    /// anew.
     #[serde(rename = "lease_lapsed")]
     #[value(name = "lease_lapsed")]
     LeaseExpired,
-    /// The agent did not run for at least half a lease, for example because its virtual machine was paused.
+    /// The agent did not run for at least half a lease, for example because its virtual machine was
+    /// paused.
     Stalled,
     /// This host has stopped serving and is rejoining the cluster.
     #[serde(rename = "rejoins")]
@@ -146,7 +151,8 @@ pub struct Event {
     pub host: String,
     /// Service that the event concerns, if any.
     pub service: Option<String>,
-    /// Addresses of the affected real servers. The port is included if it differs from the service's.
+    /// Addresses of the affected real servers. The port is included if it differs from the
+    /// service's.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub servers: Vec<String>,
     pub text: String,
@@ -240,7 +246,8 @@ impl Events {
         Self::with_history(cluster, reporter, VecDeque::new())
     }
 
-    /// Creates the event list, including any events handed over by the agent that this process replaced.
+    /// Creates the event list, including any events handed over by the agent that this process
+    /// replaced.
     pub fn open(run_dir: &Path, cluster: &str, reporter: &str) -> Self {
         let file = path(run_dir);
         let handed_over = files::read(&file);
@@ -249,8 +256,8 @@ impl Events {
     }
 
     fn with_history(cluster: &str, reporter: &str, events: VecDeque<Event>) -> Self {
-        // Start IDs at the current time in milliseconds. No previous agent can have produced enough events for its IDs
-        // to exceed that.
+        // Start IDs at the current time in milliseconds. No previous agent can have produced enough
+        // events for its IDs to exceed that.
         let last = events
             .back()
             .map_or(0, |event| event.id)
@@ -270,8 +277,8 @@ impl Events {
         }))
     }
 
-    /// Saves the events for the process that will replace this one, or deletes the saved events if `whether` is
-    /// `false`.
+    /// Saves the events for the process that will replace this one, or deletes the saved events if
+    /// `whether` is `false`.
     pub fn hand_over(&self, run_dir: &Path, whether: bool) {
         let file = path(run_dir);
         // Ignore errors. Without the file, the new agent only misses the earlier events.
@@ -491,7 +498,8 @@ mod tests {
         assert!(Events::open(dir, "c", "a").after(0).is_empty());
     }
 
-    /// Consumers of the JSON match on these strings, so the documentation must list exactly the same ones.
+    /// Consumers of the JSON match on these strings, so the documentation must list exactly the
+    /// same ones.
     #[test]
     fn documentation_lists_every_kind() {
         let page = include_str!("../../../docs/reference/events.md");

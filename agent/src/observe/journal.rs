@@ -1,6 +1,6 @@
-//! Logs to the systemd journal using its native protocol. Each log line is sent as a datagram of fields, and events
-//! have extra fields that `journalctl` can filter on (docs/reference/events.md). Without the journal, the log is plain
-//! text.
+//! Logs to the systemd journal using its native protocol. Each log line is sent as a datagram of
+//! fields, and events have extra fields that `journalctl` can filter on (docs/reference/events.md).
+//! Without the journal, the log is plain text.
 
 use std::fmt::{Debug, Write as _};
 use std::io::{self, Write};
@@ -16,17 +16,19 @@ use crate::observe::log::Log;
 
 /// Path of the journal's socket.
 const SOCKET: &str = "/run/systemd/journal/socket";
-/// Maximum message length in bytes. It matches the journal's own limit for lines written to standard error.
+/// Maximum message length in bytes. It matches the journal's own limit for lines written to
+/// standard error.
 const TEXT: usize = 48 * 1024;
 
-/// Returns whether standard error is connected to the journal. It is compared with the socket that systemd names in
-/// `JOURNAL_STREAM`, because a shell may have redirected the descriptor.
+/// Returns whether standard error is connected to the journal. It is compared with the socket that
+/// systemd names in `JOURNAL_STREAM`, because a shell may have redirected the descriptor.
 pub fn is_stderr_connected() -> bool {
     let own = fstat(io::stderr()).map(|own| format!("{}:{}", own.st_dev, own.st_ino));
     std::env::var("JOURNAL_STREAM").is_ok_and(|named| own == Ok(named))
 }
 
-/// A log destination that writes to the journal. The socket may block, so only the log thread writes to it.
+/// A log destination that writes to the journal. The socket may block, so only the log thread
+/// writes to it.
 pub struct Journal {
     socket: UnixDatagram,
     path: PathBuf,
@@ -102,8 +104,8 @@ impl Entry {
     fn record(&mut self, field: &Field, value: &str) {
         match field.name() {
             "message" => {
-                // Escape control characters, which untrusted text may contain. Otherwise `journalctl` would hide the
-                // whole message.
+                // Escape control characters, which untrusted text may contain. Otherwise
+                // `journalctl` would hide the whole message.
                 let shown = |letter: char| letter == '\n' || letter == '\t' || !letter.is_control();
                 for letter in value.chars() {
                     match shown(letter) {
@@ -174,7 +176,8 @@ mod tests {
 
     #[test]
     fn journal_receives_each_event_once_with_fields() {
-        // With only one subscriber, tracing disables a call site for all threads if another test reaches it first.
+        // With only one subscriber, tracing disables a call site for all threads if another test
+        // reaches it first.
         let _second = tracing::Dispatch::new(tracing_subscriber::registry());
         let path = tempfile::tempdir().unwrap();
         let path = path.path().join("file");

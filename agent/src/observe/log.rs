@@ -1,8 +1,8 @@
 //! Non-blocking logging to standard error or the journal.
 //!
-//! The destination (a pipe, the journal, or a file on a full disk) may stall, and the event loop must not stall with
-//! it. Lines are therefore passed to a dedicated thread through a bounded queue. If the queue is full, lines are
-//! dropped and counted, and the event loop raises a warning.
+//! The destination (a pipe, the journal, or a file on a full disk) may stall, and the event loop
+//! must not stall with it. Lines are therefore passed to a dedicated thread through a bounded
+//! queue. If the queue is full, lines are dropped and counted, and the event loop raises a warning.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -17,7 +17,8 @@ use parking_lot::{Condvar, Mutex};
 use crate::observe::conditions::LocalFault;
 use crate::observe::warnings::Warnings;
 
-/// Maximum number of queued lines. This is several minutes of output from a busy agent, or a few hundred KiB.
+/// Maximum number of queued lines. This is several minutes of output from a busy agent, or a few
+/// hundred KiB.
 const QUEUE: usize = 2048;
 
 /// How long the warning about dropped lines lasts after the last loss.
@@ -57,7 +58,8 @@ pub struct Losses {
 impl Log {
     /// Creates a log that writes to standard error from a dedicated thread.
     ///
-    /// It does not write through [`io::stderr`], whose lock would be held for as long as a write is blocked.
+    /// It does not write through [`io::stderr`], whose lock would be held for as long as a write is
+    /// blocked.
     pub fn to_stderr() -> io::Result<Self> {
         Self::to_writer(File::from(io::stderr().as_fd().try_clone_to_owned()?))
     }
@@ -75,7 +77,8 @@ impl Log {
         Ok(log)
     }
 
-    /// Queues a line, or counts it as dropped if the queue is full. Never blocks on the destination.
+    /// Queues a line, or counts it as dropped if the queue is full. Never blocks on the
+    /// destination.
     pub fn push_line(&self, line: &[u8]) {
         let mut queue = self.0.queue.lock();
         if queue.full {
@@ -95,8 +98,8 @@ impl Log {
         }
     }
 
-    /// Raises a warning while lines are being dropped and for some time afterwards. Returns the value to pass as
-    /// `before` in the next call.
+    /// Raises a warning while lines are being dropped and for some time afterwards. Returns the
+    /// value to pass as `before` in the next call.
     pub fn warn_of_losses(&self, before: Losses, warnings: &Warnings) -> Losses {
         let losses = self.losses();
         if losses.ongoing {
@@ -131,7 +134,8 @@ impl Log {
             let Some(line) = queue.lines.pop_front() else {
                 continue;
             };
-            // Resume only once the queue is half empty. Resuming at the first free slot would cause many small gaps.
+            // Resume only once the queue is half empty. Resuming at the first free slot would cause
+            // many small gaps.
             queue.full &= queue.lines.len() > QUEUE / 2;
             queue.writing = true;
             drop(queue);

@@ -1,6 +1,7 @@
 //! Renders a status as metrics in the Prometheus text format.
 //!
-//! To add a metric, add a row to both [`METRICS`] and docs/reference/metrics.md. A test checks that they match.
+//! To add a metric, add a row to both [`METRICS`] and docs/reference/metrics.md. A test checks that
+//! they match.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -285,9 +286,9 @@ pub fn text(status: Arc<Status>) -> Result<String, fmt::Error> {
         .collect())
 }
 
-/// Converts a line from OpenMetrics, which the library writes, to the older and more widely supported text format.
-/// OpenMetrics omits the `_total` suffix from a counter's metadata, whereas the older format uses the same name
-/// everywhere.
+/// Converts a line from OpenMetrics, which the library writes, to the older and more widely
+/// supported text format. OpenMetrics omits the `_total` suffix from a counter's metadata, whereas
+/// the older format uses the same name everywhere.
 fn add_total_suffix(line: &str) -> String {
     let mut words = line.splitn(4, ' ');
     if let (Some("#"), Some(what), Some(name), Some(rest)) =

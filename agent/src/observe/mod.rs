@@ -1,4 +1,5 @@
-//! Observability for operators: the status, conditions and their messages, events, logs and metrics.
+//! Observability for operators: the status, conditions and their messages, events, logs and
+//! metrics.
 
 pub mod conditions;
 pub mod events;

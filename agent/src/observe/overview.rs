@@ -1,4 +1,5 @@
-//! Puts the status into the operator's terms. `onemac status`, `onemac top`, the web page and the log all use these.
+//! Puts the status into the operator's terms. `onemac status`, `onemac top`, the web page and the
+//! log all use these.
 
 mod verdict;
 
@@ -12,7 +13,8 @@ use crate::observe::conditions::codes::{Code, network};
 use crate::observe::status::{CheckState, Exclusion, Host, Service, ServiceMode, State, Status};
 use crate::util::names::{format_age, join_with_and, pluralize};
 
-/// What a host is doing for a service. When a host has several roles, the first in this order describes it best.
+/// What a host is doing for a service. When a host has several roles, the first in this order
+/// describes it best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     Active,
@@ -73,7 +75,8 @@ pub struct Standing {
 }
 
 impl Standing {
-    /// Returns the state of a service on a host, or `None` if the configuration does not let the host serve it.
+    /// Returns the state of a service on a host, or `None` if the configuration does not let the
+    /// host serve it.
     pub fn of(status: &Status, service: &Service, host: &Host) -> Option<Self> {
         let state = host.services.get(&service.name);
         let excluded = state.and_then(|state| state.excluded);
@@ -130,7 +133,8 @@ impl Standing {
         })
     }
 
-    /// Describes the role, share, traffic and health in one phrase. `rate` comes from [`packet_rate`].
+    /// Describes the role, share, traffic and health in one phrase. `rate` comes from
+    /// [`packet_rate`].
     pub fn describe(&self, rate: &str) -> String {
         let share = if self.percent > 0 {
             format!(", {} % ({rate} packets/s)", self.percent)
@@ -179,8 +183,8 @@ fn presence(status: &Status, host: &Host) -> Option<Role> {
     }
 }
 
-/// Returns whether the local host is outside the cluster and knows of no host that serves. It then cannot tell whether a
-/// silent host has failed.
+/// Returns whether the local host is outside the cluster and knows of no host that serves. It then
+/// cannot tell whether a silent host has failed.
 fn sees_no_active_host(status: &Status) -> bool {
     status.state == State::Joining
         && status
@@ -222,8 +226,8 @@ pub fn active_hosts<'a>(status: &'a Status, service: &Service) -> Vec<&'a str> {
         .collect()
 }
 
-/// Returns whether a service is a `default` that merely takes what the other services leave. It is not if the operator
-/// checks it, has hooks for it, or routes traffic through it.
+/// Returns whether a service is a `default` that merely takes what the other services leave. It is
+/// not if the operator checks it, has hooks for it, or routes traffic through it.
 pub fn is_incidental(config: &ClusterConfig, service: &str) -> bool {
     let is_watched = |it: &onemac_config::Service| {
         !it.check.is_empty() || !it.required_interfaces().is_empty() || !it.role_hooks.is_empty()
@@ -246,7 +250,8 @@ pub fn percent(slices: u32, total: u32) -> u32 {
     }
 }
 
-/// Formats the packets per second that a host accepts for these services together. Several hosts give their average.
+/// Formats the packets per second that a host accepts for these services together. Several hosts
+/// give their average.
 pub fn packet_rate(hosts: &[&Host], services: &[&Service]) -> String {
     let of_host = |host: &&Host| {
         let rates = host.packets_per_second.as_ref()?;
@@ -266,7 +271,8 @@ pub fn packet_rate(hosts: &[&Host], services: &[&Service]) -> String {
     }
 }
 
-/// Returns "the clients of web". If `default` is the only one of `service_count` services, it needs no name.
+/// Returns "the clients of web". If `default` is the only one of `service_count` services, it needs
+/// no name.
 pub fn clients_of(services: &[&str], service_count: usize) -> String {
     match (services, service_count) {
         ([DEFAULT_SERVICE], 1) => "the clients".into(),
@@ -286,8 +292,8 @@ pub fn group_by<K: PartialEq, V>(pairs: impl IntoIterator<Item = (K, V)>) -> Vec
     groups
 }
 
-/// Describes what the local host is doing. The text starts with `serving ` exactly if that is the host's state, because
-/// scripts control BGP announcements with it.
+/// Describes what the local host is doing. The text starts with `serving ` exactly if that is the
+/// host's state, because scripts control BGP announcements with it.
 pub fn local_activity(status: &Status) -> String {
     let me = status.hosts.iter().find(|host| host.name == status.host);
     let Some(me) = me.filter(|_| status.state == State::Serving) else {

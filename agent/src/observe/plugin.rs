@@ -1,6 +1,7 @@
 //! The verdict in the convention of monitoring plugins, which Nagios, Icinga and others read.
 //!
-//! Every user may see it, so it names warnings only by their codes, and never quotes a health check.
+//! Every user may see it, so it names warnings only by their codes, and never quotes a health
+//! check.
 
 use std::collections::BTreeSet;
 use std::fmt;

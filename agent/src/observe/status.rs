@@ -1,4 +1,5 @@
-//! The status of a host and its cluster, as data. Every display and the metrics are derived from it.
+//! The status of a host and its cluster, as data. Every display and the metrics are derived from
+//! it.
 //!
 //! It is published as JSON. Keys may be added but never renamed, because third-party tools depend
 //! on them (see docs/reference/status.md).
@@ -36,7 +37,8 @@ impl Status {
         self.vips.iter().map(describe).collect()
     }
 
-    /// Returns the cluster MAC as text, or the link mode if that address is not used on the network.
+    /// Returns the cluster MAC as text, or the link mode if that address is not used on the
+    /// network.
     pub fn describe_link(&self) -> String {
         if self.receivers.is_some() {
             "link relay".into()
@@ -52,7 +54,8 @@ impl Status {
             .any(|host| host.name != self.host && host.heard_ms.is_some())
     }
 
-    /// Returns a host's share of the clients from 0 to 1, averaged over the services that are meant to have clients.
+    /// Returns a host's share of the clients from 0 to 1, averaged over the services that are meant
+    /// to have clients.
     pub fn share(&self, host: &Host) -> f64 {
         let services = crate::observe::overview::main_services(self);
         let slices: Vec<u32> = services
@@ -96,7 +99,8 @@ pub struct Status {
     pub notes: Vec<Warning>,
     /// Host-wide conntrack usage, or `None` if the kernel has no conntrack support.
     pub conntrack: Option<Conntrack>,
-    /// XDP mode in which the service interface drops other hosts' packets: `off`, `native` or `generic`.
+    /// XDP mode in which the service interface drops other hosts' packets: `off`, `native` or
+    /// `generic`.
     #[serde(default)]
     pub xdp: String,
     /// Number of packets dropped by the XDP program, or `None` if none is attached.
@@ -123,7 +127,8 @@ pub struct Status {
     /// With `link: relay`, the host that receives each VIP's traffic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub receivers: Option<BTreeMap<IpAddr, String>>,
-    /// IDs of the secrets that this host accepts. It uses the first one with every host that accepts it.
+    /// IDs of the secrets that this host accepts. It uses the first one with every host that
+    /// accepts it.
     #[serde(default)]
     pub secrets: Vec<String>,
     /// Information about the agent process.
@@ -183,8 +188,8 @@ pub struct Counters {
     pub events_delivered: u64,
     pub events_undelivered: u64,
     pub log_lines_lost: u64,
-    /// Packet counts by service. The agent leaves this empty, and the client that reads the status fills it in using
-    /// [`crate::observe::traffic::Counters`].
+    /// Packet counts by service. The agent leaves this empty, and the client that reads the status
+    /// fills it in using [`crate::observe::traffic::Counters`].
     pub packets: Option<BTreeMap<String, Packets>>,
 }
 
@@ -192,7 +197,8 @@ pub struct Counters {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Packets {
     pub accepted: u64,
-    /// Packets dropped because the client belongs to another host, or because there is no valid lease.
+    /// Packets dropped because the client belongs to another host, or because there is no valid
+    /// lease.
     pub rejected: u64,
     /// Packets relayed to the new owner of their slice.
     pub relayed: u64,
@@ -267,24 +273,28 @@ pub struct Host {
     pub weight: u8,
     /// Time since the last message from the host, or `None` if none has arrived.
     pub heard_ms: Option<u64>,
-    /// Time since the last frame from the host on the service network, or `None` if none has arrived.
+    /// Time since the last frame from the host on the service network, or `None` if none has
+    /// arrived.
     #[serde(rename = "wire_ms")]
     pub last_frame_ms: Option<u64>,
     /// Time since the last delivery probe from the host, or `None` if none has arrived.
     pub seen_ms: PerVersion<Option<u64>>,
-    /// Whether the host receives no client traffic while other hosts do, which makes it release its slices.
+    /// Whether the host receives no client traffic while other hosts do, which makes it release its
+    /// slices.
     #[serde(rename = "blind")]
     pub no_delivery: bool,
-    /// With `link: relay`, whether the packets that the host relays to the local host arrive: `passed`, or the reason why
-    /// they do not. `None` until that is known.
+    /// With `link: relay`, whether the packets that the host relays to the local host arrive:
+    /// `passed`, or the reason why they do not. `None` until that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub relay_test: Option<String>,
-    /// With `link: relay`, whether the host is drained but routers may still be sending VIP traffic to it.
+    /// With `link: relay`, whether the host is drained but routers may still be sending VIP traffic
+    /// to it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub still_relaying: bool,
     /// Number of slices that the host reports as accepted, by service.
     pub slices: BTreeMap<String, u32>,
-    /// The measured traffic. `None` if the host is not running, has just started or runs an older release.
+    /// The measured traffic. `None` if the host is not running, has just started or runs an older
+    /// release.
     pub packets_per_second: Option<PacketRates>,
     /// Number of slices that have been handed over but may still have connections on the host.
     pub moving: u32,
@@ -296,18 +306,19 @@ pub struct Host {
     pub drained: Vec<String>,
     /// For each service, whether the host may serve it and, if not, why.
     pub services: BTreeMap<String, ServiceEligibility>,
-    /// ID of the secret that the host last used with the local host. `None` for the local host itself, or if no message
-    /// has arrived directly.
+    /// ID of the secret that the host last used with the local host. `None` for the local host
+    /// itself, or if no message has arrived directly.
     pub secret: Option<String>,
-    /// IDs of the secrets that the host accepts, preferred one first. Empty if the host has not reported them.
+    /// IDs of the secrets that the host accepts, preferred one first. Empty if the host has not
+    /// reported them.
     pub secrets: Vec<String>,
 }
 
 /// Packets per second that a host has recently accepted, by service.
 pub type PacketRates = BTreeMap<String, f64>;
 
-/// Age of the latest report that one host is receiving another's delivery probes. A field is `None` if the probes are
-/// not being received.
+/// Age of the latest report that one host is receiving another's delivery probes. A field is `None`
+/// if the probes are not being received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeAges {
     pub v4_ms: Option<u64>,
@@ -329,8 +340,8 @@ pub struct ServiceEligibility {
     /// The result of the health checks. `None` if the response came from an older agent.
     #[serde(default)]
     pub check: Option<CheckState>,
-    /// Number of the service's slices that have been handed over but may still have connections on the host. `None` if
-    /// the response came from an older agent.
+    /// Number of the service's slices that have been handed over but may still have connections on
+    /// the host. `None` if the response came from an older agent.
     pub moving: Option<u32>,
 }
 
@@ -350,7 +361,8 @@ pub struct Service {
     /// The addresses on other interfaces that the active host has.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<ServiceAddress>,
-    /// Whether this is a `default` service that only takes what the other services leave, such as ping.
+    /// Whether this is a `default` service that only takes what the other services leave, such as
+    /// ping.
     pub incidental: bool,
     /// With `mode: single`, this host's role: `active`, `standby`, `fault` or `stopped`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -370,7 +382,8 @@ pub struct Service {
     /// Most recent health check error, if the service is unhealthy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
-    /// Remaining hold-down time of a flapping service, in seconds. Until then it is treated as unhealthy.
+    /// Remaining hold-down time of a flapping service, in seconds. Until then it is treated as
+    /// unhealthy.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "held_out_s")]
     pub held_down_s: Option<u64>,
@@ -385,7 +398,8 @@ pub struct Service {
     /// Runtime changes that override the configuration, described in one sentence per real server.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub deviations: Vec<String>,
-    /// Where new clients are sent while too few real servers are healthy, or `None` if enough are healthy.
+    /// Where new clients are sent while too few real servers are healthy, or `None` if enough are
+    /// healthy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_resort: Option<String>,
     /// In director mode, the traffic to and from the real servers, including removed ones.
@@ -425,7 +439,8 @@ pub fn example() -> Status {
 mod tests {
     use serde_json::{Value, json};
 
-    /// Returns whether `found` has all the keys of `wanted`, with values of the same types. Null matches any value.
+    /// Returns whether `found` has all the keys of `wanted`, with values of the same types. Null
+    /// matches any value.
     fn has(found: &Value, wanted: &Value) -> bool {
         match (found, wanted) {
             (_, Value::Null) => true,
@@ -439,7 +454,8 @@ mod tests {
         }
     }
 
-    /// Third-party tools read these keys. New keys may be added, but none may be renamed or removed.
+    /// Third-party tools read these keys. New keys may be added, but none may be renamed or
+    /// removed.
     #[test]
     fn status_json_keeps_documented_keys() {
         let host = json!({

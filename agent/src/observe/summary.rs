@@ -1,5 +1,6 @@
-//! Summarises the status warnings for display. Urgent warnings come first, those with the same advice are listed
-//! together, and those with the same cause are merged into one sentence. The JSON status lists each warning separately.
+//! Summarises the status warnings for display. Urgent warnings come first, those with the same
+//! advice are listed together, and those with the same cause are merged into one sentence. The JSON
+//! status lists each warning separately.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,8 +9,8 @@ use crate::observe::conditions::{Unhealthy, subject_state};
 use crate::observe::status::{Status, Subject, Warning};
 use crate::util::names::{join_abbreviated, natural_sort_key};
 
-/// Maximum length of a health check's error, in characters. A check command can print anything, but an ordinary error must fit,
-/// because it often ends with the fix.
+/// Maximum length of a health check's error, in characters. A check command can print anything, but
+/// an ordinary error must fit, because it often ends with the fix.
 const ERROR_CHARS: usize = 300;
 /// Maximum number of sentences shown for one piece of advice.
 const SENTENCES: usize = 3;
@@ -78,8 +79,8 @@ pub fn group_warnings(status: &Status) -> Vec<WarningGroup> {
     groups.into_iter().map(to_group).collect()
 }
 
-/// Whether a service is unhealthy on this host while the local firewall blocks it. The firewall's warning then has the better
-/// advice.
+/// Whether a service is unhealthy on this host while the local firewall blocks it. The firewall's
+/// warning then has the better advice.
 fn is_caused_by_firewall(warning: &Warning, status: &Status) -> bool {
     let Some(Subject {
         service: Some(service),
@@ -99,7 +100,8 @@ fn is_caused_by_firewall(warning: &Warning, status: &Status) -> bool {
 /// A group of faults that share a cause.
 #[derive(Default)]
 struct Group<'a> {
-    /// Where each service is affected, keyed by service name. The empty name is used for faults of a whole host.
+    /// Where each service is affected, keyed by service name. The empty name is used for faults of
+    /// a whole host.
     services: BTreeMap<&'a str, BTreeSet<&'a str>>,
     /// The original error messages.
     errors: BTreeSet<&'a str>,
@@ -218,8 +220,8 @@ impl Sentence<'_> {
     }
 }
 
-/// Returns the cause without the details that vary between services, namely the checked address and the number of other
-/// failures.
+/// Returns the cause without the details that vary between services, namely the checked address and
+/// the number of other failures.
 fn cause(about: &Subject) -> Cause {
     let short = |why: &String| {
         let why = &Unhealthy::decode(why).to_string();

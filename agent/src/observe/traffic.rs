@@ -1,5 +1,5 @@
-//! Packet rates of the service interface for `onemac top` and similar views, calculated from counters that the kernel
-//! maintains anyway.
+//! Packet rates of the service interface for `onemac top` and similar views, calculated from
+//! counters that the kernel maintains anyway.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
@@ -21,8 +21,8 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// Reads the counters for each service. Returns `None` if the rules are missing or the process lacks permission to
-    /// read them.
+    /// Reads the counters for each service. Returns `None` if the rules are missing or the process
+    /// lacks permission to read them.
     pub fn read(&mut self) -> Option<BTreeMap<String, Packets>> {
         let counted = crate::config::instance::open_netfilter()
             .and_then(|mut rules| rules.packet_counts())
@@ -30,9 +30,9 @@ impl Counters {
         (!counted.is_empty()).then(|| self.derive_rejected(counted))
     }
 
-    /// Derives the number of rejected packets by subtracting the other counters from the total. The counters are not
-    /// read atomically, so the result may be slightly low. It is kept from decreasing, because a metrics collector
-    /// would treat that as a counter reset.
+    /// Derives the number of rejected packets by subtracting the other counters from the total. The
+    /// counters are not read atomically, so the result may be slightly low. It is kept from
+    /// decreasing, because a metrics collector would treat that as a counter reset.
     fn derive_rejected(
         &mut self,
         counted: BTreeMap<String, PacketCounts>,
@@ -70,11 +70,12 @@ impl Counters {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rates {
     pub received: f64,
-    /// Rate of accepted packets, including non-client packets for the VIPs. `None` without permission to read the
-    /// rules.
+    /// Rate of accepted packets, including non-client packets for the VIPs. `None` without
+    /// permission to read the rules.
     pub accepted: Option<f64>,
     pub sent: f64,
-    /// Rate of packets for other hosts' slices that the XDP program dropped. `None` if XDP is not in use.
+    /// Rate of packets for other hosts' slices that the XDP program dropped. `None` if XDP is not
+    /// in use.
     pub dropped: Option<f64>,
 }
 
@@ -109,8 +110,8 @@ struct Reading {
 }
 
 impl Traffic {
-    /// Returns the packet rates of the agent's host, which must be this machine. Returns `None` until there have been
-    /// two readings.
+    /// Returns the packet rates of the agent's host, which must be this machine. Returns `None`
+    /// until there have been two readings.
     pub fn read(&mut self, status: &Status) -> Option<Rates> {
         let device = &status.interface;
         let before = self.last.as_ref().filter(|last| last.device == *device);

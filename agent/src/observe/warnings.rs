@@ -1,7 +1,8 @@
 //! Tracks this machine's active warnings for the log and `onemac status`.
 //!
-//! A subsystem that detects a fault raises a [`Condition`], and clears its [`Slot`] when the fault is resolved. A line
-//! is logged when a warning is raised, changes or is cleared, and the status lists the active warnings.
+//! A subsystem that detects a fault raises a [`Condition`], and clears its [`Slot`] when the fault
+//! is resolved. A line is logged when a warning is raised, changes or is cleared, and the status
+//! lists the active warnings.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +39,8 @@ impl Warnings {
         &self.events
     }
 
-    /// Raises a warning. It stays active until its slot is cleared or another condition replaces it.
+    /// Raises a warning. It stays active until its slot is cleared or another condition replaces
+    /// it.
     pub fn raise(&self, condition: impl Into<Condition>) {
         let condition = condition.into();
         let before = self
@@ -134,7 +136,8 @@ impl Warnings {
     }
 }
 
-/// A failure of the `on_event` command is only logged, because an event would send that command its own failure.
+/// A failure of the `on_event` command is only logged, because an event would send that command its
+/// own failure.
 fn emits_events(condition: &Condition) -> bool {
     !matches!(
         condition,

@@ -13,8 +13,8 @@ use crate::observe::warnings::Warnings;
 
 /// Timeout after which the command is killed.
 const LIMIT: Duration = Duration::from_secs(10);
-/// Maximum backlog of events for a slow command. Beyond that the oldest are skipped, since a notification that arrives
-/// hours late is useless.
+/// Maximum backlog of events for a slow command. Beyond that the oldest are skipped, since a
+/// notification that arrives hours late is useless.
 const MAX_BACKLOG: usize = 50;
 /// Delay before reconnecting to the agent.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);

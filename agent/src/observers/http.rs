@@ -1,8 +1,8 @@
 //! Serves the metrics and the read-only status page over HTTP.
 //!
-//! Any client can read what an operator sees, but cannot change anything. Clients may be slow, hostile or stuck, so
-//! each connection is limited to one request, a few seconds and small buffers. If there are too many connections, the
-//! oldest is closed.
+//! Any client can read what an operator sees, but cannot change anything. Clients may be slow,
+//! hostile or stuck, so each connection is limited to one request, a few seconds and small buffers.
+//! If there are too many connections, the oldest is closed.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -30,14 +30,16 @@ use crate::observe::metrics;
 const LIMIT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent connections.
 const CONNECTIONS: usize = 64;
-/// Maximum size of a request including its headers, in bytes. This is the smallest value that hyper allows.
+/// Maximum size of a request including its headers, in bytes. This is the smallest value that hyper
+/// allows.
 const REQUEST: usize = 8192;
 /// Delay before retrying a listen address that is in use or not yet configured on this host.
 const RETRY: Duration = Duration::from_secs(5);
 /// Delay after a listener error that is not specific to one connection.
 const ERROR_DELAY: Duration = Duration::from_millis(100);
 
-/// Runs the HTTP server forever. Calls `report` with the result whenever it starts listening or fails to.
+/// Runs the HTTP server forever. Calls `report` with the result whenever it starts listening or
+/// fails to.
 pub async fn serve(
     listen: SocketAddr,
     vips: &[IpAddr],

@@ -1,7 +1,9 @@
-//! Read-only observers of the agent: the `on_event` command, and HTTP clients of the metrics and status page.
+//! Read-only observers of the agent: the `on_event` command, and HTTP clients of the metrics and
+//! status page.
 //!
-//! They are served by a normal-priority thread that queries the agent through its control socket, like any other
-//! client. The thread shares no lock with the event loop, so an observer can never delay a lease renewal.
+//! They are served by a normal-priority thread that queries the agent through its control socket,
+//! like any other client. The thread shares no lock with the event loop, so an observer can never
+//! delay a lease renewal.
 
 mod hook;
 mod http;
@@ -49,7 +51,8 @@ enum ObserverMessage {
 }
 
 impl Observers {
-    /// Starts serving with this configuration. The command receives the events with an ID greater than `after`.
+    /// Starts serving with this configuration. The command receives the events with an ID greater
+    /// than `after`.
     pub fn start(&mut self, config: &ClusterConfig, run_dir: PathBuf, after: u64) {
         let of = |d: &ClusterConfig| (d.on_event.clone(), d.metrics, d.vips.clone());
         if self

@@ -1,8 +1,8 @@
-//! The HTML status page, which shows the cluster from this host's point of view. It is rendered entirely on the server,
-//! so it works without JavaScript. The script only refreshes it.
+//! The HTML status page, which shows the cluster from this host's point of view. It is rendered
+//! entirely on the server, so it works without JavaScript. The script only refreshes it.
 //!
-//! Any text on the page may be untrusted, such as names or responses from broken servers, so all of it is escaped with
-//! [`Text`].
+//! Any text on the page may be untrusted, such as names or responses from broken servers, so all of
+//! it is escaped with [`Text`].
 
 use std::fmt::{self, Display, Formatter, Write};
 

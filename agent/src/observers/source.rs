@@ -1,5 +1,5 @@
-//! Caches the agent's latest responses for observers, so that the agent is queried only a few times a second regardless
-//! of the number of clients.
+//! Caches the agent's latest responses for observers, so that the agent is queried only a few times
+//! a second regardless of the number of clients.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -87,8 +87,8 @@ async fn finish<T: Send + Sync + 'static>(
         .map_err(|error| error.to_string())?
 }
 
-/// Returns the cached response, or queries the agent if it is stale. `complete` fills in values that the agent does not
-/// provide.
+/// Returns the cached response, or queries the agent if it is stale. `complete` fills in values
+/// that the agent does not provide.
 async fn cached_query<T: DeserializeOwned>(
     run_dir: &std::path::Path,
     copy: &Copy<T>,

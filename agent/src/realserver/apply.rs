@@ -15,8 +15,9 @@ use crate::util::files::Origin;
 
 const FILE: &str = "steps.json";
 
-/// Returns the directory that records the applied steps. It is separate from an agent's files in the same run
-/// directory, and is specific to the network namespace because several real servers may share one file system.
+/// Returns the directory that records the applied steps. It is separate from an agent's files in
+/// the same run directory, and is specific to the network namespace because several real servers
+/// may share one file system.
 fn directory(run_dir: &Path) -> PathBuf {
     let number: String = Origin::current()
         .namespace
@@ -31,8 +32,9 @@ pub async fn own_addresses() -> Result<Vec<(IpAddr, String)>> {
     Links::open()?.all_addresses().await
 }
 
-/// Applies the plan to this machine and returns the changes. Steps from an earlier plan for the service that are not in
-/// this one are reverted. If the first plan for a service fails, it is rolled back completely.
+/// Applies the plan to this machine and returns the changes. Steps from an earlier plan for the
+/// service that are not in this one are reverted. If the first plan for a service fails, it is
+/// rolled back completely.
 pub async fn apply(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<String>> {
     let _turn = acquire_lock(run_dir)?;
     let is_new = |record: Record| !record.value.contains_key(service);
@@ -86,7 +88,8 @@ async fn ensure_no_vip_conflict(links: &Links, plan: &Plan) -> Result<()> {
     for (address, device) in links.all_addresses().await? {
         let is_wanted =
             |step: &&Step| matches!(step, Step::Address { address: vip, .. } if *vip == address);
-        // Allow both loopback and our own interfaces, since another service may need the address on the other one.
+        // Allow both loopback and our own interfaces, since another service may need the address on
+        // the other one.
         if device != LOOPBACK
             && !device.starts_with("onemac-")
             && plan.steps.iter().any(|s| is_wanted(&s))
@@ -145,8 +148,8 @@ fn forget(record: &mut Record, service: &str, step: &Step) -> Result<()> {
     record.save()
 }
 
-/// Reverts the steps that `apply` made for a service, except those that another service needs, and returns the changes.
-/// Removing the last service also restores the original sysctls.
+/// Reverts the steps that `apply` made for a service, except those that another service needs, and
+/// returns the changes. Removing the last service also restores the original sysctls.
 pub async fn clean(service: &str, run_dir: &Path) -> Result<Vec<String>> {
     let _turn = acquire_lock(run_dir)?;
     revert(service, run_dir).await

@@ -14,8 +14,8 @@ use crate::config::setup;
 use crate::kernel::host_prefix;
 use crate::util::error::Result;
 
-/// The routing table for replies that must pass through the director. The same number is the priority of the rules that
-/// select it, which puts them before the main table's rule at 32766.
+/// The routing table for replies that must pass through the director. The same number is the
+/// priority of the rules that select it, which puts them before the main table's rule at 32766.
 pub const TABLE: u32 = 7946;
 
 /// Everything that one service needs on one real server.
@@ -23,8 +23,8 @@ pub const TABLE: u32 = 7946;
 pub struct Plan {
     /// A summary for the operator.
     pub about: String,
-    /// Tunnel endpoints. They are created first because some sysctls apply to their interfaces. The sysctls are set
-    /// next, followed by the other steps.
+    /// Tunnel endpoints. They are created first because some sysctls apply to their interfaces. The
+    /// sysctls are set next, followed by the other steps.
     pub tunnels: Vec<Step>,
     pub settings: Vec<Sysctl>,
     pub steps: Vec<Step>,
@@ -44,8 +44,8 @@ pub enum Step {
     Address { address: IpAddr, device: String },
     /// The default route for replies in [`TABLE`].
     Gateway(IpAddr),
-    /// A route to the gateway's subnet in the same table, so that replies to a director's health checks go directly to
-    /// that director.
+    /// A route to the gateway's subnet in the same table, so that replies to a director's health
+    /// checks go directly to that director.
     Network { of: IpAddr },
     /// A routing rule that sends a service's replies to [`TABLE`].
     #[serde(rename = "answers")]
@@ -92,8 +92,8 @@ pub enum Transport {
     Udp,
 }
 
-/// Builds the plan for a machine with the addresses and interfaces in `own`. If the operator selected a real server
-/// with `named`, builds the plan for that server instead.
+/// Builds the plan for a machine with the addresses and interfaces in `own`. If the operator
+/// selected a real server with `named`, builds the plan for that server instead.
 pub fn plan(
     config: &ClusterConfig,
     service: &str,
@@ -179,8 +179,8 @@ pub fn plan(
     }
 }
 
-/// Picks a real server to show an example plan for, if this machine is not one itself (the operator's workstation, for
-/// example).
+/// Picks a real server to show an example plan for, if this machine is not one itself (the
+/// operator's workstation, for example).
 pub fn example_server(
     config: &ClusterConfig,
     service: &str,
@@ -192,7 +192,8 @@ pub fn example_server(
     addresses.first().copied().filter(|_| !is_one)
 }
 
-/// Returns the address and port of each machine that may receive clients, with the sorry server last.
+/// Returns the address and port of each machine that may receive clients, with the sorry server
+/// last.
 fn machines(backends: &Backends) -> impl Iterator<Item = (IpAddr, Option<u16>)> {
     let servers = backends
         .servers
@@ -219,8 +220,8 @@ fn empty_plan(about: String) -> Plan {
     }
 }
 
-/// Builds the plan for the `direct` method. Directors reach the server by its MAC address, so the IP version of its own
-/// addresses does not matter.
+/// Builds the plan for the `direct` method. Directors reach the server by its MAC address, so the
+/// IP version of its own addresses does not matter.
 fn direct(name: &str, vips: &[IpAddr]) -> Plan {
     Plan {
         about: format!(
@@ -253,7 +254,8 @@ fn tunnel(
                 (true, false) => (Kind::Sit, "onemac-sit"),
                 (_, true) => (Kind::Ip6tnl, "onemac-ip6tnl"),
             };
-            // Each tunnel interface has one local address, so additional addresses get numbered interfaces.
+            // Each tunnel interface has one local address, so additional addresses get numbered
+            // interfaces.
             let mut alike = ends.iter().filter(|end| end.is_ipv4() == local.is_ipv4());
             let device = match alike.position(|end| end == local) {
                 None | Some(0) => device.to_owned(),
@@ -288,8 +290,8 @@ fn tunnel(
             )
         }));
     }
-    // The kernel drops IPv4 packets from an interface that has no IPv4 address, unless reverse path filtering is
-    // disabled entirely.
+    // The kernel drops IPv4 packets from an interface that has no IPv4 address, unless reverse path
+    // filtering is disabled entirely.
     let on = |vip: &IpAddr| {
         if vip.is_ipv4() {
             for_ipv4.clone()
@@ -323,8 +325,8 @@ fn tunnel(
     }
 }
 
-/// Returns the sysctls that stop interfaces from responding to ARP for addresses on the loopback interface, which they
-/// all do by default. IPv6 does not have this behaviour.
+/// Returns the sysctls that stop interfaces from responding to ARP for addresses on the loopback
+/// interface, which they all do by default. IPv6 does not have this behaviour.
 fn arp_suppression(vips: &[IpAddr]) -> Vec<Sysctl> {
     if !vips.iter().any(IpAddr::is_ipv4) {
         return Vec::new();
@@ -349,9 +351,9 @@ fn arp_suppression(vips: &[IpAddr]) -> Vec<Sysctl> {
     ]
 }
 
-/// Returns the sysctls for clusters whose client traffic goes to a multicast MAC. This machine may receive those frames
-/// too, and would otherwise respond to them in addition to the packets that a director forwards. IPv6 has no `all`
-/// setting for this, so it is set per interface.
+/// Returns the sysctls for clusters whose client traffic goes to a multicast MAC. This machine may
+/// receive those frames too, and would otherwise respond to them in addition to the packets that a
+/// director forwards. IPv6 has no `all` setting for this, so it is set per interface.
 fn drop_l2_multicast(vips: &[IpAddr], devices: &BTreeSet<&str>) -> Vec<Sysctl> {
     let v4 = vips
         .iter()
@@ -391,7 +393,8 @@ fn setting(
     }
 }
 
-/// The highest port that a routing rule accepts. See `fib_rule_port_range_valid` in include/net/fib_rules.h.
+/// The highest port that a routing rule accepts. See `fib_rule_port_range_valid` in
+/// include/net/fib_rules.h.
 const PORT_MAX: u16 = 65534;
 
 fn nat_return_path(

@@ -221,7 +221,8 @@ fn return_route(gateway: IpAddr) -> RouteMessage {
     route
 }
 
-/// Builds the routing rule for a service's replies. Returns an empty message for any other kind of step.
+/// Builds the routing rule for a service's replies. Returns an empty message for any other kind of
+/// step.
 fn reply_rule(step: &Step) -> RuleMessage {
     let mut rule = RuleMessage::default();
     let Step::ReplyRule {

@@ -1,5 +1,5 @@
-//! Stores a configuration from `onemac apply`. The config file is replaced, and the previous version is kept next to it
-//! as a backup. These functions wait for the disk.
+//! Stores a configuration from `onemac apply`. The config file is replaced, and the previous
+//! version is kept next to it as a backup. These functions wait for the disk.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -20,8 +20,8 @@ pub enum Previous {
     Contents(Vec<u8>),
 }
 
-/// Replaces the config file and keeps a backup. Returns what the file was before, and warnings for the operator.
-/// `loaded` is the configuration that the agent loaded last.
+/// Replaces the config file and keeps a backup. Returns what the file was before, and warnings for
+/// the operator. `loaded` is the configuration that the agent loaded last.
 pub fn replace(
     file: &Path,
     text: &str,

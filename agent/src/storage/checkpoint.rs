@@ -1,5 +1,5 @@
-//! The checkpoint file, `life.json` in the run directory. It saves an agent's state for the next agent that starts
-//! during the same boot.
+//! The checkpoint file, `life.json` in the run directory. It saves an agent's state for the next
+//! agent that starts during the same boot.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -55,7 +55,8 @@ pub struct CheckpointFile {
 }
 
 impl CheckpointFile {
-    /// Creates the handle without writing anything, so the previous agent's checkpoint is preserved.
+    /// Creates the handle without writing anything, so the previous agent's checkpoint is
+    /// preserved.
     pub fn new(run_dir: &Path, host: &str, config: ConfigId, warnings: Warnings) -> Self {
         let (boot, host) = (files::boot_id(), host.into());
         let content = FileContent {
@@ -74,12 +75,12 @@ impl CheckpointFile {
         }
     }
 
-    /// Returns the previous agent's checkpoint if it matches this boot, host and configuration. If that agent used a
-    /// different protocol version, its incarnation cannot be continued, because the other hosts would see a newer
-    /// version serving.
+    /// Returns the previous agent's checkpoint if it matches this boot, host and configuration. If
+    /// that agent used a different protocol version, its incarnation cannot be continued, because
+    /// the other hosts would see a newer version serving.
     ///
-    /// The checkpoint is trusted only if it can be rewritten. Otherwise the previous agent may have been unable to
-    /// update it, leaving it older than that agent's last report to the other hosts.
+    /// The checkpoint is trusted only if it can be rewritten. Otherwise the previous agent may have
+    /// been unable to update it, leaving it older than that agent's last report to the other hosts.
     pub fn take_over(&mut self) -> Option<FileContent> {
         let last = self.read()?;
         self.save(last.core.clone()).then_some(last)
@@ -104,8 +105,9 @@ impl CheckpointFile {
         self.write()
     }
 
-    /// Saves this state and warns if that takes longer than a heartbeat. The write is synchronous, because a later
-    /// agent must never resume from a checkpoint that is older than the last report.
+    /// Saves this state and warns if that takes longer than a heartbeat. The write is synchronous,
+    /// because a later agent must never resume from a checkpoint that is older than the last
+    /// report.
     pub fn save_and_warn_if_slow(&mut self, heartbeat: Duration, core: Option<Box<Checkpoint>>) {
         let began = clock::now();
         self.save(core);
@@ -129,8 +131,8 @@ impl CheckpointFile {
         self.write();
     }
 
-    /// Writes the file. If that fails, removes it, because an agent that resumed from a stale checkpoint would
-    /// contradict later reports.
+    /// Writes the file. If that fails, removes it, because an agent that resumed from a stale
+    /// checkpoint would contradict later reports.
     fn write(&mut self) -> bool {
         let written = files::write(&self.path, &self.content);
         self.unwritten = written.is_err();

@@ -1,4 +1,5 @@
-//! The file next to the config that stores its generation, so that the order of configs survives a reboot.
+//! The file next to the config that stores its generation, so that the order of configs survives a
+//! reboot.
 //!
 //! It is not a config key because an earlier release must still read the config after a rollback.
 
@@ -32,7 +33,8 @@ pub struct GenerationFile {
 }
 
 impl GenerationFile {
-    /// Reads the file into `kept`. In a read-only directory the generation stays unknown, since a stored one could be outdated.
+    /// Reads the file into `kept`. In a read-only directory the generation stays unknown, since a
+    /// stored one could be outdated.
     pub fn open(config: &Path, in_force: &HashedConfig, kept: &mut SavedState) -> Self {
         let path = path_of(config);
         let stored: Contents = files::read(&path).unwrap_or_default();
@@ -55,8 +57,8 @@ impl GenerationFile {
         }
     }
 
-    /// Stores the generation if it has changed. The write runs on another thread so that a slow disk cannot delay lease
-    /// renewal.
+    /// Stores the generation if it has changed. The write runs on another thread so that a slow
+    /// disk cannot delay lease renewal.
     pub fn store(&self, kept: &SavedState) {
         let Some(history) = kept.history else { return };
         let contents = Contents {

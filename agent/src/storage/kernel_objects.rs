@@ -1,5 +1,5 @@
-//! Records the kernel objects that an agent or command has created, so that another process can remove them. The
-//! records are kept in the run directory.
+//! Records the kernel objects that an agent or command has created, so that another process can
+//! remove them. The records are kept in the run directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};

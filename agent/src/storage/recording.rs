@@ -1,7 +1,8 @@
 //! Records every input to the core in a file, so that a run can be replayed.
 //!
-//! A recording is a sequence of entries, each encoded as `length (4, little endian) | postcard`. Each agent run starts
-//! with a header, and a file may contain several runs. A final entry that was truncated by a crash is ignored.
+//! A recording is a sequence of entries, each encoded as `length (4, little endian) | postcard`.
+//! Each agent run starts with a header, and a file may contain several runs. A final entry that was
+//! truncated by a crash is ignored.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -17,7 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::observe::conditions::{LocalFault, RecordingFailure};
 
-/// Maximum size of an entry, in bytes. Reports are the largest valid entries, so anything longer is corrupt.
+/// Maximum size of an entry, in bytes. Reports are the largest valid entries, so anything longer is
+/// corrupt.
 const ENTRY_MAX: u32 = 2 * MAX_BODY_LEN as u32;
 
 /// The header of a run, which holds all the arguments needed to recreate its [`Node`].
@@ -42,15 +44,17 @@ pub enum Entry {
     Input(Time, Input),
 }
 
-/// Maximum number of entries waiting to be written. This is a few seconds' worth in a large cluster.
+/// Maximum number of entries waiting to be written. This is a few seconds' worth in a large
+/// cluster.
 const QUEUE: usize = 4096;
 
-/// Writes a recording from a dedicated thread, so that the event loop never blocks on disk I/O. A write error stops the
-/// recording but not the agent. The recording also stops if the disk cannot keep up, because nothing after a gap could
-/// be replayed.
+/// Writes a recording from a dedicated thread, so that the event loop never blocks on disk I/O. A
+/// write error stops the recording but not the agent. The recording also stops if the disk cannot
+/// keep up, because nothing after a gap could be replayed.
 pub struct Recorder {
     entries: Option<SyncSender<Entry>>,
-    /// Receives the error that stopped the writer. Nothing is sent if the recording was stopped deliberately.
+    /// Receives the error that stopped the writer. Nothing is sent if the recording was stopped
+    /// deliberately.
     ended: Receiver<io::Error>,
     path: PathBuf,
 }
@@ -64,7 +68,8 @@ impl Recorder {
         }
     }
 
-    /// Opens `path` for appending. The file is readable only by its owner, because it contains the hosts' messages.
+    /// Opens `path` for appending. The file is readable only by its owner, because it contains the
+    /// hosts' messages.
     pub fn open(path: &Path) -> io::Result<Self> {
         use std::os::unix::fs::OpenOptionsExt;
         let file = OpenOptions::new()
@@ -119,8 +124,8 @@ impl Recorder {
         self.entries.is_some()
     }
 
-    /// Stops the recording and waits up to `limit` for pending entries to be written. Returns whether the writer has
-    /// finished.
+    /// Stops the recording and waits up to `limit` for pending entries to be written. Returns
+    /// whether the writer has finished.
     pub fn finish(&mut self, limit: Duration) -> bool {
         self.entries = None;
         // The thread drops its end of the channel when everything is written.
@@ -158,7 +163,8 @@ fn write(file: &mut impl Write, entry: &Entry, flush: bool) -> io::Result<()> {
     if flush { file.flush() } else { Ok(()) }
 }
 
-/// Returns an iterator over a recording's entries, up to the end of the file or the first unreadable entry.
+/// Returns an iterator over a recording's entries, up to the end of the file or the first
+/// unreadable entry.
 pub fn read(path: &Path) -> io::Result<impl Iterator<Item = io::Result<Entry>>> {
     let mut file = BufReader::new(File::open(path)?);
     Ok(std::iter::from_fn(move || next(&mut file).transpose()))
@@ -262,8 +268,8 @@ mod tests {
     #[test]
     fn stalled_disk_stops_recording_without_blocking() {
         let (reader, mut stalled) = io::pipe().unwrap();
-        // Fill all but one page of the pipe's 64 KiB capacity (pipe(7)), so that the queue does not fit in the
-        // remaining space.
+        // Fill all but one page of the pipe's 64 KiB capacity (pipe(7)), so that the queue does not
+        // fit in the remaining space.
         stalled.write_all(&[0; 60 * 1024]).unwrap();
         let mut recorder = Recorder::to_writer(stalled, Path::new("recording")).unwrap();
         // Write more entries than the pipe and the queue can hold.

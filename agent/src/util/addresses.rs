@@ -13,8 +13,8 @@ pub fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
     v4.or(address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip())))
 }
 
-/// Returns the addresses of the given interface, or of all interfaces if `None`. The result is empty if they cannot be
-/// listed.
+/// Returns the addresses of the given interface, or of all interfaces if `None`. The result is
+/// empty if they cannot be listed.
 pub fn list(device: Option<&str>) -> impl Iterator<Item = IpAddr> {
     let all = nix::ifaddrs::getifaddrs().into_iter().flatten();
     all.filter(move |it| device.is_none_or(|name| it.interface_name == name))

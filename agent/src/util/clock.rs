@@ -24,7 +24,8 @@ impl AsRawFd for Timer {
 
 /// A kernel timer on the protocol clock.
 ///
-/// The runtime's own timers cause an extra wakeup for any deadline that is more than about 60 ms away.
+/// The runtime's own timers cause an extra wakeup for any deadline that is more than about 60 ms
+/// away.
 pub struct Alarm {
     timer: AsyncFd<Timer>,
     set: Option<Time>,
@@ -35,8 +36,8 @@ impl Alarm {
     pub fn new() -> io::Result<Self> {
         let flags = TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC;
         let timer = TimerFd::new(TimerClock::CLOCK_BOOTTIME, flags)?;
-        // SAFETY: `Timer` owns the descriptor and never replaces it, so it stays open and unchanged for as long as it
-        // is registered.
+        // SAFETY: `Timer` owns the descriptor and never replaces it, so it stays open and unchanged
+        // for as long as it is registered.
         let timer = unsafe { AsyncFd::register_with_interest(Timer(timer), Interest::READABLE) };
         Ok(Alarm {
             timer: timer.map_err(io::Error::from)?,
@@ -48,7 +49,8 @@ impl Alarm {
     pub async fn wait(&mut self, until: Time) {
         while now() < until {
             if self.set != Some(until) && self.set(until).is_err() {
-                // This is only a fallback. Arming should not fail, since the kernel has already accepted this timer.
+                // This is only a fallback. Arming should not fail, since the kernel has already
+                // accepted this timer.
                 return tokio::time::sleep(until.since(now())).await;
             }
             let Ok(mut rung) = self.timer.readable().await else {
@@ -70,7 +72,8 @@ impl Alarm {
     }
 }
 
-/// Reads the protocol's monotonic clock, `CLOCK_BOOTTIME`, which keeps running while the machine is suspended.
+/// Reads the protocol's monotonic clock, `CLOCK_BOOTTIME`, which keeps running while the machine is
+/// suspended.
 pub fn now() -> Time {
     Time(nanoseconds(ClockId::CLOCK_BOOTTIME))
 }

@@ -1,4 +1,5 @@
-//! Detects whether the agent runs in a container, where missing privileges have different remedies than on a host.
+//! Detects whether the agent runs in a container, where missing privileges have different remedies
+//! than on a host.
 
 use std::path::Path;
 use std::{env, fs};
@@ -16,7 +17,8 @@ pub enum Environment {
     Host,
     /// A container of Docker, Podman or Kubernetes.
     Container,
-    /// A user namespace, as in an unprivileged LXC container. Its root cannot exceed resource limits.
+    /// A user namespace, as in an unprivileged LXC container. Its root cannot exceed resource
+    /// limits.
     Unprivileged,
 }
 
@@ -59,7 +61,8 @@ impl Environment {
     }
 }
 
-/// Returns whether this is a container that runs one application, as opposed to one that boots systemd.
+/// Returns whether this is a container that runs one application, as opposed to one that boots
+/// systemd.
 pub fn is_application_container() -> bool {
     let is_marked = ["/.dockerenv", "/run/.containerenv"]
         .iter()
@@ -70,8 +73,8 @@ pub fn is_application_container() -> bool {
     is_marked && !Path::new("/run/systemd/system").exists()
 }
 
-/// Returns whether this process is a container's main process, whose children are killed when it exits. With `--init`,
-/// it is the child of process 1.
+/// Returns whether this process is a container's main process, whose children are killed when it
+/// exits. With `--init`, it is the child of process 1.
 pub fn is_main_process() -> bool {
     (std::process::id() == 1 || std::os::unix::process::parent_id() == 1)
         && is_application_container()

@@ -1,8 +1,9 @@
-//! Writes the files that must survive a power cut: the configuration, its backup and generation, and the secret.
+//! Writes the files that must survive a power cut: the configuration, its backup and generation,
+//! and the secret.
 //!
-//! New contents go to a temporary file with a unique name, which is synced and then renamed. The directory is synced
-//! last. XFS in particular leaves an empty file if the first sync is missing. Every function here waits for the disk, so
-//! the agent must not call them from its event loop.
+//! New contents go to a temporary file with a unique name, which is synced and then renamed. The
+//! directory is synced last. XFS in particular leaves an empty file if the first sync is missing.
+//! Every function here waits for the disk, so the agent must not call them from its event loop.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -16,7 +17,8 @@ use tempfile::NamedTempFile;
 /// Mode of a file that has no original to take its mode from.
 const PRIVATE: u32 = 0o600;
 
-/// A warning that a file was written, but that this process may not give it the original's owner or group.
+/// A warning that a file was written, but that this process may not give it the original's owner or
+/// group.
 #[derive(Debug, PartialEq, Eq)]
 pub struct OwnerNotKept {
     file: PathBuf,
@@ -54,8 +56,8 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
         .try_for_each(|dir| sync_directory(parent(dir)))
 }
 
-/// Replaces a file, or the target of a symlink, and keeps its mode, owner and group. A missing file is created with mode
-/// 0600.
+/// Replaces a file, or the target of a symlink, and keeps its mode, owner and group. A missing file
+/// is created with mode 0600.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<Option<OwnerNotKept>> {
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.into());
     replace_like(&path, bytes, &path)
@@ -102,7 +104,8 @@ pub fn sync(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Creates a file such as `.cluster.yaml.Xa31bQ.tmp` next to `path`. It is deleted unless it is persisted.
+/// Creates a file such as `.cluster.yaml.Xa31bQ.tmp` next to `path`. It is deleted unless it is
+/// persisted.
 fn temporary_file(path: &Path, mode: u32) -> io::Result<NamedTempFile> {
     let mut prefix = OsString::from(".");
     prefix.push(path.file_name().unwrap_or_default());
@@ -119,8 +122,8 @@ fn temporary_file(path: &Path, mode: u32) -> io::Result<NamedTempFile> {
     })
 }
 
-/// Returns whether the owner and group could be copied too. The group is set before the mode opens the file to it, and
-/// the owner last, because only the owner may change the mode.
+/// Returns whether the owner and group could be copied too. The group is set before the mode opens
+/// the file to it, and the owner last, because only the owner may change the mode.
 fn copy_access(file: &File, original: &Metadata) -> io::Result<bool> {
     let new = file.metadata()?;
     let has_group = new.gid() == original.gid() || fchown(file, None, Some(original.gid())).is_ok();

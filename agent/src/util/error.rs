@@ -25,10 +25,12 @@ pub enum Failure {
     /// The operation failed (exit code 1).
     #[error("{0}")]
     Failed(String),
-    /// A command was sent but not confirmed, so it may have taken effect or may still do so (exit code 1).
+    /// A command was sent but not confirmed, so it may have taken effect or may still do so (exit
+    /// code 1).
     #[error("{0}")]
     Unconfirmed(String),
-    /// The operation failed, and the reason was already printed to standard output. This is the exit code.
+    /// The operation failed, and the reason was already printed to standard output. This is the
+    /// exit code.
     #[error("see standard output")]
     AlreadyReported(u8),
     /// Invalid usage or configuration (exit code 2).
@@ -54,7 +56,8 @@ impl Failure {
 
     /// Returns the message to print to standard error, if any.
     pub fn message(&self) -> Option<String> {
-        // File errors get no prefix, because editors and scripts expect the line to start with the file name.
+        // File errors get no prefix, because editors and scripts expect the line to start with the
+        // file name.
         let name = if matches!(self, Failure::File(_)) {
             ""
         } else {

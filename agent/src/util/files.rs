@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::util::error::Result;
 
-/// Replaces a file atomically, so that no reader sees partial contents, even if the agent crashes. Only its owner can read
-/// it, because some of these files hold the configuration. It is not synced: see [`super::durable`] for files that must
-/// outlast a boot.
+/// Replaces a file atomically, so that no reader sees partial contents, even if the agent crashes.
+/// Only its owner can read it, because some of these files hold the configuration. It is not
+/// synced: see [`super::durable`] for files that must outlast a boot.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
     let opened = fs::File::options()
@@ -62,8 +62,8 @@ impl Origin {
         }
     }
 
-    /// Returns whether a file with this origin is still valid. Returns an error if it belongs to another network
-    /// namespace that still exists.
+    /// Returns whether a file with this origin is still valid. Returns an error if it belongs to
+    /// another network namespace that still exists.
     pub fn is_valid(&self, file: &Path) -> Result<bool> {
         let (
             Origin {
@@ -83,8 +83,8 @@ impl Origin {
     }
 }
 
-/// Returns whether a network namespace still exists, meaning that it has a process or a name. Its settings disappear
-/// with it, for example when a container is killed and restarted.
+/// Returns whether a network namespace still exists, meaning that it has a process or a name. Its
+/// settings disappear with it, for example when a container is killed and restarted.
 fn namespace_exists(namespace: &str) -> bool {
     let entries = |dir: &str| {
         fs::read_dir(dir)

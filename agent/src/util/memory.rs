@@ -1,4 +1,5 @@
-//! Locks the agent's memory, because paging it back in from a slow disk could make the lease expire.
+//! Locks the agent's memory, because paging it back in from a slow disk could make the lease
+//! expire.
 
 use nix::libc;
 use nix::sys::mman::{MlockAllFlags, mlockall};
@@ -8,8 +9,8 @@ use crate::util::container::Environment;
 
 /// Locks all current and future memory.
 ///
-/// Current pages, most importantly the binary itself, are faulted in immediately. Future pages are locked on first use,
-/// since each thread's stack would otherwise take up two MiB.
+/// Current pages, most importantly the binary itself, are faulted in immediately. Future pages are
+/// locked on first use, since each thread's stack would otherwise take up two MiB.
 pub fn lock() -> Result<(), String> {
     let on_fault = MlockAllFlags::MCL_FUTURE | MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);
     let lock = |flags| mlockall(flags).map_err(|error| format!("mlockall: {error}"));

@@ -1,4 +1,5 @@
-//! Small helpers shared by all modules: errors, standard output, files, addresses, clocks, randomness and process settings.
+//! Small helpers shared by all modules: errors, standard output, files, addresses, clocks,
+//! randomness and process settings.
 
 #[macro_use]
 pub mod error;

@@ -3,7 +3,8 @@
 /// Maximum number of names to show in full. Longer lists are abbreviated.
 pub const MAX_NAMES: usize = 4;
 
-/// Joins names with commas. A long list is shortened to the first few names and a count of the rest.
+/// Joins names with commas. A long list is shortened to the first few names and a count of the
+/// rest.
 pub fn join_abbreviated(names: &[impl AsRef<str>]) -> String {
     let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
     match names.len() {

@@ -1,19 +1,21 @@
-//! Gives the agent real-time priority. The agent uses little CPU, but the kernel serves clients only while the lease is
-//! renewed on time. At normal priority, agents that compete with busy processes lose their leases and declare each
-//! other down. `test-env/bench/hostile --only hogs` checks that they do not.
+//! Gives the agent real-time priority. The agent uses little CPU, but the kernel serves clients
+//! only while the lease is renewed on time. At normal priority, agents that compete with busy
+//! processes lose their leases and declare each other down. `test-env/bench/hostile --only hogs`
+//! checks that they do not.
 
 use nix::libc;
 use nix::sys::resource::{Resource, setrlimit};
 
-/// The lowest real-time priority, which is above all normal processes and below all other real-time ones.
+/// The lowest real-time priority, which is above all normal processes and below all other real-time
+/// ones.
 const PRIORITY: i32 = 1;
 
-/// Continuous CPU time, in microseconds, after which the kernel terminates a runaway agent with SIGXCPU. The host then
-/// stops serving when its lease expires.
+/// Continuous CPU time, in microseconds, after which the kernel terminates a runaway agent with
+/// SIGXCPU. The host then stops serving when its lease expires.
 const RUNAWAY_US: u64 = 10_000_000;
 
-/// Requests round-robin real-time scheduling for this thread and any threads it spawns. The agent also works without
-/// it.
+/// Requests round-robin real-time scheduling for this thread and any threads it spawns. The agent
+/// also works without it.
 pub fn raise() -> std::io::Result<()> {
     schedule(PRIORITY)?;
     // If the limit cannot be set, a runaway agent keeps running, but its lease still expires.
@@ -21,14 +23,15 @@ pub fn raise() -> std::io::Result<()> {
     Ok(())
 }
 
-/// Raises this thread's priority above the other threads of all agents. The lease renewal thread has little work, and
-/// must not wait behind a thread that has a lot to read.
+/// Raises this thread's priority above the other threads of all agents. The lease renewal thread
+/// has little work, and must not wait behind a thread that has a lot to read.
 pub fn raise_above_other_threads() {
     // This fails if the agent was also denied real-time priority.
     let _ = schedule(PRIORITY + 1);
 }
 
-/// Runs `work` on a thread with normal priority and waits for it. Without a spare thread, it runs on this one.
+/// Runs `work` on a thread with normal priority and waits for it. Without a spare thread, it runs
+/// on this one.
 pub fn without_realtime<T: Send>(work: impl Fn() -> T + Sync) -> T {
     std::thread::scope(|scope| {
         // The stack is small because the agent locks its memory.

@@ -4,8 +4,8 @@ use std::thread::Thread;
 
 use crate::util::error::Result;
 
-/// Creates a single-threaded runtime. One thread is enough for the agent's messaging, and the rules are managed on a
-/// separate thread.
+/// Creates a single-threaded runtime. One thread is enough for the agent's messaging, and the rules
+/// are managed on a separate thread.
 pub fn runtime() -> Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -1,4 +1,5 @@
-//! Non-panicking standard output. The standard library's `print!` panics if a write fails, for example on a full disk.
+//! Non-panicking standard output. The standard library's `print!` panics if a write fails, for
+//! example on a full disk.
 
 use std::fmt;
 use std::io::{self, Write};

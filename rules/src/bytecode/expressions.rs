@@ -20,8 +20,8 @@ pub(super) fn load(bytes: RawField, register: u32) -> Bytecode {
     }
 }
 
-/// Returns the register that follows a value loaded into a 16-byte register. As in nft, the 16-byte register number is
-/// used if the position is aligned to one.
+/// Returns the register that follows a value loaded into a 16-byte register. As in nft, the 16-byte
+/// register number is used if the position is aligned to one.
 pub(super) fn next_register(register: u32, bytes: RawField) -> u32 {
     let words = bytes.len.div_ceil(4);
     if words.is_multiple_of(4) {
@@ -104,7 +104,8 @@ pub(super) fn dynset(op: i32, set: &str, register: u32) -> Bytecode {
     }
 }
 
-/// Adds the loaded value to a map with `number` as its data, or removes it. The kernel requires the data in both cases.
+/// Adds the loaded value to a map with `number` as its data, or removes it. The kernel requires the
+/// data in both cases.
 pub(super) fn dynset_with_data(
     op: i32,
     map: &str,
@@ -129,7 +130,8 @@ pub(super) fn dynset_with_data(
     [data, code]
 }
 
-/// Applies destination or source NAT to the packet's connection. Without an address, only the port is translated.
+/// Applies destination or source NAT to the packet's connection. Without an address, only the port
+/// is translated.
 pub(super) fn translate(kind: u32, address: Option<IpAddr>, port: Option<u16>) -> Vec<Bytecode> {
     let (family, bytes) = match address {
         Some(IpAddr::V4(a)) => (libc::NFPROTO_IPV4, Some(a.octets().to_vec())),
@@ -239,7 +241,8 @@ pub(super) fn fragment_header_present() -> Bytecode {
     }
 }
 
-/// Loads 1 if the route to the packet's source uses the interface that the packet arrived on, and 0 otherwise.
+/// Loads 1 if the route to the packet's source uses the interface that the packet arrived on, and 0
+/// otherwise.
 pub(super) fn reverse_path_check() -> Bytecode {
     Bytecode {
         name: c"fib",
@@ -298,13 +301,14 @@ pub(super) fn immediate(data: Attribute) -> Bytecode {
     }
 }
 
-/// Writes into the packet without updating any checksum. Link-layer addresses are not covered by one.
+/// Writes into the packet without updating any checksum. Link-layer addresses are not covered by
+/// one.
 pub(super) fn store(bytes: RawField) -> Bytecode {
     store_with_checksum(bytes, None, 0)
 }
 
-/// Writes a field, and updates the Internet checksum at `checksum_offset` in the same header. The kernel leaves a checksum
-/// alone if the NIC has yet to compute it.
+/// Writes a field, and updates the Internet checksum at `checksum_offset` in the same header. The
+/// kernel leaves a checksum alone if the NIC has yet to compute it.
 pub(super) fn store_with_checksum(
     bytes: RawField,
     checksum_offset: Option<u32>,

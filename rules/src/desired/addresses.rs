@@ -1,5 +1,5 @@
-//! Services that receive all traffic for some of the VIPs. Like `default`, which covers all VIPs, they need no per-port
-//! elements.
+//! Services that receive all traffic for some of the VIPs. Like `default`, which covers all VIPs,
+//! they need no per-port elements.
 
 use super::{Plan, Service, chain, fields::*, goto, rule};
 use crate::model::*;

@@ -1,26 +1,28 @@
 //! Rules for bridges with `bridge-nf-call-iptables=1`, which Docker and Kubernetes set.
 //!
-//! Such a bridge runs the IP prerouting hooks, with conntrack and DNAT, before the ingress chain has looked up the slice, and
-//! the kernel does not run them again afterwards. Every host would translate every client's packets, and no host could tell
-//! whether it knows a connection.
+//! Such a bridge runs the IP prerouting hooks, with conntrack and DNAT, before the ingress chain
+//! has looked up the slice, and the kernel does not run them again afterwards. Every host would
+//! translate every client's packets, and no host could tell whether it knows a connection.
 //!
-//! So the early pass is made harmless with `notrack`, and an accepted frame takes one turn through the macvlan interface. That
-//! clears the bridge's state, and the frame arrives once more as it would on a plain NIC. Frames that had no early pass skip
-//! the turn, so the sysctl may change at any time.
+//! So the early pass is made harmless with `notrack`, and an accepted frame takes one turn through
+//! the macvlan interface. That clears the bridge's state, and the frame arrives once more as it
+//! would on a plain NIC. Frames that had no early pass skip the turn, so the sysctl may change at
+//! any time.
 
 use super::{Plan, VIPS4, VIPS6, accept, chain, goto, hairpin::FROM_CLUSTER, hooked, rule};
 use crate::model::*;
 
-/// Packet priority that tags frames that went through the early pass. The turn through the macvlan interface resets it.
+/// Packet priority that tags frames that went through the early pass. The turn through the macvlan
+/// interface resets it.
 const EARLY_PASS: u32 = u32::from_be_bytes(*b"brn0");
-/// Hook priority ahead of defragmentation (-400). Otherwise this host would see a reassembled packet with ports, while
-/// other hosts would see fragments without them.
+/// Hook priority ahead of defragmentation (-400). Otherwise this host would see a reassembled
+/// packet with ports, while other hosts would see fragments without them.
 const BEFORE_DEFRAGMENTATION: i32 = -450;
 const REENTERED: &str = "reentered";
 
 impl Plan<'_> {
-    /// Returns the mark for a frame that is looped through the macvlan interface, unless it already has the mark of a
-    /// moving slice. The ingress chain removes it.
+    /// Returns the mark for a frame that is looped through the macvlan interface, unless it already
+    /// has the mark of a moving slice. The ingress chain removes it.
     fn reentry_mark(&self) -> u32 {
         self.conntrack_check_mark() ^ 1
     }
@@ -163,7 +165,8 @@ impl Plan<'_> {
             .map(|_| rule("The same reply, on its second arrival.", "", statements))
     }
 
-    /// Returns the first rules of the ingress chain, which handle frames returning from the macvlan interface.
+    /// Returns the first rules of the ingress chain, which handle frames returning from the macvlan
+    /// interface.
     pub(super) fn back_from_reentry(&self) -> Vec<Rule> {
         if self.wanted.indexes.macvlan_on_bridge.is_none() {
             return Vec::new();
@@ -206,9 +209,9 @@ impl Plan<'_> {
         ))
     }
 
-    /// Returns the rule for frames that another bridge on this host forwards between its guests and the cluster. They
-    /// never reach the IP stack because they are for another MAC address. This does not hold for a multicast cluster
-    /// MAC, which gets no such rule.
+    /// Returns the rule for frames that another bridge on this host forwards between its guests and
+    /// the cluster. They never reach the IP stack because they are for another MAC address. This
+    /// does not hold for a multicast cluster MAC, which gets no such rule.
     pub(super) fn on_other_bridge(&self) -> Option<Rule> {
         (!self.wanted.cluster_mac.is_multicast()).then(|| {
             rule(
@@ -228,7 +231,8 @@ impl Plan<'_> {
                     ),
                 ]
                 .into_iter()
-                // Without `notrack` the frame could be NATed to a container. Using it does not load conntrack.
+                // Without `notrack` the frame could be NATed to a container. Using it does not load
+                // conntrack.
                 .chain([Statement::NoTrack, accept()])
                 .collect(),
             )

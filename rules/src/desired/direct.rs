@@ -1,5 +1,5 @@
-//! Direct routing: services that are forwarded without NAT by sending the frame to the real server's MAC address,
-//! before routing.
+//! Direct routing: services that are forwarded without NAT by sending the frame to the real
+//! server's MAC address, before routing.
 //!
 //! A map records the server of each TCP connection, in case the slots change during its lifetime.
 
@@ -25,8 +25,8 @@ use crate::model::*;
 /// A TCP connection between a client and a real server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ForwardedConnection {
-    /// The client's address and port. In an IPv6 address read back from the rules, the first four bytes are zero
-    /// because they are not stored.
+    /// The client's address and port. In an IPv6 address read back from the rules, the first four
+    /// bytes are zero because they are not stored.
     pub client: (IpAddr, u16),
     /// The VIP and port.
     pub at: (IpAddr, u16),
@@ -34,15 +34,17 @@ pub struct ForwardedConnection {
     pub server: u32,
 }
 
-/// Capacity of the first connection map. The size is fixed so that an agent of another release can reuse the map. A
-/// second map provides the rest of [`DesiredState::connections`](super::DesiredState::connections).
+/// Capacity of the first connection map. The size is fixed so that an agent of another release can
+/// reuse the map. A second map provides the rest of
+/// [`DesiredState::connections`](super::DesiredState::connections).
 const CONNECTIONS: u32 = 131_072;
-/// Time after which an idle connection is forgotten. Its packets are then forwarded according to the slots.
+/// Time after which an idle connection is forgotten. Its packets are then forwarded according to
+/// the slots.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Flag set in the stored server ID of a closing connection.
 const CLOSING: u32 = 1 << 31;
-/// Timeout for closing connections, and for those that have sent only one packet, because anyone can send many such
-/// packets.
+/// Timeout for closing connections, and for those that have sent only one packet, because anyone
+/// can send many such packets.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum number of ICMP errors per second that are copied to the servers of a service.
@@ -52,7 +54,8 @@ const COPIED_ERRORS: u32 = 10_000;
 pub(super) const LOCAL: &str = "here";
 const DIRECTED: &str = "directed";
 
-/// Decodes an element of the connection maps. Returns the connection and whether it is closing or closed.
+/// Decodes an element of the connection maps. Returns the connection and whether it is closing or
+/// closed.
 pub(crate) fn connection(key: &[u8], number: &[u8]) -> Option<(ForwardedConnection, bool)> {
     let server = u32::from_ne_bytes(*number.first_chunk()?);
     let (ends, [a, b, c, d]) = key.split_last_chunk()?;
@@ -83,7 +86,8 @@ pub(crate) fn connection(key: &[u8], number: &[u8]) -> Option<(ForwardedConnecti
     ))
 }
 
-/// Encodes a connection as a key for the connection maps. Returns `None` if its endpoints have different IP versions.
+/// Encodes a connection as a key for the connection maps. Returns `None` if its endpoints have
+/// different IP versions.
 pub(crate) fn connection_key(client: (IpAddr, u16), at: (IpAddr, u16)) -> Option<Vec<u8>> {
     let ends = match (client.0, at.0) {
         (IpAddr::V4(client), IpAddr::V4(at)) => [client.octets(), at.octets()].concat(),
@@ -94,8 +98,8 @@ pub(crate) fn connection_key(client: (IpAddr, u16), at: (IpAddr, u16)) -> Option
 }
 
 impl Forward {
-    /// Returns the traffic sent to a server, from the counters in its chains. Packets dropped because its MAC address
-    /// is unknown are not counted.
+    /// Returns the traffic sent to a server, from the counters in its chains. Packets dropped
+    /// because its MAC address is unknown are not counted.
     pub(super) fn direct_traffic(
         &self,
         server: &RealServer,
@@ -103,8 +107,8 @@ impl Forward {
     ) -> Option<ServerTraffic> {
         (server.at != ServerLocation::Unknown).then_some(())?;
         let of = |chain: String| counters.get(&chain).map_or(&[][..], Vec::as_slice);
-        // In the first chain, the last counter counts the packets forwarded from that chain, and the earlier ones count
-        // segments that open connections.
+        // In the first chain, the last counter counts the packets forwarded from that chain, and
+        // the earlier ones count segments that open connections.
         let (last, opening) = of(self.server_chain(server)).split_last()?;
         let others = [
             self.opening_chain(server),
@@ -246,8 +250,8 @@ impl Plan<'_> {
         sets
     }
 
-    /// Returns the destination address that tags accepted frames for [`Self::dispatch_chain`]. Every path from there
-    /// overwrites it.
+    /// Returns the destination address that tags accepted frames for [`Self::dispatch_chain`].
+    /// Every path from there overwrites it.
     fn dispatch_tag(&self) -> MacAddr {
         let [_, _, c, d, e, f] = self.wanted.cluster_mac.0;
         MacAddr([0x0e, 0xbf, c, d, e, f])
@@ -263,10 +267,12 @@ impl Plan<'_> {
         )
     }
 
-    /// Builds the chain that sends accepted frames to a directly routed service or delivers them locally.
+    /// Builds the chain that sends accepted frames to a directly routed service or delivers them
+    /// locally.
     ///
-    /// It is a base chain so that no slice leads to the slot maps. Linux 6.1 validates everything that a map element can
-    /// reach once for each element, so taking over the slices would outlast the lease.
+    /// It is a base chain so that no slice leads to the slot maps. Linux 6.1 validates everything
+    /// that a map element can reach once for each element, so taking over the slices would outlast
+    /// the lease.
     pub(super) fn dispatch_chain(&self) -> Chain {
         let is_untagged = Statement::Compare(
             Expr::Field(Field::EtherDaddr),
@@ -291,7 +297,8 @@ impl Plan<'_> {
     }
 
     fn dispatch_rules(&self) -> Vec<Rule> {
-        // In router mode, packets that clients send to other addresses do not belong to any service.
+        // In router mode, packets that clients send to other addresses do not belong to any
+        // service.
         let to_vip = |of: &IpVersion| self.wanted.router.then(|| of.match_vip());
         let first = |of: &IpVersion| {
             [of.match_protocol()]
@@ -334,7 +341,8 @@ impl Plan<'_> {
         rules
     }
 
-    /// Builds the chains for direct routing, and the chain for local delivery from the rules in `as_own`.
+    /// Builds the chains for direct routing, and the chain for local delivery from the rules in
+    /// `as_own`.
     pub(super) fn direct_chains(&self, as_own: Vec<Rule>) -> Vec<Chain> {
         let why = "Packets that this host serves itself.";
         let mut chains = vec![chain(LOCAL, "served here", why, as_own)];
@@ -414,9 +422,9 @@ impl Plan<'_> {
         )
     }
 
-    /// Builds the chain that copies an ICMP error to every server. The error quotes a packet from the server, so its
-    /// endpoints are reversed and cannot be looked up in the connection map. Servers that do not have the connection
-    /// drop the error.
+    /// Builds the chain that copies an ICMP error to every server. The error quotes a packet from
+    /// the server, so its endpoints are reversed and cannot be looked up in the connection map.
+    /// Servers that do not have the connection drop the error.
     fn errors_to_all(&self, forward: &Forward) -> Option<Chain> {
         let way = |server: &RealServer| match server.at {
             ServerLocation::Mac(mac) => Some((mac, self.wanted.interface_mac)),
@@ -456,8 +464,8 @@ impl Plan<'_> {
         ))
     }
 
-    /// Returns the rules for a slice that is moving to another director. They keep the TCP connections that this host
-    /// serves itself on this host.
+    /// Returns the rules for a slice that is moving to another director. They keep the TCP
+    /// connections that this host serves itself on this host.
     pub(super) fn local_connection_rules(&self, service: &Service) -> Vec<Rule> {
         let why = "Look up the server of a known connection.";
         let mut rules: Vec<Rule> = self
@@ -490,7 +498,8 @@ impl Plan<'_> {
         rules
     }
 
-    /// Returns all connection maps, with the primary maps of both IP versions before the overflow maps.
+    /// Returns all connection maps, with the primary maps of both IP versions before the overflow
+    /// maps.
     fn connection_maps(&self) -> impl Iterator<Item = (IpVersion, &'static str)> {
         [0, 1]
             .into_iter()
@@ -501,8 +510,9 @@ impl Plan<'_> {
             })
     }
 
-    /// Builds a real server's four chains: for new clients, for the first packets of TCP connections, for established
-    /// connections, and for closing connections. Most packets traverse only the third.
+    /// Builds a real server's four chains: for new clients, for the first packets of TCP
+    /// connections, for established connections, and for closing connections. Most packets traverse
+    /// only the third.
     fn direct_server(&self, forward: &Forward, server: &RealServer) -> [Chain; 4] {
         let (staying, closing) = (
             forward.established_chain(server),
@@ -590,7 +600,8 @@ impl Plan<'_> {
         };
         new.push(last.clone());
         let remember = |rules: &mut Vec<Rule>, last: &Rule, id: u32, time: Option<Duration>| {
-            // Store the connection and forward the packet in the same rule, so that most packets hit no other rule.
+            // Store the connection and forward the packet in the same rule, so that most packets
+            // hit no other rule.
             for (version, map) in self.connection_maps() {
                 let keep = Statement::UpdateMap(map.into(), version.endpoints(), id, time);
                 let statements = [version.match_protocol(), keep]
@@ -662,7 +673,8 @@ fn send(why: &str, to: MacAddr, from: MacAddr) -> Rule {
     )
 }
 
-/// Returns the name of the set that holds a service's ports as quoted in ICMP errors of one IP version.
+/// Returns the name of the set that holds a service's ports as quoted in ICMP errors of one IP
+/// version.
 fn quoted_set(service: &Service, of: &IpVersion) -> String {
     format!(
         "{}_{}",

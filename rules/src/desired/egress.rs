@@ -1,4 +1,5 @@
-//! Rules for outgoing frames: lease renewals from the agent, source MAC masking, and guards for the VIPs.
+//! Rules for outgoing frames: lease renewals from the agent, source MAC masking, and guards for the
+//! VIPs.
 
 use super::ports::has;
 use super::{EGRESS, ND_ANNOUNCING, Plan, VIPS4, VIPS6, drop, rule};
@@ -7,15 +8,16 @@ use crate::model::*;
 /// Run after the chains of other software, so that their changes are masked too.
 pub(super) const EGRESS_PRIORITY: i32 = 500;
 
-/// Link-layer address in the first option of a neighbour advertisement (RFC 4861, 4.6.1), after 2 bytes of type and
-/// length.
+/// Link-layer address in the first option of a neighbour advertisement (RFC 4861, 4.6.1), after 2
+/// bytes of type and length.
 pub(super) const ND_LINK_ADDRESS: RawField = RawField {
     base: Base::Network,
     offset: 66,
     len: 6,
 };
 
-// The kernel compares these bytes inline, so testing them first lets most frames skip a guard's slower matches.
+// The kernel compares these bytes inline, so testing them first lets most frames skip a guard's
+// slower matches.
 const ARP_HARDWARE_TYPE_HIGH: RawField = RawField {
     base: Base::Network,
     offset: 0,
@@ -58,7 +60,8 @@ impl Plan<'_> {
                  first option.",
                 "guard: VIP advertised with the wrong MAC",
                 vec![
-                    // Receivers ignore neighbour discovery with any other hop limit (RFC 4861, 7.1).
+                    // Receivers ignore neighbour discovery with any other hop limit (RFC 4861,
+                    // 7.1).
                     has(IP6_HOP_LIMIT, &[255]),
                     Statement::In(Expr::Field(Field::Icmpv6Type), ND_ANNOUNCING.into()),
                     Statement::In(Expr::Field(Field::Ip6Saddr), VIPS6.into()),
@@ -89,9 +92,9 @@ impl Plan<'_> {
         }
     }
 
-    /// Builds a second masking chain, attached to the macvlan interface. On Linux 6.18 (but not 6.12) chains are bound
-    /// to interface names, so renaming the service interface detaches the main masking chain until the agent recreates
-    /// it.
+    /// Builds a second masking chain, attached to the macvlan interface. On Linux 6.18 (but not
+    /// 6.12) chains are bound to interface names, so renaming the service interface detaches the
+    /// main masking chain until the agent recreates it.
     pub(super) fn mask(&self) -> Option<Chain> {
         self.wanted.second_mask.then(|| Chain {
             name: "mask".into(),

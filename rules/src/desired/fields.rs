@@ -14,8 +14,8 @@ pub(super) const IP4_FIRST: RawField = RawField {
     len: 1,
 };
 pub(super) const IP4_PLAIN: u8 = 0x45;
-/// The fields that the fast path needs, as raw bytes. Using their names would make nft check the frame's protocol
-/// first, which costs more than checking the first byte of the header.
+/// The fields that the fast path needs, as raw bytes. Using their names would make nft check the
+/// frame's protocol first, which costs more than checking the first byte of the header.
 pub(super) const IP4_PROTOCOL: RawField = RawField {
     base: Base::Network,
     offset: 9,
@@ -43,7 +43,8 @@ pub(super) const IP6_DADDR_END: RawField = RawField {
     offset: 36,
     len: 4,
 };
-/// Next Header field of an IPv6 packet. In IPv4, this byte holds the flags and the start of the fragment offset.
+/// Next Header field of an IPv6 packet. In IPv4, this byte holds the flags and the start of the
+/// fragment offset.
 pub(super) const IP6_NEXT: RawField = RawField {
     base: Base::Network,
     offset: 6,
@@ -58,38 +59,41 @@ pub(super) const UNFRAGMENTED4: Statement =
 pub(super) const UNFRAGMENTED6: Statement =
     Statement::Compare(Expr::Ip6Fragment, Op::Eq, Value::Missing);
 
-/// The target address in a neighbour solicitation or advertisement, after 40 bytes of IPv6 header and 8 of ICMPv6 (RFC
-/// 4861, 4.3). The offset is relative to the network header. If it were relative to the transport header, newer
-/// versions of nft would convert it to a typed field and then refuse to look it up in a set of raw bytes.
+/// The target address in a neighbour solicitation or advertisement, after 40 bytes of IPv6 header
+/// and 8 of ICMPv6 (RFC 4861, 4.3). The offset is relative to the network header. If it were
+/// relative to the transport header, newer versions of nft would convert it to a typed field and
+/// then refuse to look it up in a set of raw bytes.
 pub(super) const ND_TARGET: RawField = RawField {
     base: Base::Network,
     offset: 48,
     len: 16,
 };
 
-/// Destination address of the packet quoted in an ICMP error, after 8 bytes of ICMP header and 16 of the quoted IPv4
-/// header. Options in the quoted header come later and do not affect the offset (RFC 792).
+/// Destination address of the packet quoted in an ICMP error, after 8 bytes of ICMP header and 16
+/// of the quoted IPv4 header. Options in the quoted header come later and do not affect the offset
+/// (RFC 792).
 pub(super) const QUOTED_DADDR: RawField = RawField {
     base: Base::Transport,
     offset: 24,
     len: 4,
 };
-/// Destination address of the packet quoted in an ICMPv6 error, after 8 bytes of ICMPv6 header and 24 of the quoted
-/// header (RFC 4443, RFC 8200).
+/// Destination address of the packet quoted in an ICMPv6 error, after 8 bytes of ICMPv6 header and
+/// 24 of the quoted header (RFC 4443, RFC 8200).
 pub(super) const QUOTED_DADDR6: RawField = RawField {
     base: Base::Transport,
     offset: 32,
     len: 16,
 };
 
-/// Offsets of the protocol and source port of the packet quoted in an ICMP error, assuming 8 bytes of ICMP header and
-/// an IP header without options.
+/// Offsets of the protocol and source port of the packet quoted in an ICMP error, assuming 8 bytes
+/// of ICMP header and an IP header without options.
 #[derive(Clone, Copy)]
 pub(super) struct QuotedPort {
     pub map: &'static str,
     pub protocol: RawField,
     pub port: RawField,
-    /// Whether this is IPv4, where the header may have options and the packet may be a non-initial fragment.
+    /// Whether this is IPv4, where the header may have options and the packet may be a non-initial
+    /// fragment.
     pub is_ip4: bool,
 }
 
@@ -132,7 +136,8 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Returns the hash input for packets that have no ports, or do not have them in every fragment.
+    /// Returns the hash input for packets that have no ports, or do not have them in every
+    /// fragment.
     pub fn by_address(self, affinity: Affinity) -> HashInput {
         match affinity {
             Affinity::Client | Affinity::ClientPort => HashInput::One(self.address),
@@ -192,7 +197,8 @@ pub(super) const DESTINATION4: Client = client4(Part::Field(Field::IpDaddr), DPO
 pub(super) const DESTINATION6: Client = client6(Part::Field(Field::Ip6Daddr), IP6_DADDR, DPORT);
 /// Sender of an ARP request. ARP has no ports, so the port given here is never read.
 pub(super) const ARP_SENDER4: Client = client4(Part::Field(Field::ArpSaddrIp), SPORT);
-/// The destination address and port of the packet quoted in an ICMP error, assuming a header without options.
+/// The destination address and port of the packet quoted in an ICMP error, assuming a header
+/// without options.
 pub(super) const QUOTED4_CLIENT: Client = client4(
     Part::Raw(QUOTED_DADDR),
     Part::Raw(RawField {

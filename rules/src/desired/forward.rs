@@ -1,11 +1,12 @@
-//! Services with real servers, whose accepted packets are forwarded instead of being delivered locally.
+//! Services with real servers, whose accepted packets are forwarded instead of being delivered
+//! locally.
 //!
-//! The client is hashed to one of [`FORWARD_SLOTS`] slots, and each slot maps to a server. All hosts have the same
-//! slots and so send a client to the same server, which lets a connection survive the failure of the host that
-//! forwarded it.
+//! The client is hashed to one of [`FORWARD_SLOTS`] slots, and each slot maps to a server. All
+//! hosts have the same slots and so send a client to the same server, which lets a connection
+//! survive the failure of the host that forwarded it.
 //!
-//! This module has the code shared by the forwarding methods: [`direct`](super::direct) forwards frames without
-//! translation, and [`nat`](super::nat) uses NAT.
+//! This module has the code shared by the forwarding methods: [`direct`](super::direct) forwards
+//! frames without translation, and [`nat`](super::nat) uses NAT.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -18,8 +19,8 @@ use crate::model::*;
 /// Number of slots. Maglev hashing requires a prime.
 pub const FORWARD_SLOTS: u32 = 1021;
 
-/// Maximum number of servers per service. The server sets have this fixed size, because resizing a set means recreating
-/// it.
+/// Maximum number of servers per service. The server sets have this fixed size, because resizing a
+/// set means recreating it.
 pub(super) const SERVERS: u32 = 1024;
 
 pub(crate) const CONNECTIONS4: &str = "connections4";
@@ -43,15 +44,16 @@ const PORTS: RawField = RawField {
     offset: 0,
     len: 4,
 };
-/// The client's address and the VIP. A range that covers exactly one field would be listed under that field's name, and
-/// the listing could not be loaded again.
+/// The client's address and the VIP. A range that covers exactly one field would be listed under
+/// that field's name, and the listing could not be loaded again.
 const ENDPOINTS4: RawField = RawField {
     base: Base::Network,
     offset: 12,
     len: 8,
 };
-/// The last 12 bytes of the client's address, because nft 1.0.6 has no room for a longer key alongside a map's data. It
-/// is very unlikely that two clients use the same port and have addresses that differ only in the first four bytes.
+/// The last 12 bytes of the client's address, because nft 1.0.6 has no room for a longer key
+/// alongside a map's data. It is very unlikely that two clients use the same port and have
+/// addresses that differ only in the first four bytes.
 const ENDPOINTS6: RawField = RawField {
     base: Base::Network,
     offset: 12,
@@ -69,7 +71,8 @@ pub struct Forward {
     pub by: Affinity,
     /// All servers that have existing clients or receive new ones.
     pub servers: Vec<RealServer>,
-    /// For each slot, the index in `servers` of the server for new IPv4 clients. If this is empty, they get no reply.
+    /// For each slot, the index in `servers` of the server for new IPv4 clients. If this is empty,
+    /// they get no reply.
     pub slots4: Vec<u16>,
     /// Like `slots4`, for IPv6 clients.
     pub slots6: Vec<u16>,
@@ -86,7 +89,8 @@ pub enum Forwarding {
     Nat,
     /// Packets are delivered locally to the kernel's IPVS, which holds the list of servers.
     Ipvs {
-        /// The firewall mark that identifies the service to IPVS, or `None` if it is identified by address and port.
+        /// The firewall mark that identifies the service to IPVS, or `None` if it is identified by
+        /// address and port.
         mark: Option<u32>,
     },
 }
@@ -94,10 +98,11 @@ pub enum Forwarding {
 /// A real server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RealServer {
-    /// Name used in chain names. May contain letters, digits, dots and underscores, and must be unique within the
-    /// service.
+    /// Name used in chain names. May contain letters, digits, dots and underscores, and must be
+    /// unique within the service.
     pub name: String,
-    /// ID that is stored with the server's connections. Must be below 2^31 and unique within the service.
+    /// ID that is stored with the server's connections. Must be below 2^31 and unique within the
+    /// service.
     pub id: u32,
     /// How the server is reached.
     pub at: ServerLocation,
@@ -108,16 +113,18 @@ pub struct RealServer {
 pub enum ServerLocation {
     /// On this host.
     Local,
-    /// On this host, but on a different port than the client connected to. Used with [`Forwarding::Nat`].
+    /// On this host, but on a different port than the client connected to. Used with
+    /// [`Forwarding::Nat`].
     LocalPort(u16),
     /// At this MAC address on the service network. Used with [`Forwarding::Direct`].
     Mac(MacAddr),
     /// Another host of the cluster, at this MAC address. Used with [`Forwarding::Direct`].
     Director(MacAddr),
-    /// The server was at this MAC address but has stopped responding. Its connections are lost, and their clients get a
-    /// reset when they next send. Used with [`Forwarding::Direct`].
+    /// The server was at this MAC address but has stopped responding. Its connections are lost, and
+    /// their clients get a reset when they next send. Used with [`Forwarding::Direct`].
     Down(MacAddr),
-    /// An unusable real server or director. Either its MAC address is unknown or its connections have ended.
+    /// An unusable real server or director. Either its MAC address is unknown or its connections
+    /// have ended.
     Unknown,
     /// At this IP address. Used with [`Forwarding::Nat`].
     Address {
@@ -139,7 +146,8 @@ pub struct ServerTraffic {
     pub packets: Option<u64>,
     /// Total size of those packets in bytes, excluding link-layer headers.
     pub bytes: Option<u64>,
-    /// Number of TCP packets whose connection did not fit in the connection maps. Always 0 with [`Forwarding::Nat`].
+    /// Number of TCP packets whose connection did not fit in the connection maps. Always 0 with
+    /// [`Forwarding::Nat`].
     pub overflowed: u64,
 }
 
@@ -301,7 +309,8 @@ impl Plan<'_> {
         } else {
             client.by_address(forward.by)
         };
-        // Use a different seed than for the slices. Otherwise all clients in a slice would get the same server.
+        // Use a different seed than for the slices. Otherwise all clients in a slice would get the
+        // same server.
         let slot = Expr::Jhash {
             of: client,
             modulus: FORWARD_SLOTS,
@@ -310,8 +319,8 @@ impl Plan<'_> {
         Statement::Vmap(slot, forward.object_name(of.slots))
     }
 
-    /// Returns the target chain of each service that is forwarded by `method`. If the catch-all service is forwarded,
-    /// locally served services are included with the verdict `here`.
+    /// Returns the target chain of each service that is forwarded by `method`. If the catch-all
+    /// service is forwarded, locally served services are included with the verdict `here`.
     pub(super) fn service_verdicts(
         &self,
         method: Forwarding,
@@ -377,7 +386,8 @@ impl Plan<'_> {
         chosen.map(set).collect()
     }
 
-    /// Returns the rules that dispatch packets to the chains of services that use only some of the VIPs.
+    /// Returns the rules that dispatch packets to the chains of services that use only some of the
+    /// VIPs.
     pub(super) fn by_address(
         &self,
         (method, what, here): (Forwarding, &str, &Verdict),
@@ -472,12 +482,13 @@ pub(super) fn ports_set(service: &Service) -> String {
     format!("ports_{}", service.name)
 }
 
-/// Maximum number of other hosts' connections stored per IP version, and how long each is kept after it was last
-/// reported.
+/// Maximum number of other hosts' connections stored per IP version, and how long each is kept
+/// after it was last reported.
 const INHERITED: u32 = 65_536;
 const INHERITED_FOR: Duration = Duration::from_secs(15 * 60);
 
-/// Builds the map of other hosts' connections, which this host takes over together with their slices.
+/// Builds the map of other hosts' connections, which this host takes over together with their
+/// slices.
 pub(super) fn inherited_map(of: IpVersion) -> Set {
     Set {
         name: of.inherited.into(),

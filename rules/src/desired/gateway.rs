@@ -1,10 +1,10 @@
-//! The shared gateway: an address that all hosts hold on the real servers' network, through which the servers send
-//! their replies.
+//! The shared gateway: an address that all hosts hold on the real servers' network, through which
+//! the servers send their replies.
 //!
-//! Frames for the gateway reach every host. A reply must be handled by the host that NATed the connection. The client's
-//! slice narrows down which host that can be, and conntrack confirms it. Connections that the servers open themselves
-//! leave through the host that owns the destination's slice, using that host's address. See docs/reference/director.md
-//! for usage.
+//! Frames for the gateway reach every host. A reply must be handled by the host that NATed the
+//! connection. The client's slice narrows down which host that can be, and conntrack confirms it.
+//! Connections that the servers open themselves leave through the host that owns the destination's
+//! slice, using that host's address. See docs/reference/director.md for usage.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -43,8 +43,8 @@ const OPENED: &str = "opened";
 const INHERITED: &str = "inherited";
 pub(super) const FROM_SERVER: &str = "from_server";
 
-/// Mark that a packet carries from ingress to conntrack if it must belong to a connection on this host. The value is
-/// ASCII "answ".
+/// Mark that a packet carries from ingress to conntrack if it must belong to a connection on this
+/// host. The value is ASCII "answ".
 const MARK: u32 = u32::from_be_bytes(*b"answ");
 
 /// The gateway for real servers that see the client's address.
@@ -62,7 +62,8 @@ pub struct Gateway {
     pub addresses: Vec<IpAddr>,
 }
 
-/// Derives the gateway's MAC address from the cluster MAC. The two differ in case they are on the same segment.
+/// Derives the gateway's MAC address from the cluster MAC. The two differ in case they are on the
+/// same segment.
 pub fn gateway_mac(cluster_mac: MacAddr) -> MacAddr {
     let MacAddr([first, rest @ ..]) = cluster_mac;
     let [a, b, c, d, e] = rest;
@@ -112,8 +113,8 @@ fn element(leads: VerdictFn, service: &Service, slice: u32) -> Element {
     }
 }
 
-/// Selects the verdicts for a service's replies. If the client's address and port are known for certain, connections of
-/// a failed host are resumed.
+/// Selects the verdicts for a service's replies. If the client's address and port are known for
+/// certain, connections of a failed host are resumed.
 fn reply_verdict_fn(wanted: &DesiredState, service: &Service) -> VerdictFn {
     match method(wanted, service) {
         Some(Forwarding::Ipvs { .. }) => ipvs_reply_verdict,
@@ -122,7 +123,8 @@ fn reply_verdict_fn(wanted: &DesiredState, service: &Service) -> VerdictFn {
     }
 }
 
-/// Like [`reply_verdict`], but also accepts replies that conntrack does not know, unless another host has the connection.
+/// Like [`reply_verdict`], but also accepts replies that conntrack does not know, unless another
+/// host has the connection.
 fn resumable_reply_verdict(state: SliceState) -> Verdict {
     match state {
         SliceState::Own => Verdict::Goto(FROM_SERVER.into()),
@@ -131,7 +133,8 @@ fn resumable_reply_verdict(state: SliceState) -> Verdict {
     }
 }
 
-/// In every slice state, replies must belong to a connection on this host. A foreign slice has no such connections.
+/// In every slice state, replies must belong to a connection on this host. A foreign slice has no
+/// such connections.
 fn reply_verdict(state: SliceState) -> Verdict {
     match state {
         SliceState::Foreign => Verdict::Drop,
@@ -139,7 +142,8 @@ fn reply_verdict(state: SliceState) -> Verdict {
     }
 }
 
-/// Leaves the decision to IPVS, which knows the connections on this host, in all states except foreign and moving.
+/// Leaves the decision to IPVS, which knows the connections on this host, in all states except
+/// foreign and moving.
 fn ipvs_reply_verdict(state: SliceState) -> Verdict {
     match state {
         SliceState::Foreign | SliceState::Moving => Verdict::Drop,
@@ -147,7 +151,8 @@ fn ipvs_reply_verdict(state: SliceState) -> Verdict {
     }
 }
 
-/// Exactly one host accepts new connections. An existing TCP connection stays on its host even if slices move.
+/// Exactly one host accepts new connections. An existing TCP connection stays on its host even if
+/// slices move.
 fn outgoing(state: SliceState) -> Verdict {
     match state {
         SliceState::Own | SliceState::Shared | SliceState::Successor | SliceState::Taking => {
@@ -526,8 +531,9 @@ impl Plan<'_> {
         ))
     }
 
-    /// Builds the set of services that real servers may use as clients through the gateway, excluding services that use
-    /// only some of the VIPs. The replying server's packets pass through the host that owns the VIP's slice.
+    /// Builds the set of services that real servers may use as clients through the gateway,
+    /// excluding services that use only some of the VIPs. The replying server's packets pass
+    /// through the host that owns the VIP's slice.
     pub(super) fn server_accessible_set(&self) -> Option<Set> {
         self.wanted.gateway.as_ref()?;
         let services = self
@@ -545,8 +551,8 @@ impl Plan<'_> {
         ))
     }
 
-    /// Returns the rules that let real servers use those services, although their packets do not arrive on the service
-    /// interface.
+    /// Returns the rules that let real servers use those services, although their packets do not
+    /// arrive on the service interface.
     pub(super) fn server_access_rules(&self) -> Vec<Rule> {
         let Some(gateway) = &self.wanted.gateway else {
             return Vec::new();
@@ -571,7 +577,8 @@ impl Plan<'_> {
                     .collect(),
             )
         };
-        // IPVS would not rewrite the server's address, so the reply would not come back through this host.
+        // IPVS would not rewrite the server's address, so the reply would not come back through
+        // this host.
         let by_nft = |service: &&Service| method(self.wanted, service) == Some(Forwarding::Nat);
         let mut rules = Vec::new();
         if self.gateway_services().any(|service| by_nft(&service)) {

@@ -1,9 +1,10 @@
-//! Forwards the IPv4 packets of this host's guests (containers, virtual machines and VPN clients) to the cluster while
-//! another host serves them.
+//! Forwards the IPv4 packets of this host's guests (containers, virtual machines and VPN clients)
+//! to the cluster while another host serves them.
 //!
-//! The kernel would deliver them locally, because every host has the VIPs. So their destination is replaced with a
-//! placeholder for the routing decision, and restored right after it. Conntrack and the host's forward and masquerade rules
-//! see only the VIP, while the DNAT rules of published ports see only the placeholder. The replies take the path in `hairpin`.
+//! The kernel would deliver them locally, because every host has the VIPs. So their destination is
+//! replaced with a placeholder for the routing decision, and restored right after it. Conntrack and
+//! the host's forward and masquerade rules see only the VIP, while the DNAT rules of published
+//! ports see only the placeholder. The replies take the path in `hairpin`.
 //!
 //! A host without guests has none of these rules.
 
@@ -35,8 +36,9 @@ const HIDE_VIP: &str = "hide_vip";
 const RESTORE_VIP: &str = "restore_vip";
 const REPLY: &str = "guest_reply";
 
-/// Returns the address and prefix length of the placeholders, which need a route through the service interface with this
-/// index. They are in 0.0.0.0/8, where no machine has an address, and differ between the agents of a host.
+/// Returns the address and prefix length of the placeholders, which need a route through the
+/// service interface with this index. They are in 0.0.0.0/8, where no machine has an address, and
+/// differ between the agents of a host.
 pub fn placeholder_network(interface: u32) -> (Ipv4Addr, u8) {
     // The first network contains 0.0.0.0, which cannot be routed.
     let networks = (1 << (24 - VIP_BITS)) - 1;
@@ -178,7 +180,8 @@ impl Plan<'_> {
         chains
     }
 
-    /// Builds the chain that corrects the tag for existing connections, unless it would activate conntrack.
+    /// Builds the chain that corrects the tag for existing connections, unless it would activate
+    /// conntrack.
     fn guest_connection_chain(&self) -> Option<Chain> {
         let stay = |why, matching, verdict| {
             rule(why, "", vec![matching, Statement::SetPriority(0), verdict])

@@ -1,12 +1,13 @@
 //! The path between a local client and another host of the cluster.
 //!
-//! The kernel routes every packet for a VIP to `lo`, because the VIP is a local address. Packets that `local_clients` has
-//! tagged for another host are taken off `lo` here and sent to the cluster MAC, like those of any other client. This needs
-//! neither routing rules nor firewall marks.
+//! The kernel routes every packet for a VIP to `lo`, because the VIP is a local address. Packets
+//! that `local_clients` has tagged for another host are taken off `lo` here and sent to the cluster
+//! MAC, like those of any other client. This needs neither routing rules nor firewall marks.
 //!
-//! The replies come from a VIP, which reverse-path checks reject on the service interface. So expected replies are put back on
-//! `lo`, where the host's firewall saw the request leave. Other IPv4 packets from a VIP enter through the macvlan interface,
-//! which accepts local source addresses, and meet the firewall as usual.
+//! The replies come from a VIP, which reverse-path checks reject on the service interface. So
+//! expected replies are put back on `lo`, where the host's firewall saw the request leave. Other
+//! IPv4 packets from a VIP enter through the macvlan interface, which accepts local source
+//! addresses, and meet the firewall as usual.
 
 use std::time::Duration;
 
@@ -31,10 +32,12 @@ const TO_LOOPBACK: &str = "to_loopback";
 /// Set of the source ports that local clients have used to reach other hosts.
 const CLIENT_PORTS: &str = "local_client_ports";
 const CLIENT_PORTS_MAX: u32 = 65_536;
-/// How long a reply is expected after the last request. Later replies are treated like any other packet from a VIP.
+/// How long a reply is expected after the last request. Later replies are treated like any other
+/// packet from a VIP.
 const CLIENT_PORTS_KEPT: Duration = Duration::from_secs(600);
 
-/// Raw fields, because nft's named fields imply a check for an Ethernet interface, which `lo` fails.
+/// Raw fields, because nft's named fields imply a check for an Ethernet interface, which `lo`
+/// fails.
 const DESTINATION_MAC: RawField = RawField {
     base: Base::Link,
     offset: 0,
@@ -71,7 +74,8 @@ impl Plan<'_> {
         )
     }
 
-    /// Returns the ingress rule for packets of one IP version that another host sends from a VIP to this host.
+    /// Returns the ingress rule for packets of one IP version that another host sends from a VIP to
+    /// this host.
     pub(super) fn replies_to_local_clients(&self, is_v4: bool) -> Rule {
         let (prefilter, source, vips) = match is_v4 {
             true => (self.prefilter_from_vip4(), Field::IpSaddr, VIPS4),
@@ -157,8 +161,8 @@ impl Plan<'_> {
 
     /// Returns the statements that send an outgoing frame to the host that owns its slice.
     pub(super) fn send_to_cluster(&self) -> Vec<Statement> {
-        // In relay mode, a frame that the macvlan interface sends to itself arrives at this host's ingress chain, which
-        // relays it.
+        // In relay mode, a frame that the macvlan interface sends to itself arrives at this host's
+        // ingress chain, which relays it.
         let Indexes {
             interface, macvlan, ..
         } = self.wanted.indexes;

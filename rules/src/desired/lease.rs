@@ -1,12 +1,13 @@
 //! The lease: the time for which packets are accepted without a further renewal from the agent.
 //!
-//! Time is divided into quanta, and a set holds the quanta during which packets are accepted. Quanta are absolute
-//! times, so a delayed renewal only adds quanta that have already passed. Each element also has a timeout on the
-//! kernel's own clock, so setting the wall clock back cannot revive it for longer than one lease.
+//! Time is divided into quanta, and a set holds the quanta during which packets are accepted.
+//! Quanta are absolute times, so a delayed renewal only adds quanta that have already passed. Each
+//! element also has a timeout on the kernel's own clock, so setting the wall clock back cannot
+//! revive it for longer than one lease.
 //!
-//! A renewal is not a transaction, because transactions would keep other processes from reading nftables. Instead, the
-//! agent sends tiny frames that never leave the host. An egress rule recognises them by a token and adds the quantum
-//! they carry to the set.
+//! A renewal is not a transaction, because transactions would keep other processes from reading
+//! nftables. Instead, the agent sends tiny frames that never leave the host. An egress rule
+//! recognises them by a token and adds the quantum they carry to the set.
 
 use std::{fmt, ops::Range, time::Duration};
 
@@ -15,8 +16,8 @@ use crate::model::*;
 
 /// Minimum number of quanta in a lease. One of them is lost to rounding.
 const QUANTA: u128 = 16;
-/// How long the set has room to keep expired quanta. They count towards its size until the kernel garbage-collects
-/// them, which happens once a second unless it is delayed.
+/// How long the set has room to keep expired quanta. They count towards its size until the kernel
+/// garbage-collects them, which happens once a second unless it is delayed.
 const GC_ALLOWANCE: Duration = Duration::from_secs(8);
 /// The longest kernel clock tick, at HZ=100.
 pub(crate) const MAX_TICK: Duration = Duration::from_millis(10);
@@ -26,8 +27,8 @@ pub(crate) const MAX_TICK: Duration = Duration::from_millis(10);
 pub struct Lease {
     /// Time from the renewal in whole milliseconds, measured by the kernel.
     pub timeout: Duration,
-    /// The same end as a wall-clock time, in nanoseconds since the Unix epoch. This keeps a renewal that reaches the
-    /// kernel late from extending the lease.
+    /// The same end as a wall-clock time, in nanoseconds since the Unix epoch. This keeps a renewal
+    /// that reaches the kernel late from extending the lease.
     pub deadline_unix_ns: u64,
 }
 
@@ -36,8 +37,8 @@ pub struct Lease {
 pub struct Token([u8; 8]);
 
 impl Token {
-    /// Creates a token from these bytes. The first four bits are forced to 1, because no IP packet or ARP message
-    /// starts that way.
+    /// Creates a token from these bytes. The first four bits are forced to 1, because no IP packet
+    /// or ARP message starts that way.
     pub fn new(mut bytes: [u8; 8]) -> Self {
         bytes[0] |= 0xf0;
         Self(bytes)
@@ -62,7 +63,8 @@ pub(crate) struct Quantum {
 }
 
 impl Quantum {
-    /// Returns the largest power-of-two quantum that fits at least [`QUANTA`] times into a lease of this length.
+    /// Returns the largest power-of-two quantum that fits at least [`QUANTA`] times into a lease of
+    /// this length.
     pub(crate) fn for_lease(longest: Duration) -> Self {
         // nft's syntax cannot express less than 2^9 ns.
         Self {
@@ -75,18 +77,19 @@ impl Quantum {
         u64::MAX << self.bits
     }
 
-    /// Returns the range of quantum numbers that a lease covers if its elements are added by a transaction, in which
-    /// they get the lease's own timeout.
+    /// Returns the range of quantum numbers that a lease covers if its elements are added by a
+    /// transaction, in which they get the lease's own timeout.
     pub(crate) fn range(self, lease: Lease) -> Range<u64> {
         self.range_for_timeout(lease, lease.timeout, MAX_TICK)
     }
 
-    /// Returns the range of quantum numbers that a lease covers if its elements have this `timeout`, on a kernel whose
-    /// clock has this `tick`.
+    /// Returns the range of quantum numbers that a lease covers if its elements have this
+    /// `timeout`, on a kernel whose clock has this `tick`.
     ///
-    /// The range starts with the quantum in which the lease was granted. It ends with the last quantum that is within
-    /// the lease and whose element is certain to outlive it. Later renewals do not extend an element, so if it expired
-    /// a tick too early, no packets would be accepted until the next quantum.
+    /// The range starts with the quantum in which the lease was granted. It ends with the last
+    /// quantum that is within the lease and whose element is certain to outlive it. Later renewals
+    /// do not extend an element, so if it expired a tick too early, no packets would be accepted
+    /// until the next quantum.
     pub(crate) fn range_for_timeout(
         self,
         lease: Lease,
@@ -98,7 +101,8 @@ impl Quantum {
         let given = lease
             .deadline_unix_ns
             .saturating_sub(nanos(lease.timeout + Duration::from_millis(1)));
-        // The kernel rounds the timeout down to whole ticks, and counts it from the start of the current tick.
+        // The kernel rounds the timeout down to whole ticks, and counts it from the start of the
+        // current tick.
         let earliest_expiry = (given + nanos(timeout)).saturating_sub(nanos(tick * 2));
         (given >> self.bits)..(earliest_expiry.min(lease.deadline_unix_ns) >> self.bits)
     }
@@ -118,7 +122,8 @@ impl Quantum {
         (expired + 4 * QUANTA as u32).next_power_of_two()
     }
 
-    /// Returns the start of a quantum in nanoseconds since the Unix epoch, which is its key in the set.
+    /// Returns the start of a quantum in nanoseconds since the Unix epoch, which is its key in the
+    /// set.
     pub(crate) fn start(self, number: u64) -> u64 {
         number << self.bits
     }
@@ -143,8 +148,8 @@ impl Quantum {
     }
 }
 
-/// Builds the edit that replaces or removes the lease. It flushes the set, because deleting an expired element fails
-/// the transaction and updating one in place requires Linux 6.12.
+/// Builds the edit that replaces or removes the lease. It flushes the set, because deleting an
+/// expired element fails the transaction and updating one in place requires Linux 6.12.
 pub(crate) fn edit(lease: Option<Lease>, longest: Duration) -> Edit {
     let into = Quantum::for_lease(longest).elements(lease);
     Edit {
@@ -202,7 +207,8 @@ impl Plan<'_> {
         ]
     }
 
-    /// Returns the rule for the agent's renewal frames, which carry a token and a time and never leave the host.
+    /// Returns the rule for the agent's renewal frames, which carry a token and a time and never
+    /// leave the host.
     pub(super) fn renewal(&self) -> Rule {
         let token = RawField { len: 8, ..RENEWAL };
         rule(
@@ -210,7 +216,8 @@ impl Plan<'_> {
              frame.",
             "lease renewal from the agent; the time is taken from the frame",
             vec![
-                // The kernel tests the first bit inline, which spares other frames the slower comparison of the token.
+                // The kernel tests the first bit inline, which spares other frames the slower
+                // comparison of the token.
                 Statement::Compare(
                     Expr::Bits4(RawField { len: 4, ..token }, 0x8000_0000),
                     Op::Ne,
@@ -251,8 +258,8 @@ mod tests {
 
     #[test]
     fn elements_outlive_their_quantum_with_bounded_lease_loss() {
-        // Worst case: one tick at 100 Hz, because timeouts count from the start of a tick, plus truncation to
-        // milliseconds.
+        // Worst case: one tick at 100 Hz, because timeouts count from the start of a tick, plus
+        // truncation to milliseconds.
         let expires_early = Duration::from_millis(10 + 1);
         for longest in [250, 800, 3_000].map(Duration::from_millis) {
             for end in (0..100).map(|n| (1 << 50) + n * 7_777_777) {
@@ -271,8 +278,9 @@ mod tests {
         }
     }
 
-    /// A host keeps waiting for a failed peer for half a lease after the peer's last heartbeat, which acknowledged a
-    /// report that was up to one heartbeat old. The kernel's lease must not end before that.
+    /// A host keeps waiting for a failed peer for half a lease after the peer's last heartbeat,
+    /// which acknowledged a report that was up to one heartbeat old. The kernel's lease must not
+    /// end before that.
     #[test]
     fn shortest_lease_outlasts_the_wait_for_a_failed_peer() {
         let (heartbeat, longest) = (Duration::from_millis(10), Duration::from_millis(50));

@@ -1,8 +1,9 @@
 //! Decides which host serves a local client: a program on this host that connects to a VIP.
 //!
-//! The kernel keeps such packets on the host, because the VIP is a local address. That is right for health checks, and for
-//! services that this host serves. All other packets are tagged as [`REMOTE`], and `hairpin` sends them to the cluster. Tags
-//! are packet priorities and not marks, so the host's routing, NAT and CONNMARK rules neither see nor change them.
+//! The kernel keeps such packets on the host, because the VIP is a local address. That is right for
+//! health checks, and for services that this host serves. All other packets are tagged as
+//! [`REMOTE`], and `hairpin` sends them to the cluster. Tags are packet priorities and not marks,
+//! so the host's routing, NAT and CONNMARK rules neither see nor change them.
 
 use super::{
     DesiredState, Plan, Service, SliceState, VIPS4, VIPS6, accept, chain, goto, hairpin::LOOPBACK,
@@ -14,8 +15,8 @@ use crate::model::*;
 pub const LOCAL_PRIORITY: u32 = u32::from_be_bytes(*b"here");
 /// Priority that tags packets to be served by another host.
 pub(super) const REMOTE: u32 = u32::from_be_bytes(*b"away");
-/// Group ID under which health check commands run, so that their packets stay on this host. No distribution assigns
-/// this ID.
+/// Group ID under which health check commands run, so that their packets stay on this host. No
+/// distribution assigns this ID.
 pub const CHECKS_GROUP: u32 = 61_053;
 
 /// After conntrack and before DNAT (linux/netfilter_ipv4.h).

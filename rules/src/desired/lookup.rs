@@ -1,4 +1,5 @@
-//! The slice lookup, which hashes an incoming frame to its slice and gets the verdict from the slice map.
+//! The slice lookup, which hashes an incoming frame to its slice and gets the verdict from the
+//! slice map.
 
 use super::{
     FIRST_ICMPV6_INFORMATIONAL, ICMP_ERRORS, IPPROTO_ICMPV6, ND_SOLICIT, PACKET_HOST, Plan,
@@ -135,8 +136,8 @@ impl Plan<'_> {
              would forward a copy.",
             "sent to the cluster MAC, but not to a VIP",
             vec![
-                // This is cheaper than comparing the MAC address, and excludes all frames sent to this host's own MAC
-                // address.
+                // This is cheaper than comparing the MAC address, and excludes all frames sent to
+                // this host's own MAC address.
                 Statement::Compare(Expr::PacketType, Op::Ne, PACKET_HOST),
                 Statement::Compare(
                     Expr::Field(Field::EtherDaddr),
@@ -163,7 +164,8 @@ impl Plan<'_> {
     pub(super) fn vip4(&self) -> Chain {
         let error = vec![
             Statement::In(Expr::Field(Field::IcmpType), ICMP_ERRORS.into()),
-            // The kernel reads the ICMP type from every fragment, even those in which these bytes are payload.
+            // The kernel reads the ICMP type from every fragment, even those in which these bytes
+            // are payload.
             UNFRAGMENTED4,
         ];
         Chain {
@@ -199,8 +201,8 @@ impl Plan<'_> {
         }
     }
 
-    /// Returns the slow-path rules of `vip4` and `vip6`. If the quoted packet is too short to read, it does not match
-    /// and falls through to the rule that hashes the source.
+    /// Returns the slow-path rules of `vip4` and `vip6`. If the quoted packet is too short to read,
+    /// it does not match and falls through to the rule that hashes the source.
     fn slow_path(
         &self,
         from: Field,

@@ -1,8 +1,8 @@
-//! Firewall marks that identify a service's packets to the kernel's IPVS, so that all of its ports form one virtual
-//! service.
+//! Firewall marks that identify a service's packets to the kernel's IPVS, so that all of its ports
+//! form one virtual service.
 //!
-//! IPVS intercepts locally delivered packets after the input rules of any firewall. The mark is set before those rules
-//! but after routing, so that no `ip rule` sees it.
+//! IPVS intercepts locally delivered packets after the input rules of any firewall. The mark is set
+//! before those rules but after routing, so that no `ip rule` sees it.
 
 use super::{Forwarding, Plan, Service, VIPS4, VIPS6, accept, hooked, rule, sets::fixed};
 use crate::model::*;
@@ -18,8 +18,8 @@ impl Plan<'_> {
         }
     }
 
-    /// Returns the port-based services that need a marking rule, with their marks. If the catch-all service has a mark,
-    /// this is all of them.
+    /// Returns the port-based services that need a marking rule, with their marks. If the catch-all
+    /// service has a mark, this is all of them.
     fn services_to_mark(&self) -> impl Iterator<Item = (&Service, Option<u32>)> {
         let all = self.mark_of(&self.rest).is_some();
         let marks = self

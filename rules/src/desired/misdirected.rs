@@ -1,9 +1,10 @@
-//! Handles VIP traffic that is sent to one host's own MAC address in the link modes that flood, which means that a router
-//! has a wrong neighbour entry or route.
+//! Handles VIP traffic that is sent to one host's own MAC address in the link modes that flood,
+//! which means that a router has a wrong neighbour entry or route.
 //!
-//! The host records the sender for a warning, and sends the packet on to the cluster MAC. Every host then treats it like
-//! any flooded packet, so this needs no knowledge of owners and works during handovers. It cannot loop, because frames
-//! for the cluster MAC and frames from other hosts are never sent on.
+//! The host records the sender for a warning, and sends the packet on to the cluster MAC. Every
+//! host then treats it like any flooded packet, so this needs no knowledge of owners and works
+//! during handovers. It cannot loop, because frames for the cluster MAC and frames from other hosts
+//! are never sent on.
 
 use std::time::Duration;
 
@@ -25,7 +26,8 @@ pub(crate) const RELAYING_HOSTS: &str = "relaying_hosts";
 
 const OTHER_MAC: &str = "other_mac";
 const RELAY: &str = "relay_misdirected";
-/// The last four bytes of the destination MAC address, which the kernel compares faster than all six.
+/// The last four bytes of the destination MAC address, which the kernel compares faster than all
+/// six.
 const DESTINATION_END: RawField = RawField {
     base: Base::Link,
     offset: 2,

@@ -1,15 +1,17 @@
 //! Generates a host's rules from its desired state.
 //!
-//! This is the only module that knows why each rule exists. It is a pure function: the same [`DesiredState`] always yields
-//! the same [`Ruleset`], and nothing is read from the machine. docs/internals/ruleset.md and docs/internals/ruleset-details.md
-//! explain the result.
+//! This is the only module that knows why each rule exists. It is a pure function: the same
+//! [`DesiredState`] always yields the same [`Ruleset`], and nothing is read from the machine.
+//! docs/internals/ruleset.md and docs/internals/ruleset-details.md explain the result.
 //!
-//! An upgrade or a rollback updates the tables of another release in place, which limits what may change:
+//! An upgrade or a rollback updates the tables of another release in place, which limits what may
+//! change:
 //!
-//! - The comments of the netdev table and of its sets and chains must stay for as long as a rollback to 0.4.0 is supported.
-//!   That release replaces a table with other comments, which loses packets in flight and a director's connections.
-//! - The name of a set, or of a chain that a map points to, must stay. Agents read their state back by these names, and
-//!   a lookup can miss an element that is being replaced.
+//! - The comments of the netdev table and of its sets and chains must stay for as long as a
+//!   rollback to 0.4.0 is supported. That release replaces a table with other comments, which loses
+//!   packets in flight and a director's connections.
+//! - The name of a set, or of a chain that a map points to, must stay. Agents read their state back
+//!   by these names, and a lookup can miss an element that is being replaced.
 //! - The comment of a rule may change, and so may any other chain if its name changes too.
 
 mod addresses;
@@ -129,13 +131,15 @@ const PACKET_HOST: Value = Value::Named(0, "host");
 const PACKET_OTHER: Value = Value::Named(3, "other");
 const IPPROTO_ICMPV6: Value = Value::Named(58, "ipv6-icmp");
 const ND_SOLICIT: Value = Value::Named(135, "nd-neighbor-solicit");
-/// ICMPv6 types below 128 are errors, and the rest are informational (RFC 4443, 2.1). Type 128 is the echo request.
+/// ICMPv6 types below 128 are errors, and the rest are informational (RFC 4443, 2.1). Type 128 is
+/// the echo request.
 const FIRST_ICMPV6_INFORMATIONAL: Value = Value::Named(128, "echo-request");
 
 /// Desired state of a host's kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredState {
-    /// Name of the tables. This is [`TABLE`], except that each additional agent on a host has its own name.
+    /// Name of the tables. This is [`TABLE`], except that each additional agent on a host has its
+    /// own name.
     pub table: &'static str,
     /// The service interface, on which frames for the VIPs arrive.
     pub interface: String,
@@ -145,18 +149,18 @@ pub struct DesiredState {
     pub indexes: Indexes,
     /// The macvlan interface that holds the VIPs.
     pub macvlan: String,
-    /// Whether the macvlan interface also gets a source MAC masking chain. If so, it must exist, like the service
-    /// interface.
+    /// Whether the macvlan interface also gets a source MAC masking chain. If so, it must exist,
+    /// like the service interface.
     pub second_mask: bool,
-    /// The MAC address that neighbours send to. If it is a multicast address, the macvlan interface has a different one
-    /// ([`macvlan_mac`]).
+    /// The MAC address that neighbours send to. If it is a multicast address, the macvlan interface
+    /// has a different one ([`macvlan_mac`]).
     pub cluster_mac: MacAddr,
     /// The VIPs. Order and duplicates do not matter.
     pub vips: Vec<IpAddr>,
     /// Prefix lengths of the VIPs whose subnets get a route through the service interface.
     pub prefixes: BTreeMap<IpAddr, u8>,
-    /// Whether clients use the VIPs as their router. If so, packets for other destinations are also assigned to a slice
-    /// by client.
+    /// Whether clients use the VIPs as their router. If so, packets for other destinations are also
+    /// assigned to a slice by client.
     pub router: bool,
     /// Number of slices of the client hash space.
     pub slices: u32,
@@ -173,26 +177,30 @@ pub struct DesiredState {
     pub connections: u32,
     /// Gateway for replies from real servers that see the client's address.
     pub gateway: Option<Gateway>,
-    /// Whether other hosts use this host as a real server for the clients in their slices ([`ServerLocation::Director`]).
-    /// Ignored unless a service uses [`Forwarding::Direct`].
+    /// Whether other hosts use this host as a real server for the clients in their slices
+    /// ([`ServerLocation::Director`]). Ignored unless a service uses [`Forwarding::Direct`].
     pub serves_directors: bool,
-    /// Addresses of the fake clients that the agent uses to probe real servers. Replies to them are dropped on this
-    /// host.
+    /// Addresses of the fake clients that the agent uses to probe real servers. Replies to them are
+    /// dropped on this host.
     pub test_clients: BTreeSet<IpAddr>,
-    /// Addresses and TCP ports of clients whose connections are on other hosts, so that [`SliceState::Successor`] does not
-    /// reset them. There must be at most [`MAX_REMOTE_CONNECTIONS`] per IP version, or the kernel rejects the whole transaction.
+    /// Addresses and TCP ports of clients whose connections are on other hosts, so that
+    /// [`SliceState::Successor`] does not reset them. There must be at most
+    /// [`MAX_REMOTE_CONNECTIONS`] per IP version, or the kernel rejects the whole transaction.
     /// Entries are ignored if their IP version has no VIP, or if no service is tracked.
     pub remote_connections: BTreeSet<(IpAddr, u16)>,
-    /// Whether slices were moving a moment ago. The chain after conntrack normally exists only while slices are moving,
-    /// and this keeps it in place for packets that are still on their way to it.
+    /// Whether slices were moving a moment ago. The chain after conntrack normally exists only
+    /// while slices are moving, and this keeps it in place for packets that are still on their way
+    /// to it.
     pub just_moved: bool,
-    /// Indexes of internal interfaces, which lead only to this host's own containers and similar. Clients on them are
-    /// served like this host's own programs.
+    /// Indexes of internal interfaces, which lead only to this host's own containers and similar.
+    /// Clients on them are served like this host's own programs.
     pub internal_interfaces: BTreeSet<u32>,
-    /// Whether other software applies DNAT to this host's own connections, as a container runtime does for published
-    /// ports. The rules that deal with it would otherwise activate NAT and conntrack for every packet.
+    /// Whether other software applies DNAT to this host's own connections, as a container runtime
+    /// does for published ports. The rules that deal with it would otherwise activate NAT and
+    /// conntrack for every packet.
     pub has_local_dnat: bool,
-    /// In relay mode, whether the network ignores MAC addresses, and would return a relayed packet to this host.
+    /// In relay mode, whether the network ignores MAC addresses, and would return a relayed packet
+    /// to this host.
     pub is_network_routed: bool,
     /// This host's gossip address and port, which are exempt from connection tracking.
     pub gossip: Option<SocketAddr>,
@@ -200,8 +208,8 @@ pub struct DesiredState {
     pub probes: Option<Probes>,
     /// Time for which packets are accepted or relayed. `None` means that none are.
     pub lease: Option<Lease>,
-    /// Maximum lease duration. The kernel keeps each renewal for this long, and leases are divided into quanta of at
-    /// most a sixteenth of it.
+    /// Maximum lease duration. The kernel keeps each renewal for this long, and leases are divided
+    /// into quanta of at most a sixteenth of it.
     pub longest_lease: Duration,
     /// Secret that identifies a frame from this host as a lease renewal.
     pub token: Token,
@@ -212,7 +220,8 @@ pub struct DesiredState {
 pub struct Indexes {
     /// The service interface.
     pub interface: u32,
-    /// The macvlan interface that holds the VIPs, if the service interface is a bridge or a VLAN on one.
+    /// The macvlan interface that holds the VIPs, if the service interface is a bridge or a VLAN on
+    /// one.
     pub macvlan_on_bridge: Option<u32>,
     /// The macvlan interface that holds the VIPs.
     pub macvlan: u32,
@@ -245,11 +254,12 @@ pub fn ruleset(wanted: &DesiredState) -> Ruleset {
     Ruleset { tables }
 }
 
-/// Returns the set edits needed to get from `from` to `to`. The first group updates the connections on other hosts, the
-/// probing hosts, and the lease if `to` has one. Each further group updates the slices of one service.
+/// Returns the set edits needed to get from `from` to `to`. The first group updates the connections
+/// on other hosts, the probing hosts, and the lease if `to` has one. Each further group updates the
+/// slices of one service.
 ///
-/// If a service exists in only one of the states, its name is returned as the error, because different services need
-/// different tables.
+/// If a service exists in only one of the states, its name is returned as the error, because
+/// different services need different tables.
 pub(crate) fn edits(from: &DesiredState, to: &DesiredState) -> Result<Vec<Vec<Edit>>, String> {
     if let Some(missing) = from
         .services
@@ -290,8 +300,8 @@ pub(crate) fn edits(from: &DesiredState, to: &DesiredState) -> Result<Vec<Vec<Ed
     Ok(edits)
 }
 
-/// Returns the temporary inet chains to add or remove to get from `from` to `to`. They exist only while needed, because
-/// each chain adds a cost to every packet on the host.
+/// Returns the temporary inet chains to add or remove to get from `from` to `to`. They exist only
+/// while needed, because each chain adds a cost to every packet on the host.
 pub(crate) fn chain_edits(from: &DesiredState, to: &DesiredState) -> Vec<ChainEdit> {
     let [from, to] = [from, to]
         .map(Plan::new)
@@ -386,14 +396,14 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Builds the statements that hash the client address of matching packets and look up the slice's verdict in the
-    /// catch-all service.
+    /// Builds the statements that hash the client address of matching packets and look up the
+    /// slice's verdict in the catch-all service.
     fn slice_lookup(&self, matching: Vec<Statement>, client: Client) -> Vec<Statement> {
         self.slice_lookup_for(&self.rest, matching, client.by_address(self.rest.affinity))
     }
 
-    /// Like `judge`, but for any service. The counter adds a cost to rejected packets, so it is the only counter on
-    /// their path.
+    /// Like `judge`, but for any service. The counter adds a cost to rejected packets, so it is the
+    /// only counter on their path.
     fn slice_lookup_for(
         &self,
         service: &Service,
@@ -623,7 +633,8 @@ mod tests {
             )
         };
         assert!(!statements.iter().any(uses_conntrack), "{statements:#?}");
-        // The only frames exempted from the host's own connection tracking are those that another bridge forwards.
+        // The only frames exempted from the host's own connection tracking are those that another
+        // bridge forwards.
         assert_eq!(
             statements
                 .iter()

@@ -1,9 +1,9 @@
 //! Rules for a multicast cluster MAC (link modes `multicast` and `igmp`).
 //!
-//! A multicast address cannot be assigned to an interface or used as the source of a frame. The macvlan interface
-//! therefore has a different address, which never leaves the host. As a source address it is masked like any shared MAC
-//! address, and in ARP and neighbour discovery messages it is replaced with the cluster MAC. A unicast cluster MAC
-//! needs none of these rules.
+//! A multicast address cannot be assigned to an interface or used as the source of a frame. The
+//! macvlan interface therefore has a different address, which never leaves the host. As a source
+//! address it is masked like any shared MAC address, and in ARP and neighbour discovery messages it
+//! is replaced with the cluster MAC. A unicast cluster MAC needs none of these rules.
 
 use std::net::Ipv4Addr;
 
@@ -15,10 +15,11 @@ use super::{
 };
 use crate::model::*;
 
-/// First two bytes of the macvlan interface's MAC address, which make it a locally administered unicast address.
+/// First two bytes of the macvlan interface's MAC address, which make it a locally administered
+/// unicast address.
 const FIRST: u16 = 0x02bf;
-/// First half of the MAC address of an IPv4 multicast group. The second half is derived from the group address (RFC
-/// 1112, 6.4).
+/// First half of the MAC address of an IPv4 multicast group. The second half is derived from the
+/// group address (RFC 1112, 6.4).
 const IPV4_MULTICAST_PREFIX: [u8; 3] = [0x01, 0x00, 0x5e];
 
 /// The first four bits of an IPv4 multicast address.
@@ -30,8 +31,8 @@ const MULTICAST: Expr = Expr::Bits(
     },
     0xf000,
 );
-/// [`ND_LINK_ADDRESS`] relative to the transport header, for writing. Linux 7.3 skips writes that are relative to the
-/// network header and extend past its end.
+/// [`ND_LINK_ADDRESS`] relative to the transport header, for writing. Linux 7.3 skips writes that
+/// are relative to the network header and extend past its end.
 const ND_LINK_ADDRESS_IN_MESSAGE: RawField = RawField {
     base: Base::Transport,
     offset: 26,
@@ -46,12 +47,12 @@ const IGMP_TYPE: RawField = RawField {
 /// IGMP type of both general and group-specific queries (RFC 3376, 4).
 const IGMP_QUERY: u8 = 0x11;
 
-/// Returns the MAC address of the interface that holds the VIPs. This is the cluster MAC unless that is a multicast
-/// address.
+/// Returns the MAC address of the interface that holds the VIPs. This is the cluster MAC unless
+/// that is a multicast address.
 ///
-/// For a multicast address, it is a unicast address whose 16-bit words have the same sum, so that a neighbour
-/// advertisement has the same checksum with either. This is needed because the rules can rewrite bytes but cannot
-/// update the ICMPv6 checksum.
+/// For a multicast address, it is a unicast address whose 16-bit words have the same sum, so that a
+/// neighbour advertisement has the same checksum with either. This is needed because the rules can
+/// rewrite bytes but cannot update the ICMPv6 checksum.
 pub fn macvlan_mac(cluster: MacAddr) -> MacAddr {
     if !cluster.is_multicast() {
         return cluster;
@@ -64,9 +65,9 @@ pub fn macvlan_mac(cluster: MacAddr) -> MacAddr {
     MacAddr([a, b, c, d, e, f])
 }
 
-/// Returns the IPv4 multicast group that hosts join so that switches send them the frames for this cluster MAC, or
-/// `None` if it is not an IPv4 multicast MAC address. Of the 32 groups that map to the address, this picks the one in
-/// the administratively scoped range (RFC 2365).
+/// Returns the IPv4 multicast group that hosts join so that switches send them the frames for this
+/// cluster MAC, or `None` if it is not an IPv4 multicast MAC address. Of the 32 groups that map to
+/// the address, this picks the one in the administratively scoped range (RFC 2365).
 pub fn joined_group(cluster: MacAddr) -> Option<Ipv4Addr> {
     let [a, b, c, d, e, f] = cluster.0;
     ([a, b, c] == IPV4_MULTICAST_PREFIX && d < 0x80).then(|| Ipv4Addr::new(239, d | 0x80, e, f))
@@ -82,7 +83,8 @@ impl Plan<'_> {
         self.wanted.cluster_mac.is_multicast()
     }
 
-    /// Returns the egress rules that advertise the multicast address, so that neighbours send to it.
+    /// Returns the egress rules that advertise the multicast address, so that neighbours send to
+    /// it.
     pub(super) fn advertise_multicast_mac(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         if !self.is_group() {
@@ -118,8 +120,8 @@ impl Plan<'_> {
         rules
     }
 
-    /// Returns the ingress rules for packets that have the cluster MAC but are addressed to an IPv4 multicast group
-    /// instead of a VIP.
+    /// Returns the ingress rules for packets that have the cluster MAC but are addressed to an IPv4
+    /// multicast group instead of a VIP.
     pub(super) fn multicast_ingress_rules(&self) -> Vec<Rule> {
         let Some(group) = joined_group(self.wanted.cluster_mac) else {
             return Vec::new();

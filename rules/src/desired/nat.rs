@@ -1,5 +1,5 @@
-//! Services that reach their real servers through destination NAT. The network stack does the translation, and
-//! conntrack tracks the connections.
+//! Services that reach their real servers through destination NAT. The network stack does the
+//! translation, and conntrack tracks the connections.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -74,9 +74,9 @@ impl Plan<'_> {
         sets
     }
 
-    /// Returns the keys of the masqueraded servers, which see this host as the client. They are keyed by address and
-    /// port, because other services may reach the same machines without masquerading. Servers of `default` are keyed by
-    /// address alone.
+    /// Returns the keys of the masqueraded servers, which see this host as the client. They are
+    /// keyed by address and port, because other services may reach the same machines without
+    /// masquerading. Servers of `default` are keyed by address alone.
     fn masqueraded(&self, of: &IpVersion) -> BTreeSet<Key> {
         let mut keys = BTreeSet::new();
         for forward in self.forwards(Forwarding::Nat) {
@@ -133,8 +133,8 @@ impl Plan<'_> {
         rest.any(|forward| forward.servers.iter().any(is_it))
     }
 
-    /// Builds the sets for connections that this host takes over from another. This requires a gateway, so that the
-    /// replies return to this host.
+    /// Builds the sets for connections that this host takes over from another. This requires a
+    /// gateway, so that the replies return to this host.
     fn inherited_sets(&self) -> Vec<Set> {
         if self.wanted.gateway.is_none() {
             return Vec::new();
@@ -146,7 +146,8 @@ impl Plan<'_> {
                     Verdict::Goto(forward.server_chain(server)),
                 )
             };
-            // Clients of a server that is down fall back to the slots, and the new server sends them a reset.
+            // Clients of a server that is down fall back to the slots, and the new server sends
+            // them a reset.
             let there = forward
                 .servers
                 .iter()

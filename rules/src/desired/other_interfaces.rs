@@ -1,5 +1,5 @@
-//! Drops packets and ARP requests for the VIPs that arrive on an interface other than the service interface, because
-//! they have bypassed the slice and lease checks.
+//! Drops packets and ARP requests for the VIPs that arrive on an interface other than the service
+//! interface, because they have bypassed the slice and lease checks.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,8 @@ use super::{
 };
 use crate::model::*;
 
-/// Name of the set of internal interfaces, which lead only to this host's own containers, VMs and similar.
+/// Name of the set of internal interfaces, which lead only to this host's own containers, VMs and
+/// similar.
 pub(crate) const INTERNAL_INTERFACES: &str = "inside";
 /// Maximum number of internal interfaces. Any further ones remain blocked.
 pub const MAX_INTERNAL_INTERFACES: usize = 1024;
@@ -23,7 +24,8 @@ impl Plan<'_> {
         sets.push(Set {
             name: INTERNAL_INTERFACES.into(),
             key: KeyType::InterfaceIndex,
-            // Use a fixed size. The elements change with the host's interfaces, and resizing a set means recreating it.
+            // Use a fixed size. The elements change with the host's interfaces, and resizing a set
+            // means recreating it.
             size: Some(MAX_INTERNAL_INTERFACES as u32),
             timeout: Timeout::Never,
             data: None,
@@ -211,8 +213,8 @@ impl Plan<'_> {
 
     fn input_interface_checks(&self) -> Vec<Rule> {
         let service = || Value::Name(self.wanted.interface.clone());
-        // If there is only one VIP of an IP version, the host's own traffic of that version leaves the rule at the
-        // first comparison.
+        // If there is only one VIP of an IP version, the host's own traffic of that version leaves
+        // the rule at the first comparison.
         let elsewhere = |prefilter: Option<Statement>, address, vips: &str| {
             let divert = [
                 Statement::Compare(Expr::InputName, Op::Ne, service()),

@@ -1,5 +1,6 @@
-//! Client persistence, which keeps a client on its server for some time after its last new connection, even if the
-//! slots change. A map from clients to servers is consulted before the slots. See docs/reference/director.md for usage.
+//! Client persistence, which keeps a client on its server for some time after its last new
+//! connection, even if the slots change. A map from clients to servers is consulted before the
+//! slots. See docs/reference/director.md for usage.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -13,19 +14,21 @@ use super::{
 };
 use crate::model::*;
 
-/// Maximum number of persistent clients per service and IP version. Further clients are assigned by the slots alone.
+/// Maximum number of persistent clients per service and IP version. Further clients are assigned by
+/// the slots alone.
 const CLIENTS: u32 = 131_072;
-/// Default timeout of the map. Each element carries its service's timeout, so changing that does not require a new map.
+/// Default timeout of the map. Each element carries its service's timeout, so changing that does
+/// not require a new map.
 const LONGEST: Duration = Duration::from_secs(24 * 3600);
 
 /// Client persistence settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Persistence {
-    /// How long a client stays with its server after its last packet, or after its last new connection with
-    /// [`Forwarding::Nat`](super::Forwarding::Nat).
+    /// How long a client stays with its server after its last packet, or after its last new
+    /// connection with [`Forwarding::Nat`](super::Forwarding::Nat).
     pub time: Duration,
-    /// Indexes in [`Forward::servers`] of the servers that keep their persistent clients. Clients of other servers fall
-    /// back to the slots.
+    /// Indexes in [`Forward::servers`] of the servers that keep their persistent clients. Clients
+    /// of other servers fall back to the slots.
     pub keeping: Vec<u16>,
 }
 
@@ -70,8 +73,8 @@ impl Forward {
         }
     }
 
-    /// Builds a rule for clients of one IP version. Named fields imply the version check, so it is only added for raw
-    /// fields.
+    /// Builds a rule for clients of one IP version. Named fields imply the version check, so it is
+    /// only added for raw fields.
     fn client_rule(&self, of: &IpVersion, why: &str, statements: Vec<Statement>) -> Rule {
         let by_name = matches!(self.client(of).1, Expr::Field(_));
         let is_this = Some(of.match_protocol()).filter(|_| !by_name);
@@ -94,8 +97,8 @@ impl Forward {
         plan.versions().map(keep).collect()
     }
 
-    /// Returns the rule that looks up a client in the map before the slots are used. Packets already marked by other
-    /// software keep their mark and use the slots.
+    /// Returns the rule that looks up a client in the map before the slots are used. Packets
+    /// already marked by other software keep their mark and use the slots.
     pub(super) fn remembered_client(&self) -> Option<Rule> {
         self.persistence.as_ref()?;
         let no_mark = Statement::Compare(Expr::Mark, Op::Eq, Value::Number(0));
@@ -153,7 +156,8 @@ impl Plan<'_> {
             .collect()
     }
 
-    /// Builds the chain that looks up a client's server. If there is none, the chain returns with the mark cleared.
+    /// Builds the chain that looks up a client's server. If there is none, the chain returns with
+    /// the mark cleared.
     pub(super) fn persistent(&self, forward: &Forward) -> Option<Chain> {
         forward.persistence.as_ref()?;
         let mut rules = Vec::new();

@@ -1,4 +1,5 @@
-//! Maps ports to services. A port has one service per protocol, or several if they use different VIPs.
+//! Maps ports to services. A port has one service per protocol, or several if they use different
+//! VIPs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -48,8 +49,8 @@ impl<'a> PortServices<'a> {
         }
     }
 
-    /// Returns the name of the chain for ICMP errors about packets from these ports, used when the service depends on
-    /// the VIP.
+    /// Returns the name of the chain for ICMP errors about packets from these ports, used when the
+    /// service depends on the VIP.
     pub fn errors_chain(&self, protocol: Protocol) -> String {
         format!("errors_{}_{}", protocol.name(), self.chain())
     }
@@ -68,7 +69,8 @@ impl<'a> PortServices<'a> {
 }
 
 impl Plan<'_> {
-    /// Returns the services of each port. If two services list the same port on the same VIP, the first one wins.
+    /// Returns the services of each port. If two services list the same port on the same VIP, the
+    /// first one wins.
     pub(super) fn port_services(&self) -> BTreeMap<u16, PortServices<'_>> {
         let mut having: BTreeMap<u16, PortServices<'_>> = BTreeMap::new();
         for service in self.by_port() {
@@ -91,8 +93,9 @@ impl Plan<'_> {
         having
     }
 
-    /// Matches packets of the given IP version that are addressed to one of the service's VIPs. Returns `None` if it
-    /// has no VIP of that version. A service that lists no VIPs uses all of them.
+    /// Matches packets of the given IP version that are addressed to one of the service's VIPs.
+    /// Returns `None` if it has no VIP of that version. A service that lists no VIPs uses all of
+    /// them.
     pub(super) fn match_service_vip(&self, service: &Service, is_ip4: bool) -> Option<Statement> {
         let mine = self.addresses(service, is_ip4);
         let (field, vips) = if is_ip4 {
@@ -125,7 +128,8 @@ impl Plan<'_> {
             .collect()
     }
 
-    /// Builds the VIP sets of services that list their own VIPs and have more than one of an IP version.
+    /// Builds the VIP sets of services that list their own VIPs and have more than one of an IP
+    /// version.
     pub(super) fn service_vip_sets(&self) -> Vec<Set> {
         let mut sets = Vec::new();
         for service in self.by_port().filter(|service| !service.vips.is_empty()) {
@@ -151,8 +155,8 @@ impl Plan<'_> {
         sets
     }
 
-    /// Returns the rules that dispatch ICMP errors about packets from a port to the service whose VIP the error is
-    /// addressed to.
+    /// Returns the rules that dispatch ICMP errors about packets from a port to the service whose
+    /// VIP the error is addressed to.
     pub(super) fn errors_by_address(
         &self,
         having: &PortServices<'_>,

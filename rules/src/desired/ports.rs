@@ -1,8 +1,10 @@
-//! Port-based rules, needed for multiple services with their own slices and for affinity by client port.
+//! Port-based rules, needed for multiple services with their own slices and for affinity by client
+//! port.
 //!
-//! A single service that hashes only addresses needs none of these rules. With several services, a single port lookup
-//! runs first, however many there are, and jumps to the chain for that port's services. Packets that do not match in
-//! that chain return and are handled by the catch-all service.
+//! A single service that hashes only addresses needs none of these rules. With several services, a
+//! single port lookup runs first, however many there are, and jumps to the chain for that port's
+//! services. Packets that do not match in that chain return and are handled by the catch-all
+//! service.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +18,8 @@ use super::{
 };
 use crate::model::*;
 
-/// The source and destination ports together. The kernel loads and compares four-byte fields fastest.
+/// The source and destination ports together. The kernel loads and compares four-byte fields
+/// fastest.
 const BOTH_PORTS: RawField = RawField {
     base: Base::Transport,
     offset: 0,
@@ -88,8 +91,8 @@ pub(super) fn has(field: RawField, bytes: &[u8]) -> Statement {
 }
 
 impl Plan<'_> {
-    /// Returns the VIP if there is exactly one of this IP version. A comparison is cheaper than a set lookup, and the
-    /// saving offsets the cost of the counter and most of the port lookup.
+    /// Returns the VIP if there is exactly one of this IP version. A comparison is cheaper than a
+    /// set lookup, and the saving offsets the cost of the counter and most of the port lookup.
     pub(super) fn only_vip<T: Copy + Ord>(&self, vips: &BTreeSet<T>) -> Option<T> {
         vips.first().copied().filter(|_| vips.len() == 1)
     }
@@ -102,13 +105,14 @@ impl Plan<'_> {
         }
     }
 
-    /// Returns a pre-filter that matches every IPv4 packet to the only VIP, and few other packets. It is cheaper than
-    /// checking the IP version first.
+    /// Returns a pre-filter that matches every IPv4 packet to the only VIP, and few other packets.
+    /// It is cheaper than checking the IP version first.
     pub(super) fn prefilter_to_vip4(&self) -> Option<Statement> {
         self.only_vip(&self.vips4).map(|_| self.match_vip4())
     }
 
-    /// Returns a pre-filter for IPv6 packets to the only VIP, which compares the last bytes of the address.
+    /// Returns a pre-filter for IPv6 packets to the only VIP, which compares the last bytes of the
+    /// address.
     pub(super) fn prefilter_to_vip6(&self) -> Option<Statement> {
         self.only_vip(&self.vips6)
             .map(|vip| has(IP6_DADDR_END, &vip.octets()[12..]))
@@ -135,7 +139,8 @@ impl Plan<'_> {
         }
     }
 
-    /// Matches packets without options or extension headers that are addressed to one of the service's VIPs.
+    /// Matches packets without options or extension headers that are addressed to one of the
+    /// service's VIPs.
     fn is_plain_for(&self, service: &Service, is_ip4: bool) -> Option<Statement> {
         match (service.vips.is_empty(), is_ip4) {
             (false, _) => self.match_service_vip(service, is_ip4),
@@ -187,8 +192,8 @@ impl Plan<'_> {
         rules
     }
 
-    /// Returns the rules that look up the client's slice for packets with ports. The common case, packets without
-    /// options or extension headers, comes first.
+    /// Returns the rules that look up the client's slice for packets with ports. The common case,
+    /// packets without options or extension headers, comes first.
     fn slice_lookups<'s>(
         &self,
         of: impl Iterator<Item = (ProtocolMatch, &'s Service)> + Clone,
@@ -246,7 +251,8 @@ impl Plan<'_> {
         rules
     }
 
-    /// Returns the rules that dispatch the ICMP errors matched by `error`, based on the packet they quote.
+    /// Returns the rules that dispatch the ICMP errors matched by `error`, based on the packet they
+    /// quote.
     pub(super) fn by_quoted_port(&self, error: &[Statement], quoted: QuotedPort) -> Vec<Rule> {
         let readable = || {
             let mut statements = error.to_vec();
@@ -427,8 +433,8 @@ impl Plan<'_> {
                 rules
             };
         let chains = |service: &Service| {
-            // Delivery probes traverse this chain if the service covers all ports of a VIP, or is a catch-all service
-            // that hashes ports.
+            // Delivery probes traverse this chain if the service covers all ports of a VIP, or is a
+            // catch-all service that hashes ports.
             let all = service.ports.is_none() || service.matches_all_ports();
             let sources = self.versions().map(|of| {
                 if of.is_v4 {

@@ -1,11 +1,11 @@
-//! Rules for delivery probes, which hosts send to each other the way a client would, to test that traffic arrives.
-//! Probes are accepted in any slice.
+//! Rules for delivery probes, which hosts send to each other the way a client would, to test that
+//! traffic arrives. Probes are accepted in any slice.
 //!
-//! A probe carries a padding IP option, so it takes the slow path. That comes after the rule that drops other hosts'
-//! packets, so probes add no cost to rejected client packets.
+//! A probe carries a padding IP option, so it takes the slow path. That comes after the rule that
+//! drops other hosts' packets, so probes add no cost to rejected client packets.
 //!
-//! The kernel records when probes arrive on the service interface and, on demand, when they reach the input rules. If
-//! they do not reach the agent's socket, this shows where they were lost.
+//! The kernel records when probes arrive on the service interface and, on demand, when they reach
+//! the input rules. If they do not reach the agent's socket, this shows where they were lost.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,7 +21,8 @@ use crate::model::*;
 
 /// Sets of the source addresses of received probes. They exist in both tables.
 pub(crate) const PROBE_SETS: [&str; 2] = ["probed4", "probed6"];
-/// How long an address stays in these sets. This is longer than a host's probe interval in a cluster of any size.
+/// How long an address stays in these sets. This is longer than a host's probe interval in a
+/// cluster of any size.
 pub(crate) const PROBE_RETENTION: Duration = Duration::from_secs(60);
 /// Set of the MAC addresses from which probes are accepted.
 pub(crate) const HOSTS: &str = "hosts";
@@ -29,8 +30,8 @@ pub(crate) const HOSTS: &str = "hosts";
 const HOSTS_MAX: usize = 1024;
 /// The first byte of a probe's IPv4 header: version 4, 6 words.
 const IP4_WITH_OPTION: u8 = 0x46;
-/// Maximum number of probes accepted per second. This is far more than all hosts send, yet cheap for the receiver to
-/// process.
+/// Maximum number of probes accepted per second. This is far more than all hosts send, yet cheap
+/// for the receiver to process.
 const PER_SECOND: u32 = 100;
 
 /// Describes the delivery probes to accept.
@@ -40,10 +41,11 @@ pub struct Probes {
     pub port: u16,
     /// The other hosts' own MAC addresses.
     pub hosts: BTreeSet<MacAddr>,
-    /// The MAC addresses of the hosts that relay misdirected packets, including this one. Empty if none do.
+    /// The MAC addresses of the hosts that relay misdirected packets, including this one. Empty if
+    /// none do.
     pub relaying: BTreeSet<MacAddr>,
-    /// Whether the kernel records probes that reach the input rules. This adds a chain to the path of every packet on
-    /// the host.
+    /// Whether the kernel records probes that reach the input rules. This adds a chain to the path
+    /// of every packet on the host.
     pub traced: bool,
 }
 
@@ -78,8 +80,8 @@ pub(super) fn edits(from: &DesiredState, to: &DesiredState) -> Vec<Edit> {
 }
 
 impl Plan<'_> {
-    /// Returns the rules for probes at the start of the slow path. `from` is the source address field, which selects the
-    /// IP version.
+    /// Returns the rules for probes at the start of the slow path. `from` is the source address
+    /// field, which selects the IP version.
     pub(super) fn probe_rules(&self, from: Field) -> Vec<Rule> {
         self.relay_test_rules(from)
             .into_iter()
@@ -172,8 +174,8 @@ impl Plan<'_> {
         wanted.map(|(_, of)| set(of)).collect()
     }
 
-    /// Returns the rules that keep probes local if the catch-all service is forwarded by a method that `forwards`
-    /// selects. No other service lists the probe port.
+    /// Returns the rules that keep probes local if the catch-all service is forwarded by a method
+    /// that `forwards` selects. No other service lists the probe port.
     pub(super) fn keep_probes_local(&self, forwards: impl Fn(Forwarding) -> bool) -> Vec<Rule> {
         let Some(Probes { port, .. }) = self.wanted.probes else {
             return Vec::new();
@@ -192,8 +194,8 @@ impl Plan<'_> {
         }
     }
 
-    /// Builds a rule that matches probes for each IP version. The match that excludes nearly all other packets comes
-    /// first: one word of IPv4 options, or an IPv6 destination options header.
+    /// Builds a rule that matches probes for each IP version. The match that excludes nearly all
+    /// other packets comes first: one word of IPv4 options, or an IPv6 destination options header.
     fn for_probes(&self, port: u16, why: &str, [then4, then6]: [Statement; 2]) -> Vec<Rule> {
         let probes = |(field, is): (RawField, u8), daddr, vips: &str, then| {
             let statements = vec![

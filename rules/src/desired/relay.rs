@@ -1,8 +1,10 @@
-//! Relay mode: the host that receives a packet does the job that the switch does in the other link modes.
+//! Relay mode: the host that receives a packet does the job that the switch does in the other link
+//! modes.
 //!
-//! It sends the packet to the slice's owner. If the packet may belong to an existing connection, it also sends a copy to
-//! each host that may still have connections in the slice. The chains for the slice states then decide as usual. A frame
-//! from another host's MAC address has already been distributed, and is not distributed again.
+//! It sends the packet to the slice's owner. If the packet may belong to an existing connection, it
+//! also sends a copy to each host that may still have connections in the slice. The chains for the
+//! slice states then decide as usual. A frame from another host's MAC address has already been
+//! distributed, and is not distributed again.
 
 use super::{
     HOSTS, INCOMING, LEASED, MOVING, ND_SOLICIT, PACKET_HOST, PACKET_OTHER, Plan, RELAYING, SHARED,
@@ -24,8 +26,9 @@ const OTHER_MAC: &str = "other_mac";
 
 const PACKET_BROADCAST: Value = Value::Named(1, "broadcast");
 
-/// The TCP urgent pointer, which is zero in a SYN. In the copies for previous owners it holds [`COPY_TAG`], because a
-/// host that is about to take a slice back could not otherwise tell them from a SYN that it must accept.
+/// The TCP urgent pointer, which is zero in a SYN. In the copies for previous owners it holds
+/// [`COPY_TAG`], because a host that is about to take a slice back could not otherwise tell them
+/// from a SYN that it must accept.
 const URGENT_POINTER: RawField = RawField {
     base: Base::Transport,
     offset: 18,
@@ -81,7 +84,8 @@ impl Plan<'_> {
             .collect()
     }
 
-    /// Returns the rule that keeps matching requests for a VIP away from the macvlan interface, which would answer them.
+    /// Returns the rule that keeps matching requests for a VIP away from the macvlan interface,
+    /// which would answer them.
     pub(super) fn leave_to_agent(&self, mut matching: Vec<Statement>) -> Rule {
         matching.extend([
             Statement::SetMac(Field::EtherDaddr, self.wanted.interface_mac),
@@ -183,7 +187,8 @@ impl Plan<'_> {
         )
     }
 
-    /// Builds the chains that the slice map refers to while a slice is moving or has connections on several hosts.
+    /// Builds the chains that the slice map refers to while a slice is moving or has connections on
+    /// several hosts.
     fn entry_chains(&self, service: &Service) -> Vec<Chain> {
         let to = |state: &str| {
             rule(
@@ -353,7 +358,8 @@ impl Plan<'_> {
         ]
     }
 
-    /// Returns rules that apply `then` to packets that may belong to an existing connection or session.
+    /// Returns rules that apply `then` to packets that may belong to an existing connection or
+    /// session.
     fn for_existing_flows(&self, service: &Service, then: &Statement) -> Vec<Rule> {
         let single = [Statement::TcpNotSyn]
             .into_iter()
@@ -367,7 +373,8 @@ impl Plan<'_> {
             .collect()
     }
 
-    /// Returns rules that address the packet to the host in each of `maps` and send it with `how`, and then apply `last`.
+    /// Returns rules that address the packet to the host in each of `maps` and send it with `how`,
+    /// and then apply `last`.
     fn send(
         &self,
         service: &Service,
@@ -410,7 +417,8 @@ impl Plan<'_> {
         rules
     }
 
-    /// Returns what the slice lookup hashes for each kind of packet of a service. The first match applies.
+    /// Returns what the slice lookup hashes for each kind of packet of a service. The first match
+    /// applies.
     fn hash_inputs(&self, service: &Service) -> Vec<(Vec<Statement>, HashInput)> {
         let (affinity, is_mixed) = (
             service.affinity,
@@ -435,7 +443,8 @@ impl Plan<'_> {
                 ),
             };
             let (is_version, error) = (version.match_protocol(), vec![error, whole.clone()]);
-            // Only a catch-all service that hashes ports also has packets that are hashed without them.
+            // Only a catch-all service that hashes ports also has packets that are hashed without
+            // them.
             if is_mixed {
                 let has_ports = Statement::In(Expr::L4Proto, WITH_PORTS.into());
                 common.push((

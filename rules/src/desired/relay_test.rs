@@ -1,21 +1,24 @@
 //! Relay mode: hands the packets of the relay test to the agent.
 //!
-//! The hosts send each other packets from a made-up client, to find out whether the network would drop relayed ones. Like
-//! delivery probes, these have a padding IP option and take the slow path. They leave it through the macvlan interface,
-//! where the agent can listen without a tap that every client packet would have to pass.
+//! The hosts send each other packets from a made-up client, to find out whether the network would
+//! drop relayed ones. Like delivery probes, these have a padding IP option and take the slow path.
+//! They leave it through the macvlan interface, where the agent can listen without a tap that every
+//! client packet would have to pass.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::{IPPROTO_ICMPV6, Plan, accept, drop, relay::from_peer, rule};
 use crate::model::*;
 
-/// IPv4 source address of test packets. It is reserved, and is not assigned to any machine (RFC 7600).
+/// IPv4 source address of test packets. It is reserved, and is not assigned to any machine (RFC
+/// 7600).
 pub const TEST_CLIENT4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 /// IPv6 source address of test packets, from the discard prefix (RFC 6666).
 pub const TEST_CLIENT6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 8);
 
 impl Plan<'_> {
-    /// Returns the rules for test packets. `source` is the source address field, which selects the IP version.
+    /// Returns the rules for test packets. `source` is the source address field, which selects the
+    /// IP version.
     pub(super) fn relay_test_rules(&self, source: Field) -> Vec<Rule> {
         if !self.wanted.is_relay_mode() {
             return Vec::new();

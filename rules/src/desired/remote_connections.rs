@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use super::{DesiredState, Plan};
 use crate::model::*;
 
-/// Maximum number of other hosts' connections that can be stored per IP version. Exceeding it makes the kernel reject
-/// the whole transaction.
+/// Maximum number of other hosts' connections that can be stored per IP version. Exceeding it makes
+/// the kernel reject the whole transaction.
 pub const MAX_REMOTE_CONNECTIONS: usize = 65_536;
 
 pub(crate) const REMOTE_CONNECTIONS4: &str = "elsewhere4";
@@ -171,7 +171,8 @@ mod tests {
         assert!(v6.is_empty() && edits(&to, &to).all(|edit| edit.is_empty()));
     }
 
-    /// Matches nft's layout: the port is in the register after the address, and the key is padded to whole registers.
+    /// Matches nft's layout: the port is in the register after the address, and the key is padded
+    /// to whole registers.
     #[test]
     fn address_and_port_use_adjacent_registers() {
         let rules = ruleset(&wanted(
@@ -185,8 +186,8 @@ mod tests {
             "ip saddr . tcp sport @elsewhere4",
             "ip6 saddr . tcp sport @elsewhere6",
         ];
-        // Offset, length and register of each load, first the address and then the port. The port's register is
-        // NFT_REG32_01 for IPv4 and NFT_REG_2 for IPv6.
+        // Offset, length and register of each load, first the address and then the port. The port's
+        // register is NFT_REG32_01 for IPv4 and NFT_REG_2 for IPv6.
         let loads = [[(12, 4, 1), (0, 2, 9)], [(8, 16, 1), (0, 2, 2)]];
         for (rule, (text, loads)) in chain.rules.iter().zip(texts.iter().zip(loads)) {
             let start = "tcp flags != syn / fin,syn,rst,ack";

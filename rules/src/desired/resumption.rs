@@ -1,7 +1,8 @@
-//! Resumes connections of a failed host when the real server sends the next packet and no host knows the connection.
+//! Resumes connections of a failed host when the real server sends the next packet and no host
+//! knows the connection.
 //!
-//! A reply does not show which VIP and port the client connected to. The connection can only be resumed if there is a
-//! single possibility.
+//! A reply does not show which VIP and port the client connected to. The connection can only be
+//! resumed if there is a single possibility.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -14,7 +15,8 @@ use super::{
 };
 use crate::model::*;
 
-/// Maximum number of ports of a service whose connections can be resumed. Each port needs one set element per server.
+/// Maximum number of ports of a service whose connections can be resumed. Each port needs one set
+/// element per server.
 const PORTS: usize = 64;
 
 /// The VIPs and ports that a service's clients connect to.
@@ -24,8 +26,8 @@ pub(super) struct VirtualEndpoints {
     ports: BTreeSet<u16>,
 }
 
-/// Returns the VIPs and ports that a service's clients connect to, or `None` if a reply does not identify them
-/// unambiguously.
+/// Returns the VIPs and ports that a service's clients connect to, or `None` if a reply does not
+/// identify them unambiguously.
 pub(super) fn virtual_endpoints(
     wanted: &DesiredState,
     service: &Service,
@@ -121,7 +123,8 @@ impl Plan<'_> {
         sets
     }
 
-    /// Returns the outbound rules that rewrite a reply's source to the VIP that the client connected to.
+    /// Returns the outbound rules that rewrite a reply's source to the VIP that the client
+    /// connected to.
     pub(super) fn resumption_rules(&self, by_device: Statement) -> Vec<Rule> {
         let mut rules = Vec::new();
         for (service, of, vip, ports) in self.resumable_services() {
@@ -131,8 +134,8 @@ impl Plan<'_> {
                 .flatten()
                 .map(|(protocol, _)| *protocol)
                 .collect();
-            // If the service has several ports, servers reply from the port that the client used, so it needs no
-            // rewriting.
+            // If the service has several ports, servers reply from the port that the client used,
+            // so it needs no rewriting.
             let port = ports.first().copied().filter(|_| ports.len() == 1);
             for protocol in protocols {
                 let saddr = if of.is_v4 {

@@ -1,4 +1,5 @@
-//! Handles packets that clients send to the cluster MAC for other destinations, because they use a VIP as their router.
+//! Handles packets that clients send to the cluster MAC for other destinations, because they use a
+//! VIP as their router.
 
 use std::time::Duration;
 
@@ -39,7 +40,8 @@ impl Plan<'_> {
             .collect()
     }
 
-    /// Returns the rules that record packets which only a router would accept, so that the agent can warn about them.
+    /// Returns the rules that record packets which only a router would accept, so that the agent
+    /// can warn about them.
     pub(super) fn note_transit(&self) -> Vec<Rule> {
         let note = |is_v4: bool| {
             let destination = if is_v4 {
@@ -91,11 +93,11 @@ impl Plan<'_> {
         })
     }
 
-    /// Returns the same rule for relay mode and one IP version. Clients send to this host's own MAC address there, so only
-    /// the destination tells their packets from the host's own traffic.
+    /// Returns the same rule for relay mode and one IP version. Clients send to this host's own MAC
+    /// address there, so only the destination tells their packets from the host's own traffic.
     ///
-    /// The NIC's ingress hook also sees the frames of its VLAN interfaces, which have the same MAC address. `meta protocol`
-    /// looks past a VLAN tag, but the frame's own EtherType does not.
+    /// The NIC's ingress hook also sees the frames of its VLAN interfaces, which have the same MAC
+    /// address. `meta protocol` looks past a VLAN tag, but the frame's own EtherType does not.
     pub(super) fn for_relaying_router(&self, protocol: Value) -> Option<Rule> {
         let untagged: u16 = if protocol == IP { 0x0800 } else { 0x86dd };
         (self.wanted.router && self.wanted.is_relay_mode()).then(|| {
@@ -117,9 +119,9 @@ impl Plan<'_> {
         })
     }
 
-    /// Builds the chain for packets to other destinations. They belong to the catch-all service regardless of port, so
-    /// that all of a client's traffic leaves through one host. Conntrack tracks these connections like those that
-    /// terminate locally.
+    /// Builds the chain for packets to other destinations. They belong to the catch-all service
+    /// regardless of port, so that all of a client's traffic leaves through one host. Conntrack
+    /// tracks these connections like those that terminate locally.
     pub(super) fn routed(&self) -> Option<Chain> {
         let mut rules = Vec::new();
         for (of, error) in self.versions().zip(self.icmp_errors()) {

@@ -17,7 +17,8 @@ pub struct Route {
 }
 
 impl DesiredState {
-    /// Whether hosts relay packets to each other (`link: relay`) instead of relying on the switch to flood them.
+    /// Whether hosts relay packets to each other (`link: relay`) instead of relying on the switch
+    /// to flood them.
     pub fn is_relay_mode(&self) -> bool {
         self.services.iter().any(|service| service.routes.is_some())
     }
@@ -45,8 +46,9 @@ impl Service {
         }
     }
 
-    /// Returns the hosts that get a copy of packets that may belong to an existing connection. If there are more of them
-    /// than maps, the copy is broadcast, because leaving one out would break its connections.
+    /// Returns the hosts that get a copy of packets that may belong to an existing connection. If
+    /// there are more of them than maps, the copy is broadcast, because leaving one out would break
+    /// its connections.
     pub(super) fn copy_targets(&self, slice: u32) -> Vec<MacAddr> {
         let Some(route) = self.route(slice).filter(|_| self.tracked) else {
             return Vec::new();
@@ -67,7 +69,8 @@ impl Service {
         }
     }
 
-    /// Returns the names of the service's holder maps. There are none unless it relays and tracks connections.
+    /// Returns the names of the service's holder maps. There are none unless it relays and tracks
+    /// connections.
     pub(crate) fn holder_maps(&self) -> impl Iterator<Item = String> {
         HOLDERS
             .iter()

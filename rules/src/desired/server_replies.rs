@@ -1,5 +1,5 @@
-//! Classifies replies from the real servers behind the shared gateway. The source address and port of a reply determine
-//! its service, and therefore its host.
+//! Classifies replies from the real servers behind the shared gateway. The source address and port
+//! of a reply determine its service, and therefore its host.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -45,8 +45,8 @@ pub(super) fn replies_via_gateway(wanted: &DesiredState, service: &Service) -> b
 }
 
 impl Plan<'_> {
-    /// Returns the services whose real servers reply through the gateway. Replies for `default` are classified by
-    /// destination alone.
+    /// Returns the services whose real servers reply through the gateway. Replies for `default` are
+    /// classified by destination alone.
     pub(super) fn gateway_services(&self) -> impl Iterator<Item = &Service> {
         self.by_port()
             .filter(|service| replies_via_gateway(self.wanted, service))
@@ -84,8 +84,8 @@ impl Plan<'_> {
         })
     }
 
-    /// Maps each real server port to the chain of its service. If several services share a port, the server's address
-    /// decides.
+    /// Maps each real server port to the chain of its service. If several services share a port,
+    /// the server's address decides.
     pub(super) fn reply_ports(&self) -> BTreeMap<(Protocol, u16), Verdict> {
         let mut ports: BTreeMap<(Protocol, u16), Verdict> = BTreeMap::new();
         for (_, protocol, port, to) in self.reply_endpoints() {
@@ -104,8 +104,8 @@ impl Plan<'_> {
             .any(|to| *to == Verdict::Goto(BY_SERVER.into()))
     }
 
-    /// Builds the maps from each real server to the chain of its service. If a server replies for several services,
-    /// conntrack alone decides.
+    /// Builds the maps from each real server to the chain of its service. If a server replies for
+    /// several services, conntrack alone decides.
     pub(super) fn reply_server_maps(&self) -> Vec<Set> {
         if !self.shares_ports() {
             return Vec::new();
@@ -143,7 +143,8 @@ impl Plan<'_> {
         self.versions().map(one).collect()
     }
 
-    /// Builds the chain for replies from a port that is shared by the real servers of several services.
+    /// Builds the chain for replies from a port that is shared by the real servers of several
+    /// services.
     pub(super) fn by_server_chain(&self) -> Option<Chain> {
         let one = |of: IpVersion| {
             let (saddr, map) = if of.is_v4 {

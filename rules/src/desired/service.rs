@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use super::{INCOMING, LEASED, MOVING, RELAYING, Route, SHARED, SUCCESSOR, TAKING, relay::VIA};
 use crate::model::*;
 
-/// State of a slice on this host, which determines what happens to its packets. docs/internals/handover.md shows how a
-/// slice moves between hosts.
+/// State of a slice on this host, which determines what happens to its packets.
+/// docs/internals/handover.md shows how a slice moves between hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SliceState {
     /// The slice belongs to another host, and its packets are dropped.
@@ -15,23 +15,25 @@ pub enum SliceState {
     Foreign,
     /// Packets are accepted, and the TCP stack resets unknown connections.
     Own,
-    /// Packets are accepted, except TCP segments that neither open a connection nor belong to a local one. Those are
-    /// dropped silently, because their connection may be on the slice's previous owner.
+    /// Packets are accepted, except TCP segments that neither open a connection nor belong to a
+    /// local one. Those are dropped silently, because their connection may be on the slice's
+    /// previous owner.
     Shared,
-    /// Like `Own`, for a slice whose owner has failed while another host still has connections in it. Non-SYN segments
-    /// from the clients in [`DesiredState::remote_connections`](super::DesiredState::remote_connections) are treated as in `Shared`. All other
-    /// clients of the failed host get a reset.
+    /// Like `Own`, for a slice whose owner has failed while another host still has connections in
+    /// it. Non-SYN segments from the clients in
+    /// [`DesiredState::remote_connections`](super::DesiredState::remote_connections) are treated as
+    /// in `Shared`. All other clients of the failed host get a reset.
     Successor,
-    /// Like `Shared`, but packets relayed by the previous owner are also accepted. If a packet arrives both directly
-    /// and relayed, the second copy is dropped.
+    /// Like `Shared`, but packets relayed by the previous owner are also accepted. If a packet
+    /// arrives both directly and relayed, the second copy is dropped.
     Taking,
     /// Only packets of local TCP connections are accepted.
     Moving,
-    /// Like `Moving`, but packets that may start a new flow are relayed to the host with this MAC address. ARP requests
-    /// and neighbour solicitations are still answered locally.
+    /// Like `Moving`, but packets that may start a new flow are relayed to the host with this MAC
+    /// address. ARP requests and neighbour solicitations are still answered locally.
     Relaying(MacAddr),
-    /// Only packets of local TCP connections, and packets that another host relays to this host's own MAC address, are
-    /// accepted.
+    /// Only packets of local TCP connections, and packets that another host relays to this host's
+    /// own MAC address, are accepted.
     Incoming,
 }
 
@@ -47,14 +49,16 @@ impl SliceState {
 
 /// Which properties of a client determine its slice.
 ///
-/// Packets that have no client port, or do not have it in every fragment, are hashed by address alone. This applies to
-/// ARP, neighbour discovery, echo requests, fragments, and protocols other than TCP and UDP.
+/// Packets that have no client port, or do not have it in every fragment, are hashed by address
+/// alone. This applies to ARP, neighbour discovery, echo requests, fragments, and protocols other
+/// than TCP and UDP.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Affinity {
     /// The client's full address.
     #[default]
     Client,
-    /// The client's subnet: the first 24 bits of an IPv4 address, or the first 64 bits of an IPv6 address.
+    /// The client's subnet: the first 24 bits of an IPv4 address, or the first 64 bits of an IPv6
+    /// address.
     Network,
     /// The client's full address and its TCP or UDP port.
     ClientPort,
@@ -65,28 +69,32 @@ pub enum Affinity {
 pub struct Service {
     /// Name of the service, consisting of letters, digits and hyphens.
     pub name: String,
-    /// Whether the service's TCP connections are tracked, so that they survive when slices move. If not, the rules do
-    /// not use conntrack, [`SliceState::Shared`] and [`SliceState::Successor`] behave like `Own`, and [`SliceState::Moving`]
-    /// behaves like `Foreign`.
+    /// Whether the service's TCP connections are tracked, so that they survive when slices move. If
+    /// not, the rules do not use conntrack, [`SliceState::Shared`] and [`SliceState::Successor`]
+    /// behave like `Own`, and [`SliceState::Moving`] behaves like `Foreign`.
     pub tracked: bool,
-    /// Whether the service's TCP connections pass through conntrack but are not preserved. They end when slices move,
-    /// and [`SliceState::Relaying`] behaves like `Foreign`.
+    /// Whether the service's TCP connections pass through conntrack but are not preserved. They end
+    /// when slices move, and [`SliceState::Relaying`] behaves like `Foreign`.
     pub cut: bool,
-    /// Whether the service's datagrams pass through conntrack, which NAT on the VIPs requires. If not, the rules exempt
-    /// them from conntrack when any service is tracked, and otherwise do not use conntrack at all.
+    /// Whether the service's datagrams pass through conntrack, which NAT on the VIPs requires. If
+    /// not, the rules exempt them from conntrack when any service is tracked, and otherwise do not
+    /// use conntrack at all.
     pub datagrams_tracked: bool,
-    /// Whether datagrams are treated like segments of a connection, so that sessions survive when slices move. Requires
-    /// both `datagrams_tracked` and `tracked`.
+    /// Whether datagrams are treated like segments of a connection, so that sessions survive when
+    /// slices move. Requires both `datagrams_tracked` and `tracked`.
     pub sessions: bool,
-    /// The ports that the service covers. If two services list the same port on the same VIP, the first one wins.
+    /// The ports that the service covers. If two services list the same port on the same VIP, the
+    /// first one wins.
     ///
-    /// `None` marks the catch-all service, of which a host has exactly one. It gets everything that no other service
-    /// matches, including packets without a port (ARP, neighbour discovery, ICMP and fragments).
+    /// `None` marks the catch-all service, of which a host has exactly one. It gets everything that
+    /// no other service matches, including packets without a port (ARP, neighbour discovery, ICMP
+    /// and fragments).
     ///
-    /// An empty list matches all traffic for [`vips`](Self::vips). It cannot be combined with [`Affinity::ClientPort`]
-    /// or with forwarding.
+    /// An empty list matches all traffic for [`vips`](Self::vips). It cannot be combined with
+    /// [`Affinity::ClientPort`] or with forwarding.
     pub ports: Option<Vec<(Protocol, u16)>>,
-    /// Protocols without ports that the service also covers, as IP protocol number and name. Requires `ports`.
+    /// Protocols without ports that the service also covers, as IP protocol number and name.
+    /// Requires `ports`.
     pub portless: Vec<(u8, &'static str)>,
     /// The VIPs on which the service's ports apply, or empty for all VIPs. Requires `ports`.
     pub vips: Vec<IpAddr>,
@@ -94,8 +102,9 @@ pub struct Service {
     pub affinity: Affinity,
     /// State of each slice. Slices that are not listed are foreign.
     pub slices: BTreeMap<u32, SliceState>,
-    /// In relay mode, the other hosts that need each slice's packets. `None` in the link modes that flood. Relay mode
-    /// applies to all services or to none, and requires [`DesiredState::probes`](super::DesiredState::probes).
+    /// In relay mode, the other hosts that need each slice's packets. `None` in the link modes that
+    /// flood. Relay mode applies to all services or to none, and requires
+    /// [`DesiredState::probes`](super::DesiredState::probes).
     pub routes: Option<BTreeMap<u32, Route>>,
 }
 
@@ -182,7 +191,8 @@ impl Service {
             .map(|(protocol, port)| Key::ProtocolPort(*protocol, *port))
     }
 
-    /// Returns the name of the set of the service's IPv4 or IPv6 VIPs, used if it does not cover all VIPs.
+    /// Returns the name of the set of the service's IPv4 or IPv6 VIPs, used if it does not cover
+    /// all VIPs.
     pub(super) fn vips_set(&self, is_ip4: bool) -> String {
         self.object_name(if is_ip4 { "addresses4" } else { "addresses6" })
     }
@@ -197,13 +207,14 @@ impl Service {
         self.object_name(RELAYS)
     }
 
-    /// Whether the client's port is hashed, so that packets with and without ports fall into different slices.
+    /// Whether the client's port is hashed, so that packets with and without ports fall into
+    /// different slices.
     pub(crate) fn hashes_port(&self) -> bool {
         self.affinity == Affinity::ClientPort
     }
 
-    /// Name of the slow-path chain, which finds the slice of packets to the service's ports that have options or
-    /// extension headers.
+    /// Name of the slow-path chain, which finds the slice of packets to the service's ports that
+    /// have options or extension headers.
     pub(crate) fn chain(&self) -> String {
         self.object_name("service")
     }
@@ -213,7 +224,8 @@ impl Service {
         self.object_name("errors")
     }
 
-    /// Returns the name of this service's object of the given kind, such as the chain for a slice state.
+    /// Returns the name of this service's object of the given kind, such as the chain for a slice
+    /// state.
     pub(super) fn object_name(&self, what: &str) -> String {
         if self.name == DEFAULT {
             what.into()
@@ -256,8 +268,8 @@ impl Service {
         })
     }
 
-    /// Returns the slice state that a verdict in the slice map represents. `chain` is empty if the verdict has no
-    /// target chain.
+    /// Returns the slice state that a verdict in the slice map represents. `chain` is empty if the
+    /// verdict has no target chain.
     pub(crate) fn state_of(chain: &str, relay: Option<MacAddr>) -> SliceState {
         match kind_and_service(chain).0.trim_start_matches(VIA) {
             LEASED => SliceState::Own,

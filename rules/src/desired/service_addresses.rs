@@ -1,8 +1,8 @@
 //! Fences the addresses that a service has on other interfaces.
 //!
-//! They are ordinary addresses of the active host, so the kernel would go on serving them if the agent hung. These rules
-//! make them depend on the lease. A standby has a lease too, so maps that change together with the slices say which of the
-//! addresses belong to this host.
+//! They are ordinary addresses of the active host, so the kernel would go on serving them if the
+//! agent hung. These rules make them depend on the lease. A standby has a lease too, so maps that
+//! change together with the slices say which of the addresses belong to this host.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -23,7 +23,8 @@ const ACTIVE6: &str = "active6";
 const ACTIVE_TARGETS6: &str = "active_targets6";
 const ARP_CHAIN: &str = "addresses_arp";
 
-/// An address on another interface than the service interface, which only the active host of a service may use.
+/// An address on another interface than the service interface, which only the active host of a
+/// service may use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceAddress {
     /// Name of the service.
@@ -49,7 +50,8 @@ impl fmt::Display for ServiceAddress {
 }
 
 impl Service {
-    /// One slice decides, because several hosts still own slices when a reload has just changed the service's mode.
+    /// One slice decides, because several hosts still own slices when a reload has just changed the
+    /// service's mode.
     fn has_its_addresses(&self) -> bool {
         self.state(0).accepts()
     }
@@ -86,7 +88,8 @@ pub(super) fn edits(wanted: &DesiredState, from: &Service, to: &Service) -> Vec<
     old.into_iter().zip(new).map(edit).collect()
 }
 
-/// Builds the maps for these addresses, each of which comes with whether this host is active for it.
+/// Builds the maps for these addresses, each of which comes with whether this host is active for
+/// it.
 fn maps(addresses: impl Iterator<Item = (IpAddr, bool)>) -> Vec<Set> {
     let (mut v4, mut v6, mut targets) = (Vec::new(), Vec::new(), Vec::new());
     for (address, is_active) in addresses {
@@ -155,7 +158,8 @@ impl Plan<'_> {
         )
     }
 
-    /// Linux accepts a local address on any interface, so each interface gets the rules for all addresses.
+    /// Linux accepts a local address on any interface, so each interface gets the rules for all
+    /// addresses.
     pub(super) fn service_address_chains(&self) -> Vec<Chain> {
         let addresses = &self.wanted.addresses;
         if addresses.is_empty() {
@@ -284,7 +288,8 @@ impl Plan<'_> {
     }
 }
 
-/// An interface name may have characters that nft does not accept in a chain name, but it never has a slash.
+/// An interface name may have characters that nft does not accept in a chain name, but it never has
+/// a slash.
 fn chain_name(direction: &str, interface: &str) -> String {
     let escape = |c: char| {
         if c.is_ascii_alphanumeric() || "._-".contains(c) {

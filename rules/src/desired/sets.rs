@@ -11,13 +11,15 @@ use crate::model::*;
 
 /// Maximum number of packet fingerprints stored at a time during a handover.
 const COPIES: u32 = 65_536;
-/// How long packets that arrived directly are remembered. The relayed copy follows within microseconds, or milliseconds
-/// if its sender is busy.
+/// How long packets that arrived directly are remembered. The relayed copy follows within
+/// microseconds, or milliseconds if its sender is busy.
 const FLOODED_RETENTION: Duration = Duration::from_secs(1);
-/// How long relayed packets are remembered. The relayed copy rarely arrives first. A different packet with the same
-/// fingerprint is mistaken for a duplicate, which is harmless as long as that packet is also relayed.
+/// How long relayed packets are remembered. The relayed copy rarely arrives first. A different
+/// packet with the same fingerprint is mistaken for a duplicate, which is harmless as long as that
+/// packet is also relayed.
 ///
-/// The previous owner should therefore keep relaying for this long after the new owner has started accepting the slice.
+/// The previous owner should therefore keep relaying for this long after the new owner has started
+/// accepting the slice.
 pub const RELAYED_RETENTION: Duration = Duration::from_millis(100);
 
 impl Plan<'_> {
@@ -207,8 +209,8 @@ pub(super) fn fixed(name: &str, key: KeyType, keys: Vec<Key>, comment: &str, why
     }
 }
 
-/// Returns a set size with spare capacity. The kernel allocates hash buckets from the declared size, and fuller buckets
-/// make lookups slower.
+/// Returns a set size with spare capacity. The kernel allocates hash buckets from the declared
+/// size, and fuller buckets make lookups slower.
 pub(super) fn capacity_for(elements: usize) -> u32 {
     (2 * elements).next_power_of_two().max(64) as u32
 }

@@ -1,8 +1,10 @@
-//! Keeps local clients and guests away from the local server of a service with `cut_connections`, unless this host is the
-//! active one and its agent is running. That server would otherwise be a second writer.
+//! Keeps local clients and guests away from the local server of a service with `cut_connections`,
+//! unless this host is the active one and its agent is running. That server would otherwise be a
+//! second writer.
 //!
-//! Most of their packets go to the active host instead. This module drops those that cannot, such as the packets of a host
-//! that has lost its own address, which come from the VIP. Health checks come from there too, and must pass.
+//! Most of their packets go to the active host instead. This module drops those that cannot, such
+//! as the packets of a host that has lost its own address, which come from the VIP. Health checks
+//! come from there too, and must pass.
 
 use super::{
     IPPROTO_ICMPV6, Plan, accept, chain, drop, goto,
@@ -15,14 +17,16 @@ use super::{
 };
 use crate::model::*;
 
-/// UDP port of a VIP to which the agent sends a packet with each renewal of the lease. It is the discard port.
+/// UDP port of a VIP to which the agent sends a packet with each renewal of the lease. It is the
+/// discard port.
 pub const ALIVE_PORT: u16 = 9;
 
 /// Chain for packets that are served locally only while the agent is renewing the lease.
 pub(super) const SERVED_WHILE_ALIVE: &str = "answered_awake";
 /// Set that contains [`LOCAL_PRIORITY`] while the agent renews the lease.
 const AGENT_ALIVE: &str = "agent_alive";
-/// Set of the source ports of health checks. It stands in for conntrack, which such a service need not use.
+/// Set of the source ports of health checks. It stands in for conntrack, which such a service need
+/// not use.
 const CHECK_PORTS: &str = "check_ports";
 const FROM_VIP: &str = "from_vip";
 const SINGLE_WRITER: &str = "single_writer";
@@ -51,8 +55,8 @@ impl Plan<'_> {
         }
     }
 
-    /// Returns the rule that records the agent's signal. Health checks do not count, because they continue while the agent
-    /// has no lease.
+    /// Returns the rule that records the agent's signal. Health checks do not count, because they
+    /// continue while the agent has no lease.
     pub(super) fn alive_signal_rule(&self) -> Option<Rule> {
         let record = vec![
             is_agent(),

@@ -18,15 +18,17 @@ const RELAYED: &str = "relayed";
 /// Chain that stores a packet's fingerprint in its mark.
 const FINGERPRINT: &str = "fingerprint";
 
-/// Possible numbers of bytes after the IP header that are included in a fingerprint. The largest one that fits in the
-/// packet is used.
+/// Possible numbers of bytes after the IP header that are included in a fingerprint. The largest
+/// one that fits in the packet is used.
 ///
-/// 8 bytes cover a UDP header. Every length from there to 14 is listed so that very small datagrams are distinguished
-/// by their whole payload. Headers alone are not enough, because checksums carry no information if they are offloaded
-/// to the NIC (between VMs, for example) or not computed at all.
+/// 8 bytes cover a UDP header. Every length from there to 14 is listed so that very small datagrams
+/// are distinguished by their whole payload. Headers alone are not enough, because checksums carry
+/// no information if they are offloaded to the NIC (between VMs, for example) or not computed at
+/// all.
 ///
-/// A load has a fixed length, and the bytes that follow a packet in its frame differ between copies. The choice is
-/// therefore based on the length in the IP header, not on how many bytes can be read.
+/// A load has a fixed length, and the bytes that follow a packet in its frame differ between
+/// copies. The choice is therefore based on the length in the IP header, not on how many bytes can
+/// be read.
 const FINGERPRINTS: [u16; 9] = [0, 8, 9, 10, 11, 12, 13, 14, 24];
 impl Plan<'_> {
     /// Builds the chains for all slice states.
@@ -39,7 +41,8 @@ impl Plan<'_> {
         )];
         chains.extend(self.delivered());
         chains.extend((!self.wanted.is_relay_mode()).then(|| self.fingerprint()));
-        // Each service has its own chains, so that accepted packets are counted per service without an extra lookup.
+        // Each service has its own chains, so that accepted packets are counted per service without
+        // an extra lookup.
         chains.extend(self.all().flat_map(|service| self.state_chains(service)));
         chains
     }
@@ -70,7 +73,8 @@ impl Plan<'_> {
         chains
     }
 
-    /// Whether a service can have some TCP connections on this host and others on real servers behind it.
+    /// Whether a service can have some TCP connections on this host and others on real servers
+    /// behind it.
     pub(super) fn is_mixed(&self, service: &Service) -> bool {
         let forward = self.wanted.forward_of(service);
         service.tracked && forward.is_some_and(|forward| forward.method == Forwarding::Direct)
@@ -81,7 +85,8 @@ impl Plan<'_> {
         service.tracked && !self.is_mixed(service)
     }
 
-    /// Returns the matches for packets that may belong to an existing connection or session on another host.
+    /// Returns the matches for packets that may belong to an existing connection or session on
+    /// another host.
     fn match_mid_flow(service: &Service) -> impl Iterator<Item = Statement> + use<> {
         let datagram = service
             .sessions
@@ -89,8 +94,8 @@ impl Plan<'_> {
         [Statement::TcpNotSyn].into_iter().chain(datagram)
     }
 
-    /// Returns the matches for the protocols that have sessions. Protocols without ports need no special handling on
-    /// the new owner, which ignores packets for a tunnel that it does not have.
+    /// Returns the matches for the protocols that have sessions. Protocols without ports need no
+    /// special handling on the new owner, which ignores packets for a tunnel that it does not have.
     pub(super) fn match_session_protocols(
         service: &Service,
     ) -> impl Iterator<Item = Statement> + use<> {
@@ -116,9 +121,10 @@ impl Plan<'_> {
         }))
     }
 
-    /// Builds the delivery chains. Packets are delivered through the service interface, so that firewalls, reverse-path
-    /// checks and sockets bound to it see the interface on which a packet really arrived and its reply leaves. The
-    /// macvlan interface holds the VIPs and answers ARP and neighbour solicitations for them with the cluster MAC.
+    /// Builds the delivery chains. Packets are delivered through the service interface, so that
+    /// firewalls, reverse-path checks and sockets bound to it see the interface on which a packet
+    /// really arrived and its reply leaves. The macvlan interface holds the VIPs and answers ARP
+    /// and neighbour solicitations for them with the cluster MAC.
     fn delivered(&self) -> Vec<Chain> {
         let as_own = |protocol| {
             rule(
@@ -205,8 +211,9 @@ impl Plan<'_> {
         )
     }
 
-    /// Non-initial fragments have payload where the ports and flags would be. It does not matter whether they get the
-    /// mark, because the reassembled packet takes the mark of the first fragment.
+    /// Non-initial fragments have payload where the ports and flags would be. It does not matter
+    /// whether they get the mark, because the reassembled packet takes the mark of the first
+    /// fragment.
     fn successor(&self, service: &Service) -> Chain {
         let lives_elsewhere = |client, set: &str| {
             let set = set.to_owned();
@@ -445,7 +452,8 @@ impl Plan<'_> {
                 .into(),
             )
         };
-        // There is no room for both addresses. If there is no payload, hash the length and protocol instead.
+        // There is no room for both addresses. If there is no payload, hash the length and protocol
+        // instead.
         let bytes6 = |of| {
             let (offset, len) = if of == 0 { (4, 4) } else { (40, u32::from(of)) };
             HashInput::Both(
@@ -477,8 +485,8 @@ impl Plan<'_> {
         )
     }
 
-    /// Builds the fingerprint rules for one IP version. `length` is the packet's length field, and `header` is the
-    /// number of header bytes that it includes.
+    /// Builds the fingerprint rules for one IP version. `length` is the packet's length field, and
+    /// `header` is the number of header bytes that it includes.
     fn fingerprints(
         &self,
         protocol: Value,
@@ -545,7 +553,8 @@ impl Plan<'_> {
                 vec![error, stay.clone()],
             ));
         }
-        // In relay mode, every packet is sent to this host's own MAC address. A routed network would return all of them.
+        // In relay mode, every packet is sent to this host's own MAC address. A routed network
+        // would return all of them.
         if !self.wanted.is_relay_mode() || self.wanted.is_network_routed {
             rules.push(rule(
                 "Never relay a packet twice, because it could loop.",
@@ -612,8 +621,8 @@ impl Plan<'_> {
         )
     }
 
-    /// Returns the rules for ARP requests and neighbour solicitations for a VIP. The previous owner keeps replying
-    /// until the new one does, since two identical replies are harmless.
+    /// Returns the rules for ARP requests and neighbour solicitations for a VIP. The previous owner
+    /// keeps replying until the new one does, since two identical replies are harmless.
     fn neighbour_request_rules(&self, service: &Service) -> Vec<Rule> {
         let mut rules = Vec::new();
         if !self.vips4.is_empty() {

@@ -1,7 +1,8 @@
 //! Lets a host resolve neighbours in the subnet of a VIP when it has no address of its own there.
 //!
-//! The kernel would send the ARP request from an address in another subnet, and many routers ignore such requests. These
-//! rules make it come from the VIP and the cluster MAC. The reply then reaches every host, and each one learns from it.
+//! The kernel would send the ARP request from an address in another subnet, and many routers ignore
+//! such requests. These rules make it come from the VIP and the cluster MAC. The reply then reaches
+//! every host, and each one learns from it.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -48,7 +49,8 @@ fn is_operation(operation: u8) -> Statement {
 }
 
 impl Plan<'_> {
-    /// Returns the subnets of the IPv4 VIPs that have a prefix length, longest prefix first, each with one of its VIPs.
+    /// Returns the subnets of the IPv4 VIPs that have a prefix length, longest prefix first, each
+    /// with one of its VIPs.
     fn subnets(&self) -> impl Iterator<Item = (Subnet, [u8; 4])> {
         let subnet = |(vip, length): (&IpAddr, &u8)| {
             let IpAddr::V4(vip) = vip else { return None };
@@ -70,7 +72,8 @@ impl Plan<'_> {
             .rev()
     }
 
-    /// Returns the rules for the ARP table's output chain that rewrite the sender of the kernel's requests.
+    /// Returns the rules for the ARP table's output chain that rewrite the sender of the kernel's
+    /// requests.
     pub(super) fn subnet_arp_requests(&self) -> Vec<Rule> {
         let rules = |(subnet, vip): (Subnet, [u8; 4])| {
             let rewrite = |why, sender| {
@@ -104,7 +107,8 @@ impl Plan<'_> {
         self.subnets().flat_map(rules).collect()
     }
 
-    /// Returns the ingress rules that deliver the replies to the service interface, whose neighbour table needs them.
+    /// Returns the ingress rules that deliver the replies to the service interface, whose neighbour
+    /// table needs them.
     pub(super) fn subnet_arp_replies(&self) -> Vec<Rule> {
         let deliver = |(subnet, _): (Subnet, _)| {
             rule(

@@ -1,5 +1,6 @@
-//! Rules that select which packets conntrack sees. Conntrack is used if TCP connections are tracked, and for the
-//! connections that real servers open themselves when their replies go through IPVS.
+//! Rules that select which packets conntrack sees. Conntrack is used if TCP connections are
+//! tracked, and for the connections that real servers open themselves when their replies go through
+//! IPVS.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,25 +15,27 @@ use super::{
 };
 use crate::{jhash::jhash, model::*};
 
-/// Mark that a packet carries from ingress to conntrack if it should be accepted only when its connection is known on
-/// this host. The value is ASCII "onem", which other software is unlikely to use. It is removed before any other mangle
-/// chain (-150) can see it.
+/// Mark that a packet carries from ingress to conntrack if it should be accepted only when its
+/// connection is known on this host. The value is ASCII "onem", which other software is unlikely to
+/// use. It is removed before any other mangle chain (-150) can see it.
 const MARK: u32 = u32::from_be_bytes(*b"onem");
 
 const KNOWN: &str = "known";
 const LOCAL: &str = "untracked_local";
-/// Set of the service ports that are exempt from conntrack, used if the protocol alone does not decide.
+/// Set of the service ports that are exempt from conntrack, used if the protocol alone does not
+/// decide.
 const UNTRACKED: &str = "untracked";
 
-/// Hook priorities just after conntrack (-200), and before it, where packets can be exempted (linux/netfilter_ipv4.h).
+/// Hook priorities just after conntrack (-200), and before it, where packets can be exempted
+/// (linux/netfilter_ipv4.h).
 pub(super) const AFTER_CONNTRACK: i32 = -199;
 pub(super) const RAW: i32 = -300;
 
 pub(super) const ICMP: Value = Value::Named(1, "icmp");
 
 impl Plan<'_> {
-    /// Returns [`MARK`], or a mark unique to this instance, because the rules of all agents on a host see every marked
-    /// packet.
+    /// Returns [`MARK`], or a mark unique to this instance, because the rules of all agents on a
+    /// host see every marked packet.
     pub(super) fn conntrack_check_mark(&self) -> u32 {
         if self.wanted.table == TABLE {
             MARK
@@ -86,8 +89,9 @@ impl Plan<'_> {
         })
     }
 
-    /// Builds the chain that checks whether a marked packet's connection is known. It always exists, because its rules
-    /// keep conntrack active, and conntrack must know a connection before its slice moves.
+    /// Builds the chain that checks whether a marked packet's connection is known. It always
+    /// exists, because its rules keep conntrack active, and conntrack must know a connection before
+    /// its slice moves.
     pub(super) fn known_connections_chain(&self) -> Chain {
         let mut sessions: Vec<Statement> = Vec::new();
         for protocol in self.all().flat_map(Self::match_session_protocols) {
@@ -207,9 +211,9 @@ impl Plan<'_> {
         })
     }
 
-    /// Builds the chain for packets that this host sends to itself. Both directions of a flow must be treated alike, or
-    /// the host's NAT rules would translate only one. A request from the host's own address is tracked, so its reply
-    /// must be too.
+    /// Builds the chain for packets that this host sends to itself. Both directions of a flow must
+    /// be treated alike, or the host's NAT rules would translate only one. A request from the
+    /// host's own address is tracked, so its reply must be too.
     pub(super) fn untracked_local(&self) -> Option<Chain> {
         let between_vips = self
             .versions()
@@ -244,8 +248,9 @@ impl Plan<'_> {
         })
     }
 
-    /// Whether the datagrams of any service are tracked. If so, all datagrams are tracked except those on the other
-    /// services' ports, because a reply that has yet to be translated can come from any port.
+    /// Whether the datagrams of any service are tracked. If so, all datagrams are tracked except
+    /// those on the other services' ports, because a reply that has yet to be translated can come
+    /// from any port.
     fn datagrams_tracked(&self) -> bool {
         self.all().any(|service| service.datagrams_tracked)
     }
@@ -270,7 +275,8 @@ impl Plan<'_> {
             .by_port()
             .flat_map(|service| of(service, &|protocol| named(service, protocol)))
             .collect();
-        // If another service uses the same port on a different VIP, all packets for that port stay tracked.
+        // If another service uses the same port on a different VIP, all packets for that port stay
+        // tracked.
         for service in self.by_port().filter(|service| !service.vips.is_empty()) {
             let elsewhere = |protocol| !named(service, protocol) || !named(&self.rest, protocol);
             for port in of(service, &elsewhere) {
@@ -280,9 +286,9 @@ impl Plan<'_> {
         ports.into_iter().collect()
     }
 
-    /// Builds the `notrack` rules. ICMP stays tracked, so that conntrack can match errors to their connections. Every
-    /// packet on the host hits these rules, so where possible each starts with a match that the kernel evaluates
-    /// inline.
+    /// Builds the `notrack` rules. ICMP stays tracked, so that conntrack can match errors to their
+    /// connections. Every packet on the host hits these rules, so where possible each starts with a
+    /// match that the kernel evaluates inline.
     fn untracked(
         &self,
         addresses: [(Option<Statement>, Field); 2],
@@ -316,7 +322,8 @@ impl Plan<'_> {
                         "Neither TCP nor ICMP.",
                         "",
                         after_test(vec![
-                            // Check the protocol before the address, so that TCP packets skip the set lookup.
+                            // Check the protocol before the address, so that TCP packets skip the
+                            // set lookup.
                             Statement::Compare(Expr::L4Proto, Op::Ne, TCP),
                             ours,
                             Statement::Compare(Expr::L4Proto, Op::Ne, icmp),

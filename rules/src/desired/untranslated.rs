@@ -1,7 +1,8 @@
 //! Handles replies from real servers behind the shared gateway when IPVS does the translation.
 //!
-//! IPVS has its own connection table, separate from conntrack, and lets unknown packets through. A packet that still
-//! has a real server's address after IPVS therefore belongs to another host's connection and must be dropped.
+//! IPVS has its own connection table, separate from conntrack, and lets unknown packets through. A
+//! packet that still has a real server's address after IPVS therefore belongs to another host's
+//! connection and must be dropped.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -51,7 +52,8 @@ impl Plan<'_> {
         self.ipvs_gateway_services().next().is_some()
     }
 
-    /// Returns the chain for packets for which the host that has the connection cannot be determined.
+    /// Returns the chain for packets for which the host that has the connection cannot be
+    /// determined.
     pub(super) fn unknown_owner_chain(&self) -> &'static str {
         if self.has_ipvs_replies() {
             FROM_SERVER
@@ -141,8 +143,8 @@ impl Plan<'_> {
             .collect()
     }
 
-    /// Returns the rules that exempt IPVS replies from conntrack, which would otherwise create and discard an entry for
-    /// each packet.
+    /// Returns the rules that exempt IPVS replies from conntrack, which would otherwise create and
+    /// discard an entry for each packet.
     pub(super) fn untracked_replies(&self) -> Vec<Rule> {
         if !self.has_ipvs_replies() {
             return Vec::new();
@@ -184,7 +186,8 @@ impl Plan<'_> {
         ))
     }
 
-    /// Builds the chain for connections that real servers open themselves, if no service uses nftables NAT.
+    /// Builds the chain for connections that real servers open themselves, if no service uses
+    /// nftables NAT.
     pub(super) fn server_originated_chain(&self) -> Option<Chain> {
         self.ipvs_gateway_services().next()?;
         let by_nft = self

@@ -1,9 +1,11 @@
-//! Determines whether this host's firewalls accept an incoming packet and its reply, and whether they redirect it. It
-//! reads the rules installed by other software and evaluates them as the kernel would.
+//! Determines whether this host's firewalls accept an incoming packet and its reply, and whether
+//! they redirect it. It reads the rules installed by other software and evaluates them as the
+//! kernel would.
 //!
-//! The result is used for diagnostics, so a packet is only reported as dropped if no rule on its path could have
-//! accepted it. Conditions that cannot be evaluated here, such as limits, marks and routes, are treated as possibly
-//! matching. nftables and iptables-nft are supported, but legacy iptables stores its rules elsewhere.
+//! The result is used for diagnostics, so a packet is only reported as dropped if no rule on its
+//! path could have accepted it. Conditions that cannot be evaluated here, such as limits, marks and
+//! routes, are treated as possibly matching. nftables and iptables-nft are supported, but legacy
+//! iptables stores its rules elsewhere.
 
 mod packet;
 mod read;
@@ -75,7 +77,8 @@ enum Kind {
 struct Set {
     /// Whether the elements are interval boundaries.
     interval: bool,
-    /// The elements sorted by key. For equal keys, the end of an interval comes before the start of the next.
+    /// The elements sorted by key. For equal keys, the end of an interval comes before the start of
+    /// the next.
     elements: Vec<Element>,
 }
 
@@ -123,7 +126,8 @@ impl Firewall {
             .collect()
     }
 
-    /// Whether a rule might redirect a packet addressed to this host, assuming that conntrack tracks it.
+    /// Whether a rule might redirect a packet addressed to this host, assuming that conntrack
+    /// tracks it.
     pub fn translates(&self, packet: &Packet) -> bool {
         let bases = self.base_chains(packet, Kind::Translating);
         bases
@@ -131,7 +135,8 @@ impl Firewall {
             .any(|(_, table, name)| table.walk(name, packet, DEPTH).translates)
     }
 
-    /// Returns a postrouting chain that sets the priority of this packet whatever its output interface is.
+    /// Returns a postrouting chain that sets the priority of this packet whatever its output
+    /// interface is.
     pub fn classifying_chain(&self, packet: &Packet) -> Option<String> {
         let loads_interface = |step: &Step| {
             matches!(step, Step::Load(packet::Field::Meta(key), _)
@@ -156,7 +161,8 @@ impl Firewall {
         Some(format!("{} {name}", table.name))
     }
 
-    /// Returns the numbers in the NAT rules that might be ports. The result can include false positives.
+    /// Returns the numbers in the NAT rules that might be ports. The result can include false
+    /// positives.
     pub fn translated_ports(&self) -> BTreeSet<u16> {
         let translates = |table: &&Table| {
             let kinds = table.chains.values().filter_map(|chain| chain.base);

@@ -13,7 +13,8 @@ pub struct Packet {
     pub is_reply: bool,
     /// The index and name of the interface on which the packet arrives and its reply leaves.
     pub interface: (u32, String),
-    /// The source address, or `None` for any source, in which case conditions on the source are unknown.
+    /// The source address, or `None` for any source, in which case conditions on the source are
+    /// unknown.
     pub from: Option<IpAddr>,
     /// The destination, which is one of this host's addresses or a VIP.
     pub to: IpAddr,
@@ -76,8 +77,8 @@ impl Packet {
                 known(&state.to_ne_bytes())
             }
             Field::ConntrackStatus if self.is_reply => vec![None; 4],
-            // The first packet of a connection is not yet translated, expected or replied to. On little-endian
-            // machines, those bits are in the first byte.
+            // The first packet of a connection is not yet translated, expected or replied to. On
+            // little-endian machines, those bits are in the first byte.
             Field::ConntrackStatus if cfg!(target_endian = "little") => {
                 vec![Some(0), None, None, None]
             }
@@ -137,7 +138,8 @@ impl Packet {
         }
     }
 
-    /// Returns the source and destination ports, where known. Some rules accept clients based on their source port.
+    /// Returns the source and destination ports, where known. Some rules accept clients based on
+    /// their source port.
     pub(super) fn ports(&self) -> [Option<u16>; 2] {
         if self.is_reply {
             [Some(self.port), Some(CLIENT)]

@@ -17,7 +17,8 @@ use crate::{
     },
 };
 
-/// Classifies a chain by its type and hook. Returns `None` unless packets for this host or their replies traverse it.
+/// Classifies a chain by its type and hook. Returns `None` unless packets for this host or their
+/// replies traverse it.
 fn kind(kind: &str, hook: u32) -> Option<Kind> {
     match (kind, hook as i32) {
         ("nat", libc::NF_INET_PRE_ROUTING) => Some(Kind::Translating),
@@ -31,8 +32,8 @@ fn kind(kind: &str, hook: u32) -> Option<Kind> {
 }
 
 impl Netfilter {
-    /// Reads the rules that other software has installed for incoming packets and their replies. Requires
-    /// CAP_NET_ADMIN.
+    /// Reads the rules that other software has installed for incoming packets and their replies.
+    /// Requires CAP_NET_ADMIN.
     pub fn firewall(&mut self) -> Result<Firewall, Error> {
         self.read_consistent(firewall).map(|(found, _)| found)
     }
@@ -112,8 +113,8 @@ fn read_rules(
     chains: &mut BTreeMap<String, Chain>,
 ) -> Result<(), Error> {
     read::each_rule(socket, home, None, &mut |rule, expressions| {
-        // SAFETY: The rule and its expressions are valid until this closure returns, and any data that we keep is
-        // copied.
+        // SAFETY: The rule and its expressions are valid until this closure returns, and any data
+        // that we keep is copied.
         let (chain, steps) = unsafe {
             let chain = text(sys::nftnl_rule_get_str(rule, sys::NFTNL_RULE_CHAIN as u16));
             (
@@ -133,8 +134,8 @@ fn read_rules(
 /// # Safety
 /// `expression` must point to a valid expression.
 unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
-    // SAFETY: The caller guarantees that the expression is valid. Each attribute is only read after checking that the
-    // expression is of the matching kind.
+    // SAFETY: The caller guarantees that the expression is valid. Each attribute is only read after
+    // checking that the expression is of the matching kind.
     unsafe {
         let number = |attribute: u32| sys::nftnl_expr_get_u32(expression, attribute as u16);
         let is_set = |attribute: u32| sys::nftnl_expr_is_set(expression, attribute as u16);
@@ -246,7 +247,8 @@ fn read_sets(socket: &mut Socket, home: TableId<'_>, table: &mut Table) -> Resul
     {
         let mut elements = Vec::new();
         read::each_element(socket, home, &set.name, &mut |element| {
-            // SAFETY: The element is valid until this closure returns, and any data that we keep is copied.
+            // SAFETY: The element is valid until this closure returns, and any data that we keep is
+            // copied.
             elements.push(unsafe { self::element(element) });
         })?;
         elements.sort_by(|a, b| a.key.cmp(&b.key).then(b.ends.cmp(&a.ends)));

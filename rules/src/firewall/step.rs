@@ -230,8 +230,8 @@ fn compare(bytes: &[Byte], operator: i32, with: &[u8]) -> Match {
     }
 }
 
-/// Evaluates the iptables matches that are common in server firewalls. Their parameters are the structs from
-/// linux/netfilter/xt_*.h, with numbers in host byte order.
+/// Evaluates the iptables matches that are common in server firewalls. Their parameters are the
+/// structs from linux/netfilter/xt_*.h, with numbers in host byte order.
 fn extension(name: &str, parameters: &[u8], packet: &Packet) -> Match {
     let byte = |at: usize| parameters.get(at).copied();
     let number = |at: usize| Some(u16::from_ne_bytes([byte(at)?, byte(at + 1)?]));
@@ -274,7 +274,8 @@ fn ports(
     })
 }
 
-/// Evaluates revision 1 of `multiport`, which lists single ports and pairs of ports that form ranges.
+/// Evaluates revision 1 of `multiport`, which lists single ports and pairs of ports that form
+/// ranges.
 fn multiport(
     byte: &impl Fn(usize) -> Option<u8>,
     number: &impl Fn(usize) -> Option<u16>,

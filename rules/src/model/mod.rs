@@ -1,7 +1,8 @@
-//! Represents a ruleset as plain ordered data, used by both the text printer and the netlink encoder.
+//! Represents a ruleset as plain ordered data, used by both the text printer and the netlink
+//! encoder.
 //!
-//! The terminology is that of nft, reduced to the subset that onemac uses. VIPs and slices are only given meaning in
-//! `wanted`, and only `netlink` talks to the kernel.
+//! The terminology is that of nft, reduced to the subset that onemac uses. VIPs and slices are only
+//! given meaning in `wanted`, and only `netlink` talks to the kernel.
 
 mod rule;
 
@@ -14,8 +15,8 @@ use std::{
 
 pub use self::rule::*;
 
-/// Name of the agent's tables, which hold all nftables objects that it creates. Additional instances on a host append
-/// `-NAME`.
+/// Name of the agent's tables, which hold all nftables objects that it creates. Additional
+/// instances on a host append `-NAME`.
 pub const TABLE: &str = "onemac";
 
 /// Whether a table of this name belongs to any agent.
@@ -45,8 +46,8 @@ impl fmt::Display for MacAddr {
 }
 
 impl MacAddr {
-    /// Whether this is a multicast or broadcast address. Such an address is never assigned to an interface or used as a
-    /// source.
+    /// Whether this is a multicast or broadcast address. Such an address is never assigned to an
+    /// interface or used as a source.
     pub fn is_multicast(self) -> bool {
         self.0[0] & 1 != 0
     }
@@ -125,7 +126,8 @@ pub enum ElementSource {
     ByCommits,
     /// Elements are added by rules as packets pass. They are neither compared nor removed.
     ByPackets,
-    /// Elements are added in both ways. They are not compared, because they can change at any moment.
+    /// Elements are added in both ways. They are not compared, because they can change at any
+    /// moment.
     ByBoth,
 }
 
@@ -136,7 +138,8 @@ pub enum Timeout {
     Never,
     /// Only elements with their own timeout expire.
     Some,
-    /// All elements expire after this duration, in whole milliseconds, unless they have their own timeout.
+    /// All elements expire after this duration, in whole milliseconds, unless they have their own
+    /// timeout.
     All(Duration),
 }
 
@@ -151,7 +154,8 @@ pub enum DataType {
     Mark,
 }
 
-/// The key type of a set, which determines the key length in the kernel and how nft displays the elements.
+/// The key type of a set, which determines the key length in the kernel and how nft displays the
+/// elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyType {
     /// `type ipv4_addr`
@@ -174,10 +178,10 @@ pub enum KeyType {
     Icmpv6Type,
     /// A 32-bit number below `of`, as produced by `jhash … mod of`.
     ///
-    /// nft checks types, so `jhash` can only be looked up in a set or map of plain integers, which must be declared as
-    /// the `typeof` an expression of that type. `typeof jhash …` crashes nft 1.0.6 when it lists the set, and `type
-    /// mark` is rejected when the text is loaded. The text therefore uses `typeof numgen inc mod S`, a number generator
-    /// with the same range.
+    /// nft checks types, so `jhash` can only be looked up in a set or map of plain integers, which
+    /// must be declared as the `typeof` an expression of that type. `typeof jhash …` crashes nft
+    /// 1.0.6 when it lists the set, and `type mark` is rejected when the text is loaded. The text
+    /// therefore uses `typeof numgen inc mod S`, a number generator with the same range.
     Slice {
         /// Number of slices, S.
         of: u32,
@@ -227,7 +231,8 @@ impl Protocol {
 pub struct Element {
     /// The key, whose variant must match the set's [`KeyType`].
     pub key: Key,
-    /// Time from the commit until the element expires, in whole milliseconds, or `None` if it never expires.
+    /// Time from the commit until the element expires, in whole milliseconds, or `None` if it never
+    /// expires.
     pub timeout: Option<Duration>,
     /// The data of a map element, whose variant must match the set's [`DataType`].
     pub data: Option<Data>,
@@ -280,7 +285,8 @@ pub enum Key {
 pub struct Chain {
     /// Its name, unique within the table.
     pub name: String,
-    /// The hook of a base chain, or `None` for a regular chain that is only reached by jump or goto.
+    /// The hook of a base chain, or `None` for a regular chain that is only reached by jump or
+    /// goto.
     pub hook: Option<Hook>,
     /// A one-line comment shown by `nft list ruleset`, at most 127 bytes.
     pub comment: String,
@@ -290,8 +296,8 @@ pub struct Chain {
     pub rules: Vec<Rule>,
 }
 
-/// Where a base chain is attached in the packet path. The policy is always accept, so that a missing rule cannot cut
-/// the host off from the network.
+/// Where a base chain is attached in the packet path. The policy is always accept, so that a
+/// missing rule cannot cut the host off from the network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hook {
     /// The hook point, including the interface for netdev hooks.
@@ -321,7 +327,8 @@ pub enum HookPoint {
     Dnat,
     /// inet: the same for connections that this host opens.
     OutputDnat,
-    /// inet: the first packet of each connection just before it leaves, where source NAT can be applied.
+    /// inet: the first packet of each connection just before it leaves, where source NAT can be
+    /// applied.
     Snat,
     /// arp: incoming packets.
     ArpInput,
@@ -329,8 +336,8 @@ pub enum HookPoint {
     ArpOutput,
 }
 
-/// A change to the elements of a set or map. An element's data cannot be modified in place, so the element is removed
-/// and added again.
+/// A change to the elements of a set or map. An element's data cannot be modified in place, so the
+/// element is removed and added again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Edit {
     pub set: String,

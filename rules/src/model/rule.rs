@@ -10,10 +10,11 @@ use super::MacAddr;
 /// An nftables rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// The reason for the rule, printed as a comment above it in the text output. It is not sent to the kernel.
+    /// The reason for the rule, printed as a comment above it in the text output. It is not sent to
+    /// the kernel.
     pub why: String,
-    /// A short form of the reason, which the kernel stores with the rule and `nft list ruleset` shows. It has no effect
-    /// on packet processing speed.
+    /// A short form of the reason, which the kernel stores with the rule and `nft list ruleset`
+    /// shows. It has no effect on packet processing speed.
     pub comment: Option<String>,
     /// Statements, evaluated from left to right until one does not match.
     pub statements: Vec<Statement>,
@@ -26,31 +27,36 @@ pub enum Statement {
     Compare(Expr, Op, Value),
     /// `expr @set`: matches if the set contains the value.
     In(Expr, String),
-    /// `expr vmap @map`: applies the map's verdict for the value. If there is none, evaluation continues.
+    /// `expr vmap @map`: applies the map's verdict for the value. If there is none, evaluation
+    /// continues.
     Vmap(Expr, String),
     /// `add @set { expr }`: adds the value to the set. Evaluation continues unless the set is full.
     Add(String, Expr),
     /// `update @set { expr }`: like `add`, but also resets the element's timeout.
     Update(String, Expr),
-    /// `update @map { expr : number }`: maps the value to the number and resets its timeout. Evaluation continues
-    /// unless the map is full. An existing element keeps its number. If no timeout is given, the map's default applies.
+    /// `update @map { expr : number }`: maps the value to the number and resets its timeout.
+    /// Evaluation continues unless the map is full. An existing element keeps its number. If no
+    /// timeout is given, the map's default applies.
     UpdateMap(String, Expr, u32, Option<Duration>),
-    /// `delete @map { expr : number }`: removes the value from the map. Evaluation always continues.
+    /// `delete @map { expr : number }`: removes the value from the map. Evaluation always
+    /// continues.
     DeleteFromMap(String, Expr, u32),
     /// `field set address`: writes into the packet.
     SetMac(Field, MacAddr),
-    /// `@base,offset,length set bytes`: writes a field that nft has no name for. No checksum is updated.
+    /// `@base,offset,length set bytes`: writes a field that nft has no name for. No checksum is
+    /// updated.
     SetRaw(RawField, Vec<u8>),
     /// `ip daddr set address`: writes the destination and updates the checksums, without NAT.
     SetDestination(Ipv4Addr),
     /// `tcp urgptr set number`: writes the urgent pointer and updates the TCP checksum.
     SetUrgentPointer(u16),
-    /// `field set expr map @map`: looks up the value in the map and writes the resulting address. Evaluation continues
-    /// only if the lookup succeeds.
+    /// `field set expr map @map`: looks up the value in the map and writes the resulting address.
+    /// Evaluation continues only if the lookup succeeds.
     SetMacFrom(Field, Expr, String),
     /// `meta pkttype set host`: treats the frame as if it had been sent to this host's own address.
     SetPacketTypeHost,
-    /// `meta pkttype set other`: treats the frame as if it had been sent to another machine's address.
+    /// `meta pkttype set other`: treats the frame as if it had been sent to another machine's
+    /// address.
     SetPacketTypeOther,
     /// `meta mark set number`.
     SetMark(u32),
@@ -64,13 +70,15 @@ pub enum Statement {
     TcpSyn,
     /// `tcp flags fin,rst`: matches TCP segments that close a connection, or one direction of it.
     TcpFinOrRst,
-    /// `tcp flags != syn / fin,syn,rst,ack`: matches TCP segments that do not open a new connection. Beware of
-    /// non-initial fragments, in which the kernel reads an arbitrary byte as the flags.
+    /// `tcp flags != syn / fin,syn,rst,ack`: matches TCP segments that do not open a new
+    /// connection. Beware of non-initial fragments, in which the kernel reads an arbitrary byte as
+    /// the flags.
     TcpNotSyn,
-    /// `ct state established,related`: matches packets of a connection that conntrack already knows.
+    /// `ct state established,related`: matches packets of a connection that conntrack already
+    /// knows.
     CtEstablished,
-    /// `ct status assured`: matches packets of a connection whose handshake is complete, including the packet that
-    /// completes it.
+    /// `ct status assured`: matches packets of a connection whose handshake is complete, including
+    /// the packet that completes it.
     Assured,
     /// `ct direction reply`: matches packets from the side that did not open the connection.
     CtReply,
@@ -80,27 +88,35 @@ pub enum Statement {
     HasLabel(Label),
     /// `ct status dnat`: matches packets of a connection whose destination was translated.
     Translated,
-    /// `dnat to address` or `address:port`: rewrites the destination of the connection's packets. Terminates the rule.
+    /// `dnat to address` or `address:port`: rewrites the destination of the connection's packets.
+    /// Terminates the rule.
     Translate(IpAddr, Option<u16>),
-    /// `dnat to ip daddr` or `ip6 daddr`: keeps later NAT chains from changing this destination. Terminates the rule.
+    /// `dnat to ip daddr` or `ip6 daddr`: keeps later NAT chains from changing this destination.
+    /// Terminates the rule.
     KeepDestination(Field),
-    /// `dnat to :port`: rewrites only the destination port. Must follow a protocol match. Terminates the rule.
+    /// `dnat to :port`: rewrites only the destination port. Must follow a protocol match.
+    /// Terminates the rule.
     TranslatePort(u16),
-    /// `snat to address` or `address:port`: rewrites the source of the connection's packets. Terminates the rule.
+    /// `snat to address` or `address:port`: rewrites the source of the connection's packets.
+    /// Terminates the rule.
     TranslateSource(IpAddr, Option<u16>),
-    /// `masquerade`: rewrites the source of the connection's packets to this host's own address. Terminates the rule.
+    /// `masquerade`: rewrites the source of the connection's packets to this host's own address.
+    /// Terminates the rule.
     Masquerade,
     /// `notrack`: conntrack ignores the packet.
     NoTrack,
-    /// `fwd to iif`: sends the frame as is through the interface that it arrived on. Terminates the rule.
+    /// `fwd to iif`: sends the frame as is through the interface that it arrived on. Terminates the
+    /// rule.
     ForwardToIngress,
-    /// `fwd to index`: sends the frame out through the interface with this index. Terminates the rule.
+    /// `fwd to index`: sends the frame out through the interface with this index. Terminates the
+    /// rule.
     ///
-    /// The index is written as a number generator with a single value. nft would list a plain index as the interface's
-    /// name, and a saved ruleset, including the host's firewall, would then fail to load whenever that interface does
-    /// not exist yet.
+    /// The index is written as a number generator with a single value. nft would list a plain index
+    /// as the interface's name, and a saved ruleset, including the host's firewall, would then fail
+    /// to load whenever that interface does not exist yet.
     ForwardTo(u32),
-    /// `dup to iif`: sends a copy of the frame as is through the interface that it arrived on. Evaluation continues.
+    /// `dup to iif`: sends a copy of the frame as is through the interface that it arrived on.
+    /// Evaluation continues.
     DuplicateToIngress,
     /// `limit rate number/second burst number packets`: matches up to this many packets per second.
     Limit(u32),
@@ -165,8 +181,8 @@ pub enum Expr {
     Raw(RawField),
     /// `@base,offset,length & mask`: a masked two-byte raw field.
     Bits(RawField, u16),
-    /// `@base,offset,length & mask`: a masked four-byte raw field, which the kernel evaluates faster than a two-byte
-    /// one.
+    /// `@base,offset,length & mask`: a masked four-byte raw field, which the kernel evaluates
+    /// faster than a two-byte one.
     Bits4(RawField, u32),
     /// A concatenation of two raw fields.
     RawPair(RawField, RawField),
@@ -191,17 +207,19 @@ pub enum Expr {
     OutputInterface,
     /// `oifname`: the name of the interface through which the packet is routed.
     OutputName,
-    /// `meta priority`: the traffic class. Unlike the mark, it does not affect the routing and NAT rules of other
-    /// software.
+    /// `meta priority`: the traffic class. Unlike the mark, it does not affect the routing and NAT
+    /// rules of other software.
     Priority,
-    /// `fib saddr . iif oif`: whether the route to the packet's source uses the interface that the packet arrived on.
+    /// `fib saddr . iif oif`: whether the route to the packet's source uses the interface that the
+    /// packet arrived on.
     ReversePath,
-    /// `fib daddr type`: whether the packet's destination is local, a broadcast address or another machine.
+    /// `fib daddr type`: whether the packet's destination is local, a broadcast address or another
+    /// machine.
     DestinationType,
     /// `meta l4proto`: the protocol after IPv6's extension headers.
     L4Proto,
-    /// `meta pkttype`: whether the frame was addressed to this host, to broadcast, to a multicast group or to another
-    /// host.
+    /// `meta pkttype`: whether the frame was addressed to this host, to broadcast, to a multicast
+    /// group or to another host.
     PacketType,
     /// `meta mark`.
     Mark,
@@ -215,14 +233,15 @@ pub enum Expr {
     Ip4FragmentOffset,
     /// `exthdr frag`: whether there is an IPv6 fragment header.
     Ip6Fragment,
-    /// `meta time & mask`: the masked wall-clock time in nanoseconds since 1970. The mask must not include the lowest
-    /// nine bits.
+    /// `meta time & mask`: the masked wall-clock time in nanoseconds since 1970. The mask must not
+    /// include the lowest nine bits.
     TimeBits(u64),
     /// The last eight of these bytes, as a time. nft lists it as `meta time`.
     ///
-    /// nft 1.1 refuses to add raw bytes to a set of times, and with that rule the whole of a saved ruleset, including the
-    /// host's firewall. So the rule loads `meta time` and then overwrites it with a load that starts in an earlier register,
-    /// which nft does not notice. A rule that was loaded from text really uses the current time.
+    /// nft 1.1 refuses to add raw bytes to a set of times, and with that rule the whole of a saved
+    /// ruleset, including the host's firewall. So the rule loads `meta time` and then overwrites it
+    /// with a load that starts in an earlier register, which nft does not notice. A rule that was
+    /// loaded from text really uses the current time.
     TimeAtEndOf(RawField),
 }
 
@@ -244,8 +263,9 @@ pub enum Base {
     Link,
     /// The IP, IPv6 or ARP header, `@nh`.
     Network,
-    /// The transport header, `@th`. Beware of fragments that lack this header: on netdev hooks, kernel 6.18 still reads
-    /// up to four bytes from that position, and only fails for longer reads.
+    /// The transport header, `@th`. Beware of fragments that lack this header: on netdev hooks,
+    /// kernel 6.18 still reads up to four bytes from that position, and only fails for longer
+    /// reads.
     Transport,
 }
 

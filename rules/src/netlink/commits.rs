@@ -1,8 +1,8 @@
 //! Distinguishes this process's nf_tables transactions from those of other processes.
 //!
-//! The kernel increments a generation number for every transaction in a network namespace. Several connections in this
-//! process may commit, each from its own thread. Their transactions are counted together here, so that no connection
-//! mistakes another's commit for an external change.
+//! The kernel increments a generation number for every transaction in a network namespace. Several
+//! connections in this process may commit, each from its own thread. Their transactions are counted
+//! together here, so that no connection mistakes another's commit for an external change.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -16,8 +16,8 @@ pub struct Commits(Arc<Mutex<Count>>);
 pub(super) struct Count {
     /// Number of transactions that this process has committed.
     ours: u32,
-    /// The expected kernel generation after our last transaction, or `None` if there may be external changes that we
-    /// have not seen.
+    /// The expected kernel generation after our last transaction, or `None` if there may be
+    /// external changes that we have not seen.
     expected: Option<u32>,
 }
 
@@ -49,7 +49,8 @@ impl Commits {
         })
     }
 
-    /// Records that the kernel's state was known as of the given snapshot. `None` marks the state as unknown.
+    /// Records that the kernel's state was known as of the given snapshot. `None` marks the state
+    /// as unknown.
     pub(crate) fn mark_known(&self, at: Option<Snapshot>) {
         let mut count = self.lock();
         count.expected =

@@ -1,7 +1,7 @@
 //! Compares the desired tables with the ones found in the kernel.
 //!
-//! The comments of tables, sets and chains are ignored. The kernel cannot change them, so a release that rewords one would
-//! otherwise replace the table in an upgrade.
+//! The comments of tables, sets and chains are ignored. The kernel cannot change them, so a release
+//! that rewords one would otherwise replace the table in an upgrade.
 
 use std::fmt;
 
@@ -223,8 +223,8 @@ impl Comparison {
             .iter()
             .map(expected)
             .collect::<Result<_, _>>()?;
-        // Skip the common prefix and suffix, so that a single rule missing from the middle is reported as a single
-        // difference.
+        // Skip the common prefix and suffix, so that a single rule missing from the middle is
+        // reported as a single difference.
         let head = codes
             .iter()
             .zip(&found.rules)
@@ -294,7 +294,8 @@ fn timeout(set: &Set) -> u64 {
     }
 }
 
-/// Whether the set has the desired timeout. Allows for the kernel rounding it to jiffies (100 to 1,000 per second).
+/// Whether the set has the desired timeout. Allows for the kernel rounding it to jiffies (100 to
+/// 1,000 per second).
 fn has_timeout(set: &Set, found: Option<u64>) -> bool {
     let (wanted, found) = (timeout(set), found.unwrap_or(0));
     (wanted == 0) == (found == 0) && wanted.abs_diff(found) < 10

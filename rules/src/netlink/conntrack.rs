@@ -1,8 +1,9 @@
-//! Lists the TCP connections and UDP sessions tracked by conntrack (see linux/netfilter/nfnetlink_conntrack.h).
+//! Lists the TCP connections and UDP sessions tracked by conntrack (see
+//! linux/netfilter/nfnetlink_conntrack.h).
 //!
-//! Callers use this to wait until a slice has no connections left on this host, or to delete entries that point to
-//! failed real servers. The request itself makes the kernel load conntrack, so do not use it in clusters without
-//! tracked services.
+//! Callers use this to wait until a slice has no connections left on this host, or to delete
+//! entries that point to failed real servers. The request itself makes the kernel load conntrack,
+//! so do not use it in clusters without tracked services.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -23,11 +24,13 @@ pub struct Connection {
     pub client: IpAddr,
     /// Client port.
     pub client_port: u16,
-    /// The VIP, or another destination if this host is forwarding the connection as the client's router.
+    /// The VIP, or another destination if this host is forwarding the connection as the client's
+    /// router.
     pub vip: IpAddr,
     /// The port of the service.
     pub port: u16,
-    /// Source address and port of replies: those of the VIP, or of the real server if the connection is NATed to one.
+    /// Source address and port of replies: those of the VIP, or of the real server if the
+    /// connection is NATed to one.
     pub server: (IpAddr, u16),
     /// Address and port to which the server sends its replies.
     pub reply_dst: (IpAddr, u16),
@@ -41,8 +44,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Returns the connection if its destination is one of `vips`. If conntrack saw a packet from the server first, the
-    /// endpoints are swapped so that the client is the originator.
+    /// Returns the connection if its destination is one of `vips`. If conntrack saw a packet from
+    /// the server first, the endpoints are swapped so that the client is the originator.
     fn oriented_to_vip(self, vips: &[IpAddr]) -> Option<Self> {
         if vips.contains(&self.vip) {
             return Some(self);
@@ -59,7 +62,8 @@ impl Connection {
         })
     }
 
-    /// Whether the connection may still be in use: it has seen a reply and is neither closed nor in TIME_WAIT.
+    /// Whether the connection may still be in use: it has seen a reply and is neither closed nor in
+    /// TIME_WAIT.
     pub fn is_live(&self) -> bool {
         self.replied && !matches!(self.state, TcpState::TimeWait | TcpState::Close)
     }
@@ -178,13 +182,13 @@ pub struct FailedServer {
     pub address: IpAddr,
     /// Port of the server, or `None` if it is the port that the client connected to.
     pub port: Option<u16>,
-    /// Whether to delete established TCP connections too, because the server is down. Otherwise only UDP sessions and
-    /// unreplied connections are deleted.
+    /// Whether to delete established TCP connections too, because the server is down. Otherwise
+    /// only UDP sessions and unreplied connections are deleted.
     pub all: bool,
 }
 
-/// Deletes the conntrack entries that map `vips` to `servers`, so that a server is selected again for each client's
-/// next packet. Returns the number of deleted entries.
+/// Deletes the conntrack entries that map `vips` to `servers`, so that a server is selected again
+/// for each client's next packet. Returns the number of deleted entries.
 pub(super) fn delete_server_entries(
     socket: &mut Socket,
     vips: &[IpAddr],
@@ -193,7 +197,8 @@ pub(super) fn delete_server_entries(
     delete_entries(socket, |entry| tuple_to_delete(entry, vips, servers))
 }
 
-/// Deletes the conntrack entries of the connections that `is_selected` accepts, and returns their number.
+/// Deletes the conntrack entries of the connections that `is_selected` accepts, and returns their
+/// number.
 pub(super) fn delete_connections(
     socket: &mut Socket,
     vips: &[IpAddr],
@@ -240,7 +245,8 @@ fn delete_entries(
     Ok(found.len())
 }
 
-/// Returns the original-direction tuple of an entry if it maps one of `vips` to one of `servers` and should be deleted.
+/// Returns the original-direction tuple of an entry if it maps one of `vips` to one of `servers`
+/// and should be deleted.
 fn tuple_to_delete(entry: &[u8], vips: &[IpAddr], servers: &[FailedServer]) -> Option<Vec<u8>> {
     let (original, reply) = (
         attribute(entry, CTA_TUPLE_ORIG)?,
@@ -264,8 +270,8 @@ fn tuple_to_delete(entry: &[u8], vips: &[IpAddr], servers: &[FailedServer]) -> O
     goes.then(|| original.to_vec())
 }
 
-/// Parses a conntrack entry. Returns `None` unless it describes a TCP connection or UDP session. A guest's connection
-/// to another host is left out too, because a drain must not wait for it.
+/// Parses a conntrack entry. Returns `None` unless it describes a TCP connection or UDP session. A
+/// guest's connection to another host is left out too, because a drain must not wait for it.
 fn connection(attributes: &[u8], now: Duration) -> Option<Connection> {
     let labels = attribute(attributes, CTA_LABELS).unwrap_or_default();
     if labels
@@ -330,8 +336,8 @@ fn port(tuple: &[u8], kind: u16) -> Option<u16> {
     ))
 }
 
-/// Returns the value of the first attribute of the given type. Each attribute consists of a length (which includes the
-/// 4-byte header), a type and a value, padded to a multiple of four bytes.
+/// Returns the value of the first attribute of the given type. Each attribute consists of a length
+/// (which includes the 4-byte header), a type and a value, padded to a multiple of four bytes.
 fn attribute(mut list: &[u8], kind: u16) -> Option<&[u8]> {
     const HEADER: usize = 4;
     // Masks out NLA_F_NESTED and NLA_F_NET_BYTEORDER, which share the type field.
@@ -448,7 +454,8 @@ mod tests {
     #[test]
     fn unreplied_connection_is_not_live() {
         let mut entry = bytes(ESTABLISHED4);
-        // Offset of the last of the four status bytes, which follow two tuples and an attribute header.
+        // Offset of the last of the four status bytes, which follow two tuples and an attribute
+        // header.
         let status = 2 * 52 + 4 + 3;
         assert_eq!(entry[status], 14);
         entry[status] &= !(SEEN_REPLY as u8);
@@ -475,7 +482,8 @@ mod tests {
         }
     }
 
-    /// Otherwise a client that connects just as the server fails would keep retrying the same server.
+    /// Otherwise a client that connects just as the server fails would keep retrying the same
+    /// server.
     #[test]
     fn deletes_established_entries_only_when_server_is_down() {
         let mut entry = bytes(ESTABLISHED4);

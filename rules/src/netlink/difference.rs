@@ -5,13 +5,13 @@ use std::fmt;
 /// One way in which the kernel's table differs from the desired table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
-    /// Location of the difference, in the order used by `nft list ruleset`, e.g. "table netdev onemac, chain ingress,
-    /// rule 3".
+    /// Location of the difference, in the order used by `nft list ruleset`, e.g. "table netdev
+    /// onemac, chain ingress, rule 3".
     pub place: String,
     /// The desired object in nft syntax, or `None` if it should not exist.
     pub wanted: Option<String>,
-    /// The object found in the kernel, or `None` if it is missing. Our own objects are shown in nft syntax, others as
-    /// kernel expressions.
+    /// The object found in the kernel, or `None` if it is missing. Our own objects are shown in nft
+    /// syntax, others as kernel expressions.
     pub found: Option<String>,
 }
 

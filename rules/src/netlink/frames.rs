@@ -14,8 +14,8 @@ use socket2::{Domain, Socket as RawSocket, Type};
 use super::{Error, Netfilter, interface_index};
 use crate::model::MacAddr;
 
-/// EtherType of the frames: IEEE 802 Local Experimental EtherType 1. No rule matches on it, but it ensures that a frame
-/// that does leave the host is not mistaken for another protocol.
+/// EtherType of the frames: IEEE 802 Local Experimental EtherType 1. No rule matches on it, but it
+/// ensures that a frame that does leave the host is not mistaken for another protocol.
 const ETHERTYPE: u16 = 0x88b5;
 
 /// State that is kept between batches of frames.
@@ -23,9 +23,11 @@ const ETHERTYPE: u16 = 0x88b5;
 pub(crate) struct Frames {
     /// The socket, opened lazily for the first frame.
     socket: Option<RawSocket>,
-    /// Name and index of the most recently used interface. Cached because each index lookup opens a socket.
+    /// Name and index of the most recently used interface. Cached because each index lookup opens a
+    /// socket.
     device: Option<(String, u32)>,
-    /// Elements known to be in the set, in the sender's numbering. Cleared whenever we commit a transaction.
+    /// Elements known to be in the set, in the sender's numbering. Cleared whenever we commit a
+    /// transaction.
     pub known_present: Range<u64>,
 }
 
@@ -34,12 +36,14 @@ pub(crate) struct Frames {
 pub enum Renewed {
     /// By sending control frames.
     ByPackets,
-    /// By a transaction, because elements also had to be removed or the frames did not have the desired effect.
+    /// By a transaction, because elements also had to be removed or the frames did not have the
+    /// desired effect.
     ByCommit,
 }
 
 impl Netfilter {
-    /// Sends frames on an interface, where an egress rule is expected to drop them. Returns whether all were dropped.
+    /// Sends frames on an interface, where an egress rule is expected to drop them. Returns whether
+    /// all were dropped.
     pub(crate) fn send_frames(
         &mut self,
         device: &str,
@@ -72,7 +76,8 @@ impl Netfilter {
                 Ok(_) | Err(_) => return Ok(false),
             }
         }
-        // Cache the index only on success, because an error may mean that the interface was replaced.
+        // Cache the index only on success, because an error may mean that the interface was
+        // replaced.
         self.frames.device = Some((device.to_owned(), index));
         Ok(true)
     }

@@ -1,9 +1,10 @@
-//! Installs rulesets in the kernel, updates their set elements, and reads them back. This module does not know what the
-//! rules are for.
+//! Installs rulesets in the kernel, updates their set elements, and reads them back. This module
+//! does not know what the rules are for.
 //!
-//! Every change is a single transaction, so a packet sees either all of it or none of it. Only onemac's own tables are
-//! ever referenced. All calls block the thread, but only briefly, because they wait for nothing except the kernel's own
-//! work. [`Netfilter`] is not `Send`, so give it a dedicated thread.
+//! Every change is a single transaction, so a packet sees either all of it or none of it. Only
+//! onemac's own tables are ever referenced. All calls block the thread, but only briefly, because
+//! they wait for nothing except the kernel's own work. [`Netfilter`] is not `Send`, so give it a
+//! dedicated thread.
 
 mod commits;
 mod compare;
@@ -41,10 +42,12 @@ pub(crate) use self::{
 };
 use crate::model::*;
 
-/// All families in which onemac may ever have created a table. [`Netfilter::remove`] removes the tables in each.
+/// All families in which onemac may ever have created a table. [`Netfilter::remove`] removes the
+/// tables in each.
 const FAMILIES: [Family; 3] = [Family::Netdev, Family::Inet, Family::Arp];
 
-/// Maximum number of attempts at a read that keeps being interrupted by commits from other processes.
+/// Maximum number of attempts at a read that keeps being interrupted by commits from other
+/// processes.
 const READ_ATTEMPTS: u32 = 10;
 
 /// A connection to nf_tables in the network namespace in which it was opened.
@@ -62,8 +65,8 @@ impl Netfilter {
         Self::open_shared(Commits::default())
     }
 
-    /// Opens an additional connection for another thread. The connections share `commits`, so neither treats the
-    /// other's commits as external changes.
+    /// Opens an additional connection for another thread. The connections share `commits`, so
+    /// neither treats the other's commits as external changes.
     pub fn open_shared(commits: Commits) -> Result<Self, Error> {
         Ok(Self {
             socket: Socket::open()?,
@@ -86,35 +89,39 @@ impl Netfilter {
         }
     }
 
-    /// Returns the transaction counter, to be passed to [`open_shared`](Self::open_shared) when opening another connection.
+    /// Returns the transaction counter, to be passed to [`open_shared`](Self::open_shared) when
+    /// opening another connection.
     pub fn commits(&self) -> Commits {
         self.commits.clone()
     }
 
-    /// Replaces our tables with those in `ruleset`, then reads them back and compares. Any of our tables that is not in
-    /// `ruleset` is removed.
+    /// Replaces our tables with those in `ruleset`, then reads them back and compares. Any of our
+    /// tables that is not in `ruleset` is removed.
     ///
-    /// This is a single transaction, so no packet sees an intermediate state. If the tables have the same structure,
-    /// objects that are already correct are kept. Only in that case are no in-flight packets lost. Otherwise each table
-    /// is deleted and recreated within the transaction. Running leases are restarted.
+    /// This is a single transaction, so no packet sees an intermediate state. If the tables have
+    /// the same structure, objects that are already correct are kept. Only in that case are no
+    /// in-flight packets lost. Otherwise each table is deleted and recreated within the
+    /// transaction. Running leases are restarted.
     pub fn install(&mut self, ruleset: &Ruleset) -> Result<(), Error> {
         self.replace(ruleset)?;
         self.confirm(ruleset)
     }
 
-    /// Reads back a ruleset that was just installed, and returns an error if there is any difference.
+    /// Reads back a ruleset that was just installed, and returns an error if there is any
+    /// difference.
     pub(crate) fn confirm(&mut self, ruleset: &Ruleset) -> Result<(), Error> {
         match self.verify(ruleset) {
             Ok(differences) if differences.is_empty() => Ok(()),
             Ok(differences) => Err(Error::VerificationFailed { differences }),
-            // The kernel accepted the ruleset. `disturbed` keeps reporting that it has not been verified.
+            // The kernel accepted the ruleset. `disturbed` keeps reporting that it has not been
+            // verified.
             Err(Error::ConcurrentModification { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// Like [`install`](Self::install), but does not read the rules back. [`needs_verification`](Self::needs_verification) returns true
-    /// until the ruleset is verified.
+    /// Like [`install`](Self::install), but does not read the rules back.
+    /// [`needs_verification`](Self::needs_verification) returns true until the ruleset is verified.
     pub fn replace(&mut self, ruleset: &Ruleset) -> Result<(), Error> {
         let hooks = ruleset
             .tables
@@ -149,16 +156,17 @@ impl Netfilter {
                 Ok(())
             })
         };
-        // Fall back to recreating the tables if another process has changed them or is changing them now.
+        // Fall back to recreating the tables if another process has changed them or is changing
+        // them now.
         write(true).or_else(|_| write(false))?;
         self.commits.mark_known(None);
         Ok(())
     }
 
-    /// Updates our tables from one ruleset to another in a single transaction that touches only the differences.
-    /// Nothing is read back, so `from` must match the kernel's state. Any relevant mismatch fails the transaction.
-    /// Returns false without changing anything if the rulesets are incompatible, in which case use
-    /// [`install`](Self::install).
+    /// Updates our tables from one ruleset to another in a single transaction that touches only the
+    /// differences. Nothing is read back, so `from` must match the kernel's state. Any relevant
+    /// mismatch fails the transaction. Returns false without changing anything if the rulesets are
+    /// incompatible, in which case use [`install`](Self::install).
     ///
     /// Sets that are populated by packets, including the lease, are left unchanged.
     pub fn update(&mut self, from: &Ruleset, to: &Ruleset) -> Result<bool, Error> {
@@ -177,8 +185,8 @@ impl Netfilter {
         Ok(true)
     }
 
-    /// Reads our tables back and compares them with `ruleset`. An empty result means that the kernel has exactly these
-    /// rules. Handles, counter values and expired elements are ignored.
+    /// Reads our tables back and compares them with `ruleset`. An empty result means that the
+    /// kernel has exactly these rules. Handles, counter values and expired elements are ignored.
     pub fn verify(&mut self, ruleset: &Ruleset) -> Result<Vec<Difference>, Error> {
         for _ in 0..READ_ATTEMPTS {
             let before = self.commits.now(&mut self.socket)?;
@@ -193,8 +201,9 @@ impl Netfilter {
             for (table, found) in ruleset.tables.iter().zip(&found) {
                 differences.extend(compare::table(table, found.as_ref())?);
             }
-            // Commits by other processes do not normally affect our tables, so one during the read is harmless if
-            // everything matched. A difference, however, may have been caused by such a commit.
+            // Commits by other processes do not normally affect our tables, so one during the read
+            // is harmless if everything matched. A difference, however, may have been caused by
+            // such a commit.
             if differences.is_empty() || self.generation()? == before.generation {
                 self.commits.mark_known(Some(before));
                 return Ok(differences);
@@ -205,8 +214,8 @@ impl Netfilter {
         })
     }
 
-    /// Adds and removes set elements and chains in a single transaction. The transaction fails if anything to be
-    /// removed does not exist.
+    /// Adds and removes set elements and chains in a single transaction. The transaction fails if
+    /// anything to be removed does not exist.
     pub(crate) fn edit(
         &mut self,
         what: &str,
@@ -238,16 +247,18 @@ impl Netfilter {
         })
     }
 
-    /// Returns the tracked TCP connections to `vips` in any state, or those to any address if `others` is set.
+    /// Returns the tracked TCP connections to `vips` in any state, or those to any address if
+    /// `others` is set.
     ///
-    /// This reads every conntrack entry in the network namespace, which can be slow if there are many. It also makes
-    /// the kernel load conntrack, so call it only on hosts with a tracked service.
+    /// This reads every conntrack entry in the network namespace, which can be slow if there are
+    /// many. It also makes the kernel load conntrack, so call it only on hosts with a tracked
+    /// service.
     pub fn connections(&mut self, vips: &[IpAddr], others: bool) -> Result<Vec<Connection>, Error> {
         conntrack::connections(&mut self.socket, vips, others)
     }
 
-    /// Deletes the conntrack entries that map `vips` to `servers`, so that a server is selected again for each client's
-    /// next packet. Returns the number of deleted entries.
+    /// Deletes the conntrack entries that map `vips` to `servers`, so that a server is selected
+    /// again for each client's next packet. Returns the number of deleted entries.
     pub fn delete_server_entries(
         &mut self,
         vips: &[IpAddr],
@@ -256,7 +267,8 @@ impl Netfilter {
         conntrack::delete_server_entries(&mut self.socket, vips, servers)
     }
 
-    /// Deletes the conntrack entries of the connections that `is_selected` accepts, and returns their number.
+    /// Deletes the conntrack entries of the connections that `is_selected` accepts, and returns
+    /// their number.
     ///
     /// # Errors
     /// Returns an error if the kernel cannot list or delete the entries.
@@ -306,8 +318,9 @@ impl Netfilter {
         read::generation(&mut self.socket)
     }
 
-    /// Whether another process has committed since our last commit or verification. The commit may be harmless (a
-    /// container's firewall) or an `nft flush ruleset`, so the caller should verify the rules. Costs one small request.
+    /// Whether another process has committed since our last commit or verification. The commit may
+    /// be harmless (a container's firewall) or an `nft flush ruleset`, so the caller should verify
+    /// the rules. Costs one small request.
     pub fn needs_verification(&mut self) -> Result<bool, Error> {
         self.commits.has_external_changes(&mut self.socket)
     }
@@ -327,7 +340,8 @@ impl Netfilter {
         self.commits.commit(|| self.socket.commit(&finished, what))
     }
 
-    /// Reads a consistent snapshot of several objects, and returns it with the point in time at which it was taken.
+    /// Reads a consistent snapshot of several objects, and returns it with the point in time at
+    /// which it was taken.
     pub(crate) fn read_consistent<T>(
         &mut self,
         mut read: impl FnMut(&mut Socket) -> Result<T, Error>,

@@ -1,4 +1,5 @@
-//! Builds libnftnl objects from our data model. All libnftnl calls that construct objects are in this module.
+//! Builds libnftnl objects from our data model. All libnftnl calls that construct objects are in
+//! this module.
 
 use std::{
     ffi::{CStr, CString, c_char, c_void},
@@ -18,8 +19,8 @@ use crate::{
 pub(crate) struct Owned<T> {
     pointer: NonNull<T>,
     free: unsafe extern "C" fn(*const T),
-    /// Function that serialises the object into a message. `None` for expressions, which are serialised with their
-    /// rule.
+    /// Function that serialises the object into a message. `None` for expressions, which are
+    /// serialised with their rule.
     build: Option<Build<T>>,
 }
 
@@ -42,7 +43,8 @@ impl<T> Owned<T> {
     /// Writes the object after the header of a message, which must have room for any object.
     pub(super) fn write(&self, header: *mut libc::nlmsghdr) {
         if let Some(build) = self.build {
-            // SAFETY: headers come from `Scratch::header`, which has room for any message; the object is valid.
+            // SAFETY: headers come from `Scratch::header`, which has room for any message; the
+            // object is valid.
             unsafe { build(header, self.pointer.as_ptr()) }
         }
     }
@@ -69,7 +71,8 @@ impl<T> Drop for Owned<T> {
 macro_rules! empty {
     ($name:ident, $kind:ident, $alloc:ident, $free:ident, $build:ident) => {
         pub(crate) fn $name() -> Owned<sys::$kind> {
-            // SAFETY: the allocator takes no arguments, and the build function is called with two valid pointers.
+            // SAFETY: the allocator takes no arguments, and the build function is called with two
+            // valid pointers.
             unsafe {
                 Owned::new(
                     sys::$alloc(),
@@ -310,15 +313,15 @@ pub(crate) fn expression(code: &Bytecode) -> Result<Owned<sys::nftnl_expr>, Erro
     Ok(object)
 }
 
-/// Formats an expression with libnftnl, as shown by `nft --debug=netlink`. Counter values are omitted because rulesets
-/// never set them.
+/// Formats an expression with libnftnl, as shown by `nft --debug=netlink`. Counter values are
+/// omitted because rulesets never set them.
 ///
 /// # Safety
 /// `expression` must point to a valid expression.
 pub(crate) unsafe fn print(expression: *const sys::nftnl_expr) -> String {
     let mut buffer = [0u8; 1024];
-    // SAFETY: the caller guarantees that the expression is valid. The buffer length is passed in, and the text is
-    // truncated and NUL-terminated if it does not fit.
+    // SAFETY: the caller guarantees that the expression is valid. The buffer length is passed in,
+    // and the text is truncated and NUL-terminated if it does not fit.
     let (name, text) = unsafe {
         let name = sys::nftnl_expr_get_str(expression, sys::NFTNL_EXPR_NAME as u16);
         sys::nftnl_expr_snprintf(
@@ -410,7 +413,8 @@ pub(crate) struct RawElement {
     pub data: Option<Data>,
 }
 
-/// Builds a list of elements to add to or remove from a set. An empty list refers to all elements of the set.
+/// Builds a list of elements to add to or remove from a set. An empty list refers to all elements
+/// of the set.
 pub(crate) fn elements(
     home: TableId<'_>,
     set: &str,
@@ -426,8 +430,8 @@ pub(crate) fn elements(
             _ => None,
         };
         let chain = verdict.and_then(Verdict::chain).map(c_string).transpose()?;
-        // SAFETY: the element is valid after the null check, and the set takes ownership of it. All other data is
-        // copied.
+        // SAFETY: the element is valid after the null check, and the set takes ownership of it. All
+        // other data is copied.
         unsafe {
             let Some(raw) = NonNull::new(sys::nftnl_set_elem_alloc()) else {
                 std::process::abort()

@@ -16,7 +16,8 @@ use super::{
 };
 use crate::model::{Counter, Counters, Family};
 
-/// A table as read from the kernel. Handles and counter values are omitted because rulesets never set them.
+/// A table as read from the kernel. Handles and counter values are omitted because rulesets never
+/// set them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FoundTable {
     pub userdata: Vec<u8>,
@@ -144,7 +145,8 @@ pub(crate) fn table_userdata(
         |header| named.write(header),
         &mut |message| {
             let object = object::empty_table();
-            // SAFETY: the message is complete and the object is valid. The data is copied before either is freed.
+            // SAFETY: the message is complete and the object is valid. The data is copied before
+            // either is freed.
             unsafe {
                 if sys::nftnl_table_nlmsg_parse(message, object.as_ptr()) < 0 {
                     return false;
@@ -177,7 +179,8 @@ pub(crate) fn sets(socket: &mut Socket, home: TableId<'_>) -> Result<Vec<FoundSe
         &mut |message| {
             let object = object::empty_set();
             let s = object.as_ptr();
-            // SAFETY: the message is complete and the object is valid. The data is copied before either is freed.
+            // SAFETY: the message is complete and the object is valid. The data is copied before
+            // either is freed.
             unsafe {
                 if sys::nftnl_set_nlmsg_parse(message, s) < 0 {
                     return false;
@@ -250,7 +253,8 @@ pub(crate) fn elements(
     Ok(found)
 }
 
-/// Returns the remaining time in milliseconds of each element that has a timeout, indexed by its 8-byte integer key.
+/// Returns the remaining time in milliseconds of each element that has a timeout, indexed by its
+/// 8-byte integer key.
 pub(crate) fn remaining_timeouts(
     socket: &mut Socket,
     home: TableId<'_>,
@@ -258,7 +262,8 @@ pub(crate) fn remaining_timeouts(
 ) -> Result<BTreeMap<u64, u64>, Error> {
     let mut found = BTreeMap::new();
     each_element(socket, home, set, &mut |element| {
-        // SAFETY: the element is valid until this closure returns. The key is read only if it is eight bytes long.
+        // SAFETY: the element is valid until this closure returns. The key is read only if it is
+        // eight bytes long.
         unsafe {
             let mut len = 0;
             let key = sys::nftnl_set_elem_get(element, sys::NFTNL_SET_ELEM_KEY as u16, &mut len);
@@ -283,7 +288,8 @@ pub(crate) fn each_element(
     let named = object::elements(home, set, &[])?;
     let mut of_message = |message: *const libc::nlmsghdr| {
         let object = object::empty_set();
-        // SAFETY: the message is complete and the object is valid. The iterator is freed in this block.
+        // SAFETY: the message is complete and the object is valid. The iterator is freed in this
+        // block.
         unsafe {
             if sys::nftnl_set_elems_nlmsg_parse(message, object.as_ptr()) < 0 {
                 return false;
@@ -317,7 +323,8 @@ pub(crate) fn chains(socket: &mut Socket, home: TableId<'_>) -> Result<Vec<Found
     let mut each = |message: *const libc::nlmsghdr| {
         let object = object::empty_chain();
         let c = object.as_ptr();
-        // SAFETY: the message is complete and the object is valid. Strings and data are copied before either is freed.
+        // SAFETY: the message is complete and the object is valid. Strings and data are copied
+        // before either is freed.
         unsafe {
             if sys::nftnl_chain_nlmsg_parse(message, c) < 0 {
                 return false;
@@ -421,8 +428,8 @@ pub(crate) fn first_cmp_constant(
     Ok(found)
 }
 
-/// Calls `each` for every rule that has a counter, passing its chain, the sets and chains it references, and the
-/// counter.
+/// Calls `each` for every rule that has a counter, passing its chain, the sets and chains it
+/// references, and the counter.
 pub(crate) fn each_counter(
     socket: &mut Socket,
     home: TableId<'_>,
@@ -430,8 +437,8 @@ pub(crate) fn each_counter(
 ) -> Result<(), Error> {
     each_rule(socket, home, None, &mut |rule, expressions| {
         let (mut names, mut counter) = (Vec::new(), None);
-        // SAFETY: the rule and its expressions are valid until this closure returns. A missing attribute is returned as
-        // null.
+        // SAFETY: the rule and its expressions are valid until this closure returns. A missing
+        // attribute is returned as null.
         let chain = unsafe {
             for &expression in expressions {
                 let string =
@@ -466,8 +473,8 @@ pub(crate) fn counters(socket: &mut Socket, home: TableId<'_>) -> Result<Counter
     Ok(found)
 }
 
-/// Calls `each` with every rule of a table, or of one of its chains, and the rule's expressions. The pointers are valid
-/// until `each` returns.
+/// Calls `each` with every rule of a table, or of one of its chains, and the rule's expressions.
+/// The pointers are valid until `each` returns.
 pub(crate) fn each_rule(
     socket: &mut Socket,
     home: TableId<'_>,
@@ -488,7 +495,8 @@ pub(crate) fn each_rule(
         &mut |message| {
             let object = object::empty_rule();
             let mut expressions = Vec::new();
-            // SAFETY: the message is complete and the object is valid. The iterator is freed in this block.
+            // SAFETY: the message is complete and the object is valid. The iterator is freed in
+            // this block.
             unsafe {
                 if sys::nftnl_rule_nlmsg_parse(message, object.as_ptr()) < 0 {
                     return false;

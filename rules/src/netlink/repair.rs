@@ -1,7 +1,8 @@
 //! Updates an existing table to match the desired one, touching only the differences.
 //!
-//! Deleting and recreating a table in one transaction is atomic, but it has a cost: a packet that is traversing the old
-//! rules at that moment finds the old sets empty. Objects that are already correct are therefore kept.
+//! Deleting and recreating a table in one transaction is atomic, but it has a cost: a packet that
+//! is traversing the old rules at that moment finds the old sets empty. Objects that are already
+//! correct are therefore kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,11 +20,12 @@ pub(super) trait ExistingTable {
     fn chains(&self) -> impl Iterator<Item = &str>;
     fn sets(&self) -> impl Iterator<Item = &str>;
 
-    /// Whether this table can be updated in place to match `wanted`. Objects that exist in both must have identical
-    /// declarations, because set declarations and hooks cannot be modified.
+    /// Whether this table can be updated in place to match `wanted`. Objects that exist in both
+    /// must have identical declarations, because set declarations and hooks cannot be modified.
     fn is_compatible_with(&self, wanted: &Table) -> bool;
 
-    /// Whether a set must be deleted and created again, because its size cannot be changed in place.
+    /// Whether a set must be deleted and created again, because its size cannot be changed in
+    /// place.
     fn needs_resizing(&self, _wanted: &Set) -> bool {
         false
     }
@@ -40,7 +42,8 @@ pub(super) trait ExistingTable {
     ) -> Result<(), Error>;
 }
 
-/// Adds the changes to the transaction in dependency order: rules depend on sets and chains, and elements on chains.
+/// Adds the changes to the transaction in dependency order: rules depend on sets and chains, and
+/// elements on chains.
 pub(super) fn repair(
     transaction: &mut Transaction,
     wanted: &Table,
@@ -125,7 +128,8 @@ impl ExistingTable for FoundTable {
             Some(found) => compare::hook(chain) == compare::found_hook(found),
             None => true,
         };
-        // A table without any comment was made by another program, and `rules_missing` would keep reporting it.
+        // A table without any comment was made by another program, and `rules_missing` would keep
+        // reporting it.
         !self.userdata.is_empty()
             && wanted.sets.iter().all(set_fits)
             && wanted.chains.iter().all(chain_fits)
@@ -149,7 +153,8 @@ impl ExistingTable for FoundTable {
             return Ok(());
         }
         if wanted.timeout != Timeout::Never {
-            // Flush the set, because the timeouts must restart and expired elements cannot be removed individually.
+            // Flush the set, because the timeouts must restart and expired elements cannot be
+            // removed individually.
             to.flush_set(home, &wanted.name)?;
             return to.add_elements(home, wanted.key, &wanted.name, &wanted.elements);
         }

@@ -1,8 +1,8 @@
 //! The netlink socket, which sends transactions and receives replies.
 //!
-//! nf_tables processes a request synchronously. When `send` returns, the replies (or the first part of a dump) are
-//! already in the receive buffer. Reads therefore never block, and an empty buffer means that there are no more
-//! replies.
+//! nf_tables processes a request synchronously. When `send` returns, the replies (or the first part
+//! of a dump) are already in the receive buffer. Reads therefore never block, and an empty buffer
+//! means that there are no more replies.
 
 use std::{
     io,
@@ -26,8 +26,8 @@ use super::{
 
 /// Size of the read buffer. Replies arrive in messages of at most 32 KiB.
 const RECEIVE_BYTES: usize = 64 * 1024;
-/// Size of the socket's receive buffer. An error reply is 36 bytes but occupies several hundred in the socket. A batch
-/// has at most a few hundred messages, and dumps are read incrementally.
+/// Size of the socket's receive buffer. An error reply is 36 bytes but occupies several hundred in
+/// the socket. A batch has at most a few hundred messages, and dumps are read incrementally.
 const RECEIVE_BUFFER: usize = 1024 * 1024;
 /// Maximum number of attempts for a transaction that the kernel wants retried.
 const ATTEMPTS: u32 = 5;
@@ -75,7 +75,8 @@ impl Socket {
     }
 
     fn fd(&self) -> BorrowedFd<'_> {
-        // SAFETY: the descriptor stays open for the lifetime of the socket, which outlives the borrow.
+        // SAFETY: the descriptor stays open for the lifetime of the socket, which outlives the
+        // borrow.
         unsafe { BorrowedFd::borrow_raw(self.socket.as_raw_fd()) }
     }
 
@@ -93,7 +94,8 @@ impl Socket {
         Errno::result(result).map(drop)
     }
 
-    /// Grows the send buffer to fit a transaction of `bytes` bytes, because it must be sent in a single call.
+    /// Grows the send buffer to fit a transaction of `bytes` bytes, because it must be sent in a
+    /// single call.
     fn grow_send_buffer(&mut self, bytes: usize) -> Result<(), Error> {
         // The kernel reserves 32 bytes of the buffer.
         let wanted = (bytes + 4096).next_power_of_two();
@@ -104,7 +106,8 @@ impl Socket {
             option: "SO_SNDBUF",
             errno,
         };
-        // Root in an unprivileged container may change nftables, but may not exceed `net.core.wmem_max`.
+        // Root in an unprivileged container may change nftables, but may not exceed
+        // `net.core.wmem_max`.
         let is_limited = setsockopt(&self.fd(), sockopt::SndBufForce, &wanted).is_err();
         if is_limited {
             setsockopt(&self.fd(), sockopt::SndBuf, &(libc::c_int::MAX as usize))
@@ -117,7 +120,8 @@ impl Socket {
 
     /// Returns the first sequence number of the next transaction.
     pub(super) fn next_sequence(&mut self) -> u32 {
-        // Reset long before wrapping, so that sequence numbers always increase within a transaction.
+        // Reset long before wrapping, so that sequence numbers always increase within a
+        // transaction.
         if self.sequence > u32::MAX / 2 {
             self.sequence = 0;
         }
@@ -133,7 +137,8 @@ impl Socket {
         let mut attempt = 1;
         loop {
             match self.commit_once(transaction, what) {
-                // The ruleset changed while the kernel was validating the transaction, so it must be retried.
+                // The ruleset changed while the kernel was validating the transaction, so it must
+                // be retried.
                 Err(Error::Rejected {
                     errno: Errno::EAGAIN | Errno::EINTR,
                     ..
@@ -185,9 +190,9 @@ impl Socket {
         }
     }
 
-    /// Queries the kernel for objects and calls `each` with a pointer to each complete reply message. There are
-    /// multiple replies if `flags` includes `NLM_F_DUMP`, and otherwise one. Returns `Ok(false)` if the object does not
-    /// exist.
+    /// Queries the kernel for objects and calls `each` with a pointer to each complete reply
+    /// message. There are multiple replies if `flags` includes `NLM_F_DUMP`, and otherwise one.
+    /// Returns `Ok(false)` if the object does not exist.
     pub(super) fn query(
         &mut self,
         what: &str,
@@ -215,8 +220,8 @@ impl Socket {
         }
     }
 
-    /// Requests a dump from another netfilter subsystem and calls `each` with the payload of each reply. The upper byte
-    /// of `kind` is the subsystem ID.
+    /// Requests a dump from another netfilter subsystem and calls `each` with the payload of each
+    /// reply. The upper byte of `kind` is the subsystem ID.
     pub(super) fn dump(
         &mut self,
         what: &str,
@@ -379,8 +384,8 @@ fn receive(
     Ok(())
 }
 
-/// Parses the status code at the start of an NLMSG_ERROR or NLMSG_DONE payload. Zero means success, and errors are
-/// negative.
+/// Parses the status code at the start of an NLMSG_ERROR or NLMSG_DONE payload. Zero means success,
+/// and errors are negative.
 fn error_in(payload: &[u8]) -> Option<Errno> {
     let number = payload
         .first_chunk()
@@ -402,8 +407,8 @@ mod tests {
     #[test]
     fn unprivileged_socket_gets_the_largest_buffer_and_names_the_sysctl() {
         let unprivileged = std::thread::spawn(|| {
-            // SAFETY: the call takes no pointers. Unlike libc's wrapper, it affects only this thread. It fails if the
-            // thread has no privileges to give up.
+            // SAFETY: the call takes no pointers. Unlike libc's wrapper, it affects only this
+            // thread. It fails if the thread has no privileges to give up.
             unsafe { libc::syscall(libc::SYS_setresuid, 65_534, 65_534, 65_534) };
             let socket = Socket::open().unwrap();
             let allowed = std::fs::read_to_string("/proc/sys/net/core/wmem_max").unwrap();

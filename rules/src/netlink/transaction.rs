@@ -13,11 +13,12 @@ use super::{
 };
 use crate::model::*;
 
-/// Maximum number of elements per message. The element list is a single attribute, which is limited to 64 KiB.
+/// Maximum number of elements per message. The element list is a single attribute, which is limited
+/// to 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 512;
 
-/// A transaction under construction. Each message is recorded with its sequence number, because the kernel uses that
-/// number to report which message it rejected.
+/// A transaction under construction. Each message is recorded with its sequence number, because the
+/// kernel uses that number to report which message it rejected.
 pub(crate) struct Transaction {
     buffer: Vec<u8>,
     scratch: Scratch,
@@ -238,7 +239,8 @@ impl Transaction {
         self.add_elements(home, edit.key, &edit.set, &edit.into)
     }
 
-    /// Removes all elements from a set. Unlike deleting by key, this does not fail for expired elements.
+    /// Removes all elements from a set. Unlike deleting by key, this does not fail for expired
+    /// elements.
     pub(crate) fn flush_set(&mut self, home: TableId<'_>, set: &str) -> Result<(), Error> {
         self.element_message(home, set, "flush", libc::NFT_MSG_DELSETELEM, 0, &[])
     }
@@ -323,8 +325,8 @@ impl Transaction {
 
     /// Finishes the transaction so that it can be sent.
     ///
-    /// Only the last change requests an acknowledgement, because acknowledging every change would overflow the receive
-    /// buffer at about 400 messages. Errors are always reported.
+    /// Only the last change requests an acknowledgement, because acknowledging every change would
+    /// overflow the receive buffer at about 400 messages. Errors are always reported.
     pub(crate) fn finish(mut self) -> FinishedTransaction {
         if self.steps.len() > 1 {
             set_flag(&mut self.buffer[self.last..], libc::NLM_F_ACK);
@@ -349,7 +351,8 @@ impl Transaction {
         write: unsafe extern "C" fn(*mut c_char, u32) -> *mut libc::nlmsghdr,
     ) {
         let sequence = self.next_sequence();
-        // SAFETY: the scratch buffer has room for any message, and this one is only about two dozen bytes.
+        // SAFETY: the scratch buffer has room for any message, and this one is only about two dozen
+        // bytes.
         unsafe { write(self.scratch.start(), sequence) };
         self.keep(Object::Batch, what.into());
     }

@@ -1,7 +1,7 @@
 //! Installs large rulesets in several transactions.
 //!
-//! The kernel does not preempt a transaction for other work, and it allocates a page for each element if any process on
-//! the machine is listening for changes.
+//! The kernel does not preempt a transaction for other work, and it allocates a page for each
+//! element if any process on the machine is listening for changes.
 
 use crate::{
     desired::{SLICES, kind_and_service},
@@ -10,8 +10,9 @@ use crate::{
 };
 
 impl Netfilter {
-    /// Like [`install`](Self::install), but if none of our tables exists and the slice and slot maps are large, the
-    /// maps are filled after the rules are installed. Packets are dropped until their slice is in its map.
+    /// Like [`install`](Self::install), but if none of our tables exists and the slice and slot
+    /// maps are large, the maps are filled after the rules are installed. Packets are dropped until
+    /// their slice is in its map.
     pub fn install_in_batches(&mut self, ruleset: &Ruleset) -> Result<(), Error> {
         let comes_later = |set: &Set| matches!(set.key, KeyType::Slice { .. });
         let sets = ruleset.tables.iter().flat_map(|table| &table.sets);

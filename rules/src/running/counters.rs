@@ -13,14 +13,16 @@ use crate::{
 pub struct PacketCounts {
     /// All packets addressed to the VIPs, including those handled by other hosts.
     pub all: u64,
-    /// Packets that this host accepted, including segments of moved slices that conntrack drops afterwards.
+    /// Packets that this host accepted, including segments of moved slices that conntrack drops
+    /// afterwards.
     pub accepted: u64,
     /// Packets that this host relayed to the owner of their slice.
     pub relayed: u64,
 }
 
 impl Netfilter {
-    /// In relay mode, returns how many packets other machines have sent to this host for slices that it has no part in.
+    /// In relay mode, returns how many packets other machines have sent to this host for slices
+    /// that it has no part in.
     pub fn packets_to_relay(&mut self) -> Result<u64, Error> {
         let (home, mut packets) = (self.table_id(Family::Netdev), 0);
         read::each_counter(&mut self.socket, home, &mut |chain, names, counter| {
@@ -31,8 +33,8 @@ impl Netfilter {
         Ok(packets)
     }
 
-    /// Reads the packet counts of each service. The result is empty if no rules are installed. It is not an atomic
-    /// snapshot, because packets keep arriving while the counters are read.
+    /// Reads the packet counts of each service. The result is empty if no rules are installed. It
+    /// is not an atomic snapshot, because packets keep arriving while the counters are read.
     pub fn packet_counts(&mut self) -> Result<BTreeMap<String, PacketCounts>, Error> {
         let mut services: BTreeMap<String, PacketCounts> = BTreeMap::new();
         let home = self.table_id(Family::Netdev);

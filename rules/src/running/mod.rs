@@ -1,7 +1,7 @@
 //! Updates to installed rules: slice states, connections on other hosts, and the lease.
 //!
-//! [`crate::desired`] computes which elements differ and interprets those in the kernel, while [`crate::netlink`] writes
-//! and reads them. This is the only module that uses both.
+//! [`crate::desired`] computes which elements differ and interprets those in the kernel, while
+//! [`crate::netlink`] writes and reads them. This is the only module that uses both.
 
 mod batches;
 mod counters;
@@ -22,37 +22,42 @@ use crate::{
     netlink::{Error, Netfilter, read},
 };
 
-/// Maximum number of changed elements per transaction. Transactions must be small, because other processes wait for
-/// each one and the kernel allocates a page per element if any process is listening for changes. They must also be few,
-/// because each one makes the kernel examine the maps of all services.
+/// Maximum number of changed elements per transaction. Transactions must be small, because other
+/// processes wait for each one and the kernel allocates a page per element if any process is
+/// listening for changes. They must also be few, because each one makes the kernel examine the maps
+/// of all services.
 const MAX_BATCH_ELEMENTS: usize = 16_384;
 /// Upper bound for the size of a slice's element in a transaction.
 const ELEMENT_BYTES: usize = 128;
 
 impl Netfilter {
-    /// Updates slice states and the connections on other hosts, renews the lease, and adds or removes temporary chains,
-    /// all in one transaction. Only the differences between `from` and `to` are touched. A change to many thousands of
-    /// slices is split into several transactions at service boundaries.
+    /// Updates slice states and the connections on other hosts, renews the lease, and adds or
+    /// removes temporary chains, all in one transaction. Only the differences between `from` and
+    /// `to` are touched. A change to many thousands of slices is split into several transactions at
+    /// service boundaries.
     ///
-    /// `from` must match the kernel's state. A slice whose verdict differs from `from` goes unnoticed, but a missing
-    /// slice, connection or table fails the whole update. The kernel is then out of sync with the agent, which should
-    /// call [`install`](Self::install).
+    /// `from` must match the kernel's state. A slice whose verdict differs from `from` goes
+    /// unnoticed, but a missing slice, connection or table fails the whole update. The kernel is
+    /// then out of sync with the agent, which should call [`install`](Self::install).
     ///
-    /// `from` and `to` must have the same services, because different services need different tables and therefore a
-    /// reinstall. All other differences also need a reinstall and are ignored here.
+    /// `from` and `to` must have the same services, because different services need different
+    /// tables and therefore a reinstall. All other differences also need a reinstall and are
+    /// ignored here.
     ///
-    /// The lease in `from` is ignored. If `to` has no lease, the running lease is left alone. Otherwise the lease in
-    /// `to` replaces it, even if it ends earlier.
+    /// The lease in `from` is ignored. If `to` has no lease, the running lease is left alone.
+    /// Otherwise the lease in `to` replaces it, even if it ends earlier.
     ///
-    /// Each lookup sees either all or none of the transaction, but a packet performs several lookups. A packet already
-    /// on its way to the chain of [`SliceState::Successor`](crate::SliceState::Successor) may find that its connection was
-    /// removed from [`DesiredState::remote_connections`] together with that state. To avoid this, remove the connections in a later
-    /// update, since nothing else uses them. [`DesiredState::just_moved`] does the same for a packet on its way to conntrack.
+    /// Each lookup sees either all or none of the transaction, but a packet performs several
+    /// lookups. A packet already on its way to the chain of
+    /// [`SliceState::Successor`](crate::SliceState::Successor) may find that its connection was
+    /// removed from [`DesiredState::remote_connections`] together with that state. To avoid this,
+    /// remove the connections in a later update, since nothing else uses them.
+    /// [`DesiredState::just_moved`] does the same for a packet on its way to conntrack.
     pub fn change(&mut self, from: &DesiredState, to: &DesiredState) -> Result<(), Error> {
         let edits =
             desired::edits(from, to).map_err(|service| Error::ServiceNotInstalled { service })?;
-        // Connections on other hosts do not count towards the limit. However many there are, they must change together
-        // with their slices.
+        // Connections on other hosts do not count towards the limit. However many there are, they
+        // must change together with their slices.
         let mut edits = edits.into_iter();
         let (mut transactions, mut open, mut elements) =
             (Vec::new(), edits.next().unwrap_or_default(), 0);
@@ -75,7 +80,8 @@ impl Netfilter {
         let last = transactions.len() - 1;
         transactions.iter().enumerate().try_for_each(|(n, edits)| {
             let programs = if n == last { programs.as_slice() } else { &[] };
-            // Add chains in the first transaction, before any slice needs them, and remove them in the last.
+            // Add chains in the first transaction, before any slice needs them, and remove them in
+            // the last.
             let is_due = |edit: &ChainEdit| {
                 n == if matches!(edit, ChainEdit::Add(_)) {
                     0
@@ -96,14 +102,16 @@ impl Netfilter {
         })
     }
 
-    /// Returns the number of changed elements per transaction, which is lower if the send buffer is limited.
+    /// Returns the number of changed elements per transaction, which is lower if the send buffer is
+    /// limited.
     fn batch_elements(&self) -> usize {
         self.socket.send_limit.map_or(MAX_BATCH_ELEMENTS, |bytes| {
             MAX_BATCH_ELEMENTS.min(bytes / ELEMENT_BYTES)
         })
     }
 
-    /// Whether the table that contains the mask has been removed or replaced. This is the cheapest check available.
+    /// Whether the table that contains the mask has been removed or replaced. This is the cheapest
+    /// check available.
     pub fn rules_missing(&mut self) -> Result<bool, Error> {
         let home = self.table_id(Family::Netdev);
         let comment = read::table_userdata(&mut self.socket, home)?;

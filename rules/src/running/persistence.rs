@@ -1,7 +1,8 @@
-//! Reads the connections and persistent clients that the rules track, and imports those of other hosts.
+//! Reads the connections and persistent clients that the rules track, and imports those of other
+//! hosts.
 //!
-//! A slice taken over from another host may have connections whose real servers cannot be derived from the current
-//! slots.
+//! A slice taken over from another host may have connections whose real servers cannot be derived
+//! from the current slots.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,10 +33,11 @@ pub struct PersistentClient {
 pub struct ForwardedConnections {
     /// Open connections.
     pub connections: Vec<ForwardedConnection>,
-    /// Closing connections, which may stay half-open for a long time, and those that closed within the last minute.
+    /// Closing connections, which may stay half-open for a long time, and those that closed within
+    /// the last minute.
     pub ending: Vec<ForwardedConnection>,
-    /// Usage of the connection maps in percent, for whichever IP version is fuller. Includes recently closed
-    /// connections.
+    /// Usage of the connection maps in percent, for whichever IP version is fuller. Includes
+    /// recently closed connections.
     pub full_percent: u64,
 }
 
@@ -99,7 +101,8 @@ impl Netfilter {
         Ok(clients)
     }
 
-    /// Imports a service's connections from other hosts, skipping those that this host already knows.
+    /// Imports a service's connections from other hosts, skipping those that this host already
+    /// knows.
     pub fn import_connections(
         &mut self,
         forward: &Forward,
@@ -124,7 +127,8 @@ impl Netfilter {
         )
     }
 
-    /// Imports a service's persistent clients from other hosts, skipping those that this host already knows.
+    /// Imports a service's persistent clients from other hosts, skipping those that this host
+    /// already knows.
     pub fn import_clients(
         &mut self,
         forward: &Forward,
@@ -149,8 +153,8 @@ impl Netfilter {
         )
     }
 
-    /// Adds each element to the map for its IP version. Existing keys are skipped, because they may have different
-    /// data, which would fail the transaction.
+    /// Adds each element to the map for its IP version. Existing keys are skipped, because they may
+    /// have different data, which would fail the transaction.
     fn import_elements(
         &mut self,
         home: TableId<'_>,

@@ -1,4 +1,5 @@
-//! Reads from the kernel's sets how far delivery probes got, and which machines send packets to the wrong MAC address.
+//! Reads from the kernel's sets how far delivery probes got, and which machines send packets to the
+//! wrong MAC address.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -10,14 +11,14 @@ use crate::{
     netlink::{Error, Netfilter, read},
 };
 
-/// Time since a delivery probe of one IP version was last seen at each point, or `None` if none was seen within a
-/// minute.
+/// Time since a delivery probe of one IP version was last seen at each point, or `None` if none was
+/// seen within a minute.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProbeArrivals {
     /// Time since a probe arrived on the service interface.
     pub interface: Option<Duration>,
-    /// Time since a probe reached the input rules of this host's firewall. Only recorded while probes are
-    /// [traced](crate::Probes::traced).
+    /// Time since a probe reached the input rules of this host's firewall. Only recorded while
+    /// probes are [traced](crate::Probes::traced).
     pub input: Option<Duration>,
 }
 
@@ -32,8 +33,8 @@ impl Netfilter {
         Ok(probed)
     }
 
-    /// Reads the MAC addresses of machines that recently sent VIP traffic to this host's own MAC address, each with
-    /// the time since its last packet.
+    /// Reads the MAC addresses of machines that recently sent VIP traffic to this host's own MAC
+    /// address, each with the time since its last packet.
     pub fn misdirected_senders(&mut self) -> Result<Vec<(MacAddr, Duration)>, Error> {
         let home = self.table_id(Family::Netdev);
         let elements = read::elements(&mut self.socket, home, MISDIRECTED)?;
@@ -44,7 +45,8 @@ impl Netfilter {
             .collect())
     }
 
-    /// Reads the destinations of recent packets that were sent to the cluster MAC for forwarding while `router` is off.
+    /// Reads the destinations of recent packets that were sent to the cluster MAC for forwarding
+    /// while `router` is off.
     pub fn unrouted_destinations(&mut self, wanted: &DesiredState) -> Result<Vec<IpAddr>, Error> {
         let (home, mut found) = (self.table_id(Family::Netdev), Vec::new());
         for (set, is_v4) in TRANSIT.into_iter().zip([true, false]) {

@@ -22,7 +22,8 @@ pub struct ReadBack {
     pub services: BTreeMap<String, BTreeMap<u32, SliceState>>,
     /// In relay mode, the routes of the slices, by service name.
     pub routes: BTreeMap<String, BTreeMap<u32, Route>>,
-    /// Clients whose connections are on other hosts, as in [`DesiredState::remote_connections`](crate::DesiredState::remote_connections).
+    /// Clients whose connections are on other hosts, as in
+    /// [`DesiredState::remote_connections`](crate::DesiredState::remote_connections).
     pub elsewhere: BTreeSet<(IpAddr, u16)>,
     /// The hosts whose delivery probes are let through.
     pub hosts: BTreeSet<MacAddr>,
@@ -35,8 +36,8 @@ pub struct ReadBack {
 }
 
 impl Netfilter {
-    /// Reads the state of each slice, the connections on other hosts, and the remaining lease. Returns `None` if our
-    /// rules are not installed.
+    /// Reads the state of each slice, the connections on other hosts, and the remaining lease.
+    /// Returns `None` if our rules are not installed.
     pub fn read_back(&mut self) -> Result<Option<ReadBack>, Error> {
         let home = self.table_id(Family::Netdev);
         let (found, moment) = self.read_consistent(|socket| read_back(socket, home))?;

@@ -1,7 +1,9 @@
-//! Renews the lease by sending frames that the rules add to the lease set, and then checking the set.
+//! Renews the lease by sending frames that the rules add to the lease set, and then checking the
+//! set.
 //!
-//! A renewal neither waits for nor delays other users of nf_tables, because sending frames and reading the set do not
-//! take the transaction lock. If the frames have no effect, the renewal falls back to a transaction.
+//! A renewal neither waits for nor delays other users of nf_tables, because sending frames and
+//! reading the set do not take the transaction lock. If the frames have no effect, the renewal
+//! falls back to a transaction.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +26,8 @@ use crate::{
     },
 };
 
-/// Maximum number of attempts to read the set when transactions by other processes interrupt the read.
+/// Maximum number of attempts to read the set when transactions by other processes interrupt the
+/// read.
 const READ_ATTEMPTS: u32 = 10;
 
 /// Maps the start time of each quantum in the set to its remaining time in milliseconds.
@@ -43,8 +46,8 @@ pub struct Renewal {
     pub longest_lease: Duration,
     /// See [`DesiredState::token`].
     pub token: Token,
-    /// VIP to which the agent sends a packet with each renewal. This lets local processes reach a server on this host
-    /// that must never be active on two hosts.
+    /// VIP to which the agent sends a packet with each renewal. This lets local processes reach a
+    /// server on this host that must never be active on two hosts.
     pub keepalive_vip: Option<IpAddr>,
 }
 
@@ -81,7 +84,8 @@ impl Renewal {
         quantum.early_expiry(lease, &quanta)
     }
 
-    /// Returns the quanta that frames add for `lease`. Their elements get the set's default timeout.
+    /// Returns the quanta that frames add for `lease`. Their elements get the set's default
+    /// timeout.
     fn quanta_by_packets(&self, lease: Lease) -> Range<u64> {
         // The coarse clock advances once per tick.
         let tick = clock_getres(ClockId::CLOCK_MONOTONIC_COARSE).map_or(MAX_TICK, Duration::from);
@@ -90,8 +94,8 @@ impl Renewal {
 }
 
 impl Netfilter {
-    /// Makes the kernel accept traffic until the lease ends and no longer, and verifies this. A lease of `None` ends
-    /// the current lease immediately.
+    /// Makes the kernel accept traffic until the lease ends and no longer, and verifies this. A
+    /// lease of `None` ends the current lease immediately.
     ///
     /// This usually needs no transaction. The rules must already be installed with the same token.
     pub fn renew(&mut self, to: impl Into<Renewal>) -> Result<Renewed, Error> {
@@ -102,8 +106,9 @@ impl Netfilter {
         }
     }
 
-    /// Like [`renew`](Self::renew), but fails with [`Error::LeaseRemoved`] instead of restoring a lease that has vanished.
-    /// The tables may then be those of a saved ruleset, in which a lease would activate slices that other hosts now own.
+    /// Like [`renew`](Self::renew), but fails with [`Error::LeaseRemoved`] instead of restoring a
+    /// lease that has vanished. The tables may then be those of a saved ruleset, in which a lease
+    /// would activate slices that other hosts now own.
     pub fn extend(&mut self, to: Renewal) -> Result<Renewed, Error> {
         if let Some(lease) = to.lease
             && (self.renew_by_packets(&to, lease)? || self.renew_by_packets(&to, lease)?)
@@ -121,8 +126,8 @@ impl Netfilter {
         Ok(Renewed::ByCommit)
     }
 
-    /// Renews the lease by sending frames, and returns whether it took effect. A second consecutive attempt assumes
-    /// that no earlier elements exist.
+    /// Renews the lease by sending frames, and returns whether it took effect. A second consecutive
+    /// attempt assumes that no earlier elements exist.
     fn renew_by_packets(&mut self, to: &Renewal, lease: Lease) -> Result<bool, Error> {
         let quantum = Quantum::for_lease(to.longest_lease);
         let all = to.quanta_by_packets(lease);
@@ -131,7 +136,8 @@ impl Netfilter {
         let frames = new.map(|number| frame(to.token, quantum.start(number)));
         // Elements beyond the new end of the lease can only be removed by a transaction.
         let sent = self.send_frames(&to.interface, to.interface_mac, frames)?;
-        // If other processes commit so often that the set cannot be read, fall back to a transaction.
+        // If other processes commit so often that the set cannot be read, fall back to a
+        // transaction.
         let found = none_if_interrupted(self.lease_elements())?;
         let mut expected = all.clone().filter(|n| present.contains(n)).peekable();
         if let Some(found) = &found
@@ -157,7 +163,8 @@ impl Netfilter {
         )
     }
 
-    /// Returns how much longer the kernel will accept traffic by its own clock, or `None` if it is not accepting any.
+    /// Returns how much longer the kernel will accept traffic by its own clock, or `None` if it is
+    /// not accepting any.
     pub fn lease_left(&mut self) -> Result<Option<Duration>, Error> {
         let left = self.lease_elements()?.values().max().copied();
         Ok(left.map(Duration::from_millis))
@@ -200,8 +207,8 @@ fn is_lease_in_effect(quantum: Quantum, all: &Range<u64>, found: &Found, now: Du
     there && !beyond
 }
 
-/// Returns the lease remaining in the kernel, which is the first contiguous run of quanta, or `None` if there is no
-/// lease.
+/// Returns the lease remaining in the kernel, which is the first contiguous run of quanta, or
+/// `None` if there is no lease.
 pub(super) fn remaining_lease(sets: &[FoundSet], found: &Found) -> Option<Lease> {
     let longest = sets.iter().find(|set| set.name == LEASE)?.timeout?;
     let quantum = Quantum::for_lease(Duration::from_millis(longest));

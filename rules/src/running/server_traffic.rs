@@ -7,8 +7,8 @@ use crate::{
 };
 
 impl Netfilter {
-    /// Reads the traffic sent to each real server of these services, by server ID. The counters reset when a service's
-    /// rules are reinstalled.
+    /// Reads the traffic sent to each real server of these services, by server ID. The counters
+    /// reset when a service's rules are reinstalled.
     pub fn server_traffic<'f>(
         &mut self,
         forwards: &'f [Forward],

@@ -1,5 +1,5 @@
-//! Tests per-service affinity: exactly one host accepts each packet, and it is the one that our implementation of the
-//! kernel's hash predicts. Requires root.
+//! Tests per-service affinity: exactly one host accepts each packet, and it is the one that our
+//! implementation of the kernel's hash predicts. Requires root.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -230,7 +230,8 @@ fn services_with(dns: Option<Affinity>, rest: Affinity) -> Vec<Service> {
     dns.map(service).into_iter().chain([rest]).collect()
 }
 
-/// Returns copies of the services with each slice set to the state that `state` returns for the service name and slice.
+/// Returns copies of the services with each slice set to the state that `state` returns for the
+/// service name and slice.
 fn with_states(services: &[Service], state: impl Fn(&str, u32) -> SliceState) -> Vec<Service> {
     let all = |service: &Service| Service {
         slices: (0..64).map(|n| (n, state(&service.name, n))).collect(),
@@ -239,7 +240,8 @@ fn with_states(services: &[Service], state: impl Fn(&str, u32) -> SliceState) ->
     services.iter().map(all).collect()
 }
 
-/// Returns the host that owns a slice. The owner differs between services, so that a misclassified packet is detected.
+/// Returns the host that owns a slice. The owner differs between services, so that a misclassified
+/// packet is detected.
 fn host_of(service: &str, slice: u32) -> u32 {
     (slice + u32::from(service == "dns")) % HOSTS
 }
@@ -414,8 +416,8 @@ fn relays_packets_to_new_owner_of_their_slice() {
     }
 }
 
-/// If another process removes slices from a service's map, their packets are dropped instead of falling back to
-/// `default`.
+/// If another process removes slices from a service's map, their packets are dropped instead of
+/// falling back to `default`.
 #[test]
 #[ignore = "needs root"]
 fn missing_slice_does_not_fall_back_to_default_service() {

@@ -1,10 +1,11 @@
-//! Tests that a packet that arrives both directly and relayed is deduplicated by its fingerprint. Requires root.
+//! Tests that a packet that arrives both directly and relayed is deduplicated by its fingerprint.
+//! Requires root.
 
 use crate::common::{frame::*, outcome::*, *};
 use onemac_rules::SliceState;
 
-/// Only the first copy of a packet that arrives by both paths is accepted. Identical packets that arrive by the same
-/// path are distinct packets.
+/// Only the first copy of a packet that arrives by both paths is accepted. Identical packets that
+/// arrive by the same path are distinct packets.
 #[test]
 #[ignore = "needs root"]
 fn duplicates_are_accepted_once() {
@@ -84,7 +85,8 @@ fn padded(mut frame: Vec<u8>, with: u8) -> Vec<u8> {
     frame
 }
 
-/// A NIC may have padded one copy's frame but not the other's. The padding must not affect the fingerprint.
+/// A NIC may have padded one copy's frame but not the other's. The padding must not affect the
+/// fingerprint.
 #[test]
 #[ignore = "needs root"]
 fn deduplicates_all_sizes_and_protocols() {
@@ -146,8 +148,8 @@ fn deduplicates_all_sizes_and_protocols() {
     });
 }
 
-/// Packets that were relayed before the slice was taken over are remembered, because their direct copy may still
-/// arrive.
+/// Packets that were relayed before the slice was taken over are remembered, because their direct
+/// copy may still arrive.
 #[test]
 #[ignore = "needs root"]
 fn deduplicates_packets_relayed_before_takeover() {
@@ -162,8 +164,9 @@ fn deduplicates_packets_relayed_before_takeover() {
     });
 }
 
-/// A client may send identical packets repeatedly. If the direct copy was left to the previous owner, it will not
-/// arrive again, so the relayed copy must not cause the next packet to be dropped.
+/// A client may send identical packets repeatedly. If the direct copy was left to the previous
+/// owner, it will not arrive again, so the relayed copy must not cause the next packet to be
+/// dropped.
 #[test]
 #[ignore = "needs root"]
 fn identical_next_packet_is_not_a_duplicate() {

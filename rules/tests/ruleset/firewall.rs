@@ -1,4 +1,5 @@
-//! Tests that other firewalls are evaluated the same way as the kernel evaluates them. Requires root.
+//! Tests that other firewalls are evaluated the same way as the kernel evaluates them. Requires
+//! root.
 
 use crate::common::{in_namespace, nft_load, run};
 use onemac_rules::{

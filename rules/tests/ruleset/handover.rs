@@ -1,6 +1,6 @@
-//! Tests a complete handover of all slices between two hosts, following the steps in docs/internals/handover.md with
-//! live servers and clients. No datagram may be lost or answered twice, no connection may break, and no new connection
-//! may be delayed. Requires root.
+//! Tests a complete handover of all slices between two hosts, following the steps in
+//! docs/internals/handover.md with live servers and clients. No datagram may be lost or answered
+//! twice, no connection may break, and no new connection may be delayed. Requires root.
 
 use std::{
     collections::BTreeMap,
@@ -101,7 +101,8 @@ impl Connection {
     /// Opens a connection, and panics if the first SYN is not answered.
     fn open(from: IpAddr) -> Self {
         let this = Self::open_allowing_retries(from);
-        // The kernel answers a SYN itself, so even a busy machine does not delay the reply by a second.
+        // The kernel answers a SYN itself, so even a busy machine does not delay the reply by a
+        // second.
         assert_eq!(
             retransmissions(&this.stream),
             0,
@@ -265,7 +266,8 @@ fn handover_preserves_datagrams_and_connections() {
     check_switch_fdb(&lab);
 }
 
-/// Moves all slices from A to B one step at a time. `a` and `b` are the final states on the two hosts.
+/// Moves all slices from A to B one step at a time. `a` and `b` are the final states on the two
+/// hosts.
 fn hand_over(lab: &mut Lab, a: SliceState, b: SliceState) {
     let b_mac = lab.b.mac;
     lab.b.set_state(SliceState::Incoming);
@@ -298,8 +300,8 @@ fn untracked_handover_has_no_loss_or_duplicates() {
     }
 }
 
-/// An agent reinstalls its rules when it takes over or gets a new configuration. The accept rules and the source MAC
-/// masking must stay in effect throughout.
+/// An agent reinstalls its rules when it takes over or gets a new configuration. The accept rules
+/// and the source MAC masking must stay in effect throughout.
 #[test]
 #[ignore = "needs root"]
 fn reinstalling_rules_loses_no_packets() {
@@ -334,8 +336,8 @@ fn reinstalling_rules_loses_no_packets() {
     );
 }
 
-/// A connection sends SYNs both before and after the move. The new owner gets the connection, unless the old owner's
-/// SYN-ACK reaches the client first. Neither host may reset it.
+/// A connection sends SYNs both before and after the move. The new owner gets the connection,
+/// unless the old owner's SYN-ACK reaches the client first. Neither host may reset it.
 #[test]
 #[ignore = "needs root"]
 fn half_open_connections_complete_on_either_host() {
@@ -382,8 +384,8 @@ fn half_open_connections_complete_on_either_host() {
     }
 }
 
-/// When a router reports that a packet was too big, the error reaches the host that has the connection, even though
-/// another host owns the slice.
+/// When a router reports that a packet was too big, the error reaches the host that has the
+/// connection, even though another host owns the slice.
 #[test]
 #[ignore = "needs root"]
 fn icmp_errors_reach_connection_host_during_move() {

@@ -1,5 +1,5 @@
-//! Checks our implementation of the kernel's hash against slices computed by a real kernel (`vectors/jhash.txt`,
-//! `vectors/affinity.txt`).
+//! Checks our implementation of the kernel's hash against slices computed by a real kernel
+//! (`vectors/jhash.txt`, `vectors/affinity.txt`).
 
 use onemac_rules::Affinity;
 

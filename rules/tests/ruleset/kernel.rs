@@ -1,4 +1,5 @@
-//! Tests against the running kernel and the installed nft, each in its own network namespace. Requires root.
+//! Tests against the running kernel and the installed nft, each in its own network namespace.
+//! Requires root.
 
 use std::{
     collections::BTreeSet,
@@ -17,8 +18,8 @@ use onemac_rules::{
 };
 use proptest::prelude::*;
 
-/// Loading the text with nft produces exactly the same rules as `install`, both in the kernel's representation and in
-/// nft's listing.
+/// Loading the text with nft produces exactly the same rules as `install`, both in the kernel's
+/// representation and in nft's listing.
 #[test]
 #[ignore = "needs root"]
 fn text_and_netlink_install_identical_rules() {
@@ -48,8 +49,9 @@ proptest! {
         });
     }
 
-    /// Any state can be changed to any other in one transaction. No transaction is needed if the rules are the same,
-    /// which can happen because an untracked cluster has no connection list and fewer slice states.
+    /// Any state can be changed to any other in one transaction. No transaction is needed if the
+    /// rules are the same, which can happen because an untracked cluster has no connection list and
+    /// fewer slice states.
     #[test]
     #[ignore = "needs root"]
     fn any_state_change_is_one_transaction(former in any_desired_state(), wanted in any_desired_state(), kept in any::<[bool; 7]>()) {
@@ -229,7 +231,8 @@ fn assert_text_matches_netlink(name: &str, wanted: &DesiredState) {
     );
 }
 
-/// Uses tables with similar names: another table in the same family, and the same name in other families.
+/// Uses tables with similar names: another table in the same family, and the same name in other
+/// families.
 #[test]
 #[ignore = "needs root"]
 fn foreign_tables_are_untouched() {
@@ -338,8 +341,8 @@ fn removes_unneeded_tables() {
     });
 }
 
-/// Installs the largest cluster (4,096 slices and 32 VIPs), and then a ruleset that far exceeds both the default send
-/// buffer (208 KiB) and a page of libnftnl's own batches (128 KiB).
+/// Installs the largest cluster (4,096 slices and 32 VIPs), and then a ruleset that far exceeds
+/// both the default send buffer (208 KiB) and a page of libnftnl's own batches (128 KiB).
 #[test]
 #[ignore = "needs root"]
 fn large_ruleset_installs_in_one_transaction() {
@@ -401,7 +404,8 @@ fn large_ruleset_installs_in_one_transaction() {
     });
 }
 
-/// Other processes wait for at most one part of the change, and the kernel examines all maps only a few times.
+/// Other processes wait for at most one part of the change, and the kernel examines all maps only a
+/// few times.
 #[test]
 #[ignore = "needs root"]
 fn large_slice_change_uses_few_transactions() {
@@ -446,7 +450,8 @@ fn large_slice_change_uses_few_transactions() {
     });
 }
 
-/// Simulates normal operation, with slices changing and the lease being renewed while another process uses nftables.
+/// Simulates normal operation, with slices changing and the lease being renewed while another
+/// process uses nftables.
 #[test]
 #[ignore = "needs root"]
 fn changes_succeed_during_concurrent_commits() {
@@ -486,8 +491,8 @@ fn changes_succeed_during_concurrent_commits() {
                     .unwrap_or_else(|e| panic!("change {n}: {e}"));
                 wanted = to;
                 if n % 30 == 0 {
-                    // Commits by other processes must never show up as differences, however frequent they are, but they
-                    // may make a read fail.
+                    // Commits by other processes must never show up as differences, however
+                    // frequent they are, but they may make a read fail.
                     match netfilter.verify(&ruleset(&wanted)) {
                         Ok(differences) => assert_eq!(differences, []),
                         Err(Error::ConcurrentModification { .. }) => {}
@@ -661,7 +666,8 @@ fn rejected_change_is_rolled_back() {
     });
 }
 
-/// The kernel expires the lease on its own. A later renewal restarts it, even if expired elements remain.
+/// The kernel expires the lease on its own. A later renewal restarts it, even if expired elements
+/// remain.
 #[test]
 #[ignore = "needs root"]
 fn lease_expires_and_can_be_renewed() {
@@ -710,7 +716,8 @@ fn lease_expires_and_can_be_renewed() {
 fn error_names_missing_interface() {
     in_namespace(|| {
         let mut netfilter = Netfilter::open().unwrap();
-        // Without a lease, no rule needs the interface's index, so newer kernels would accept the chains.
+        // Without a lease, no rule needs the interface's index, so newer kernels would accept the
+        // chains.
         let absent = DesiredState {
             interface: "eth7".into(),
             lease: None,
@@ -731,7 +738,8 @@ fn error_names_missing_interface() {
 #[ignore = "needs root"]
 fn error_names_missing_capability() {
     in_namespace(|| {
-        // The raw system call affects only this thread. Changing the user also drops its capabilities.
+        // The raw system call affects only this thread. Changing the user also drops its
+        // capabilities.
         // SAFETY: the call takes only integers and accesses no memory.
         let result = unsafe { libc::syscall(libc::SYS_setresuid, 65534, 65534, 65534) };
         assert_eq!(result, 0);
@@ -747,7 +755,8 @@ fn error_names_missing_capability() {
     });
 }
 
-/// Every sysctl in the table exists for a macvlan interface on this kernel and keeps the value written to it.
+/// Every sysctl in the table exists for a macvlan interface on this kernel and keeps the value
+/// written to it.
 #[test]
 #[ignore = "needs root"]
 fn all_sysctls_exist() {

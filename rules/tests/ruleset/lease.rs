@@ -1,5 +1,5 @@
-//! Tests lease renewal with real frames: which frames extend the lease, which do not, and that other processes are
-//! unaffected. Requires root.
+//! Tests lease renewal with real frames: which frames extend the lease, which do not, and that
+//! other processes are unaffected. Requires root.
 
 use std::{
     net::Ipv4Addr,
@@ -114,8 +114,8 @@ fn renewal_needs_no_transaction() {
             spent += took;
             renewals += 1;
             if renewed == Renewed::ByCommit {
-                // An element that would expire a tick early is recreated. This happens if this thread was delayed by a
-                // tick.
+                // An element that would expire a tick early is recreated. This happens if this
+                // thread was delayed by a tick.
                 assert!(
                     took > Duration::from_millis(20),
                     "renewal {renewals} took {took:?}"
@@ -240,7 +240,8 @@ fn lease_can_be_shortened() {
     });
 }
 
-/// If the wall clock is set back by less than the lease, the elements of the repeated quanta would expire too early.
+/// If the wall clock is set back by less than the lease, the elements of the repeated quanta would
+/// expire too early.
 #[test]
 #[ignore = "needs root"]
 fn recreates_elements_that_would_expire_early() {
@@ -273,8 +274,8 @@ fn recreates_elements_that_would_expire_early() {
     });
 }
 
-/// If anything blocks the renewal frames, either the kernel still accepts traffic after a renewal or the agent gets an
-/// error.
+/// If anything blocks the renewal frames, either the kernel still accepts traffic after a renewal
+/// or the agent gets an error.
 #[test]
 #[ignore = "needs root"]
 fn renewal_is_verified() {
@@ -312,7 +313,8 @@ fn renewal_is_verified() {
             .unwrap();
         assert_eq!(renewed(&mut netfilter).unwrap(), Renewed::ByPackets);
 
-        // Fill the set, as elements added by another process or expired ones awaiting removal would.
+        // Fill the set, as elements added by another process or expired ones awaiting removal
+        // would.
         run("nft", &["flush set netdev onemac lease"]);
         let many = (0..64)
             .map(|n| format!("{} timeout 1h", n * 1000))

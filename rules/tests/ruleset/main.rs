@@ -1,4 +1,5 @@
-//! Tests of the generated ruleset. Those that load it into a kernel require root and are marked `#[ignore]`.
+//! Tests of the generated ruleset. Those that load it into a kernel require root and are marked
+//! `#[ignore]`.
 #![allow(
     clippy::unwrap_used,
     reason = "clippy allows it only in functions marked #[test], not in their helpers"

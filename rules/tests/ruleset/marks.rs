@@ -1,5 +1,5 @@
-//! Tests the firewall marks that identify IPVS services. They are counted where IPVS reads them, just before local
-//! delivery. Requires root.
+//! Tests the firewall marks that identify IPVS services. They are counted where IPVS reads them,
+//! just before local delivery. Requires root.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -9,7 +9,8 @@ use onemac_rules::{DesiredState, netlink::Netfilter, ruleset};
 const CLIENT4: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 7));
 const CLIENT6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 7));
 
-/// Installs the rules, and adds counters for packets that reach IPVS unmarked or with a mark from 1 to 9.
+/// Installs the rules, and adds counters for packets that reach IPVS unmarked or with a mark from 1
+/// to 9.
 fn host(wanted: &DesiredState) -> Link {
     run(
         "ip",

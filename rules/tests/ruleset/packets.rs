@@ -1,4 +1,5 @@
-//! Tests the effect of the installed rules by sending frames over a veth pair and checking which ones pass.
+//! Tests the effect of the installed rules by sending frames over a veth pair and checking which
+//! ones pass.
 //!
 //! The expected results come from our implementation of the kernel's hash. Requires root.
 
@@ -114,8 +115,8 @@ fn fragments_and_echo_requests_hash_by_source() {
                 (UDP, 0x0003, vec![0; 24]),
                 (ICMP, 0, icmp(8, &[0; 40])),
                 (ICMP, 0x2000, icmp(8, &[0; 40])),
-                // Looks like an ICMP error about another host's connection, but is the payload of a non-initial
-                // fragment.
+                // Looks like an ICMP error about another host's connection, but is the payload of a
+                // non-initial fragment.
                 (ICMP, 0x0003, icmp(3, &ip4(VIP4, router, UDP, 0, &[0; 8]))),
                 // An ICMP error whose quoted packet is too short to identify the client.
                 (ICMP, 0, icmp(3, &ip4(VIP4, router, UDP, 0, &[])[..12])),
@@ -177,7 +178,8 @@ fn icmp_errors_go_to_the_host_of_the_connection() {
                         owned,
                         "{router} {kind}"
                     );
-                    // After an 8-byte hop-by-hop header that holds a 6-byte padding option (RFC 8200).
+                    // After an 8-byte hop-by-hop header that holds a 6-byte padding option (RFC
+                    // 8200).
                     let behind = [&[ICMP6, 0, 1, 4, 0, 0, 0, 0], &error[..]].concat();
                     let packet = ip6(router, VIP6, 0, &behind);
                     assert_eq!(
@@ -302,7 +304,8 @@ fn drops_vip_traffic_without_a_lease() {
             timeout: Duration::from_millis(50),
             ..lease()
         };
-        // Use a transaction, because a renewal frame would give an element the set's timeout of an hour.
+        // Use a transaction, because a renewal frame would give an element the set's timeout of an
+        // hour.
         netfilter
             .change(
                 &host(),
@@ -360,7 +363,8 @@ fn drops_slices_missing_from_the_map() {
     });
 }
 
-/// The fast path handles only headers without options, but packets with options must get the same owner.
+/// The fast path handles only headers without options, but packets with options must get the same
+/// owner.
 #[test]
 #[ignore = "needs root"]
 fn ip_options_do_not_change_the_owner() {
@@ -407,7 +411,8 @@ fn egress_masks_cluster_mac_and_guards_vips() {
             assert!(!wire.passes_out(&by(own, VIP6)), "type {kind}");
             assert!(wire.passes_out(&by(own, OTHER6)), "type {kind}: not a VIP");
         }
-        // An advertisement without the link-layer address option, as sent in reply to a unicast probe.
+        // An advertisement without the link-layer address option, as sent in reply to a unicast
+        // probe.
         let bare = ip6(VIP6, mine6(), ICMP6, &icmp(136, &VIP6.octets()));
         assert!(wire.passes_out(&ethernet(PROBE_MAC, cluster, ETH_IP6, &bare)));
         // Any other frame from the cluster MAC, such as a multicast listener report.

@@ -86,8 +86,8 @@ fn probe_senders_update_without_reinstall() {
     });
 }
 
-/// A service that covers every port also covers the probe port. A forwarded probe would not show whether clients can
-/// reach the host.
+/// A service that covers every port also covers the probe port. A forwarded probe would not show
+/// whether clients can reach the host.
 #[test]
 #[ignore = "needs root"]
 fn probes_stay_local_when_all_ports_are_forwarded() {

@@ -1,6 +1,6 @@
-//! Tests loading a saved ruleset. Operators save the output of `nft list ruleset`, including our tables, to the file
-//! that is loaded at boot. That happens before the agent starts, and possibly before the interface exists. Requires
-//! root.
+//! Tests loading a saved ruleset. Operators save the output of `nft list ruleset`, including our
+//! tables, to the file that is loaded at boot. That happens before the agent starts, and possibly
+//! before the interface exists. Requires root.
 
 use crate::common::{frame::*, link::*, outcome::CLIENT4, *};
 use onemac_rules::{DesiredState, Lease, netlink::Netfilter, ruleset};
@@ -40,8 +40,8 @@ fn is_loaded(name: &str) -> bool {
         .any(|line| line.ends_with(name))
 }
 
-/// Whether chains can be attached to interfaces that do not exist yet. Linux 6.18 allows this, while 6.1 and 6.12 do
-/// not. It was added upstream in 6.16.
+/// Whether chains can be attached to interfaces that do not exist yet. Linux 6.18 allows this,
+/// while 6.1 and 6.12 do not. It was added upstream in 6.16.
 fn kernel_allows_missing_interfaces() -> bool {
     let release = run("uname", &["-r"]);
     let mut numbers = release
@@ -82,8 +82,8 @@ fn saved_ruleset_loads_and_accepts_no_vip_traffic() {
     });
 }
 
-/// Only the chains' hooks refer to the interface. Kernels before 6.16 require it to exist, and docs/reference/firewalls.md
-/// describes the workaround.
+/// Only the chains' hooks refer to the interface. Kernels before 6.16 require it to exist, and
+/// docs/reference/firewalls.md describes the workaround.
 #[test]
 #[ignore = "needs root"]
 fn saved_ruleset_loads_without_the_interface() {
@@ -101,8 +101,8 @@ fn saved_ruleset_loads_without_the_interface() {
         });
 }
 
-/// nft lists some expressions differently from how we write them, and their types must still match the sets and maps
-/// that they are used with.
+/// nft lists some expressions differently from how we write them, and their types must still match
+/// the sets and maps that they are used with.
 #[test]
 #[ignore = "needs root"]
 fn nft_listing_round_trips() {
@@ -126,7 +126,8 @@ fn nft_listing_round_trips() {
     }
 }
 
-/// From version 1.1 on, nft refuses a file in which a rule adds another type to a set than the set has.
+/// From version 1.1 on, nft refuses a file in which a rule adds another type to a set than the set
+/// has.
 #[test]
 #[ignore = "needs root"]
 fn lease_renewal_is_listed_with_the_type_of_its_set() {

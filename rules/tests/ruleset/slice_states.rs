@@ -1,4 +1,5 @@
-//! Tests what happens to packets in each slice state, from ingress until after conntrack. Requires root.
+//! Tests what happens to packets in each slice state, from ingress until after conntrack. Requires
+//! root.
 
 use crate::common::{frame::*, outcome::*, *};
 use onemac_rules::{DesiredState, Lease, Service, SliceState, netlink::Netfilter, ruleset};
@@ -40,8 +41,8 @@ fn expect(state: SliceState, tracked: bool, expected: &'static [(&str, Outcome, 
     });
 }
 
-/// The kind of packet, its outcome when it arrives directly, and its outcome when it is sent to this host's own MAC
-/// address.
+/// The kind of packet, its outcome when it arrives directly, and its outcome when it is sent to
+/// this host's own MAC address.
 type Expected = &'static [(&'static str, Outcome, Outcome)];
 
 #[test]
@@ -233,8 +234,8 @@ fn incoming_accepts_relayed_packets() {
     );
 }
 
-/// ARP requests, neighbour solicitations and non-initial TCP fragments are observed on the interface, because they
-/// never reach the usual observation point.
+/// ARP requests, neighbour solicitations and non-initial TCP fragments are observed on the
+/// interface, because they never reach the usual observation point.
 #[test]
 #[ignore = "needs root"]
 fn handles_arp_nd_and_fragments_in_each_state() {
@@ -277,8 +278,8 @@ fn handles_arp_nd_and_fragments_in_each_state() {
     }
 }
 
-/// The kernel passes broadcasts to a macvlan interface through a worker, which may have to wait for a CPU on a busy
-/// host.
+/// The kernel passes broadcasts to a macvlan interface through a worker, which may have to wait for
+/// a CPU on a busy host.
 #[test]
 #[ignore = "needs root"]
 fn arp_and_nd_reach_macvlan_as_unicast() {
@@ -309,8 +310,8 @@ fn arp_and_nd_reach_macvlan_as_unicast() {
     });
 }
 
-/// The first fragment decides the outcome of a fragmented segment, regardless of the order of arrival and of the bytes
-/// that the second has where the ports and flags would be.
+/// The first fragment decides the outcome of a fragmented segment, regardless of the order of
+/// arrival and of the bytes that the second has where the ports and flags would be.
 #[test]
 #[ignore = "needs root"]
 fn fragments_of_a_segment_stay_together() {

@@ -45,7 +45,8 @@ fn maps_reachable_from<'a>(table: &'a Table, chain: &'a str) -> BTreeSet<&'a str
     maps
 }
 
-/// Linux 6.1 validates everything that a slice can reach once for each slice, and a slot map has 1,021 elements.
+/// Linux 6.1 validates everything that a slice can reach once for each slice, and a slot map has
+/// 1,021 elements.
 #[test]
 fn slices_do_not_lead_to_slot_maps() {
     let (_, director) = example_states()

@@ -1,5 +1,5 @@
-//! Tests the successor of a failed host while a third host still has connections in its slices. Covers real connections
-//! and the kernel's list of connections on other hosts. Requires root.
+//! Tests the successor of a failed host while a third host still has connections in its slices.
+//! Covers real connections and the kernel's list of connections on other hosts. Requires root.
 
 use std::{
     collections::BTreeSet,
@@ -21,7 +21,8 @@ use socket2::SockRef;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const CLIENTS: [fn(u8) -> IpAddr; 2] = [client4, client6];
 
-/// Opens a connection from the client's namespace. Returns it with the number of the host that serves it.
+/// Opens a connection from the client's namespace. Returns it with the number of the host that
+/// serves it.
 fn open(lab: &Lab, from: SocketAddr) -> (TcpStream, u8) {
     lab.client.run(move || {
         let mut stream = connect(from).unwrap_or_else(|e| panic!("{from}: {e}"));
@@ -45,7 +46,8 @@ fn ping(stream: &mut TcpStream) {
     stream.read_exact(&mut [0]).unwrap();
 }
 
-/// Returns the number of segments that a host has dropped because their connections are on another host.
+/// Returns the number of segments that a host has dropped because their connections are on another
+/// host.
 fn ignored_segments(host: &Host) -> u64 {
     let text = host
         .netns
@@ -64,8 +66,8 @@ fn ignored_segments(host: &Host) -> u64 {
         .unwrap()
 }
 
-/// A has several connections, some of which are on B's list. B ignores the listed ones, which continue on A, and resets
-/// the others.
+/// A has several connections, some of which are on B's list. B ignores the listed ones, which
+/// continue on A, and resets the others.
 #[test]
 #[ignore = "needs root"]
 fn successor_resets_only_unlisted_connections() {
@@ -147,7 +149,8 @@ fn dual_stack() -> DesiredState {
     wanted(&["192.0.2.53", "2001:db8::53"])
 }
 
-/// Returns the state of a host with all slices in `state` and these connections listed as being on other hosts.
+/// Returns the state of a host with all slices in `state` and these connections listed as being on
+/// other hosts.
 fn with(state: SliceState, remote_connections: BTreeSet<(IpAddr, u16)>) -> DesiredState {
     DesiredState {
         services: vec![all(state, true)],

@@ -31,8 +31,9 @@ fn every_sysctl_is_documented() {
     }
 }
 
-/// The files let a reviewer see how a change affects the rules of a plain host, a relay and a director. All cases are
-/// also loaded into the kernel, by `text_and_netlink_install_identical_rules`.
+/// The files let a reviewer see how a change affects the rules of a plain host, a relay and a
+/// director. All cases are also loaded into the kernel, by
+/// `text_and_netlink_install_identical_rules`.
 ///
 /// `ONEMAC_GOLDEN=write cargo test -p onemac-rules --test ruleset text` rewrites the files.
 #[test]

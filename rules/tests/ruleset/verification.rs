@@ -1,5 +1,5 @@
-//! Tests that comparing the installed rules with the desired ones detects and describes every kind of tampering.
-//! Requires root.
+//! Tests that comparing the installed rules with the desired ones detects and describes every kind
+//! of tampering. Requires root.
 
 use crate::common::*;
 use onemac_rules::{

@@ -1,11 +1,12 @@
 //! An XDP program that drops other hosts' packets before the kernel processes them.
 //!
-//! The nftables rules remain authoritative. The program drops only packets that they would certainly drop, and passes
-//! everything once its deadline expires, even if no agent is running. [`XdpFilter`] manages the program's maps, and the
-//! caller attaches the program to an interface.
+//! The nftables rules remain authoritative. The program drops only packets that they would
+//! certainly drop, and passes everything once its deadline expires, even if no agent is running.
+//! [`XdpFilter`] manages the program's maps, and the caller attaches the program to an interface.
 //!
-//! The program must start passing a slice before the rules accept it, and may start dropping it only after the rules
-//! drop it. Call [`XdpFilter::prepare`], then update the rules, then call [`XdpFilter::commit`].
+//! The program must start passing a slice before the rules accept it, and may start dropping it
+//! only after the rules drop it. Call [`XdpFilter::prepare`], then update the rules, then call
+//! [`XdpFilter::commit`].
 
 mod program;
 mod table;

@@ -20,8 +20,8 @@ static OBJECT: Option<&[u8]> = Some(aya::include_bytes_aligned!(concat!(
 #[cfg(not(has_program))]
 static OBJECT: Option<&[u8]> = None;
 
-/// Names of the program's two variants: one for drivers that split large frames, and a fallback for kernels that do not
-/// support that.
+/// Names of the program's two variants: one for drivers that split large frames, and a fallback for
+/// kernels that do not support that.
 const PROGRAMS: [&str; 2] = ["onemac_frags", "onemac_reject"];
 
 /// A loaded XDP program, ready to be attached.
@@ -50,8 +50,8 @@ impl Program {
     }
 }
 
-/// Handle to the XDP program's maps. The program drops packets only until the deadline set by [`Self::renew`]. Dropping
-/// this handle does not detach the program.
+/// Handle to the XDP program's maps. The program drops packets only until the deadline set by
+/// [`Self::renew`]. Dropping this handle does not detach the program.
 pub struct XdpFilter {
     settings: Array<MapData, Settings>,
     vips: HashMap<MapData, Address, u8>,
@@ -94,10 +94,12 @@ impl XdpFilter {
         ))
     }
 
-    /// Lets through all packets that the rules for `wanted` may accept. Call this before changing the rules.
+    /// Lets through all packets that the rules for `wanted` may accept. Call this before changing
+    /// the rules.
     ///
     /// # Errors
-    /// Returns an error if a map cannot be written. The program may then drop packets that the new rules would accept.
+    /// Returns an error if a map cannot be written. The program may then drop packets that the new
+    /// rules would accept.
     pub fn prepare(&mut self, wanted: &DesiredState) -> Result<()> {
         let to = Table::new(wanted);
         if self.held.differs_only_in_slices(&to) {
@@ -107,7 +109,8 @@ impl XdpFilter {
         self.write_settings(Settings::default())
     }
 
-    /// Starts dropping the packets that the rules for `wanted` drop. Call this once those rules are installed.
+    /// Starts dropping the packets that the rules for `wanted` drop. Call this once those rules are
+    /// installed.
     ///
     /// # Errors
     /// Returns an error if a map cannot be written.

@@ -1,4 +1,5 @@
-//! Contents of the XDP program's maps, derived from the desired state. The layouts match those in `reject.bpf.c`.
+//! Contents of the XDP program's maps, derived from the desired state. The layouts match those in
+//! `reject.bpf.c`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -52,12 +53,14 @@ pub(crate) struct Port {
     tcp: u8,
 }
 
-/// Mirrors `struct address`. The bytes are in network order, and an IPv4 address occupies the first word.
+/// Mirrors `struct address`. The bytes are in network order, and an IPv4 address occupies the first
+/// word.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Address([u32; 4]);
 
-// SAFETY: the type is `repr(C)` and consists of plain integers with no implicit padding, so every bit pattern is valid.
+// SAFETY: the type is `repr(C)` and consists of plain integers with no implicit padding, so every
+// bit pattern is valid.
 unsafe impl aya::Pod for Settings {}
 // SAFETY: as above.
 unsafe impl aya::Pod for Slices {}
@@ -95,8 +98,9 @@ impl Table {
             for (protocol, port) in service.ports.iter().flatten() {
                 let [udp, tcp] = ports.entry(*port).or_default();
                 let of = if *protocol == Protocol::Udp { udp } else { tcp };
-                // As in the rules, the first service that lists a port wins. If it uses only some VIPs, leave the
-                // decision to the rules, because the port may belong to another service on another VIP.
+                // As in the rules, the first service that lists a port wins. If it uses only some
+                // VIPs, leave the decision to the rules, because the port may belong to another
+                // service on another VIP.
                 let known = number < MAX_SERVICES && service.vips.is_empty();
                 of.get_or_insert(if known { number as u8 } else { UNKNOWN });
             }
@@ -130,7 +134,8 @@ impl Table {
         }
     }
 
-    /// Whether the tables differ only in their slices, so that the maps can be updated while packets are arriving.
+    /// Whether the tables differ only in their slices, so that the maps can be updated while
+    /// packets are arriving.
     pub fn differs_only_in_slices(&self, other: &Self) -> bool {
         let affinities = |table: &Self| {
             table
@@ -199,8 +204,8 @@ fn settings(wanted: &DesiredState, by_port: bool) -> Settings {
     }
 }
 
-/// Returns the VIPs whose packets the program filters. VIPs that have a dedicated service for all ports are left to the
-/// rules.
+/// Returns the VIPs whose packets the program filters. VIPs that have a dedicated service for all
+/// ports are left to the rules.
 fn filtered_vips(wanted: &DesiredState) -> impl Iterator<Item = IpAddr> {
     let is_left = |vip: &IpAddr| {
         let mut whole = wanted

@@ -1,5 +1,5 @@
-//! Runs the same frames through the XDP program and the nftables rules, and checks that the rules would also drop every
-//! frame that the program drops. Requires root, and clang at build time.
+//! Runs the same frames through the XDP program and the nftables rules, and checks that the rules
+//! would also drop every frame that the program drops. Requires root, and clang at build time.
 
 #![allow(clippy::unwrap_used)] // clippy takes only functions marked #[test] for tests
 
@@ -34,7 +34,8 @@ fn xdp_drops_only_what_the_rules_drop() {
         let mut rng = Rng::new(7);
         let (mut wire, mut dropped) = (None, 0);
         for round in 0..24 {
-            // In every other round, all slices are either owned or foreign, so the program and the rules must agree.
+            // In every other round, all slices are either owned or foreign, so the program and the
+            // rules must agree.
             let plain_states = round % 2 == 0;
             let wanted = random_desired_state(&mut rng, plain_states);
             netfilter.install(&ruleset(&wanted)).unwrap();
@@ -65,7 +66,8 @@ fn xdp_drops_only_what_the_rules_drop() {
     });
 }
 
-/// The program starts passing a slice before the rules accept it, and starts dropping it only after the rules drop it.
+/// The program starts passing a slice before the rules accept it, and starts dropping it only after
+/// the rules drop it.
 #[test]
 #[ignore = "needs root"]
 fn passes_old_and_new_slices_during_rule_change() {
@@ -179,7 +181,8 @@ fn random_desired_state(rng: &mut Rng, plain_states: bool) -> DesiredState {
     ));
     services.truncate(1 + rng.below(3));
     if !plain_states && rng.below(2) == 0 {
-        // Limit the services to one VIP, so that packets to the other VIPs go to the catch-all service.
+        // Limit the services to one VIP, so that packets to the other VIPs go to the catch-all
+        // service.
         services
             .iter_mut()
             .skip(1)
@@ -297,7 +300,8 @@ fn drops(program: &Program, frame: &[u8]) -> bool {
         repeat: 1,
         duration: 0,
     };
-    // SAFETY: the kernel reads `frame`, which outlives the call, and writes to `run`, whose size is passed in.
+    // SAFETY: the kernel reads `frame`, which outlives the call, and writes to `run`, whose size is
+    // passed in.
     let done = unsafe {
         libc::syscall(
             libc::SYS_bpf,

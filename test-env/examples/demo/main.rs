@@ -15,7 +15,8 @@ use onemac_testkit::{progress, say};
 /// Label of the demo's lab. Its namespaces are named `om-demo-h1`, `om-demo-client` and so on.
 const LABEL: &str = "demo";
 
-/// Runs four DNS servers behind one virtual IP, cuts the power of one, and shows the failover and the recovery.
+/// Runs four DNS servers behind one virtual IP, cuts the power of one, and shows the failover and
+/// the recovery.
 #[derive(Parser)]
 struct Options {
     /// Leave the cluster running at the end, and print commands for exploring it.

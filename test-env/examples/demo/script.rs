@@ -18,8 +18,8 @@ const CLIENTS: u16 = 250;
 const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 /// The host whose power is cut.
 const VICTIM: usize = 2;
-/// Longest failover time that passes the check. The median with these timings is far lower, but the limit has to allow
-/// for the worst case on a busy machine.
+/// Longest failover time that passes the check. The median with these timings is far lower, but the
+/// limit has to allow for the worst case on a busy machine.
 const FAILOVER_LIMIT: Duration = Duration::from_secs(3);
 
 /// All measurements.
@@ -116,7 +116,8 @@ pub fn run(output: &Output) -> Result<(Measurements, Lab)> {
     let cut = Instant::now();
     victim.power_off()?;
     lab.wait_settled()?;
-    // Run a few more rounds after the cluster has converged, so that the log includes the recovery of the last client.
+    // Run a few more rounds after the cluster has converged, so that the log includes the recovery
+    // of the last client.
     std::thread::sleep(QUERY_INTERVAL * 10);
     let log = watch.stop()?;
     let power_cut = evaluate_failover(output, &log, cut, &mut promises);

@@ -5,8 +5,8 @@ use std::thread;
 use anyhow::Result;
 use nix::sys::signal::{SigSet, Signal};
 
-/// Makes SIGINT and SIGTERM remove the lab with the given prefix and exit the process. Call this before spawning any
-/// other thread, because threads inherit the signal mask.
+/// Makes SIGINT and SIGTERM remove the lab with the given prefix and exit the process. Call this
+/// before spawning any other thread, because threads inherit the signal mask.
 pub fn clean_up_on_ctrl_c(prefix: &str) -> Result<()> {
     let mut signals = SigSet::empty();
     signals.add(Signal::SIGINT);

@@ -16,14 +16,16 @@ pub const SERVICE: &str = "dns";
 
 /// The orders in which the events of one tick are tried.
 ///
-/// Only [`Schedule::Reports`] is complete. The others are assumptions: they leave out executions, so they can miss a
-/// violation, but every violation that they find is real. In all of them, a fault or a command can occur between any two
-/// steps, and a fault can last for any number of steps.
+/// Only [`Schedule::Reports`] is complete. The others are assumptions: they leave out executions,
+/// so they can miss a violation, but every violation that they find is real. In all of them, a
+/// fault or a command can occur between any two steps, and a fault can last for any number of
+/// steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Schedule {
     /// Every order of timers, kernel updates and individual reports.
     Reports,
-    /// Every order of timers, kernel updates and reads. A read returns the latest report that each peer has sent.
+    /// Every order of timers, kernel updates and reads. A read returns the latest report that each
+    /// peer has sent.
     Reads,
     /// One order: kernel updates, then reads, then timers, each by host name.
     Fixed,
@@ -55,8 +57,8 @@ pub struct Config {
 }
 
 impl Default for Config {
-    /// Returns an idle pair. With this timing the safety margin is half a heartbeat, to within a thousandth, so a step
-    /// that happens one tick too early is detected.
+    /// Returns an idle pair. With this timing the safety margin is half a heartbeat, to within a
+    /// thousandth, so a step that happens one tick too early is detected.
     fn default() -> Self {
         Config {
             hosts: 2,
@@ -82,9 +84,9 @@ impl Config {
         self.timing.heartbeat.as_nanos() as u64 / 2
     }
 
-    /// Returns the number of ticks after the last fault within which every slice must have an owner again. This is four
-    /// expiry periods and six heartbeats (see docs/internals/serving.md), plus the ten seconds for which a host is held down
-    /// after a fault.
+    /// Returns the number of ticks after the last fault within which every slice must have an owner
+    /// again. This is four expiry periods and six heartbeats (see docs/internals/serving.md), plus
+    /// the ten seconds for which a host is held down after a fault.
     pub fn recovery_bound_ticks(&self) -> u8 {
         let bound = self.timing.expiry() * 4 + self.timing.heartbeat * 6 + Duration::from_secs(10);
         (bound.as_nanos() as u64).div_ceil(self.tick_ns()) as u8

@@ -1,11 +1,13 @@
 //! Computes state fingerprints, so that no state is explored twice.
 //!
-//! Two states that differ only in absolute time behave identically, so timestamps are serialised relative to the
-//! current time. Data that can no longer affect a decision is omitted. Everything else in a node is included, and
-//! fields are only excluded by name. A new field in the core therefore becomes part of the fingerprint automatically,
-//! and at worst the search fails to terminate.
+//! Two states that differ only in absolute time behave identically, so timestamps are serialised
+//! relative to the current time. Data that can no longer affect a decision is omitted. Everything
+//! else in a node is included, and fields are only excluded by name. A new field in the core
+//! therefore becomes part of the fingerprint automatically, and at worst the search fails to
+//! terminate.
 //!
-//! A timer that is running must not be omitted. Consecutive states would be merged, so the timer would never fire.
+//! A timer that is running must not be omitted. Consecutive states would be merged, so the timer
+//! would never fire.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -17,7 +19,8 @@ use serde::ser::{self, Serialize};
 use crate::config::Config;
 use crate::host::Host;
 
-/// Fields that are omitted from all fingerprints, because they are constant during a run or implied by other fields.
+/// Fields that are omitted from all fingerprints, because they are constant during a run or implied
+/// by other fields.
 #[rustfmt::skip]
 const CONSTANT: [&str; 16] = [
     "cluster", "timing", "partition", "definition", "me", "mac",
@@ -27,17 +30,20 @@ const CONSTANT: [&str; 16] = [
     "seq_limit",
     // Only the most recently requested change matters, so its ID is irrelevant.
     "change_id", "id",
-    // This is either the number of reports that may still be sent before the next heartbeat (the limit of sixteen is
-    // never reached here) or the number of remaining connections (none are tracked).
+    // This is either the number of reports that may still be sent before the next heartbeat (the
+    // limit of sixteen is never reached here) or the number of remaining connections (none are
+    // tracked).
     "left",
     // This is only displayed to operators.
     "hold",
 ];
 
-/// The field that records when a host last had a fault. Once the hold-down has ended, it only decides whether the next
-/// fault is a repeat. The search assumes that it is, and does not wait for the minute after which it no longer would be.
+/// The field that records when a host last had a fault. Once the hold-down has ended, it only
+/// decides whether the next fault is a repeat. The search assumes that it is, and does not wait for
+/// the minute after which it no longer would be.
 const LAST_FAULT: &str = "last_fault";
-/// The field that records when acknowledgements were last late. It is reset whenever it starts to matter.
+/// The field that records when acknowledgements were last late. It is reset whenever it starts to
+/// matter.
 const UNSTEADY_AT: &str = "unsteady_at";
 
 fn is_constant(of: &str, field: &str) -> bool {
@@ -54,9 +60,11 @@ pub struct Fingerprinter {
     now: u64,
     /// Timestamps are clamped to this distance from the current time, in nanoseconds.
     horizon: i64,
-    /// Values for `horizon`: overrides for specific fields by name, and the default for all other fields.
+    /// Values for `horizon`: overrides for specific fields by name, and the default for all other
+    /// fields.
     horizons: ([(&'static str, i64); 7], i64),
-    /// Whether a node is being serialised, in which case `heard` and `stamp` are omitted from its reports.
+    /// Whether a node is being serialised, in which case `heard` and `stamp` are omitted from its
+    /// reports.
     in_node: bool,
     /// Horizons for the timers of the current node that only matter while they are running.
     timers: [(&'static str, i64); 2],
@@ -98,8 +106,9 @@ impl Fingerprinter {
             self.out.push((host.tick - at).min(config.max_delay) as u8);
             self.write(request);
         }
-        // When a node wakes up, it shifts its timestamps by the time it slept. All sleeps longer than a lease are
-        // equivalent: either the node's lease has expired and it starts over, or it had no lease.
+        // When a node wakes up, it shifts its timestamps by the time it slept. All sleeps longer
+        // than a lease are equivalent: either the node's lease has expired and it starts over, or
+        // it had no lease.
         let slept = (host.tick - host.last_step_tick) * config.tick_ns();
         let longest = (config.timing.lease + config.timing.heartbeat).as_nanos() as u64;
         self.out.extend(slept.min(longest).to_le_bytes());
@@ -149,7 +158,8 @@ impl Fingerprinter {
     ) -> Result<(), Never> {
         #[cfg(test)]
         tests::FIELDS.with_borrow_mut(|all| all.insert(name.to_owned()));
-        // A report's `heard` field was evaluated on arrival, and its stamp is serialised separately.
+        // A report's `heard` field was evaluated on arrival, and its stamp is serialised
+        // separately.
         let redundant = self.in_node && of == "Report" && (name == "heard" || name == "stamp");
         if is_constant(of, name) || redundant {
             return Ok(());
@@ -166,24 +176,26 @@ impl Fingerprinter {
     }
 }
 
-/// Returns the distances from a node's last step beyond which no protocol rule distinguishes between two timestamps.
+/// Returns the distances from a node's last step beyond which no protocol rule distinguishes
+/// between two timestamps.
 fn time_horizons(timing: &Timing) -> ([(&'static str, i64); 7], i64) {
     let (heartbeat, expiry, silence) =
         (timing.heartbeat, timing.expiry(), timing.silence_timeout());
-    // A host that is heard from again has half a heartbeat to send a report, and is counted until it has been silent
-    // for `silence`. After that, it no longer matters when it came back.
+    // A host that is heard from again has half a heartbeat to send a report, and is counted until
+    // it has been silent for `silence`. After that, it no longer matters when it came back.
     let back = silence + heartbeat / 2;
     let ns = |horizon: Duration| horizon.as_nanos() as i64;
     let by_field = [
         // A host that has been silent for the expiry period is down.
         ("heard", ns(expiry)),
-        // A host that receives no frames for this long is isolated. The ten seconds after which a lone host gives up
-        // are not modelled.
+        // A host that receives no frames for this long is isolated. The ten seconds after which a
+        // lone host gives up are not modelled.
         ("last_frame", ns(silence)),
         ("back", ns(back)),
         // This timestamp only matters for hosts with a different protocol version.
         ("candidate_since", 0),
-        // This is used to check whether a host came back an expiry period and two heartbeats after its reply.
+        // This is used to check whether a host came back an expiry period and two heartbeats after
+        // its reply.
         ("basis", ns(expiry + heartbeat * 2 + back)),
         // A peer is on probation, or counts as just restarted, for one expiry period.
         ("constant_since", ns(expiry)),
@@ -459,7 +471,8 @@ mod tests {
         pub(super) static FIELDS: RefCell<BTreeSet<String>> = RefCell::default();
     }
 
-    /// If a field is renamed in the core, its rule silently stops applying and the searches no longer terminate.
+    /// If a field is renamed in the core, its rule silently stops applying and the searches no
+    /// longer terminate.
     #[test]
     fn every_named_field_exists() {
         let config = Config::default();

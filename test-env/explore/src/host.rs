@@ -1,6 +1,8 @@
-//! Model of a host, consisting of an agent that can crash and restart and a kernel whose state persists.
+//! Model of a host, consisting of an agent that can crash and restart and a kernel whose state
+//! persists.
 //!
-//! A host's next step depends only on its own state and its input, so [`crate::store`] computes each step only once.
+//! A host's next step depends only on its own state and its input, so [`crate::store`] computes
+//! each step only once.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -62,8 +64,9 @@ pub struct Kernel {
 }
 
 impl Kernel {
-    /// Whether the lease is still valid. A real kernel expires a lease less than half a heartbeat late, which the
-    /// safety margin covers, so the model still accepts traffic at the exact time of expiry.
+    /// Whether the lease is still valid. A real kernel expires a lease less than half a heartbeat
+    /// late, which the safety margin covers, so the model still accepts traffic at the exact time
+    /// of expiry.
     fn is_lease_valid(&self, now: Time) -> bool {
         now <= self.lease_until
     }
@@ -140,11 +143,13 @@ pub struct Host {
     pub node: Option<Arc<Node>>,
     /// The kernel.
     pub kernel: Kernel,
-    /// Whether the kernel has confirmed a change from this agent, so that the agent knows the kernel's state.
+    /// Whether the kernel has confirmed a change from this agent, so that the agent knows the
+    /// kernel's state.
     pub knows_kernel: bool,
     /// Whether the agent is paused.
     pub paused: bool,
-    /// Replies that the kernel sent while the agent was paused, as pairs of change ID and success flag.
+    /// Replies that the kernel sent while the agent was paused, as pairs of change ID and success
+    /// flag.
     pub kernel_replies: VecDeque<(u64, bool)>,
     /// The previous agent's checkpoint. Only used while no agent is running.
     pub checkpoint: Option<Box<Checkpoint>>,
@@ -185,7 +190,8 @@ impl Host {
         self.node.as_deref().filter(|_| !self.paused)
     }
 
-    /// Applies an event. `received` holds the reports that it delivers, and `tracing` enables the decision log.
+    /// Applies an event. `received` holds the reports that it delivers, and `tracing` enables the
+    /// decision log.
     pub fn handle_event(
         &mut self,
         config: &Config,
@@ -210,8 +216,8 @@ impl Host {
                     .into_iter()
                     .map(|message| self.receive(message))
                     .collect();
-                // Delivering the frame before the report would be a separate step, which would send a heartbeat that
-                // does not acknowledge the report.
+                // Delivering the frame before the report would be a separate step, which would send
+                // a heartbeat that does not acknowledge the report.
                 self.feed(config, Input::ReportsReceived(reports), &mut output)?;
                 frame(self, &mut output, has_frame)?;
             }
@@ -255,8 +261,8 @@ impl Host {
     pub fn tick(&mut self, config: &Config) {
         self.tick += 1;
         if self.node.is_none() {
-            // A new agent only uses the checkpoint while the lease is valid. The time of the previous agent's last step
-            // no longer matters.
+            // A new agent only uses the checkpoint while the lease is valid. The time of the
+            // previous agent's last step no longer matters.
             self.last_step_tick = self.tick;
             if self.kernel.queue.is_empty() && self.kernel.lease_until <= self.now(config) {
                 self.checkpoint = None;
@@ -322,7 +328,8 @@ impl Host {
         self.last_incarnation = numbering.incarnation(me, self.last_incarnation);
     }
 
-    /// Converts a report to the form in which it travels on one link. A receiver only reads its own acknowledgement.
+    /// Converts a report to the form in which it travels on one link. A receiver only reads its own
+    /// acknowledgement.
     fn send(&mut self, link: Link, mut report: Report) -> Message {
         report.stamp = self.sent[usize::from(link.to)].send(report.stamp);
         report.heard.retain(|host, _| host == name(link.to));
@@ -367,8 +374,8 @@ impl Host {
         received
     }
 
-    /// Marks the pending requests as superseded, and invalidates the queued replies by setting their ID to 0, which no
-    /// change uses.
+    /// Marks the pending requests as superseded, and invalidates the queued replies by setting
+    /// their ID to 0, which no change uses.
     fn supersede_requests(&mut self) {
         self.kernel_replies.iter_mut().for_each(|(id, _)| *id = 0);
         for (_, request) in &mut self.kernel.queue {
@@ -378,8 +385,8 @@ impl Host {
         }
     }
 
-    /// Starts an agent on a host that has none running. The kernel completes all pending requests before the agent
-    /// reads its rules.
+    /// Starts an agent on a host that has none running. The kernel completes all pending requests
+    /// before the agent reads its rules.
     fn start(&mut self, config: &Config, output: &mut StepOutput) -> Result<(), Violation> {
         while !self.kernel.queue.is_empty() {
             self.commit(config, true, true, output)?;
@@ -389,7 +396,8 @@ impl Host {
             std::mem::take(&mut self.last_incarnation),
         );
         if let Some(checkpoint) = &mut checkpoint {
-            // Sequence numbers are reserved in blocks of ten thousand, and earlier reports have small numbers.
+            // Sequence numbers are reserved in blocks of ten thousand, and earlier reports have
+            // small numbers.
             checkpoint.seq_limit = 10_000;
         }
         let start = StartParams {
@@ -421,8 +429,8 @@ impl Host {
         Ok(())
     }
 
-    /// Handles the kernel's oldest request. `applied` specifies whether the kernel applies it, and `ok` whether it reports
-    /// success.
+    /// Handles the kernel's oldest request. `applied` specifies whether the kernel applies it, and
+    /// `ok` whether it reports success.
     fn commit(
         &mut self,
         config: &Config,
@@ -542,8 +550,8 @@ impl Host {
                         );
                         return Err(Invariant::BoundedLease.violated(text));
                     }
-                    // An idle kernel renews the lease immediately. A delayed renewal could only make it accept less
-                    // traffic.
+                    // An idle kernel renews the lease immediately. A delayed renewal could only
+                    // make it accept less traffic.
                     match self.kernel.queue.is_empty() && lease_until >= self.kernel.lease_until {
                         true => {
                             self.kernel.lease_until = lease_until;

@@ -6,8 +6,8 @@ use crate::config::Config;
 use crate::network::{HostIndex, Link, MAX_HOSTS, Network, name};
 use crate::store::HostProperties;
 
-/// Number of ticks after a two-way partition during which split brain is tolerated. This is the time needed for a
-/// heartbeat to arrive and for a kernel to release the slice.
+/// Number of ticks after a two-way partition during which split brain is tolerated. This is the
+/// time needed for a heartbeat to arrive and for a kernel to release the slice.
 const PARTITION_GRACE_TICKS: u8 = 8;
 
 /// All pairs of hosts, each as one of its two links.
@@ -20,8 +20,8 @@ const PAIRS: [Link; MAX_HOSTS] = [
 /// A property that must hold in every state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Invariant {
-    /// No two hosts serve the slice, unless `partition: serve` applies and they can exchange no reports in either
-    /// direction.
+    /// No two hosts serve the slice, unless `partition: serve` applies and they can exchange no
+    /// reports in either direction.
     SingleOwner,
     /// Until the first fault, some host serves the slice.
     NoOutage,
@@ -71,14 +71,16 @@ impl fmt::Display for Violation {
 /// Counters used to check the invariants. They do not affect any step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// For each pair of hosts, the remaining ticks during which split brain is tolerated because of a partition.
+    /// For each pair of hosts, the remaining ticks during which split brain is tolerated because of
+    /// a partition.
     grace: [u8; PAIRS.len()],
     /// Number of ticks for which the cluster has not settled although no fault was active.
     unsettled: u8,
 }
 
 impl Counters {
-    /// Returns the stricter value of each counter. The result violates an invariant whenever either input does.
+    /// Returns the stricter value of each counter. The result violates an invariant whenever either
+    /// input does.
     pub fn stricter(self, other: Counters) -> Counters {
         Counters {
             grace: std::array::from_fn(|pair| self.grace[pair].min(other.grace[pair])),

@@ -16,15 +16,16 @@ use onemac_explore::search::{Order, describe_path, search};
 use onemac_explore::step::FaultKind;
 use onemac_testkit::progress;
 
-/// Explores every execution of a handover and its reversal in a cluster with one slice, and reports whether an invariant is
-/// violated.
+/// Explores every execution of a handover and its reversal in a cluster with one slice, and reports
+/// whether an invariant is violated.
 #[derive(Parser)]
 #[command(name = "test-env/explore-all")]
 struct Arguments {
     /// Number of hosts: 2 or 3.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(2..=3))]
     hosts: u8,
-    /// The orders of events to try within each half heartbeat. Defaults to `reports` for two hosts and `reads` for three.
+    /// The orders of events to try within each half heartbeat. Defaults to `reports` for two hosts
+    /// and `reads` for three.
     #[arg(long, value_enum)]
     schedule: Option<Schedule>,
     /// Maximum number of faults. Defaults to 2 for two hosts and 1 for three.
@@ -33,7 +34,8 @@ struct Arguments {
     /// Kinds of fault to inject. Defaults to all kinds.
     #[arg(long, value_delimiter = ',')]
     kinds: Vec<FaultKind>,
-    /// Explore one combination of faults at a time. This covers the same executions but uses less memory.
+    /// Explore one combination of faults at a time. This covers the same executions but uses less
+    /// memory.
     #[arg(long)]
     by_kinds: bool,
     /// Inject each kind of fault at most once.
@@ -45,7 +47,8 @@ struct Arguments {
     /// How hosts behave when a network partition separates them from the rest of the cluster.
     #[arg(long, value_enum, default_value_t = Policy::Serve)]
     policy: Policy,
-    /// Maximum delay of a report or a kernel update, in half heartbeats. Defaults to 1 for two hosts and 0 for three.
+    /// Maximum delay of a report or a kernel update, in half heartbeats. Defaults to 1 for two
+    /// hosts and 0 for three.
     #[arg(long, alias = "slow")]
     max_delay: Option<u8>,
     /// Heartbeat interval in milliseconds.
@@ -73,8 +76,9 @@ enum Policy {
 
 /// Returns a parser for the rule names used in docs/internals.
 ///
-/// The `incarnations` rule cannot be disabled. Without it, a host's next report may be ordered before its previous one,
-/// and the search distinguishes states only by the order of reports (see [`onemac_explore::numbering`]).
+/// The `incarnations` rule cannot be disabled. Without it, a host's next report may be ordered
+/// before its previous one, and the search distinguishes states only by the order of reports (see
+/// [`onemac_explore::numbering`]).
 fn rules() -> impl TypedValueParser<Value = Mutation> {
     let rules = RULES
         .iter()

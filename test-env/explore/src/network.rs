@@ -84,7 +84,8 @@ pub enum NetworkFault {
 }
 
 impl NetworkFault {
-    /// Returns all faults in a cluster of this size. With two hosts, a cut already separates a host from all its peers.
+    /// Returns all faults in a cluster of this size. With two hosts, a cut already separates a host
+    /// from all its peers.
     pub fn all(hosts: u8) -> impl Iterator<Item = NetworkFault> {
         (0..hosts).flat_map(move |host| {
             let both_peers = [
@@ -171,7 +172,8 @@ impl Network {
         !causes.into_iter().any(|fault| self.has(fault))
     }
 
-    /// Returns whether a host receives frames. Routers and clients are assumed to send some at all times.
+    /// Returns whether a host receives frames. Routers and clients are assumed to send some at all
+    /// times.
     pub fn delivers_frames(self, host: HostIndex) -> bool {
         !self.has(NetworkFault::NoFrames(host))
     }

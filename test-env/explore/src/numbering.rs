@@ -1,21 +1,24 @@
 //! Renumbers reports and incarnations so that equivalent states become equal.
 //!
-//! A receiver only compares a report's stamp with earlier stamps of the same sender, and echoes it as an
-//! acknowledgement. Each link can therefore have its own sequence numbers, of which only the order matters. The sender's
-//! [`SentReports`] translates an acknowledgement back into the number that its agent used.
+//! A receiver only compares a report's stamp with earlier stamps of the same sender, and echoes it
+//! as an acknowledgement. Each link can therefore have its own sequence numbers, of which only the
+//! order matters. The sender's [`SentReports`] translates an acknowledgement back into the number
+//! that its agent used.
 //!
-//! States that differ only in how many reports were sent earlier are equivalent, because a host's next report is always
-//! ordered after all previous ones: it has a higher sequence number or a later incarnation.
+//! States that differ only in how many reports were sent earlier are equivalent, because a host's
+//! next report is always ordered after all previous ones: it has a higher sequence number or a
+//! later incarnation.
 
 use onemac_core::report::Stamp;
 use serde::Serialize;
 
 use crate::network::{HostIndex, Link, MAX_HOSTS, MAX_LINKS};
 
-/// The number of the latest report that a link has delivered. It exceeds the number of live reports on a link.
+/// The number of the latest report that a link has delivered. It exceeds the number of live reports
+/// on a link.
 ///
-/// Counting from that report, and not from the oldest, keeps the receiver's state the same when an old report is
-/// forgotten, so that fewer host states have to be stored.
+/// Counting from that report, and not from the oldest, keeps the receiver's state the same when an
+/// old report is forgotten, so that fewer host states have to be stored.
 const ANCHOR: u64 = 16;
 
 /// A number that a host or a report stores, and that may still be compared with others.
@@ -110,8 +113,8 @@ fn insert_sorted<T: Ord>(set: &mut Vec<T>, value: T) {
     }
 }
 
-/// The reports on one link that may still be acknowledged, oldest first. Each has its stamp on the link and the sequence
-/// number that the sender's agent gave it.
+/// The reports on one link that may still be acknowledged, oldest first. Each has its stamp on the
+/// link and the sequence number that the sender's agent gave it.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct SentReports(Vec<(Stamp, u64)>);
 
@@ -143,7 +146,8 @@ impl SentReports {
         }
     }
 
-    /// Drops the reports that are no longer live, and gives the others their new stamps on the link.
+    /// Drops the reports that are no longer live, and gives the others their new stamps on the
+    /// link.
     pub fn renumber(&mut self, link: Link, numbering: &Numbering) {
         self.0
             .retain(|(on_link, _)| numbering.live_reports(link).contains(on_link));
@@ -152,8 +156,8 @@ impl SentReports {
             .for_each(|(on_link, _)| *on_link = numbering.stamp(link, *on_link));
     }
 
-    /// Returns the agent's sequence numbers of the reports of one incarnation. Those of earlier incarnations no longer
-    /// matter, and are reset.
+    /// Returns the agent's sequence numbers of the reports of one incarnation. Those of earlier
+    /// incarnations no longer matter, and are reset.
     pub fn agent_numbers(&mut self, incarnation: u64) -> Vec<&mut u64> {
         let mut current = Vec::new();
         for (on_link, seq) in &mut self.0 {

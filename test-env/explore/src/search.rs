@@ -33,12 +33,13 @@ pub struct Outcome {
 pub enum Order {
     /// Breadth-first, which yields the shortest possible traces.
     BreadthFirst,
-    /// Depth-first. Only the siblings along one path are queued, so memory is needed almost only for fingerprints.
+    /// Depth-first. Only the siblings along one path are queued, so memory is needed almost only
+    /// for fingerprints.
     DepthFirst,
 }
 
-/// Explores every path from the state in which all hosts agree, until no states are left, an invariant is violated, or
-/// `max_states` states have been found. Calls `progress` periodically.
+/// Explores every path from the state in which all hosts agree, until no states are left, an
+/// invariant is violated, or `max_states` states have been found. Calls `progress` periodically.
 pub fn search(
     config: &Config,
     order: Order,
@@ -110,8 +111,9 @@ pub fn search(
 struct Visited(HashMap<u64, Counters, BuildHasherDefault<FastHasher>>);
 
 impl Visited {
-    /// Records a state and returns whether it has to be explored. This is the case if it is new or was only seen with
-    /// less strict counters, because an invariant that held before may now be violated.
+    /// Records a state and returns whether it has to be explored. This is the case if it is new or
+    /// was only seen with less strict counters, because an invariant that held before may now be
+    /// violated.
     fn visit(&mut self, fingerprint: u64, counters: Counters) -> bool {
         match self.0.entry(fingerprint) {
             Entry::Vacant(entry) => {

@@ -6,7 +6,8 @@ use clap::ValueEnum;
 
 use crate::network::{HostIndex, Link, NetworkFault, name};
 
-/// A state transition. In-flight reports are identified by their link and position, where 0 is the older one.
+/// A state transition. In-flight reports are identified by their link and position, where 0 is the
+/// older one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Half a heartbeat passes.
@@ -27,7 +28,8 @@ pub enum Step {
     Resume(HostIndex),
     /// Fault: a report is lost.
     Lose(Link, u8),
-    /// Fault: a report is duplicated. The original arrives on time, and the copy is delayed arbitrarily.
+    /// Fault: a report is duplicated. The original arrives on time, and the copy is delayed
+    /// arbitrarily.
     Duplicate(Link, u8),
     /// The delayed duplicate arrives.
     DeliverDuplicate(Link),
@@ -39,12 +41,13 @@ pub enum Step {
     Pause(HostIndex),
     /// The agent resumes after a pause.
     Continue(HostIndex),
-    /// Fault: an agent crashes. The flag specifies whether the kernel still completes its oldest request.
+    /// Fault: an agent crashes. The flag specifies whether the kernel still completes its oldest
+    /// request.
     Crash(HostIndex, bool),
     /// An agent is restarted.
     Restart(HostIndex),
-    /// Fault: a kernel reports a failure for its oldest request. The flag specifies whether it applied the request
-    /// anyway.
+    /// Fault: a kernel reports a failure for its oldest request. The flag specifies whether it
+    /// applied the request anyway.
     Reject(HostIndex, bool),
 }
 
@@ -111,10 +114,11 @@ impl Step {
         }
     }
 
-    /// Returns the step's place in [`Schedule::Fixed`](crate::config::Schedule::Fixed), lowest first, if it is routine
-    /// work of an agent or a kernel.
+    /// Returns the step's place in [`Schedule::Fixed`](crate::config::Schedule::Fixed), lowest
+    /// first, if it is routine work of an agent or a kernel.
     ///
-    /// Kernels go first, so that a host that wrongly acquires the slice accepts it before the owner hears its claim.
+    /// Kernels go first, so that a host that wrongly acquires the slice accepts it before the owner
+    /// hears its claim.
     pub fn routine_rank(self) -> Option<u8> {
         match self {
             Step::Commit(_) | Step::ReadKernelReply(_) => Some(0),

@@ -1,7 +1,7 @@
 //! Interns all host states and reports that a search has encountered.
 //!
-//! A world state consists of little more than indices into this store, and the result of each event on a host state is
-//! computed only once.
+//! A world state consists of little more than indices into this store, and the result of each event
+//! on a host state is computed only once.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -89,7 +89,8 @@ pub struct Transition {
     pub trace: Vec<String>,
 }
 
-/// A cheap hasher for keys that need little mixing: fingerprints are already random, and indices are small integers.
+/// A cheap hasher for keys that need little mixing: fingerprints are already random, and indices
+/// are small integers.
 #[derive(Default)]
 pub struct FastHasher(u64);
 
@@ -138,7 +139,8 @@ pub struct Store {
     tracing: bool,
     /// The numbering of the state that is being renumbered.
     numbering: Numbering,
-    /// The result of renumbering a host, by its index, whether time advances, and a digest of its new numbers.
+    /// The result of renumbering a host, by its index, whether time advances, and a digest of its
+    /// new numbers.
     renumbered_hosts: Map<(u32, bool, u64), u32>,
     /// The result of renumbering a report, by its index and a digest of its new numbers.
     renumbered_reports: Map<(u32, u64), u32>,
@@ -166,8 +168,8 @@ impl Store {
         }
     }
 
-    /// Once the limit on host states is reached, discards everything except the hosts and reports that `worlds` refer
-    /// to.
+    /// Once the limit on host states is reached, discards everything except the hosts and reports
+    /// that `worlds` refer to.
     pub fn collect_garbage<'w>(
         &mut self,
         worlds: impl Iterator<Item = (&'w mut [u32], impl Iterator<Item = &'w mut u32>)>,
@@ -266,8 +268,8 @@ impl Store {
         index
     }
 
-    /// Adds the incarnations in the view that a report votes for. If they were forgotten, renumbering could turn an
-    /// outdated view into the current one.
+    /// Adds the incarnations in the view that a report votes for. If they were forgotten,
+    /// renumbering could turn an outdated view into the current one.
     fn add_view_members(&self, report: &Report, references: &mut Vec<Reference>) {
         let views = self.views.borrow();
         for (name, member) in report.view.iter().flat_map(|id| &views[id].members) {
@@ -334,8 +336,8 @@ impl Store {
         }
     }
 
-    /// Computes new numbers for a state with these hosts and reports, which [`Self::renumber_host`] and
-    /// [`Self::renumber_report`] then apply.
+    /// Computes new numbers for a state with these hosts and reports, which [`Self::renumber_host`]
+    /// and [`Self::renumber_report`] then apply.
     pub fn start_renumbering(&mut self, hosts: &[u32], reports: impl Iterator<Item = u32>) {
         let hosts = || hosts.iter().map(|&host| &self.hosts[host as usize]);
         let reports = reports.filter(|&report| report != STALE);
@@ -352,7 +354,8 @@ impl Store {
         );
     }
 
-    /// Returns the index of a host after renumbering. If `tick` is set, its clock also advances by half a heartbeat.
+    /// Returns the index of a host after renumbering. If `tick` is set, its clock also advances by
+    /// half a heartbeat.
     pub fn renumber_host(&mut self, index: u32, tick: bool) -> u32 {
         let stored = &self.hosts[index as usize];
         let live = |link| {

@@ -8,8 +8,9 @@ use crate::network::{HostIndex, Link, MAX_HOSTS, MAX_LINKS, Network, NetworkFaul
 use crate::step::{FaultKind, Step};
 use crate::store::{HostProperties, STALE, Store};
 
-/// Maximum number of in-flight reports per link. A third report displaces the oldest one. Each report supersedes all
-/// earlier ones, so an overtaken report is ignored on arrival and can be treated as lost.
+/// Maximum number of in-flight reports per link. A third report displaces the oldest one. Each
+/// report supersedes all earlier ones, so an overtaken report is ignored on arrival and can be
+/// treated as lost.
 const MAX_IN_FLIGHT: usize = 2;
 
 /// Where the agents' decisions are logged, if anywhere.
@@ -29,7 +30,8 @@ pub struct World {
     faults_left: u8,
     /// Bitmask of the fault kinds that may not be injected again.
     used_fault_kinds: u16,
-    /// The host that owned the slice at first, which is the one that the operator drains and resumes.
+    /// The host that owned the slice at first, which is the one that the operator drains and
+    /// resumes.
     first_owner: HostIndex,
     /// Number of admin commands that the operator has issued.
     commands: u8,
@@ -54,7 +56,8 @@ impl World {
         for host in 0..world.host_count {
             world.hosts[usize::from(host)] = store.intern_host(Host::new(host));
         }
-        // No host is serving at first. `apply` does not check the invariants, so this is not reported as an outage.
+        // No host is serving at first. `apply` does not check the invariants, so this is not
+        // reported as an outage.
         for host in 0..world.host_count {
             world.apply(store, Step::Restart(host), &mut None)?;
         }
@@ -104,8 +107,8 @@ impl World {
         (&mut self.hosts[..usize::from(self.host_count)], reports)
     }
 
-    /// Returns the state's fingerprint. States with the same fingerprint are equivalent, except for their [`Counters`].
-    /// With a billion states, the probability of a collision is one in forty.
+    /// Returns the state's fingerprint. States with the same fingerprint are equivalent, except for
+    /// their [`Counters`]. With a billion states, the probability of a collision is one in forty.
     pub fn fingerprint(&self, store: &Store) -> u64 {
         let (mut bytes, mut length) = ([0; 256], 0);
         let mut write = |more: &[u8]| {
@@ -174,7 +177,8 @@ impl World {
         }
     }
 
-    /// Collects the steps of one host's agent and kernel, and returns whether all of them can wait for the next tick.
+    /// Collects the steps of one host's agent and kernel, and returns whether all of them can wait
+    /// for the next tick.
     fn host_steps(&self, store: &Store, index: HostIndex, steps: &mut Vec<Step>) -> bool {
         let host = store.properties(self.hosts[usize::from(index)]);
         let mut can_wait = true;
@@ -256,7 +260,8 @@ impl World {
         }
     }
 
-    /// Returns the step that [`Schedule::Fixed`] takes next, unless the agents and kernels are idle.
+    /// Returns the step that [`Schedule::Fixed`] takes next, unless the agents and kernels are
+    /// idle.
     pub fn next_routine_step(&self, store: &Store) -> Option<Step> {
         let mut steps = Vec::new();
         self.steps(store, &mut steps);
@@ -405,7 +410,8 @@ impl World {
     fn send(&mut self, link: Link, report: u32, schedule: Schedule) {
         let queue = &mut self.in_flight[link.index()];
         if schedule != Schedule::Reports {
-            // The report inherits the age of the one that it replaces, so that a read cannot be put off forever.
+            // The report inherits the age of the one that it replaces, so that a read cannot be put
+            // off forever.
             queue[0] = Some((report, queue[0].map_or(0, |(_, age)| age)));
         } else if let Some(free) = queue.iter_mut().find(|entry| entry.is_none()) {
             *free = Some((report, 0));
@@ -423,7 +429,8 @@ impl World {
         taken.map(|(report, _)| report)
     }
 
-    /// Renumbers the reports so that equivalent states use the same numbers. If `tick` is set, time also advances.
+    /// Renumbers the reports so that equivalent states use the same numbers. If `tick` is set, time
+    /// also advances.
     fn renumber(&mut self, store: &mut Store, tick: bool) {
         // An agent can only mistake an old report for a new one after a crash.
         if !self.may_inject(store, FaultKind::Crash) {

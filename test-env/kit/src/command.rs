@@ -1,4 +1,5 @@
-//! Runs system tools (`ip`, `bridge`, `nft`) and converts their failures into errors that include the command line.
+//! Runs system tools (`ip`, `bridge`, `nft`) and converts their failures into errors that include
+//! the command line.
 
 use std::ffi::OsStr;
 use std::io::Write;
@@ -9,8 +10,8 @@ use anyhow::{Context, Result, bail};
 /// Runs a program to completion and returns its standard output.
 ///
 /// # Errors
-/// Returns an error if the program cannot be started or exits with a non-zero status. The message includes the command
-/// line and the program's standard error.
+/// Returns an error if the program cannot be started or exits with a non-zero status. The message
+/// includes the command line and the program's standard error.
 pub fn run<S: AsRef<OsStr>>(program: &str, args: &[S]) -> Result<String> {
     let mut command = Command::new(program);
     command.args(args);
@@ -40,7 +41,8 @@ pub fn run_with_input(command: &mut Command, input: &str) -> Result<String> {
         .stderr(Stdio::piped())
         .spawn()
         .with_context(|| format!("could not start {command:?}"))?;
-    // The programs used here read all their input before writing much output, so full pipes cannot cause a deadlock.
+    // The programs used here read all their input before writing much output, so full pipes cannot
+    // cause a deadlock.
     child
         .stdin
         .take()

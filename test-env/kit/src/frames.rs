@@ -1,7 +1,7 @@
 //! Builders for frames that an ordinary socket cannot send.
 //!
-//! Some functions build complete packets with correct lengths and checksums. Others wrap a single layer around a given
-//! payload, so that a test can corrupt any layer.
+//! Some functions build complete packets with correct lengths and checksums. Others wrap a single
+//! layer around a given payload, so that a test can corrupt any layer.
 
 #![allow(missing_docs)] // Constants under the standards' own names.
 
@@ -32,8 +32,8 @@ pub const UDP: u8 = IpNumber::UDP.0;
 pub const SYN: u8 = 0x02;
 pub const ACK: u8 = 0x10;
 
-/// The hop limit required for a neighbour solicitation (RFC 4861, section 4.3), which is also sufficient for all other
-/// packets.
+/// The hop limit required for a neighbour solicitation (RFC 4861, section 4.3), which is also
+/// sufficient for all other packets.
 const HOPS: u8 = 255;
 
 /// Parses a MAC address.
@@ -106,23 +106,23 @@ pub fn ip6(from: Ipv6Addr, to: Ipv6Addr, next: u8, payload: &[u8]) -> Vec<u8> {
     [&header.to_bytes()[..], payload].concat()
 }
 
-/// Builds an ICMP or ICMPv6 message with a zero checksum. It consists of the type, code, checksum, four more header
-/// bytes and the body.
+/// Builds an ICMP or ICMPv6 message with a zero checksum. It consists of the type, code, checksum,
+/// four more header bytes and the body.
 #[must_use]
 pub fn icmp(kind: u8, body: &[u8]) -> Vec<u8> {
     [&[kind, 0, 0, 0, 0, 0, 0, 0], body].concat()
 }
 
-/// Builds a UDP datagram with a constant checksum, as if it were left to NIC offload, which is common between virtual
-/// machines.
+/// Builds a UDP datagram with a constant checksum, as if it were left to NIC offload, which is
+/// common between virtual machines.
 #[must_use]
 pub fn udp(from_port: u16, to_port: u16, payload: &[u8]) -> Vec<u8> {
     let [from, to, len] = [from_port, to_port, (8 + payload.len()) as u16].map(u16::to_be_bytes);
     [&from[..], &to, &len, &[0x12, 0x34], payload].concat()
 }
 
-/// Builds an ARP message, padded to the minimum frame size. Operation 1 is a request for `target`, and 2 is a reply
-/// with the sender's address.
+/// Builds an ARP message, padded to the minimum frame size. Operation 1 is a request for `target`,
+/// and 2 is a reply with the sender's address.
 #[must_use]
 pub fn arp(operation: u8, sender: (Mac, Ipv4Addr), target: Ipv4Addr) -> Vec<u8> {
     let (hardware, protocol) = (ArpHardwareId::ETHERNET, EtherType::IPV4);
@@ -136,8 +136,8 @@ pub fn arp(operation: u8, sender: (Mac, Ipv4Addr), target: Ipv4Addr) -> Vec<u8> 
         .unwrap_or_default()
 }
 
-/// Builds a neighbour solicitation (135) or advertisement (136) with a zero checksum and a source (1) or target (2)
-/// link-layer address option.
+/// Builds a neighbour solicitation (135) or advertisement (136) with a zero checksum and a source
+/// (1) or target (2) link-layer address option.
 #[must_use]
 pub fn neighbour(kind: u8, target: Ipv6Addr, option: u8, mac: Mac) -> Vec<u8> {
     icmp(kind, &[&target.octets()[..], &[option, 1], &mac].concat())
@@ -149,8 +149,8 @@ pub fn arp_request(source: Mac, asker: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
     ethernet(BROADCAST, source, ETH_ARP, &arp(1, (source, asker), target))
 }
 
-/// Builds a neighbour solicitation for `target` from `asker`, addressed to the solicited-node group (RFC 4861, section
-/// 4.3).
+/// Builds a neighbour solicitation for `target` from `asker`, addressed to the solicited-node group
+/// (RFC 4861, section 4.3).
 #[must_use]
 pub fn neighbour_solicitation(source: Mac, asker: Ipv6Addr, target: Ipv6Addr) -> Vec<u8> {
     let [.., a, b, c] = target.octets();
@@ -223,8 +223,8 @@ fn ip(from: IpAddr, to: IpAddr) -> PacketBuilderStep<IpHeaders> {
     }
 }
 
-/// Writes a packet to a buffer. This only fails if the payload is too long for the length fields, which does not happen
-/// in tests.
+/// Writes a packet to a buffer. This only fails if the payload is too long for the length fields,
+/// which does not happen in tests.
 fn write_to_vec<E: std::fmt::Debug>(write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Vec<u8> {
     let mut out = Vec::new();
     write(&mut out).unwrap_or_else(|error| panic!("{error:?}"));
@@ -235,7 +235,8 @@ fn write_to_vec<E: std::fmt::Debug>(write: impl FnOnce(&mut Vec<u8>) -> Result<(
 mod tests {
     use super::*;
 
-    /// Checks the example from RFC 1071, section 3, and that packets with a correct checksum sum to zero.
+    /// Checks the example from RFC 1071, section 3, and that packets with a correct checksum sum to
+    /// zero.
     #[test]
     fn checksums_are_correct() {
         assert_eq!(

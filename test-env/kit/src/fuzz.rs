@@ -1,8 +1,8 @@
 //! A simple mutation fuzzer for parsers of untrusted data, which randomly corrupts real samples.
 //!
-//! By default, a test passes 2,000 inputs to a parser. Set `DAMAGED_INPUTS=10000000` for more. Inputs are generated in
-//! rounds that are reproducible from their number. A panic prints the round number, and `DAMAGED_FROM` starts from that
-//! round.
+//! By default, a test passes 2,000 inputs to a parser. Set `DAMAGED_INPUTS=10000000` for more.
+//! Inputs are generated in rounds that are reproducible from their number. A panic prints the round
+//! number, and `DAMAGED_FROM` starts from that round.
 
 use std::fs;
 use std::thread;
@@ -14,11 +14,11 @@ use crate::Rng;
 
 /// Default number of inputs per parser.
 const DEFAULT_INPUTS: u64 = 2000;
-/// CPU time limit for a round. A round normally takes milliseconds, so a parser that exceeds this is assumed not to
-/// terminate.
+/// CPU time limit for a round. A round normally takes milliseconds, so a parser that exceeds this
+/// is assumed not to terminate.
 const TIME_MAX: Duration = Duration::from_secs(10);
-/// Memory limit for the process, including its other tests. A parser that exceeds this has trusted a length field in
-/// its input.
+/// Memory limit for the process, including its other tests. A parser that exceeds this has trusted
+/// a length field in its input.
 const MEMORY_MAX_KIB: u64 = 1 << 20;
 
 /// A corpus of valid inputs for a parser.
@@ -136,8 +136,8 @@ pub fn fuzz_text(what: &str, samples: &Samples, mut read: impl FnMut(&str)) {
     });
 }
 
-/// Runs rounds until the parser has received the required number of inputs. Each round returns the number of inputs
-/// that it supplied.
+/// Runs rounds until the parser has received the required number of inputs. Each round returns the
+/// number of inputs that it supplied.
 ///
 /// # Panics
 /// Panics if a round panics or exceeds the time or memory limit.

@@ -37,7 +37,8 @@ impl Injector {
     /// Sends one frame, which must start with the destination MAC address.
     ///
     /// # Errors
-    /// Returns an error if the interface is down, the frame is too long for it, or an egress rule drops it (ENOBUFS).
+    /// Returns an error if the interface is down, the frame is too long for it, or an egress rule
+    /// drops it (ENOBUFS).
     pub fn send(&self, frame: &[u8]) -> Result<()> {
         let sent = self
             .socket
@@ -52,8 +53,8 @@ impl Injector {
     }
 }
 
-/// Opens a packet socket (see packet(7)) on an interface in the calling thread's namespace. It receives frames with the
-/// given ethertype, or none if that is 0.
+/// Opens a packet socket (see packet(7)) on an interface in the calling thread's namespace. It
+/// receives frames with the given ethertype, or none if that is 0.
 ///
 /// # Errors
 /// Returns an error if the interface does not exist or the caller is not root.
@@ -67,7 +68,8 @@ pub fn packet_socket(device: &str, ethertype: libc::c_int) -> Result<Socket> {
         Some(Protocol::from(i32::from(protocol))),
     )
     .context("could not open a packet socket")?;
-    // SAFETY: the storage is zeroed, and the closure initialises exactly as many bytes as it reports in `length`.
+    // SAFETY: the storage is zeroed, and the closure initialises exactly as many bytes as it
+    // reports in `length`.
     let ((), address) = unsafe {
         SockAddr::try_init(|storage, length| {
             let link = libc::sockaddr_ll {

@@ -19,12 +19,12 @@ pub struct Netns {
 }
 
 impl Netns {
-    /// Creates an anonymous namespace. It is destroyed once this value and the last process and socket in it no longer
-    /// exist.
+    /// Creates an anonymous namespace. It is destroyed once this value and the last process and
+    /// socket in it no longer exist.
     ///
     /// # Errors
-    /// Returns an error if the caller is not root. Tests that need a namespace should then fail, because a skipped test
-    /// would look like a pass.
+    /// Returns an error if the caller is not root. Tests that need a namespace should then fail,
+    /// because a skipped test would look like a pass.
     pub fn new() -> Result<Self> {
         let made = thread::spawn(|| -> Result<File> {
             unshare(CloneFlags::CLONE_NEWNET)
@@ -48,14 +48,16 @@ impl Netns {
         }
     }
 
-    /// Returns a path for `ip link … netns PATH`, which is valid as long as this process and this value exist.
+    /// Returns a path for `ip link … netns PATH`, which is valid as long as this process and this
+    /// value exist.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Permanently moves the calling thread into this namespace. Sockets that it opens from now on belong to the
-    /// namespace, whichever thread uses them, as do any processes and threads that it starts.
+    /// Permanently moves the calling thread into this namespace. Sockets that it opens from now on
+    /// belong to the namespace, whichever thread uses them, as do any processes and threads that it
+    /// starts.
     ///
     /// # Errors
     /// Returns an error if the namespace no longer exists or the caller is not root.
@@ -66,8 +68,8 @@ impl Netns {
             .with_context(|| format!("could not enter namespace {path}"))
     }
 
-    /// Runs a closure on a new thread inside this namespace and returns its result. A panic in the closure is
-    /// propagated.
+    /// Runs a closure on a new thread inside this namespace and returns its result. A panic in the
+    /// closure is propagated.
     ///
     /// # Errors
     /// Returns an error if the namespace cannot be entered or the closure fails.

@@ -1,7 +1,7 @@
 //! Shows the progress of long-running work in a status line at the bottom of the terminal.
 //!
-//! The line only appears after [`show`] has been called, and only if standard error is a terminal. Tests do not call
-//! [`show`], so shared code can always report progress.
+//! The line only appears after [`show`] has been called, and only if standard error is a terminal.
+//! Tests do not call [`show`], so shared code can always report progress.
 
 use std::borrow::Cow;
 use std::io::{ErrorKind, Write};

@@ -1,7 +1,7 @@
 //! Reproducible, seeded random numbers.
 
-/// A SplitMix64 generator (Steele, Lea, Flood: "Fast splittable pseudorandom number generators", 2014). It has one word
-/// of state, and a given seed produces the same numbers on every machine.
+/// A SplitMix64 generator (Steele, Lea, Flood: "Fast splittable pseudorandom number generators",
+/// 2014). It has one word of state, and a given seed produces the same numbers on every machine.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
@@ -21,8 +21,8 @@ impl Rng {
         word ^ (word >> 31)
     }
 
-    /// Returns a number less than `bound`, which must not be 0. This uses the multiply-high method, whose bias is less
-    /// than bound / 2^64.
+    /// Returns a number less than `bound`, which must not be 0. This uses the multiply-high method,
+    /// whose bias is less than bound / 2^64.
     pub fn below(&mut self, bound: usize) -> usize {
         // The upper half of the product is less than `bound`, so it fits in a `usize`.
         ((u128::from(self.next_u64()) * bound as u128) >> 64) as usize

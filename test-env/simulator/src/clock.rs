@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use onemac_core::time::Time;
 
-/// Real time in nanoseconds since the start of the simulation, valid for up to four hours. Hosts cannot read it.
+/// Real time in nanoseconds since the start of the simulation, valid for up to four hours. Hosts
+/// cannot read it.
 pub type SimTime = u64;
 
 /// One millisecond of real time.
@@ -22,7 +23,8 @@ pub struct Clock {
     pub origin: u64,
     /// Drift from real time in parts per million. Positive if the clock runs fast.
     pub fast_ppm: i64,
-    /// Total real time for which the clock has been stopped. Readings are only valid for times after the latest stop.
+    /// Total real time for which the clock has been stopped. Readings are only valid for times
+    /// after the latest stop.
     pub stopped: SimTime,
 }
 

@@ -22,8 +22,8 @@ pub enum RunKind {
     SingleHost(usize),
     /// No faults, only operator actions.
     Operator,
-    /// An admin edits files, issues commands and restarts agents in any order. There are no host or network faults
-    /// other than crashes.
+    /// An admin edits files, issues commands and restarts agents in any order. There are no host or
+    /// network faults other than crashes.
     Admin,
     /// A few permanent host and router faults, or a power failure after which all hosts boot.
     Persistent,
@@ -31,18 +31,21 @@ pub enum RunKind {
     Pauses(usize),
 }
 
-/// The machine outside the cluster that hosts can probe. None of the variants replies to ping, which the agent does not
-/// use.
+/// The machine outside the cluster that hosts can probe. None of the variants replies to ping,
+/// which the agent does not use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Router {
     /// An ordinary router.
     Plain,
-    /// A router that accepts four ARP frames per second from each source, which is the lowest default of a real product.
+    /// A router that accepts four ARP frames per second from each source, which is the lowest
+    /// default of a real product.
     LimitsEachSource,
-    /// A router that replies to only one ARP request per second from the whole network. No real product is known to do that, so
-    /// only safety and eventual recovery are required, in a series of its own.
+    /// A router that replies to only one ARP request per second from the whole network. No real
+    /// product is known to do that, so only safety and eventual recovery are required, in a series
+    /// of its own.
     RateLimited,
-    /// There is no router. The clients are neighbours, and one of them is discovered when it sends a frame.
+    /// There is no router. The clients are neighbours, and one of them is discovered when it sends
+    /// a frame.
     None,
 }
 
@@ -74,17 +77,21 @@ pub struct Config {
     pub router: Router,
     /// Whether gossip uses a dedicated network in addition to the service network.
     pub own_network: bool,
-    /// Minimum interval between reads of an agent's socket, in milliseconds. If zero, each datagram is read
-    /// immediately. With hundreds of hosts, batching reads makes the simulator several times faster.
+    /// Minimum interval between reads of an agent's socket, in milliseconds. If zero, each datagram
+    /// is read immediately. With hundreds of hosts, batching reads makes the simulator several
+    /// times faster.
     pub reads_every_ms: u64,
-    /// Whether an agent with no moving slices batches the frames that follow the first one, as the real binary does.
+    /// Whether an agent with no moving slices batches the frames that follow the first one, as the
+    /// real binary does.
     pub reads_together: bool,
-    /// Probability, in thousandths, that all of a host's connections have closed. It is sampled every 20 ms.
+    /// Probability, in thousandths, that all of a host's connections have closed. It is sampled
+    /// every 20 ms.
     pub connections_end: u64,
-    /// Interval between client frames that reach all hosts, in milliseconds, or 0 for no client traffic.
+    /// Interval between client frames that reach all hosts, in milliseconds, or 0 for no client
+    /// traffic.
     pub frames_every_ms: u64,
-    /// Whether hosts send delivery probes. These check every pair of hosts ten times per second, which is expensive
-    /// with hundreds of hosts.
+    /// Whether hosts send delivery probes. These check every pair of hosts ten times per second,
+    /// which is expensive with hundreds of hosts.
     pub probes: bool,
     /// Whether the cluster has an IPv6 VIP besides the IPv4 one, and the router an IPv6 address.
     pub is_dual_stack: bool,
@@ -98,8 +105,8 @@ pub struct Config {
     pub relay: Option<RelayMode>,
 }
 
-/// Maximum clock drift that the protocol's safety margin covers. The margin allows two clocks to diverge by a sixteenth
-/// of the lease, which is 3 % in either direction.
+/// Maximum clock drift that the protocol's safety margin covers. The margin allows two clocks to
+/// diverge by a sixteenth of the lease, which is 3 % in either direction.
 pub const DRIFT_MAX_PPM: u64 = 30_000;
 
 /// Converts a duration measured by the slowest possible clock to real time.
@@ -116,8 +123,8 @@ pub fn on_fastest_clock(d: Duration) -> SimTime {
 pub const CONNECTIONS_CLOSE_PERMILLE: u64 = 50;
 
 impl Config {
-    /// Returns whether a host runs the earlier release, which adds no extensions to its reports and assumes that no
-    /// other host does. Every second host runs it in one out of 50 runs.
+    /// Returns whether a host runs the earlier release, which adds no extensions to its reports and
+    /// assumes that no other host does. Every second host runs it in one out of 50 runs.
     pub fn is_earlier_release(&self, host: usize) -> bool {
         self.kind != RunKind::Admin
             && self.relay.is_none()
@@ -125,8 +132,8 @@ impl Config {
             && host as u64 % 2 == self.seed / 50 % 2
     }
 
-    /// Returns the protocol version whose report fields a host exchanges. In one out of 25 runs, every second host has that of
-    /// one of the two previous releases.
+    /// Returns the protocol version whose report fields a host exchanges. In one out of 25 runs,
+    /// every second host has that of one of the two previous releases.
     pub fn protocol(&self, host: usize) -> u8 {
         if self.is_earlier_release(host) {
             VERSION
@@ -140,8 +147,8 @@ impl Config {
         }
     }
 
-    /// Returns `timing.reset_after`. It has its default in runs with pauses and in every fourth other run, and is zero in the rest,
-    /// which keeps them short.
+    /// Returns `timing.reset_after`. It has its default in runs with pauses and in every fourth
+    /// other run, and is zero in the rest, which keeps them short.
     pub fn reset_after(&self) -> Duration {
         let waits = matches!(self.kind, RunKind::Pauses(_)) || self.seed % 8 >= 6;
         if waits {
@@ -156,8 +163,8 @@ impl Config {
         (0..self.hosts).any(|host| self.is_earlier_release(host))
     }
 
-    /// Derives the parameters of a run from a seed. `hosts` and `partition` override the values that the seed would
-    /// select.
+    /// Derives the parameters of a run from a seed. `hosts` and `partition` override the values
+    /// that the seed would select.
     pub fn from_seed(seed: u64, hosts: Option<usize>, partition: Option<Partition>) -> Self {
         if partition.is_none() && SimRng::new(seed, 12).chance(100) {
             return Self::admin_from_seed(seed, hosts);
@@ -206,8 +213,8 @@ impl Config {
         .with_warmup()
     }
 
-    /// Derives an admin run from a seed. It uses few hosts, because admin mistakes need no more and do the most harm in
-    /// small clusters.
+    /// Derives an admin run from a seed. It uses few hosts, because admin mistakes need no more and
+    /// do the most harm in small clusters.
     pub fn admin_from_seed(seed: u64, hosts: Option<usize>) -> Self {
         let mut rng = SimRng::new(seed, 13);
         let mut config = Self::faults_from_seed(
@@ -215,8 +222,8 @@ impl Config {
             hosts.or(Some(rng.between(2, 5) as usize)),
             Some(Partition::Serve),
         );
-        // The admin's config files omit hosts, so services must not list any. Client traffic is required because a host
-        // that starts alone waits for a frame before it serves.
+        // The admin's config files omit hosts, so services must not list any. Client traffic is
+        // required because a host that starts alone waits for a frame before it serves.
         config
             .services
             .iter_mut()
@@ -233,7 +240,8 @@ impl Config {
     pub fn faults_from_seed(seed: u64, hosts: Option<usize>, partition: Option<Partition>) -> Self {
         let mut rng = SimRng::new(seed, 1);
         let ms = Duration::from_millis;
-        // The default timing, a fast one that fails over in under 600 ms, and values that users are likely to choose.
+        // The default timing, a fast one that fails over in under 600 ms, and values that users are
+        // likely to choose.
         let (heartbeat, lease) =
             rng.pick(&[(100, 800), (100, 800), (50, 250), (100, 500), (200, 3000)]);
         // Most real clusters are pairs.
@@ -312,8 +320,8 @@ impl Config {
         }
     }
 
-    /// Returns the time before the first fault, in milliseconds. It lets the cluster build up the state that it must
-    /// not lose.
+    /// Returns the time before the first fault, in milliseconds. It lets the cluster build up the
+    /// state that it must not lose.
     pub fn quiet_ms(&self) -> u64 {
         match self.kind {
             RunKind::AnyFault => 0,
@@ -321,7 +329,8 @@ impl Config {
         }
     }
 
-    /// Returns the time after the last fault within which every slice must have an owner again. See `docs/internals/serving.md`.
+    /// Returns the time after the last fault within which every slice must have an owner again. See
+    /// `docs/internals/serving.md`.
     pub fn recovery_bound(&self) -> SimTime {
         on_slowest_clock(self.timing.expiry() * 4 + self.timing.heartbeat * 6)
     }
@@ -335,7 +344,8 @@ impl Config {
     }
 }
 
-/// Generates services. Some are restricted to a subset of the hosts, or are served by one host at a time.
+/// Generates services. Some are restricted to a subset of the hosts, or are served by one host at a
+/// time.
 fn services(seed: u64, count: u64, hosts: usize) -> Vec<Service> {
     let mut rng = SimRng::new(seed, 7);
     let service = |i| {

@@ -1,4 +1,5 @@
-//! Checks whether a cluster has converged, meaning that every slice is accepted by the host that should own it.
+//! Checks whether a cluster has converged, meaning that every slice is accepted by the host that
+//! should own it.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -50,7 +51,8 @@ fn expected_slices(world: &World) -> Rc<[Mask]> {
     Rc::clone(&known.2)
 }
 
-/// Returns whether all hosts agree and every slice is accepted only by the owner in the slice table.
+/// Returns whether all hosts agree and every slice is accepted only by the owner in the slice
+/// table.
 pub fn is_converged(world: &World) -> bool {
     let owned = || {
         expected_slices(world)
@@ -77,7 +79,8 @@ fn is_settled(host: &Host) -> bool {
         .is_none_or(|node| node.state() == HostState::Serving && node.agreed())
 }
 
-/// Describes the hosts that accept too few or too many slices, including their own view of their state.
+/// Describes the hosts that accept too few or too many slices, including their own view of their
+/// state.
 pub fn describe_divergence(world: &World) -> String {
     let wanted = expected_slices(world);
     let mut lines = Vec::new();

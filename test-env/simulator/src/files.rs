@@ -97,7 +97,8 @@ pub fn file(config: &Config, number: u8) -> HashedConfig {
     HashedConfig::new(cluster_config, &SECRET)
 }
 
-/// Returns the config of a single-host cluster, copied from the first file but with a different cluster name.
+/// Returns the config of a single-host cluster, copied from the first file but with a different
+/// cluster name.
 pub fn foreign_cluster_file(config: &Config, host: usize) -> HashedConfig {
     let mut cluster_config = ClusterConfig::clone(&file(config, 0).config);
     cluster_config.cluster = "copy".into();
@@ -105,7 +106,8 @@ pub fn foreign_cluster_file(config: &Config, host: usize) -> HashedConfig {
     HashedConfig::new(cluster_config, &SECRET)
 }
 
-/// Converts a service to its config file representation. Every third run has a service with session tracking.
+/// Converts a service to its config file representation. Every third run has a service with session
+/// tracking.
 fn service(config: &Config, service: &Service, port: u16) -> file::Service {
     let (mode, preempt) = match service.mode {
         Mode::Single { preempt } => (file::Mode::Single, preempt),

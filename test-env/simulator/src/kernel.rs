@@ -1,5 +1,5 @@
-//! Model of a host's kernel as the protocol sees it. It stores the slice states and the lease expiry time, applies
-//! changes one at a time, and keeps running without its agent.
+//! Model of a host's kernel as the protocol sees it. It stores the slice states and the lease
+//! expiry time, applies changes one at a time, and keeps running without its agent.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
@@ -16,15 +16,16 @@ use crate::config::Config;
 use crate::mask::Mask;
 use crate::name::index;
 
-/// Connections that are open on other hosts. Maps each host and slice to the start time of its newest connection. An
-/// entry also covers all older connections, whether or not they are still open.
+/// Connections that are open on other hosts. Maps each host and slice to the start time of its
+/// newest connection. An entry also covers all older connections, whether or not they are still
+/// open.
 pub type RemoteConnections = BTreeMap<(usize, u32), SimTime>;
 
 /// Request to the kernel.
 #[derive(Clone, Debug)]
 pub enum KernelRequest {
-    /// Install exactly these slice states, which were decided at the given time, and do not reset the given connections
-    /// in inherited slices.
+    /// Install exactly these slice states, which were decided at the given time, and do not reset
+    /// the given connections in inherited slices.
     Apply(Change, RemoteConnections, SimTime),
     /// Set the lease expiry time.
     Renew(Time),
@@ -37,7 +38,8 @@ pub enum KernelRequest {
 }
 
 impl KernelRequest {
-    /// Returns the lease expiry time that the request sets, if any. `Some(None)` means that it removes the lease.
+    /// Returns the lease expiry time that the request sets, if any. `Some(None)` means that it
+    /// removes the lease.
     pub fn lease(&self) -> Option<Option<Time>> {
         match self {
             KernelRequest::Apply(change, ..) => Some(change.lease_until),
@@ -56,7 +58,8 @@ pub struct InstalledSlices {
     pub accepted: Mask,
     /// Accepted slices whose unknown connections are reset.
     pub resets: Mask,
-    /// Accepted slices whose unknown connections are reset unless they are known to be open on another host.
+    /// Accepted slices whose unknown connections are reset unless they are known to be open on
+    /// another host.
     pub successor: Mask,
     /// Accepted slices without resets, because another host has connections.
     pub silent: Mask,
@@ -110,7 +113,8 @@ impl InstalledSlices {
         }
     }
 
-    /// Returns the slices of `alive` whose newest connection on host `i` is reset by a kernel with this state.
+    /// Returns the slices of `alive` whose newest connection on host `i` is reset by a kernel with
+    /// this state.
     pub fn resets_of(&self, alive: &Mask, i: usize, kernel: &Kernel) -> Mask {
         let mut reset = alive.and(&self.resets);
         let unsure = alive.and(&self.successor);
@@ -154,8 +158,8 @@ pub struct Kernel {
     pub stuck_until: SimTime,
     /// Time until which the kernel rejects renewals.
     pub no_renewals_until: SimTime,
-    /// Whether the wall clock has jumped. If so, the kernel accepts no traffic until it is given a new lease expiry
-    /// time.
+    /// Whether the wall clock has jumped. If so, the kernel accepts no traffic until it is given a
+    /// new lease expiry time.
     pub jumped: bool,
     /// Whether the whole host is frozen.
     pub is_frozen: bool,
@@ -207,7 +211,8 @@ impl Kernel {
         std::iter::once(Cow::Borrowed(&self.holds)).chain(queued)
     }
 
-    /// Returns the maximum time from `now` until all requests have been applied, assuming that none is rejected.
+    /// Returns the maximum time from `now` until all requests have been applied, assuming that none
+    /// is rejected.
     pub fn max_latency(&self, now: SimTime) -> SimTime {
         let one = (self.slow_ms + 1) * MS;
         self.stuck_until.saturating_sub(now) + one * (self.queue.len() as u64 + 2)
@@ -229,7 +234,8 @@ impl Kernel {
         }
     }
 
-    /// Returns the slices for which the kernel directly accepts new flows when the host's clock reads `now`.
+    /// Returns the slices for which the kernel directly accepts new flows when the host's clock
+    /// reads `now`.
     pub fn accepts(&self, now: Time) -> Mask {
         if self.is_lease_valid(now) {
             self.holds.accepted

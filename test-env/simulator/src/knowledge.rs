@@ -1,11 +1,12 @@
-//! Tracks what each host has learned about the others, directly or indirectly, and which pairs of hosts are
-//! partitioned.
+//! Tracks what each host has learned about the others, directly or indirectly, and which pairs of
+//! hosts are partitioned.
 
 use crate::clock::SimTime;
 use crate::config::{Config, on_fastest_clock};
 
-/// An update about a host, consisting of its incarnation and the time of its report. The incarnation comes first in the
-/// ordering, because a report is ignored once a later incarnation is known.
+/// An update about a host, consisting of its incarnation and the time of its report. The
+/// incarnation comes first in the ordering, because a report is ignored once a later incarnation is
+/// known.
 pub type PeerUpdate = (u64, SimTime);
 
 /// Thresholds that define a partition, in real time.
@@ -15,16 +16,17 @@ pub struct PartitionThresholds {
     pub ack_timeout: SimTime,
     /// Time for which the other side must have received nothing.
     pub expiry: SimTime,
-    /// Time after the first update within which further ones arrive, provided that the sender is up and reachable.
+    /// Time after the first update within which further ones arrive, provided that the sender is up
+    /// and reachable.
     pub more: SimTime,
     /// Portion of a pause that the paused agent does not notice.
     pub unnoticed: SimTime,
 }
 
 impl PartitionThresholds {
-    /// Computes the thresholds in real time, assuming the fastest clocks. One host must have had no update about the
-    /// other for half a lease, which is how long it waits for acknowledgements. The other must have had none for the
-    /// expiry period, after which it considers its peer down.
+    /// Computes the thresholds in real time, assuming the fastest clocks. One host must have had no
+    /// update about the other for half a lease, which is how long it waits for acknowledgements.
+    /// The other must have had none for the expiry period, after which it considers its peer down.
     pub fn of(config: &Config) -> Self {
         let t = config.timing;
         PartitionThresholds {
@@ -36,16 +38,18 @@ impl PartitionThresholds {
     }
 }
 
-/// Reason to keep tolerating a conflict between two hosts although they are not currently partitioned.
+/// Reason to keep tolerating a conflict between two hosts although they are not currently
+/// partitioned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum GraceReason {
     /// There is no reason, apart from the remainder of an earlier grace period.
     #[default]
     Nothing,
-    /// Neither host had received an update for [`PartitionThresholds::ack_timeout`] when one of them stopped, and none has arrived since.
+    /// Neither host had received an update for [`PartitionThresholds::ack_timeout`] when one of
+    /// them stopped, and none has arrived since.
     NoUpdate,
-    /// When each of the two hosts received its first update. It may also be the last one that was sent, so a host whose
-    /// messages are delayed is not necessarily about to act.
+    /// When each of the two hosts received its first update. It may also be the last one that was
+    /// sent, so a host whose messages are delayed is not necessarily about to act.
     First([Option<SimTime>; 2]),
     /// An update arrived, but its receiver stopped before it could take effect.
     Stopped,
@@ -60,25 +64,28 @@ struct Pair {
 
 /// Tracks which hosts are partitioned from each other.
 ///
-/// Two hosts are *partitioned* while both agents are running, one has had no update about the other for
-/// [`PartitionThresholds::ack_timeout`], and the other has had none for [`PartitionThresholds::expiry`]. It is enough for one agent to be running if the
-/// other had already waited that long when it stopped or when its kernel hung, because that state persists for the rest
-/// of its lease. Hosts with different versions are partitioned if one of them has received no report created within
-/// that time, because only the older version yields. A report that is already older than that on arrival does not count
-/// as an update.
+/// Two hosts are *partitioned* while both agents are running, one has had no update about the other
+/// for [`PartitionThresholds::ack_timeout`], and the other has had none for
+/// [`PartitionThresholds::expiry`]. It is enough for one agent to be running if the other had
+/// already waited that long when it stopped or when its kernel hung, because that state persists
+/// for the rest of its lease. Hosts with different versions are partitioned if one of them has
+/// received no report created within that time, because only the older version yields. A report
+/// that is already older than that on arrival does not count as an update.
 ///
-/// The partition ends once either host has been receiving updates for [`PartitionThresholds::more`], and that host's kernel then
-/// needs some time to react. Until then, two owners are tolerated. A host cannot know the other's open connections
-/// until it has itself been receiving updates for that long. Reports from a joining host that has had no update about
-/// their receiver for [`PartitionThresholds::expiry`] do not count, because that host may start serving at any time without warning.
+/// The partition ends once either host has been receiving updates for
+/// [`PartitionThresholds::more`], and that host's kernel then needs some time to react. Until then,
+/// two owners are tolerated. A host cannot know the other's open connections until it has itself
+/// been receiving updates for that long. Reports from a joining host that has had no update about
+/// their receiver for [`PartitionThresholds::expiry`] do not count, because that host may start
+/// serving at any time without warning.
 #[derive(Debug)]
 pub struct Knowledge {
     hosts: usize,
-    /// Matrix of the latest updates. The row is the host that has the update, and the column is the host that it is
-    /// about.
+    /// Matrix of the latest updates. The row is the host that has the update, and the column is the
+    /// host that it is about.
     known: Vec<PeerUpdate>,
-    /// Time of the last update, measured in the running time of the receiver's agents, because a paused or dead agent
-    /// is not waiting.
+    /// Time of the last update, measured in the running time of the receiver's agents, because a
+    /// paused or dead agent is not waiting.
     heard: Vec<SimTime>,
     /// Time since which each host's agent has been running without interruption.
     runs: Vec<Option<SimTime>>,
@@ -88,8 +95,8 @@ pub struct Knowledge {
     stopped: Vec<SimTime>,
     /// Protocol version of each host's agent.
     versions: Vec<u8>,
-    /// Time until which a fresh update about another host has no effect on a host's kernel, because the kernel is hung
-    /// or slow.
+    /// Time until which a fresh update about another host has no effect on a host's kernel, because
+    /// the kernel is hung or slow.
     hangs: Vec<SimTime>,
     /// Grace periods for each pair of hosts, indexed with the lower host number first.
     pairs: Vec<Pair>,
@@ -112,8 +119,8 @@ impl Pair {
         }
     }
 
-    /// Records that one of the two hosts has received an update from the other. `apart` specifies whether the pair was
-    /// partitioned until now.
+    /// Records that one of the two hosts has received an update from the other. `apart` specifies
+    /// whether the pair was partitioned until now.
     fn record_update(
         &mut self,
         receiver: usize,
@@ -202,8 +209,8 @@ impl Knowledge {
         if now.saturating_sub(news.1) >= self.apart.expiry {
             return;
         }
-        // An older version yields once it receives reports that the newer one is serving, and those may be delayed as
-        // much as this one.
+        // An older version yields once it receives reports that the newer one is serving, and those
+        // may be delayed as much as this one.
         let late = if self.versions[to] == self.versions[of] {
             0
         } else {
@@ -218,7 +225,8 @@ impl Knowledge {
             self.views[back].after = GraceReason::NoUpdate;
         }
         if self.silence(to, of, now) >= self.apart.ack_timeout {
-            // The host's lease excludes the silent host, and is revoked as soon as the kernel can do so.
+            // The host's lease excludes the silent host, and is revoked as soon as the kernel can
+            // do so.
             self.hangs[i] = now + takes;
         }
         self.heard[i] = self.running_time(to, now).saturating_sub(late);
@@ -239,7 +247,8 @@ impl Knowledge {
     pub fn record_start(&mut self, host: usize, version: u8, now: SimTime, takes: SimTime) {
         let readable = std::mem::replace(&mut self.versions[host], version) == version;
         self.record_resume(host, now, takes);
-        // The previous agent's lease, which may exclude silent hosts, remains valid until the kernel has been cleared.
+        // The previous agent's lease, which may exclude silent hosts, remains valid until the
+        // kernel has been cleared.
         self.record_kernel_hang(host, now, takes);
         let row = host * self.hosts;
         self.known[row..row + self.hosts]
@@ -252,7 +261,8 @@ impl Knowledge {
             let waits = |after| matches!(after, GraceReason::NoUpdate | GraceReason::First(_));
             self.each(host, other, |p| p.ends_after(waits, now + takes));
             if !readable {
-                // Until now, neither host could parse the other's reports about its open connections.
+                // Until now, neither host could parse the other's reports about its open
+                // connections.
                 for of in [self.of(other, host), self.of(host, other)] {
                     self.views[of].after = GraceReason::NoUpdate;
                 }
@@ -300,9 +310,9 @@ impl Knowledge {
         }
     }
 
-    /// Records that a kernel is hung and needs `takes` from now to catch up with its agent. If the agent had already
-    /// timed out waiting for updates, its lease excludes the silent hosts. It cannot revoke that lease now, just as if
-    /// it had stopped.
+    /// Records that a kernel is hung and needs `takes` from now to catch up with its agent. If the
+    /// agent had already timed out waiting for updates, its lease excludes the silent hosts. It
+    /// cannot revoke that lease now, just as if it had stopped.
     pub fn record_kernel_hang(&mut self, host: usize, now: SimTime, takes: SimTime) {
         for other in 0..self.hosts {
             if self.silence(host, other, now) >= self.apart.ack_timeout {
@@ -318,7 +328,8 @@ impl Knowledge {
         self.are_silent(a, b, now, self.apart.expiry)
     }
 
-    /// Returns whether one host has had no update for [`PartitionThresholds::ack_timeout`] and the other none for `mute`.
+    /// Returns whether one host has had no update for [`PartitionThresholds::ack_timeout`] and the
+    /// other none for `mute`.
     fn are_silent(&self, a: usize, b: usize, now: SimTime, mute: SimTime) -> bool {
         if self.runs[a].or(self.runs[b]).is_none() {
             return false;
@@ -335,16 +346,16 @@ impl Knowledge {
             && of_a.max(of_b) >= mute
     }
 
-    /// Returns whether a conflict between two hosts at time `then` is tolerated because of a partition. `then` must lie
-    /// between the last time they were partitioned and now.
+    /// Returns whether a conflict between two hosts at time `then` is tolerated because of a
+    /// partition. `then` must lie between the last time they were partitioned and now.
     pub fn is_tolerated(&self, a: usize, b: usize, then: SimTime) -> bool {
         let (ab, ba) = (self.of(a, b), self.of(b, a));
         self.pairs[ab.min(ba)].is_tolerated(then) || self.are_partitioned(a, b, then)
     }
 
-    /// Returns whether a host was unable to know another host's open connections at time `then`. This is the case if
-    /// they are partitioned, if it has had no update since a partition, or if the other host uses a protocol version
-    /// that it cannot parse.
+    /// Returns whether a host was unable to know another host's open connections at time `then`.
+    /// This is the case if they are partitioned, if it has had no update since a partition, or if
+    /// the other host uses a protocol version that it cannot parse.
     pub fn could_not_know(&self, host: usize, of: usize, then: SimTime) -> bool {
         self.versions[host] != self.versions[of]
             || self.views[self.of(host, of)].is_tolerated(then)

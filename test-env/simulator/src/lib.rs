@@ -1,16 +1,19 @@
 //! A deterministic cluster simulator.
 //!
-//! The simulator drives the same [`onemac_decisions::agent::Agent`] as the daemon. In its simulated worlds, clocks
-//! drift, hosts crash, stall and recover, kernels delay or reject changes, datagrams are lost, duplicated, delayed and
-//! reordered, and links fail in one or both directions. A seed reproduces a run exactly.
+//! The simulator drives the same [`onemac_decisions::agent::Agent`] as the daemon. In its simulated
+//! worlds, clocks drift, hosts crash, stall and recover, kernels delay or reject changes, datagrams
+//! are lost, duplicated, delayed and reordered, and links fail in one or both directions. A seed
+//! reproduces a run exactly.
 //!
-//! A run ([`run::run`]) has two phases. In the first, [`fault`]s are injected while the [`check`]ers verify that no
-//! flow ever has two owners and no live connection is reset. In the second, all faults heal. Within stated time bounds,
-//! every slice must then have an owner, and clients whose connections died with a host must receive a reset. A failing
-//! run is reduced to a minimal set of faults ([`shorten`]).
+//! A run ([`run::run`]) has two phases. In the first, [`fault`]s are injected while the
+//! [`check`]ers verify that no flow ever has two owners and no live connection is reset. In the
+//! second, all faults heal. Within stated time bounds, every slice must then have an owner, and
+//! clients whose connections died with a host must receive a reset. A failing run is reduced to a
+//! minimal set of faults ([`shorten`]).
 //!
 //! The simulator does not model packet contents, the kernel's rules (which are tested in
-//! rules/tests/ruleset/packets.rs), datagram authentication, or several machines with the same name.
+//! rules/tests/ruleset/packets.rs), datagram authentication, or several machines with the same
+//! name.
 
 #![forbid(unsafe_code)]
 

@@ -30,28 +30,30 @@ struct Arguments {
     /// The first seed. A given seed always produces exactly the same run.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// Number of hosts in every run, from 2 to 10. By default the seed decides: 2 in four out of ten runs, otherwise 3
-    /// to 9.
+    /// Number of hosts in every run, from 2 to 10. By default the seed decides: 2 in four out of
+    /// ten runs, otherwise 3 to 9.
     #[arg(long, value_parser = clap::value_parser!(u8).range(2..=10))]
     hosts: Option<u8>,
     /// Partition policy. By default the seed decides, and every fourth run uses `majority`.
     #[arg(long)]
     policy: Option<Policy>,
-    /// Only do runs in which an admin edits files, issues commands and restarts agents. By default, one run in ten is
-    /// of this kind.
+    /// Only do runs in which an admin edits files, issues commands and restarts agents. By default,
+    /// one run in ten is of this kind.
     #[arg(long, conflicts_with = "policy")]
     admin: bool,
-    /// Only do runs with faults that never heal, or with a power cut and an outdated secret. By default, about one run in
-    /// seven is of this kind.
+    /// Only do runs with faults that never heal, or with a power cut and an outdated secret. By
+    /// default, about one run in seven is of this kind.
     #[arg(long, conflicts_with = "admin")]
     persistent: bool,
     /// Only runs in which a hypervisor freezes one host.
     #[arg(long, conflicts_with_all = ["admin", "persistent", "relay"])]
     pauses: bool,
-    /// Do the separate series of runs behind a router that answers one ARP request per second. It checks only safety and recovery.
+    /// Do the separate series of runs behind a router that answers one ARP request per second. It
+    /// checks only safety and recovery.
     #[arg(long, conflicts_with_all = ["admin", "persistent", "pauses", "relay"])]
     rate_limited: bool,
-    /// Do the separate series of runs with `link: relay`, in which the router has a neighbour cache.
+    /// Do the separate series of runs with `link: relay`, in which the router has a neighbour
+    /// cache.
     #[arg(long, conflicts_with_all = ["policy", "admin", "persistent", "without", "threads", "no_shrink"])]
     relay: bool,
     /// Number of runs to execute in parallel. Defaults to one per CPU.
@@ -60,7 +62,8 @@ struct Arguments {
     /// Stop starting new runs after this many violations.
     #[arg(long, default_value_t = 20)]
     enough: usize,
-    /// Print the full trace of the first seed's run. A failing run is first reduced to a minimal set of faults.
+    /// Print the full trace of the first seed's run. A failing run is first reduced to a minimal
+    /// set of faults.
     #[arg(long)]
     tell: bool,
     /// Do not reduce a failing run to a minimal set of faults, which can take a minute.
@@ -138,8 +141,8 @@ fn main() -> ExitCode {
         println!("{violation}\nthe same with fewer faults:");
         short.iter().for_each(|planned| println!("{planned}"));
         println!("{how}");
-        // Any change to the core makes a seed produce a different run, but this fault list can still show whether the
-        // bug is fixed.
+        // Any change to the core makes a seed produce a different run, but this fault list can
+        // still show whether the bug is fixed.
         let others = violations(REPLAY_SEEDS, config.mutation, &short, &config);
         println!(
             "with other random schedules the same faults violate an invariant in {} of \

@@ -21,7 +21,8 @@ pub struct ConnectionRequest {
     pub slices: Claims,
 }
 
-/// A host and slice, with the start time of its newest connection. The entry also covers all older connections.
+/// A host and slice, with the start time of its newest connection. The entry also covers all older
+/// connections.
 pub type NewestConnection = ((usize, u32), SimTime);
 
 /// Content of a packet.
@@ -29,11 +30,11 @@ pub type NewestConnection = ((usize, u32), SimTime);
 pub enum Content {
     /// A frame on the service network, encoded as by the real binary.
     Frame(Rc<[u8]>),
-    /// A datagram that is only valid for one specific agent on the receiving host. It carries a message, or is a
-    /// greeting if it has none.
+    /// A datagram that is only valid for one specific agent on the receiving host. It carries a
+    /// message, or is a greeting if it has none.
     Datagram {
-        /// Numbers of the sending agent and of the intended receiving agent. The latter is 0 if the receiver is not
-        /// known yet.
+        /// Numbers of the sending agent and of the intended receiving agent. The latter is 0 if the
+        /// receiver is not known yet.
         agents: (u64, u64),
         /// The message.
         bytes: Option<Rc<[u8]>>,
@@ -49,8 +50,8 @@ pub enum Content {
 }
 
 impl Content {
-    /// Returns the size of the message in bytes. Everything other than reports is small enough for any link and counts
-    /// as 0.
+    /// Returns the size of the message in bytes. Everything other than reports is small enough for
+    /// any link and counts as 0.
     pub fn size(&self) -> u64 {
         match self {
             Content::Frame(frame) => frame.len() as u64 - FRAME_OVERHEAD,
@@ -80,7 +81,8 @@ pub struct Impairment {
     pub late_ms: u64,
     /// Maximum additional random delay per packet, in milliseconds.
     pub jitter_ms: u64,
-    /// Interval at which packets are delivered in bursts, in milliseconds, or 0 to deliver them as they are sent.
+    /// Interval at which packets are delivered in bursts, in milliseconds, or 0 to deliver them as
+    /// they are sent.
     pub burst_ms: u64,
     /// Maximum message size in bytes, or 0 for no limit.
     pub largest: u64,
@@ -89,7 +91,8 @@ pub struct Impairment {
 }
 
 impl Impairment {
-    /// Returns the delivery time of a packet that would otherwise be delivered at `at`, or `None` if it is lost.
+    /// Returns the delivery time of a packet that would otherwise be delivered at `at`, or `None`
+    /// if it is lost.
     pub fn delivery_time(
         &self,
         rng: &mut SimRng,

@@ -1,4 +1,5 @@
-//! The simulator's random number generator. A seed produces the same run on every machine and in every version.
+//! The simulator's random number generator. A seed produces the same run on every machine and in
+//! every version.
 
 /// A stream of random numbers, identified by a seed and a purpose.
 #[derive(Clone, Debug)]

@@ -29,11 +29,13 @@ pub struct Outcome {
     pub trace: Vec<String>,
 }
 
-/// Returns the time after recovery within which clients must receive resets for connections that died with a host.
+/// Returns the time after recovery within which clients must receive resets for connections that
+/// died with a host.
 ///
-/// This applies from the successor's point of view, even if other hosts have connections in the slice. The successor
-/// waits for `reset_after` and repeats its request after at most [`MAX_REQUEST_INTERVAL`], datagrams are no longer being lost, and its kernel then has to
-/// apply the change.
+/// This applies from the successor's point of view, even if other hosts have connections in the
+/// slice. The successor waits for `reset_after` and repeats its request after at most
+/// [`MAX_REQUEST_INTERVAL`], datagrams are no longer being lost, and its kernel then has to apply
+/// the change.
 pub fn reset_bound(config: &Config) -> SimTime {
     nanos(MAX_REQUEST_INTERVAL + config.timing.heartbeat * 4)
         + on_slowest_clock(config.reset_after().saturating_sub(config.timing.expiry()))
@@ -49,8 +51,8 @@ pub fn run(config: &Config, plan: &[PlannedFault], tell: bool) -> Outcome {
     execute(config, plan, tell, false)
 }
 
-/// Runs a plan and returns its most severe violation. Only a safety violation or a permanent outage ends the run early,
-/// so that a lesser violation cannot hide either.
+/// Runs a plan and returns its most severe violation. Only a safety violation or a permanent outage
+/// ends the run early, so that a lesser violation cannot hide either.
 pub fn run_to_end(config: &Config, plan: &[PlannedFault], tell: bool) -> Outcome {
     execute(config, plan, tell, true)
 }
@@ -92,7 +94,8 @@ struct Run {
 }
 
 impl Run {
-    /// Records a violation, or returns it if it ends the run. No time bound applies behind [`Router::RateLimited`].
+    /// Records a violation, or returns it if it ends the run. No time bound applies behind
+    /// [`Router::RateLimited`].
     fn record(&mut self, violation: Violation) -> Result<(), Violation> {
         if violation.severity == Severity::TimeBound
             && self.world.config.router == Router::RateLimited
@@ -127,8 +130,8 @@ impl Run {
 
     fn fault_phase(&mut self, last_fault: SimTime) -> Result<(), Violation> {
         let config = self.world.config.clone();
-        // At least one host must serve in whatever state an admin leaves the cluster. A command for another host may take
-        // up to three seconds to arrive.
+        // At least one host must serve in whatever state an admin leaves the cluster. A command for
+        // another host may take up to three seconds to arrive.
         let left_alone = if config.kind == RunKind::Admin {
             (config.recovery_bound() * 5 / 4).max(3300 * MS)
         } else {
@@ -141,7 +144,8 @@ impl Run {
                 |_| false,
             )?;
         }
-        // Healing the faults now would hide whether the outage ever ends. No timer is longer than the longest hold-down.
+        // Healing the faults now would hide whether the outage ever ends. No timer is longer than
+        // the longest hold-down.
         let end = self.world.now + max_hold_down();
         if self.world.has_overdue_outage() && !self.advance(end, |w| !w.has_overdue_outage())? {
             let text = describe_divergence(&self.world);
@@ -162,7 +166,8 @@ impl Run {
         let returns = returning_hosts(&self.world, &mut SimRng::new(config.seed, 4));
         self.world.heal(|host| returns.contains(&host));
         if config.router == Router::RateLimited {
-            // Hosts whose probes this router drops keep yielding to the others, so the shares never settle.
+            // Hosts whose probes this router drops keep yielding to the others, so the shares never
+            // settle.
             self.advance(start + config.recovery_bound(), |_| false)?;
             if !self.advance(start + max_hold_down() * 2, is_served)? {
                 let text = describe_divergence(&self.world);
@@ -170,8 +175,8 @@ impl Run {
             }
             return Ok(self.world.now - start);
         }
-        // A host that received no VIP traffic or had a fault is held down for longer each time, and some faults only become
-        // apparent after they have healed.
+        // A host that received no VIP traffic or had a fault is held down for longer each time, and
+        // some faults only become apparent after they have healed.
         let is_held = |w: &World| (0..w.hosts.len()).any(|host| w.is_held_down(host));
         let held_until = start + max_hold_down();
         let may_wait = |w: &World| is_held(w) && w.now < held_until;
@@ -204,8 +209,8 @@ impl Run {
                 continue;
             }
             let whole_since = self.world.now;
-            // A datagram sent before the faults healed may disturb the cluster once more, but not for longer than the
-            // bound.
+            // A datagram sent before the faults healed may disturb the cluster once more, but not
+            // for longer than the bound.
             let patience = reset_bound(&config);
             let unanswered = |w: &World| {
                 w.now >= whole_since + patience && !w.missing_resets(patience).is_empty()
@@ -228,8 +233,8 @@ impl Run {
     }
 }
 
-/// Chooses which hosts come back. In most runs all of them do. In the others, only as many return as the survivors need
-/// in order to serve.
+/// Chooses which hosts come back. In most runs all of them do. In the others, only as many return
+/// as the survivors need in order to serve.
 fn returning_hosts(world: &World, rng: &mut SimRng) -> Vec<usize> {
     let all = world.config.hosts;
     if rng.chance(700) {

@@ -78,9 +78,10 @@ pub fn cut(from: &[usize], to: &[usize], ms: u64) -> Fault {
     }
 }
 
-/// Returns a plan in which ns0 and ns1 are partitioned from ns3 and ns4, while ns2 hears every host. Only three hosts
-/// receive a new configuration, and datagrams are dropped so that no host relays reports. A host that votes for a view
-/// that omits a host it can hear may then cause split brain.
+/// Returns a plan in which ns0 and ns1 are partitioned from ns3 and ns4, while ns2 hears every
+/// host. Only three hosts receive a new configuration, and datagrams are dropped so that no host
+/// relays reports. A host that votes for a view that omits a host it can hear may then cause split
+/// brain.
 pub fn two_sides() -> Vec<PlannedFault> {
     let mut plan = no_datagrams(5);
     plan.extend([
@@ -93,8 +94,8 @@ pub fn two_sides() -> Vec<PlannedFault> {
     plan
 }
 
-/// Returns faults that stop all hosts from receiving datagrams shortly before the four-second mark, so that no host
-/// relays reports.
+/// Returns faults that stop all hosts from receiving datagrams shortly before the four-second mark,
+/// so that no host relays reports.
 pub fn no_datagrams(hosts: usize) -> Vec<PlannedFault> {
     let into = Impairment {
         no_datagrams: true,
@@ -115,7 +116,8 @@ pub fn no_datagrams(hosts: usize) -> Vec<PlannedFault> {
         .collect()
 }
 
-/// Returns a cluster that has converged, so that every slice has its owner, and has then been idle for a while.
+/// Returns a cluster that has converged, so that every slice has its owner, and has then been idle
+/// for a while.
 pub fn converged_cluster(config: &Config) -> World {
     let mut world = World::new(config.clone(), &[], Checks::new(config, &[]));
     assert_eq!(

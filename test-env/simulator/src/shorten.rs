@@ -1,12 +1,13 @@
-//! Reduces a failing run to a minimal set of faults using delta debugging (Zeller and Hildebrandt, 2002).
+//! Reduces a failing run to a minimal set of faults using delta debugging (Zeller and Hildebrandt,
+//! 2002).
 
 use crate::config::Config;
 use crate::fault::PlannedFault;
 use crate::run::run;
 use crate::world::Violation;
 
-/// Returns the shortest plan found that violates the same invariant, together with its violation. `plan` must cause a
-/// violation.
+/// Returns the shortest plan found that violates the same invariant, together with its violation.
+/// `plan` must cause a violation.
 pub fn shorten(
     config: &Config,
     plan: &[PlannedFault],

@@ -78,8 +78,8 @@ pub struct Summary {
     pub lasted: u128,
     /// Split brain that was tolerated because of a partition.
     pub excused: ToleratedOverlaps,
-    /// Sorted recovery times, measured from the end of the faults until every client was served, in thousandths of the
-    /// bound.
+    /// Sorted recovery times, measured from the end of the faults until every client was served, in
+    /// thousandths of the bound.
     pub healed: Vec<u32>,
     /// The longest recovery time.
     pub slowest: SimTime,

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A server and its clients. The commands are shell scripts that can use `$VIP` and the lab's directory `$DIR`. A
-/// server can also use the name of its `$HOST`.
+/// A server and its clients. The commands are shell scripts that can use `$VIP` and the lab's
+/// directory `$DIR`. A server can also use the name of its `$HOST`.
 #[derive(Clone, Debug)]
 pub struct Application {
     /// The server's Debian package.
@@ -217,7 +217,8 @@ fn iperf3() -> Application {
     }
 }
 
-/// Returns a client that sends `payload` and looks for `expected` in the reply. Both are Python expressions.
+/// Returns a client that sends `payload` and looks for `expected` in the reply. Both are Python
+/// expressions.
 fn udp_request(port: u16, payload: &str, expected: &str) -> String {
     format!(
         "python3 -S -c \"import socket; s = socket.socket(type=socket.SOCK_DGRAM); \

@@ -32,7 +32,8 @@ impl Deployment {
     /// Starts the agents, and the servers of the named entry of the [`catalog()`].
     ///
     /// # Errors
-    /// Returns an error if there is no such application, or if the cluster or a server does not start.
+    /// Returns an error if there is no such application, or if the cluster or a server does not
+    /// start.
     pub fn start(name: &str, lease: Option<String>) -> Result<Self> {
         let application = catalog()
             .remove(name)
@@ -79,8 +80,8 @@ impl Deployment {
         Ok(self.lab.host(1).onemac(&["status"])?.stdout)
     }
 
-    /// Drains a host while every client has a session open. Returns how many sessions survived and what `onemac drain`
-    /// printed, or `None` if the application has no sessions.
+    /// Drains a host while every client has a session open. Returns how many sessions survived and
+    /// what `onemac drain` printed, or `None` if the application has no sessions.
     ///
     /// # Errors
     /// Returns an error if a client cannot be run, or if the host cannot be drained or resumed.
@@ -99,7 +100,8 @@ impl Deployment {
         Ok(Some((survivors, output)))
     }
 
-    /// Cuts the power of the first client's host, and returns the time until a request of that client succeeds.
+    /// Cuts the power of the first client's host, and returns the time until a request of that
+    /// client succeeds.
     ///
     /// # Errors
     /// Returns an error if none does.

@@ -35,7 +35,8 @@ pub struct ClientLog {
     pub client: IpAddr,
     /// The queries that the client sent.
     pub queries: Vec<QueryLog>,
-    /// Errors other than a missing reply, such as a refusal, a reset or a reply from the wrong address.
+    /// Errors other than a missing reply, such as a refusal, a reset or a reply from the wrong
+    /// address.
     pub errors: Vec<String>,
 }
 
@@ -44,7 +45,8 @@ pub struct ClientLog {
 pub struct Log {
     /// One entry for each client.
     pub clients: Vec<ClientLog>,
-    /// The packet drop counters that increased during the run, one per line. Empty if no queries were lost.
+    /// The packet drop counters that increased during the run, one per line. Empty if no queries
+    /// were lost.
     pub drops: String,
 }
 
@@ -62,11 +64,11 @@ impl ClientLog {
             .map(|answer| &answer.host)
     }
 
-    /// Returns the time at which the client recovered, which is the first reply after its last unanswered query since
-    /// `cut`.
+    /// Returns the time at which the client recovered, which is the first reply after its last
+    /// unanswered query since `cut`.
     ///
-    /// Returns `None` if all queries were answered, and `Some(None)` if the client had not recovered by the end of the
-    /// log.
+    /// Returns `None` if all queries were answered, and `Some(None)` if the client had not
+    /// recovered by the end of the log.
     #[must_use]
     pub fn recovered_at(&self, cut: Instant) -> Option<Option<Instant>> {
         let last_lost = self
@@ -83,8 +85,8 @@ impl ClientLog {
         )
     }
 
-    /// Returns the longest gap between replies, including the gaps from `from` to the first reply and from the last
-    /// reply to `to`.
+    /// Returns the longest gap between replies, including the gaps from `from` to the first reply
+    /// and from the last reply to `to`.
     #[must_use]
     pub fn longest_outage(&self, from: Instant, to: Instant) -> Duration {
         let mut times: Vec<Instant> = self
@@ -167,7 +169,8 @@ impl Log {
         Ok(())
     }
 
-    /// Checks that no query got a duplicate reply or a reply from the wrong address. Lost queries are allowed.
+    /// Checks that no query got a duplicate reply or a reply from the wrong address. Lost queries
+    /// are allowed.
     ///
     /// # Errors
     /// Returns an error that lists the offending queries.
@@ -201,7 +204,8 @@ impl Log {
             .collect()
     }
 
-    /// Returns a description of each query that got more than one reply. Two hosts must never reply to the same query.
+    /// Returns a description of each query that got more than one reply. Two hosts must never reply
+    /// to the same query.
     #[must_use]
     pub fn duplicates(&self) -> Vec<String> {
         let mut found = Vec::new();
@@ -228,7 +232,8 @@ impl Log {
         found
     }
 
-    /// Returns the clients that have an unanswered query, each with the host that last replied to it.
+    /// Returns the clients that have an unanswered query, each with the host that last replied to
+    /// it.
     #[must_use]
     pub fn clients_with_loss(&self) -> Vec<(IpAddr, Option<&str>)> {
         self.clients
@@ -252,7 +257,8 @@ impl Log {
             .collect()
     }
 
-    /// Returns the number of clients per host, counting each client for the host that served it last.
+    /// Returns the number of clients per host, counting each client for the host that served it
+    /// last.
     #[must_use]
     pub fn shares(&self) -> Shares {
         let mut shares = Shares::new();
@@ -279,8 +285,8 @@ impl Log {
             .map(|who| &**who)
     }
 
-    /// Returns the time from `cut` until the last client was served again, and the number of clients that lost queries.
-    /// Returns `None` if a client has not recovered.
+    /// Returns the time from `cut` until the last client was served again, and the number of
+    /// clients that lost queries. Returns `None` if a client has not recovered.
     #[must_use]
     pub fn recovery_time(&self, cut: Instant) -> Option<(Duration, usize)> {
         let mut last = Duration::ZERO;
@@ -296,8 +302,8 @@ impl Log {
         Some((last, hit))
     }
 
-    /// Returns the longest gap between replies for any client between `from` and `to`, together with that client's
-    /// address.
+    /// Returns the longest gap between replies for any client between `from` and `to`, together
+    /// with that client's address.
     #[must_use]
     pub fn longest_outage(&self, from: Instant, to: Instant) -> Option<(Duration, IpAddr)> {
         self.clients

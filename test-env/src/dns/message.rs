@@ -18,7 +18,8 @@ pub(super) struct QueryTemplate {
 }
 
 impl QueryTemplate {
-    /// Builds a TXT query for the lab's zone with an empty NSID option, which requests the server's name (RFC 5001).
+    /// Builds a TXT query for the lab's zone with an empty NSID option, which requests the server's
+    /// name (RFC 5001).
     pub fn new() -> Result<Self> {
         let mut message = Message::new(0, MessageType::Query, OpCode::Query);
         message.add_query(Query::query(Name::from_str(ZONE)?, RecordType::TXT));
@@ -40,8 +41,8 @@ impl QueryTemplate {
     }
 }
 
-/// Parses replies. Replies from the same host differ only in their ID, so the result is cached and each distinct reply
-/// is parsed once.
+/// Parses replies. Replies from the same host differ only in their ID, so the result is cached and
+/// each distinct reply is parsed once.
 #[derive(Debug, Default)]
 pub(super) struct ReplyParser {
     known: HashMap<Vec<u8>, Arc<str>>,

@@ -1,5 +1,5 @@
-//! DNS clients that query the VIP from hundreds of addresses, and record which host sent each reply and when it
-//! arrived.
+//! DNS clients that query the VIP from hundreds of addresses, and record which host sent each reply
+//! and when it arrived.
 
 mod log;
 mod message;

@@ -1,8 +1,9 @@
 //! Sends queries at a high rate from many addresses, using Debian's `dnsperf`.
 //!
-//! dnsperf sends from a single address, which would map to a single slice. We therefore make it use many source ports,
-//! and translate each port to its own address when a packet leaves the client machine, and back again when a reply
-//! arrives. The translation is stateless, because the port determines the address.
+//! dnsperf sends from a single address, which would map to a single slice. We therefore make it use
+//! many source ports, and translate each port to its own address when a packet leaves the client
+//! machine, and back again when a reply arrives. The translation is stateless, because the port
+//! determines the address.
 
 use std::fmt;
 use std::fmt::Write as _;
@@ -22,7 +23,8 @@ use crate::process::{Process, tail};
 use crate::topology::{addr, client_v4, client_v6};
 use crate::wait::poll_until;
 
-/// Number of clients per address family. Each client is a source port that is translated to an address.
+/// Number of clients per address family. Each client is a source port that is translated to an
+/// address.
 const CLIENTS: u16 = 250;
 /// The first source port. The ports are below the kernel's ephemeral range.
 const FIRST_PORT: u16 = 20_000;
@@ -31,10 +33,11 @@ const OWN4: &str = "198.18.3.255";
 const OWN6: &str = "2001:db8:100::1:0";
 /// Timeout in seconds, after which a query counts as lost.
 const TIMEOUT_S: u8 = 1;
-/// Limit on outstanding queries. It allows for several seconds of traffic, because dnsperf stops sending when it
-/// reaches the limit.
+/// Limit on outstanding queries. It allows for several seconds of traffic, because dnsperf stops
+/// sending when it reaches the limit.
 const MAX_OUTSTANDING: u32 = 30_000;
-/// A lower limit on outstanding queries, which keeps a server busy without overflowing any packet queue.
+/// A lower limit on outstanding queries, which keeps a server busy without overflowing any packet
+/// queue.
 const SATURATION_WINDOW: u32 = 100;
 /// The addresses that are queried by default.
 const VIPS: (Ipv4Addr, Ipv6Addr) = (addr::VIP4, addr::VIP6);
@@ -108,17 +111,19 @@ impl Dnsperf {
         [client_v4(CLIENTS), client_v6(CLIENTS)].concat()
     }
 
-    /// Starts sending `per_second` UDP queries per second to the VIPs, split evenly between IPv4 and IPv6, with 250
-    /// source addresses per family. Every host must be running its DNS server.
+    /// Starts sending `per_second` UDP queries per second to the VIPs, split evenly between IPv4
+    /// and IPv6, with 250 source addresses per family. Every host must be running its DNS server.
     ///
     /// # Errors
-    /// Returns an error if dnsperf cannot be started or the address translation rules cannot be loaded.
+    /// Returns an error if dnsperf cannot be started or the address translation rules cannot be
+    /// loaded.
     pub fn start(lab: &Lab, per_second: u32) -> Result<Self> {
         Self::start_with(lab, VIPS, MAX_OUTSTANDING, Some(per_second))
     }
 
-    /// Like [`Self::start`], but sends at the highest rate that the machine can sustain. Each address family keeps 100
-    /// queries in flight, and sends the next one as soon as a reply arrives.
+    /// Like [`Self::start`], but sends at the highest rate that the machine can sustain. Each
+    /// address family keeps 100 queries in flight, and sends the next one as soon as a reply
+    /// arrives.
     ///
     /// # Errors
     /// See [`Self::start`].
@@ -214,8 +219,8 @@ impl Dnsperf {
     }
 }
 
-/// Installs rules that map each source port to a client address on egress, and restore dnsperf's own address on
-/// ingress.
+/// Installs rules that map each source port to a client address on egress, and restore dnsperf's
+/// own address on ingress.
 fn install_address_mapping(lab: &Lab) -> Result<()> {
     let mut rules =
         String::from("table netdev spread\ndelete table netdev spread\ntable netdev spread {\n");

@@ -21,9 +21,9 @@ use crate::topology::{addr, client_v4, client_v6};
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to listen for duplicate replies after the first replies have arrived.
 const LINGER: Duration = Duration::from_millis(400);
-/// Delay between the queries of two clients in a round. The switch floods each query to every port, and all copies must
-/// fit into one CPU's backlog of 1,000 packets (`net.core.netdev_max_backlog`). That limit is machine-wide, so the lab
-/// cannot set its own.
+/// Delay between the queries of two clients in a round. The switch floods each query to every port,
+/// and all copies must fit into one CPU's backlog of 1,000 packets (`net.core.netdev_max_backlog`).
+/// That limit is machine-wide, so the lab cannot set its own.
 const PAUSE: Duration = Duration::from_micros(100);
 /// Maximum number of times that a round is repeated because the machine dropped frames.
 const REPEATS: usize = 5;
@@ -38,8 +38,8 @@ pub struct Prober {
 }
 
 impl Prober {
-    /// Creates clients in `netns` at the first `v4` IPv4 addresses and the first `v6` IPv6 addresses of the client
-    /// ranges.
+    /// Creates clients in `netns` at the first `v4` IPv4 addresses and the first `v6` IPv6
+    /// addresses of the client ranges.
     #[must_use]
     pub fn new(netns: &Netns, v4: u16, v6: u16) -> Self {
         let mut clients = client_v4(v4);
@@ -62,18 +62,19 @@ impl Prober {
         &self.clients
     }
 
-    /// Runs a round in which every client sends a UDP query, with up to four attempts each. The round also waits for
-    /// duplicate replies. If the test machine itself dropped frames or stalled, lost queries prove nothing, so the
-    /// round is repeated up to a few times.
+    /// Runs a round in which every client sends a UDP query, with up to four attempts each. The
+    /// round also waits for duplicate replies. If the test machine itself dropped frames or
+    /// stalled, lost queries prove nothing, so the round is repeated up to a few times.
     ///
     /// # Errors
-    /// Returns an error if the clients cannot be set up. Unanswered queries are only recorded in the log.
+    /// Returns an error if the clients cannot be set up. Unanswered queries are only recorded in
+    /// the log.
     pub fn udp(&self) -> Result<Log> {
         self.retry_on_disturbance(|| self.udp_round())
     }
 
-    /// Runs a round, and adds the packet drop counters to its log if queries were lost. Repeats the round if there was
-    /// no other error and the test machine itself dropped frames or stalled.
+    /// Runs a round, and adds the packet drop counters to its log if queries were lost. Repeats the
+    /// round if there was no other error and the test machine itself dropped frames or stalled.
     fn retry_on_disturbance(&self, round: impl Fn() -> Result<Log>) -> Result<Log> {
         let mut repeats = 0;
         loop {
@@ -122,9 +123,10 @@ impl Prober {
         })
     }
 
-    /// Sends queries from the first client of each address family until it is served, so that every machine on the path
-    /// has resolved its next hop. After an outage, a router may take a second or more to retry neighbour resolution. It
-    /// then sends all queued packets at once, which would overflow a CPU's backlog.
+    /// Sends queries from the first client of each address family until it is served, so that every
+    /// machine on the path has resolved its next hop. After an outage, a router may take a second
+    /// or more to retry neighbour resolution. It then sends all queued packets at once, which would
+    /// overflow a CPU's backlog.
     fn warm_up_path(&self) -> Result<()> {
         let first = |wanted: fn(&IpAddr) -> bool| self.clients.iter().copied().find(wanted);
         let openers: Vec<IpAddr> = [first(IpAddr::is_ipv4), first(IpAddr::is_ipv6)]
@@ -162,8 +164,9 @@ impl Prober {
         })
     }
 
-    /// Makes every client send UDP queries continuously until [`Watch::stop`] is called. The clients' queries are
-    /// spread evenly over each interval `every`, and a client does not wait for a reply before sending its next query.
+    /// Makes every client send UDP queries continuously until [`Watch::stop`] is called. The
+    /// clients' queries are spread evenly over each interval `every`, and a client does not wait
+    /// for a reply before sending its next query.
     ///
     /// # Errors
     /// Returns an error if the clients cannot be set up.
@@ -178,7 +181,8 @@ impl Prober {
                 let mut next = Instant::now();
                 let mut client = 0;
                 while !stop.load(Ordering::Relaxed) {
-                    // If this thread was delayed, it must not send all the missed queries in one burst.
+                    // If this thread was delayed, it must not send all the missed queries in one
+                    // burst.
                     let now = Instant::now();
                     next = next.max(now.checked_sub(every / 4).unwrap_or(next));
                     while next <= now {
@@ -225,8 +229,9 @@ impl Watch {
         self.started
     }
 
-    /// Stops sending, waits for late replies and returns the log. The wait ensures that queries from the final half
-    /// second are not counted as lost merely because their replies were still in flight.
+    /// Stops sending, waits for late replies and returns the log. The wait ensures that queries
+    /// from the final half second are not counted as lost merely because their replies were still
+    /// in flight.
     ///
     /// # Errors
     /// Returns an error if the client thread failed.
@@ -247,7 +252,8 @@ impl Watch {
 }
 
 impl Drop for Watch {
-    /// A test that fails early never checks its watch. Checking here records any duplicate, which prevents a retry.
+    /// A test that fails early never checks its watch. Checking here records any duplicate, which
+    /// prevents a retry.
     fn drop(&mut self) {
         if let Ok(log) = self.join() {
             let _ = log.ensure_no_duplicates("before the test ended");

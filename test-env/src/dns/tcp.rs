@@ -14,8 +14,8 @@ use super::log::{ClientLog, Log, QueryLog, Reply};
 use super::message::{QueryTemplate, ReplyParser};
 use crate::netns::Netns;
 
-/// Number of concurrent connections. Knot's listen queue holds ten, and a client that finds it full is delayed by a
-/// second.
+/// Number of concurrent connections. Knot's listen queue holds ten, and a client that finds it full
+/// is delayed by a second.
 const CONCURRENCY: usize = 8;
 
 /// Time limit for a round. Clients that have not started by then remain unserved.

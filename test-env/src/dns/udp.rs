@@ -21,8 +21,8 @@ pub(super) struct UdpClients {
 }
 
 impl UdpClients {
-    /// Opens a socket for each client address. The sockets are unconnected, so that a reply from the wrong address is
-    /// received instead of being dropped by the kernel.
+    /// Opens a socket for each client address. The sockets are unconnected, so that a reply from
+    /// the wrong address is received instead of being dropped by the kernel.
     pub fn open(clients: &[IpAddr], server: impl Fn(IpAddr) -> SocketAddr) -> Result<Self> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         let mut sockets = Vec::with_capacity(clients.len());

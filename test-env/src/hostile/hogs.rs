@@ -7,9 +7,9 @@ use anyhow::Result;
 use crate::lab::Lab;
 use crate::process::Process;
 
-/// Commands with which each process sets its own priority: normal scheduling from the lowest to the highest priority,
-/// then batch and idle scheduling. The agent runs at the lowest real-time priority, so these cover every class below
-/// it.
+/// Commands with which each process sets its own priority: normal scheduling from the lowest to the
+/// highest priority, then batch and idle scheduling. The agent runs at the lowest real-time
+/// priority, so these cover every class below it.
 const KINDS: &[&str] = &[
     "renice -n 19 -p $$",
     "renice -n 0 -p $$",

@@ -1,8 +1,8 @@
-//! Creates memory pressure. Either the agents share a small cgroup with processes that need more memory than its limit,
-//! or other processes write to more memory than the whole machine has.
+//! Creates memory pressure. Either the agents share a small cgroup with processes that need more
+//! memory than its limit, or other processes write to more memory than the whole machine has.
 //!
-//! Existing swap is used, but none is created. Without swap, the agents only lose file-backed pages (including their
-//! executables), and the rest of the machine is unaffected.
+//! Existing swap is used, but none is created. Without swap, the agents only lose file-backed pages
+//! (including their executables), and the rest of the machine is unaffected.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -22,14 +22,17 @@ const LIMIT: u64 = 128 << 20;
 const FILE: u64 = 1 << 30;
 /// The command-line option that makes the current executable call [`write_memory`].
 const WRITE_MEMORY: &str = "--write-memory";
-/// Number of bytes that each writer process writes. Together, the writers exceed the machine's memory.
+/// Number of bytes that each writer process writes. Together, the writers exceed the machine's
+/// memory.
 const BYTES_PER_WRITER: u64 = 128 << 20;
-/// Timeout for the machine to start swapping. An emulated machine takes a long time to write that much memory.
+/// Timeout for the machine to start swapping. An emulated machine takes a long time to write that
+/// much memory.
 const SWAP_TIMEOUT: Duration = Duration::from_secs(300);
 /// The kernel's page size in bytes.
 const PAGE: u64 = 4096;
 
-/// A cgroup under memory pressure. Dropping it terminates the memory hogs, moves the agents out and removes the cgroup.
+/// A cgroup under memory pressure. Dropping it terminates the memory hogs, moves the agents out and
+/// removes the cgroup.
 #[derive(Debug)]
 pub struct MemoryPressure {
     hogs: Vec<Process>,
@@ -58,8 +61,8 @@ impl MemoryPressure {
         let file = lab.dir().join("eaten");
         File::create(&file)?.set_len(FILE)?;
         let read = format!("while :; do cat {} >/dev/null; done", file.display());
-        // dd repeatedly writes to its buffer, which is anonymous memory. Let it exceed the limit only if it can be
-        // swapped out.
+        // dd repeatedly writes to its buffer, which is anonymous memory. Let it exceed the limit
+        // only if it can be swapped out.
         let own = if swap { LIMIT } else { LIMIT / 4 };
         let write =
             format!("while :; do dd if=/dev/zero of=/dev/null bs={own} count=50 2>/dev/null; done");
@@ -91,8 +94,8 @@ impl MemoryPressure {
 
 /// Repeatedly writes to `bytes` bytes of memory until the process is terminated.
 ///
-/// No page is left all zeros, because Linux 6.12 only records the existence of such a page instead of writing it to
-/// swap.
+/// No page is left all zeros, because Linux 6.12 only records the existence of such a page instead
+/// of writing it to swap.
 pub fn write_memory(bytes: usize) -> ! {
     let mut memory = vec![0_u8; bytes];
     for turn in (1..=u8::MAX).cycle() {
@@ -114,8 +117,8 @@ pub struct Swapping {
 }
 
 impl Swapping {
-    /// Starts processes that repeatedly write to 1.5 times the machine's memory, and returns once the machine is
-    /// swapping.
+    /// Starts processes that repeatedly write to 1.5 times the machine's memory, and returns once
+    /// the machine is swapping.
     ///
     /// # Errors
     /// Returns an error if the machine has too little swap space or does not start swapping.
@@ -132,8 +135,8 @@ impl Swapping {
         let program = std::env::current_exe().context("no program to write memory")?;
         let writers = (0..wanted / BYTES_PER_WRITER).map(|_| {
             let mut command = Command::new("sh");
-            // Make these processes the OOM killer's first choice in case swap runs out too, and give them a normal
-            // priority regardless of the caller's.
+            // Make these processes the OOM killer's first choice in case swap runs out too, and
+            // give them a normal priority regardless of the caller's.
             let script = "echo 1000 >/proc/self/oom_score_adj; exec nice -n 20 \"$0\" \"$@\"";
             command.args(["-c", script]).arg(&program).args([
                 "hostile",
@@ -190,7 +193,8 @@ pub struct SwapStats {
     out: u64,
     back: u64,
     agents_locked: u64,
-    /// Number of bytes of the agents' own memory that are swapped out. This is 0 as long as all of it is locked.
+    /// Number of bytes of the agents' own memory that are swapped out. This is 0 as long as all of
+    /// it is locked.
     pub agents_out: u64,
 }
 

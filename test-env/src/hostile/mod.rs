@@ -1,5 +1,5 @@
-//! Stress conditions on the machine and the network that agents must survive. Each can be started independently, and
-//! stops when its handle is dropped. Floods are in [`crate::flood`].
+//! Stress conditions on the machine and the network that agents must survive. Each can be started
+//! independently, and stops when its handle is dropped. Floods are in [`crate::flood`].
 
 mod hogs;
 mod memory;

@@ -1,4 +1,5 @@
-//! Simulates a third-party firewall that continuously reloads and lists a table with thousands of addresses.
+//! Simulates a third-party firewall that continuously reloads and lists a table with thousands of
+//! addresses.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -30,7 +31,8 @@ pub struct ReloadStats {
     pub slowest_list: Duration,
 }
 
-/// Loads a third-party table and lists the ruleset once per second on every host. It stops when dropped.
+/// Loads a third-party table and lists the ruleset once per second on every host. It stops when
+/// dropped.
 #[derive(Debug)]
 pub struct ForeignRules {
     stop: Arc<AtomicBool>,
@@ -82,8 +84,8 @@ impl Drop for ForeignRules {
     }
 }
 
-/// Builds a script that replaces the table the way firewalls do, by deleting the old one and adding the new one in a
-/// single transaction.
+/// Builds a script that replaces the table the way firewalls do, by deleting the old one and adding
+/// the new one in a single transaction.
 fn table(addresses: u32) -> String {
     // Use every other address, so that the kernel cannot merge them into ranges.
     let elements: Vec<String> = (0..addresses)

@@ -30,8 +30,8 @@ impl ControlFlags {
     }
 }
 
-/// A pipe that copies an agent's log to a file until its reader is stalled. The reader exits when this value is
-/// dropped.
+/// A pipe that copies an agent's log to a file until its reader is stalled. The reader exits when
+/// this value is dropped.
 #[derive(Debug)]
 pub struct LogPipe {
     write: OwnedFd,

@@ -1,9 +1,9 @@
-//! Represents maintenance operations on a cluster as data, with random scripts that are reproducible from a seed and a
-//! simulated operator that runs them.
+//! Represents maintenance operations on a cluster as data, with random scripts that are
+//! reproducible from a seed and a simulated operator that runs them.
 //!
-//! [`Script::random`] generates a valid sequence of operations that always leaves at least one eligible host.
-//! [`Operator`] runs each operation through the command line, and waits until all hosts have applied it and converged.
-//! [`crate::tcp`] checks the effect on connections.
+//! [`Script::random`] generates a valid sequence of operations that always leaves at least one
+//! eligible host. [`Operator`] runs each operation through the command line, and waits until all
+//! hosts have applied it and converged. [`crate::tcp`] checks the effect on connections.
 
 mod model;
 mod operator;
@@ -22,12 +22,13 @@ pub enum Operation {
     Resume(u8),
     /// Runs `onemac weight HOST N`.
     Weight(u8, u32),
-    /// Drains the host, waits for its connections to close, and sends SIGTERM. Its clients close their connections and
-    /// open new ones.
+    /// Drains the host, waits for its connections to close, and sends SIGTERM. Its clients close
+    /// their connections and open new ones.
     Leave(u8),
     /// Restarts the agent of a host that has left.
     Join(u8),
-    /// Replaces the configuration on all hosts, then runs `onemac reload` on each host that has an agent.
+    /// Replaces the configuration on all hosts, then runs `onemac reload` on each host that has an
+    /// agent.
     Reload(Change),
     /// Runs `onemac restart`, which makes the agent re-execute its binary.
     Restart(u8),
@@ -87,7 +88,8 @@ impl Kind {
         Self::Crash,
     ];
 
-    /// Returns whether the operation is planned, and so must be invisible to clients. Only a crash is unplanned.
+    /// Returns whether the operation is planned, and so must be invisible to clients. Only a crash
+    /// is unplanned.
     #[must_use]
     pub fn is_planned(self) -> bool {
         self != Self::Crash

@@ -26,8 +26,8 @@ struct Member {
 }
 
 impl Member {
-    /// Returns `false` when in doubt, because the model does not know whether a weight or drain set on the command line
-    /// survives reloads and restarts.
+    /// Returns `false` when in doubt, because the model does not know whether a weight or drain set
+    /// on the command line survives reloads and restarts.
     fn may_serve(self) -> bool {
         self.is_running() && !self.drained && self.weight > 0 && self.weight_override != Some(0)
     }
@@ -77,8 +77,8 @@ impl Model {
         self.numbers(Member::is_running)
     }
 
-    /// Returns the expected weight of a host, or `None` if the weight set on the command line differs from the
-    /// configured one.
+    /// Returns the expected weight of a host, or `None` if the weight set on the command line
+    /// differs from the configured one.
     #[must_use]
     pub fn weight(&self, host: u8) -> Option<u32> {
         let host = self.host(host);
@@ -193,8 +193,8 @@ pub struct Script {
 }
 
 impl Script {
-    /// Generates `count` random operations of the given kinds for a cluster of `hosts` hosts. As far as possible, all
-    /// kinds occur equally often.
+    /// Generates `count` random operations of the given kinds for a cluster of `hosts` hosts. As
+    /// far as possible, all kinds occur equally often.
     #[must_use]
     pub fn random(seed: u64, hosts: u8, count: usize, kinds: &[Kind]) -> Self {
         let mut rng = Rng::new(seed);
@@ -214,7 +214,8 @@ impl Script {
             rarest.dedup();
             rarest.sort_unstable();
             rarest.dedup();
-            // Pick the kind first, because there are many more possible weight changes than crashes.
+            // Pick the kind first, because there are many more possible weight changes than
+            // crashes.
             let Some(kind) = rng.pick(&rarest).copied() else {
                 break;
             };

@@ -61,8 +61,8 @@ pub struct Operator<'a> {
 impl<'a> Operator<'a> {
     /// Installs a separate, replaceable binary on every host. Call this before starting the agents.
     ///
-    /// An upgrade installs the binary named by `ONEMAC_NEXT_BIN`, or another copy of the same binary if that is not
-    /// set.
+    /// An upgrade installs the binary named by `ONEMAC_NEXT_BIN`, or another copy of the same
+    /// binary if that is not set.
     ///
     /// # Errors
     /// Returns an error if the binary does not exist.
@@ -97,11 +97,12 @@ impl<'a> Operator<'a> {
         &self.model
     }
 
-    /// Runs an operation and waits until it has taken effect on all hosts. `crowd` is needed when a host leaves,
-    /// because that host's connections cannot outlive it and have to be reopened.
+    /// Runs an operation and waits until it has taken effect on all hosts. `crowd` is needed when a
+    /// host leaves, because that host's connections cannot outlive it and have to be reopened.
     ///
     /// # Errors
-    /// Returns an error if the operation is not currently valid, the command fails, or the hosts do not apply it.
+    /// Returns an error if the operation is not currently valid, the command fails, or the hosts do
+    /// not apply it.
     pub fn perform(
         &mut self,
         operation: Operation,
@@ -280,7 +281,8 @@ impl<'a> Operator<'a> {
         Ok(())
     }
 
-    /// Identifies the agent's current execution by the address at which the kernel has mapped its binary.
+    /// Identifies the agent's current execution by the address at which the kernel has mapped its
+    /// binary.
     fn execution(&self, number: u8) -> Result<String> {
         let pid = self
             .lab
@@ -295,7 +297,8 @@ impl<'a> Operator<'a> {
     fn wait_executed(&self, number: u8, former: &str) -> Result<()> {
         let host = self.lab.host(number.into());
         let program = host.binary_path()?;
-        // Compare inodes rather than paths, because the agent has its own mounts and may see a different path.
+        // Compare inodes rather than paths, because the agent has its own mounts and may see a
+        // different path.
         let file = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino()));
         let executed = || {
             ensure!(
@@ -355,8 +358,8 @@ impl<'a> Operator<'a> {
             })
     }
 
-    /// Waits until all running agents have the same view, every slice has exactly one owner, and `shows` accepts the
-    /// status of each agent.
+    /// Waits until all running agents have the same view, every slice has exactly one owner, and
+    /// `shows` accepts the status of each agent.
     fn wait_agreed(&self, what: &str, shows: impl Fn(&Value) -> Result<bool>) -> Result<Duration> {
         self.lab.wait_until(what, TIMEOUT, || {
             let mut views = BTreeSet::new();

@@ -1,4 +1,5 @@
-//! The numbered clients. One thread sends for all addresses, and one thread per address family receives the replies.
+//! The numbered clients. One thread sends for all addresses, and one thread per address family
+//! receives the replies.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::net::{IpAddr, SocketAddr, SocketAddrV4, SocketAddrV6, UdpSocket};
@@ -26,8 +27,8 @@ use crate::topology::{addr, client_v4, client_v6};
 const LINGER: Duration = Duration::from_millis(500);
 /// Receive timeout, after which a receiver thread checks whether it should exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval between batches of queries. It cannot be much longer, because the copies of a batch for all hosts must fit
-/// into one CPU's backlog of 1,000 packets (`net.core.netdev_max_backlog`).
+/// Interval between batches of queries. It cannot be much longer, because the copies of a batch for
+/// all hosts must fit into one CPU's backlog of 1,000 packets (`net.core.netdev_max_backlog`).
 const STEP: Duration = Duration::from_micros(500);
 /// How far a delayed sender catches up. Queries that are more overdue than this are skipped.
 const CATCH_UP: Duration = Duration::from_millis(2);
@@ -113,8 +114,8 @@ impl Clients {
             .all(|last| last.load(Ordering::Relaxed) > since)
     }
 
-    /// Returns the number of clients whose latest reply came from the given host. This is cheap enough not to disturb
-    /// the measurement.
+    /// Returns the number of clients whose latest reply came from the given host. This is cheap
+    /// enough not to disturb the measurement.
     #[must_use]
     pub fn served_by(&self, host: u8) -> usize {
         self.shared
@@ -161,8 +162,8 @@ fn micros(span: Duration) -> u64 {
     u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Sends each client's next query when it is due, spreading the clients evenly over `every`. Returns the send times of
-/// each client's queries, in microseconds since the start.
+/// Sends each client's next query when it is due, spreading the clients evenly over `every`.
+/// Returns the send times of each client's queries, in microseconds since the start.
 fn send(v4: &UdpSocket, v6: &UdpSocket, every: Duration, shared: &Shared) -> Vec<Vec<u64>> {
     set_realtime_priority(PRIORITY_ABOVE_AGENTS);
     let count = shared.clients.len();
@@ -174,8 +175,8 @@ fn send(v4: &UdpSocket, v6: &UdpSocket, every: Duration, shared: &Shared) -> Vec
         let now = Instant::now();
         due = due.max(now.checked_sub(CATCH_UP).unwrap_or(due));
         while due <= now {
-            // The casts cannot truncate: the number of client addresses fits in a `u16`, and no lab runs long enough
-            // for a sequence number to overflow a `u32`.
+            // The casts cannot truncate: the number of client addresses fits in a `u16`, and no lab
+            // runs long enough for a sequence number to overflow a `u32`.
             let message = Message {
                 client: client as u16,
                 number: sent[client].len() as u32,

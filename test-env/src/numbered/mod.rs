@@ -1,9 +1,10 @@
-//! A load generator that uses numbered datagrams. Every client sends consecutive sequence numbers, every host adds its
-//! own number to the reply, and no query may ever be answered twice.
+//! A load generator that uses numbered datagrams. Every client sends consecutive sequence numbers,
+//! every host adds its own number to the reply, and no query may ever be answered twice.
 //!
-//! [`crate::dns`] tests this with real DNS servers at a few hundred queries per second, while this module handles tens
-//! of thousands. The client and server are minimal, so that two cores can sustain that rate alongside the hosts under
-//! test. Replies are timestamped by the kernel, so a delayed thread does not inflate the measured outage.
+//! [`crate::dns`] tests this with real DNS servers at a few hundred queries per second, while this
+//! module handles tens of thousands. The client and server are minimal, so that two cores can
+//! sustain that rate alongside the hosts under test. Replies are timestamped by the kernel, so a
+//! delayed thread does not inflate the measured outage.
 
 mod clients;
 mod responder;
@@ -15,8 +16,8 @@ pub use clients::{Clients, Load};
 pub use responder::Responder;
 pub use results::{Duplicate, Outage, Results};
 
-/// Real-time priority for test clients and servers, above the agents and all normal processes. A busy machine must slow
-/// down the hosts under test, not the measurement.
+/// Real-time priority for test clients and servers, above the agents and all normal processes. A
+/// busy machine must slow down the hosts under test, not the measurement.
 pub const PRIORITY_ABOVE_AGENTS: i32 = 2;
 /// The same real-time priority as the agents, above all normal processes.
 pub const AGENT_PRIORITY: i32 = 1;
@@ -26,15 +27,17 @@ pub fn set_realtime_priority(priority: i32) {
     let urgent = sched_param {
         sched_priority: priority,
     };
-    // SAFETY: The pointer refers to an initialised `sched_param` that outlives the call, and 0 means the calling
-    // thread. If the call fails, the worst effect is that measured times are too long.
+    // SAFETY: The pointer refers to an initialised `sched_param` that outlives the call, and 0
+    // means the calling thread. If the call fails, the worst effect is that measured times are too
+    // long.
     unsafe { sched_setscheduler(0, SCHED_RR, &raw const urgent) };
 }
 
 /// The port that the responders listen on at the VIPs.
 const PORT: u16 = 7007;
 
-/// The payload of a datagram: the client number, the sequence number and, in a reply, the host number.
+/// The payload of a datagram: the client number, the sequence number and, in a reply, the host
+/// number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Message {
     client: u16,

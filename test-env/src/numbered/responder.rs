@@ -14,8 +14,8 @@ use super::{Message, PORT, PRIORITY_ABOVE_AGENTS, set_realtime_priority};
 use crate::netns::Netns;
 use crate::server::open;
 
-/// Socket buffer size. It holds a few tenths of a second's worth of queries, because a busy machine may not run the
-/// thread for that long.
+/// Socket buffer size. It holds a few tenths of a second's worth of queries, because a busy machine
+/// may not run the thread for that long.
 pub(super) const QUEUE_BYTES: usize = 8 << 20;
 
 /// A running server. It stops shortly after this handle is dropped.

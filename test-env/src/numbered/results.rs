@@ -45,8 +45,9 @@ pub struct Duplicate {
     pub replies: Vec<(u8, Duration)>,
 }
 
-/// A period in which a client waited, from sending a query until that query or a later one was answered. If a busy
-/// machine prevents the clients from sending on time, that does not count as an outage.
+/// A period in which a client waited, from sending a query until that query or a later one was
+/// answered. If a busy machine prevents the clients from sending on time, that does not count as an
+/// outage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Outage {
     /// Duration of the outage.
@@ -177,8 +178,8 @@ impl Results {
             .max()
     }
 
-    /// Returns the outages that started between `from` and `to` and lasted at least `least`, each with the host whose
-    /// reply ended it, if any.
+    /// Returns the outages that started between `from` and `to` and lasted at least `least`, each
+    /// with the host whose reply ended it, if any.
     #[must_use]
     pub fn outages(
         &self,
@@ -193,7 +194,8 @@ impl Results {
             .collect()
     }
 
-    /// Returns a client's outages: one for each answered query, and one for each run of consecutive unanswered queries.
+    /// Returns a client's outages: one for each answered query, and one for each run of consecutive
+    /// unanswered queries.
     fn client_outages(
         &self,
         client: usize,
@@ -207,7 +209,8 @@ impl Results {
             answered[answer.number as usize].get_or_insert((at, answer.host));
         }
         let mut found = Vec::new();
-        // Iterate backwards, because an outage ends with the first reply to this query or to any later one.
+        // Iterate backwards, because an outage ends with the first reply to this query or to any
+        // later one.
         let mut end: Option<(Duration, u8)> = None;
         for (number, &sent_us) in sent.iter().enumerate().rev() {
             end = answered[number].into_iter().chain(end).min();

@@ -1,4 +1,5 @@
-//! Manages the long-lived connections of a soak test, and tracks which of them are allowed to break.
+//! Manages the long-lived connections of a soak test, and tracks which of them are allowed to
+//! break.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -81,7 +82,8 @@ impl<'a> Connections<'a> {
         self.excused.extend(all);
     }
 
-    /// Allows the connections of this host to break, because its lease expired and the others have taken its slices.
+    /// Allows the connections of this host to break, because its lease expired and the others have
+    /// taken its slices.
     pub(super) fn allow_breakage_after_stall(&mut self, host: u8) {
         for one in self.all().iter().filter(|one| one.host == Some(host)) {
             self.starved += usize::from(self.excused.insert(one.client));
@@ -120,8 +122,8 @@ impl<'a> Connections<'a> {
         mended.map(drop).context("a connection is stalled")
     }
 
-    /// Closes all connections gracefully. This also closes connections that remain on a failed host's server because
-    /// their clients could not reach it when they closed them.
+    /// Closes all connections gracefully. This also closes connections that remain on a failed
+    /// host's server because their clients could not reach it when they closed them.
     pub(super) fn close(&mut self) -> Result<()> {
         if let Some(crowd) = self.crowd.take() {
             crowd.close()?;

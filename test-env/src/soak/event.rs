@@ -87,7 +87,8 @@ impl Soak<'_> {
         let model = self.operator.model();
         let serving = model.may_serve();
         let can_die = model.running_hosts().len() > 2 && serving.len() > 1;
-        // A weight set on the command line may not survive a failure of the host, which would make the model wrong.
+        // A weight set on the command line may not survive a failure of the host, which would make
+        // the model wrong.
         let mortal = |host: &u8| can_die && *host != STABLE_HOST && model.weight(*host).is_some();
         let mortal: Vec<u8> = serving.into_iter().filter(mortal).collect();
         let (kind, host) = (self.rng.below(16), self.rng.pick(&mortal).copied());
@@ -154,8 +155,8 @@ impl Soak<'_> {
         }
     }
 
-    /// Sends a random request to a host. Responses are not checked, because a busy machine may be slow, but an invalid
-    /// configuration must be rejected.
+    /// Sends a random request to a host. Responses are not checked, because a busy machine may be
+    /// slow, but an invalid configuration must be rejected.
     fn send_random_request(&mut self) -> Result<()> {
         let living = self.operator.model().running_hosts();
         let number = *self.rng.pick(&living).context("nobody lives")?;
@@ -214,7 +215,8 @@ fn ensure_rejects_invalid_config(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Connects to the status page and disconnects before the response arrives, optionally without even sending a request.
+/// Connects to the status page and disconnects before the response arrives, optionally without even
+/// sending a request.
 fn abort_page_request(host: &Host, asks: bool) -> Result<()> {
     host.netns().within(|| {
         let mut page = TcpStream::connect(PAGE)?;

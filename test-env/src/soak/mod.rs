@@ -1,6 +1,6 @@
-//! Soak test that runs real agents for hours through maintenance operations, host failures, reloads, restarts, commands
-//! and floods. At regular intervals, the cluster is restored to its initial state, and each host's resource usage must
-//! return to its initial level too.
+//! Soak test that runs real agents for hours through maintenance operations, host failures,
+//! reloads, restarts, commands and floods. At regular intervals, the cluster is restored to its
+//! initial state, and each host's resource usage must return to its initial level too.
 
 mod connections;
 mod event;
@@ -83,8 +83,9 @@ struct QueryCounts {
 }
 
 impl<'a> Soak<'a> {
-    /// Starts all processes in a lab that was built from [`plan`]. The run pauses between events to limit its usage to
-    /// the fraction `cpu` of one CPU, as far as possible. If `verbose` is set, each event is printed.
+    /// Starts all processes in a lab that was built from [`plan`]. The run pauses between events to
+    /// limit its usage to the fraction `cpu` of one CPU, as far as possible. If `verbose` is set,
+    /// each event is printed.
     ///
     /// # Errors
     /// Returns an error if a process fails to start.
@@ -130,8 +131,8 @@ impl<'a> Soak<'a> {
         self.pace.elapsed()
     }
 
-    /// Runs random events for `span`, then restores the initial state and counts resources. Errors are recorded as
-    /// failures, and the run continues.
+    /// Runs random events for `span`, then restores the initial state and counts resources. Errors
+    /// are recorded as failures, and the run continues.
     ///
     /// # Errors
     /// Returns an error if the run cannot continue.
@@ -206,8 +207,8 @@ impl<'a> Soak<'a> {
         }
     }
 
-    /// Returns whether, since the last call, an agent has lost its lease or stalled for the length of one. In this
-    /// test, only other work on the machine can cause that.
+    /// Returns whether, since the last call, an agent has lost its lease or stalled for the length
+    /// of one. In this test, only other work on the machine can cause that.
     fn agents_starved(&mut self) -> Result<bool> {
         let mut signs = ProblemCounts::default();
         for (number, (host, read)) in (1..).zip(self.lab.hosts().iter().zip(&mut self.logged)) {
@@ -292,7 +293,8 @@ impl<'a> Soak<'a> {
         Ok(())
     }
 
-    /// Restores the initial state, in which all hosts are present and serve with the original configuration.
+    /// Restores the initial state, in which all hosts are present and serve with the original
+    /// configuration.
     fn restore(&mut self) -> Result<()> {
         for host in 1..=HOSTS {
             let back = [
@@ -400,7 +402,8 @@ fn record_startup(lab: &Lab) -> Result<Recording> {
     taps.finish()
 }
 
-/// Shortens the conntrack timeouts for closed connections, which would otherwise be counted for minutes.
+/// Shortens the conntrack timeouts for closed connections, which would otherwise be counted for
+/// minutes.
 fn shorten_conntrack_timeouts(host: &Host) -> Result<()> {
     let names = ["time_wait", "fin_wait", "last_ack", "close_wait", "close"];
     let names = names.map(|name| format!("net.netfilter.nf_conntrack_tcp_timeout_{name}"));

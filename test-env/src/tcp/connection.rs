@@ -1,4 +1,5 @@
-//! A long-lived client connection that tracks the bytes it sends, their echoes, and how it terminates.
+//! A long-lived client connection that tracks the bytes it sends, their echoes, and how it
+//! terminates.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -8,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use super::socket::{self, Info};
 
-/// Maximum number of bytes awaiting an echo. At this limit, the connection stops sending. It must be below 256, the
-/// number of distinct byte values.
+/// Maximum number of bytes awaiting an echo. At this limit, the connection stops sending. It must
+/// be below 256, the number of distinct byte values.
 const MAX_OUTSTANDING: usize = 250;
 /// How long to wait for an echo before starting to track the segments that the kernel sends.
 const WATCH_AFTER: Duration = Duration::from_millis(30);
@@ -38,16 +39,17 @@ pub struct Termination {
     pub reason: CloseReason,
     /// Time at which the client noticed the termination.
     pub at: Instant,
-    /// Times at which the client's kernel sent or retransmitted segments since the last echo. At most 64 of the most
-    /// recent are kept. All but the last may have been recorded up to about 20 ms late.
+    /// Times at which the client's kernel sent or retransmitted segments since the last echo. At
+    /// most 64 of the most recent are kept. All but the last may have been recorded up to about
+    /// 20 ms late.
     pub segments: Vec<Instant>,
     /// Number of bytes that were never echoed.
     pub unanswered: usize,
 }
 
 impl Termination {
-    /// Returns the time from the first segment sent after `healed` until the connection terminated, or zero if it
-    /// terminated before any such segment was sent.
+    /// Returns the time from the first segment sent after `healed` until the connection terminated,
+    /// or zero if it terminated before any such segment was sent.
     #[must_use]
     pub fn delay_after(&self, healed: Instant) -> Duration {
         let first = self.segments.iter().find(|sent| **sent >= healed);
@@ -299,7 +301,8 @@ impl Connection {
         self.segments.push_back(at);
     }
 
-    /// Shuts down the client's sending side. The server then echoes the remaining bytes and closes its own side.
+    /// Shuts down the client's sending side. The server then echoes the remaining bytes and closes
+    /// its own side.
     pub(super) fn close(&mut self, now: Instant) {
         let Some(socket) = &self.socket else { return };
         if self.stage == Stage::Established {
@@ -344,7 +347,8 @@ impl Connection {
         self.waiting.clear();
     }
 
-    /// Returns the longest wait for an echo since the last call, including any wait that is still in progress.
+    /// Returns the longest wait for an echo since the last call, including any wait that is still
+    /// in progress.
     pub(super) fn take_longest_gap(&mut self, now: Instant) -> Duration {
         std::mem::take(&mut self.longest_lately).max(self.waits(now))
     }

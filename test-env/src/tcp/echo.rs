@@ -1,4 +1,5 @@
-//! The echo server on each host. It sends the host's number as a one-byte greeting, and then echoes every byte.
+//! The echo server on each host. It sends the host's number as a one-byte greeting, and then echoes
+//! every byte.
 
 use std::collections::HashMap;
 use std::io::{ErrorKind, Read, Write};
@@ -22,8 +23,8 @@ const POLL_TIMEOUT_MS: u8 = 50;
 /// Length of the listen queue. It is large because all connections of a pool may arrive at once.
 const BACKLOG: i32 = 4096;
 
-/// A running echo server, which handles any number of connections on one thread. The server and its connections shut
-/// down shortly after this handle is dropped.
+/// A running echo server, which handles any number of connections on one thread. The server and its
+/// connections shut down shortly after this handle is dropped.
 #[derive(Debug)]
 pub struct EchoServer {
     shared: Arc<Shared>,
@@ -33,7 +34,8 @@ pub struct EchoServer {
 struct Shared {
     stop: AtomicBool,
     open: AtomicUsize,
-    /// Pending request for the thread: 0 for none, 1 to close all connections gracefully, or 2 to reset them.
+    /// Pending request for the thread: 0 for none, 1 to close all connections gracefully, or 2 to
+    /// reset them.
     cut: AtomicU8,
 }
 
@@ -77,8 +79,8 @@ impl EchoServer {
         self.shared.open.load(Ordering::Relaxed)
     }
 
-    /// Asynchronously closes or resets all connections, as a faulty server would. This is used to test that the clients
-    /// notice.
+    /// Asynchronously closes or resets all connections, as a faulty server would. This is used to
+    /// test that the clients notice.
     pub fn close_all(&self, reset: bool) {
         self.shared
             .cut
@@ -98,8 +100,8 @@ struct Worker {
     listeners: Vec<TcpListener>,
     /// Open connections, keyed by file descriptor, which is also their epoll token.
     connections: HashMap<u64, TcpStream>,
-    /// Connections that the server has shut down gracefully. They are kept until the client closes too, because a fully
-    /// closed socket would respond to any late byte with a reset.
+    /// Connections that the server has shut down gracefully. They are kept until the client closes
+    /// too, because a fully closed socket would respond to any late byte with a reset.
     ended: HashMap<u64, TcpStream>,
     shared: Arc<Shared>,
 }
@@ -139,7 +141,8 @@ impl Worker {
     }
 
     fn accept(&mut self, listener: usize) {
-        // Accept until the queue is empty. If a connection broke before it was accepted, its client reports that.
+        // Accept until the queue is empty. If a connection broke before it was accepted, its client
+        // reports that.
         while let Ok((stream, _)) = self.listeners[listener].accept() {
             // If one of these fails, the connection is closed, and its client reports that.
             let ready = stream.set_nonblocking(true).is_ok()
@@ -166,8 +169,8 @@ impl Worker {
         };
         let lives = match stream.read(&mut buffer) {
             Ok(0) => false,
-            // The bytes in flight always fit into the smallest send buffer, so a short write means that the connection
-            // is broken.
+            // The bytes in flight always fit into the smallest send buffer, so a short write means
+            // that the connection is broken.
             Ok(count) => matches!(stream.write(&buffer[..count]), Ok(written) if written == count),
             Err(error) => error.kind() == ErrorKind::WouldBlock,
         };
@@ -179,8 +182,9 @@ impl Worker {
 
     /// Stops watching a connection and closes it.
     ///
-    /// Closing alone is not enough. A child process holds a copy of every descriptor until it calls `exec`, and epoll
-    /// keeps reporting the socket for that long. This thread would then spin, and starve both the child and the agents.
+    /// Closing alone is not enough. A child process holds a copy of every descriptor until it calls
+    /// `exec`, and epoll keeps reporting the socket for that long. This thread would then spin, and
+    /// starve both the child and the agents.
     fn close(&self, stream: Option<TcpStream>) {
         if let Some(stream) = stream {
             // This fails only if the socket is not being watched.

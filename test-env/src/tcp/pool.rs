@@ -21,7 +21,8 @@ use crate::numbered::{PRIORITY_ABOVE_AGENTS, set_realtime_priority};
 use crate::topology::{addr, client_v4, client_v6};
 use crate::wait::poll_until;
 
-/// Interval between iterations of the send and receive loop. This is the resolution of the gap measurement.
+/// Interval between iterations of the send and receive loop. This is the resolution of the gap
+/// measurement.
 const STEP: Duration = Duration::from_millis(1);
 /// How far a delayed thread catches up. Bytes that are more overdue than this are skipped.
 const CATCH_UP: Duration = Duration::from_millis(20);
@@ -29,7 +30,8 @@ const CATCH_UP: Duration = Duration::from_millis(20);
 const WATCH: Duration = Duration::from_millis(20);
 /// Maximum number of concurrent connection attempts. It is smaller than any queue on the path.
 const CONNECTING: usize = 50;
-/// Timeout for opening or closing all connections. It is long enough to retransmit a SYN that was lost four times.
+/// Timeout for opening or closing all connections. It is long enough to retransmit a SYN that was
+/// lost four times.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The number of connections and the traffic on each.
@@ -48,8 +50,8 @@ pub struct Load {
 }
 
 impl Load {
-    /// The default load: 2,000 connections from 500 addresses per family, one byte in each direction every 100 ms, and
-    /// a stall timeout of 5 s.
+    /// The default load: 2,000 connections from 500 addresses per family, one byte in each
+    /// direction every 100 ms, and a stall timeout of 5 s.
     pub const DEFAULT: Self = Self {
         connections: 2000,
         only_v4: false,
@@ -78,7 +80,8 @@ pub struct ConnectionPool {
 
 #[derive(Debug, Default)]
 struct State {
-    /// One connection per slot. The slot's index determines the address family and the client address.
+    /// One connection per slot. The slot's index determines the address family and the client
+    /// address.
     connections: Vec<Connection>,
     /// Slots that need a new connection.
     missing: Vec<usize>,
@@ -91,7 +94,8 @@ struct State {
 }
 
 impl ConnectionPool {
-    /// Opens `count` connections with the load from [`Load::with_connections`]. Every host must be running an [`super::EchoServer`].
+    /// Opens `count` connections with the load from [`Load::with_connections`]. Every host must be
+    /// running an [`super::EchoServer`].
     ///
     /// # Errors
     /// Returns an error unless all connections are established and answered within a minute.
@@ -108,7 +112,8 @@ impl ConnectionPool {
             load.connections > 0 && load.addresses > 0,
             "a crowd of nobody"
         );
-        // Both the client and the server sockets are in this process, and some connections get replaced.
+        // Both the client and the server sockets are in this process, and some connections get
+        // replaced.
         raise_file_limit(3 * load.connections)?;
         let state = State {
             missing: (0..load.connections).rev().collect(),
@@ -201,8 +206,9 @@ impl ConnectionPool {
         waits.map(drop).with_context(|| when.to_owned())
     }
 
-    /// Gracefully closes the connections to the given host and opens the same number of new ones, which may go to any
-    /// host. Returns that number. The old connections still appear in reports as closed.
+    /// Gracefully closes the connections to the given host and opens the same number of new ones,
+    /// which may go to any host. Returns that number. The old connections still appear in reports
+    /// as closed.
     ///
     /// # Errors
     /// Returns an error if a connection does not close gracefully or a new one cannot be opened.
@@ -224,7 +230,8 @@ impl ConnectionPool {
         ended.with_context(|| format!("connections on h{host} do not end: {}", self.report()))?;
         self.shared.lock().missing.extend(&leaving);
         self.wait_open()?;
-        // Check only the reopened connections. Others may have broken earlier, which the report shows.
+        // Check only the reopened connections. Others may have broken earlier, which the report
+        // shows.
         let state = self.shared.lock();
         let failed = leaving
             .iter()
@@ -260,14 +267,16 @@ impl ConnectionPool {
     fn stop(&mut self) {
         self.shared.lock().stop = true;
         if let Some(thread) = self.thread.take() {
-            // If the thread panicked, it has poisoned the state and already printed its message to standard error.
+            // If the thread panicked, it has poisoned the state and already printed its message to
+            // standard error.
             let _ = thread.join();
         }
     }
 }
 
 impl Drop for ConnectionPool {
-    /// A test that fails early never checks its connections. Recording the broken ones here prevents a retry.
+    /// A test that fails early never checks its connections. Recording the broken ones here
+    /// prevents a retry.
     fn drop(&mut self) {
         self.stop();
         let report = self.report();

@@ -23,7 +23,8 @@ pub struct Report {
     pub eof: usize,
     /// Number of connections on which a byte was lost, duplicated or corrupted.
     pub garbled: usize,
-    /// Number of connections that failed with any other error, including those that were never established.
+    /// Number of connections that failed with any other error, including those that were never
+    /// established.
     pub error: usize,
     /// Longest wait for an echo on any connection.
     pub longest_gap: Duration,

@@ -15,7 +15,8 @@ use crate::topology::addr;
 /// Timeout for a reply. It covers TCP's retransmission backoff after a stall of half that time.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A connection to the [`super::EchoServer`] at a VIP. Dropping it resets the connection and frees its port at once.
+/// A connection to the [`super::EchoServer`] at a VIP. Dropping it resets the connection and frees
+/// its port at once.
 #[derive(Debug)]
 pub struct Session {
     stream: TcpStream,

@@ -1,6 +1,6 @@
-//! Opens short-lived connections at a steady rate. Each comes from a random client address, sends one request and
-//! closes. No client should ever need a retransmission, as counted by its own kernel (`tcpi_total_retrans` in
-//! `TCP_INFO`).
+//! Opens short-lived connections at a steady rate. Each comes from a random client address, sends
+//! one request and closes. No client should ever need a retransmission, as counted by its own
+//! kernel (`tcpi_total_retrans` in `TCP_INFO`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -64,8 +64,8 @@ pub struct ConnectionAttempt {
     pub host: Option<u8>,
     /// Duration of each completed phase, in the order of [`Phase`].
     pub took: Vec<Duration>,
-    /// Number of segments that the client's kernel retransmitted in each phase, in the order of [`Phase`]. This
-    /// includes segments that were merely acknowledged late.
+    /// Number of segments that the client's kernel retransmitted in each phase, in the order of
+    /// [`Phase`]. This includes segments that were merely acknowledged late.
     pub retransmitted: [u32; 3],
     /// The failure, if there was one.
     pub failure: Option<Failure>,
@@ -246,8 +246,8 @@ struct State {
 }
 
 impl ConnectionGenerator {
-    /// Starts opening `per_second` connections per second, half of them over IPv6, from random addresses derived from
-    /// `seed`. Every host must be running an [`super::EchoServer`].
+    /// Starts opening `per_second` connections per second, half of them over IPv6, from random
+    /// addresses derived from `seed`. Every host must be running an [`super::EchoServer`].
     ///
     /// # Errors
     /// Returns an error if the thread cannot be started.
@@ -271,8 +271,8 @@ impl ConnectionGenerator {
         })
     }
 
-    /// Waits until every connection started before `moment` has completed or failed, which takes at most 20 s. Returns
-    /// all connections that have finished so far.
+    /// Waits until every connection started before `moment` has completed or failed, which takes at
+    /// most 20 s. Returns all connections that have finished so far.
     ///
     /// # Errors
     /// Returns an error if the background thread failed.
@@ -360,7 +360,8 @@ impl Source {
                     return Ok(());
                 }
                 let now = Instant::now();
-                // To maintain the rate, a delayed thread makes up for all missed connections, one per iteration.
+                // To maintain the rate, a delayed thread makes up for all missed connections, one
+                // per iteration.
                 if !state.last_call && due <= now {
                     source.begin()?;
                     due += every;
@@ -441,7 +442,8 @@ impl Source {
         if through {
             self.finish(name);
         } else if one.phase == Phase::Echo && one.answer.is_empty() {
-            // Wait for the socket to become readable from now on. If this call fails, the connection will time out.
+            // Wait for the socket to become readable from now on. If this call fails, the
+            // connection will time out.
             let _ = self.epoll.modify(
                 one.stream.as_fd(),
                 &mut EpollEvent::new(EpollFlags::EPOLLIN, name),

@@ -10,8 +10,8 @@ use nix::libc;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use socket2::{Domain, Socket, Type};
 
-/// Starts a non-blocking connect from `client`, in the calling thread's namespace. The socket becomes writable once the
-/// attempt has succeeded or failed.
+/// Starts a non-blocking connect from `client`, in the calling thread's namespace. The socket
+/// becomes writable once the attempt has succeeded or failed.
 pub(super) fn start_connect(client: IpAddr, server: SocketAddr) -> io::Result<TcpStream> {
     let socket = Socket::new(
         Domain::for_address(server),
@@ -40,7 +40,8 @@ pub(super) struct Info {
 pub(super) fn info(socket: &impl AsFd) -> io::Result<Info> {
     let mut info = MaybeUninit::<libc::tcp_info>::zeroed();
     let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
-    // SAFETY: The pointers refer to a buffer of `length` bytes and to `length` itself, and both outlive the call.
+    // SAFETY: The pointers refer to a buffer of `length` bytes and to `length` itself, and both
+    // outlive the call.
     let result = unsafe {
         libc::getsockopt(
             socket.as_fd().as_raw_fd(),
@@ -53,7 +54,8 @@ pub(super) fn info(socket: &impl AsFd) -> io::Result<Info> {
     if result != 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: Every byte has been either zeroed or written by the kernel, and every field is a plain integer.
+    // SAFETY: Every byte has been either zeroed or written by the kernel, and every field is a
+    // plain integer.
     let info = unsafe { info.assume_init() };
     Ok(Info {
         retransmitted: info.tcpi_total_retrans,
@@ -64,7 +66,8 @@ pub(super) fn info(socket: &impl AsFd) -> io::Result<Info> {
 
 /// Raises the open file limit to allow for the given number of additional sockets.
 pub(super) fn raise_file_limit(sockets: usize) -> Result<()> {
-    // The process also has other files open, such as DNS server logs, captures and the labs of concurrent tests.
+    // The process also has other files open, such as DNS server logs, captures and the labs of
+    // concurrent tests.
     let wanted = u64::try_from(sockets)? + 2048;
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     if soft < wanted {

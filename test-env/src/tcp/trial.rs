@@ -1,5 +1,5 @@
-//! Scenarios that run a whole cluster under long-lived and new connections, and measure the effects of maintenance
-//! operations or a host failure.
+//! Scenarios that run a whole cluster under long-lived and new connections, and measure the effects
+//! of maintenance operations or a host failure.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -14,15 +14,17 @@ use crate::dns::{Counts, Dnsperf};
 use crate::lab::{Lab, Plan};
 use crate::moves::{CompletedOperation, Kind, Operation, Operator, Script};
 
-/// Timeout for a disrupted connection to recover, after which it counts as broken. It is generous because a connection
-/// that has lost its segments for a second backs off for another second.
+/// Timeout for a disrupted connection to recover, after which it counts as broken. It is generous
+/// because a connection that has lost its segments for a second backs off for another second.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Quiet period after each operation, so that its row includes connections that were disrupted at the very end of it.
+/// Quiet period after each operation, so that its row includes connections that were disrupted at
+/// the very end of it.
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
-/// Time after a host failure from which its connections are reset: the default of `timing.reset_after`, and two
-/// heartbeats for the agents to act.
+/// Time after a host failure from which its connections are reset: the default of
+/// `timing.reset_after`, and two heartbeats for the agents to act.
 const RESET_AFTER: Duration = Duration::from_millis(5200);
-/// Time within which a connection to a failed host must be reset, once it sends a segment after [`RESET_AFTER`].
+/// Time within which a connection to a failed host must be reset, once it sends a segment after
+/// [`RESET_AFTER`].
 const RESET_DEADLINE: Duration = Duration::from_secs(1);
 
 /// The traffic to generate during a scenario.
@@ -52,8 +54,8 @@ pub struct Row {
 }
 
 impl Row {
-    /// Checks that no connection was broken and no new connection failed. For a planned operation, it also checks that
-    /// no new connection needed a retransmission.
+    /// Checks that no connection was broken and no new connection failed. For a planned operation,
+    /// it also checks that no new connection needed a retransmission.
     ///
     /// # Errors
     /// Returns an error that describes the affected connections.
@@ -104,8 +106,8 @@ impl fmt::Display for Row {
 pub const COLUMN_HEADERS: &str =
     "operation                        took ms broken  gap ms    new failed resent  connect    echo";
 
-/// Builds a cluster from `plan` and runs the script's operations on it under the given traffic. Calls `look` with the
-/// effects of each operation.
+/// Builds a cluster from `plan` and runs the script's operations on it under the given traffic.
+/// Calls `look` with the effects of each operation.
 ///
 /// # Errors
 /// Returns an error if an operation or `look` fails. The state of every host is then printed.
@@ -162,8 +164,9 @@ fn start_traffic(lab: &Lab, traffic: Traffic) -> Result<(ConnectionPool, Connect
     Ok((crowd, newcomers))
 }
 
-/// Opens a few connections as a warm-up. The first packets between two machines are delayed or lost until they have
-/// resolved each other's addresses, and that must not be attributed to an operation.
+/// Opens a few connections as a warm-up. The first packets between two machines are delayed or lost
+/// until they have resolved each other's addresses, and that must not be attributed to an
+/// operation.
 fn warm_up(lab: &Lab) -> Result<()> {
     let crowd = ConnectionPool::open_with(
         lab.clients(),
@@ -181,17 +184,18 @@ fn warm_up(lab: &Lab) -> Result<()> {
 pub struct FailoverReport {
     /// Number of connections that the failed host had.
     pub had: usize,
-    /// How many of those came from clients that also had a connection to another host. For these, the new owner cannot
-    /// decide on its own what to do.
+    /// How many of those came from clients that also had a connection to another host. For these,
+    /// the new owner cannot decide on its own what to do.
     pub entangled: usize,
     /// Number of the failed host's connections whose clients received a reset.
     pub reset: usize,
     /// Time from the failure until the other hosts had taken over its slices.
     pub failover_time: Duration,
-    /// Longest time until the reset, from the first segment sent after both the failover and `timing.reset_after`.
+    /// Longest time until the reset, from the first segment sent after both the failover and
+    /// `timing.reset_after`.
     pub slowest_reset_after_wait: Duration,
-    /// Number of clients that waited more than a second for that reset, because one of their segments arrived while
-    /// slices were still moving.
+    /// Number of clients that waited more than a second for that reset, because one of their
+    /// segments arrived while slices were still moving.
     pub late_resets: usize,
     /// Longest time from the failure until the reset. This includes TCP's retransmission backoff.
     pub slowest_reset: Duration,
@@ -202,8 +206,8 @@ pub struct FailoverReport {
 }
 
 impl FailoverReport {
-    /// Checks that every client of the failed host received a reset, that at most `late` of them received it late, and
-    /// that no other connection was broken.
+    /// Checks that every client of the failed host received a reset, that at most `late` of them
+    /// received it late, and that no other connection was broken.
     ///
     /// # Errors
     /// Returns an error that includes the measurements.
@@ -260,13 +264,13 @@ impl fmt::Display for FailoverReport {
     }
 }
 
-/// Builds a cluster from `plan` and cuts the power of its second host under the given traffic. The operations in
-/// `before` run first, and after each of them the same clients open another set of connections. At the end, all other
-/// agents are restarted.
+/// Builds a cluster from `plan` and cuts the power of its second host under the given traffic. The
+/// operations in `before` run first, and after each of them the same clients open another set of
+/// connections. At the end, all other agents are restarted.
 ///
 /// # Errors
-/// Returns an error if an operation fails, the other hosts do not take over the failed host's slices, or its
-/// connections do not terminate within 30 seconds.
+/// Returns an error if an operation fails, the other hosts do not take over the failed host's
+/// slices, or its connections do not terminate within 30 seconds.
 pub fn run_host_failure(
     plan: &Plan,
     before: &[Operation],
@@ -369,9 +373,9 @@ impl QueryReport {
     }
 }
 
-/// Builds a cluster from `plan` and runs the script's operations on it under the given query rate. Calls `look` with
-/// the effects of each operation. Before that, `calm` receives baseline statistics for the same rate without any
-/// operation.
+/// Builds a cluster from `plan` and runs the script's operations on it under the given query rate.
+/// Calls `look` with the effects of each operation. Before that, `calm` receives baseline
+/// statistics for the same rate without any operation.
 ///
 /// # Errors
 /// Returns an error if an operation or a callback fails. The state of every host is then printed.

@@ -1,5 +1,5 @@
-//! Routine administration, including operator mistakes. Clients must be served whatever an operator does to config
-//! files, agents and machines.
+//! Routine administration, including operator mistakes. Clients must be served whatever an operator
+//! does to config files, agents and machines.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::thread;
@@ -16,7 +16,8 @@ use onemac_test_env::{
 use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Longest acceptable unplanned outage. With the default timing, it covers failure detection and a host rejoining.
+/// Longest acceptable unplanned outage. With the default timing, it covers failure detection and a
+/// host rejoining.
 const GAP: Duration = Duration::from_secs(5);
 /// Longer than a joining host waits for peers that it does not hear.
 const JOIN_TIME: Duration = LAB_LEASE.saturating_mul(3);
@@ -89,8 +90,8 @@ fn config_with_hosts(lab: &Lab, names: &[&str]) -> ClusterConfig {
     config
 }
 
-/// Fails if a client got duplicate replies, or if queries were lost and a client waited longer than `gap`. A wait without
-/// any loss means that the test machine stalled.
+/// Fails if a client got duplicate replies, or if queries were lost and a client waited longer than
+/// `gap`. A wait without any loss means that the test machine stalled.
 fn ensure_served(watch: Watch, what: &str, gap: Duration) -> Result<()> {
     let from = watch.started();
     let log = watch.stop()?;
@@ -180,8 +181,8 @@ fn retired_machine_does_not_disrupt_cluster() -> Result<()> {
     ensure_served(watch, "an old machine", GAP)
 }
 
-/// The new config file has changes that cannot be applied to a running cluster, so the agents are restarted one at a
-/// time.
+/// The new config file has changes that cannot be applied to a running cluster, so the agents are
+/// restarted one at a time.
 #[test]
 #[ignore = "needs root"]
 fn rolling_restart_with_incompatible_config() -> Result<()> {
@@ -465,8 +466,8 @@ fn concurrent_drains_and_reload_cause_no_outage() -> Result<()> {
     ensure_served(watch, "drains that cross", GAP)
 }
 
-/// `metrics` and `on_event` are host-local settings. Hosts that differ in them still form one cluster and still accept
-/// cluster-wide changes.
+/// `metrics` and `on_event` are host-local settings. Hosts that differ in them still form one
+/// cluster and still accept cluster-wide changes.
 #[test]
 #[ignore = "needs root"]
 fn host_local_settings_may_differ() -> Result<()> {

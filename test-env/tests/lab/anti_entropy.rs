@@ -1,20 +1,24 @@
-//! Tests chitchat, the fallback that delivers the body of a report when the direct messages that carry it are lost.
+//! Tests chitchat, the fallback that delivers the body of a report when the direct messages that
+//! carry it are lost.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use onemac_test_env::{Lab, Plan};
 
-/// Offset of a report's message type in a datagram, after the UDP header, the authentication header, and a message
-/// header with a host name of two letters. See `docs/internals/wire-format.md`.
+/// Offset of a report's message type in a datagram, after the UDP header, the authentication
+/// header, and a message header with a host name of two letters. See
+/// `docs/internals/wire-format.md`.
 const TYPE_OFFSET_BITS: usize = (8 + 41 + 21) * 8;
 
 #[test]
 #[ignore = "needs root"]
 fn chitchat_delivers_a_body_that_heartbeats_cannot() -> Result<()> {
-    // The lease must outlast the ten seconds before a body is published, and the next round of chitchat.
+    // The lease must outlast the ten seconds before a body is published, and the next round of
+    // chitchat.
     let lab = Lab::start(&Plan::hosts(2).lease("60s"))?;
-    // Drop h2's heartbeat frames, and its datagrams of kind 2 (report) unless they are of type 0 (heartbeat without a body).
+    // Drop h2's heartbeat frames, and its datagrams of kind 2 (report) unless they are of type 0
+    // (heartbeat without a body).
     let rules = format!(
         "table netdev bodies {{ chain from_h2 {{ type filter hook ingress device h2 priority 0; \
          ether type 0x88b5 drop; ip daddr {} udp dport 7946 @th,64,8 2 @th,{TYPE_OFFSET_BITS},8 \

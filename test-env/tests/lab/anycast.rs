@@ -1,6 +1,7 @@
-//! Anycast across segments, as described in docs/how-to/nameservers.md. Two clusters, each with its own router,
-//! announce the same address over BGP, using Debian's bird and the configuration from that page. A client behind a
-//! third router is served by the nearer cluster for as long as it is up.
+//! Anycast across segments, as described in docs/how-to/nameservers.md. Two clusters, each with its
+//! own router, announce the same address over BGP, using Debian's bird and the configuration from
+//! that page. A client behind a third router is served by the nearer cluster for as long as it is
+//! up.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -49,7 +50,8 @@ struct Segment {
 }
 
 impl Segment {
-    /// Starts announcing the cluster over BGP. `number` is its port on the router that connects the segments.
+    /// Starts announcing the cluster over BGP. `number` is its port on the router that connects the
+    /// segments.
     fn announced(lab: Lab, name: &str, number: u8, between: &Netns) -> Result<Self> {
         let (router, near, far) = (
             lab.router(),

@@ -104,7 +104,8 @@ fn apply_is_atomic_across_hosts() -> Result<()> {
     lab.wait_settled().map(drop)
 }
 
-/// While the host is down, two configurations are applied and the agents that received them are restarted.
+/// While the host is down, two configurations are applied and the agents that received them are
+/// restarted.
 #[test]
 #[ignore = "needs root"]
 fn returning_host_receives_missed_config() -> Result<()> {

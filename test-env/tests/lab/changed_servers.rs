@@ -1,4 +1,5 @@
-//! Tests that connections in director mode survive changes to the real servers, even when combined with other faults.
+//! Tests that connections in director mode survive changes to the real servers, even when combined
+//! with other faults.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
@@ -18,7 +19,8 @@ use socket2::SockRef;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const PORT: u16 = 5300;
-/// Addresses of the first two real servers, when on the service network and when behind the directors.
+/// Addresses of the first two real servers, when on the service network and when behind the
+/// directors.
 const ON_LAN: [&str; 2] = ["192.0.2.151", "192.0.2.152"];
 const BEHIND: [&str; 2] = ["10.77.0.151", "10.77.0.152"];
 
@@ -66,7 +68,8 @@ fn fetch_all(readers: &mut [Reader], bytes: usize) -> Result<()> {
     Ok(())
 }
 
-/// Returns the config for a service with fast health checks, the given `backends` keys and the given real servers.
+/// Returns the config for a service with fast health checks, the given `backends` keys and the
+/// given real servers.
 fn service(port: u16, keys: &str, servers: &[&str]) -> String {
     let servers: String = servers
         .iter()
@@ -78,7 +81,8 @@ fn service(port: u16, keys: &str, servers: &[&str]) -> String {
     )
 }
 
-/// Starts directors for the given services, and real servers that listen on [`PORT`] and the next port.
+/// Starts directors for the given services, and real servers that listen on [`PORT`] and the next
+/// port.
 fn start(
     plan: Plan,
     services: &[String],
@@ -174,8 +178,8 @@ fn wait_for_map_entry(lab: &Lab, host: usize, family: &str, map: &str) -> Result
     .map(drop)
 }
 
-/// The replies cross a low-MTU link, so the router's ICMP errors must reach the drained server, which the hash no
-/// longer selects. Then the connections' director fails.
+/// The replies cross a low-MTU link, so the router's ICMP errors must reach the drained server,
+/// which the hash no longer selects. Then the connections' director fails.
 #[test]
 #[ignore = "needs root"]
 fn connections_to_drained_server_survive_low_mtu_and_failover() -> Result<()> {
@@ -225,8 +229,8 @@ fn connections_to_drained_server_survive_low_mtu_and_failover() -> Result<()> {
     )
 }
 
-/// Clients keep sending and the kernel keeps trying to resolve the server's MAC address. The server must still be
-/// detected as down when it does not reply.
+/// Clients keep sending and the kernel keeps trying to resolve the server's MAC address. The server
+/// must still be detected as down when it does not reply.
 #[test]
 #[ignore = "needs root"]
 fn nat_resets_connections_to_failed_server() -> Result<()> {
@@ -320,8 +324,8 @@ fn nat_resets_connections_to_failed_server() -> Result<()> {
     Ok(())
 }
 
-/// The real server and its connections are still up, but the operator has configured clients to be disconnected from a
-/// server that fails its health check.
+/// The real server and its connections are still up, but the operator has configured clients to be
+/// disconnected from a server that fails its health check.
 #[test]
 #[ignore = "needs root"]
 fn resets_connections_to_unhealthy_server_when_configured() -> Result<()> {
@@ -339,7 +343,8 @@ fn resets_connections_to_unhealthy_server_when_configured() -> Result<()> {
     let (lab, _machines, mut servers) = start(Plan::hosts(2).lease("2s"), &services, 2)?;
     for port in [PORT + 1, PORT] {
         let mut readers = connect(&lab, &client_v4(30), port, 2)?;
-        // The second server stops accepting connections on this port, but keeps serving its existing ones.
+        // The second server stops accepting connections on this port, but keeps serving its
+        // existing ones.
         servers.pop();
         for reader in &mut readers {
             let mut told = reader.fetch(10);
@@ -349,8 +354,8 @@ fn resets_connections_to_unhealthy_server_when_configured() -> Result<()> {
                 }
                 Ok(told.is_err() == (reader.server == "s2"))
             })?;
-            // The server may have acknowledged a request just before the director cut it off. The client then has
-            // nothing to retransmit, and is reset only when it sends again.
+            // The server may have acknowledged a request just before the director cut it off. The
+            // client then has nothing to retransmit, and is reset only when it sends again.
             if told
                 .as_ref()
                 .is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
@@ -395,8 +400,8 @@ fn half_closed_connections_to_drained_server_survive_failover() -> Result<()> {
     wait_for_map_entry(&lab, 2, "netdev", "inherited4")?;
     lab.host(1).power_off()?;
     lab.wait_settled()?;
-    // Read concurrently. If the reads were sequential, the last connections would be idle for minutes on a busy
-    // machine.
+    // Read concurrently. If the reads were sequential, the last connections would be idle for
+    // minutes on a busy machine.
     let read = |reader: &mut Reader| {
         let read = reader.connection.read_exact(&mut vec![0; BYTES]);
         read.with_context(|| {
@@ -416,8 +421,8 @@ fn half_closed_connections_to_drained_server_survive_failover() -> Result<()> {
     })
 }
 
-/// A client retransmits its SYN, and conntrack would normally send every retransmission to the server that got the
-/// first one.
+/// A client retransmits its SYN, and conntrack would normally send every retransmission to the
+/// server that got the first one.
 #[test]
 #[ignore = "needs root"]
 fn nat_redirects_pending_connections_when_server_fails() -> Result<()> {
@@ -441,7 +446,8 @@ fn nat_redirects_pending_connections_when_server_fails() -> Result<()> {
     })
 }
 
-/// Makes h1 see a machine with little memory, so that its two connection maps have the minimum size.
+/// Makes h1 see a machine with little memory, so that its two connection maps have the minimum
+/// size.
 fn limit_memory(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     let (meminfo, wrapper) = (host.dir().join("meminfo"), host.dir().join("wrapper"));
@@ -457,7 +463,8 @@ fn limit_memory(lab: &Lab) -> Result<()> {
     host.install_binary(&wrapper)
 }
 
-/// Servers are drained after other connections have filled the first connection map, and then the second one too.
+/// Servers are drained after other connections have filled the first connection map, and then the
+/// second one too.
 #[test]
 #[ignore = "needs root"]
 fn drain_keeps_connections_beyond_the_first_map_and_is_refused_when_both_are_full() -> Result<()> {
@@ -516,7 +523,8 @@ fn drain_keeps_connections_beyond_the_first_map_and_is_refused_when_both_are_ful
     fetch_all(&mut readers, 10)
 }
 
-/// The two services translate to different ports of the same machines, as HTTP and HTTPS usually do.
+/// The two services translate to different ports of the same machines, as HTTP and HTTPS usually
+/// do.
 #[test]
 #[ignore = "needs root"]
 fn linked_nat_services_send_a_client_to_the_same_machine() -> Result<()> {

@@ -1,7 +1,8 @@
-//! Tests that neither operator actions nor failures of other hosts break connections on a live host, and that clients
-//! of a failed host are reset once `timing.reset_after` has passed.
+//! Tests that neither operator actions nor failures of other hosts break connections on a live
+//! host, and that clients of a failed host are reset once `timing.reset_after` has passed.
 //!
-//! These tests are smaller in scale than `test-env/bench/connections`, which gives stronger evidence.
+//! These tests are smaller in scale than `test-env/bench/connections`, which gives stronger
+//! evidence.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ use onemac_test_env::tcp::{ConnectionPool, Load};
 use onemac_test_env::{Lab, Plan, addr, ensure_on_time};
 use parking_lot::Mutex;
 
-/// Ensures that only one cluster runs at a time. Otherwise, CPU starvation would look like packet loss.
+/// Ensures that only one cluster runs at a time. Otherwise, CPU starvation would look like packet
+/// loss.
 static ALONE: Mutex<()> = Mutex::new(());
 
 const TRAFFIC: Traffic = Traffic {
@@ -26,8 +28,9 @@ const TRAFFIC: Traffic = Traffic {
     seed: 1,
 };
 
-/// Returns a plan with a lease long enough to survive the stalls of a second or two that occur on virtual machines.
-/// With the default lease, all hosts would have to rejoin. The benchmark uses the default.
+/// Returns a plan with a lease long enough to survive the stalls of a second or two that occur on
+/// virtual machines. With the default lease, all hosts would have to rejoin. The benchmark uses the
+/// default.
 fn plan_with_long_lease(hosts: u8) -> Plan {
     Plan::hosts(hosts).lease("3s")
 }
@@ -61,8 +64,9 @@ fn moves(plan: &Plan, count: usize) -> Result<()> {
     Ok(())
 }
 
-/// Returns the number of late resets to tolerate. If the machine stalls at the wrong moment, the surviving hosts rejoin
-/// and slices move again after the failover, so up to one client in ten may be reset late. The benchmark allows none.
+/// Returns the number of late resets to tolerate. If the machine stalls at the wrong moment, the
+/// surviving hosts rejoin and slices move again after the failover, so up to one client in ten may
+/// be reset late. The benchmark allows none.
 fn tolerated_late_resets(death: &FailoverReport) -> usize {
     death.had / 10
 }
@@ -76,8 +80,9 @@ fn failover_resets_only_clients_of_failed_host() -> Result<()> {
     death.ensure_clients_reset(tolerated_late_resets(&death))
 }
 
-/// Two hosts are drained in turn and keep their connections, so the failing host's slices have connections on itself,
-/// on those two hosts, or on all three. Its successors must not reset connections that are on other hosts.
+/// Two hosts are drained in turn and keep their connections, so the failing host's slices have
+/// connections on itself, on those two hosts, or on all three. Its successors must not reset
+/// connections that are on other hosts.
 #[test]
 #[ignore = "needs root"]
 fn failover_spares_connections_on_previous_owners() -> Result<()> {

@@ -1,5 +1,5 @@
-//! Tests a pair of PostgreSQL servers behind one VIP. The replica replicates from the VIP, and there is only one writer
-//! at a time.
+//! Tests a pair of PostgreSQL servers behind one VIP. The replica replicates from the VIP, and
+//! there is only one writer at a time.
 
 mod role_check;
 
@@ -65,7 +65,8 @@ impl Database<'_> {
         Ok(fs::write(format!("{}/pg_hba.conf", self.data), hosts)?)
     }
 
-    /// Takes a base backup from whichever host serves the VIP, and sets this server up to replicate from the VIP.
+    /// Takes a base backup from whichever host serves the VIP, and sets this server up to replicate
+    /// from the VIP.
     fn copy(&self) -> Result<()> {
         let from = [
             "-h",

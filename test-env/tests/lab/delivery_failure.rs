@@ -1,5 +1,5 @@
-//! Tests hosts that exchange gossip but receive no VIP traffic. Every host reports the problem, and other hosts take
-//! over the clients.
+//! Tests hosts that exchange gossip but receive no VIP traffic. Every host reports the problem, and
+//! other hosts take over the clients.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -18,12 +18,14 @@ const EVERY: Duration = Duration::from_millis(100);
 const LOST: &str = "HOST is not receiving VIP traffic";
 const DROPPED: &str = "reaches HOST, but is dropped there before the firewall's input chain";
 
-/// Commands that add a second interface, through which the host can then route all traffic or that of one IP version.
+/// Commands that add a second interface, through which the host can then route all traffic or that
+/// of one IP version.
 const ADD_UPLINK: &str = "ip link add uplink type veth peer name far; ip link set far up; ip link \
                           set uplink up; ip addr add 203.0.113.9/24 dev uplink; ip addr add \
                           2001:db8:9::9/64 dev uplink nodad;";
 
-/// A delivery fault: the commands that block and unblock a host's client traffic, and the machine to run them on.
+/// A delivery fault: the commands that block and unblock a host's client traffic, and the machine
+/// to run them on.
 struct Cause<'a> {
     host: &'a Host,
     on: &'a Netns,
@@ -59,7 +61,8 @@ fn inject_delivery_faults(lab: &Lab, causes: &[Cause]) -> Result<()> {
     )
 }
 
-/// Returns the command that turns flooding of unknown destinations on or off for a host's switch port.
+/// Returns the command that turns flooding of unknown destinations on or off for a host's switch
+/// port.
 fn flood(host: &Host, on: &str) -> String {
     format!(
         "ip link set {} type bridge_slave flood {on} mcast_flood {on}",
@@ -164,8 +167,8 @@ fn hosts_release_slices_until_delivery_recovers() -> Result<()> {
         ],
     )?;
 
-    // Simulate the state after `ip link set eth0 down; ip link set eth0 up`, in which requests arrive but replies
-    // cannot be sent.
+    // Simulate the state after `ip link set eth0 down; ip link set eth0 up`, in which requests
+    // arrive but replies cannot be sent.
     let without = |host, version: &str, router: &dyn std::fmt::Display| Cause {
         host,
         on: host.netns(),
@@ -268,7 +271,8 @@ fn host_that_loses_only_ipv6_hands_over_in_two_host_cluster() -> Result<()> {
     )
 }
 
-/// When probes are lost in one or both directions between two hosts, client frames show which host is still reachable.
+/// When probes are lost in one or both directions between two hosts, client frames show which host
+/// is still reachable.
 #[test]
 #[ignore = "needs root"]
 fn reachable_host_serves_in_two_host_cluster() -> Result<()> {
@@ -287,7 +291,8 @@ fn reachable_host_serves_in_two_host_cluster() -> Result<()> {
             why: LOST,
         }],
     )?;
-    // h2 loses its address and cannot reply. This lasts longer than the interval at which the address is re-read.
+    // h2 loses its address and cannot reply. This lasts longer than the interval at which the
+    // address is re-read.
     let own = two.v4();
     two.netns()
         .run("ip", &["addr", "del", &format!("{own}/24"), "dev", "eth0"])?;

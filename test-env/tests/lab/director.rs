@@ -1,4 +1,5 @@
-//! Tests director mode with nftables. The hosts forward client requests to real servers running Debian's nginx.
+//! Tests director mode with nftables. The hosts forward client requests to real servers running
+//! Debian's nginx.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -15,8 +16,8 @@ use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Builds two directors with `servers` real servers behind them. `backends` holds the config keys that precede the
-/// server list.
+/// Builds two directors with `servers` real servers behind them. `backends` holds the config keys
+/// that precede the server list.
 fn lab(
     servers: u8,
     backends: &str,
@@ -88,8 +89,8 @@ fn connections_per_server(lab: &Lab, of_each: u16) -> Result<BTreeMap<String, us
         .collect())
 }
 
-/// Waits until exactly the given servers handle new connections. Polling is needed because a director learns of a
-/// change before its kernel is updated.
+/// Waits until exactly the given servers handle new connections. Polling is needed because a
+/// director learns of a change before its kernel is updated.
 fn wait_served_by(lab: &Lab, servers: &[&str]) -> Result<()> {
     lab.wait_until(
         &format!("new clients to come to {servers:?} alone"),
@@ -430,7 +431,8 @@ fn nat_translates_ports_and_cleans_up() -> Result<()> {
     Ok(())
 }
 
-/// The directors also act as real servers on a different port, configured both by their own addresses and as `local`.
+/// The directors also act as real servers on a different port, configured both by their own
+/// addresses and as `local`.
 #[test]
 #[ignore = "needs root"]
 fn directors_can_be_real_servers() -> Result<()> {
@@ -535,7 +537,8 @@ fn weight_follows_server_load_feedback() -> Result<()> {
     Ok(())
 }
 
-/// A real server's replies cross a low-MTU link behind the router, which sends its ICMP errors to the VIP.
+/// A real server's replies cross a low-MTU link behind the router, which sends its ICMP errors to
+/// the VIP.
 #[test]
 #[ignore = "needs root"]
 fn udp_and_large_responses_cross_low_mtu_link() -> Result<()> {
@@ -673,7 +676,8 @@ fn rejects_invalid_backends_before_setup() -> Result<()> {
         let ended = lab
             .host(1)
             .onemac(&["run", "--config", &file, "--host", "h1"])?;
-        // A missing route is a runtime failure rather than a config error, because the route may appear later.
+        // A missing route is a runtime failure rather than a config error, because the route may
+        // appear later.
         let code = if why == "behind a router" { 1 } else { 2 };
         ensure!(
             ended.code == code && ended.stderr.contains(why),

@@ -1,5 +1,5 @@
-//! Tests the dnsperf wrapper, an independent load generator that sends queries at a high rate from many addresses and
-//! counts losses.
+//! Tests the dnsperf wrapper, an independent load generator that sends queries at a high rate from
+//! many addresses and counts losses.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -26,7 +26,8 @@ fn counts_queries_and_losses() -> Result<()> {
         "addr add {v4}/32 dev eth0\naddr add {v6}/128 dev eth0 nodad"
     ))?;
     lab.start_nameservers()?;
-    // Warm up first, because the start of a burst is lost while the machines resolve each other's addresses.
+    // Warm up first, because the start of a burst is lost while the machines resolve each other's
+    // addresses.
     Dnsperf::start(&lab, 1000)?.stop()?;
 
     let tap = Capture::start(host.netns(), "eth0")?;
@@ -39,7 +40,8 @@ fn counts_queries_and_losses() -> Result<()> {
     let asked = tap.stop()?;
     let clients: BTreeSet<IpAddr> = asked
         .iter()
-        // If a reply arrives after dnsperf has exited, the client machine sends an ICMP error from its own address.
+        // If a reply arrives after dnsperf has exited, the client machine sends an ICMP error from
+        // its own address.
         .filter(|frame| !frame.outgoing && frames::icmp(&frame.data).is_none())
         .filter_map(|frame| frames::addresses(&frame.data))
         .filter(|(_, to)| *to == v4 || *to == v6)

@@ -1,5 +1,5 @@
-//! Tests that `onemac doctor` finds nothing wrong with a healthy cluster, and identifies the fault on each of several
-//! misconfigured machines.
+//! Tests that `onemac doctor` finds nothing wrong with a healthy cluster, and identifies the fault
+//! on each of several misconfigured machines.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -33,7 +33,8 @@ fn bad(report: &Value) -> Vec<&Value> {
         .collect()
 }
 
-/// Fails unless the exit code is 1 and the report has a failed check that contains all the given words.
+/// Fails unless the exit code is 1 and the report has a failed check that contains all the given
+/// words.
 fn ensure_finding((code, report): (i32, Value), words: &[&str]) -> Result<()> {
     let has = |finding: &&&Value| words.iter().all(|word| finding.to_string().contains(word));
     ensure!(
@@ -122,7 +123,8 @@ fn doctor_passes_healthy_cluster_and_reports_faults() -> Result<()> {
     )
 }
 
-/// The agent leaves out closed ports without a server, such as 443 on a site that has no certificate yet.
+/// The agent leaves out closed ports without a server, such as 443 on a site that has no
+/// certificate yet.
 #[test]
 #[ignore = "needs root"]
 fn firewall_is_tested_for_every_port() -> Result<()> {
@@ -170,7 +172,8 @@ fn agent_warns_about_conflicts_without_doctor() -> Result<()> {
         "table inet mine { chain in { type filter hook input priority 0; udp dport 53 drop; }; }";
     host.run("nft", &[closed])?;
     lab.start_agents()?;
-    // Wait until the agents are running, because they would refuse to start with the VIP on another interface.
+    // Wait until the agents are running, because they would refuse to start with the VIP on another
+    // interface.
     lab.wait_settled()?;
     host.ip(&format!(
         "link add other type veth peer name there\naddr add {}/32 dev other",
@@ -203,7 +206,8 @@ fn agent_warns_about_conflicts_without_doctor() -> Result<()> {
         &["already configured on interface other"],
     )?;
 
-    // A restarting agent must not exit because of this problem, since that would break its connections.
+    // A restarting agent must not exit because of this problem, since that would break its
+    // connections.
     let restarted = lab.host(1).onemac(&["restart"])?;
     ensure!(
         restarted.code == 0 && restarted.stdout.contains("without interrupting traffic"),
@@ -302,7 +306,8 @@ fn new_vip_is_checked_while_an_agent_is_running() -> Result<()> {
     lab.start_agents()?;
     lab.wait_settled()?;
     let host = lab.host(1);
-    // A new first VIP also changes the cluster MAC, with which the running hosts must not seem to conflict.
+    // A new first VIP also changes the cluster MAC, with which the running hosts must not seem to
+    // conflict.
     let mut config = lab.config().clone();
     config.vips.insert(0, "192.0.2.99".parse()?);
     host.write_config(&config)?;

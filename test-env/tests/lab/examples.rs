@@ -1,4 +1,5 @@
-//! Runs the `services` section of each non-DNS example on lab hosts, using Debian's server packages.
+//! Runs the `services` section of each non-DNS example on lab hosts, using Debian's server
+//! packages.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,7 +16,8 @@ use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Builds a lab with the services from an example file, in which the hosts have names such as `web1`.
+/// Builds a lab with the services from an example file, in which the hosts have names such as
+/// `web1`.
 fn lab(file: &str, hosts: u8, name: &str) -> Result<Lab> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../examples")
@@ -115,7 +117,8 @@ fn start_nginx(host: &Host, certificate: &str, key: &str) -> Result<Process> {
     )
 }
 
-/// Postfix configuration that accepts mail for example.org and discards it, without making any DNS queries.
+/// Postfix configuration that accepts mail for example.org and discards it, without making any DNS
+/// queries.
 const POSTFIX: &str = "compatibility_level = 3.6
 maillog_file = /dev/stdout
 myhostname = NAME.example.org

@@ -1,5 +1,5 @@
-//! Tests failover as hosts fail and return. No client ever gets duplicate replies, and all clients are served again
-//! afterwards.
+//! Tests failover as hosts fail and return. No client ever gets duplicate replies, and all clients
+//! are served again afterwards.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -25,7 +25,8 @@ fn answered_after(log: &Log, time: Instant) -> usize {
         .count()
 }
 
-/// A failover takes just over one lease. The bound leaves room for a busy machine, but not for a second timeout.
+/// A failover takes just over one lease. The bound leaves room for a busy machine, but not for a
+/// second timeout.
 fn fails_over_in_time(plan: &Plan) -> Result<()> {
     let lab = Lab::start(plan)?;
     let watch = Prober::new(lab.clients(), 20, 20).watch(EVERY)?;
@@ -93,7 +94,8 @@ fn power_cut(link: &str) -> Result<()> {
         .recovery_time(cut)
         .context("some clients were never served again")?;
     eprintln!("{hit} clients lost queries; the last was served again after {time:?}");
-    // Clients of the other hosts stay where they are, except for the few slices that move to keep the shares even.
+    // Clients of the other hosts stay where they are, except for the few slices that move to keep
+    // the shares even.
     let after = lab.wait_served("without h2", &["h1", "h3", "h4"])?;
     let moved: Vec<_> = prober(&lab)
         .clients()
@@ -130,14 +132,15 @@ fn failover_works_with_short_timings() -> Result<()> {
     plan.config.heartbeat = Some("50ms".to_owned());
     plan.config.lease = Some("250ms".to_owned());
     let lab = Lab::start(&plan)?;
-    // Keep the client load low, because an agent that waits 250 ms for a CPU correctly starts a new incarnation.
+    // Keep the client load low, because an agent that waits 250 ms for a CPU correctly starts a new
+    // incarnation.
     let watch = Prober::new(lab.clients(), 20, 20).watch(EVERY * 2)?;
     lab.host(2).power_off()?;
     lab.wait_settled()?;
     lab.host(2).power_on()?;
     lab.wait_settled()?;
-    // A busy machine can delay an agent for longer than this short lease. Its clients then get no replies for a while,
-    // which is acceptable, but duplicate replies never are.
+    // A busy machine can delay an agent for longer than this short lease. Its clients then get no
+    // replies for a while, which is acceptable, but duplicate replies never are.
     lab.wait_until("everybody is served by all hosts", PATIENCE, || {
         let log = prober(&lab).udp()?;
         log.ensure_answered_once("after the return")?;
@@ -188,7 +191,8 @@ fn cluster_starts_and_stops_under_load() -> Result<()> {
     }
     lab.wait_served("with h4 alone", &["h4"])?;
     lab.host(4).stop_agent()?;
-    // The last host's kernel keeps serving until the lease expires, in case the agent is restarted immediately.
+    // The last host's kernel keeps serving until the lease expires, in case the agent is restarted
+    // immediately.
     let quiet = Instant::now() + LAB_LEASE + EVERY * 2;
     sleep(LAB_LEASE + EVERY * 12);
     let log = watch.stop()?;
@@ -221,8 +225,8 @@ fn graceful_stop_hands_over_with_minimal_loss() -> Result<()> {
         .longest_outage(from, Instant::now())
         .context("no clients")?;
     eprintln!("longest silence {silence:?} at {client}");
-    // This check does not depend on machine speed. Failover by lease expiry would cost every client of h1 about thirty
-    // consecutive queries, whereas a handover costs a few at most.
+    // This check does not depend on machine speed. Failover by lease expiry would cost every client
+    // of h1 about thirty consecutive queries, whereas a handover costs a few at most.
     let hit = log
         .recovery_time(from)
         .context("some clients were never served again")?
@@ -297,8 +301,9 @@ fn host_fences_itself_when_agent_is_killed_or_stopped() -> Result<()> {
 fn resumed_agent_causes_no_duplicate_replies() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3).default_timing())?;
     let watch = prober(&lab).watch(Duration::from_millis(50))?;
-    // The pauses are shorter than the lease, about as long, longer, and much longer than the expiry. The hosts take turns, because
-    // one that keeps pausing is held down for longer each time.
+    // The pauses are shorter than the lease, about as long, longer, and much longer than the
+    // expiry. The hosts take turns, because one that keeps pausing is held down for longer each
+    // time.
     for (pause_ms, host) in [300, 700, 800, 900, 1000, 1200, 3000]
         .into_iter()
         .zip(lab.hosts().iter().cycle())

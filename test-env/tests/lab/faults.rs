@@ -1,12 +1,13 @@
-//! Injects faults into real hosts while 500 clients each send a numbered request every 20 ms. No request may ever get
-//! two replies, and every client must eventually be served. That load needs the whole machine, so only `test-env/test --heavy`
-//! runs these tests.
+//! Injects faults into real hosts while 500 clients each send a numbered request every 20 ms. No
+//! request may ever get two replies, and every client must eventually be served. That load needs
+//! the whole machine, so only `test-env/test --heavy` runs these tests.
 
 use anyhow::{Context, Result};
 use onemac_test_env::faults::FAULTS;
 use parking_lot::Mutex;
 
-/// Ensures that only one cluster runs at a time, because the client load uses all spare capacity of two CPUs.
+/// Ensures that only one cluster runs at a time, because the client load uses all spare capacity of
+/// two CPUs.
 static ALONE: Mutex<()> = Mutex::new(());
 
 fn survive(name: &str) -> Result<()> {

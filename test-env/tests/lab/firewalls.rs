@@ -1,5 +1,6 @@
-//! Tests onemac behind host firewalls that open the ports listed in docs/reference/firewalls.md: nft, iptables, and
-//! real installations of ufw and firewalld. Also tests Docker's rules for a published port.
+//! Tests onemac behind host firewalls that open the ports listed in docs/reference/firewalls.md:
+//! nft, iptables, and real installations of ufw and firewalld. Also tests Docker's rules for a
+//! published port.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -20,8 +21,8 @@ const SSH: u16 = 22;
 
 /// A host firewall. SSH to the host's own addresses is always allowed.
 trait Firewall: Sized {
-    /// Blocks incoming traffic except gossip between the hosts. Where the firewall can express it, new UDP flows are
-    /// allowed too, which does not match untracked packets.
+    /// Blocks incoming traffic except gossip between the hosts. Where the firewall can express it,
+    /// new UDP flows are allowed too, which does not match untracked packets.
     fn close(host: &Host) -> Result<Self>;
     /// Allows DNS, as described in docs/reference/firewalls.md.
     fn open(&self, host: &Host) -> Result<()>;
@@ -29,8 +30,8 @@ trait Firewall: Sized {
     fn reload(&self, host: &Host) -> Result<()>;
 }
 
-/// An nft firewall that allows only the service on the service interface, and applies the strictest reverse-path check
-/// that nft supports.
+/// An nft firewall that allows only the service on the service interface, and applies the strictest
+/// reverse-path check that nft supports.
 struct Nft;
 
 impl Nft {
@@ -79,7 +80,8 @@ impl Firewall for Nft {
     }
 }
 
-/// The same rules for iptables. Loading them replaces the existing rules, as `netfilter-persistent` does at boot.
+/// The same rules for iptables. Loading them replaces the existing rules, as `netfilter-persistent`
+/// does at boot.
 struct Iptables;
 
 impl Iptables {
@@ -175,8 +177,8 @@ impl Firewall for Ufw {
     }
 }
 
-/// A real firewalld with a private D-Bus instance. Interfaces that are not assigned to a zone fall into the `drop`
-/// zone.
+/// A real firewalld with a private D-Bus instance. Interfaces that are not assigned to a zone fall
+/// into the `drop` zone.
 struct Firewalld {
     files: PrivateDirs,
     _daemon: Process,
@@ -358,8 +360,8 @@ fn ensure_own_addresses(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Returns the agent's incarnation and a listing of onemac's tables. The listing includes handles, which change if a
-/// table is recreated.
+/// Returns the agent's incarnation and a listing of onemac's tables. The listing includes handles,
+/// which change if a table is recreated.
 fn tables(host: &Host) -> Result<(u64, String)> {
     let life = host.status()?["incarnation"]
         .as_u64()
@@ -377,7 +379,8 @@ fn tables(host: &Host) -> Result<(u64, String)> {
     Ok((life, without_transient_chains(&tables)))
 }
 
-/// Checks that a firewall reload leaves onemac's tables unchanged, and that no client gets duplicate replies during it.
+/// Checks that a firewall reload leaves onemac's tables unchanged, and that no client gets
+/// duplicate replies during it.
 fn ensure_reload_is_harmless(
     lab: &Lab,
     host: &Host,
@@ -414,8 +417,8 @@ fn ensure_reload_is_harmless(
 /// The config file that [`ensure_doctor_says`] writes on the first host.
 const WITH_DNS: &str = "with-dns.yaml";
 
-/// Checks that `onemac doctor` understands this firewall's rules. It must report whether DNS is blocked, and that
-/// gossip is allowed.
+/// Checks that `onemac doctor` understands this firewall's rules. It must report whether DNS is
+/// blocked, and that gossip is allowed.
 fn ensure_doctor_says(lab: &Lab, closed: bool) -> Result<()> {
     let host = lab.host(1);
     let mut config = lab.config().clone();
@@ -439,8 +442,8 @@ fn ensure_doctor_says(lab: &Lab, closed: bool) -> Result<()> {
     Ok(())
 }
 
-/// Tests one firewall. While it is closed, no client gets a reply. Once it is open, every client gets exactly one
-/// reply, both before and after slices move, and a reload does not affect onemac.
+/// Tests one firewall. While it is closed, no client gets a reply. Once it is open, every client
+/// gets exactly one reply, both before and after slices move, and a reload does not affect onemac.
 fn ensure_works_behind<F: Firewall>() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).lease("3s"))?;
     lab.start_nameservers()?;
@@ -524,8 +527,9 @@ fn works_with_strict_rp_filter() -> Result<()> {
 
 const PORT: u16 = 9000;
 
-/// The rules that Docker's documentation (moby, `iptablesdoc`) shows for the default network and `docker run -p
-/// 9000:9000 -p 9000:9000/udp`. The rule in the raw table was added in Docker 28. Docker itself is not run.
+/// The rules that Docker's documentation (moby, `iptablesdoc`) shows for the default network and
+/// `docker run -p 9000:9000 -p 9000:9000/udp`. The rule in the raw table was added in Docker 28.
+/// Docker itself is not run.
 const DOCKER: &str = "*nat
 :DOCKER - [0:0]
 -A PREROUTING -m addrtype --dst-type LOCAL -j DOCKER

@@ -1,5 +1,5 @@
-//! Tests that the operator's own network configuration stays unchanged, and that onemac's objects can be listed and are
-//! cleaned up.
+//! Tests that the operator's own network configuration stays unchanged, and that onemac's objects
+//! can be listed and are cleaned up.
 
 use anyhow::{Result, ensure};
 use onemac_test_env::{Host, Lab, Plan, Snapshot};
@@ -93,7 +93,8 @@ fn foreign_configuration_is_preserved() -> Result<()> {
     ensure_cleaned_up(host, "after SIGKILL and clean")?;
     before.ensure_same(&Snapshot::take(host.netns())?, "after SIGKILL and clean")?;
 
-    // An agent that takes over from a killed one must keep the original settings that the first agent recorded.
+    // An agent that takes over from a killed one must keep the original settings that the first
+    // agent recorded.
     host.start_agent()?;
     lab.wait_settled()?;
     host.kill_agent();
@@ -122,8 +123,8 @@ fn ruleset_is_listable_and_tables_are_named_onemac() -> Result<()> {
         lab.start_agents()?;
         lab.wait_settled()?;
         let host = lab.host(1);
-        // Debian 12's nft is known to crash on some sets. run() catches that, because it fails on any non-zero exit
-        // status.
+        // Debian 12's nft is known to crash on some sets. run() catches that, because it fails on
+        // any non-zero exit status.
         let text = host.netns().run("nft", &["list", "ruleset"])?;
         let names = tables(host)?;
         ensure!(

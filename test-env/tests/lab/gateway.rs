@@ -1,5 +1,5 @@
-//! Tests active-active NAT. Each director translates for its own clients, and the real servers use a single gateway
-//! address that all directors share.
+//! Tests active-active NAT. Each director translates for its own clients, and the real servers use
+//! a single gateway address that all directors share.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -17,8 +17,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Example configuration with an IPv4 service named `web`.
 const EXAMPLE: &str = include_str!("../../../examples/all-active-nat.yaml");
 const SERVERS: u8 = 2;
-/// The first of four ports for servers that push data to their clients. One service uses two of the ports. The other
-/// two belong to two services that forward to the same port, each on a different server.
+/// The first of four ports for servers that push data to their clients. One service uses two of the
+/// ports. The other two belong to two services that forward to the same port, each on a different
+/// server.
 const PUSH_PORT: u16 = 5302;
 /// MAC address of the shared gateway in a lab.
 const GATEWAY_MAC: &str = "06:bf:c0:00:02:35";
@@ -59,8 +60,8 @@ fn wait_healthy(lab: &Lab, hosts: &[usize]) -> Result<()> {
     .map(drop)
 }
 
-/// Waits until every director owns its share of the slices. A director regains its share with a short delay if its
-/// servers were just unhealthy or it was not receiving client traffic.
+/// Waits until every director owns its share of the slices. A director regains its share with a
+/// short delay if its servers were just unhealthy or it was not receiving client traffic.
 fn wait_balanced(lab: &Lab) -> Result<()> {
     let share = u64::from(lab.config().slices) / lab.hosts().len() as u64;
     lab.wait_until("every director to have its share", PATIENCE, || {
@@ -178,7 +179,8 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
             )?;
             query_udp(servers[0].netns(), servers[0].v4(), outside, 100, PATIENCE)?;
         }
-        // A real server can also connect to the service, and is then served by itself or by another server.
+        // A real server can also connect to the service, and is then served by itself or by another
+        // server.
         for server in &servers {
             fetch_tcp(server.netns(), server.v4(), vip, 10_000, PATIENCE)?;
             query_udp(server.netns(), server.v4(), vip, 100, PATIENCE)?;
@@ -207,8 +209,8 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
     lab.wait_settled()?;
     visitors.request()?;
 
-    // Another program flushes the rules. The gateway interface must never be up without the rule that masks its MAC
-    // address.
+    // Another program flushes the rules. The gateway interface must never be up without the rule
+    // that masks its MAC address.
     lab.host(1).netns().run("nft", &["flush", "ruleset"])?;
     lab.wait_until("the rules to be back", PATIENCE, || {
         Ok(lab
@@ -228,7 +230,8 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
         "the switch has learned the gateway's MAC address: {learned:?}"
     );
 
-    // A director fails. The others must map its connections to the same servers, whichever end sends first.
+    // A director fails. The others must map its connections to the same servers, whichever end
+    // sends first.
     let come =
         |(port, listeners): (u16, &Vec<TcpListener>)| Readers::connect(&lab, port, listeners, 24);
     let mut readers = (PUSH_PORT..)
@@ -254,8 +257,8 @@ fn active_active_nat_works_with_shared_gateway() -> Result<()> {
     Ok(())
 }
 
-/// The same servers reply first through the director's own address, then through the shared gateway, and then through
-/// the director's address again.
+/// The same servers reply first through the director's own address, then through the shared
+/// gateway, and then through the director's address again.
 #[test]
 #[ignore = "needs root"]
 fn reload_adds_and_removes_gateway() -> Result<()> {

@@ -10,7 +10,8 @@ use onemac_test_env::{Host, Lab, Netns, Plan, addr};
 const PATIENCE: Duration = Duration::from_secs(30);
 const GUESTS: u8 = 20;
 
-/// Creates a guest with many addresses on the hosts' subnet. The `ip` commands in `plug` create its `eth0`.
+/// Creates a guest with many addresses on the hosts' subnet. The `ip` commands in `plug` create its
+/// `eth0`.
 fn guest(lab: &Lab, host: &Host, plug: &str) -> Result<(Netns, Prober)> {
     let netns = Netns::create(&format!("{}guest", lab.prefix()))?;
     netns.sysctl(&[
@@ -67,8 +68,8 @@ fn bridged_guests_are_served_by_all_hosts() -> Result<()> {
     Ok(())
 }
 
-/// The kernel does not put frames from a macvlan guest to the cluster MAC on the network. `doctor` reports the guest
-/// and suggests a workaround.
+/// The kernel does not put frames from a macvlan guest to the cluster MAC on the network. `doctor`
+/// reports the guest and suggests a workaround.
 #[test]
 #[ignore = "needs root"]
 fn doctor_reports_macvlan_guests() -> Result<()> {

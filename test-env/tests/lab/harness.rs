@@ -1,4 +1,5 @@
-//! Tests of the lab itself: it works without an agent, leaves nothing behind, and never retries a safety failure.
+//! Tests of the lab itself: it works without an agent, leaves nothing behind, and never retries a
+//! safety failure.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -104,7 +105,8 @@ fn power_cycle_resets_host_state() -> Result<()> {
         )?[&client],
         0
     );
-    // Without a binary under test, this fails when it starts the agent. Only the boot before that matters here.
+    // Without a binary under test, this fails when it starts the agent. Only the boot before that
+    // matters here.
     let _ = host.power_on();
     assert!(
         !host
@@ -183,8 +185,8 @@ fn other_errors_are_not_retried_during_a_stall() -> Result<()> {
     })
 }
 
-/// Runs `body` in a child process and counts its retries. A child is needed because [`stall`] would also stop the other
-/// tests in this process.
+/// Runs `body` in a child process and counts its retries. A child is needed because [`stall`] would
+/// also stop the other tests in this process.
 fn expect_retries(expected: usize, body: impl FnOnce() -> Result<()>) -> Result<()> {
     if env::var_os(CHILD).is_some() {
         return body();
@@ -237,8 +239,8 @@ fn inject(lab: &Lab, rules: &str) -> Result<()> {
     lab.switch().netns().run("nft", &[&table]).map(drop)
 }
 
-/// Stops the whole process for one second, including the threads that measure stalls. Clients run before and after the
-/// stall.
+/// Stops the whole process for one second, including the threads that measure stalls. Clients run
+/// before and after the stall.
 fn stall() -> Result<()> {
     run(
         "sh",

@@ -1,5 +1,6 @@
-//! Tests external changes to a host's interfaces, addresses, sysctls and rules. Either the agent repairs the change, or
-//! the host leaves and rejoins automatically. Every client must get exactly one reply.
+//! Tests external changes to a host's interfaces, addresses, sysctls and rules. Either the agent
+//! repairs the change, or the host leaves and rejoins automatically. Every client must get exactly
+//! one reply.
 
 use std::io::Write;
 use std::process::{Child, Stdio};
@@ -20,7 +21,8 @@ const LOAD: Load = Load {
     interval: Duration::from_millis(40),
 };
 
-/// A three-host cluster with clients that send numbered requests, and a monitor on the switch's MAC table.
+/// A three-host cluster with clients that send numbered requests, and a monitor on the switch's MAC
+/// table.
 struct Fixture {
     lab: Lab,
     switch: FdbWatch,
@@ -62,8 +64,8 @@ impl Fixture {
         Ok(())
     }
 
-    /// Fails if a client got duplicate replies outside the given time ranges, or if the switch ever learned the cluster
-    /// MAC.
+    /// Fails if a client got duplicate replies outside the given time ranges, or if the switch ever
+    /// learned the cluster MAC.
     fn end(mut self, but: &[(Instant, Instant)]) -> Result<()> {
         let sightings = self.switch.changes_for_mac(addr::CLUSTER_MAC)?;
         ensure!(
@@ -130,7 +132,8 @@ fn is_joining(host: &Host) -> Result<bool> {
     Ok(status["state"] == "joining")
 }
 
-/// Returns the state of the VIP interface that the agent must restore: addresses, flags, MTU and sysctls.
+/// Returns the state of the VIP interface that the agent must restore: addresses, flags, MTU and
+/// sysctls.
 fn vip_interface_state(host: &Host) -> Result<String> {
     let netns = host.netns();
     let json: Value =
@@ -258,7 +261,8 @@ fn host_releases_slices_during_persistent_interference() -> Result<()> {
     scene.end(&[])
 }
 
-/// A running `nft` process that owns the table, so the kernel rejects changes from any other process.
+/// A running `nft` process that owns the table, so the kernel rejects changes from any other
+/// process.
 struct Owner(Child);
 
 impl Owner {
@@ -271,7 +275,8 @@ impl Owner {
             .stdout(Stdio::null())
             .spawn()?;
         let input = child.stdin.as_mut().context("nft has no input")?;
-        // A single line is a single transaction, so the agent cannot intervene between the two commands.
+        // A single line is a single transaction, so the agent cannot intervene between the two
+        // commands.
         input.write_all(b"flush ruleset; add table netdev onemac { flags owner; }\n")?;
         Ok(Self(child))
     }
@@ -297,13 +302,15 @@ fn vip_interface_goes_down_if_rules_cannot_be_restored() -> Result<()> {
             .run("ip", &["link", "show", "dev", "onemac0"])?
             .contains("state DOWN"))
     })?;
-    // No rules filter packets between the loss of the ruleset and the VIP interface being taken down.
+    // No rules filter packets between the loss of the ruleset and the VIP interface being taken
+    // down.
     let closed = Instant::now();
     scene.wait("h2 tells why it is out", || {
         Ok(is_joining(host)? && has_warning(host, "cannot install the nftables rules")?)
     })?;
     scene.served("while h2 has no rules", &[1, 3])?;
-    // If the VIP stayed on an interface that is down, the kernel would still reply for it on every other interface.
+    // If the VIP stayed on an interface that is down, the kernel would still reply for it on every
+    // other interface.
     let local = host
         .netns()
         .run("ip", &["route", "show", "table", "local"])?;
@@ -311,7 +318,8 @@ fn vip_interface_goes_down_if_rules_cannot_be_restored() -> Result<()> {
         !local.contains(&addr::VIP4.to_string()),
         "h2 still has the shared address:\n{local}"
     );
-    // Wait longer than a lease. Probes that are missed now must not count against the host after the repair.
+    // Wait longer than a lease. Probes that are missed now must not count against the host after
+    // the repair.
     sleep(Duration::from_secs(4).saturating_sub(from.elapsed()));
     drop(owner);
     scene.lab.wait_settled()?;
@@ -482,7 +490,8 @@ fn handles_mac_and_mtu_changes_on_service_interface() -> Result<()> {
     })?;
     scene.served("with another MAC address", &[1, 2, 3])?;
     ensure_same_incarnation(host, life)?;
-    // During planned moves, packets that still reach the old owner are relayed to the new MAC address.
+    // During planned moves, packets that still reach the old owner are relayed to the new MAC
+    // address.
     let others = Clients::start(scene.lab.clients(), LOAD)?;
     for order in ["drain", "resume"] {
         let done = scene.lab.host(1).onemac(&[order])?;
@@ -537,7 +546,8 @@ fn handles_mac_and_mtu_changes_on_service_interface() -> Result<()> {
     host.restore_routes_via("eth0")?;
     scene.lab.wait_settled()?;
     scene.served("with MTU 1500 again", &[1, 2, 3])?;
-    // While its addresses and routes were missing, the host could not reply and had to release its slices again.
+    // While its addresses and routes were missing, the host could not reply and had to release its
+    // slices again.
     scene.wait("h2 owns its share again", || {
         Ok(owned_slices(&host.status()?)? > 0)
     })?;

@@ -1,5 +1,5 @@
-//! Tests with other machines on the same segment. No machine outside the cluster can stop it from serving, and every
-//! host identifies the machine that prevents clients from getting replies.
+//! Tests with other machines on the same segment. No machine outside the cluster can stop it from
+//! serving, and every host identifies the machine that prevents clients from getting replies.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -26,8 +26,8 @@ struct TwoClusters {
 }
 
 impl TwoClusters {
-    /// Starts the first cluster and configures the second with the given VIPs. The second uses `secret` if given, and
-    /// otherwise the first cluster's secret.
+    /// Starts the first cluster and configures the second with the given VIPs. The second uses
+    /// `secret` if given, and otherwise the first cluster's secret.
     fn start(vips: Vec<IpAddr>, secret: Option<&str>) -> Result<Self> {
         let lab = Lab::build(&Plan::hosts(4))?;
         let mut first = lab.config().clone();
@@ -84,8 +84,8 @@ fn incarnations(hosts: &[Host]) -> Result<Vec<u64>> {
     hosts.iter().map(Host::incarnation).collect()
 }
 
-/// `/etc/onemac` was copied to set up a test cluster, which has a different name and addresses but the same secret and
-/// host names. The second iteration uses a separate secret.
+/// `/etc/onemac` was copied to set up a test cluster, which has a different name and addresses but
+/// the same secret and host names. The second iteration uses a separate secret.
 #[test]
 #[ignore = "needs root"]
 fn foreign_cluster_with_same_host_names_is_harmless() -> Result<()> {
@@ -112,7 +112,8 @@ fn serves_beside_foreign_cluster() -> Result<()> {
         );
         ensure_on_time!(incarnations(ours)? == before, "a host has begun anew");
 
-        // One host fails and the other one's agent is restarted. It must not wait for the foreign cluster.
+        // One host fails and the other one's agent is restarted. It must not wait for the foreign
+        // cluster.
         ours[1].kill_agent();
         ensure!(ours[0].stop_agent()?.success());
         ours[0].start_agent()?;
@@ -196,7 +197,8 @@ fn start_waiting_host(plan: &Plan) -> Result<Lab> {
     Ok(lab)
 }
 
-/// The waiting host asks only for the VIP that is answered, so it must not wait for a result for the other one.
+/// The waiting host asks only for the VIP that is answered, so it must not wait for a result for
+/// the other one.
 #[test]
 #[ignore = "needs root"]
 fn host_with_two_ipv4_vips_serves_once_they_are_free() -> Result<()> {
@@ -210,7 +212,8 @@ fn host_with_two_ipv4_vips_serves_once_they_are_free() -> Result<()> {
     .map(drop)
 }
 
-/// A host that serves alone sends no unsolicited replies, so none are queued in the stalled agent's socket.
+/// A host that serves alone sends no unsolicited replies, so none are queued in the stalled agent's
+/// socket.
 #[test]
 #[ignore = "needs root"]
 fn stalled_agent_keeps_waiting_while_vip_is_in_use() -> Result<()> {
@@ -270,7 +273,8 @@ fn all_hosts_report_vip_conflict() -> Result<()> {
     Ok(())
 }
 
-/// Running agents watch only the first eight VIPs, so this depends on the probes of `doctor` and of the reload.
+/// Running agents watch only the first eight VIPs, so this depends on the probes of `doctor` and of
+/// the reload.
 #[test]
 #[ignore = "needs root"]
 fn added_vip_that_is_in_use_is_reported_and_not_announced() -> Result<()> {
@@ -349,8 +353,8 @@ fn peer_takes_over_when_arp_replies_are_dropped() -> Result<()> {
     wait_no_warning(&lab, "do not reach")
 }
 
-/// The router has a static entry or has learned the MAC address from data traffic, so only one host receives the
-/// packets.
+/// The router has a static entry or has learned the MAC address from data traffic, so only one host
+/// receives the packets.
 #[test]
 #[ignore = "needs root"]
 fn all_hosts_report_router_bypassing_cluster_mac() -> Result<()> {
@@ -400,7 +404,8 @@ fn all_hosts_report_partial_packet_loss() -> Result<()> {
     wait_all_warn(&lab, &["some packets sent by h2 are being lost"])
 }
 
-/// Each host of a pair misses the other one's probes, and only the router's replies show whose link is at fault.
+/// Each host of a pair misses the other one's probes, and only the router's replies show whose link
+/// is at fault.
 #[test]
 #[ignore = "needs root"]
 fn pair_blames_only_the_lossy_link() -> Result<()> {
@@ -474,8 +479,8 @@ fn hosts_without_ipv6_serve_ipv4() -> Result<()> {
     Ok(())
 }
 
-/// One link of a link aggregation group has failed. The hosts can reach each other, but traffic between one host and
-/// the router is lost in one direction.
+/// One link of a link aggregation group has failed. The hosts can reach each other, but traffic
+/// between one host and the router is lost in one direction.
 #[test]
 #[ignore = "needs root"]
 fn all_hosts_report_host_cut_off_from_router() -> Result<()> {

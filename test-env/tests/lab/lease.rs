@@ -1,5 +1,5 @@
-//! Tests that lease renewal does not interfere with other programs, and that their nftables changes do not affect the
-//! lease.
+//! Tests that lease renewal does not interfere with other programs, and that their nftables changes
+//! do not affect the lease.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -9,8 +9,8 @@ use onemac_test_env::machine::retry_on_disturbance;
 use onemac_test_env::{Host, Lab, Plan, dns::Prober, generation};
 use parking_lot::Mutex;
 
-/// Runs these tests one at a time. While one test loads large rulesets, the kernel has no time to process another
-/// test's packets.
+/// Runs these tests one at a time. While one test loads large rulesets, the kernel has no time to
+/// process another test's packets.
 static ALONE: Mutex<()> = Mutex::new(());
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -89,7 +89,8 @@ fn renews_and_commits_nothing() -> Result<()> {
     Ok(())
 }
 
-/// Other programs commit transactions, some of them large. Neither they nor the agent may be blocked by the other.
+/// Other programs commit transactions, some of them large. Neither they nor the agent may be
+/// blocked by the other.
 #[test]
 #[ignore = "needs root"]
 fn lease_survives_large_ruleset_loads() -> Result<()> {

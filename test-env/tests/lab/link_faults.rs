@@ -1,4 +1,5 @@
-//! Tests that a faulty link to one host, or between two switches, affects only the clients of the hosts behind it.
+//! Tests that a faulty link to one host, or between two switches, affects only the clients of the
+//! hosts behind it.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -34,8 +35,8 @@ fn wait_all_owned_by(lab: &Lab, hosts: &[usize]) -> Result<()> {
     Ok(())
 }
 
-/// Drops the frames that match any of the nft expressions in a four-host cluster. The hosts in `spared` must take over all clients and
-/// keep their incarnations.
+/// Drops the frames that match any of the nft expressions in a four-host cluster. The hosts in
+/// `spared` must take over all clients and keep their incarnations.
 fn spared_hosts_take_over(frames: &[&str], spared: &[usize]) -> Result<()> {
     let lab = Lab::start(&Plan::hosts(4))?;
     sleep(PROBING);
@@ -51,7 +52,8 @@ fn spared_hosts_take_over(frames: &[&str], spared: &[usize]) -> Result<()> {
         .iter()
         .try_for_each(|frames| drop_at_switch(&lab, frames))?;
     wait_all_owned_by(&lab, spared)?;
-    // A host that wrongly considers itself healthy would settle for one lease, listen for a little more than two, and rejoin.
+    // A host that wrongly considers itself healthy would settle for one lease, listen for a little
+    // more than two, and rejoin.
     sleep(LAB_LEASE * 4);
     wait_all_owned_by(&lab, spared)?;
     Prober::new(lab.clients(), 100, 100)
@@ -71,7 +73,8 @@ fn spared_hosts_take_over(frames: &[&str], spared: &[usize]) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn host_with_heavy_inbound_loss_is_held_down() -> Result<()> {
-    // Two lucky replies among four router probes cause a known outage, whose frequency the simulator measures. Rule that out.
+    // Two lucky replies among four router probes cause a known outage, whose frequency the
+    // simulator measures. Rule that out.
     let frames = [
         "oifname h2 iifname router arp operation reply numgen inc mod 4 != 3",
         "oifname h2 iifname router icmpv6 type nd-neighbor-advert numgen inc mod 4 != 3",
@@ -80,7 +83,8 @@ fn host_with_heavy_inbound_loss_is_held_down() -> Result<()> {
     retry_on_disturbance(|| spared_hosts_take_over(&frames, &[1, 3, 4]))
 }
 
-/// No frames pass from the router's half of the network to the other half, whose hosts can receive only from each other.
+/// No frames pass from the router's half of the network to the other half, whose hosts can receive
+/// only from each other.
 #[test]
 #[ignore = "needs root"]
 fn unreachable_partition_yields_even_with_first_host() -> Result<()> {
@@ -88,9 +92,9 @@ fn unreachable_partition_yields_even_with_first_host() -> Result<()> {
     retry_on_disturbance(|| spared_hosts_take_over(&[frames], &[3, 4]))
 }
 
-/// Injects a fault on h2 in a four-host cluster. h2 may either keep serving or be held down. The other hosts must keep
-/// their leases and clients, and no client may get duplicate replies. Fault timings are the critical values for the
-/// default lease, scaled by 3 s / 800 ms.
+/// Injects a fault on h2 in a four-host cluster. h2 may either keep serving or be held down. The
+/// other hosts must keep their leases and clients, and no client may get duplicate replies. Fault
+/// timings are the critical values for the default lease, scaled by 3 s / 800 ms.
 fn ensure_other_hosts_unaffected(
     lab: &Lab,
     trouble: impl FnOnce() -> Result<()>,
@@ -128,7 +132,8 @@ fn ensure_other_hosts_unaffected(
     watch.stop()?.ensure_no_duplicates("through the trouble")
 }
 
-/// Delays h2's frames for several leases. Every other host must then show warnings that contain the given strings.
+/// Delays h2's frames for several leases. Every other host must then show warnings that contain the
+/// given strings.
 fn slow(lab: &Lab, into: Delay, out: Delay, words: &[&str]) -> Result<()> {
     let cable = SlowLink::insert(lab.switch().netns(), &lab.host(2).port())?;
     let trouble = || {
@@ -168,8 +173,9 @@ fn high_latency_host_is_reported() -> Result<()> {
     })
 }
 
-/// The gaps between the bursts are longer than a lease, so h2 takes all its peers for dead in each one. Lost router probes would keep it
-/// out of the view, but whether they are lost depends on when the bursts come. This router answers no host, so they prove nothing.
+/// The gaps between the bursts are longer than a lease, so h2 takes all its peers for dead in each
+/// one. Lost router probes would keep it out of the view, but whether they are lost depends on when
+/// the bursts come. This router answers no host, so they prove nothing.
 fn deliver_in_bursts(link: &str) -> Result<()> {
     let mut plan = Plan::hosts(4).link(link);
     plan.config.vips = vec![addr::VIP4.into()];

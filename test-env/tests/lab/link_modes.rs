@@ -1,5 +1,5 @@
-//! Tests switch behaviour in each link mode. The neighbour, packet, connection and switch tests also run in the other
-//! modes and cover the rest.
+//! Tests switch behaviour in each link mode. The neighbour, packet, connection and switch tests
+//! also run in the other modes and cover the rest.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -48,7 +48,8 @@ fn wait_members(lab: &Lab, when: &str, hosts: &[usize]) -> Result<()> {
     .map(drop)
 }
 
-/// Checks that all clients are served, and that ports without group members receive none of their packets.
+/// Checks that all clients are served, and that ports without group members receive none of their
+/// packets.
 fn ensure_served(lab: &Lab, when: &str, outsiders: &[&Netns]) -> Result<()> {
     let taps = outsiders
         .iter()
@@ -154,8 +155,8 @@ fn snooping_switch_tracks_group_membership() -> Result<()> {
     ensure_served(&lab, "in the end", &[lab.neighbour()])
 }
 
-/// Waits until the switch's flooding of IPv4 and IPv6 queries to a non-cluster port matches `wanted`. All clients must
-/// be served in the meantime.
+/// Waits until the switch's flooding of IPv4 and IPv6 queries to a non-cluster port matches
+/// `wanted`. All clients must be served in the meantime.
 fn wait_floods(lab: &Lab, link: &str, wanted: [bool; 2]) -> Result<()> {
     lab.wait_until(
         &format!("the switch floods IPv4 and IPv6: {wanted:?}"),
@@ -175,8 +176,8 @@ fn wait_floods(lab: &Lab, link: &str, wanted: [bool; 2]) -> Result<()> {
     .map(drop)
 }
 
-/// Waits until every LAN address gets a reply to its neighbour solicitation for the IPv6 VIP, whichever host owns that
-/// client.
+/// Waits until every LAN address gets a reply to its neighbour solicitation for the IPv6 VIP,
+/// whichever host owns that client.
 fn wait_answered(lab: &Lab) -> Result<()> {
     let wire = Injector::open(lab.neighbour(), "eth0")?;
     let askers: BTreeSet<_> = neighbour_v6(50).into_iter().collect();
@@ -277,7 +278,8 @@ fn snooping_open_vswitch_forwards_to_configured_ports() -> Result<()> {
     lab.wait_settled()?;
     ovs.configure("set bridge ovs0 mcast_snooping_enable=true")?;
     wait_floods(&lab, "igmp", [true, true])?;
-    // This host rejoins the solicited-node multicast group. The other hosts must still receive solicitations.
+    // This host rejoins the solicited-node multicast group. The other hosts must still receive
+    // solicitations.
     lab.host(1)
         .netns()
         .ip("link set onemac0 down\nlink set onemac0 up")?;

@@ -110,7 +110,8 @@ fn local_clients_reach_serving_host_and_keep_connections() -> Result<()> {
     all_get(SINGLE, &|_| "h1".into())?;
     all_get(SHARED, &Host::name)?;
 
-    // Existing connections stay on their original host, including connections from a host to itself.
+    // Existing connections stay on their original host, including connections from a host to
+    // itself.
     let mut lines = Vec::new();
     for host in lab.hosts() {
         for vip in vips {
@@ -129,8 +130,8 @@ fn local_clients_reach_serving_host_and_keep_connections() -> Result<()> {
         );
     }
 
-    // When the local server is down, another host serves the local clients. The health check must still detect both the
-    // failure and the recovery.
+    // When the local server is down, another host serves the local clients. The health check must
+    // still detect both the failure and the recovery.
     let third = servers.pop();
     drop(third);
     lab.wait_until("h3 to ask another host", PATIENCE, || {
@@ -153,7 +154,8 @@ fn local_clients_reach_serving_host_and_keep_connections() -> Result<()> {
     Ok(())
 }
 
-/// A UDP server that replies on the interface on which each datagram arrived, as OpenVPN's `multihome` option does.
+/// A UDP server that replies on the interface on which each datagram arrived, as OpenVPN's
+/// `multihome` option does.
 const MULTIHOME_SERVER: &str = "import socket
 s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 s.setsockopt(0, 8, 1)
@@ -238,7 +240,8 @@ fn local_clients_keep_routes_and_reach_single_writer() -> Result<()> {
     let after = rules()?;
     ensure!(before == after, "before:\n{before}\nafter:\n{after}");
 
-    // Without forwarding, containers can reach only the server on their own host, and only while that host is serving.
+    // Without forwarding, containers can reach only the server on their own host, and only while
+    // that host is serving.
     let mut containers = Vec::new();
     for host in lab.hosts() {
         let container = routed_container(&lab, host)?;

@@ -1,7 +1,9 @@
-//! End-to-end tests with real packets: each test builds hosts, a switch, a router and clients from network namespaces.
+//! End-to-end tests with real packets: each test builds hosts, a switch, a router and clients from
+//! network namespaces.
 //!
-//! They need root and Debian packages, so they are marked `#[ignore]`; `test-env/test --all` runs them. They are modules of
-//! one executable because linking one executable for each file took minutes.
+//! They need root and Debian packages, so they are marked `#[ignore]`; `test-env/test --all` runs
+//! them. They are modules of one executable because linking one executable for each file took
+//! minutes.
 
 mod addresses;
 mod admin;

@@ -14,7 +14,8 @@ use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Starts a lab with additional lines in its configuration. `DIR` in those lines is replaced with the lab's directory.
+/// Starts a lab with additional lines in its configuration. `DIR` in those lines is replaced with
+/// the lab's directory.
 fn lab(hosts: u8, more: &str) -> Result<Lab> {
     let lab = Lab::build(&Plan::hosts(hosts).lease("3s"))?;
     let mut config = lab.config().clone();
@@ -199,8 +200,8 @@ fn get(from: &Netns, host: impl Into<std::net::IpAddr>, path: &str) -> Result<St
     )
 }
 
-/// Opens more stalled connections than the listener can hold at once. The first half send an incomplete request, and
-/// the second half request the page but never read it.
+/// Opens more stalled connections than the listener can hold at once. The first half send an
+/// incomplete request, and the second half request the page but never read it.
 fn open_stalled_connections(at: &Host, readers: usize) -> Result<Vec<TcpStream>> {
     let one = |i: usize| -> Result<TcpStream> {
         let mut stream = TcpStream::connect((at.v4(), 9946))?;
@@ -357,8 +358,8 @@ fn example_alert_rules_pass_their_tests() -> Result<()> {
     Ok(())
 }
 
-/// Prometheus must be able to parse each query, and every metric in it must be one that an agent exports, possibly only
-/// with real servers.
+/// Prometheus must be able to parse each query, and every metric in it must be one that an agent
+/// exports, possibly only with real servers.
 #[test]
 #[ignore = "needs root"]
 fn dashboard_uses_only_existing_metrics() -> Result<()> {
@@ -408,7 +409,8 @@ fn dashboard_uses_only_existing_metrics() -> Result<()> {
     checked.map(drop)
 }
 
-/// Continuously scraping sixteen hosts must not make any lease expire. The test prints the other effects of scraping.
+/// Continuously scraping sixteen hosts must not make any lease expire. The test prints the other
+/// effects of scraping.
 #[test]
 #[ignore = "needs root"]
 fn scraping_sixteen_hosts_does_not_affect_leases() -> Result<()> {

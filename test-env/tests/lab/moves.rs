@@ -1,5 +1,5 @@
-//! Tests that the lab's simulated operator performs the requested moves, and rejects impossible ones before starting
-//! them.
+//! Tests that the lab's simulated operator performs the requested moves, and rejects impossible
+//! ones before starting them.
 
 use anyhow::{Result, ensure};
 use onemac_test_env::moves::{Operation, Operator};

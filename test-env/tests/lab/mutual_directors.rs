@@ -1,5 +1,6 @@
-//! Tests directors that are each other's real servers with the `direct` method. A request that one forwards is served
-//! by the other and never forwarded again, even while slices move and the hosts relay packets to each other.
+//! Tests directors that are each other's real servers with the `direct` method. A request that one
+//! forwards is served by the other and never forwarded again, even while slices move and the hosts
+//! relay packets to each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -11,7 +11,8 @@ use onemac_test_env::{Capture, Lab, Plan, addr, neighbour_v4, neighbour_v6};
 const REQUESTERS: u8 = 50;
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Maps each requester to the source MACs of the hosts that replied with the cluster MAC for the VIP.
+/// Maps each requester to the source MACs of the hosts that replied with the cluster MAC for the
+/// VIP.
 type Replies = BTreeMap<IpAddr, Vec<Mac>>;
 
 fn answers(tap: &[onemac_test_env::Frame], cluster_mac: Mac) -> Result<Replies> {
@@ -33,8 +34,8 @@ fn answers(tap: &[onemac_test_env::Frame], cluster_mac: Mac) -> Result<Replies> 
     Ok(answers)
 }
 
-/// Sends one request from every requester, and fails unless each gets exactly one reply. Returns the hosts that
-/// replied.
+/// Sends one request from every requester, and fails unless each gets exactly one reply. Returns
+/// the hosts that replied.
 fn resolve_from_all(
     lab: &Lab,
     cluster_mac: Mac,
@@ -70,7 +71,8 @@ fn resolve_from_all(
         ensure!(told >= all, "{told} answers to {all} questions");
         Ok(true)
     })?;
-    // A duplicate reply from another host would arrive at about the same time, so half a second is plenty.
+    // A duplicate reply from another host would arrive at about the same time, so half a second is
+    // plenty.
     std::thread::sleep(Duration::from_millis(500));
     let answers = answers(&tap.stop()?, cluster_mac)?;
     let askers = v4
@@ -86,8 +88,8 @@ fn resolve_from_all(
     Ok(who)
 }
 
-/// Otherwise, a router with a cached entry for the previous holder of the VIPs would keep sending to it for minutes or
-/// hours.
+/// Otherwise, a router with a cached entry for the previous holder of the VIPs would keep sending
+/// to it for minutes or hours.
 #[test]
 #[ignore = "needs root"]
 fn startup_updates_stale_neighbour_entries() -> Result<()> {
@@ -131,7 +133,8 @@ fn check_replies_across_failover(link: &str) -> Result<()> {
     lab.start_agents()?;
     lab.wait_settled()?;
     let all: BTreeSet<Mac> = lab.hosts().iter().map(|host| mac(&host.mac())).collect();
-    // With 100 requesters, the probability that one of the four hosts owns none of them is 4·(3/4)^100.
+    // With 100 requesters, the probability that one of the four hosts owns none of them is
+    // 4·(3/4)^100.
     assert_eq!(resolve_from_all(&lab, cluster_mac, None)?, all);
     // Neighbours refresh their entries by sending requests directly to the cluster MAC.
     assert_eq!(resolve_from_all(&lab, cluster_mac, Some(cluster_mac))?, all);
@@ -150,8 +153,8 @@ fn check_replies_across_failover(link: &str) -> Result<()> {
 #[ignore = "needs root"]
 fn host_address_resolves_only_to_host_mac() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(2))?;
-    // Agents ping their known neighbours. Without a static entry, the neighbour would resolve the host's address before
-    // replying, and the response would be counted as a duplicate.
+    // Agents ping their known neighbours. Without a static entry, the neighbour would resolve the
+    // host's address before replying, and the response would be counted as a duplicate.
     for host in lab.hosts() {
         let (v4, mac) = (host.v4(), host.mac());
         lab.neighbour().ip(&format!(

@@ -18,7 +18,8 @@ use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Runs a command on a host, and fails unless it exits with `code` and prints all the given strings.
+/// Runs a command on a host, and fails unless it exits with `code` and prints all the given
+/// strings.
 fn ensure_output(host: &Host, code: i32, arguments: &[&str], words: &[&str]) -> Result<String> {
     let ended = host.onemac(arguments)?;
     let said = format!("{}{}", ended.stdout, ended.stderr);
@@ -48,7 +49,8 @@ fn wait_for(lab: &Lab, what: &str, mut condition: impl FnMut() -> Result<bool>) 
     lab.wait_until(what, PATIENCE, &mut condition).map(drop)
 }
 
-/// Connects a client to the echo server on the host that serves it. The connection stays open until it is dropped.
+/// Connects a client to the echo server on the host that serves it. The connection stays open until
+/// it is dropped.
 fn connect(lab: &Lab, client: Ipv4Addr) -> Result<TcpStream> {
     lab.clients().within(|| {
         let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None)?;
@@ -266,15 +268,16 @@ fn restart_of_joining_host_suggests_systemctl() -> Result<()> {
     lab.wait_settled().map(drop)
 }
 
-/// A command that was reported as failed must not run later, because the operator may have done something else in the
-/// meantime.
+/// A command that was reported as failed must not run later, because the operator may have done
+/// something else in the meantime.
 #[test]
 #[ignore = "needs root"]
 fn timed_out_command_is_not_executed() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3))?;
     let [here, two] = [1, 2].map(|number| lab.host(number));
     two.signal_agent(Signal::SIGSTOP)?;
-    // Send one command from a peer that has not yet noticed the stall, and one from the stalled host itself.
+    // Send one command from a peer that has not yet noticed the stall, and one from the stalled
+    // host itself.
     ensure_output(here, 1, &["weight", "h2", "7"], &["h2"])?;
     ensure_output(two, 1, &["drain"], &["is not responding"])?;
     two.signal_agent(Signal::SIGCONT)?;
@@ -335,7 +338,8 @@ fn drain_wait_shows_progress_and_leave_can_be_cancelled() -> Result<()> {
     echo(&mut stream)?;
     ensure!(waiting.try_wait()?.is_none(), "it did not wait");
 
-    // The agent receives SIGTERM and waits for the connection to close. Then `resume` cancels the shutdown.
+    // The agent receives SIGTERM and waits for the connection to close. Then `resume` cancels the
+    // shutdown.
     host.signal_agent(Signal::SIGTERM)?;
     wait_for(&lab, "it to leave", || {
         Ok(host.status()?["state"] == "leaving")
@@ -442,7 +446,8 @@ fn reload_waits_for_all_hosts_and_rejects_invalid_config() -> Result<()> {
     Ok(())
 }
 
-/// Restarted hosts must still recognise the leaving host, although it is no longer in any configuration.
+/// Restarted hosts must still recognise the leaving host, although it is no longer in any
+/// configuration.
 #[test]
 #[ignore = "needs root"]
 fn removed_host_keeps_connections_while_peers_restart() -> Result<()> {
@@ -522,11 +527,12 @@ fn restart_keeps_incarnation_or_is_refused() -> Result<()> {
         &["restart"],
         &["h2", "without interrupting traffic"],
     )?;
-    // A second restart follows immediately, as when a package upgrade restarts the agent and then the operator does
-    // too.
+    // A second restart follows immediately, as when a package upgrade restarts the agent and then
+    // the operator does too.
     ensure_output(host, 0, &["restart"], &["without interrupting traffic"])?;
     lab.wait_settled()?;
-    // The number of open files fluctuates, but only descriptors that leak across restarts would accumulate.
+    // The number of open files fluctuates, but only descriptors that leak across restarts would
+    // accumulate.
     let open = || -> Result<usize> {
         let pid = host.agent_pid().context("no agent")?;
         Ok(std::fs::read_dir(format!("/proc/{pid}/fd"))?.count())
@@ -544,7 +550,8 @@ fn restart_keeps_incarnation_or_is_refused() -> Result<()> {
     );
     ensure!(owned_slices(&before)? == owned_slices(&after)?);
 
-    // The agent could not start with this configuration, so it refuses to restart and keeps running.
+    // The agent could not start with this configuration, so it refuses to restart and keeps
+    // running.
     std::fs::write(host.config_path(), "cluster: [")?;
     ensure_output(
         host,
@@ -555,8 +562,8 @@ fn restart_keeps_incarnation_or_is_refused() -> Result<()> {
     ensure!(host.status()?["run"] == after["run"]);
     host.write_config(lab.config())?;
 
-    // It also refuses if the file differs from the active configuration, because the incarnation could not be
-    // preserved.
+    // It also refuses if the file differs from the active configuration, because the incarnation
+    // could not be preserved.
     let other_weight = lab
         .config()
         .to_string()
@@ -595,8 +602,8 @@ fn restart_keeps_incarnation_or_is_refused() -> Result<()> {
     host.install_binary(&program)?;
     ensure!(host.status()?["run"] == after["run"]);
 
-    // If the agent is killed after the file has changed, it resumes with the active configuration and then reads the
-    // file. An invalid file has no effect.
+    // If the agent is killed after the file has changed, it resumes with the active configuration
+    // and then reads the file. An invalid file has no effect.
     let more = lab
         .config()
         .to_string()
@@ -614,7 +621,8 @@ fn restart_keeps_incarnation_or_is_refused() -> Result<()> {
     host.write_config(lab.config())?;
     ensure_output(host, 0, &["reload"], &["has not changed"])?;
 
-    // An agent that is killed and restarted within its lease keeps its incarnation and its drain state.
+    // An agent that is killed and restarted within its lease keeps its incarnation and its drain
+    // state.
     ensure_output(host, 0, &["drain"], &[])?;
     lab.wait_settled()?;
     host.kill_agent();
@@ -645,10 +653,12 @@ fn every_host_restarts_under_majority() -> Result<()> {
     let mut plan = Plan::hosts(3);
     plan.config.more = "partition: majority\n".to_owned();
     let lab = Lab::start(&plan)?;
-    // The other hosts keep serving their own clients in any case, but a host that loses its lease serves none.
+    // The other hosts keep serving their own clients in any case, but a host that loses its lease
+    // serves none.
     let watch = Prober::new(lab.clients(), 100, 100).watch(Duration::from_millis(100))?;
     for host in lab.hosts() {
-        // A peer counts towards the quorum only after it has been acknowledging for a full expiry period.
+        // A peer counts towards the quorum only after it has been acknowledging for a full expiry
+        // period.
         std::thread::sleep(Duration::from_secs(5));
         let before = host.status()?;
         let said = ensure_output(host, 0, &["restart"], &[&host.name()])?;
@@ -671,8 +681,8 @@ fn every_host_restarts_under_majority() -> Result<()> {
     }
     let log = watch.stop()?;
     log.ensure_no_duplicates("through the restarts")?;
-    // A restart may drop a few queries that are in flight. A host that lost its lease would serve no clients for longer
-    // than the expiry, which would drop hundreds.
+    // A restart may drop a few queries that are in flight. A host that lost its lease would serve
+    // no clients for longer than the expiry, which would drop hundreds.
     eprintln!(
         "{} of {} queries were lost in three restarts",
         log.lost(),

@@ -1,4 +1,5 @@
-//! Tests that onemac does not affect a host's own address, its own connections, or packets for other machines.
+//! Tests that onemac does not affect a host's own address, its own connections, or packets for
+//! other machines.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -78,8 +79,9 @@ fn host_address_is_unaffected_by_agent_lifecycle() -> Result<()> {
         for line in &mut lines {
             line.exchange(when)?;
         }
-        // New connections must work too. Flushing the cache forces the neighbour to resolve the host's MAC address
-        // again. It pings only afterwards, because a flush can drop a packet that is being sent.
+        // New connections must work too. Flushing the cache forces the neighbour to resolve the
+        // host's MAC address again. It pings only afterwards, because a flush can drop a packet
+        // that is being sent.
         lab.neighbour().ip("neigh flush all")?;
         for (client, address) in [
             (client_v4(2)[1], addresses[0]),
@@ -129,7 +131,8 @@ fn host_address_is_unaffected_by_agent_lifecycle() -> Result<()> {
 fn routing_hosts_do_not_forward_flooded_frames() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(3).lease("3s"))?;
     for host in lab.hosts() {
-        // The worst case is a host that forwards packets and has redirects enabled, which is the default.
+        // The worst case is a host that forwards packets and has redirects enabled, which is the
+        // default.
         host.netns().sysctl(&[
             ("net.ipv4.ip_forward", "1"),
             ("net.ipv6.conf.all.forwarding", "1"),
@@ -144,8 +147,8 @@ fn routing_hosts_do_not_forward_flooded_frames() -> Result<()> {
         .map(|host| Capture::start(lab.switch().netns(), &host.port()))
         .collect::<Result<Vec<_>>>()?;
 
-    // A switch floods frames with an unknown destination. These are sent to the cluster MAC, but carry packets for
-    // other machines.
+    // A switch floods frames with an unknown destination. These are sent to the cluster MAC, but
+    // carry packets for other machines.
     let wire = Injector::open(lab.neighbour(), "eth0")?;
     let (us, cluster) = (mac(addr::NEIGHBOUR_MAC), mac(addr::CLUSTER_MAC));
     let sources: [IpAddr; 2] = [addr::NEIGHBOUR4.into(), addr::NEIGHBOUR6.into()];
@@ -189,8 +192,8 @@ fn routing_hosts_do_not_forward_flooded_frames() -> Result<()> {
             host.name()
         );
         for frame in frames_seen.iter().filter(|frame| !frame.outgoing) {
-            // The capture would show any forwarded copy, redirect (ICMP type 5, ICMPv6 type 137) or error that quotes
-            // the packet.
+            // The capture would show any forwarded copy, redirect (ICMP type 5, ICMPv6 type 137) or
+            // error that quotes the packet.
             ensure!(
                 !astray(frame),
                 "{} sent a copy, or an answer that quotes it: {frame:?}",

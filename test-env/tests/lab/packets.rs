@@ -1,4 +1,5 @@
-//! Tests packets other than plain queries: echo requests, fragments, and ICMP errors about a connection.
+//! Tests packets other than plain queries: echo requests, fragments, and ICMP errors about a
+//! connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -84,7 +85,8 @@ fn fragments_and_path_mtu_work_in_multicast_modes() -> Result<()> {
     })
 }
 
-/// Adds a link to the path whose MTU is too small for full-size packets and is unknown to the clients.
+/// Adds a link to the path whose MTU is too small for full-size packets and is unknown to the
+/// clients.
 fn with_low_mtu_link(plan: Plan) -> Plan {
     Plan {
         narrow_mtu: Some(1300),
@@ -137,7 +139,8 @@ fn fragments(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Rules that run after onemac's and record, as raw bytes, the clients named in "packet too big" errors.
+/// Rules that run after onemac's and record, as raw bytes, the clients named in "packet too big"
+/// errors.
 const RECORD_TOO_BIG: &str = "table inet heard {
     set four { typeof @th,192,32; size 1024; flags dynamic; }
     set six { typeof @th,256,128; size 1024; flags dynamic; }
@@ -164,8 +167,8 @@ fn too_big(frames: &[Frame]) -> BTreeMap<IpAddr, usize> {
             continue;
         };
         let client = match frames::addresses(&frame.data) {
-            // Fragmentation needed (type 3, code 4). The destination address in the quoted header starts at byte 8 +
-            // 16.
+            // Fragmentation needed (type 3, code 4). The destination address in the quoted header
+            // starts at byte 8 + 16.
             Some((IpAddr::V4(_), _)) if kind == 3 && message.get(1) == Some(&4) => message
                 .get(24..28)
                 .and_then(|bytes| <[u8; 4]>::try_from(bytes).ok())
@@ -185,7 +188,8 @@ fn too_big(frames: &[Frame]) -> BTreeMap<IpAddr, usize> {
 }
 
 fn path_mtu(lab: &Lab) -> Result<()> {
-    // The far router's own addresses also hash to some host. The test needs clients that belong to a different one.
+    // The far router's own addresses also hash to some host. The test needs clients that belong to
+    // a different one.
     let strangers = [
         owner(lab, "203.0.113.2".parse()?)?,
         owner(lab, "2001:db8:0:2::2".parse()?)?,

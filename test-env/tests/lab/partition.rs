@@ -1,4 +1,5 @@
-//! Tests network partitions between healthy hosts: which side keeps serving, and that no client gets duplicate replies.
+//! Tests network partitions between healthy hosts: which side keeps serving, and that no client
+//! gets duplicate replies.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -14,7 +15,8 @@ fn prober(lab: &Lab) -> Prober {
     Prober::new(lab.clients(), 100, 100)
 }
 
-/// Waits until the given hosts together own all slices, and the remaining hosts together own `rest` slices.
+/// Waits until the given hosts together own all slices, and the remaining hosts together own `rest`
+/// slices.
 fn wait_owned(lab: &Lab, what: &str, hosts: &[usize], rest: u64) -> Result<()> {
     let all = u64::from(lab.config().slices);
     lab.wait_until(what, PATIENCE, || {
@@ -111,8 +113,8 @@ fn both_partitions_serve_their_own_clients() -> Result<()> {
     let settled = Instant::now();
     sleep(EVERY * 5);
     let log = watch.stop()?;
-    // After the partition heals, clients briefly reach both sides until the hosts reconnect. Duplicate replies are not
-    // allowed at any other time.
+    // After the partition heals, clients briefly reach both sides until the hosts reconnect.
+    // Duplicate replies are not allowed at any other time.
     let elsewhen: Vec<_> = log
         .clients
         .iter()
@@ -135,7 +137,8 @@ fn gossip_failure_does_not_split_cluster() -> Result<()> {
     let lab = Lab::start(&Plan::hosts(3).lease("3s"))?;
     let before = lab.wait_served("before", &["h1", "h2", "h3"])?;
     let watch = prober(&lab).watch(EVERY)?;
-    // Drop h1's gossip in both directions and pass all other frames, as if a separate gossip network had failed.
+    // Drop h1's gossip in both directions and pass all other frames, as if a separate gossip
+    // network had failed.
     lab.switch().partition(
         &["h1"],
         &["h2", "h3"],
@@ -158,8 +161,8 @@ fn gossip_failure_does_not_split_cluster() -> Result<()> {
     Ok(())
 }
 
-/// The status warns in advance if stopping a host would cause an outage, and the warning is logged before the host
-/// leaves.
+/// The status warns in advance if stopping a host would cause an outage, and the warning is logged
+/// before the host leaves.
 #[test]
 #[ignore = "needs root"]
 fn warns_before_leave_that_loses_quorum() -> Result<()> {
@@ -200,7 +203,8 @@ fn warns_before_leave_that_loses_quorum() -> Result<()> {
     Ok(())
 }
 
-/// A host that knows the secret but runs with a different configuration is not a member of this cluster.
+/// A host that knows the secret but runs with a different configuration is not a member of this
+/// cluster.
 #[test]
 #[ignore = "needs root"]
 fn unconfigured_host_is_ignored() -> Result<()> {

@@ -1,5 +1,5 @@
-//! Tests that clients stay on their real server for the `persistence` timeout regardless of changes to other servers,
-//! as with the kernel's IPVS.
+//! Tests that clients stay on their real server for the `persistence` timeout regardless of changes
+//! to other servers, as with the kernel's IPVS.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Sends a request from each client in a single batch, and returns the server that handled each one.
+/// Sends a request from each client in a single batch, and returns the server that handled each
+/// one.
 fn servers_for_clients(lab: &Lab, clients: &[IpAddr], port: u16) -> Result<Vec<String>> {
     let ask = |client: &IpAddr| {
         let vip = if client.is_ipv4() {

@@ -1,5 +1,6 @@
-//! Every script and binary in `test-env` answers `--help` and rejects unknown options, without needing root, packages or a
-//! compiler. A wrapper script documents the same options as the binary that it runs.
+//! Every script and binary in `test-env` answers `--help` and rejects unknown options, without
+//! needing root, packages or a compiler. A wrapper script documents the same options as the binary
+//! that it runs.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests may panic")]
 
@@ -15,7 +16,8 @@ const CARGO_WRAPPERS: [&str; 2] = ["sim", "explore-all"];
 
 #[test]
 fn empty_test_filter_is_rejected() {
-    // If the filter were accepted, the invalid number of jobs would stop the script before it runs these tests again.
+    // If the filter were accepted, the invalid number of jobs would stop the script before it runs
+    // these tests again.
     let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/test"));
     let output = script.arg("").env("TEST_JOBS", "0").output().unwrap();
     assert_eq!(output.status.code(), Some(2));
@@ -57,7 +59,8 @@ fn other_binaries_document_their_options() {
     assert_eq!(options(&script), options(&help("examples/demo")));
 }
 
-/// Runs `without_servers` on an empty root, with a function in place of apt that enables a server and then fails.
+/// Runs `without_servers` on an empty root, with a function in place of apt that enables a server
+/// and then fails.
 #[test]
 fn installation_leaves_services_as_they_were() {
     let script = r#"

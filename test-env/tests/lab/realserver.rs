@@ -1,5 +1,5 @@
-//! Tests `onemac realserver` on machines without an agent. The tests simulate a director by sending frames to the
-//! server's MAC address or by translating the destination address.
+//! Tests `onemac realserver` on machines without an agent. The tests simulate a director by sending
+//! frames to the server's MAC address or by translating the destination address.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -107,7 +107,8 @@ fn direct_serves_clients_without_advertising_vip() -> Result<()> {
     let vip = (IpAddr::from(vip4), PORT).into();
     ensure!(fetch_tcp(lab.clients(), clients[0], vip, 100_000, PATIENCE)? == "h1");
 
-    // No machine may learn the VIP from the real server, either from its replies or from its own ARP requests.
+    // No machine may learn the VIP from the real server, either from its replies or from its own
+    // ARP requests.
     let tap = Capture::start(lab.neighbour(), "eth0")?;
     let wire = Injector::open(lab.neighbour(), "eth0")?;
     let us = mac(addr::NEIGHBOUR_MAC);
@@ -199,7 +200,8 @@ fn nat_routes_only_replies_through_gateway() -> Result<()> {
     };
     ensure!(by(&PORT.to_string())?.contains(&format!("via {gateway}")));
     ensure!(by("22")?.contains(&format!("via {}", addr::ROUTER4)));
-    // A director that health-checks the server is on the same subnet, so it gets the reply directly.
+    // A director that health-checks the server is on the same subnet, so it gets the reply
+    // directly.
     let (to, from, port) = (
         addr::NEIGHBOUR4.to_string(),
         host.v4().to_string(),
@@ -233,7 +235,8 @@ fn existing_settings_are_preserved() -> Result<()> {
     );
     run_action(host, "clean")?;
     ensure!(state(host)? == before);
-    // If the VIP is on any interface other than loopback, the kernel would reply to ARP requests for it.
+    // If the VIP is on any interface other than loopback, the kernel would reply to ARP requests
+    // for it.
     host.netns().ip(&format!(
         "addr del {0}/32 dev lo\naddr add {0}/32 dev eth0",
         addr::VIP4

@@ -1,4 +1,5 @@
-//! Tests how an agent detects received frames and kernel lease renewals, using a recording of the inputs to its core.
+//! Tests how an agent detects received frames and kernel lease renewals, using a recording of the
+//! inputs to its core.
 
 use std::fs;
 use std::path::PathBuf;
@@ -76,7 +77,8 @@ impl<'a> Recorded<'a> {
     }
 }
 
-/// Makes the switch drop all frames to a host except the test frames. The host can still send normally.
+/// Makes the switch drop all frames to a host except the test frames. The host can still send
+/// normally.
 fn block_reception(lab: &Lab, host: &Host) -> Result<()> {
     let [a, b] = TEST_ETHERTYPE;
     let rules = format!(
@@ -128,7 +130,8 @@ fn reports_only_foreign_frames_once_per_heartbeat() -> Result<()> {
         "it hears nothing, and was told of frames"
     );
 
-    // Neither the host's own frames reflected by the switch nor frames from another VLAN count as received traffic.
+    // Neither the host's own frames reflected by the switch nor frames from another VLAN count as
+    // received traffic.
     let port = Injector::open(lab.switch().netns(), &host.port())?;
     for frame in [
         test_frame(&host.mac(), None),
@@ -145,8 +148,8 @@ fn reports_only_foreign_frames_once_per_heartbeat() -> Result<()> {
         "frames that are not of others' hosts were told"
     );
 
-    // No other agent is running, but any frame from another machine on the segment counts. An 802.1p priority tag alone
-    // does not put a frame in another VLAN.
+    // No other agent is running, but any frame from another machine on the segment counts. An
+    // 802.1p priority tag alone does not put a frame in another VLAN.
     for vlan in [None, Some(0)] {
         let before = agent.input_times(FRAMES)?.len();
         lab.wait_until("frames of a stranger", PATIENCE, || {
@@ -179,8 +182,8 @@ fn owned_by(lab: &Lab, hosts: &[usize]) -> Result<u64> {
         .sum()
 }
 
-/// The link fails in one direction. A host that cannot receive must not conclude that all its peers are down and take
-/// all slices.
+/// The link fails in one direction. A host that cannot receive must not conclude that all its peers
+/// are down and take all slices.
 #[test]
 #[ignore = "needs root"]
 fn isolated_host_releases_slices_and_warns() -> Result<()> {
@@ -234,8 +237,8 @@ fn reports_only_renewals_applied_by_kernel() -> Result<()> {
     lab.wait_settled()?;
     agent.wait_for(&lab, RENEWED, 10)?;
 
-    // When a rule drops the frames that renew the lease, the agent falls back to transactions and the core gets the
-    // same input.
+    // When a rule drops the frames that renew the lease, the agent falls back to transactions and
+    // the core gets the same input.
     let strict = format!(
         "add table netdev strict; add chain netdev strict out {{ type filter hook egress device \
          eth0 priority 0; }}; add rule netdev strict out ether daddr {} drop",
@@ -248,8 +251,8 @@ fn reports_only_renewals_applied_by_kernel() -> Result<()> {
     })?;
     agent.wait_for(&lab, RENEWED, 10)?;
 
-    // With the lease thread suspended, neither method works. The core sees no renewals, and the event loop does not
-    // block.
+    // With the lease thread suspended, neither method works. The core sees no renewals, and the
+    // event loop does not block.
     let stopped = PausedThread::new(host.agent_pid().context("no agent")?, "lease")?;
     agent.wait_for(&lab, "report from h2", 2)?;
     let before = agent.input_times(RENEWED)?.len();

@@ -1,5 +1,5 @@
-//! Tests cases in which onemac cannot or must not run. It must print a clear message, exit with the right code and
-//! leave no partial setup behind.
+//! Tests cases in which onemac cannot or must not run. It must print a clear message, exit with the
+//! right code and leave no partial setup behind.
 
 use std::os::unix::fs::chown;
 use std::time::Duration;
@@ -25,8 +25,8 @@ fn ensure_untouched(host: &Host, before: &Snapshot) -> Result<()> {
     before.ensure_same(&Snapshot::take(host.netns())?, "after the refusal")
 }
 
-/// Starts an agent that is expected to refuse to run. Fails unless it exits with `code`, prints all the given strings
-/// and leaves nothing behind.
+/// Starts an agent that is expected to refuse to run. Fails unless it exits with `code`, prints all
+/// the given strings and leaves nothing behind.
 fn ensure_refuses(host: &Host, code: i32, words: &[&str]) -> Result<()> {
     let before = Snapshot::take(host.netns())?;
     host.start_agent()?;
@@ -57,8 +57,8 @@ fn rejects_missing_interface() -> Result<()> {
 fn rejects_interface_that_is_a_bridge_port() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);
-    // An interface can have only one receive handler. The agent detects the conflict only after it has installed its
-    // rules.
+    // An interface can have only one receive handler. The agent detects the conflict only after it
+    // has installed its rules.
     host.netns()
         .ip("link add br9 type bridge\nlink set eth0 master br9")?;
     ensure_refuses(host, 1, &["onemac0", "bridge"])
@@ -294,8 +294,8 @@ fn problems(status: &Value) -> String {
     status["problems"].to_string()
 }
 
-/// Checks that one of three hosts stays out of the cluster, that all hosts report the reason, and that the other two
-/// serve all slices.
+/// Checks that one of three hosts stays out of the cluster, that all hosts report the reason, and
+/// that the other two serve all slices.
 fn ensure_excluded(lab: &Lab, apart: usize, reason: &str) -> Result<()> {
     let outsider = lab.host(apart);
     let name = outsider.name();

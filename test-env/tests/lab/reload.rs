@@ -33,7 +33,8 @@ fn add_service(lab: &Lab) -> Result<CommandOutput> {
     lab.host(2).onemac(&["apply", &file.to_string_lossy()])
 }
 
-/// Returns the kernel's handles of the table and of a map. They change when the object is created again.
+/// Returns the kernel's handles of the table and of a map. They change when the object is created
+/// again.
 fn handles(host: &Host, map: &str) -> Result<(u64, u64)> {
     let listed: Value = serde_json::from_str(
         &host

@@ -1,4 +1,5 @@
-//! Tests the VIP as a LAN's default gateway. Each host forwards traffic for the clients in its slices.
+//! Tests the VIP as a LAN's default gateway. Each host forwards traffic for the clients in its
+//! slices.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -15,8 +16,8 @@ const PORT: u16 = 443;
 /// Size of each download chunk, in bytes.
 const PART: usize = 100_000;
 
-/// Configures a host as an operator would: enables forwarding and masquerades traffic that leaves through the external
-/// interface.
+/// Configures a host as an operator would: enables forwarding and masquerades traffic that leaves
+/// through the external interface.
 fn make_router(lab: &Lab, number: usize) -> Result<()> {
     let netns = lab.host(number).netns();
     netns.sysctl(&[
@@ -33,13 +34,13 @@ fn make_router(lab: &Lab, number: usize) -> Result<()> {
 struct Downloads {
     listener: TcpListener,
     server: SocketAddr,
-    /// The client end, the server end, and the source address that the server sees, which identifies the forwarding
-    /// host.
+    /// The client end, the server end, and the source address that the server sees, which
+    /// identifies the forwarding host.
     pairs: Vec<(TcpStream, TcpStream, IpAddr)>,
 }
 
-/// Waits until the server receives the client's data, or the client learns that its connection is broken. Returns
-/// whether the data arrived.
+/// Waits until the server receives the client's data, or the client learns that its connection is
+/// broken. Returns whether the data arrived.
 fn data_arrives(near: &TcpStream, far: &mut TcpStream) -> Result<bool> {
     let until = Instant::now() + PATIENCE;
     far.set_read_timeout(Some(Duration::from_millis(50)))?;
@@ -80,7 +81,8 @@ impl Downloads {
         Ok(())
     }
 
-    /// Sends the next chunk to every client. Returns the number of broken connections per forwarding host.
+    /// Sends the next chunk to every client. Returns the number of broken connections per
+    /// forwarding host.
     fn exchange(&mut self) -> Result<BTreeMap<IpAddr, usize>> {
         let mut broken = BTreeMap::new();
         let part = vec![7; PART];
@@ -107,7 +109,8 @@ impl Downloads {
     }
 }
 
-/// UDP sessions with an external server. Each client is stored with the address and port that the server sees.
+/// UDP sessions with an external server. Each client is stored with the address and port that the
+/// server sees.
 struct Sessions(UdpSocket, Vec<(UdpSocket, SocketAddr)>);
 
 impl Sessions {
@@ -233,7 +236,8 @@ fn two_gateways_forward_a_lan_of_200_clients() -> Result<()> {
     lab.wait_until("the host to be back", PATIENCE, || Ok(owned(1)? > 0))?;
     lab.wait_settled()?;
 
-    // A power failure breaks only the connections through that host. Its clients continue through the other host.
+    // A power failure breaks only the connections through that host. Its clients continue through
+    // the other host.
     let mut downloads = Downloads::start(&lab, &outside, PORT + 1)?;
     let by_host = downloads.by_host();
     lab.host(2).power_off()?;

@@ -1,5 +1,5 @@
-//! Takes screenshots of `onemac top` in a real terminal and of the status page in a real browser, on one host of a
-//! cluster that is driven through its possible states.
+//! Takes screenshots of `onemac top` in a real terminal and of the status page in a real browser,
+//! on one host of a cluster that is driven through its possible states.
 
 use std::fs;
 use std::path::PathBuf;
@@ -46,7 +46,8 @@ impl<'a> Screenshots<'a> {
         })
     }
 
-    /// Waits until the terminal and the page show the expected text, then saves a screenshot of each.
+    /// Waits until the terminal and the page show the expected text, then saves a screenshot of
+    /// each.
     fn show(
         &mut self,
         state: &str,

@@ -1,5 +1,5 @@
-//! Tests that interfaces other than the service interface do not respond for the VIPs, except to the host's own
-//! containers.
+//! Tests that interfaces other than the service interface do not respond for the VIPs, except to
+//! the host's own containers.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,8 +16,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const SECOND_MAC: &str = "02:00:00:00:02:01";
 const REQUESTERS: u8 = 20;
 
-/// Checks that the second NIC does not serve the VIPs. LAN machines that resolve the VIPs must learn only the cluster
-/// MAC, and packets sent directly to that NIC must get no reply.
+/// Checks that the second NIC does not serve the VIPs. LAN machines that resolve the VIPs must
+/// learn only the cluster MAC, and packets sent directly to that NIC must get no reply.
 fn ensure_second_nic_is_blocked(
     lab: &Lab,
     arrivals: &ArrivalCounters,
@@ -91,7 +91,8 @@ fn ensure_second_nic_is_blocked(
 
 /// Connects a second NIC to the same switch as the first.
 fn plug_second_nic(lab: &Lab, host: &Host) -> Result<()> {
-    // Use a macvlan on top of the veth, because a plain veth would look like a container's interface.
+    // Use a macvlan on top of the veth, because a plain veth would look like a container's
+    // interface.
     lab.switch().netns().ip(&format!(
         "link add second type veth peer name cable\nlink set second master br0 up\nlink set cable up\n\
          link add link cable name eth1 address {SECOND_MAC} netns {} type macvlan mode private",
@@ -131,7 +132,8 @@ fn second_nic_on_same_segment_does_not_serve() -> Result<()> {
     host.netns()
         .ip("addr add 192.0.2.77/24 dev eth1\naddr add 2001:db8:0:1::77/64 dev eth1 nodad")?;
     ensure_second_nic_is_blocked(&lab, &arrivals, &all, "with an address in the same subnet")?;
-    // Route to the neighbour through the second NIC, which would satisfy a strict reverse-path check.
+    // Route to the neighbour through the second NIC, which would satisfy a strict reverse-path
+    // check.
     host.netns().ip(
         "route replace 192.0.2.200/32 dev eth1\nroute replace 2001:db8:0:1::200/128 dev eth1",
     )?;
@@ -278,7 +280,8 @@ fn host_and_its_containers_can_reach_vips() -> Result<()> {
     Ok(())
 }
 
-/// Requests arrive on the service interface, and replies follow the default route through another interface.
+/// Requests arrive on the service interface, and replies follow the default route through another
+/// interface.
 #[test]
 #[ignore = "needs root"]
 fn asymmetric_routing_does_not_advertise_vip() -> Result<()> {
@@ -374,13 +377,14 @@ fn asymmetric_routing_does_not_advertise_vip() -> Result<()> {
     host.netns().ip("route replace default via 192.0.2.1")?;
     lab.wait_until("it is over", PATIENCE, || Ok(!warned()?))?;
 
-    // The rules also block ARP packets that a program causes to be sent from the VIP on another interface.
+    // The rules also block ARP packets that a program causes to be sent from the VIP on another
+    // interface.
     let host = lab.host(1);
     let tap = Capture::start(router, "eth2")?;
     let vip = addr::VIP4.to_string();
     lab.wait_until("the guard has something to stop", PATIENCE, || {
-        // The agent restores the sysctl within a second, possibly before the ARP request is sent, so set it on every
-        // attempt.
+        // The agent restores the sysctl within a second, possibly before the ARP request is sent,
+        // so set it on every attempt.
         host.netns()
             .sysctl(&[("net.ipv4.conf.all.arp_announce", "0")])?;
         host.netns().ip("neigh flush all")?;

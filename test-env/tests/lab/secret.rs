@@ -1,5 +1,5 @@
-//! Tests secret rotation in a running cluster. No request is lost, no connection breaks and no client moves. The hosts
-//! report any host that missed the rotation.
+//! Tests secret rotation in a running cluster. No request is lost, no connection breaks and no
+//! client moves. The hosts report any host that missed the rotation.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -148,8 +148,8 @@ fn slices(lab: &Lab, host: &Host) -> Result<Vec<(Value, Value)>> {
     clients.iter().map(slice).collect()
 }
 
-/// The old secret may be compromised, so no host may accept it any longer. Each host is restarted with only the new
-/// one.
+/// The old secret may be compromised, so no host may accept it any longer. Each host is restarted
+/// with only the new one.
 #[test]
 #[ignore = "needs root"]
 fn hosts_with_different_secrets_never_serve_together() -> Result<()> {
@@ -185,7 +185,8 @@ fn rotation_does_not_affect_clients() -> Result<()> {
     lab.start_echo_servers()?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    // Warm up first, because the first packets are lost while the machines resolve each other's addresses.
+    // Warm up first, because the first packets are lost while the machines resolve each other's
+    // addresses.
     let started = Instant::now();
     let first = Clients::start(lab.clients(), CLIENT_LOAD)?;
     lab.wait_until("every client is served", PATIENCE, || {
@@ -292,8 +293,8 @@ fn rotation_does_not_affect_clients() -> Result<()> {
     );
     let results = clients.stop()?;
     results.ensure_no_duplicates("a change of the secret")?;
-    // Tolerate one lost request in ten thousand. A loss was seen once in about twenty runs, while another lab was
-    // running, and its cause is unknown.
+    // Tolerate one lost request in ten thousand. A loss was seen once in about twenty runs, while
+    // another lab was running, and its cause is unknown.
     ensure!(
         results.lost() * 10_000 <= results.sent(),
         "{} of {} numbers were lost",
@@ -354,8 +355,8 @@ fn rejects_secret_change_that_would_isolate_host() -> Result<()> {
     ensure!(accepts(first)?.len() == 2, "{:?}", accepts(first)?);
     let new = accepts(first)?[0].clone();
 
-    // Two operators start a rotation on different hosts at the same time. The hosts can still communicate with the old
-    // secret, and each reports its rotation.
+    // Two operators start a rotation on different hosts at the same time. The hosts can still
+    // communicate with the old secret, and each reports its rotation.
     keygen(second, "--add")?;
     reload(second)?;
     wait_warned(
@@ -423,7 +424,8 @@ fn host_that_missed_rotation_is_excluded_until_updated() -> Result<()> {
         others,
         &["all running hosts use", "copy it to h4 (currently down)"],
     )?;
-    // While both secrets are accepted, a host with the old file can join and receive messages from all the others.
+    // While both secrets are accepted, a host with the old file can join and receive messages from
+    // all the others.
     late.start_agent()?;
     lab.wait_settled()?;
     wait_warned(&lab, others, &["has not been loaded on h4"])?;

@@ -1,5 +1,5 @@
-//! Tests two segments on the same hosts, each with its own cluster. The default agent uses eth0, and the `dmz` instance
-//! uses eth1.
+//! Tests two segments on the same hosts, each with its own cluster. The default agent uses eth0,
+//! and the `dmz` instance uses eth1.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -91,8 +91,8 @@ impl Segments {
             .map(drop)
     }
 
-    /// Checks that both hosts serve the first segment on the first attempt, and that their agents have made no repairs
-    /// and have no warnings.
+    /// Checks that both hosts serve the first segment on the first attempt, and that their agents
+    /// have made no repairs and have no warnings.
     fn first_is_untouched(&self, when: &str) -> Result<()> {
         let (clients, vips) = (
             [client_v4(12), client_v6(12)].concat(),
@@ -129,7 +129,8 @@ fn ensure_quiet(status: &Value, events: &str) -> Result<()> {
     Ok(())
 }
 
-/// Checks that local clients reach the VIP through the agent's route, without using the VIP as their source address.
+/// Checks that local clients reach the VIP through the agent's route, without using the VIP as
+/// their source address.
 fn ensure_local_clients_reach(host: &Host, vip: IpAddr) -> Result<()> {
     let route = host.netns().ip(&format!("route get {vip}"))?;
     ensure!(
@@ -242,7 +243,8 @@ fn segments_are_independent() -> Result<()> {
         "the counters are those of the instance's tables"
     );
 
-    // A connection and a UDP session survive a drain, even though the other agent's rules do not track sessions.
+    // A connection and a UDP session survive a drain, even though the other agent's rules do not
+    // track sessions.
     let to: SocketAddr = (DMZ_VIPS[0].parse::<IpAddr>()?, PORT).into();
     let client: IpAddr = "198.51.100.100".parse()?;
     let (stream, session) = segments.clients.within(|| {
@@ -311,7 +313,8 @@ fn segments_are_independent() -> Result<()> {
         ensure_local_clients_reach(host, to.ip())?;
     }
 
-    // The last agent on a host restores everything that any agent changed, whether through `clean` or a normal exit.
+    // The last agent on a host restores everything that any agent changed, whether through `clean`
+    // or a normal exit.
     drop(dmz1);
     dmz(h1, "clean")?;
     ensure_restored(h1, &before[0])?;

@@ -1,4 +1,5 @@
-//! Tests port-based services. Each has its own slice assignment, and only connection-oriented ones use conntrack.
+//! Tests port-based services. Each has its own slice assignment, and only connection-oriented ones
+//! use conntrack.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -213,8 +214,8 @@ fn client_port_affinity_spreads_one_client() -> Result<()> {
         ended.code == 0 && ended.stdout.contains("owned by"),
         "{ended:?}"
     );
-    // Changing the affinity is refused, because a client could have two owners while the hosts switch over one at a
-    // time.
+    // Changing the affinity is refused, because a client could have two owners while the hosts
+    // switch over one at a time.
     let host = lab.host(1);
     let file = std::fs::read_to_string(host.config_path())?;
     std::fs::write(host.config_path(), file.replace("client-port", "client"))?;
@@ -226,7 +227,8 @@ fn client_port_affinity_spreads_one_client() -> Result<()> {
     Ok(())
 }
 
-/// A service takes over traffic from another service and later returns it, while the hosts reload one at a time.
+/// A service takes over traffic from another service and later returns it, while the hosts reload
+/// one at a time.
 #[test]
 #[ignore = "needs root"]
 fn adding_and_removing_services_does_not_disrupt_clients() -> Result<()> {
@@ -375,7 +377,8 @@ impl Tunnel {
     }
 }
 
-/// IPsec's key exchange and its portless ESP packets reach the same host, and stay there when their slice moves.
+/// IPsec's key exchange and its portless ESP packets reach the same host, and stay there when their
+/// slice moves.
 #[test]
 #[ignore = "needs root"]
 fn portless_protocol_reaches_same_host_as_its_service() -> Result<()> {

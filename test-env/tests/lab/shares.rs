@@ -40,8 +40,8 @@ fn answered_once(link: &str) -> Result<()> {
         "somebody serves nobody: {:?}",
         udp.shares()
     );
-    // The capture confirms that only one host accepted each connection, because each has a single initial sequence
-    // number.
+    // The capture confirms that only one host accepted each connection, because each has a single
+    // initial sequence number.
     let mut accepted: BTreeMap<(IpAddr, u16), BTreeSet<u32>> = BTreeMap::new();
     for frame in tap.stop()?.iter().filter(|frame| !frame.outgoing) {
         if let (Some((53, port, flags, sequence)), Some((_, client))) =
@@ -64,7 +64,8 @@ fn answered_once(link: &str) -> Result<()> {
 #[ignore = "needs root"]
 fn slices_and_clients_follow_host_weights() -> Result<()> {
     let mut plan = Plan::hosts(3).lease("3s");
-    // Splitting 1024 slices 3:2:0 gives 614.4 and 409.6, which the largest remainder method rounds to 614 and 410.
+    // Splitting 1024 slices 3:2:0 gives 614.4 and 409.6, which the largest remainder method rounds
+    // to 614 and 410.
     for (member, weight) in plan.config.hosts.iter_mut().zip([3, 2, 0]) {
         member.weight = weight;
     }
@@ -98,8 +99,8 @@ fn slices_and_clients_follow_host_weights() -> Result<()> {
         !shares.contains_key("h3"),
         "a host of weight 0 serves: {shares:?}"
     );
-    // h1 is expected to get 60 % of the 1000 clients. The standard deviation is 15.5, so ±124 allows eight standard
-    // deviations.
+    // h1 is expected to get 60 % of the 1000 clients. The standard deviation is 15.5, so ±124
+    // allows eight standard deviations.
     let (v4, v6) = shares["h1"];
     assert!((476..=724).contains(&(v4 + v6)), "{shares:?}");
     Ok(())

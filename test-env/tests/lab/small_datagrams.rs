@@ -1,5 +1,5 @@
-//! Tests very small datagrams during planned moves. They are almost indistinguishable from each other, but each must
-//! still get exactly one reply.
+//! Tests very small datagrams during planned moves. They are almost indistinguishable from each
+//! other, but each must still get exactly one reply.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
@@ -20,7 +20,8 @@ const LOST: Duration = Duration::from_secs(5);
 /// How long to wait for duplicate replies after the last datagram.
 const LINGER: Duration = Duration::from_millis(500);
 
-/// A client that repeatedly sends the same bytes from the same port, waiting for each reply before it sends again.
+/// A client that repeatedly sends the same bytes from the same port, waiting for each reply before
+/// it sends again.
 struct Client {
     socket: UdpSocket,
     to: SocketAddr,
@@ -33,9 +34,9 @@ struct Client {
     lost: usize,
 }
 
-/// Opens IPv4 and IPv6 clients with payloads of 0 to 16 bytes and of 64 bytes. Their packets are not fragmented and
-/// have no IP ID. Every second IPv4 client omits the UDP checksum, and the virtual NIC computes the remaining
-/// checksums.
+/// Opens IPv4 and IPv6 clients with payloads of 0 to 16 bytes and of 64 bytes. Their packets are
+/// not fragmented and have no IP ID. Every second IPv4 client omits the UDP checksum, and the
+/// virtual NIC computes the remaining checksums.
 fn clients(each: u16) -> Result<Vec<Client>> {
     let sizes = (0..=16).chain([64]).cycle();
     let addresses = client_v4(each).into_iter().chain(client_v6(each));

@@ -1,4 +1,5 @@
-//! Tests that the agent's event loop keeps running when its environment stalls, floods it or is broken.
+//! Tests that the agent's event loop keeps running when its environment stalls, floods it or is
+//! broken.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
@@ -41,8 +42,8 @@ fn wait_for_warning(lab: &Lab, host: &Host, words: &str) -> Result<()> {
     .map(drop)
 }
 
-/// Returns the incarnations of all hosts. A host starts a new one if its lease expires or its agent stalls for that
-/// long.
+/// Returns the incarnations of all hosts. A host starts a new one if its lease expires or its agent
+/// stalls for that long.
 fn incarnations(lab: &Lab) -> Result<Vec<u64>> {
     lab.hosts().iter().map(Host::incarnation).collect()
 }
@@ -203,7 +204,8 @@ fn systemd_notifications_are_nonblocking_and_rate_limited() -> Result<()> {
     })?;
     ensure!(heard.matches("READY=1\n").count() == 1, "{heard}");
 
-    // An idle agent pings the watchdog once per second, which is a third of the three-second timeout.
+    // An idle agent pings the watchdog once per second, which is a third of the three-second
+    // timeout.
     let (began, mut count, mut beats) = (Instant::now(), 0, 0);
     lab.wait_until("five beats", PATIENCE, || {
         let heard = messages(&systemd)?;
@@ -293,7 +295,8 @@ fn agent_memory_is_locked() -> Result<()> {
 fn runs_with_warning_when_memory_cannot_be_locked() -> Result<()> {
     let lab = Lab::build(&Plan::hosts(1))?;
     let host = lab.host(1);
-    // Simulate a systemd unit that does not allow locked memory, with a low limit and no capability to raise it.
+    // Simulate a systemd unit that does not allow locked memory, with a low limit and no capability
+    // to raise it.
     let mut command = host.netns().command("prlimit");
     command.args([
         "--memlock=65536:65536",
@@ -459,7 +462,8 @@ fn only_owner_replies_to_packets_sent_to_host_mac() -> Result<()> {
             to,
             b"whose?",
         ))?;
-        // Only the owner may reply. A reply from another host would arrive before the owner's next one.
+        // Only the owner may reply. A reply from another host would arrive before the owner's next
+        // one.
         let mut buffer = [0; 64];
         for round in ["to the own MAC addresses", "as a client does"] {
             socket.set_read_timeout(Some(PATIENCE))?;
@@ -484,7 +488,8 @@ fn only_owner_replies_to_packets_sent_to_host_mac() -> Result<()> {
     Ok(())
 }
 
-/// Counts the inputs in a recording. Each entry is a 4-byte little-endian length followed by that many bytes.
+/// Counts the inputs in a recording. Each entry is a 4-byte little-endian length followed by that
+/// many bytes.
 fn entries(recording: &Path) -> Result<usize> {
     let bytes = fs::read(recording)?;
     let (mut rest, mut count) = (bytes.as_slice(), 0);
@@ -547,7 +552,8 @@ fn unauthenticated_flood_does_not_expire_lease() -> Result<()> {
         let flood = Flood::start(lab.neighbour(), kind.frames, 50_000)?;
         let until = Instant::now() + STALL_DURATION;
         while Instant::now() < until {
-            // The flood does not reach the other hosts, so only the test machine itself can delay them.
+            // The flood does not reach the other hosts, so only the test machine itself can delay
+            // them.
             let now = host.incarnation().with_context(|| kind.name)?;
             ensure!(
                 now == before,

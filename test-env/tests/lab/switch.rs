@@ -1,4 +1,5 @@
-//! Tests that the cluster MAC appears on the network only as a destination address, never as a source.
+//! Tests that the cluster MAC appears on the network only as a destination address, never as a
+//! source.
 
 use std::time::Duration;
 
@@ -7,12 +8,12 @@ use onemac_test_env::dns::Prober;
 use onemac_test_env::frames::{self, mac};
 use onemac_test_env::{BackgroundSender, Capture, Host, Lab, Plan, addr};
 
-/// Makes a host's VIP interface send frames: its own requests, and the multicast listener reports that are sent when an
-/// interface comes up.
+/// Makes a host's VIP interface send frames: its own requests, and the multicast listener reports
+/// that are sent when an interface comes up.
 fn send_from_vip_interface(host: &Host) -> Result<()> {
     let netns = host.netns();
-    // The pings may get no reply, because the reply belongs to the pinged machine's slice. Only the sending matters
-    // here.
+    // The pings may get no reply, because the reply belongs to the pinged machine's slice. Only the
+    // sending matters here.
     for (source, target) in [
         ("192.0.2.53", "192.0.2.1"),
         ("2001:db8:0:1::53", "2001:db8:0:1::1"),
@@ -185,8 +186,8 @@ fn check_advertised_macs(link: &str) -> Result<()> {
     lab.hosts().iter().try_for_each(send_from_vip_interface)?;
 
     let cluster_mac = mac(addr::cluster_mac(link));
-    // An interface cannot have a multicast MAC, so in those modes the VIP interface has a different address, which must
-    // never appear on the network.
+    // An interface cannot have a multicast MAC, so in those modes the VIP interface has a different
+    // address, which must never appear on the network.
     let own = lab
         .host(1)
         .netns()

@@ -1,5 +1,5 @@
-//! Tests the TCP connection checker. On a single host that has the VIPs but no agent, each possible fault is injected
-//! into a connection, and the checker must detect it.
+//! Tests the TCP connection checker. On a single host that has the VIPs but no agent, each possible
+//! fault is injected into a connection, and the checker must detect it.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -73,7 +73,8 @@ fn connections_stay_alive_and_close_cleanly() -> Result<()> {
         .filter(|one| one.client.is_ipv4())
         .count();
     assert_eq!(both, 100);
-    // More than 256 bytes were sent, so the one-byte sequence number has wrapped around, and none was lost.
+    // More than 256 bytes were sent, so the one-byte sequence number has wrapped around, and none
+    // was lost.
     let report = crowd.close()?;
     ensure!(
         report.closed == 200 && report.alive == 0 && report.sent == report.answered,
@@ -155,7 +156,8 @@ fn measures_outage_without_breaking_connections() -> Result<()> {
     Ok(())
 }
 
-/// The network never loses or duplicates bytes in a stream, but a server that takes over from another one can.
+/// The network never loses or duplicates bytes in a stream, but a server that takes over from
+/// another one can.
 #[test]
 #[ignore = "needs root"]
 fn detects_lost_or_duplicated_byte() -> Result<()> {
@@ -217,8 +219,9 @@ fn resets_are_timed_from_first_packet_after_recovery() -> Result<()> {
     Ok(())
 }
 
-/// Returns the latency of the slowest reset after a single-host cluster loses power and comes back without its
-/// connections. With `hold_back`, resets are dropped until every connection has retransmitted without a reply.
+/// Returns the latency of the slowest reset after a single-host cluster loses power and comes back
+/// without its connections. With `hold_back`, resets are dropped until every connection has
+/// retransmitted without a reply.
 fn slowest_reset(hold_back: bool) -> Result<Duration> {
     let lab = Lab::build(&Plan::hosts(1))?;
     lab.start_agents()?;
@@ -304,8 +307,8 @@ fn new_connections_are_served_and_counted() -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn detects_retransmission_in_each_connection_phase() -> Result<()> {
-    // Drop the first matching segment of each connection. Connections are identified by both client address and port,
-    // because two of the 75 clients often use the same port.
+    // Drop the first matching segment of each connection. Connections are identified by both client
+    // address and port, because two of the 75 clients often use the same port.
     let rules = [
         (Phase::Connect, "tcp flags & (syn | ack) == syn"),
         (Phase::Echo, "tcp flags & psh == psh"),

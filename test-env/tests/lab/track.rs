@@ -40,7 +40,8 @@ fn conntrack_number(host: &Host, what: &str) -> Result<u64> {
     Ok(number.trim().parse()?)
 }
 
-/// Sends a datagram to the VIP and returns the server's reply, which must come from the port that was queried.
+/// Sends a datagram to the VIP and returns the server's reply, which must come from the port that
+/// was queried.
 fn query(lab: &Lab, client: IpAddr) -> Result<String> {
     lab.clients().within(|| {
         let socket = UdpSocket::bind((client, 0))?;
@@ -153,7 +154,8 @@ fn only_tracked_services_create_conntrack_entries() -> Result<()> {
     Ok(())
 }
 
-/// Fills a host's conntrack table up to the machine-wide limit, which can be changed only from the initial namespace.
+/// Fills a host's conntrack table up to the machine-wide limit, which can be changed only from the
+/// initial namespace.
 struct Filler<'a> {
     host: &'a Host,
     max: u64,
@@ -178,8 +180,8 @@ impl<'a> Filler<'a> {
         Ok(Self { host, max, next: 0 })
     }
 
-    /// Adds established connections to the host's own address until the kernel accepts no more. These entries persist,
-    /// whereas half-open connections would be evicted.
+    /// Adds established connections to the host's own address until the kernel accepts no more.
+    /// These entries persist, whereas half-open connections would be evicted.
     fn fill(&mut self) -> Result<()> {
         let file = self.host.dir().join("entries");
         // Repeat, because unreplied entries may be removed in the meantime.
@@ -215,8 +217,9 @@ impl<'a> Filler<'a> {
         )
     }
 
-    /// Runs a check with a full table, and repeats it only if the table did not stay full. Entries for other traffic,
-    /// such as the agent's echo requests, can expire at any time. Each attempt replaces them with persistent entries.
+    /// Runs a check with a full table, and repeats it only if the table did not stay full. Entries
+    /// for other traffic, such as the agent's echo requests, can expire at any time. Each attempt
+    /// replaces them with persistent entries.
     fn when_full(&mut self, mut check: impl FnMut() -> Result<()>) -> Result<()> {
         for _ in 0..10 {
             self.fill()?;
@@ -263,8 +266,9 @@ fn cluster_state(lab: &Lab) -> Result<Vec<(u64, Value, u64)>> {
         .collect()
 }
 
-/// A full conntrack table triggers a warning and blocks only new TCP connections to that host. Gossip, UDP to the VIPs
-/// and existing connections are unaffected. Everything returns to normal once there is room again.
+/// A full conntrack table triggers a warning and blocks only new TCP connections to that host.
+/// Gossip, UDP to the VIPs and existing connections are unaffected. Everything returns to normal
+/// once there is room again.
 #[test]
 #[ignore = "needs root"]
 fn full_conntrack_table_blocks_only_new_connections() -> Result<()> {
@@ -283,7 +287,8 @@ fn with_a_full_table() -> Result<()> {
     filler.fill()?;
     lab.start_agents()?;
     lab.wait_settled()?;
-    // Frames on the service network would be enough for the cluster to settle, so check UDP gossip separately.
+    // Frames on the service network would be enough for the cluster to settle, so check UDP gossip
+    // separately.
     lab.wait_until("gossip by datagrams", PATIENCE, || {
         for (host, peer) in [(full, other), (other, full)] {
             let status = host.status()?;
@@ -441,9 +446,9 @@ fn with_a_full_table() -> Result<()> {
     Ok(())
 }
 
-/// The kernel refuses to send echo requests while the conntrack table is full, which is likely on a host that has just
-/// taken over all clients. This test uses a rule to get the same effect at a known time. Failover must not depend on
-/// ICMP.
+/// The kernel refuses to send echo requests while the conntrack table is full, which is likely on a
+/// host that has just taken over all clients. This test uses a rule to get the same effect at a
+/// known time. Failover must not depend on ICMP.
 #[test]
 #[ignore = "needs root"]
 fn failover_succeeds_when_echo_requests_are_blocked() -> Result<()> {
@@ -482,8 +487,8 @@ fn connect(lab: &Lab, client: IpAddr, port: u16) -> Result<(BufReader<TcpStream>
     Ok((stream, name.trim().to_owned()))
 }
 
-/// The previous owner still has a conntrack entry for the closed connection from that port, but must not accept the new
-/// one.
+/// The previous owner still has a conntrack entry for the closed connection from that port, but
+/// must not accept the new one.
 #[test]
 #[ignore = "needs root"]
 fn reused_port_reaches_new_owner_after_move() -> Result<()> {
@@ -495,11 +500,11 @@ fn reused_port_reaches_new_owner_after_move() -> Result<()> {
         .iter()
         .map(|h| h.start_server(INSIDE))
         .collect::<Result<_>>()?;
-    // The agent raises this timeout, so that a half-closed connection that is waiting for a response does not expire
-    // after a minute.
+    // The agent raises this timeout, so that a half-closed connection that is waiting for a
+    // response does not expire after a minute.
     ensure!(conntrack_number(old, "tcp_timeout_close_wait")? == 600);
-    // kube-proxy may enable this setting. Without it, conntrack can usually tell from the sequence numbers that the
-    // connection is a new one.
+    // kube-proxy may enable this setting. Without it, conntrack can usually tell from the sequence
+    // numbers that the connection is a new one.
     old.netns()
         .sysctl(&[("net.netfilter.nf_conntrack_tcp_be_liberal", "1")])?;
     lab.clients().sysctl(&[("net.ipv4.tcp_tw_reuse", "1")])?;

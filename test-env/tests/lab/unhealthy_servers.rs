@@ -1,6 +1,6 @@
-//! Tests real servers that hang, or that pass a check on their own address although clients get no reply. They must get
-//! no new clients, and clients of other servers must be unaffected. These tests use nftables; the IPVS equivalents are
-//! in test-env/vm.d.
+//! Tests real servers that hang, or that pass a check on their own address although clients get no
+//! reply. They must get no new clients, and clients of other servers must be unaffected. These
+//! tests use nftables; the IPVS equivalents are in test-env/vm.d.
 
 use std::net::{IpAddr, TcpListener};
 use std::process::Command;
@@ -15,8 +15,8 @@ const GATEWAY: &str = include_str!("../../../examples/all-active-nat.yaml");
 /// An address that is not assigned to any machine.
 const TEST_CLIENT: &str = "192.0.0.8";
 
-/// Waits until each host reports exactly the given servers as unhealthy in every service that has real servers. Returns
-/// the reported reason.
+/// Waits until each host reports exactly the given servers as unhealthy in every service that has
+/// real servers. Returns the reported reason.
 fn wait_unhealthy(
     lab: &Lab,
     ill: &[&RealServer],
@@ -64,8 +64,8 @@ fn wait_unhealthy(
     Ok(why)
 }
 
-/// Waits until new clients reach exactly the given servers. Polling is needed because a director learns of a change
-/// before its kernel is updated.
+/// Waits until new clients reach exactly the given servers. Polling is needed because a director
+/// learns of a change before its kernel is updated.
 fn wait_served_by(lab: &Lab, port: u16, servers: &[&str]) -> Result<()> {
     lab.wait_until(
         &format!("new clients to come to {servers:?} alone"),
@@ -237,8 +237,8 @@ fn server_with_wrong_gateway_gets_no_clients() -> Result<()> {
     wait_served_by(&lab, 80, &["s1", "s2"])
 }
 
-/// Starts two directors and two real servers. `of_service` holds extra keys for the `web` service, and `of_backends`
-/// holds extra keys for its `backends`.
+/// Starts two directors and two real servers. `of_service` holds extra keys for the `web` service,
+/// and `of_backends` holds extra keys for its `backends`.
 fn with_keys(of_service: &str, of_backends: &str) -> Result<(Lab, Vec<RealServer>)> {
     let mut plan = Plan::hosts(2).lease("2s");
     plan.config.more = format!(
@@ -294,8 +294,8 @@ fn reports_when_all_servers_have_failed() -> Result<()> {
     Ok(())
 }
 
-/// This is the equivalent of keepalived's `track_script`. The script runs in each director's namespace, and fails if an
-/// interface named `unfit` exists there.
+/// This is the equivalent of keepalived's `track_script`. The script runs in each director's
+/// namespace, and fails if an interface named `unfit` exists there.
 #[test]
 #[ignore = "needs root"]
 fn director_with_failing_check_owns_no_slices() -> Result<()> {
@@ -321,7 +321,8 @@ fn director_with_failing_check_owns_no_slices() -> Result<()> {
     wait_owned(512).map(drop)
 }
 
-/// In the virtual machine, the script runs the same checks against keepalived, using the file that is imported here.
+/// In the virtual machine, the script runs the same checks against keepalived, using the file that
+/// is imported here.
 #[test]
 #[ignore = "needs root"]
 fn imported_config_forwards_like_keepalived() -> Result<()> {

@@ -1,5 +1,5 @@
-//! Tests that with `xdp`, most packets from other hosts' clients are dropped before they reach the rules, without
-//! affecting any client.
+//! Tests that with `xdp`, most packets from other hosts' clients are dropped before they reach the
+//! rules, without affecting any client.
 
 use std::time::Duration;
 

@@ -11,7 +11,8 @@ use openssl_sys as sys;
 
 use crate::failure::{excerpt, io_text};
 
-/// OpenSSL reports an alert from the peer as this reason code plus the alert's number (`SSL_AD_REASON_OFFSET`).
+/// OpenSSL reports an alert from the peer as this reason code plus the alert's number
+/// (`SSL_AD_REASON_OFFSET`).
 const ALERT_OFFSET: i32 = 1000;
 
 /// Alerts, from RFC 8446, section 6.

@@ -1,4 +1,5 @@
-//! Reads certificates and keys. Configured files are read for every attempt, so a renewal needs no reload.
+//! Reads certificates and keys. Configured files are read for every attempt, so a renewal needs no
+//! reload.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -44,8 +45,8 @@ pub(super) fn private_key(file: &Path) -> Result<PKey<Private>, String> {
     })
 }
 
-/// Reads the system's CA certificates as DER. The paths compiled into OpenSSL are not used, because they are wrong when a statically
-/// linked binary runs on another distribution.
+/// Reads the system's CA certificates as DER. The paths compiled into OpenSSL are not used, because
+/// they are wrong when a statically linked binary runs on another distribution.
 pub(super) fn system_roots() -> Result<Vec<Vec<u8>>, String> {
     let found = rustls_native_certs::load_native_certs();
     let roots: Vec<Vec<u8>> = found.certs.iter().map(|der| der.to_vec()).collect();

@@ -1,7 +1,8 @@
 //! TLS for the `tls` and `https` checks.
 //!
-//! The checks use OpenSSL because they must connect to whatever the server's real clients connect to. That includes P-521 keys,
-//! CBC ciphers, X.509 version 1 certificates and names in the CN field, several of which rustls omits by design.
+//! The checks use OpenSSL because they must connect to whatever the server's real clients connect
+//! to. That includes P-521 keys, CBC ciphers, X.509 version 1 certificates and names in the CN
+//! field, several of which rustls omits by design.
 
 mod errors;
 mod files;
@@ -22,7 +23,8 @@ use stream::TlsStream;
 /// The ALPN list of an `https` check, in wire format.
 pub(crate) const HTTP_1_1: &[u8] = b"\x08http/1.1";
 
-/// Performs a full handshake and, unless the options say otherwise, verifies the server's certificate.
+/// Performs a full handshake and, unless the options say otherwise, verifies the server's
+/// certificate.
 pub(crate) async fn handshake(
     stream: BoundedStream,
     address: IpAddr,

@@ -1,4 +1,5 @@
-//! Sets up OpenSSL for one connection: what it trusts, which name it expects, and which certificate it presents.
+//! Sets up OpenSSL for one connection: what it trusts, which name it expects, and which certificate
+//! it presents.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -18,7 +19,8 @@ use super::files;
 /// How often the system's CA certificates are read again. They only change with system updates.
 const REFRESH: Duration = Duration::from_secs(3600);
 
-/// `SSL_OP_LEGACY_SERVER_CONNECT`, which the bindings do not name: accept servers without secure renegotiation (RFC 5746).
+/// `SSL_OP_LEGACY_SERVER_CONNECT`, which the bindings do not name: accept servers without secure
+/// renegotiation (RFC 5746).
 const LEGACY_SERVER_CONNECT: SslOptions = SslOptions::from_bits_retain(0x4);
 
 type Cache = Mutex<Option<Cached>>;
@@ -30,7 +32,8 @@ struct Cached {
     read_at: Instant,
 }
 
-/// Creates the state of one connection to the server `name`, which is a domain name or an IP address.
+/// Creates the state of one connection to the server `name`, which is a domain name or an IP
+/// address.
 pub(super) fn new(
     options: &TlsOptions,
     name: &str,
@@ -65,7 +68,8 @@ fn cached(cache: &Cache, read: fn() -> Result<Vec<Vec<u8>>, String>) -> Result<S
         return Ok(cached.context.clone());
     }
     let roots = read()?;
-    // Parsing all the certificates delays every running check, so only do it when they have changed.
+    // Parsing all the certificates delays every running check, so only do it when they have
+    // changed.
     let context = match cache.take().filter(|cached| cached.roots == roots) {
         Some(cached) => cached.context,
         None => context(

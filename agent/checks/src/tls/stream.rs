@@ -1,7 +1,7 @@
 //! An established TLS connection with readable error messages.
 //!
-//! In TLS 1.3 the client finishes its handshake before the server has seen the client certificate, so a rejection only
-//! arrives afterwards, as an alert.
+//! In TLS 1.3 the client finishes its handshake before the server has seen the client certificate,
+//! so a rejection only arrives afterwards, as an alert.
 
 use std::io;
 use std::pin::Pin;
@@ -29,7 +29,8 @@ impl TlsStream {
         }
     }
 
-    /// Closes a connection on which nothing was sent. Fails if the server then rejects the client certificate.
+    /// Closes a connection on which nothing was sent. Fails if the server then rejects the client
+    /// certificate.
     pub(crate) async fn close(mut self, clock: Deadline) -> Result<(), String> {
         let is_undecided =
             self.has_client_cert && self.inner.ssl().version2() == Some(SslVersion::TLS1_3);
@@ -82,8 +83,8 @@ impl AsyncWrite for TlsStream {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         match ready!(Pin::new(&mut self.inner).poll_write(cx, buf)) {
-            // The server has reset the connection. Report success anyway, so that the caller proceeds to read the alert
-            // with the reason.
+            // The server has reset the connection. Report success anyway, so that the caller
+            // proceeds to read the alert with the reason.
             Err(error)
                 if matches!(
                     error.kind(),

@@ -57,8 +57,8 @@ impl Authority {
     }
 }
 
-/// Returns a server with a self-signed certificate, together with that certificate. With `is_ca`, the certificate
-/// resembles one created by `openssl req -x509`.
+/// Returns a server with a self-signed certificate, together with that certificate. With `is_ca`,
+/// the certificate resembles one created by `openssl req -x509`.
 pub fn self_signed_server(names: &[&str], is_ca: bool) -> (TlsAcceptor, File) {
     let key = KeyPair::generate().unwrap();
     let mut params = params(names);

@@ -85,8 +85,8 @@ async fn serve_tcp(answers: Answers) -> u16 {
     .await
 }
 
-/// Runs the check against a server that sends these responses, and asserts that the result is the same over UDP and
-/// TCP. Returns the failure message, or an empty string on success.
+/// Runs the check against a server that sends these responses, and asserts that the result is the
+/// same over UDP and TCP. Returns the failure message, or an empty string on success.
 async fn failure_message(check: &CheckKind, answers: Answers, timeout: Duration) -> String {
     let udp = check_once(
         check,
@@ -206,8 +206,8 @@ async fn international_name_matches_in_either_spelling() {
     }
 }
 
-/// Returns messages that do not match the query: one with a different ID, one with a different name, a query, and
-/// garbage.
+/// Returns messages that do not match the query: one with a different ID, one with a different
+/// name, a query, and garbage.
 fn unrelated_messages(question: &Message) -> Vec<Vec<u8>> {
     let mut other_id = answer(question, ADDRESS);
     other_id.metadata.id ^= 1;
@@ -342,7 +342,8 @@ async fn late_response_does_not_satisfy_next_attempt() {
     }
 }
 
-/// Builds a non-authoritative NOERROR response with no answers and optional NS or SOA records in its authority section.
+/// Builds a non-authoritative NOERROR response with no answers and optional NS or SOA records in
+/// its authority section.
 fn no_answers<const RECURSIVE: bool, const HAS_NS: bool, const HAS_SOA: bool>(
     question: &Message,
 ) -> Vec<Vec<u8>> {

@@ -254,8 +254,8 @@ async fn kills_all_children_on_timeout() {
     wait_for_exit(last_number(&many)).await;
 }
 
-/// Returns an argument for `sleep` that no other test uses, with this process's ID as the fractional part of the
-/// seconds.
+/// Returns an argument for `sleep` that no other test uses, with this process's ID as the
+/// fractional part of the seconds.
 fn seconds(seconds: u32) -> String {
     format!("{seconds}.{}", std::process::id())
 }
@@ -340,7 +340,8 @@ async fn spawns_command_without_fork() {
             child: Option<extern "C" fn()>,
         ) -> std::ffi::c_int;
     }
-    // SAFETY: the declaration matches pthread_atfork(3), and `count` remains valid for the lifetime of the process.
+    // SAFETY: the declaration matches pthread_atfork(3), and `count` remains valid for the lifetime
+    // of the process.
     assert_eq!(unsafe { pthread_atfork(Some(count), None, None) }, 0);
     assert_eq!(failure_message("true", LONG).await, "");
     assert_eq!(FORKS.load(Ordering::SeqCst), 0);

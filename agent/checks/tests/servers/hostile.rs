@@ -1,5 +1,5 @@
-//! Tests every check type against servers that stall forever, try to exhaust the client's memory, or speak the wrong
-//! protocol.
+//! Tests every check type against servers that stall forever, try to exhaust the client's memory,
+//! or speak the wrong protocol.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -57,8 +57,8 @@ async fn respond<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, head: &str) {
     let _ = stream.shutdown().await;
 }
 
-/// Runs the check against a server that responds with `head`. Returns the failure message, or an empty string on
-/// success.
+/// Runs the check against a server that responds with `head`. Returns the failure message, or an
+/// empty string on success.
 async fn failure_message(check: &Check, head: &'static str) -> String {
     let port = serve(move |stream| respond(stream, head)).await;
     failure(&check.kind(None), &target(port, LONG)).await
@@ -350,8 +350,8 @@ async fn https_verifies_certificate_before_request() {
     );
 }
 
-/// Many web servers close a TLS connection without sending close_notify. A body that is shorter than its declared
-/// length is still an error.
+/// Many web servers close a TLS connection without sending close_notify. A body that is shorter
+/// than its declared length is still an error.
 #[tokio::test]
 async fn https_accepts_close_without_close_notify() {
     let authority = Authority::new();

@@ -64,8 +64,8 @@ async fn gather(
     found
 }
 
-/// Raises the open file limit, because both ends of each connection are in this process and other tests run in
-/// parallel.
+/// Raises the open file limit, because both ends of each connection are in this process and other
+/// tests run in parallel.
 fn allow_many_files() {
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
@@ -123,8 +123,8 @@ async fn runs_two_hundred_checks_concurrently() {
     })
     .await;
     let jobs = (0..200).map(|number| match number % 5 {
-        // Broken servers are checked often with a short timeout. Healthy ones get a timeout that is long enough for a
-        // busy machine.
+        // Broken servers are checked often with a short timeout. Healthy ones get a timeout that is
+        // long enough for a busy machine.
         0 => job(&format!("good {number}"), http(), good, 3_000, 30_000),
         1 => job(&format!("silent {number}"), http(), silent, 500, 200),
         2 => job(&format!("closing {number}"), http(), closing, 500, 200),
@@ -151,7 +151,8 @@ async fn attempts_never_overlap() {
     let port = serve(|stream: TcpStream| async move {
         let mut open = OPEN.lock().unwrap();
         open.push(stream.into_std().unwrap());
-        // Ask the kernel which connections are still open, because a delayed server accepts several at once.
+        // Ask the kernel which connections are still open, because a delayed server accepts several
+        // at once.
         open.retain_mut(|stream| {
             io::copy(stream, &mut io::sink())
                 .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
@@ -167,8 +168,8 @@ async fn attempts_never_overlap() {
     assert!(MOST.load(Ordering::SeqCst) <= 2, "{MOST:?} at once");
 }
 
-/// The checks need more sockets than may be open at once. Each attempt waits for its sockets, and the wait does not
-/// count towards its timeout.
+/// The checks need more sockets than may be open at once. Each attempt waits for its sockets, and
+/// the wait does not count towards its timeout.
 #[tokio::test]
 async fn waiting_for_sockets_does_not_count_towards_timeout() {
     allow_many_files();
@@ -253,7 +254,8 @@ async fn dropping_runner_cancels_running_attempts() {
         job("well", CheckKind::Tcp, port, 600, 600),
     ];
     let (runner, mut results) = Runner::start(jobs, 7, clock).unwrap();
-    // Both jobs make their first attempt within half a second, and the healthy job's second attempt comes after that.
+    // Both jobs make their first attempt within half a second, and the healthy job's second attempt
+    // comes after that.
     gather(&mut results, 1, 2).await;
     drop(runner);
     let end = async { while results.recv().await.is_some() {} };
@@ -263,7 +265,8 @@ async fn dropping_runner_cancels_running_attempts() {
         .expect("the try goes on");
 }
 
-/// If the receiver does not read, results are dropped so that memory use stays bounded, and the checks keep running.
+/// If the receiver does not read, results are dropped so that memory use stays bounded, and the
+/// checks keep running.
 #[tokio::test]
 async fn counts_results_dropped_by_full_queue() {
     let port = closed_port().await;
@@ -281,13 +284,15 @@ async fn counts_results_dropped_by_full_queue() {
     gather(&mut results, 400, 1).await;
 }
 
-/// The agent's threads have real-time priority, which any threads and commands that they start would inherit.
+/// The agent's threads have real-time priority, which any threads and commands that they start
+/// would inherit.
 #[test]
 #[ignore = "needs root"]
 fn thread_and_commands_run_at_normal_priority() {
     let policy = std::thread::spawn(|| {
         let parameters = libc::sched_param { sched_priority: 1 };
-        // SAFETY: the parameters are initialised and live through the call, which keeps no pointer to them.
+        // SAFETY: the parameters are initialised and live through the call, which keeps no pointer
+        // to them.
         let refused = unsafe { libc::sched_setscheduler(0, libc::SCHED_RR, &raw const parameters) };
         assert_eq!(
             refused,

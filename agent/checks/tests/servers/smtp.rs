@@ -5,7 +5,8 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::support::{LONG, failure, serve, target};
 
-/// Sends one reply on connection and one after each line from the client, and forwards the client's lines to `heard`.
+/// Sends one reply on connection and one after each line from the client, and forwards the client's
+/// lines to `heard`.
 async fn talk(stream: TcpStream, replies: &'static [&'static str], heard: UnboundedSender<String>) {
     let mut stream = BufReader::new(stream);
     for reply in replies {
@@ -24,8 +25,8 @@ async fn talk(stream: TcpStream, replies: &'static [&'static str], heard: Unboun
     }
 }
 
-/// Runs the check against a server that sends these replies. Returns the failure message and the lines that the server
-/// received.
+/// Runs the check against a server that sends these replies. Returns the failure message and the
+/// lines that the server received.
 async fn run_check(host: Option<&str>, replies: &'static [&'static str]) -> (String, Vec<String>) {
     let (sender, mut heard) = unbounded_channel();
     let port = serve(move |stream| talk(stream, replies, sender.clone())).await;

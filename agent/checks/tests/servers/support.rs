@@ -1,4 +1,5 @@
-//! Helpers for running test servers, whose behaviour each test defines, and for building check targets.
+//! Helpers for running test servers, whose behaviour each test defines, and for building check
+//! targets.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -27,7 +28,8 @@ pub fn target(port: u16, timeout: Duration) -> Target {
     }
 }
 
-/// Runs a check and returns its failure message without the address prefix, or an empty string on success.
+/// Runs a check and returns its failure message without the address prefix, or an empty string on
+/// success.
 pub async fn failure(check: &CheckKind, target: &Target) -> String {
     let Err(failure) = check_once(check, target).await else {
         return String::new();

@@ -18,7 +18,8 @@ fn check(name: Option<&str>, ca: Option<&File>, verify: bool) -> CheckKind {
     }
 }
 
-/// Runs the check against this server and returns the failure message, or an empty string on success.
+/// Runs the check against this server and returns the failure message, or an empty string on
+/// success.
 async fn failure_message(server: tokio_rustls::TlsAcceptor, check: &CheckKind) -> String {
     failure(check, &target(serve(server, |_| async {}).await, LONG)).await
 }

@@ -102,7 +102,8 @@ impl Pki {
 }
 
 impl Server {
-    /// Runs a `tls` and an `https` check and returns their failure messages, with an empty string for success.
+    /// Runs a `tls` and an `https` check and returns their failure messages, with an empty string
+    /// for success.
     async fn check(&self, tls: &TlsOptions) -> [String; 2] {
         let https = CheckKind::Http {
             tls: Some(tls.clone()),

@@ -3,8 +3,8 @@ use tokio::net::UdpSocket;
 
 use super::support::{LOCALHOST, LONG, SHORT, closed_port, failure, target};
 
-/// Runs the check against a server that echoes each datagram with one byte appended. Returns the failure message, or an
-/// empty string on success.
+/// Runs the check against a server that echoes each datagram with one byte appended. Returns the
+/// failure message, or an empty string on success.
 async fn failure_message(send: &str, reply: Option<&str>) -> String {
     let server = UdpSocket::bind((LOCALHOST, 0)).await.unwrap();
     let port = server.local_addr().unwrap().port();
@@ -37,8 +37,8 @@ async fn response_must_match_expected_prefix() {
     );
 }
 
-/// Many servers do not respond to a datagram that they do not understand, so only a closed port shows that no server is
-/// running.
+/// Many servers do not respond to a datagram that they do not understand, so only a closed port
+/// shows that no server is running.
 #[tokio::test]
 async fn only_closed_port_fails_when_no_reply_is_expected() {
     let silent = UdpSocket::bind((LOCALHOST, 0)).await.unwrap();

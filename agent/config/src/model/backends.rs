@@ -21,28 +21,31 @@ pub struct Backends {
     pub flags: Vec<Flag>,
     /// How long a client sticks to its server, in whole seconds from 1 s to 24 h.
     pub persistence: Option<Duration>,
-    /// The size of the client networks that persistence treats as one client, or `None` to treat each address
-    /// separately. Only valid with `persistence`.
+    /// The size of the client networks that persistence treats as one client, or `None` to treat
+    /// each address separately. Only valid with `persistence`.
     pub netmask: Option<Netmask>,
-    /// The firewall mark of a single IPVS virtual service that covers all ports. It is non-zero and unique among
-    /// services. If `None`, there is one virtual service per address, protocol and port.
+    /// The firewall mark of a single IPVS virtual service that covers all ports. It is non-zero and
+    /// unique among services. If `None`, there is one virtual service per address, protocol and
+    /// port.
     pub fwmark: Option<u32>,
-    /// The VIP through which the servers route their replies. Only `nat` uses it, and with any other method
-    /// [`crate::ClusterConfig::ineffective_keys`] reports it.
+    /// The VIP through which the servers route their replies. Only `nat` uses it, and with any
+    /// other method [`crate::ClusterConfig::ineffective_keys`] reports it.
     pub gateway: Option<Gateway>,
     /// With [`Method::Nat`], whether servers see the director's address instead of the client's.
     pub snat: bool,
-    /// With [`Method::Nat`] and without `snat`, the source address of the probes that verify a server's return path. No
-    /// machine may use this address. If `None`, an address that is not in use anywhere is chosen.
+    /// With [`Method::Nat`] and without `snat`, the source address of the probes that verify a
+    /// server's return path. No machine may use this address. If `None`, an address that is not in
+    /// use anywhere is chosen.
     pub test_client: Option<IpAddr>,
     /// The minimum number of healthy servers. Below it, clients are sent to the sorry server.
     pub quorum: Quorum,
     /// The fallback server, used while fewer servers are healthy than `quorum` requires.
     pub sorry: Option<SorryServer>,
-    /// The time over which a recovered server ramps up to its full weight, 1 s to 1 h. If `None`, it gets its full
-    /// weight immediately.
+    /// The time over which a recovered server ramps up to its full weight, 1 s to 1 h. If `None`,
+    /// it gets its full weight immediately.
     pub slow_start: Option<Duration>,
-    /// Whether a server that becomes unhealthy keeps its connections as long as other servers are healthy.
+    /// Whether a server that becomes unhealthy keeps its connections as long as other servers are
+    /// healthy.
     pub inhibit_on_failure: bool,
     /// The real servers in file order, 1 to 256.
     pub servers: Vec<Server>,
@@ -59,15 +62,15 @@ pub enum Quorum {
     Weight {
         /// The required total weight, at least 1.
         weight: u32,
-        /// The margin below `weight` at which quorum is lost, and above it at which quorum is regained. Always less
-        /// than `weight`.
+        /// The margin below `weight` at which quorum is lost, and above it at which quorum is
+        /// regained. Always less than `weight`.
         hysteresis: u32,
     },
 }
 
 impl Backends {
-    /// Returns the engine in use, which is never [`Engine::Auto`]. That resolves to nftables unless a setting is
-    /// supported [only by IPVS](Self::ipvs_only_setting).
+    /// Returns the engine in use, which is never [`Engine::Auto`]. That resolves to nftables unless
+    /// a setting is supported [only by IPVS](Self::ipvs_only_setting).
     #[must_use]
     pub fn effective_engine(&self) -> Engine {
         match self.engine {
@@ -125,8 +128,8 @@ pub enum Tunnel {
     Gre,
 }
 
-/// The prefix length for persistence. Clients in the same network are treated as one client. Clients in the other
-/// address family are treated individually.
+/// The prefix length for persistence. Clients in the same network are treated as one client.
+/// Clients in the other address family are treated individually.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Netmask {
     /// An IPv4 prefix length, 1 to 32.
@@ -136,7 +139,8 @@ pub enum Netmask {
 }
 
 impl Netmask {
-    /// Whether nftables can group clients by this prefix length, as it does for `affinity: network`.
+    /// Whether nftables can group clients by this prefix length, as it does for
+    /// `affinity: network`.
     pub(crate) fn is_supported_by_nft(self) -> bool {
         matches!(self, Netmask::V4(24 | 32) | Netmask::V6(64 | 128))
     }
@@ -145,7 +149,8 @@ impl Netmask {
 /// A VIP on the real servers' network, through which they route their replies.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Gateway {
-    /// The address that servers use as their gateway. It must not be listed in `vips` or belong to a host.
+    /// The address that servers use as their gateway. It must not be listed in `vips` or belong to
+    /// a host.
     pub address: IpAddr,
     /// The interface connected to the servers' network.
     pub interface: String,
@@ -174,15 +179,16 @@ pub struct SorryServer {
 pub struct Server {
     /// Address of the server.
     pub address: ServerAddress,
-    /// The server's port, if it differs from the service's. Only `nat` rewrites ports, and with any other method
-    /// [`crate::ClusterConfig::ineffective_keys`] reports it.
+    /// The server's port, if it differs from the service's. Only `nat` rewrites ports, and with any
+    /// other method [`crate::ClusterConfig::ineffective_keys`] reports it.
     pub port: Option<u16>,
-    /// The server's share relative to the other servers, 0 to 65,535. A server with weight 0 gets no new connections.
+    /// The server's share relative to the other servers, 0 to 65,535. A server with weight 0 gets
+    /// no new connections.
     pub weight: u16,
     /// The connection count at which the server stops getting new connections, or 0 for no limit.
     pub u_threshold: u32,
-    /// The connection count below which the server gets new connections again, at most `u_threshold`. If 0, the kernel
-    /// uses three quarters of `u_threshold`.
+    /// The connection count below which the server gets new connections again, at most
+    /// `u_threshold`. If 0, the kernel uses three quarters of `u_threshold`.
     pub l_threshold: u32,
     /// The server's own health check, or `None` to use the one shared by all servers.
     pub check: Option<Check>,

@@ -12,25 +12,29 @@ use crate::keywords::{Rcode, RecordType};
 pub struct Check {
     /// The type of check and its parameters.
     pub kind: CheckKind,
-    /// The port to check, or `None` for the service's first port or the real server's port. Always `None` for
-    /// [`CheckKind::Exec`].
+    /// The port to check, or `None` for the service's first port or the real server's port. Always
+    /// `None` for [`CheckKind::Exec`].
     pub port: Option<u16>,
     /// Time between attempts, 100 ms to 1 h.
     pub interval: Duration,
-    /// Time after which an attempt fails, 10 ms to 1 h. An attempt that outlasts `interval` delays the next one.
+    /// Time after which an attempt fails, 10 ms to 1 h. An attempt that outlasts `interval` delays
+    /// the next one.
     pub timeout: Duration,
     /// Number of consecutive failures after which the server is unhealthy, 1 to 100.
     pub fall: u8,
     /// Number of consecutive successes after which the server is healthy, 1 to 100.
     pub rise: u8,
-    /// Whether the response starts with a percentage (0 to 100) by which to scale the real server's weight. Only valid
-    /// for real servers, with [`CheckKind::Http`] or [`CheckKind::Exec`].
+    /// Whether the response starts with a percentage (0 to 100) by which to scale the real server's
+    /// weight. Only valid for real servers, with [`CheckKind::Http`] or [`CheckKind::Exec`].
     pub feedback: bool,
-    /// Whether the check tests for the primary role, so that a host that fails it is a standby rather than unhealthy.
+    /// Whether the check tests for the primary role, so that a host that fails it is a standby
+    /// rather than unhealthy.
     pub role: bool,
-    /// Whether the check runs only while this host is active, because a role hook starts the server.
+    /// Whether the check runs only while this host is active, because a role hook starts the
+    /// server.
     pub active_only: bool,
-    /// With `active_only`, how long failures are ignored after the host has become active, unless the check passes sooner.
+    /// With `active_only`, how long failures are ignored after the host has become active, unless
+    /// the check passes sooner.
     pub start_period: Duration,
 }
 
@@ -84,7 +88,8 @@ pub enum CheckKind {
     Udp {
         /// The payload to send.
         send: BytePattern,
-        /// The expected prefix of the reply. If empty, any reply matches. If `None`, no reply is required.
+        /// The expected prefix of the reply. If empty, any reply matches. If `None`, no reply is
+        /// required.
         reply: Option<BytePattern>,
     },
     /// A DNS query gets the expected response.
@@ -95,7 +100,8 @@ pub enum CheckKind {
         record: RecordType,
         /// Response codes that count as healthy. There is at least one.
         rcode: Vec<Rcode>,
-        /// The data that at least one answer record must have. Addresses are in canonical text form.
+        /// The data that at least one answer record must have. Addresses are in canonical text
+        /// form.
         answer: Option<String>,
     },
     /// An SMTP server sends its greeting and accepts EHLO.
@@ -115,9 +121,11 @@ pub enum CheckKind {
 /// TLS options for a health check.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TlsOptions {
-    /// The server name to send (SNI) and to verify the certificate against, or `None` to use the address.
+    /// The server name to send (SNI) and to verify the certificate against, or `None` to use the
+    /// address.
     pub name: Option<String>,
-    /// A PEM file of trusted certificates, relative to the config file, or `None` to use the system's trust store.
+    /// A PEM file of trusted certificates, relative to the config file, or `None` to use the
+    /// system's trust store.
     pub ca: Option<PathBuf>,
     /// Whether to verify the server's certificate.
     pub verify: bool,

@@ -1,4 +1,5 @@
-//! Parses a service's `addresses`. The rules that relate them to other keys are in `contradictions`.
+//! Parses a service's `addresses`. The rules that relate them to other keys are in
+//! `contradictions`.
 
 use crate::address::bits;
 use crate::fields::Fields;

@@ -4,7 +4,8 @@ use crate::problem::Sink;
 use crate::slot::Slot;
 use crate::tree::Value;
 
-/// Reads a command. `PATH` is not searched, because the same config must refer to the same binary on every host.
+/// Reads a command. `PATH` is not searched, because the same config must refer to the same binary
+/// on every host.
 pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<String>> {
     if let Value::Scalar { text, .. } = &slot.node.value
         && text.starts_with('/')

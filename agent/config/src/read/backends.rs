@@ -1,4 +1,5 @@
-//! Parses the forwarding settings of director mode. The real servers themselves are parsed in `servers.rs`.
+//! Parses the forwarding settings of director mode. The real servers themselves are parsed in
+//! `servers.rs`.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -169,8 +170,8 @@ fn flags(slot: &Slot<'_>, scheduler: Option<Scheduler>, sink: &mut Sink) -> Opti
     (flags.len() == entries.len()).then_some(flags)
 }
 
-/// Whether a flag applies to the scheduler. The `sh` and `mh` flags are the same bits with the same meaning, so both
-/// schedulers accept both names.
+/// Whether a flag applies to the scheduler. The `sh` and `mh` flags are the same bits with the same
+/// meaning, so both schedulers accept both names.
 fn fits(flag: Flag, scheduler: Scheduler) -> bool {
     match flag {
         Flag::ShFallback | Flag::ShPort | Flag::MhFallback | Flag::MhPort => {

@@ -16,7 +16,8 @@ pub(super) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Whether the service has a VIP in the same address family. Returns true if the VIPs are unknown.
+    /// Whether the service has a VIP in the same address family. Returns true if the VIPs are
+    /// unknown.
     pub(super) fn has_family_of(&self, address: IpAddr) -> bool {
         let same = |vip: &IpAddr| vip.is_ipv4() == address.is_ipv4();
         if self.served.is_empty() {
@@ -38,7 +39,8 @@ impl Context<'_> {
             })
     }
 
-    /// Returns the term for the addresses that [`Self::has_family_of`] compares, for use after "no" in error messages.
+    /// Returns the term for the addresses that [`Self::has_family_of`] compares, for use after "no"
+    /// in error messages.
     pub(super) fn which_vips(&self) -> &'static str {
         if self.served.is_empty() {
             "VIP"

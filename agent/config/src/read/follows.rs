@@ -25,8 +25,8 @@ pub(super) fn read(slot: &Slot<'_>, fields: &Fields<'_>, sink: &mut Sink) -> Opt
     name::label(slot, sink)
 }
 
-/// Copies the settings of the followed service to each of `followers`. `names` contains all service names, including
-/// those of services that failed to parse.
+/// Copies the settings of the followed service to each of `followers`. `names` contains all service
+/// names, including those of services that failed to parse.
 pub(super) fn resolve(
     services: &mut [Service],
     followers: &[(usize, Slot<'_>)],

@@ -12,7 +12,8 @@ use crate::read::{name, optional};
 use crate::schema;
 use crate::slot::{Located, Slot, looks_like_a_name};
 
-/// The ports that configs usually have: the one in generated configs, and the one in the examples of 0.2.0.
+/// The ports that configs usually have: the one in generated configs, and the one in the examples
+/// of 0.2.0.
 const USUAL_PORTS: [u16; 2] = [GOSSIP_PORT, 7946];
 
 /// The parsed hosts, along with the data needed to validate other sections.
@@ -99,7 +100,8 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Hosts {
     read
 }
 
-/// The start of the text that `onemac import` writes in place of a gossip address that it does not know.
+/// The start of the text that `onemac import` writes in place of a gossip address that it does not
+/// know.
 pub const GOSSIP_PLACEHOLDER: &str = "ADDRESS-OF-";
 
 /// Reads an address and a port that other hosts can send to.
@@ -144,8 +146,9 @@ fn socket(slot: &Slot<'_>, sink: &mut Sink) -> Option<SocketAddr> {
     Some(socket)
 }
 
-/// Interprets text such as `2001:db8::1:7946` as an address and a port. It is a valid IPv6 address, but the user
-/// probably forgot the brackets. This only applies if the part before the last colon is itself a valid address.
+/// Interprets text such as `2001:db8::1:7946` as an address and a port. It is a valid IPv6 address,
+/// but the user probably forgot the brackets. This only applies if the part before the last colon
+/// is itself a valid address.
 fn unbracketed(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.rsplit_once(':')?;
     let address: IpAddr = address.parse().ok()?;
@@ -154,8 +157,8 @@ fn unbracketed(text: &str) -> Option<SocketAddr> {
         .then_some(SocketAddr::new(address, port.parse().ok()?))
 }
 
-/// Validates a gossip address against the others. All must be in the same family, each host needs its own address, and
-/// either all or none may be loopback.
+/// Validates a gossip address against the others. All must be in the same family, each host needs
+/// its own address, and either all or none may be loopback.
 fn validate_gossip_address(
     gossip: Located<SocketAddr>,
     others: &[Located<SocketAddr>],

@@ -7,8 +7,8 @@ use crate::mac::MacAddr;
 use crate::problem::Sink;
 use crate::slot::{Located, Slot};
 
-/// Reads `mac`. The default, `auto`, derives the address from the link mode and the VIPs. If those are invalid, this
-/// returns `None` without reporting another error.
+/// Reads `mac`. The default, `auto`, derives the address from the link mode and the VIPs. If those
+/// are invalid, this returns `None` without reporting another error.
 pub(super) fn read(
     slot: Option<&Slot<'_>>,
     link: Option<Link>,
@@ -46,14 +46,16 @@ pub(super) fn read(
     None
 }
 
-/// If the link mode does not allow this address, returns a description of the addresses that it does allow.
+/// If the link mode does not allow this address, returns a description of the addresses that it
+/// does allow.
 fn unfit(mac: MacAddr, link: Link) -> Option<&'static str> {
     let octets = mac.octets();
     match link {
         Link::Unicast | Link::Relay => (mac.is_multicast() || !mac.is_local())
             .then_some("a locally administered unicast address (second hex digit 2, 6, a or e)"),
-        // Universally administered multicast ranges include addresses that switches consume (01:80:c2:…) or handle with
-        // IGMP snooping (01:00:5e:…). 33:33 is reserved for IPv6, and broadcast reaches every machine.
+        // Universally administered multicast ranges include addresses that switches consume
+        // (01:80:c2:…) or handle with IGMP snooping (01:00:5e:…). 33:33 is reserved for IPv6, and
+        // broadcast reaches every machine.
         Link::Multicast => (!mac.is_multicast()
             || !mac.is_local()
             || octets.starts_with(&[0x33, 0x33])

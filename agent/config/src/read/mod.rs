@@ -1,8 +1,9 @@
-//! Converts the YAML tree to a config. Each section has its own file, and this module holds the rules that relate
-//! sections to each other.
+//! Converts the YAML tree to a config. Each section has its own file, and this module holds the
+//! rules that relate sections to each other.
 //!
-//! A reader only returns `None`, or omits a list entry, after reporting the reason. The other readers can therefore
-//! continue and report their own errors, and [`crate::parse`] accepts a config only if there are none.
+//! A reader only returns `None`, or omits a list entry, after reporting the reason. The other
+//! readers can therefore continue and report their own errors, and [`crate::parse`] accepts a
+//! config only if there are none.
 
 mod addresses;
 mod argv;
@@ -107,8 +108,8 @@ pub(crate) fn config(root: &Node, sink: &mut Sink) -> Option<ClusterConfig> {
         )
         .expected("at least one slice per host");
     }
-    // Errors in individual values have already been reported. Substitute placeholders for them so that the config can
-    // still be checked as a whole.
+    // Errors in individual values have already been reported. Substitute placeholders for them so
+    // that the config can still be checked as a whole.
     let mut whole = true;
     let config = ClusterConfig {
         cluster: or(cluster, String::new(), &mut whole),

@@ -71,12 +71,13 @@ fn complain(slot: &Slot<'_>, text: &str, most: usize, likely: Option<String>, si
     }
 }
 
-/// Reads an interface name that Linux accepts and that is safe to use in a ruleset and a sysctl path.
+/// Reads an interface name that Linux accepts and that is safe to use in a ruleset and a sysctl
+/// path.
 ///
-/// The kernel (`dev_valid_name`) rejects empty names, names of 16 or more characters, `.`, `..`, `/`, `:` and
-/// whitespace. We reject a few more: `"`, `\` and `*` are special in nft syntax, `%` makes the kernel number a new
-/// interface, `ip link` prints `@` before the name of the parent interface, and `all` and `default` are reserved under
-/// /proc/sys/net.
+/// The kernel (`dev_valid_name`) rejects empty names, names of 16 or more characters, `.`, `..`,
+/// `/`, `:` and whitespace. We reject a few more: `"`, `\` and `*` are special in nft syntax, `%`
+/// makes the kernel number a new interface, `ip link` prints `@` before the name of the parent
+/// interface, and `all` and `default` are reserved under /proc/sys/net.
 pub(super) fn interface(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
     let odd =
@@ -118,8 +119,9 @@ pub(super) fn domain(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     None
 }
 
-/// Whether the text is a domain name (RFC 1035, section 2.3.4). Labels consist of up to 63 letters, digits, `-` and
-/// `_`, the whole name has at most 253 characters, and `.` is the root. The underscore is allowed for service names.
+/// Whether the text is a domain name (RFC 1035, section 2.3.4). Labels consist of up to 63 letters,
+/// digits, `-` and `_`, the whole name has at most 253 characters, and `.` is the root. The
+/// underscore is allowed for service names.
 pub(super) fn is_domain(text: &str) -> bool {
     let bare = text.strip_suffix('.').unwrap_or(text);
     let label_fits = |label: &str| {

@@ -130,8 +130,8 @@ fn print(address: ServerAddress) -> String {
     }
 }
 
-/// Reads an address that a director can forward to. It may be a cluster host's own address, which makes that host a
-/// real server.
+/// Reads an address that a director can forward to. It may be a cluster host's own address, which
+/// makes that host a real server.
 fn address(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<ServerAddress> {
     if matches!(&slot.node.value, Value::Scalar { text, .. } if text == LOCAL) {
         return Some(ServerAddress::Local);

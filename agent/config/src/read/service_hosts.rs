@@ -12,7 +12,8 @@ use crate::schema;
 use crate::slot::Slot;
 use crate::tree::Value;
 
-/// Reads a service's `hosts`. A list of all hosts in config order without weights is normalised to an empty list.
+/// Reads a service's `hosts`. A list of all hosts in config order without weights is normalised to
+/// an empty list.
 pub(super) fn read(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<Vec<ServiceHost>> {
     let entries = slot.list("a host name, or a mapping with `name` and `weight`", sink)?;
     let mut lines: HashMap<String, usize> = HashMap::new();
@@ -82,12 +83,13 @@ fn member(slot: &Slot<'_>, hosts: &Hosts, sink: &mut Sink) -> Option<String> {
     {
         return Some(name.clone());
     }
-    // A single-host config is a starting point, so its services may name hosts that will be added later.
-    // `Config::ineffective_keys` reports those.
+    // A single-host config is a starting point, so its services may name hosts that will be added
+    // later. `Config::ineffective_keys` reports those.
     if hosts.count <= 1 {
         return name::host(slot, sink);
     }
-    // If a top-level host has an invalid name, that has already been reported, and this reference may well be correct.
+    // If a top-level host has an invalid name, that has already been reported, and this reference
+    // may well be correct.
     if hosts.names.len() == hosts.count {
         let names = || hosts.names.iter().map(String::as_str);
         let draft = slot.report_invalid_text(sink, text);

@@ -277,8 +277,8 @@ fn preempt_delay(slot: &Slot<'_>, preempt: Option<bool>, sink: &mut Sink) -> Opt
     slot.duration(sink)
 }
 
-/// Reads the VIPs of a service, in the order of the top-level `vips`. A list of all VIPs is normalised to an empty
-/// list.
+/// Reads the VIPs of a service, in the order of the top-level `vips`. A list of all VIPs is
+/// normalised to an empty list.
 fn vips(slot: &Slot<'_>, shared: &[Located<IpAddr>], sink: &mut Sink) -> Option<Vec<IpAddr>> {
     let entries = slot.list("one of the cluster's VIPs, without a prefix length", sink)?;
     let mut lines: HashMap<IpAddr, usize> = HashMap::new();
@@ -453,8 +453,8 @@ fn vips_overlap(vips: &[IpAddr], other: &[IpAddr]) -> bool {
     vips.is_empty() || other.is_empty() || vips.iter().any(|vip| other.contains(vip))
 }
 
-/// Reserves ports for a service and reports any that another service already uses. Each combination of address,
-/// protocol and port belongs to only one service.
+/// Reserves ports for a service and reports any that another service already uses. Each combination
+/// of address, protocol and port belongs to only one service.
 fn take(
     name: Option<&str>,
     ports: &[Located<PortRange>],

@@ -10,8 +10,8 @@ use crate::read::optional;
 use crate::schema;
 use crate::slot::Slot;
 
-/// Minimum lease duration, in heartbeats. It must take four consecutive lost heartbeats, not just one, for a live host
-/// to appear down.
+/// Minimum lease duration, in heartbeats. It must take four consecutive lost heartbeats, not just
+/// one, for a live host to appear down.
 const LEASE_HEARTBEATS: u32 = 5;
 /// Default lease duration, in heartbeats.
 const DEFAULT_LEASE_HEARTBEATS: u32 = 8;
@@ -59,8 +59,8 @@ pub(super) fn read(slot: Option<&Slot<'_>>, sink: &mut Sink) -> Option<Timing> {
     Some(timing)
 }
 
-/// Returns the heartbeat and the lease. A missing value gets its default, or is derived from the other value if the
-/// default is incompatible with it.
+/// Returns the heartbeat and the lease. A missing value gets its default, or is derived from the
+/// other value if the default is incompatible with it.
 fn fitting(
     heartbeat: Option<Duration>,
     lease: Option<Duration>,

@@ -8,7 +8,8 @@ use crate::problem::Sink;
 use crate::read::backends::prefix_length;
 use crate::slot::{Located, Slot};
 
-/// Reads the VIPs and their prefix lengths. Invalid entries are left out; the others keep their order.
+/// Reads the VIPs and their prefix lengths. Invalid entries are left out; the others keep their
+/// order.
 pub(super) fn read(
     slot: &Slot<'_>,
     sink: &mut Sink,
@@ -53,8 +54,8 @@ pub(super) fn reachable(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Op
     Some((vip, prefix_length))
 }
 
-/// Reads an address with an optional prefix length. A host prefix is normalised to `None`, so that both spellings print
-/// the same.
+/// Reads an address with an optional prefix length. A host prefix is normalised to `None`, so that
+/// both spellings print the same.
 fn with_prefix(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Option<u8>)> {
     let text = entry.text(sink)?;
     let parts = text
@@ -94,7 +95,8 @@ fn with_prefix(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Option<u8>)
     Some((vip, Some(length).filter(|length| *length < bits(vip))))
 }
 
-/// Reports VIPs that are also a host's own address. Such a host would either answer for the VIP alone or not at all.
+/// Reports VIPs that are also a host's own address. Such a host would either answer for the VIP
+/// alone or not at all.
 pub(super) fn reject_host_addresses(
     vips: &[Located<IpAddr>],
     gossip: &[Located<SocketAddr>],

@@ -49,7 +49,8 @@ fn every_key_is_documented() {
         "/../../docs/reference/configuration.md"
     );
     let page = std::fs::read_to_string(page).unwrap();
-    // The text that precedes each section's table. Small sections only have a row in their parent's table.
+    // The text that precedes each section's table. Small sections only have a row in their parent's
+    // table.
     let tables = [
         (&TOP, "\n## Top level\n"),
         (&TIMING, "\n## `timing`\n"),

@@ -1,4 +1,5 @@
-//! The types and ranges of values. The parser, its error messages and the JSON Schema all take them from here.
+//! The types and ranges of values. The parser, its error messages and the JSON Schema all take them
+//! from here.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -31,7 +32,8 @@ pub(crate) enum Type {
 }
 
 impl Type {
-    /// Returns the alternatives of this type, which are the type itself unless it is [`Self::AnyOf`].
+    /// Returns the alternatives of this type, which are the type itself unless it is
+    /// [`Self::AnyOf`].
     fn alternatives(&self) -> impl Iterator<Item = &Type> {
         match self {
             Self::AnyOf(types) => types.iter(),

@@ -18,7 +18,8 @@ fn server_address() -> impl Strategy<Value = ServerAddress> {
     prop_oneof![9 => address().prop_map(ServerAddress::Ip), 1 => Just(ServerAddress::Local)]
 }
 
-/// Generates distinct real servers. Those that are incompatible with the VIPs are filtered out later.
+/// Generates distinct real servers. Those that are incompatible with the VIPs are filtered out
+/// later.
 fn servers() -> BoxedStrategy<Vec<Server>> {
     let own = option::weighted(0.2, check(true));
     let one = (

@@ -26,8 +26,8 @@ fn some_of(vips: &[IpAddr], picked: &[prop::sample::Index]) -> Vec<IpAddr> {
     }
 }
 
-/// Assigns each service a subset of the hosts in arbitrary order, some with weights, and never only hosts with weight
-/// 0.
+/// Assigns each service a subset of the hosts in arbitrary order, some with weights, and never only
+/// hosts with weight 0.
 pub fn choose_hosts(
     services: &mut [Service],
     hosts: &[Host],

@@ -1,5 +1,5 @@
-//! A minimal validator for the config's JSON Schema. It supports only the keywords that the schema uses, and panics on
-//! any other.
+//! A minimal validator for the config's JSON Schema. It supports only the keywords that the schema
+//! uses, and panics on any other.
 
 use std::cell::RefCell;
 use std::collections::HashMap;

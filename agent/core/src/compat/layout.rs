@@ -1,4 +1,5 @@
-//! The layout of [`Details`] on the wire. Each release has appended its fields, so that earlier ones can ignore them.
+//! The layout of [`Details`] on the wire. Each release has appended its fields, so that earlier
+//! ones can ignore them.
 
 use alloc::vec::Vec;
 
@@ -117,7 +118,8 @@ fn derive_grade(results: &ProbeResults, v9: V9Fields) -> Grade {
 }
 
 impl Details {
-    /// Returns what is left of these details between hosts of which one has only this protocol version.
+    /// Returns what is left of these details between hosts of which one has only this protocol
+    /// version.
     pub fn limited_to(self, protocol: u8) -> Self {
         Layout::from(Details {
             protocol: self.protocol.min(protocol),

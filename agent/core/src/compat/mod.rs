@@ -1,13 +1,15 @@
 //! Everything that exists only because of earlier releases.
 //!
-//! The rules never compare protocol versions. Where a peer may be too old for one, they ask for a [`Capability`]. [`layout`] converts
-//! the fields of a report from the order in which releases added them, and [`recording`] converts the inputs in old recordings.
+//! The rules never compare protocol versions. Where a peer may be too old for one, they ask for a
+//! [`Capability`]. [`layout`] converts the fields of a report from the order in which releases
+//! added them, and [`recording`] converts the inputs in old recordings.
 
 pub mod layout;
 mod reasons;
 pub mod recording;
 
-/// The protocol version of release 0.1.0, whose reports have no [`Details`](crate::report::Details).
+/// The protocol version of release 0.1.0, whose reports have no
+/// [`Details`](crate::report::Details).
 pub const OLDEST_PROTOCOL: u8 = 7;
 
 /// Something that every host of this release does, but a host of an earlier one may not.
@@ -35,7 +37,8 @@ pub enum Capability {
     SealedMessages,
     /// Counts only the client frames of the IP version whose delivery probes are missing.
     DeliveryPerIpVersion,
-    /// Relays misdirected packets. Without this, it would accept both the flooded and the relayed copy of a frame.
+    /// Relays misdirected packets. Without this, it would accept both the flooded and the relayed
+    /// copy of a frame.
     MisdirectedRelay,
     /// Sends its [`Grade`](crate::grade::Grade), and ranks hosts by it.
     Grades,

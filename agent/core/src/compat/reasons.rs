@@ -1,4 +1,5 @@
-//! The strings that stand for [`Unhealthy`] in reports, recordings and JSON. Released hosts compare them, so they cannot be reworded.
+//! The strings that stand for [`Unhealthy`] in reports, recordings and JSON. Released hosts compare
+//! them, so they cannot be reworded.
 
 use alloc::format;
 use alloc::string::String;

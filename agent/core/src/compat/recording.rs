@@ -1,4 +1,5 @@
-//! Converts the inputs in recordings of releases up to 0.4.0, which passed a report's [`Details`] to the core in three parts.
+//! Converts the inputs in recordings of releases up to 0.4.0, which passed a report's [`Details`]
+//! to the core in three parts.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;

@@ -32,8 +32,8 @@ impl Service {
         }
     }
 
-    /// Feeds `count` identical results and returns the resulting transitions, each with the second in which it
-    /// occurred.
+    /// Feeds `count` identical results and returns the resulting transitions, each with the second
+    /// in which it occurred.
     fn see(&mut self, count: u64, ok: bool) -> Vec<(u64, Change)> {
         let known = self.changes.len();
         for _ in 0..count {
@@ -47,8 +47,8 @@ impl Service {
         self.changes[known..].to_vec()
     }
 
-    /// Keeps the service healthy for `well` seconds, then fails it until the failure is detected. Returns the hold-down
-    /// time in seconds.
+    /// Keeps the service healthy for `well` seconds, then fails it until the failure is detected.
+    /// Returns the hold-down time in seconds.
     fn fall_after(&mut self, well: u64) -> u64 {
         while !self.health.is_healthy() {
             self.see(1, true);
@@ -62,7 +62,8 @@ impl Service {
     }
 }
 
-/// Covers every combination of state and result, both just below and at the threshold for a transition.
+/// Covers every combination of state and result, both just below and at the threshold for a
+/// transition.
 #[test]
 fn transitions() {
     use Change::{BecameHealthy, BecameUnhealthy};
@@ -270,7 +271,8 @@ fn extreme_values_do_not_overflow() {
     assert!(health.clone().record_check(Time(u64::MAX), true).is_some() || !health.is_healthy());
 }
 
-/// A reference model of the same rules that uses the full history instead of counters. Times are in milliseconds.
+/// A reference model of the same rules that uses the full history instead of counters. Times are in
+/// milliseconds.
 struct Model {
     history: Vec<bool>,
     /// Transitions with their timestamps.
@@ -353,8 +355,9 @@ proptest! {
         }
     }
 
-    /// For arbitrary results and timing, a service recovers only after `rise` successes and never while held down, it
-    /// fails only after `fall` failures or a timeout, and the hold-down time is bounded.
+    /// For arbitrary results and timing, a service recovers only after `rise` successes and never
+    /// while held down, it fails only after `fall` failures or a timeout, and the hold-down time is
+    /// bounded.
     #[test]
     fn invariants_hold_for_random_results(steps in proptest::collection::vec((1_u64..40_000, proptest::option::weighted(0.9, any::<bool>())), 1..300)) {
         let mut health = Health::new(RULES, Time(0));

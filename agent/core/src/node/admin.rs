@@ -47,8 +47,8 @@ impl Node {
         self.admin_changed(before != self.drained);
     }
 
-    /// Resumes one service on this host, or all services if `service` is `None`. Resuming all services also cancels a
-    /// leave in progress.
+    /// Resumes one service on this host, or all services if `service` is `None`. Resuming all
+    /// services also cancels a leave in progress.
     pub(super) fn resume(&mut self, service: Option<String>) {
         let before = self.drained.clone();
         match &service {
@@ -62,7 +62,8 @@ impl Node {
         self.admin_changed(stays || before != self.drained);
     }
 
-    /// Records a health check result. `why` is the failure reason, or `None` if the service is healthy.
+    /// Records a health check result. `why` is the failure reason, or `None` if the service is
+    /// healthy.
     pub(super) fn set_health(&mut self, service: String, why: Option<Unhealthy>) {
         let reason = why
             .clone()
@@ -122,7 +123,8 @@ impl Node {
         }
     }
 
-    /// Records that the kernel has been set up for a new config, and sends the vote that was withheld until then.
+    /// Records that the kernel has been set up for a new config, and sends the vote that was
+    /// withheld until then.
     pub(super) fn handle_config_installed(&mut self) {
         self.uninstalled_configs = self.uninstalled_configs.saturating_sub(1);
         self.outbox.queue_broadcast();
@@ -143,11 +145,11 @@ impl Node {
         Some((id, peers.map(|p| p.report.host.clone()).collect()))
     }
 
-    /// Returns whether a host with a different config is about to switch to ours, or we are about to switch to its
-    /// config.
+    /// Returns whether a host with a different config is about to switch to ours, or we are about
+    /// to switch to its config.
     ///
-    /// Just after we have switched, hosts with our previous config are assumed to follow even if we have not heard that
-    /// from them, because the host that switched first has.
+    /// Just after we have switched, hosts with our previous config are assumed to follow even if we
+    /// have not heard that from them, because the host that switched first has.
     pub(super) fn will_agree_on_config(&self, report: &Report) -> bool {
         report.staged == Some(self.cluster.config)
             || self.staged_id() == Some(report.config)
@@ -156,11 +158,11 @@ impl Node {
                 .is_some_and(|(id, _)| id == report.config)
     }
 
-    /// Switches to the staged config once every live host has it. A joining host must first finish listening, so that
-    /// it knows which hosts are live.
+    /// Switches to the staged config once every live host has it. A joining host must first finish
+    /// listening, so that it knows which hosts are live.
     ///
-    /// As soon as one host has switched, the others follow immediately, because its report proves that all hosts had
-    /// the config.
+    /// As soon as one host has switched, the others follow immediately, because its report proves
+    /// that all hosts had the config.
     pub(super) fn try_apply_staged(&mut self, now: Time) {
         let Some((id, waiting)) = self.staged() else {
             return;
@@ -182,7 +184,8 @@ impl Node {
         if let Some(weight) = after.filter(|_| after != weight(&self.cluster)) {
             self.weight = weight;
         }
-        // Peers do not follow a joining host, because it may have switched before hearing from any of them.
+        // Peers do not follow a joining host, because it may have switched before hearing from any
+        // of them.
         self.previous_config = self
             .serves()
             .then_some((self.cluster.config, self.last_step));
@@ -203,8 +206,8 @@ impl Node {
         // The caller supplies the new config's generation.
         self.generation = None;
         self.connections.follow = staged.follow.clone();
-        // A new service starts out drained if all services were drained, or if all services whose traffic it takes over
-        // were.
+        // A new service starts out drained if all services were drained, or if all services whose
+        // traffic it takes over were.
         let was = |s: &&String| {
             if before.contains(*s) {
                 drained.contains(*s)

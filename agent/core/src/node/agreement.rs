@@ -13,7 +13,8 @@ use crate::report::{Report, ServingRole, service_slices};
 use crate::service::Mode;
 use crate::view::{Member, View, ViewId};
 
-/// Number of table sets to cache, so that nothing is recomputed when a host flaps or leaves and returns.
+/// Number of table sets to cache, so that nothing is recomputed when a host flaps or leaves and
+/// returns.
 const TABLES_KEPT: usize = 4;
 
 /// Cache of ownership tables, with the current ones first.
@@ -47,7 +48,8 @@ pub(super) struct Agreement {
     pub view_seq: u64,
     /// Sequence number of our first report in the current run of views that contain all hosts.
     pub complete_view_seq: u64,
-    /// Sequence number of our last report before the latest heartbeat. It only affects when tables are computed.
+    /// Sequence number of our last report before the latest heartbeat. It only affects when tables
+    /// are computed.
     #[serde(skip)]
     pub before_beat: u64,
     pub agreed: bool,
@@ -67,8 +69,8 @@ impl Agreement {
 impl Node {
     /// Recomputes the view from the live hosts and switches to it if it has changed.
     ///
-    /// A joining host is a member that owns no slices. It takes part in agreement so that its later decisions are based
-    /// on the view.
+    /// A joining host is a member that owns no slices. It takes part in agreement so that its later
+    /// decisions are based on the view.
     pub(super) fn update_view(&mut self) {
         if !self.agreement.stale {
             return;
@@ -129,8 +131,9 @@ impl Node {
 
     /// Updates the set of `mode: single` services that this host holds.
     ///
-    /// A host starts holding a service once it claims all of its slices, and stops once it accepts none and another
-    /// host is the owner. It does not wait for its kernel, because it is already active, and the previous holder may be back by then.
+    /// A host starts holding a service once it claims all of its slices, and stops once it accepts
+    /// none and another host is the owner. It does not wait for its kernel, because it is already
+    /// active, and the previous holder may be back by then.
     pub(super) fn update_holds(&mut self) {
         let mut holds = self.holds.clone();
         for service in self
@@ -211,7 +214,8 @@ impl Node {
 
     /// Returns whether every live host uses our view and has acknowledged that we entered it.
     ///
-    /// A host with a different config never shares our view. It must instead hold no slices and know that we do.
+    /// A host with a different config never shares our view. It must instead hold no slices and
+    /// know that we do.
     pub(super) fn everyone_agrees(&self) -> bool {
         let Some(view) = &self.agreement.view else {
             return false;
@@ -230,7 +234,8 @@ impl Node {
             })
     }
 
-    /// Returns the sequence number that a peer must acknowledge to prove that it knows we entered the view.
+    /// Returns the sequence number that a peer must acknowledge to prove that it knows we entered
+    /// the view.
     pub(super) fn view_entry_seq(&self) -> u64 {
         if self.is_rule_disabled(Broken::StaleAcks) {
             0
@@ -241,8 +246,8 @@ impl Node {
 
     /// Returns the view that this host reports.
     ///
-    /// There is none while the kernel still has the rules of an earlier config. Our claims then do not describe what
-    /// the kernel accepts, so no peer may acquire slices.
+    /// There is none while the kernel still has the rules of an earlier config. Our claims then do
+    /// not describe what the kernel accepts, so no peer may acquire slices.
     pub(super) fn vote(&self) -> Option<ViewId> {
         let view = self
             .agreement
@@ -252,9 +257,11 @@ impl Node {
         self.view_covers_serving_peers(view).then_some(view.id)
     }
 
-    /// Returns whether our view counts as a vote, which requires it to contain every live host that may hold slices.
+    /// Returns whether our view counts as a vote, which requires it to contain every live host that
+    /// may hold slices.
     ///
-    /// That includes hosts that our config does not list. A peer that has only just started may not have heard from them.
+    /// That includes hosts that our config does not list. A peer that has only just started may not
+    /// have heard from them.
     pub(super) fn view_covers_serving_peers(&self, view: &View) -> bool {
         let outside = |(name, peer): (&String, &super::Peer)| {
             peer.alive

@@ -1,9 +1,11 @@
-//! Checkpoints: the state that an agent saves so that the next agent can continue the same incarnation.
+//! Checkpoints: the state that an agent saves so that the next agent can continue the same
+//! incarnation.
 //!
-//! If an agent starts while the previous agent's lease is still valid in the kernel, its peers only see a host that was
-//! briefly silent. The new agent keeps the incarnation, the view and the slices that the kernel accepts. It does not
-//! know what its peers have acknowledged, so it neither renews its lease nor acquires slices until all peers have
-//! acknowledged it again. If they do not do so in time, the lease expires and a new incarnation starts.
+//! If an agent starts while the previous agent's lease is still valid in the kernel, its peers only
+//! see a host that was briefly silent. The new agent keeps the incarnation, the view and the slices
+//! that the kernel accepts. It does not know what its peers have acknowledged, so it neither renews
+//! its lease nor acquires slices until all peers have acknowledged it again. If they do not do so
+//! in time, the lease expires and a new incarnation starts.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -21,8 +23,8 @@ use crate::time::{Time, Timing};
 use crate::unhealthy::Unhealthy;
 use crate::view::{Cluster, ConfigId, Member, View};
 
-/// Number of report sequence numbers reserved at a time, enough for 15 minutes of heartbeats. The checkpoint stores the
-/// end of the range so that no number is reused.
+/// Number of report sequence numbers reserved at a time, enough for 15 minutes of heartbeats. The
+/// checkpoint stores the end of the range so that no number is reused.
 const RESERVED_SEQ_NUMBERS: u64 = 10_000;
 
 /// Reason given for a service that was unhealthy when the agent was restarted.
@@ -31,7 +33,8 @@ const BEFORE_RESTART: &str = "it was unhealthy when the agent was restarted";
 /// Startup parameters of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartParams {
-    /// Name of this host, normally one of `cluster.hosts`. A host that is not listed there has weight 0.
+    /// Name of this host, normally one of `cluster.hosts`. A host that is not listed there has
+    /// weight 0.
     pub host: String,
     /// The MAC address of the service interface.
     pub mac: [u8; 6],
@@ -39,12 +42,13 @@ pub struct StartParams {
     pub cluster: Cluster,
     /// Protocol timing parameters.
     pub timing: Timing,
-    /// Policy for network partitions. All hosts must use the same policy, so it must be included in the config digest.
+    /// Policy for network partitions. All hosts must use the same policy, so it must be included in
+    /// the config digest.
     pub partition: Partition,
     /// Connection tracking settings.
     pub follow: ConnectionTracking,
-    /// The incarnation number to use, unless an earlier incarnation is resumed. It must exceed all earlier numbers. If
-    /// peers know of a higher number, the node picks one above that.
+    /// The incarnation number to use, unless an earlier incarnation is resumed. It must exceed all
+    /// earlier numbers. If peers know of a higher number, the node picks one above that.
     pub incarnation: u64,
     /// The slice states currently installed in the kernel.
     pub leftover: SliceStates,
@@ -70,18 +74,19 @@ pub struct Checkpoint {
     pub drained: BTreeSet<String>,
     /// The members of the view, including this host.
     pub members: BTreeMap<String, Member>,
-    /// Stamps of the last reports from hosts that were down, because gossip may deliver those reports again.
+    /// Stamps of the last reports from hosts that were down, because gossip may deliver those
+    /// reports again.
     #[serde(rename = "gone")]
     pub down: BTreeMap<String, Stamp>,
     /// Slices whose connections were lost when a host failed.
     pub orphaned: Claims,
     /// When `orphaned` expires.
     pub orphaned_until: Time,
-    /// The peers' acknowledgements. After a graceful restart this covers all peers. Otherwise it covers only the peers
-    /// that were silent and therefore no longer limited the lease.
+    /// The peers' acknowledgements. After a graceful restart this covers all peers. Otherwise it
+    /// covers only the peers that were silent and therefore no longer limited the lease.
     pub known: BTreeMap<String, PeerAckState>,
-    /// After a graceful restart, the time since the service interface last received a frame from another host.
-    /// Otherwise zero.
+    /// After a graceful restart, the time since the service interface last received a frame from
+    /// another host. Otherwise zero.
     #[serde(default)]
     pub no_frame: Duration,
 }
@@ -89,7 +94,8 @@ pub struct Checkpoint {
 /// The checkpoints that this agent has written or resumed from.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Checkpoints {
-    /// The time until which the member list of the checkpoint that this agent resumed from may be outdated.
+    /// The time until which the member list of the checkpoint that this agent resumed from may be
+    /// outdated.
     pub unproven_until: Option<Time>,
     pub saved: Option<Box<Checkpoint>>,
     /// The checkpoint for an agent that comes back after a leave in which no host took over.
@@ -191,8 +197,9 @@ impl Node {
         self.emit(Event::Resumed { incarnation });
     }
 
-    /// Returns whether a host may be serving that is missing from the checkpoint, because it joined while no checkpoint
-    /// could be written. After one expiry period, either that host has been heard from or its lease has expired.
+    /// Returns whether a host may be serving that is missing from the checkpoint, because it joined
+    /// while no checkpoint could be written. After one expiry period, either that host has been
+    /// heard from or its lease has expired.
     pub(super) fn may_have_missed_a_join(&mut self, now: Time) -> bool {
         self.checkpoints
             .unproven_until
@@ -200,8 +207,8 @@ impl Node {
         self.checkpoints.unproven_until.is_some() && !self.view_is_complete()
     }
 
-    /// Returns whether this agent resumed a previous agent's incarnation and sent its first report within the last
-    /// `time`, which must not exceed one lease.
+    /// Returns whether this agent resumed a previous agent's incarnation and sent its first report
+    /// within the last `time`, which must not exceed one lease.
     pub(super) fn has_resumed_within(&self, time: Duration) -> bool {
         let first = self.lease.first.unwrap_or(self.stamp.seq);
         // Only a resumed agent starts above the sequence numbers reserved by a checkpoint.
@@ -212,7 +219,8 @@ impl Node {
                 .is_none_or(|at| self.last_step.since(at) < time)
     }
 
-    /// Builds a placeholder report for a member of the checkpoint's view. It contains nothing that decisions depend on.
+    /// Builds a placeholder report for a member of the checkpoint's view. It contains nothing that
+    /// decisions depend on.
     fn placeholder_report(&self, host: &str, member: &Member, heard: Stamp) -> Report {
         let state = if member.eligible {
             HostState::Serving
@@ -245,7 +253,8 @@ impl Node {
         down.map(|(name, p)| (name.clone(), p.stamp)).collect()
     }
 
-    /// Saves the checkpoint for the next agent. This must happen before sending the report that depends on it.
+    /// Saves the checkpoint for the next agent. This must happen before sending the report that
+    /// depends on it.
     pub(super) fn save_checkpoint(&mut self) {
         let Some(view) = self
             .resumable_view()
@@ -275,8 +284,8 @@ impl Node {
             .push_back(Action::SaveCheckpoint(Some(checkpoint)));
     }
 
-    /// Returns the view, unless the next agent must start a new incarnation. It would not know of a promise, or of live hosts that are
-    /// outside the view just after a config change.
+    /// Returns the view, unless the next agent must start a new incarnation. It would not know of a
+    /// promise, or of live hosts that are outside the view just after a config change.
     fn resumable_view(&self) -> Option<&View> {
         let view = self.agreement.view.as_ref()?;
         (self.promise == Promise::None && self.view_covers_serving_peers(view)).then_some(view)
@@ -287,7 +296,8 @@ impl Node {
         self.checkpoints.saved.clone()
     }
 
-    /// Returns the checkpoint for an immediate restart: the saved checkpoint plus the peers' acknowledgements.
+    /// Returns the checkpoint for an immediate restart: the saved checkpoint plus the peers'
+    /// acknowledgements.
     pub fn checkpoint(&self) -> Option<Box<Checkpoint>> {
         let checkpoint = self.checkpoints.saved.clone()?;
         Some(if self.is_rule_disabled(Broken::RestartLosesAcks) {
@@ -297,7 +307,8 @@ impl Node {
         })
     }
 
-    /// Returns the checkpoint for an agent that comes back after a leave in which no other host took over.
+    /// Returns the checkpoint for an agent that comes back after a leave in which no other host
+    /// took over.
     pub(super) fn checkpoint_after_leave(&self) -> Option<Box<Checkpoint>> {
         let view = self.resumable_view()?;
         Some(self.with_acks(Box::new(self.new_checkpoint(view))))
@@ -340,11 +351,12 @@ impl Node {
         }
     }
 
-    /// Returns the peers that have been silent for so long that the lease no longer depends on their acknowledgements.
+    /// Returns the peers that have been silent for so long that the lease no longer depends on
+    /// their acknowledgements.
     ///
-    /// The next agent must not ignore them, because it may hear again from one that has taken over. The time of their
-    /// acknowledgements no longer matters. The next agent acknowledges their last reports again, so that they can tell
-    /// when it will declare them down.
+    /// The next agent must not ignore them, because it may hear again from one that has taken over.
+    /// The time of their acknowledgements no longer matters. The next agent acknowledges their last
+    /// reports again, so that they can tell when it will declare them down.
     fn silent_peers(&self) -> BTreeMap<String, PeerAckState> {
         let is_silent =
             |p: &Peer| p.alive && self.last_step.since(p.heard) >= self.timing.silence_timeout();
@@ -378,7 +390,8 @@ mod tests {
     use super::*;
     use crate::node::testing::{NOW, host, ms, peer};
 
-    /// A lease that ignores a silent peer must shrink again if that peer returns without hearing the next agent.
+    /// A lease that ignores a silent peer must shrink again if that peer returns without hearing
+    /// the next agent.
     #[test]
     fn next_agent_knows_which_peers_were_silent() {
         let mut before = host(&["a", "c"]);

@@ -1,9 +1,9 @@
 //! Decides which config to serve with when hosts have different configs.
 //!
-//! Hosts with the same config form a config group. A group whose config has been superseded by that of another group
-//! ([`Generation`]) does not serve. Among the remaining groups, the one with the most live hosts serves, and a tie goes
-//! to the one that is already serving. A host with an outdated config file therefore waits for the other hosts, whether
-//! or not its file lists them.
+//! Hosts with the same config form a config group. A group whose config has been superseded by that
+//! of another group ([`Generation`]) does not serve. Among the remaining groups, the one with the
+//! most live hosts serves, and a tie goes to the one that is already serving. A host with an
+//! outdated config file therefore waits for the other hosts, whether or not its file lists them.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -19,12 +19,12 @@ use crate::report::{HostState, Report, ServingRole, Stamp};
 use crate::time::Time;
 use crate::view::ConfigId;
 
-/// Number of heartbeats from a host's first frame until its reports can be decoded. Each side must hear from the other
-/// first.
+/// Number of heartbeats from a host's first frame until its reports can be decoded. Each side must
+/// hear from the other first.
 const DISCOVERY_HEARTBEATS: u32 = 4;
 
-/// A host in this cluster that runs with a different config and is not listed in ours. It takes no part in views or
-/// leases.
+/// A host in this cluster that runs with a different config and is not listed in ours. It takes no
+/// part in views or leases.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct UnlistedHost {
     report: Arc<Report>,
@@ -68,7 +68,8 @@ impl Node {
         }
     }
 
-    /// Removes unlisted hosts that have been silent for an expiry period or have become peers through a new config.
+    /// Removes unlisted hosts that have been silent for an expiry period or have become peers
+    /// through a new config.
     pub(super) fn expire_unlisted_hosts(&mut self, now: Time) {
         let (expiry, peers) = (self.expiry(), &self.membership.peers);
         let is_named = |host: &String| peers.get(host).is_some_and(|peer| peer.alive);
@@ -88,7 +89,8 @@ impl Node {
         )
     }
 
-    /// Returns the live hosts that our config does not list, with the config that each one is running.
+    /// Returns the live hosts that our config does not list, with the config that each one is
+    /// running.
     pub fn unlisted_hosts(&self) -> impl Iterator<Item = (&String, ConfigId)> {
         self.membership
             .unlisted_hosts
@@ -114,12 +116,12 @@ impl Node {
             .is_some_and(|report| report.state != HostState::Leaving)
     }
 
-    /// Returns whether this host must keep listening for hosts with a different config, which take longer to detect
-    /// than listed peers.
+    /// Returns whether this host must keep listening for hosts with a different config, which take
+    /// longer to detect than listed peers.
     ///
-    /// If a host with our config is serving, the others wait for it. If a host with another config is serving, no
-    /// client is waiting for us. The kernel of a host whose agent crashed sends nothing but keeps accepting traffic
-    /// until its lease expires.
+    /// If a host with our config is serving, the others wait for it. If a host with another config
+    /// is serving, no client is waiting for us. The kernel of a host whose agent crashed sends
+    /// nothing but keeps accepting traffic until its lease expires.
     pub(super) fn is_listening_for_unlisted_hosts(&self, now: Time, since: Time) -> bool {
         let ours = self.cluster.config;
         let serves = |by_ours| {
@@ -145,14 +147,14 @@ impl Node {
 
     /// Returns the hosts whose config prevents us from serving, if any.
     ///
-    /// The larger config group wins. Ties go to the group that is serving, and then to the greater digest. A serving
-    /// host yields only to hosts that are also serving, because until then they may be about to switch to the same
-    /// config.
+    /// The larger config group wins. Ties go to the group that is serving, and then to the greater
+    /// digest. A serving host yields only to hosts that are also serving, because until then they
+    /// may be about to switch to the same config.
     pub(super) fn outvoted_by(&self) -> Option<Vec<String>> {
         let ours = self.cluster.config;
         self.live_reports().find(|report| report.config != ours)?;
-        // A host that is only waiting for its connections to close has no vote. Otherwise it would block the others
-        // without serving itself.
+        // A host that is only waiting for its connections to close has no vote. Otherwise it would
+        // block the others without serving itself.
         let votes = |report: &&Report| {
             report.state != HostState::Leaving || report.serving_role() == ServingRole::Serving
         };
@@ -171,7 +173,8 @@ impl Node {
         };
         let with_us: Vec<&Report> = alive.iter().filter(|r| r.config == ours).copied().collect();
         let (we_serve, our_size) = (self.serves() || serves(&with_us), 1 + with_us.len());
-        // All hosts must apply the same rule, or the config groups could end up waiting for each other.
+        // All hosts must apply the same rule, or the config groups could end up waiting for each
+        // other.
         let all_compare = alive
             .iter()
             .all(|report| self.supports(&report.host, Capability::Generations));
@@ -204,7 +207,8 @@ impl Node {
             .max()
     }
 
-    /// Returns the known generations of the other live hosts, each with whether that host has our config.
+    /// Returns the known generations of the other live hosts, each with whether that host has our
+    /// config.
     pub fn generations(&self) -> impl Iterator<Item = (Generation, bool)> {
         self.live_reports().filter_map(|report| {
             Some((
@@ -214,8 +218,8 @@ impl Node {
         })
     }
 
-    /// Yields to a larger group that is serving with a different config, and rejoins if hosts with a newer protocol
-    /// version are also serving. Returns whether it rejoined.
+    /// Yields to a larger group that is serving with a different config, and rejoins if hosts with
+    /// a newer protocol version are also serving. Returns whether it rejoined.
     pub(super) fn yield_if_outvoted(&mut self, now: Time) -> bool {
         if let Some(hosts) = self.outvoted_by().filter(|_| !self.yields()) {
             self.emit(Event::Outvoted {

@@ -17,23 +17,27 @@ use crate::view::Cluster;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Recorded", into = "Recorded")]
 pub struct ConnectionTracking {
-    /// The services whose connections are tracked by the kernel. Slices of other services move immediately.
+    /// The services whose connections are tracked by the kernel. Slices of other services move
+    /// immediately.
     pub services: BTreeSet<String>,
-    /// The subset of services whose datagram sessions are treated like connections. A datagram does not indicate
-    /// whether it starts a session, so a new owner accepts new sessions only after the other hosts have listed theirs.
+    /// The subset of services whose datagram sessions are treated like connections. A datagram does
+    /// not indicate whether it starts a session, so a new owner accepts new sessions only after the
+    /// other hosts have listed theirs.
     pub sessions: BTreeSet<String>,
     /// Time after which a moved slice is closed, even if it still has open connections.
     pub drain_timeout: Duration,
-    /// For each service whose connections can outlast a pause of their host, the time from that host's last heartbeat
-    /// until other hosts reset them.
+    /// For each service whose connections can outlast a pause of their host, the time from that
+    /// host's last heartbeat until other hosts reset them.
     pub reset_after: BTreeMap<String, Duration>,
 }
 
-/// The representation of [`ConnectionTracking`] in recordings, whose format has no room for another field.
+/// The representation of [`ConnectionTracking`] in recordings, whose format has no room for another
+/// field.
 #[derive(Serialize, Deserialize)]
 struct Recorded {
-    /// The service names. Those in [`ConnectionTracking::sessions`] appear a second time, prefixed with [`SESSIONS`].
-    /// Each entry of [`ConnectionTracking::reset_after`] is a name, [`RESET_AFTER`] and the time in milliseconds.
+    /// The service names. Those in [`ConnectionTracking::sessions`] appear a second time, prefixed
+    /// with [`SESSIONS`]. Each entry of [`ConnectionTracking::reset_after`] is a name,
+    /// [`RESET_AFTER`] and the time in milliseconds.
     services: BTreeSet<String>,
     drain_timeout: Duration,
 }
@@ -104,7 +108,8 @@ pub struct ConntrackScan {
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Connections {
     pub(super) follow: ConnectionTracking,
-    /// For each service and slice, the time since which the kernel has accepted only established connections.
+    /// For each service and slice, the time since which the kernel has accepted only established
+    /// connections.
     since: BTreeMap<String, BTreeMap<u32, Time>>,
     /// Slices that accept only established connections and have none left.
     pub(super) ended: Claims,
@@ -128,8 +133,8 @@ impl Connections {
         self.since.retain(|service, _| held.contains_key(service));
         self.ended.clear();
         for (service, held) in held {
-            // A slice that still receives relayed new flows cannot finish draining, but one that is relayed to another
-            // host can.
+            // A slice that still receives relayed new flows cannot finish draining, but one that is
+            // relayed to another host can.
             let closed = held
                 .moving
                 .union(&held.all_relaying())
@@ -150,8 +155,8 @@ impl Connections {
     fn handle_scan(&mut self, scan: &ConntrackScan, cluster: &Cluster) -> bool {
         self.left = scan.left;
         let lives = |service: &str, slice| service_slices(&scan.alive, service).contains(slice);
-        // A host may open connections for one service, such as data transfers, as long as a client is connected to a
-        // linked service.
+        // A host may open connections for one service, such as data transfers, as long as a client
+        // is connected to a linked service.
         let goes_on = |service: &str, slice| {
             let companions = cluster
                 .service(service)
@@ -198,9 +203,9 @@ impl Connections {
 }
 
 impl Node {
-    /// Returns the slices that accept only established connections, each with the time when it entered that state.
-    /// While there are any, the caller should scan conntrack periodically and pass in the result
-    /// ([`super::Input::Scanned`]).
+    /// Returns the slices that accept only established connections, each with the time when it
+    /// entered that state. While there are any, the caller should scan conntrack periodically and
+    /// pass in the result ([`super::Input::Scanned`]).
     pub fn moving_slices(&self) -> &BTreeMap<String, BTreeMap<u32, Time>> {
         &self.connections.since
     }

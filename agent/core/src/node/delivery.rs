@@ -1,12 +1,16 @@
-//! Detects delivery failures. A host that still exchanges gossip but receives no client traffic releases its slices.
+//! Detects delivery failures. A host that still exchanges gossip but receives no client traffic
+//! releases its slices.
 //!
-//! Every host sends delivery probes the way a client would, and reports which probes it receives. A host that receives
-//! none is not necessarily at fault, because the probes may be getting lost at the senders. It therefore has a delivery
-//! failure only if probes from a third host reach another host that can take over. If there is no third host, client
-//! frames must be reaching the other host but not this one.
+//! Every host sends delivery probes the way a client would, and reports which probes it receives. A
+//! host that receives none is not necessarily at fault, because the probes may be getting lost at
+//! the senders. It therefore has a delivery failure only if probes from a third host reach another
+//! host that can take over. If there is no third host, client frames must be reaching the other
+//! host but not this one.
 //!
-//! A host with a delivery failure remains in the view but owns no slices ([`crate::service`]), so its slices move in a
-//! planned handover. A host that yields to a peer with a better grade ([`super::yielding`]) reports one too. If all hosts of a service have a delivery failure, it is ignored.
+//! A host with a delivery failure remains in the view but owns no slices ([`crate::service`]), so
+//! its slices move in a planned handover. A host that yields to a peer with a better grade
+//! ([`super::yielding`]) reports one too. If all hosts of a service have a delivery failure, it is
+//! ignored.
 
 use serde::Serialize;
 
@@ -18,9 +22,11 @@ use crate::report::Report;
 use crate::service::Service;
 use crate::time::Time;
 
-/// Number of consecutive heartbeats before a delivery failure is declared. The peers' reports may be that old.
+/// Number of consecutive heartbeats before a delivery failure is declared. The peers' reports may
+/// be that old.
 const FALL: u8 = 3;
-/// Number of consecutive heartbeats before delivery counts as restored, so that slices move back only once.
+/// Number of consecutive heartbeats before delivery counts as restored, so that slices move back
+/// only once.
 const RISE: u8 = 20;
 
 /// Whether client traffic reaches this host.
@@ -57,8 +63,8 @@ impl Node {
         self.delivery.has_failed
     }
 
-    /// Returns whether some serving peer is allowed to run this service, passes its health check and receives VIP
-    /// traffic.
+    /// Returns whether some serving peer is allowed to run this service, passes its health check
+    /// and receives VIP traffic.
     pub fn peer_can_serve(&self, service: &str) -> bool {
         let can_serve = |service: &Service, report: &Report| {
             !report.no_delivery
@@ -72,8 +78,9 @@ impl Node {
 
     /// Updates the delivery state on every heartbeat.
     ///
-    /// A joining host may not have heard from any peer yet, so it does not recover, and missing probes mean nothing. A fault that
-    /// it has traced to itself does count. It would otherwise rejoin and acquire slices that it cannot serve.
+    /// A joining host may not have heard from any peer yet, so it does not recover, and missing
+    /// probes mean nothing. A fault that it has traced to itself does count. It would otherwise
+    /// rejoin and acquire slices that it cannot serve.
     pub(super) fn update_delivery_failure(&mut self, now: Time) {
         let is_conclusive = self.serves() || self.delivery.probes.arrival == Arrival::Dropped;
         let is_unreached =
@@ -142,7 +149,8 @@ impl Node {
             };
             let has_clients = || other.report.delivery.arrival == Arrival::Clients;
             match self.delivery.probes.arrival {
-                // This host drops the peers' probes or cannot reply to clients, so its own probes may be lost too.
+                // This host drops the peers' probes or cannot reply to clients, so its own probes
+                // may be lost too.
                 Arrival::Dropped => sees(&self.me) || sees_third() || has_clients(),
                 Arrival::Unknown => sees_third(),
                 Arrival::Nothing => sees_third() || sees(&self.me) && has_clients(),

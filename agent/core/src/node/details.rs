@@ -7,7 +7,8 @@ use crate::compat::Capability;
 use crate::report::{Details, PROTOCOL_VERSION};
 
 impl Node {
-    /// Returns the details for this host's reports, except the config keys and the faults, which the core does not know.
+    /// Returns the details for this host's reports, except the config keys and the faults, which
+    /// the core does not know.
     pub fn own_details(&self) -> Details {
         Details {
             protocol: PROTOCOL_VERSION,

@@ -71,15 +71,16 @@ pub enum Event {
         /// Duration of the stall.
         gap_ms: u64,
     },
-    /// The lease expired because the peers did not acknowledge our heartbeats in time. The kernel has stopped accepting
-    /// traffic on its own.
+    /// The lease expired because the peers did not acknowledge our heartbeats in time. The kernel
+    /// has stopped accepting traffic on its own.
     #[serde(rename = "lease_lapsed")]
     LeaseExpired,
-    /// The peers acknowledged our heartbeats, but the lease renewals did not reach the kernel in time, so it has
-    /// stopped accepting traffic.
+    /// The peers acknowledged our heartbeats, but the lease renewals did not reach the kernel in
+    /// time, so it has stopped accepting traffic.
     #[serde(rename = "unrenewed")]
     RenewalFailed,
-    /// The service interface has received no frames from other hosts for too long. This host is rejoining.
+    /// The service interface has received no frames from other hosts for too long. This host is
+    /// rejoining.
     #[serde(rename = "deaf")]
     Isolated,
     /// This host's router probes fail, and a peer may be better off. This host is rejoining.
@@ -152,17 +153,20 @@ pub enum Event {
     /// All hosts have received the new config, and it is now in effect.
     #[serde(rename = "definition_changed")]
     ConfigChanged,
-    /// This process was stalled for at least half a lease. It is reported in addition to [`Event::Stalled`].
+    /// This process was stalled for at least half a lease. It is reported in addition to
+    /// [`Event::Stalled`].
     Paused {
         /// Duration of the stall.
         gap_ms: u64,
     },
-    /// The lease expired because a peer whose own heartbeats were interrupted sent an outdated acknowledgement.
+    /// The lease expired because a peer whose own heartbeats were interrupted sent an outdated
+    /// acknowledgement.
     PeerStalled {
         /// The peer's name.
         host: String,
     },
-    /// This host is handing over its slices because its router probes are being lost, while those of a peer are answered.
+    /// This host is handing over its slices because its router probes are being lost, while those
+    /// of a peer are answered.
     PacketLoss,
 }
 
@@ -209,7 +213,8 @@ pub enum HoldReason {
         /// Names of the hosts.
         hosts: Vec<String>,
     },
-    /// Too few of the configured hosts are reachable to serve without the others (`partition: majority`).
+    /// Too few of the configured hosts are reachable to serve without the others
+    /// (`partition: majority`).
     Minority {
         /// Hosts that are missing.
         missing: Vec<String>,
@@ -221,12 +226,14 @@ pub enum HoldReason {
     Isolated,
     /// Another machine is using our host name.
     NameTaken,
-    /// Another machine replies to probes for a VIP, and this host knows of no serving host in its own cluster.
+    /// Another machine replies to probes for a VIP, and this host knows of no serving host in its
+    /// own cluster.
     AddressTaken {
         /// The machine's MAC address.
         mac: [u8; 6],
     },
-    /// This host is held down because it had connectivity problems and has not been stable for long enough.
+    /// This host is held down because it had connectivity problems and has not been stable for long
+    /// enough.
     #[serde(rename = "aside")]
     HeldDown,
 }

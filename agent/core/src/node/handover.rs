@@ -1,11 +1,12 @@
 //! Moves slices between hosts.
 //!
-//! The old owner releases a slice first in its kernel and then in its report. The new owner acquires it only once the
-//! hosts agree.
+//! The old owner releases a slice first in its kernel and then in its report. The new owner
+//! acquires it only once the hosts agree.
 //!
-//! In a planned move the old owner relays packets, so that there is no moment at which both hosts drop the same packet
-//! (see [`crate::slice_states`]). If the new owner is not ready in time or the old owner is down, the slice is simply
-//! released and then acquired, and packets that arrive in between are lost.
+//! In a planned move the old owner relays packets, so that there is no moment at which both hosts
+//! drop the same packet (see [`crate::slice_states`]). If the new owner is not ready in time or the
+//! old owner is down, the slice is simply released and then acquired, and packets that arrive in
+//! between are lost.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -21,12 +22,13 @@ use crate::time::Time;
 
 /// How long the old owner keeps relaying a slice after the new owner has acquired it.
 ///
-/// The new owner's kernel remembers relayed packets for the same time (`onemac_rules::RELAYED_RETENTION`). Without the relay,
-/// it would mistake another packet with the same leading bytes for a duplicate.
+/// The new owner's kernel remembers relayed packets for the same time
+/// (`onemac_rules::RELAYED_RETENTION`). Without the relay, it would mistake another packet with the
+/// same leading bytes for a duplicate.
 const RELAY_TAIL: Duration = Duration::from_millis(100);
 
-/// Total number of slices, across all services, that a kernel can prepare without extra time. Each additional slice
-/// adds `PER_SLICE`.
+/// Total number of slices, across all services, that a kernel can prepare without extra time. Each
+/// additional slice adds `PER_SLICE`.
 const QUICK_SLICES: u32 = 16_384;
 const PER_SLICE: Duration = Duration::from_micros(30);
 
@@ -62,9 +64,11 @@ pub(super) struct Handover {
     pub pending: Option<Pending>,
     pub change_id: u64,
     pub retry_at: Option<Time>,
-    /// Whether the kernel rejected a change. Its state is then unknown, so the next change is sent unconditionally.
+    /// Whether the kernel rejected a change. Its state is then unknown, so the next change is sent
+    /// unconditionally.
     pub refused: bool,
-    /// Slices that we relay and that another host has since claimed. We make no further decisions about them.
+    /// Slices that we relay and that another host has since claimed. We make no further decisions
+    /// about them.
     pub handed: Claims,
     /// When to stop relaying the `handed` slices.
     pub relay_until: Option<Time>,
@@ -97,7 +101,8 @@ impl Handover {
                 .all(|h| h.connection_only_slices().is_empty())
     }
 
-    /// Records which of our relayed slices another host now claims. This host makes no further decisions about them.
+    /// Records which of our relayed slices another host now claims. This host makes no further
+    /// decisions about them.
     pub(super) fn record_handed_over(&mut self, report: &Report) {
         for (service, held) in &self.held {
             let taken = held
@@ -112,8 +117,8 @@ impl Handover {
         }
     }
 
-    /// Returns the slices that we accept and will still accept after the pending change. Lists for slices that we
-    /// release can become incomplete immediately.
+    /// Returns the slices that we accept and will still accept after the pending change. Lists for
+    /// slices that we release can become incomplete immediately.
     pub(super) fn retained_slices(&self, service: &str) -> SliceSet {
         let target = self
             .pending
@@ -184,15 +189,16 @@ impl Node {
         }
     }
 
-    /// Returns how long the old owner keeps a slice while the new owner prepares. Waiting only affects load balance. A
-    /// host that is blocked by a stale report can acquire the slice one expiry period later.
+    /// Returns how long the old owner keeps a slice while the new owner prepares. Waiting only
+    /// affects load balance. A host that is blocked by a stale report can acquire the slice one
+    /// expiry period later.
     fn handover_timeout(&self) -> Duration {
         let slices = self.cluster.services.len() as u32 * self.cluster.slices;
         self.expiry() * 3 / 2 + PER_SLICE * slices.saturating_sub(QUICK_SLICES)
     }
 
-    /// Releases and acquires slices as far as the view, the agreement and the peers' claims allow. Agreement only
-    /// counts while it is `backed` by the acknowledgements that justify our lease.
+    /// Releases and acquires slices as far as the view, the agreement and the peers' claims allow.
+    /// Agreement only counts while it is `backed` by the acknowledgements that justify our lease.
     pub(super) fn hand_over(&mut self, now: Time, view_lasts: bool, backed: bool) {
         self.retry(now);
         let agreed = self.everyone_agrees() && backed || self.is_rule_disabled(Broken::NoAgreement);
@@ -251,8 +257,8 @@ impl Node {
 
     /// Returns whether every live host has reported its connections.
     ///
-    /// After a restart the agent only knows the hosts in its view. A leaving host may have connections without being
-    /// one of them.
+    /// After a restart the agent only knows the hosts in its view. A leaving host may have
+    /// connections without being one of them.
     pub(super) fn has_all_connection_reports(&self) -> bool {
         self.agreement.agreed && !self.has_resumed_within(self.timing.silence_timeout())
     }
@@ -277,8 +283,8 @@ impl Node {
         let none = ServiceSlices::default();
         let held = self.handover.held.get(service).unwrap_or(&none);
         let others = self.peer_slices(service);
-        // Immediately release any slice that another host also serves, even if it is assigned to us. Two owners are
-        // worse than none, and the next agreement resolves the conflict.
+        // Immediately release any slice that another host also serves, even if it is assigned to
+        // us. Two owners are worse than none, and the next agreement resolves the conflict.
         let served = others.claims.union(&others.relayed_elsewhere);
         let accepted = if self.yields() {
             SliceSet::new()
@@ -289,8 +295,8 @@ impl Node {
             accepted,
             ..ServiceSlices::default()
         };
-        // Packets that another host relays to us must be accepted. Until all hosts agree, a peer may start relaying
-        // because we reported that we were ready.
+        // Packets that another host relays to us must be accepted. Until all hosts agree, a peer
+        // may start relaying because we reported that we were ready.
         next.incoming = held.incoming.clone();
         if self.agreement.agreed {
             next.incoming = next.incoming.intersection(&others.relayed_to_us);
@@ -309,10 +315,12 @@ impl Node {
         }
         self.keep_relaying(service, held, &mut next);
         if self.yields() {
-            // A handover between outvoted hosts never completes, and would keep the winning hosts from serving.
+            // A handover between outvoted hosts never completes, and would keep the winning hosts
+            // from serving.
             (next.incoming, next.relaying) = Default::default();
         }
-        // While we relay a slice, we also forward the packets that another host relays to us for it.
+        // While we relay a slice, we also forward the packets that another host relays to us for
+        // it.
         next.incoming = next
             .incoming
             .difference(&next.accepted)
@@ -325,8 +333,8 @@ impl Node {
                 others.moving.union(&held.shared)
             };
             if !self.is_rule_disabled(Broken::ResetsAll) {
-                // Until our kernel stops relaying a slice, the relay target can accept connections that it has not
-                // reported yet, even if we consider it down.
+                // Until our kernel stops relaying a slice, the relay target can accept connections
+                // that it has not reported yet, even if we consider it down.
                 let relayed = match self.is_rule_disabled(Broken::ResetsTakenBack) {
                     true => SliceSet::new(),
                     false => held.all_relaying(),
@@ -345,11 +353,12 @@ impl Node {
         next
     }
 
-    /// Decides what to do with slices that are no longer assigned to this host. A slice is relayed if its new owner is
-    /// ready, kept for a while if the owner may still become ready, and released otherwise.
+    /// Decides what to do with slices that are no longer assigned to this host. A slice is relayed
+    /// if its new owner is ready, kept for a while if the owner may still become ready, and
+    /// released otherwise.
     ///
-    /// This includes slices that we relay and that no host claims, because the agreement shows that the relay target
-    /// will no longer acquire them.
+    /// This includes slices that we relay and that no host claims, because the agreement shows that
+    /// the relay target will no longer acquire them.
     fn release_or_relay(
         &self,
         service: &str,
@@ -387,7 +396,8 @@ impl Node {
         }
     }
 
-    /// Keeps relaying to hosts that are ready, until the view assigns the slice to a different owner.
+    /// Keeps relaying to hosts that are ready, until the view assigns the slice to a different
+    /// owner.
     fn keep_relaying(&self, service: &str, held: &ServiceSlices, next: &mut ServiceSlices) {
         let table = self
             .table(service)
@@ -403,7 +413,8 @@ impl Node {
             for slice in open.iter() {
                 let still_theirs = table.is_none_or(|t| t.owner(slice) == Some(to.as_str()));
                 let ready = service_slices(&peer.report.ready, service).contains(slice);
-                // A host that reports the slice as both claimed and ready is still waiting for its kernel.
+                // A host that reports the slice as both claimed and ready is still waiting for its
+                // kernel.
                 let on = match handed.contains(slice) {
                     true => {
                         service_slices(&peer.report.claims, service).contains(slice)
@@ -438,7 +449,8 @@ impl Node {
         self.handover.held.iter().all(stays)
     }
 
-    /// Collects the slices reported by all hosts that may still be alive, regardless of their view or config.
+    /// Collects the slices reported by all hosts that may still be alive, regardless of their view
+    /// or config.
     fn peer_slices(&self, service: &str) -> PeerSlices {
         let mut all = PeerSlices::default();
         for report in self.membership.live_peers().map(|p| &p.report) {
@@ -476,8 +488,8 @@ impl Node {
             })
     }
 
-    /// Returns slice states that keep only the established connections that this or an earlier incarnation may have
-    /// left in the kernel.
+    /// Returns slice states that keep only the established connections that this or an earlier
+    /// incarnation may have left in the kernel.
     pub(super) fn connections_only_states(&self) -> SliceStates {
         let keep = |(service, held): (&String, &ServiceSlices)| {
             let moving = held.accepted.union(&held.connection_only_slices());
@@ -497,8 +509,8 @@ impl Node {
         self.handover.held.iter().map(keep).collect()
     }
 
-    /// Requests a kernel change. Newly acquired slices count as held immediately, and released slices count as held
-    /// until the kernel confirms the change.
+    /// Requests a kernel change. Newly acquired slices count as held immediately, and released
+    /// slices count as held until the kernel confirms the change.
     pub(super) fn apply(&mut self, target: SliceStates) {
         let none = ServiceSlices::default();
         let (mut acquiring, mut given_up) = (Claims::new(), Claims::new());
@@ -530,7 +542,8 @@ impl Node {
             }
         }
         if !acquiring.is_empty() {
-            // Notify hosts that relay to us before the kernel confirms, because this host may stop in the meantime.
+            // Notify hosts that relay to us before the kernel confirms, because this host may stop
+            // in the meantime.
             self.outbox.queue_broadcast();
         }
         let released = given_up.values().map(SliceSet::len).sum();

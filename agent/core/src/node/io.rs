@@ -17,15 +17,17 @@ use crate::slice_states::SliceStates;
 use crate::time::Time;
 use crate::unhealthy::Unhealthy;
 
-/// An input to the state machine. Recordings store the position of a variant, so add new ones at the end.
+/// An input to the state machine. Recordings store the position of a variant, so add new ones at
+/// the end.
 ///
-/// The retired variants only keep their positions. The core ignores them, and [`crate::compat::recording`] converts those that matter.
+/// The retired variants only keep their positions. The core ignores them, and
+/// [`crate::compat::recording`] converts those that matter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
     /// Time has passed.
     Tick,
-    /// Authenticated reports were received, either directly or by gossip. Pass reports that were queued together as a
-    /// single input, so that one report acknowledges them all.
+    /// Authenticated reports were received, either directly or by gossip. Pass reports that were
+    /// queued together as a single input, so that one report acknowledges them all.
     #[serde(rename = "Heard")]
     ReportsReceived(Vec<ReceivedReport>),
     /// A datagram carrying our heartbeat was sent.
@@ -40,8 +42,8 @@ pub enum Input {
         /// Whether the kernel now holds exactly [`Change::slices`].
         ok: bool,
     },
-    /// A datagram from the address of a configured host failed authentication. It is enough to report this once per
-    /// [`UNAUTHENTICATED_INTERVAL`](super::UNAUTHENTICATED_INTERVAL).
+    /// A datagram from the address of a configured host failed authentication. It is enough to
+    /// report this once per [`UNAUTHENTICATED_INTERVAL`](super::UNAUTHENTICATED_INTERVAL).
     Unauthenticated {
         /// The host that has this address in the config.
         host: String,
@@ -53,7 +55,8 @@ pub enum Input {
         /// The host.
         host: String,
     },
-    /// An authentic report was received from a configured host, but it uses a protocol version that we cannot decode.
+    /// An authentic report was received from a configured host, but it uses a protocol version that
+    /// we cannot decode.
     OtherVersion {
         /// The host.
         host: String,
@@ -66,9 +69,9 @@ pub enum Input {
     },
     /// The path that client packets take to this host went down or came back up.
     ///
-    /// The path is up while the service interface has a carrier and the rules, interfaces and addresses are in the
-    /// desired state. It is assumed to be up until this input says otherwise, so a caller that does not monitor it can
-    /// omit this input.
+    /// The path is up while the service interface has a carrier and the rules, interfaces and
+    /// addresses are in the desired state. It is assumed to be up until this input says otherwise,
+    /// so a caller that does not monitor it can omit this input.
     Link {
         /// Whether the path is up.
         up: bool,
@@ -80,13 +83,14 @@ pub enum Input {
         /// The service, or `None` for all services.
         service: Option<String>,
     },
-    /// The operator resumed one or all services on this host. Resuming all services also cancels a leave in progress.
+    /// The operator resumed one or all services on this host. Resuming all services also cancels a
+    /// leave in progress.
     Resume {
         /// The service, or `None` for all services.
         service: Option<String>,
     },
-    /// Reports the health check status of a service on this host, which may be that there is no result yet. A service
-    /// is considered healthy until this input is given.
+    /// Reports the health check status of a service on this host, which may be that there is no
+    /// result yet. A service is considered healthy until this input is given.
     Health {
         /// The service.
         service: String,
@@ -94,19 +98,20 @@ pub enum Input {
         #[serde(rename = "ill")]
         health_failure: Option<Unhealthy>,
     },
-    /// The set of delivery probes that reach this host has changed. A caller that does not use probes can omit this
-    /// input.
+    /// The set of delivery probes that reach this host has changed. A caller that does not use
+    /// probes can omit this input.
     #[serde(rename = "Sight")]
     Delivery(Delivery),
     /// The operator set this host's weight, in the range 0..=100.
     Weight(u8),
-    /// The operator supplied a new config for this host. It takes effect once every live host has it, and replaces any
-    /// config that is already staged. Staging the current config just cancels the staged one.
+    /// The operator supplied a new config for this host. It takes effect once every live host has
+    /// it, and replaces any config that is already staged. Staging the current config just cancels
+    /// the staged one.
     Stage(Box<Staged>),
     /// A conntrack scan has finished.
     Scanned(ConntrackScan),
-    /// The response to [`Action::RequestConnections`]. Another host has listed its connections in these slices, and the
-    /// caller has stored the list for the kernel.
+    /// The response to [`Action::RequestConnections`]. Another host has listed its connections in
+    /// these slices, and the caller has stored the list for the kernel.
     #[serde(rename = "Listed")]
     ConnectionsListed {
         /// The host that sent the list.
@@ -118,10 +123,12 @@ pub enum Input {
     },
     /// The MAC address of the service interface, to which other hosts relay packets.
     Mac([u8; 6]),
-    /// The service interface has received frames from other machines since this input was last given. Once per
-    /// heartbeat is enough. A caller that does not monitor the interface should give this input on every heartbeat.
+    /// The service interface has received frames from other machines since this input was last
+    /// given. Once per heartbeat is enough. A caller that does not monitor the interface should
+    /// give this input on every heartbeat.
     Frame,
-    /// The lease expiry was read back from the kernel after a renewal, so the lease is known to last until this time.
+    /// The lease expiry was read back from the kernel after a renewal, so the lease is known to
+    /// last until this time.
     Renewed {
         /// The expiry time, on this host's monotonic clock.
         until: Time,
@@ -133,8 +140,8 @@ pub enum Input {
     ProbeResults(Box<ProbeResults>),
     /// Another machine started or stopped replying to probes for a VIP.
     ///
-    /// A joining host waits while a machine replies and no host in its own cluster is known to be serving. A caller
-    /// that does not probe the VIPs can omit this input.
+    /// A joining host waits while a machine replies and no host in its own cluster is known to be
+    /// serving. A caller that does not probe the VIPs can omit this input.
     #[serde(rename = "Answered")]
     VipProbeReply {
         /// The MAC address of the replying machine, if there is one.
@@ -148,15 +155,16 @@ pub enum Input {
     RetiredV9Fields(String, V9Fields),
     /// The kernel has been set up for the config of an [`Action::ConfigApplied`].
     ConfigInstalled,
-    /// A configured host is about to serve with a different secret. It is enough to report this once per
-    /// [`UNAUTHENTICATED_INTERVAL`](super::UNAUTHENTICATED_INTERVAL).
+    /// A configured host is about to serve with a different secret. It is enough to report this
+    /// once per [`UNAUTHENTICATED_INTERVAL`](super::UNAUTHENTICATED_INTERVAL).
     CandidateWithOtherSecret {
         /// The host.
         host: String,
     },
     /// A peer whose own reports are outdated knows this host by a later stamp.
     LaterIncarnation(Stamp),
-    /// The result of this host's router probes has changed. A caller that does not probe can omit this input.
+    /// The result of this host's router probes has changed. A caller that does not probe can omit
+    /// this input.
     Probes(ProbeState),
     /// A frame from a client or the router has arrived. This input is needed while
     /// [`Node::wants_outside_frames`](super::Node::wants_outside_frames) returns true.
@@ -166,9 +174,11 @@ pub enum Input {
     },
     #[doc(hidden)]
     RetiredGrade(String, Grade),
-    /// Like [`Input::Frame`], for a frame that a switch also sends on a blocked port. It does not end isolation.
+    /// Like [`Input::Frame`], for a frame that a switch also sends on a blocked port. It does not
+    /// end isolation.
     SwitchFrame,
-    /// A heartbeat has arrived without the rest of its report. This only shows that the sender is running.
+    /// A heartbeat has arrived without the rest of its report. This only shows that the sender is
+    /// running.
     IncompleteReport {
         /// The sender.
         host: String,
@@ -201,8 +211,9 @@ pub enum Action {
         /// The expiry time, on this host's monotonic clock.
         lease_until: Time,
     },
-    /// Request a list of a host's connections in these slices, as client addresses and ports. The response is
-    /// [`Input::ConnectionsListed`], possibly in several parts. The core repeats the request if there is no response.
+    /// Request a list of a host's connections in these slices, as client addresses and ports. The
+    /// response is [`Input::ConnectionsListed`], possibly in several parts. The core repeats the
+    /// request if there is no response.
     #[serde(rename = "AskForConnections")]
     RequestConnections {
         /// The host to send the request to.
@@ -212,10 +223,11 @@ pub enum Action {
         /// The slices to list.
         slices: Claims,
     },
-    /// Save this checkpoint for the next agent during this boot, before executing any further action.
+    /// Save this checkpoint for the next agent during this boot, before executing any further
+    /// action.
     SaveCheckpoint(Option<Box<Checkpoint>>),
-    /// A new config has taken effect. Set the kernel up for it before applying any later change, and then give
-    /// [`Input::ConfigInstalled`].
+    /// A new config has taken effect. Set the kernel up for it before applying any later change,
+    /// and then give [`Input::ConfigInstalled`].
     #[serde(rename = "DefinitionInForce")]
     ConfigApplied(Box<Staged>),
     /// Report an event to the operator.

@@ -11,9 +11,11 @@ use crate::time::Time;
 /// Whether frames from other machines reach this host.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(super) struct Isolation {
-    /// When the service interface last received a frame from another machine. This is advanced by any time spent stalled.
+    /// When the service interface last received a frame from another machine. This is advanced by
+    /// any time spent stalled.
     pub last_frame: Time,
-    /// Whether this host is out of the view. Every incarnation starts that way, until its first frame.
+    /// Whether this host is out of the view. Every incarnation starts that way, until its first
+    /// frame.
     pub isolated: bool,
     /// When the isolation ends, unless a serving peer is heard by then.
     pub ends_at: Option<Time>,
@@ -22,20 +24,22 @@ pub(super) struct Isolation {
 }
 
 impl Node {
-    /// Returns whether this host is waiting for its network to work, and has yet to start its listening period.
+    /// Returns whether this host is waiting for its network to work, and has yet to start its
+    /// listening period.
     pub fn is_isolated(&self) -> bool {
         self.isolation.isolated
     }
 
-    /// Records that the service interface has received frames from other machines. A joining host starts listening on
-    /// the first such frame.
+    /// Records that the service interface has received frames from other machines. A joining host
+    /// starts listening on the first such frame.
     pub(super) fn handle_frame(&mut self, now: Time) {
         self.isolation.last_frame = now;
         if !self.isolation.isolated || self.must_stay_out(now) {
             return;
         }
         if self.is_settling(now) {
-            // No peer seems to be serving. But if frames arrive in bursts, the peers' reports are right behind this one.
+            // No peer seems to be serving. But if frames arrive in bursts, the peers' reports are
+            // right behind this one.
             self.isolation
                 .ends_at
                 .get_or_insert(now + self.timing.heartbeat);
@@ -63,8 +67,8 @@ impl Node {
         self.restart_listening(now);
     }
 
-    /// Returns whether this host receives nothing although it considers several peers alive. One silent peer has probably failed, but
-    /// several do not fail at once.
+    /// Returns whether this host receives nothing although it considers several peers alive. One
+    /// silent peer has probably failed, but several do not fail at once.
     fn hears_nothing(&self, now: Time) -> bool {
         let silence = self.timing.silence_timeout();
         let is_established = |p: &&Peer| now >= p.back + silence;
@@ -72,10 +76,12 @@ impl Node {
             && self.membership.live_peers().filter(is_established).count() >= 2
     }
 
-    /// Leaves the view if this host must yield or receives nothing, and returns whether that ended the incarnation.
+    /// Leaves the view if this host must yield or receives nothing, and returns whether that ended
+    /// the incarnation.
     ///
-    /// Most interruptions are short, so a serving host first [promises](super::promise) not to take over, and waits for up to a lease. Only a
-    /// timely acknowledgement ends the wait, because a host with a slow link cannot hand over without causing duplicates.
+    /// Most interruptions are short, so a serving host first [promises](super::promise) not to take
+    /// over, and waits for up to a lease. Only a timely acknowledgement ends the wait, because a
+    /// host with a slow link cannot hand over without causing duplicates.
     pub(super) fn update_isolation(&mut self, now: Time) -> bool {
         if self.isolation.ends_at.take_if(|at| now >= *at).is_some() && !self.must_stay_out(now) {
             self.end_isolation(now);
@@ -104,7 +110,8 @@ impl Node {
         if !must_leave {
             return false;
         }
-        // Report this before the kernel has released its slices, so that no host has to expect a takeover from us.
+        // Report this before the kernel has released its slices, so that no host has to expect a
+        // takeover from us.
         self.isolation.isolated = true;
         self.record_network_fault(now);
         if !self.serves() {

@@ -18,10 +18,11 @@ pub(super) struct Joining {
     pub hold: Option<HoldReason>,
     /// The time since which only the listening period has kept us from serving.
     pub candidate_since: Option<Time>,
-    /// Whether this agent has served since the link came up, which implies that it has heard from all live hosts.
+    /// Whether this agent has served since the link came up, which implies that it has heard from
+    /// all live hosts.
     pub has_served: bool,
-    /// Whether the previous agent crashed and this one has not served yet. Agents on other hosts may have crashed as
-    /// well.
+    /// Whether the previous agent crashed and this one has not served yet. Agents on other hosts
+    /// may have crashed as well.
     pub follows_crash: bool,
     /// The MAC address of a machine that replies to probes for a VIP while this host is joining.
     pub vip_responder: Option<[u8; 6]>,
@@ -38,8 +39,8 @@ impl Node {
         match self.reason_to_hold(now, since) {
             Some(hold) => {
                 if let HoldReason::Config { .. } | HoldReason::Version { .. } = hold {
-                    // Once those hosts go silent, this host must keep listening so that its peers learn that it is
-                    // about to serve.
+                    // Once those hosts go silent, this host must keep listening so that its peers
+                    // learn that it is about to serve.
                     self.phase = Phase::Joining {
                         since: since.max(now - self.expiry()),
                     };
@@ -118,7 +119,8 @@ impl Node {
             .filter(|h| !self.has_acked(h, since))
             .cloned()
             .collect();
-        // A host that only the staged config lists may have been running with it, and its kernel may still hold a lease.
+        // A host that only the staged config lists may have been running with it, and its kernel
+        // may still hold a lease.
         let staged = self
             .staged
             .iter()
@@ -137,8 +139,8 @@ impl Node {
             .live_reports()
             .any(|report| report.serving_role() == ServingRole::Serving);
         if let Some(mac) = self.joining.vip_responder.filter(|_| !together) {
-            // A host with this name and a different secret proves nothing on its own, because another cluster may use
-            // the same names.
+            // A host with this name and a different secret proves nothing on its own, because
+            // another cluster may use the same names.
             let apart = missing
                 .iter()
                 .filter(|h| self.secrets.serving.contains_key(*h));
@@ -178,11 +180,12 @@ impl Node {
         None
     }
 
-    /// Returns whether a live host has acknowledged a report that we sent since we started listening. Before that, this
-    /// host was isolated and no peer waited for it.
+    /// Returns whether a live host has acknowledged a report that we sent since we started
+    /// listening. Before that, this host was isolated and no peer waited for it.
     fn has_acked(&self, host: &str, since: Time) -> bool {
         let heard = self.is_rule_disabled(Broken::ReportCountsAsAck);
-        // With a coarse clock, the first report can have the same timestamp as the start of the listening period.
+        // With a coarse clock, the first report can have the same timestamp as the start of the
+        // listening period.
         let is_heard = |p: &Peer| p.alive && !p.unheard;
         let is_acked = |p: &Peer| p.acked_seq.is_some() && p.basis >= Some(since);
         self.membership
@@ -193,16 +196,17 @@ impl Node {
 
     /// Returns how long a host listens before it announces itself as a candidate.
     ///
-    /// A peer keeps its lease on a report without that announcement, and the report may take up to one expiry period to
-    /// arrive. It must then be older than the silence threshold by the time this host serves.
+    /// A peer keeps its lease on a report without that announcement, and the report may take up to
+    /// one expiry period to arrive. It must then be older than the silence threshold by the time
+    /// this host serves.
     fn time_to_candidacy(&self) -> Duration {
         self.expiry().saturating_sub(self.timing.silence_timeout())
     }
 
     /// Returns how long a host listens before serving without a peer that has not acknowledged it.
     ///
-    /// A peer that hears from this host within one expiry period and gets no acknowledgement will have lost its lease
-    /// one expiry period later.
+    /// A peer that hears from this host within one expiry period and gets no acknowledgement will
+    /// have lost its lease one expiry period later.
     pub(super) fn listening_period(&self) -> Duration {
         if self.is_rule_disabled(Broken::ShortListening) {
             self.expiry()

@@ -3,20 +3,24 @@
 //! A report renews the lease in four steps:
 //!
 //! 1. We publish a report, and remember when ([`Lease::published`]).
-//! 2. A peer acknowledges it in a report of its own. The remembered time becomes that peer's [`Peer::basis`].
-//! 3. The peer heard from us no earlier than that, so it cannot declare us down before basis + expiry. A lease that ends at basis +
-//!    lease is therefore safe, and [`Node::renew_lease`] asks the kernel for it.
+//! 2. A peer acknowledges it in a report of its own. The remembered time becomes that peer's
+//!    [`Peer::basis`].
+//! 3. The peer heard from us no earlier than that, so it cannot declare us down before basis +
+//!    expiry. A lease that ends at basis + lease is therefore safe, and [`Node::renew_lease`] asks
+//!    the kernel for it.
 //! 4. The kernel confirms the renewal ([`Lease::renewed`]). Only then do we rely on it.
 //!
-//! What remains is which peers count. With [`Partition::Serve`], the later of two deadlines applies:
+//! What remains is which peers count. With [`Partition::Serve`], the later of two deadlines
+//! applies:
 //!
-//! - The deadline from all peers, except those that have [promised](super::promise) not to take over or have been silent for half a
-//!   lease. A silent peer is down or cut off in both directions, and in such a partition each side serves. A peer that we hear but
-//!   that does not acknowledge us may be about to take over, so the lease expires before it can.
+//! - The deadline from all peers, except those that have [promised](super::promise) not to take
+//!   over or have been silent for half a lease. A silent peer is down or cut off in both
+//!   directions, and in such a partition each side serves. A peer that we hear but that does not
+//!   acknowledge us may be about to take over, so the lease expires before it can.
 //! - The deadline from a majority, and from every peer that may take over without one.
 //!
-//! With [`Partition::Majority`], the lease requires acknowledgements from enough hosts to serve without the others, and
-//! no peer is excluded for being silent.
+//! With [`Partition::Majority`], the lease requires acknowledgements from enough hosts to serve
+//! without the others, and no peer is excluded for being silent.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -35,8 +39,8 @@ use crate::time::{Time, Timing};
 pub(super) struct Lease {
     /// When the last heartbeat datagram was sent.
     last_sent: Option<Time>,
-    /// Sequence numbers and publication times of our recent reports. Entries older than one lease are dropped, which
-    /// bounds the length.
+    /// Sequence numbers and publication times of our recent reports. Entries older than one lease
+    /// are dropped, which bounds the length.
     pub(super) published: VecDeque<(u64, Time)>,
     /// Sequence number of the first report that this agent published in this incarnation.
     pub(super) first: Option<u64>,
@@ -51,7 +55,8 @@ impl Lease {
         self.last_sent = self.last_sent.max(Some(at));
     }
 
-    /// Records the expiry time read back from the kernel, unless the renewal was requested by an earlier incarnation.
+    /// Records the expiry time read back from the kernel, unless the renewal was requested by an
+    /// earlier incarnation.
     pub(super) fn renewed(&mut self, until: Time) {
         self.confirmed = self.granted.map(|_| until);
     }
@@ -70,8 +75,8 @@ impl Lease {
 
     /// Returns when report `seq` was published.
     ///
-    /// Returns time zero if that was more than a lease ago, and `None` if this agent did not publish the report in this
-    /// incarnation.
+    /// Returns time zero if that was more than a lease ago, and `None` if this agent did not
+    /// publish the report in this incarnation.
     pub(super) fn time_of(&self, seq: u64) -> Option<Time> {
         let known = self
             .published
@@ -86,8 +91,8 @@ impl Lease {
     }
 }
 
-/// Returns whether a peer with this basis could have taken over by `time`. It may have kept receiving our reports for a
-/// heartbeat or two after its last acknowledgement got through.
+/// Returns whether a peer with this basis could have taken over by `time`. It may have kept
+/// receiving our reports for a heartbeat or two after its last acknowledgement got through.
 pub(super) fn is_overdue(timing: &Timing, basis: Option<Time>, time: Time) -> bool {
     basis.is_none_or(|basis| time >= basis + timing.expiry() + timing.heartbeat * 2)
 }
@@ -123,7 +128,8 @@ impl Node {
             return self.partition == Partition::Serve
                 && !self.is_rule_disabled(Broken::LeaseNeverShrinks);
         }
-        // Many datagrams may carry one heartbeat, so small gains are skipped unless the lease is about to expire.
+        // Many datagrams may carry one heartbeat, so small gains are skipped unless the lease is
+        // about to expire.
         let is_urgent = granted <= now + self.timing.heartbeat;
         until
             > granted
@@ -144,13 +150,14 @@ impl Node {
         }
     }
 
-    /// Returns whether the kernel's lease has expired. An expired lease is never renewed, even on a host that has no
-    /// slices yet, because another host may already be taking over.
+    /// Returns whether the kernel's lease has expired. An expired lease is never renewed, even on a
+    /// host that has no slices yet, because another host may already be taking over.
     pub(super) fn lease_expired(&self, now: Time) -> bool {
         self.lease_end().is_some_and(|until| now >= until)
     }
 
-    /// Returns when the kernel's lease is known to expire. Renewals that the kernel has not confirmed are ignored.
+    /// Returns when the kernel's lease is known to expire. Renewals that the kernel has not
+    /// confirmed are ignored.
     pub(super) fn lease_end(&self) -> Option<Time> {
         if !self.serves() {
             return None;
@@ -177,8 +184,8 @@ impl Node {
         Some(until)
     }
 
-    /// Returns the lease expiry time justified by the acknowledgements of a majority and of the peers that may take
-    /// over without one.
+    /// Returns the lease expiry time justified by the acknowledgements of a majority and of the
+    /// peers that may take over without one.
     fn lease_from_majority(&self, now: Time) -> Option<Time> {
         let mut until = self.lease_from_quorum(now)?;
         if self.is_rule_disabled(Broken::IgnoreLoneHosts) {
@@ -213,8 +220,8 @@ impl Node {
 
     /// Returns the earliest time at which a peer that has acknowledged us may take over.
     ///
-    /// Returns `None` if the peer has not acknowledged us yet or has forgotten us, in which case its listening period
-    /// is long enough.
+    /// Returns `None` if the peer has not acknowledged us yet or has forgotten us, in which case
+    /// its listening period is long enough.
     fn earliest_takeover(&self, peer: &Peer) -> Option<Time> {
         Some(peer.basis.filter(|_| peer.acked_seq.is_some())? + self.timing.lease)
     }
@@ -229,9 +236,9 @@ impl Node {
 
     /// Returns the earliest time at which a peer that has not acknowledged us may take over.
     ///
-    /// Such a peer listens for longer than the lease lasts, unless it reports that it is a candidate,
-    /// or it is already serving and has never heard from us. A report restored from the previous agent's
-    /// checkpoint has no view and is not treated as coming from the peer.
+    /// Such a peer listens for longer than the lease lasts, unless it reports that it is a
+    /// candidate, or it is already serving and has never heard from us. A report restored from the
+    /// previous agent's checkpoint has no view and is not treated as coming from the peer.
     fn earliest_takeover_without_ack(&self, now: Time, peer: &Peer) -> Option<Time> {
         let has_answered = peer.acked_seq.is_some() || peer.basis.is_some();
         let serves_alone = !has_answered
@@ -254,17 +261,19 @@ impl Node {
         if has_promised || is_silent || self.is_rule_disabled(Broken::NoAcknowledgements) {
             return false;
         }
-        // If the peer would have taken over before we heard from it again, its first report may come from a host that
-        // has since failed. A second one shows that it is running, however long the gap between the two.
+        // If the peer would have taken over before we heard from it again, its first report may
+        // come from a host that has since failed. A second one shows that it is running, however
+        // long the gap between the two.
         !is_overdue(&self.timing, peer.basis, peer.back)
             || peer.overdue_contacts > 1
             || peer.heard.since(peer.back) >= self.timing.heartbeat / 2
     }
 
-    /// Returns the lease expiry time justified by the acknowledgements of enough hosts to serve without the others.
+    /// Returns the lease expiry time justified by the acknowledgements of enough hosts to serve
+    /// without the others.
     ///
-    /// A host counts only after it has acknowledged us continuously for an expiry period. By then, no host can still be
-    /// relying on reports that it sent before it heard from us.
+    /// A host counts only after it has acknowledged us continuously for an expiry period. By then,
+    /// no host can still be relying on reports that it sent before it heard from us.
     fn lease_from_quorum(&self, now: Time) -> Option<Time> {
         let sent = self.lease.last_sent? + self.timing.lease;
         let end_by = |peer: &Peer| {
@@ -279,7 +288,8 @@ impl Node {
             .keys()
             .next()
             .filter(|_| self.partition == Partition::Majority);
-        // Collect the expiry time justified by each host, latest first, and whether that host is the first by name.
+        // Collect the expiry time justified by each host, latest first, and whether that host is
+        // the first by name.
         let peers = self
             .configured_peers()
             .filter_map(|p| Some((end_by(p)?, first == Some(&p.report.host))));

@@ -8,7 +8,8 @@ use super::{Broken, Event, Node, Partition};
 use crate::time::Time;
 
 impl Node {
-    /// Rejoins if the lease has expired, because another host may already be taking over. `gap` is the time since the last step.
+    /// Rejoins if the lease has expired, because another host may already be taking over. `gap` is
+    /// the time since the last step.
     pub(super) fn check_lease(&mut self, now: Time, gap: Duration) {
         if !self.lease_expired(now) || self.is_rule_disabled(Broken::NoGuards) {
             return;
@@ -20,7 +21,8 @@ impl Node {
             });
             self.rejoin(now);
         } else if let Some(host) = self.stalling_peer(now) {
-            // This host is healthy, so it is not held down, and becomes active again unless the peer has by then.
+            // This host is healthy, so it is not held down, and becomes active again unless the
+            // peer has by then.
             self.emit(Event::PeerStalled { host });
             let holds = take(&mut self.holds);
             self.rejoin(now);
@@ -40,7 +42,8 @@ impl Node {
         }
     }
 
-    /// Returns the length of a pause of this agent that has left too little time to renew the lease.
+    /// Returns the length of a pause of this agent that has left too little time to renew the
+    /// lease.
     fn recent_pause(&self, now: Time, gap: Duration) -> Option<Duration> {
         if self.is_pause(gap) {
             return Some(gap);
@@ -49,8 +52,9 @@ impl Node {
         (now.since(resumed) < self.ack_timeout()).then_some(length)
     }
 
-    /// Returns the only live peer, if its outdated acknowledgement has ended the lease and its heartbeats have been interrupted too.
-    /// A peer that merely does not hear this host keeps sending them.
+    /// Returns the only live peer, if its outdated acknowledgement has ended the lease and its
+    /// heartbeats have been interrupted too. A peer that merely does not hear this host keeps
+    /// sending them.
     fn stalling_peer(&self, now: Time) -> Option<String> {
         let mut peers = self.membership.live_peers();
         let peer = peers.next().filter(|_| peers.next().is_none())?;

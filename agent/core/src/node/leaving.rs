@@ -1,8 +1,9 @@
-//! Graceful leave: a host hands over its slices, waits for its connections to close, and then exits or rejoins.
+//! Graceful leave: a host hands over its slices, waits for its connections to close, and then exits
+//! or rejoins.
 //!
-//! A host does not wait for peers that are also leaving, so it exits soon if no other host remains. It keeps serving
-//! until then and lets the kernel's lease run out, as after a crash. An agent that comes back in time can therefore
-//! resume.
+//! A host does not wait for peers that are also leaving, so it exits soon if no other host remains.
+//! It keeps serving until then and lets the kernel's lease run out, as after a crash. An agent that
+//! comes back in time can therefore resume.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -36,8 +37,8 @@ pub(super) struct Leave {
     pub since: Time,
     /// Whether no other live host is staying in the cluster.
     pub last: bool,
-    /// Whether this host accepts no more traffic, because other hosts are serving with a different config or version
-    /// and agreement is impossible.
+    /// Whether this host accepts no more traffic, because other hosts are serving with a different
+    /// config or version and agreement is impossible.
     pub yields: bool,
 }
 
@@ -75,8 +76,8 @@ impl Node {
         }
     }
 
-    /// Yields to hosts with a different config. This host stops accepting new connections but keeps its established
-    /// ones.
+    /// Yields to hosts with a different config. This host stops accepting new connections but keeps
+    /// its established ones.
     pub(super) fn yield_to_config(&mut self, now: Time) {
         if let Phase::Leaving(leave) = &mut self.phase {
             leave.yields = true;
@@ -86,13 +87,14 @@ impl Node {
         }
     }
 
-    /// Returns whether this host has stopped accepting new traffic, regardless of what the hosts agree on.
+    /// Returns whether this host has stopped accepting new traffic, regardless of what the hosts
+    /// agree on.
     pub(super) fn yields(&self) -> bool {
         matches!(self.phase, Phase::Leaving(leave) if leave.yields)
     }
 
-    /// Cancels a leave that was caused by a config, now that the current config includes this host and the other hosts
-    /// are serving with it.
+    /// Cancels a leave that was caused by a config, now that the current config includes this host
+    /// and the other hosts are serving with it.
     pub(super) fn cancel_config_leave(&mut self) {
         if matches!(self.phase, Phase::Leaving(leave) if leave.cause != Cause::Requested) {
             self.cancel_leave();
@@ -143,9 +145,9 @@ impl Node {
 
     /// Returns the timeout for a leave in which no host takes over.
     ///
-    /// The timeout is two expiry periods, which allows for a host failing during the leave. It is three if some host
-    /// may take over, because that host may have to listen for two periods first. The only host of a cluster exits
-    /// immediately.
+    /// The timeout is two expiry periods, which allows for a host failing during the leave. It is
+    /// three if some host may take over, because that host may have to listen for two periods
+    /// first. The only host of a cluster exits immediately.
     pub(super) fn leave_timeout(&self) -> Duration {
         let has_others = self.cluster.hosts.keys().any(|host| *host != self.me);
         let comes = self
@@ -158,8 +160,8 @@ impl Node {
         }
     }
 
-    /// Stops this host. If it still holds slices, it sends no final report, so that the other hosts wait for its lease
-    /// to expire.
+    /// Stops this host. If it still holds slices, it sends no final report, so that the other hosts
+    /// wait for its lease to expire.
     pub(super) fn stop(&mut self) {
         let in_order = self.claims_nothing() && self.handover.connections_drained();
         let is_last = matches!(self.phase, Phase::Leaving(leave) if leave.last && !leave.yields);
@@ -177,14 +179,14 @@ impl Node {
         self.actions.push_back(Action::Stop);
     }
 
-    /// Returns the checkpoint for an agent that comes back before the kernel's lease expires, or `None` if this host
-    /// has handed over its slices or has not left.
+    /// Returns the checkpoint for an agent that comes back before the kernel's lease expires, or
+    /// `None` if this host has handed over its slices or has not left.
     pub fn exit_checkpoint(&self) -> Option<Box<Checkpoint>> {
         self.checkpoints.on_exit.clone()
     }
 
-    /// Marks the members that serve only as a last resort: those that are leaving, drained or have weight 0. No member
-    /// is marked if any host does not support this rule.
+    /// Marks the members that serve only as a last resort: those that are leaving, drained or have
+    /// weight 0. No member is marked if any host does not support this rule.
     pub(super) fn mark_last_resort(&self, members: &mut BTreeMap<String, Member>) {
         if members
             .keys()

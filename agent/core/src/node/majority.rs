@@ -1,10 +1,11 @@
-//! Majority rules. A majority is more than half of the configured hosts. Exactly half is not enough, so in a two-host
-//! cluster neither host can decide for both.
+//! Majority rules. A majority is more than half of the configured hosts. Exactly half is not
+//! enough, so in a two-host cluster neither host can decide for both.
 //!
-//! With [`Partition::Serve`], the majority decides as long as there is one, and acknowledgements from other hosts do
-//! not matter. Without a majority, the remaining hosts keep serving. A host that cannot reach a majority announces this
-//! for a notice period before it takes over any slices ([`Node::may_decide`]). That gives hosts that still have a
-//! majority time to let their leases expire ([`super::lease`]).
+//! With [`Partition::Serve`], the majority decides as long as there is one, and acknowledgements
+//! from other hosts do not matter. Without a majority, the remaining hosts keep serving. A host
+//! that cannot reach a majority announces this for a notice period before it takes over any slices
+//! ([`Node::may_decide`]). That gives hosts that still have a majority time to let their leases
+//! expire ([`super::lease`]).
 
 use core::time::Duration;
 
@@ -21,22 +22,24 @@ use crate::view::View;
 pub(super) struct Quorum {
     /// The latest view that all of its members agreed on.
     pub consensus: Option<View>,
-    /// Whether a serving host outside `consensus` has appeared since then, as happens when a partition heals.
+    /// Whether a serving host outside `consensus` has appeared since then, as happens when a
+    /// partition heals.
     pub is_merging: bool,
     /// When this host was last in contact with a majority.
     pub majority_heard: Time,
 }
 
 impl Node {
-    /// Returns whether this host and the live peers that satisfy `is_such` make up more than half of the configured
-    /// hosts.
+    /// Returns whether this host and the live peers that satisfy `is_such` make up more than half
+    /// of the configured hosts.
     pub(super) fn is_majority(&self, is_such: impl Fn(&Peer) -> bool) -> bool {
         let hosts = &self.cluster.hosts;
         let peers = self.configured_peers().filter(|p| p.alive && is_such(p));
         (peers.count() + usize::from(hosts.contains_key(&self.me))) * 2 > hosts.len()
     }
 
-    /// Returns the peers that are listed in the config. Both lists are sorted, so each name is visited only once.
+    /// Returns the peers that are listed in the config. Both lists are sorted, so each name is
+    /// visited only once.
     pub(super) fn configured_peers(&self) -> impl Iterator<Item = &Peer> {
         let mut hosts = self.cluster.hosts.keys().peekable();
         let peers = self.membership.peers.iter().filter(move |(name, _)| {
@@ -67,12 +70,13 @@ impl Node {
 
     /// Returns whether agreement among all live hosts is sufficient to acquire slices.
     ///
-    /// Those hosts must have acknowledged us within a lease, and no missing host may still be serving with the support
-    /// of a majority. This is guaranteed in any of these cases:
+    /// Those hosts must have acknowledged us within a lease, and no missing host may still be
+    /// serving with the support of a majority. This is guaranteed in any of these cases:
     ///
     /// - A majority agrees with this host.
     /// - The hosts that went missing since the last agreement are not a majority.
-    /// - The missing hosts have had time to learn that this host has no majority, and their leases have expired.
+    /// - The missing hosts have had time to learn that this host has no majority, and their leases
+    ///   have expired.
     pub(super) fn may_decide(&self, now: Time) -> bool {
         let is_recent = |p: &Peer| p.basis.is_some_and(|basis| basis + self.timing.lease > now);
         self.partition == Partition::Majority
@@ -82,8 +86,8 @@ impl Node {
             || self.is_rule_disabled(Broken::TakesOverUnannounced)
     }
 
-    /// Returns whether a peer's previous incarnation may still support the lease of a host that the new one has not
-    /// heard from yet. Its vote for a view without that host then proves nothing.
+    /// Returns whether a peer's previous incarnation may still support the lease of a host that the
+    /// new one has not heard from yet. Its vote for a view without that host then proves nothing.
     fn has_just_restarted(&self, peer: &Peer, now: Time) -> bool {
         let agreed = || {
             self.quorum
@@ -99,8 +103,8 @@ impl Node {
 
     /// Records whether a new view adds serving hosts to the last agreement.
     ///
-    /// They may have a majority of their own, and rely on our notice period as soon as we acknowledge them. In a two-host
-    /// cluster, the peer has no majority without us.
+    /// They may have a majority of their own, and rely on our notice period as soon as we
+    /// acknowledge them. In a two-host cluster, the peer has no majority without us.
     pub(super) fn record_merge(&mut self, view: &View) {
         let Some(consensus) = self
             .quorum
@@ -133,11 +137,12 @@ impl Node {
         }
     }
 
-    /// Returns whether the hosts that went down since the last agreement are not a majority, or hold no slices.
+    /// Returns whether the hosts that went down since the last agreement are not a majority, or
+    /// hold no slices.
     ///
-    /// Hosts that were already down do not count towards their leases, and one that returns does not count for another
-    /// expiry period. A host that has left or is isolated holds no slices, but its last acknowledgements may still
-    /// support another host's lease.
+    /// Hosts that were already down do not count towards their leases, and one that returns does
+    /// not count for another expiry period. A host that has left or is isolated holds no slices,
+    /// but its last acknowledgements may still support another host's lease.
     fn missing_hosts_lack_majority(&self, now: Time) -> bool {
         let Some(view) = self
             .quorum
@@ -174,11 +179,12 @@ impl Node {
         self.quorum.majority_heard + self.own_notice_period()
     }
 
-    /// Returns the earliest time at which a peer that reports having no majority may take over, or `None` if it does
-    /// not have to give notice.
+    /// Returns the earliest time at which a peer that reports having no majority may take over, or
+    /// `None` if it does not have to give notice.
     ///
-    /// A peer must give notice if it knows that this host entered a view of all hosts, and this host has had only such views
-    /// since. See [`Self::missing_hosts_lack_majority`] and [`Self::record_merge`].
+    /// A peer must give notice if it knows that this host entered a view of all hosts, and this
+    /// host has had only such views since. See [`Self::missing_hosts_lack_majority`] and
+    /// [`Self::record_merge`].
     pub(super) fn takes_over_alone_at(&self, peer: &Peer) -> Option<Time> {
         let knows =
             self.view_is_complete() && peer.acked_seq >= Some(self.agreement.complete_view_seq);
@@ -195,16 +201,18 @@ impl Node {
             .is_some_and(|view| view.members.keys().eq(self.cluster.hosts.keys()))
     }
 
-    /// Returns how long a host must report that it has no majority before taking over from one. After this time, even a
-    /// host whose agent stopped before receiving the notice no longer has a lease.
+    /// Returns how long a host must report that it has no majority before taking over from one.
+    /// After this time, even a host whose agent stopped before receiving the notice no longer has a
+    /// lease.
     fn notice_period(&self) -> Duration {
         self.timing.expiry() + self.timing.heartbeat * 2
     }
 
-    /// Returns how long this host actually gives notice, which is longer than peers may rely on, because release 0.2.0 does not.
+    /// Returns how long this host actually gives notice, which is longer than peers may rely on,
+    /// because release 0.2.0 does not.
     ///
-    /// Our earlier reports may take up to one expiry period to arrive. A peer that receives only those must then have heard
-    /// nothing for the silence threshold by the time we take over.
+    /// Our earlier reports may take up to one expiry period to arrive. A peer that receives only
+    /// those must then have heard nothing for the silence threshold by the time we take over.
     fn own_notice_period(&self) -> Duration {
         self.notice_period()
             .max(self.timing.expiry() + self.timing.silence_timeout())
@@ -220,8 +228,8 @@ mod tests {
     /// In a four-host cluster, `b` hears from some hosts and the rest are down.
     #[test]
     fn minority_decides_only_after_notice_period() {
-        // Columns: live hosts, milliseconds since the last contact with a majority, whether this host reports having
-        // none, and whether it may decide.
+        // Columns: live hosts, milliseconds since the last contact with a majority, whether this
+        // host reports having none, and whether it may decide.
         let cases: [(&[&str], u64, bool, bool); 4] = [
             (&["a", "c"], 0, false, true),
             (&["a"], 100, true, false),
@@ -244,8 +252,8 @@ mod tests {
         }
     }
 
-    /// `b` has declared all other hosts down. Those that have since left may have been acknowledging the rest until
-    /// now.
+    /// `b` has declared all other hosts down. Those that have since left may have been
+    /// acknowledging the rest until now.
     #[test]
     fn departed_hosts_count_as_missing_while_any_may_hold_slices() {
         let cases: [(&[&str], bool); 3] =
@@ -264,7 +272,8 @@ mod tests {
         }
     }
 
-    /// The majority relies on the notice period, which the previous agent may have only just started.
+    /// The majority relies on the notice period, which the previous agent may have only just
+    /// started.
     #[test]
     fn resumed_agent_restarts_notice_period() {
         let mut last = host(&["a", "c"]);

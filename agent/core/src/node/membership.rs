@@ -22,7 +22,8 @@ use crate::time::Time;
 pub struct PeerAckState {
     /// When we published the latest report that the peer has acknowledged.
     pub basis: Time,
-    /// The time since which the peer's acknowledgements have arrived without a gap as long as a lease.
+    /// The time since which the peer's acknowledgements have arrived without a gap as long as a
+    /// lease.
     pub constant_since: Time,
     /// Time since the peer was last heard from.
     #[serde(default)]
@@ -38,11 +39,13 @@ pub(super) struct Peer {
     /// Contents of the peer's latest report, which is identified by `stamp`.
     pub report: Arc<Report>,
     pub stamp: Stamp,
-    /// When the latest new report arrived. This is advanced by any time for which we have been stalled since.
+    /// When the latest new report arrived. This is advanced by any time for which we have been
+    /// stalled since.
     pub heard: Time,
     /// When a later heartbeat arrived without its report, while this host's probes were failing.
     pub partly_heard: Option<Time>,
-    /// The value of `heard` when the peer last reported that it was serving, or when it was first heard.
+    /// The value of `heard` when the peer last reported that it was serving, or when it was first
+    /// heard.
     pub served_at: Time,
     /// The time since which the peer has been heard from without a gap as long as
     /// [`Timing::silence_timeout`](crate::time::Timing::silence_timeout).
@@ -56,23 +59,26 @@ pub(super) struct Peer {
     pub lost: bool,
     /// Whether we have received nothing from the peer since we started listening.
     pub unheard: bool,
-    /// Sequence number of our report, in this incarnation, that the peer's latest report acknowledges.
+    /// Sequence number of our report, in this incarnation, that the peer's latest report
+    /// acknowledges.
     ///
-    /// This is `None` if the peer had already acknowledged a later report, which means that the acknowledgement comes
-    /// from a new agent that has barely heard from us.
+    /// This is `None` if the peer had already acknowledged a later report, which means that the
+    /// acknowledgement comes from a new agent that has barely heard from us.
     pub acked_seq: Option<u64>,
-    /// When we published the latest report that the peer has acknowledged. It will not declare us down until at least
-    /// one expiry period later.
+    /// When we published the latest report that the peer has acknowledged. It will not declare us
+    /// down until at least one expiry period later.
     pub basis: Option<Time>,
-    /// If the peer has no majority, the value of [`Self::basis`] at the last report in which it still had one.
+    /// If the peer has no majority, the value of [`Self::basis`] at the last report in which it
+    /// still had one.
     pub heard_majority: Option<Time>,
-    /// The time since which the peer has been alive and its acknowledgements have arrived without a gap as long as a
-    /// lease.
+    /// The time since which the peer has been alive and its acknowledgements have arrived without a
+    /// gap as long as a lease.
     pub constant_since: Time,
 }
 
 impl Peer {
-    /// Restores a peer from the previous agent's checkpoint. The peer has not acknowledged this agent yet.
+    /// Restores a peer from the previous agent's checkpoint. The peer has not acknowledged this
+    /// agent yet.
     pub(super) fn from_checkpoint(
         now: Time,
         report: Arc<Report>,
@@ -103,8 +109,8 @@ impl Peer {
 
     /// Returns our acknowledgement of the peer's reports.
     ///
-    /// A report that was only received by one of our earlier incarnations is not acknowledged. Its incarnation number
-    /// is still included, in case the peer's clock has jumped backwards.
+    /// A report that was only received by one of our earlier incarnations is not acknowledged. Its
+    /// incarnation number is still included, in case the peer's clock has jumped backwards.
     pub(super) fn ack(&self) -> Stamp {
         let seq = if self.unheard { 0 } else { self.stamp.seq };
         Stamp { seq, ..self.stamp }
@@ -140,8 +146,8 @@ impl Node {
         self.timing.expiry()
     }
 
-    /// Processes a peer's report if it is new. The step that follows [renews the lease](Node::renew_lease) from the peer's new
-    /// [`Peer::basis`].
+    /// Processes a peer's report if it is new. The step that follows [renews the
+    /// lease](Node::renew_lease) from the peer's new [`Peer::basis`].
     pub(super) fn handle_report(&mut self, now: Time, received: ReceivedReport) {
         let ReceivedReport {
             report,
@@ -204,7 +210,8 @@ impl Node {
         self.update_peer(peer);
     }
 
-    /// Works out what a peer's acknowledgement proves. `before` is its state after its previous report in the same incarnation.
+    /// Works out what a peer's acknowledgement proves. `before` is its state after its previous
+    /// report in the same incarnation.
     fn record_acknowledgement(
         &self,
         peer: &mut Peer,
@@ -230,7 +237,8 @@ impl Node {
                 before.basis
             };
         }
-        // An isolated host also sends acknowledgements, but the other hosts reach agreement without it.
+        // An isolated host also sends acknowledgements, but the other hosts reach agreement without
+        // it.
         if before.alive
             && before
                 .basis
@@ -240,7 +248,8 @@ impl Node {
         }
     }
 
-    /// Returns whether a peer has started a new incarnation, holds no slices, and has yet to start its listening period.
+    /// Returns whether a peer has started a new incarnation, holds no slices, and has yet to start
+    /// its listening period.
     fn is_isolated_joiner(&self, peer: &Peer) -> bool {
         peer.report.isolated
             && peer.report.state == HostState::Joining
@@ -248,7 +257,8 @@ impl Node {
     }
 
     /// Returns whether a joining peer does not hear this host, and would block agreement for as
-    /// long as that lasts. With [`Partition::Majority`] it can be left out of the view, because it cannot serve without a quorum.
+    /// long as that lasts. With [`Partition::Majority`] it can be left out of the view, because it
+    /// cannot serve without a quorum.
     fn is_unreachable_joiner(&self, now: Time, peer: &Peer) -> bool {
         self.partition == Partition::Majority
             && self.serves()
@@ -257,7 +267,8 @@ impl Node {
             && is_overdue(&self.timing, peer.basis, now)
     }
 
-    /// Returns whether the current or the staged config lists a host, or it has just been removed and may still have connections.
+    /// Returns whether the current or the staged config lists a host, or it has just been removed
+    /// and may still have connections.
     fn may_become_peer(&self, report: &Report) -> bool {
         self.cluster.hosts.contains_key(&report.host)
             || self
@@ -272,8 +283,8 @@ impl Node {
         let old = self.membership.peers.get(&r.host);
         let reappears = old
             .is_none_or(|o| (o.alive, o.stamp.incarnation) != (peer.alive, peer.stamp.incarnation));
-        // Most reports are identical to the previous one. A new host has no previous report and is treated as
-        // reappearing.
+        // Most reports are identical to the previous one. A new host has no previous report and is
+        // treated as reappearing.
         let before = old
             .map(|o| &o.report)
             .filter(|before| !Arc::ptr_eq(before, r));
@@ -285,7 +296,8 @@ impl Node {
             (&a.claims, &a.ready, &a.relayed, &a.moving)
                 != (&b.claims, &b.ready, &b.relayed, &b.moving)
         });
-        // A host that has just adopted our view, has just come back or is in doubt is waiting for our acknowledgement.
+        // A host that has just adopted our view, has just come back or is in doubt is waiting for
+        // our acknowledgement.
         let joins_our_view = self
             .agreement
             .view
@@ -321,8 +333,8 @@ impl Node {
         }
     }
 
-    /// Resets all peer state except the latest reports and stamps, which are kept so that the next incarnation does not
-    /// mistake an old report for a new one.
+    /// Resets all peer state except the latest reports and stamps, which are kept so that the next
+    /// incarnation does not mistake an old report for a new one.
     pub(super) fn reset_peers(&mut self) {
         for peer in self.membership.peers.values_mut() {
             peer.lost |= peer.alive;

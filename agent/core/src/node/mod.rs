@@ -1,21 +1,24 @@
 //! The state machine of one cluster host, with its inputs, decisions and actions.
 //!
-//! It follows these rules, in order of importance (docs/internals/safety.md explains why they are safe):
+//! It follows these rules, in order of importance (docs/internals/safety.md explains why they are
+//! safe):
 //!
-//! 1. A new incarnation sends nothing until its kernel has stopped accepting new flows. It accepts nothing until it has
-//!    been acknowledged by its peers or has waited for two expiry periods.
-//! 2. A slice is acquired only when every live host uses the same view, has acknowledged that we entered it and cannot
-//!    have declared us down since, and no host that may be alive claims the slice.
+//! 1. A new incarnation sends nothing until its kernel has stopped accepting new flows. It accepts
+//!    nothing until it has been acknowledged by its peers or has waited for two expiry periods.
+//! 2. A slice is acquired only when every live host uses the same view, has acknowledged that we
+//!    entered it and cannot have declared us down since, and no host that may be alive claims the
+//!    slice.
 //! 3. A slice is released first in the kernel and then in the report.
 //! 4. The lease starts at a heartbeat that every relevant live peer (see `lease`) has acknowledged.
 //! 5. An expired lease is never renewed. The host rejoins as a new incarnation instead.
 //!
-//! `membership` tracks the peers and `agreement` maintains the view. `handover` moves slices, while `connections` and
-//! `orphans` manage their connections. `lease` limits how long the kernel may keep serving on its own, and `policy`
-//! defines what each side of a partition may do. `joining` decides when a host may start serving, while `yielding`,
-//! `isolation` and `delivery` decide when it must stop. `pauses` covers hosts that are frozen for a while, and `promise`
-//! lets a host sit out a short disturbance.
-//! Each module defines its own part of the state. This file combines the parts, dispatches inputs and returns actions.
+//! `membership` tracks the peers and `agreement` maintains the view. `handover` moves slices, while
+//! `connections` and `orphans` manage their connections. `lease` limits how long the kernel may
+//! keep serving on its own, and `policy` defines what each side of a partition may do. `joining`
+//! decides when a host may start serving, while `yielding`, `isolation` and `delivery` decide when
+//! it must stop. `pauses` covers hosts that are frozen for a while, and `promise` lets a host sit
+//! out a short disturbance. Each module defines its own part of the state. This file combines the
+//! parts, dispatches inputs and returns actions.
 
 mod admin;
 mod agreement;
@@ -99,15 +102,16 @@ use crate::time::{Time, Timing};
 use crate::unhealthy::Unhealthy;
 use crate::view::{Cluster, ConfigId};
 
-/// Interval between [`Input::Unauthenticated`] inputs for one host. Callers do not need to send them more often.
+/// Interval between [`Input::Unauthenticated`] inputs for one host. Callers do not need to send
+/// them more often.
 pub const UNAUTHENTICATED_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Number of hosts above which a cluster is considered large. In a large cluster, a host may be unable to keep up if
-/// all hosts send at once.
+/// Number of hosts above which a cluster is considered large. In a large cluster, a host may be
+/// unable to keep up if all hosts send at once.
 pub const LARGE_CLUSTER: usize = 16;
 
-/// A heartbeat that is due within `1 / EARLY_HEARTBEAT_DIVISOR` of the heartbeat interval is sent early when a report arrives from
-/// another host.
+/// A heartbeat that is due within `1 / EARLY_HEARTBEAT_DIVISOR` of the heartbeat interval is sent
+/// early when a report arrives from another host.
 const EARLY_HEARTBEAT_DIVISOR: u32 = 4;
 
 /// Default timeout for connections that remain after their slices have moved.
@@ -131,8 +135,8 @@ enum Phase {
 
 /// The state machine of one host. See the module documentation for its rules.
 ///
-/// It can be cloned and serialised so that `test-env/explore` can explore all successors of a state. The `Default`
-/// value is only meant to be filled in by [`Node::start`].
+/// It can be cloned and serialised so that `test-env/explore` can explore all successors of a
+/// state. The `Default` value is only meant to be filled in by [`Node::start`].
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Node {
     me: String,
@@ -181,8 +185,8 @@ pub struct Node {
     staged: Option<Box<Staged>>,
     /// Number of configs that have taken effect but that the kernel has not been set up for yet.
     uninstalled_configs: u32,
-    /// The config that we previously served with, and when we switched away from it. This is kept for one expiry
-    /// period.
+    /// The config that we previously served with, and when we switched away from it. This is kept
+    /// for one expiry period.
     previous_config: Option<(ConfigId, Time)>,
 
     lease: lease::Lease,
@@ -388,7 +392,8 @@ impl Node {
         self.flush_outbox();
     }
 
-    /// Returns the next action to execute, or `None` if there is nothing to do until the next input.
+    /// Returns the next action to execute, or `None` if there is nothing to do until the next
+    /// input.
     pub fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
@@ -442,8 +447,8 @@ impl Node {
 
     /// Handles a link state change by releasing all slices and rejoining once the link is up.
     ///
-    /// A host without a link cannot reach any clients. If it kept serving when the link came back, it would believe
-    /// that it was alone until it heard from its peers.
+    /// A host without a link cannot reach any clients. If it kept serving when the link came back,
+    /// it would believe that it was alone until it heard from its peers.
     fn handle_link_change(&mut self, now: Time, up: bool) {
         if self.link_up == up {
             return;
@@ -457,7 +462,8 @@ impl Node {
         }
     }
 
-    /// Ends this incarnation immediately and starts a new one. A host that was leaving stops instead.
+    /// Ends this incarnation immediately and starts a new one. A host that was leaving stops
+    /// instead.
     fn rejoin(&mut self, now: Time) {
         match self.phase {
             Phase::Leaving(leave) if !leave.rejoins() => self.stop(),
@@ -467,8 +473,8 @@ impl Node {
 
     /// Starts a new incarnation and resets the peer state, without sending a report yet.
     ///
-    /// Everything is removed from the kernel except established connections, which resume once the new incarnation has
-    /// a lease.
+    /// Everything is removed from the kernel except established connections, which resume once the
+    /// new incarnation has a lease.
     fn start_incarnation(&mut self, now: Time, incarnation: u64) {
         let incarnation = if self.is_rule_disabled(Broken::NoIncarnations) {
             0
@@ -507,8 +513,9 @@ impl Node {
 
     /// Returns whether to send a heartbeat in this step.
     ///
-    /// A heartbeat is sent when it is due, or up to a quarter of an interval early when a report arrives from another
-    /// host. This aligns the heartbeats of all hosts, so that each host can read them in one batch.
+    /// A heartbeat is sent when it is due, or up to a quarter of an interval early when a report
+    /// arrives from another host. This aligns the heartbeats of all hosts, so that each host can
+    /// read them in one batch.
     fn is_heartbeat_due(&self, now: Time, has_new_reports: bool) -> bool {
         let early = if has_new_reports {
             self.timing.heartbeat / EARLY_HEARTBEAT_DIVISOR
@@ -541,7 +548,8 @@ impl Node {
             Phase::Left => return,
             Phase::Joining { .. } if self.promise.is_made() => self.start_listening(now),
             Phase::Joining { since } => self.try_to_serve(now, since),
-            // A leaving host that has handed over its slices is only waiting for its connections to close.
+            // A leaving host that has handed over its slices is only waiting for its connections to
+            // close.
             Phase::Leaving(_) if self.claims_nothing() => self.yield_to_other_version(),
             Phase::Serving | Phase::Leaving(_) => {
                 if self.yield_if_outvoted(now) {
@@ -556,14 +564,15 @@ impl Node {
                     .is_some_and(|at| now.since(at) < self.timing.lease),
             );
             if self.cluster.hosts.len() == 1 {
-                // With a single host, there is no peer to take over or to receive heartbeats, so the step itself counts
-                // as a heartbeat.
+                // With a single host, there is no peer to take over or to receive heartbeats, so
+                // the step itself counts as a heartbeat.
                 self.lease.sent(now);
             }
         }
         let backed =
             self.renew_lease(now) && self.may_decide(now) && !self.may_have_missed_a_join(now);
-        // Computing tables is slow with many hosts, and views are short-lived when many hosts change at once.
+        // Computing tables is slow with many hosts, and views are short-lived when many hosts
+        // change at once.
         let lasts = beat && self.agreement.view_seq <= self.agreement.before_beat;
         if beat {
             self.agreement.before_beat = self.stamp.seq;
@@ -577,8 +586,8 @@ impl Node {
         }
     }
 
-    /// Returns whether our kernel is known to accept nothing. This is false while an incarnation is starting, because
-    /// the kernel may still hold slices from an earlier one.
+    /// Returns whether our kernel is known to accept nothing. This is false while an incarnation is
+    /// starting, because the kernel may still hold slices from an earlier one.
     fn claims_nothing(&self) -> bool {
         self.phase != Phase::Starting
             && self.handover.pending.is_none()

@@ -1,4 +1,5 @@
-//! Deliberate protocol bugs, used to prove that the simulator and the state exploration detect them.
+//! Deliberate protocol bugs, used to prove that the simulator and the state exploration detect
+//! them.
 //!
 //! They are compiled only with the `mutations` feature, which only those two tools enable.
 
@@ -60,7 +61,8 @@ rules! {
     "kept-silence" => CheckpointOmitsSilentPeers,
     /// Time spent stalled counts towards the listening period.
     "awake-listening" => StallCountsAsListening,
-    /// Acknowledgements from an earlier entry into a view also count when the view is entered again.
+    /// Acknowledgements from an earlier entry into a view also count when the view is entered
+    /// again.
     "fresh-answers" => StaleAcks,
     /// Slices that peers relay to a third host are ignored.
     "relays" => IgnoreRelays,
@@ -68,8 +70,8 @@ rules! {
     "silence" => ResetsAll,
     /// A host that takes back a slice that it is still relaying resets unknown connections at once.
     "taken-back" => ResetsTakenBack,
-    /// The new owner of a failed host's slice resets unknown connections without waiting for the other hosts'
-    /// connection lists.
+    /// The new owner of a failed host's slice resets unknown connections without waiting for the
+    /// other hosts' connection lists.
     "lists" => NoLists,
     /// A connection list is accepted even if the slice was released after it was requested.
     "fresh-lists" => StaleLists,
@@ -89,7 +91,8 @@ rules! {
     "reset-wait" => ResetsAtOnce,
     /// A host keeps its slices even if it receives no client traffic.
     "blindness" => ServeWithoutDelivery,
-    /// With [`super::Partition::Majority`], acknowledgements count immediately, without a probation period.
+    /// With [`super::Partition::Majority`], acknowledgements count immediately, without a probation
+    /// period.
     "probation" => NoProbation,
 }
 

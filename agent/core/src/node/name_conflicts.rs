@@ -8,9 +8,9 @@ use super::{Broken, Event, Node, Phase};
 use crate::report::Stamp;
 use crate::time::Time;
 
-/// Number of times a host yields to another machine with the same name. After that, it waits and reports the conflict
-/// until the other machine is down. The limit allows for a host whose clock jumped backwards, which may hear of several
-/// of its own earlier incarnations.
+/// Number of times a host yields to another machine with the same name. After that, it waits and
+/// reports the conflict until the other machine is down. The limit allows for a host whose clock
+/// jumped backwards, which may hear of several of its own earlier incarnations.
 const NAME_CONFLICTS_MAX: u32 = 8;
 
 /// The conflicts with another machine that uses our name.
@@ -22,7 +22,8 @@ pub(super) struct NameConflicts {
 }
 
 impl NameConflicts {
-    /// Records a conflict, and returns whether this host should yield by starting a later incarnation.
+    /// Records a conflict, and returns whether this host should yield by starting a later
+    /// incarnation.
     fn record(&mut self, now: Time, stamp: Stamp, expiry: Duration) -> bool {
         match self.last {
             Some((last, at)) if stamp <= last => {
@@ -44,8 +45,8 @@ impl NameConflicts {
 }
 
 impl Node {
-    /// Handles a later incarnation with our own host name. Either our clock jumped backwards or another machine is
-    /// using the name.
+    /// Handles a later incarnation with our own host name. Either our clock jumped backwards or
+    /// another machine is using the name.
     pub(super) fn handle_later_incarnation(&mut self, now: Time, of_us: Stamp) {
         let later = of_us > self.stamp && of_us.is_valid();
         if !later || self.phase == Phase::Left || self.is_rule_disabled(Broken::NoIncarnations) {

@@ -1,11 +1,13 @@
-//! Handles connections that were lost with a failed host, in slices where other hosts still have connections. Slices of
-//! services with sessions ([`super::ConnectionTracking::sessions`]) are treated the same way whenever they move.
+//! Handles connections that were lost with a failed host, in slices where other hosts still have
+//! connections. Slices of services with sessions ([`super::ConnectionTracking::sessions`]) are
+//! treated the same way whenever they move.
 //!
-//! The owner of a slice normally replies to segments of unknown connections with a reset. While another host has
-//! connections in the slice, the owner cannot distinguish them from the lost ones, so it silently drops both. To
-//! resolve this, it requests connection lists from the other hosts. A host lists its connections in a slice only once
-//! it accepts no new ones there, so a list never grows while we own the slice. Once the owner has all lists, it becomes
-//! the *successor* and silently drops only the listed connections.
+//! The owner of a slice normally replies to segments of unknown connections with a reset. While
+//! another host has connections in the slice, the owner cannot distinguish them from the lost ones,
+//! so it silently drops both. To resolve this, it requests connection lists from the other hosts. A
+//! host lists its connections in a slice only once it accepts no new ones there, so a list never
+//! grows while we own the slice. Once the owner has all lists, it becomes the *successor* and
+//! silently drops only the listed connections.
 //!
 //! The caller stores the lists. This module only tracks which slices they cover.
 
@@ -27,22 +29,25 @@ pub(super) struct Orphans {
     slices: Claims,
     /// When `slices` is cleared. A client that stays idle until then does not get a reset.
     until: Time,
-    /// The last heartbeat of the latest host that the previous agent saw fail. The checkpoint does not say which host's slices these are.
+    /// The last heartbeat of the latest host that the previous agent saw fail. The checkpoint does
+    /// not say which host's slices these are.
     pub(super) inherited_failure: Option<Time>,
     /// For each host, the subset of `slices` that it has listed since we became the owner.
     pub(super) listed: BTreeMap<String, Claims>,
-    /// The current request round. It increases whenever we release slices, which invalidates lists requested earlier.
-    /// It is then at least the sequence number of our next report, so that an agent that resumes this incarnation knows
-    /// where to start.
+    /// The current request round. It increases whenever we release slices, which invalidates lists
+    /// requested earlier. It is then at least the sequence number of our next report, so that an
+    /// agent that resumes this incarnation knows where to start.
     round: u64,
-    /// The last request, followed by the time of the next one and the retry interval. The interval grows while the same
-    /// lists are missing, because each request makes a host scan all of its connections.
+    /// The last request, followed by the time of the next one and the retry interval. The interval
+    /// grows while the same lists are missing, because each request makes a host scan all of its
+    /// connections.
     requested: BTreeMap<String, Claims>,
     ask_at: Option<Time>,
     pause: Duration,
 }
 
-/// Maximum interval between requests for the same lists. Hosts with such slices scan conntrack this often anyway.
+/// Maximum interval between requests for the same lists. Hosts with such slices scan conntrack this
+/// often anyway.
 pub const MAX_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Orphans {
@@ -57,8 +62,8 @@ impl Orphans {
         self.requested.clear();
     }
 
-    /// Drops the lists for slices that we release, because their new owner may accept connections that are not in any
-    /// list.
+    /// Drops the lists for slices that we release, because their new owner may accept connections
+    /// that are not in any list.
     pub(super) fn handle_release(&mut self, slices: &Claims, next_seq: u64) {
         if self.slices.is_empty() || slices.is_empty() {
             return;
@@ -95,8 +100,8 @@ impl Orphans {
         self.listed.clear();
     }
 
-    /// Drops the lists from a host that was silent. It may have taken over our slices in the meantime and accepted
-    /// connections in them.
+    /// Drops the lists from a host that was silent. It may have taken over our slices in the
+    /// meantime and accepted connections in them.
     pub(super) fn clear_lists_from(&mut self, host: &str, next_seq: u64) {
         if !self.slices.is_empty() {
             self.new_round(next_seq);
@@ -119,7 +124,8 @@ impl Orphans {
         self.until
     }
 
-    /// Returns the time of the next request or of the expiry of the orphaned slices, whichever is earlier.
+    /// Returns the time of the next request or of the expiry of the orphaned slices, whichever is
+    /// earlier.
     pub(super) fn deadline(&self) -> Option<Time> {
         let until = Some(self.until).filter(|_| !self.slices.is_empty());
         self.ask_at.into_iter().chain(until).min()
@@ -180,8 +186,8 @@ impl Node {
             }
         }
         self.orphans.until = now + self.connections.follow.drain_timeout;
-        // Trigger a report so that the checkpoint is saved for the next agent. Nothing else would trigger one if the
-        // failed host was never in our view.
+        // Trigger a report so that the checkpoint is saved for the next agent. Nothing else would
+        // trigger one if the failed host was never in our view.
         self.outbox.queue_broadcast();
     }
 
@@ -232,8 +238,9 @@ impl Node {
         self.orphans.listed(host, service).contains(slice)
     }
 
-    /// Returns the slices in `wanted` whose local connections can be listed from a scan that started at `scanned_at`.
-    /// These are the slices that had stopped accepting new connections by then.
+    /// Returns the slices in `wanted` whose local connections can be listed from a scan that
+    /// started at `scanned_at`. These are the slices that had stopped accepting new connections by
+    /// then.
     pub fn listable_slices(&self, wanted: &Claims, scanned_at: Time) -> Claims {
         let closed = |service: &String, slice: u32| {
             let since = self
@@ -295,10 +302,11 @@ impl Node {
         successor
     }
 
-    /// Returns the lists that the kernel needs for the `successor` slices, as a set of slices per host.
+    /// Returns the lists that the kernel needs for the `successor` slices, as a set of slices per
+    /// host.
     ///
-    /// The current lists are kept until all hosts agree, because a host that only we consider down may still be alive
-    /// and have connections.
+    /// The current lists are kept until all hosts agree, because a host that only we consider down
+    /// may still be alive and have connections.
     pub(super) fn lists_for(
         &self,
         service: &str,
@@ -377,8 +385,8 @@ impl Node {
         }
     }
 
-    /// Returns the live hosts, with any config, that have connections in moved slices of `service`, along with those
-    /// slices.
+    /// Returns the live hosts, with any config, that have connections in moved slices of `service`,
+    /// along with those slices.
     fn hosts_with_moving_slices(&self, service: &str) -> impl Iterator<Item = (&str, &SliceSet)> {
         self.live_reports()
             .filter_map(move |report| Some((report.host.as_str(), report.moving.get(service)?)))
@@ -500,7 +508,8 @@ mod tests {
                 )
             };
             let requests = (from..to).filter(is_time).count();
-            // Releasing slices invalidates lists in flight, so the remaining ones are requested again immediately.
+            // Releasing slices invalidates lists in flight, so the remaining ones are requested
+            // again immediately.
             orphans.slices = claims();
             orphans.handle_release(&claims(), 1);
             requests

@@ -1,8 +1,8 @@
 //! Decides when this host sends reports, and to whom.
 //!
-//! A single report covers everything that happened in one step. Every heartbeat goes to all hosts. Updates are sent
-//! immediately, up to a rate limit. If there are too many, for example when hundreds of hosts start at once, the rest
-//! is delivered by the next heartbeat.
+//! A single report covers everything that happened in one step. Every heartbeat goes to all hosts.
+//! Updates are sent immediately, up to a rate limit. If there are too many, for example when
+//! hundreds of hosts start at once, the rest is delivered by the next heartbeat.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -18,14 +18,15 @@ use crate::slices::SliceSet;
 
 /// Returns the maximum number of update datagrams between two heartbeats.
 ///
-/// The limit is sixteen heartbeats' worth, but lower in a large cluster, because when all hosts have updates each one
-/// must read as many datagrams as it may send. A host failure costs each host two heartbeats' worth: one to report its
-/// new view and one to acknowledge the views of all peers.
+/// The limit is sixteen heartbeats' worth, but lower in a large cluster, because when all hosts
+/// have updates each one must read as many datagrams as it may send. A host failure costs each host
+/// two heartbeats' worth: one to report its new view and one to acknowledge the views of all peers.
 fn max_updates(peers: usize) -> usize {
     (peers * 16).min(128.max(peers * 2))
 }
 
-/// If more than this many hosts are waiting for our report, one frame to all hosts is cheaper than a datagram to each.
+/// If more than this many hosts are waiting for our report, one frame to all hosts is cheaper than
+/// a datagram to each.
 const MAX_UNICAST_RECIPIENTS: usize = 3;
 
 /// Reports to send at the end of the step.
@@ -64,7 +65,8 @@ impl Outbox {
         self.to.insert(host);
     }
 
-    /// Queues a heartbeat. In a large cluster, a host that `is_late` sends its updates only with heartbeats.
+    /// Queues a heartbeat. In a large cluster, a host that `is_late` sends its updates only with
+    /// heartbeats.
     pub(super) fn queue_heartbeat(&mut self, is_late: bool) {
         self.heartbeat = true;
         self.left = if is_late && self.peers >= LARGE_CLUSTER {
@@ -122,7 +124,8 @@ impl Node {
 
     /// Builds this host's report.
     pub fn report(&self) -> Report {
-        // Include hosts that are down, so that one that comes back can see that we stopped hearing from it.
+        // Include hosts that are down, so that one that comes back can see that we stopped hearing
+        // from it.
         let heard = self
             .membership
             .peers

@@ -1,7 +1,8 @@
 //! Handles hosts that pause, as virtual machines do when a snapshot is taken or removed.
 //!
-//! A host that has been paused must not hurt its peers with outdated acknowledgements. Its peers take its slices over after one
-//! expiry, but do not reset its connections until it has had time to come back.
+//! A host that has been paused must not hurt its peers with outdated acknowledgements. Its peers
+//! take its slices over after one expiry, but do not reset its connections until it has had time to
+//! come back.
 
 use core::time::Duration;
 
@@ -12,23 +13,26 @@ use crate::slices::SliceSet;
 use crate::time::Time;
 
 impl Action {
-    /// Returns whether this action must be discarded after a stall. That applies to every report except a host's last one.
+    /// Returns whether this action must be discarded after a stall. That applies to every report
+    /// except a host's last one.
     pub fn is_outdated_by_stall(&self) -> bool {
         matches!(self, Action::Publish { report, .. } if report.state != HostState::Left)
     }
 }
 
 impl Node {
-    /// Returns whether this agent has been stalled since its last step, for so long that its peers have stopped waiting for it.
+    /// Returns whether this agent has been stalled since its last step, for so long that its peers
+    /// have stopped waiting for it.
     ///
-    /// A report from before such a stall must not be sent. It would make them shorten their leases to its outdated acknowledgements.
+    /// A report from before such a stall must not be sent. It would make them shorten their leases
+    /// to its outdated acknowledgements.
     pub fn has_stalled(&self, now: Time) -> bool {
         now.since(self.last_step) >= self.timing.silence_timeout()
     }
 
-    /// Compensates for time during which this host was stalled. That time counts neither as peer silence nor as
-    /// listening, because the peers' reports may be queued in our sockets, or still in flight if both sides were
-    /// stalled.
+    /// Compensates for time during which this host was stalled. That time counts neither as peer
+    /// silence nor as listening, because the peers' reports may be queued in our sockets, or still
+    /// in flight if both sides were stalled.
     pub(super) fn compensate_for_stall(&mut self, gap: Duration) {
         let (now, slept) = (self.last_step, gap.saturating_sub(self.timing.heartbeat));
         if slept.is_zero() {
@@ -72,7 +76,8 @@ impl Node {
         }
     }
 
-    /// Returns whether this agent has resumed from a pause so recently that its peers have had no time to acknowledge it.
+    /// Returns whether this agent has resumed from a pause so recently that its peers have had no
+    /// time to acknowledge it.
     pub fn has_just_resumed(&self, now: Time) -> bool {
         self.last_pause
             .is_some_and(|(at, _)| now.since(at) < self.timing.heartbeat)
@@ -83,11 +88,13 @@ impl Node {
         gap >= self.timing.lease / 4 && gap > self.timing.heartbeat * 3 / 2
     }
 
-    /// Keeps the outdated acknowledgements of a host that has been stalled from ending its peers' leases.
+    /// Keeps the outdated acknowledgements of a host that has been stalled from ending its peers'
+    /// leases.
     ///
-    /// Normally it [promises](super::promise) not to take over, and can then report at once. Otherwise it delays its next heartbeat.
-    /// After a short stall it is enough to read the queued reports. After a long one, the latest may have been dropped, so it sends
-    /// nothing until every peer has had time to send a new one.
+    /// Normally it [promises](super::promise) not to take over, and can then report at once.
+    /// Otherwise it delays its next heartbeat. After a short stall it is enough to read the queued
+    /// reports. After a long one, the latest may have been dropped, so it sends nothing until every
+    /// peer has had time to send a new one.
     fn catch_up(&mut self, gap: Duration) {
         let (now, heartbeat) = (self.last_step, self.timing.heartbeat);
         let is_enabled = !self.is_rule_disabled(Broken::ReportsAfterPause);
@@ -122,8 +129,8 @@ impl Node {
             .max(now + delay + heartbeat / EARLY_HEARTBEAT_DIVISOR);
     }
 
-    /// Returns the slices in which a host that may only be paused can have connections. Unknown connections in them are dropped
-    /// instead of reset.
+    /// Returns the slices in which a host that may only be paused can have connections. Unknown
+    /// connections in them are dropped instead of reset.
     pub(super) fn paused_slices(&self, service: &str) -> SliceSet {
         let mut slices = SliceSet::new();
         let Some(&wait) = self.connections.follow.reset_after.get(service) else {
@@ -160,7 +167,8 @@ impl Node {
             .min()
     }
 
-    /// Returns the peers that are out of the view and may come back. One that was leaving exits when its lease expires.
+    /// Returns the peers that are out of the view and may come back. One that was leaving exits
+    /// when its lease expires.
     fn absent_peers(&self) -> impl Iterator<Item = &Peer> {
         let stays =
             |peer: &Peer| !matches!(peer.report.state, HostState::Leaving | HostState::Left);

@@ -18,7 +18,8 @@ pub(super) fn events_between(before: &Report, now: &Report) -> Vec<Event> {
         }
         _ => {}
     }
-    // Weights can also change because of a new config or a restart, neither of which is an operator command.
+    // Weights can also change because of a new config or a restart, neither of which is an operator
+    // command.
     let same_run = before.config == now.config && before.stamp.incarnation == now.stamp.incarnation;
     if same_run && (before.weight, &before.drained) != (now.weight, &now.drained) {
         let drained = now.drained.iter().cloned().collect();

@@ -1,7 +1,8 @@
 //! Shares the results of probes on the service network.
 //!
-//! Every host knows the results of all other hosts, both to show them to the operator and so that it can reply on
-//! behalf of another host. They also show whether a router ignores all hosts or only this one.
+//! Every host knows the results of all other hosts, both to show them to the operator and so that
+//! it can reply on behalf of another host. They also show whether a router ignores all hosts or
+//! only this one.
 
 use super::Node;
 use crate::probe_results::ProbeResults;
@@ -19,8 +20,9 @@ impl Node {
 
     /// Returns the report of a peer whose probes and probe results this host compares with its own.
     ///
-    /// These are the live peers or, if there are none, those that are heard but are not in the view. A host that serves alone can
-    /// then detect its own faults while its peer is held down, and a host that rejoins keeps its evidence.
+    /// These are the live peers or, if there are none, those that are heard but are not in the
+    /// view. A host that serves alone can then detect its own faults while its peer is held down,
+    /// and a host that rejoins keeps its evidence.
     pub fn probing_peer(&self, now: Time, host: &str) -> Option<&Report> {
         let peer = self.membership.peers.get(host)?;
         let is_heard =

@@ -1,11 +1,14 @@
-//! The promise not to take over, which lets a host sit out a short disturbance without stopping itself or its peers.
+//! The promise not to take over, which lets a host sit out a short disturbance without stopping
+//! itself or its peers.
 //!
-//! A host that has been paused, or cannot receive, sends outdated acknowledgements. To its peers that looks as if it were about to
-//! declare them down, so they would let their leases expire. While it is in doubt, it therefore sets
-//! [`Report::isolated`](crate::report::Report::isolated), and they leave it out of their leases. It keeps its own slices.
+//! A host that has been paused, or cannot receive, sends outdated acknowledgements. To its peers
+//! that looks as if it were about to declare them down, so they would let their leases expire.
+//! While it is in doubt, it therefore sets [`Report::isolated`](crate::report::Report::isolated),
+//! and they leave it out of their leases. It keeps its own slices.
 //!
-//! In return it declares no peer down until that peer has acknowledged a report without the promise, or has had as much notice as a
-//! joining host gives. `test-env/model/promise.pml` checks that this is safe, whatever causes a promise.
+//! In return it declares no peer down until that peer has acknowledged a report without the
+//! promise, or has had as much notice as a joining host gives. `test-env/model/promise.pml` checks
+//! that this is safe, whatever causes a promise.
 
 use core::time::Duration;
 
@@ -35,7 +38,8 @@ impl Promise {
         matches!(self, Promise::Made { .. })
     }
 
-    /// Returns whether a peer's lease may rely on the promise, so that the peer must not be declared down.
+    /// Returns whether a peer's lease may rely on the promise, so that the peer must not be
+    /// declared down.
     pub(super) fn protects(self, peer: &Peer, now: Time) -> bool {
         match self {
             Promise::None => false,
@@ -68,7 +72,8 @@ impl Node {
         true
     }
 
-    /// Withdraws the promise once the peers have acknowledged a report from after the latest doubt, or have had time to.
+    /// Withdraws the promise once the peers have acknowledged a report from after the latest doubt,
+    /// or have had time to.
     pub(super) fn update_promise(&mut self, now: Time) {
         match self.promise {
             Promise::None => {}
@@ -110,10 +115,12 @@ impl Node {
             .chain(end)
     }
 
-    /// A promise goes to all hosts, so a serving host cannot make one after it has declared any of them down. It also makes none once
-    /// a peer is due to be declared down, because repeated promises would postpone that for ever.
+    /// A promise goes to all hosts, so a serving host cannot make one after it has declared any of
+    /// them down. It also makes none once a peer is due to be declared down, because repeated
+    /// promises would postpone that for ever.
     ///
-    /// In a large cluster, stalls usually mean overload, and the additional reports would make that worse.
+    /// In a large cluster, stalls usually mean overload, and the additional reports would make that
+    /// worse.
     fn may_promise(&self, now: Time) -> bool {
         if self.cluster.hosts.len() > LARGE_CLUSTER || self.is_rule_disabled(Broken::NoPromise) {
             return false;
@@ -141,7 +148,8 @@ impl Node {
         self.promise = Promise::None;
         self.outbox.queue_broadcast();
         if !self.serves() {
-            // The peers have not been waiting for this host, and its listening period is its notice.
+            // The peers have not been waiting for this host, and its listening period is its
+            // notice.
             self.restart_listening(now);
         } else if self.partition == Partition::Serve && !self.is_rule_disabled(Broken::NoNotice) {
             // With `Partition::Majority`, no lease depends on whether a peer may take over.
@@ -158,7 +166,8 @@ mod tests {
     use crate::node::Input;
     use crate::node::testing::{NOW, host, ms, peer};
 
-    /// An agent that resumed from a checkpoint, perhaps of an earlier release, would not know of the promise.
+    /// An agent that resumed from a checkpoint, perhaps of an earlier release, would not know of
+    /// the promise.
     #[test]
     fn there_is_no_checkpoint_until_the_withdrawal_is_acknowledged() {
         let mut node = host(&["a"]);

@@ -1,5 +1,5 @@
-//! Renumbers reports and incarnations so that `test-env/explore` can compare states. Two hosts that differ only in how
-//! many reports they have sent behave identically.
+//! Renumbers reports and incarnations so that `test-env/explore` can compare states. Two hosts that
+//! differ only in how many reports they have sent behave identically.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -13,16 +13,17 @@ use crate::report::{Report, Stamp};
 use crate::time::{Time, Timing};
 use crate::view::{Member, View, ViewId};
 
-/// Maps the stamp of a host's report to a new stamp, in a way that preserves their order. A sequence number of zero
-/// stands for the incarnation alone.
+/// Maps the stamp of a host's report to a new stamp, in a way that preserves their order. A
+/// sequence number of zero stands for the incarnation alone.
 pub type Rename<'a> = &'a dyn Fn(&str, Stamp) -> Stamp;
 
-/// The range of sequence numbers for each class of a host's own reports. It exceeds the number of reports that one peer
-/// may still acknowledge.
+/// The range of sequence numbers for each class of a host's own reports. It exceeds the number of
+/// reports that one peer may still acknowledge.
 const CLASS_SIZE: u64 = 16;
 
 impl Node {
-    /// Calls `visit` with every stored incarnation and every stored stamp of a peer, and the host that it belongs to.
+    /// Calls `visit` with every stored incarnation and every stored stamp of a peer, and the host
+    /// that it belongs to.
     pub fn visit_stamps(&self, visit: &mut dyn FnMut(&str, Stamp)) {
         visit(
             &self.me,
@@ -66,14 +67,16 @@ impl Node {
             .map(|peer| (&*peer.report, peer.stamp))
     }
 
-    /// Renumbers everything that [`Self::visit_stamps`] visits, and remaps the view IDs in the peers' reports.
+    /// Renumbers everything that [`Self::visit_stamps`] visits, and remaps the view IDs in the
+    /// peers' reports.
     pub fn renumber(&mut self, rename: Rename<'_>, view: &dyn Fn(ViewId) -> ViewId) {
         // Tables are recomputed on demand.
         self.agreement.tables.clear();
         // An empty entry is equivalent to a missing one.
         self.handover.handed.retain(|_, handed| !handed.is_empty());
         for (name, peer) in &mut self.membership.peers {
-            // With several peers, those that came back within the silence threshold are no evidence of isolation.
+            // With several peers, those that came back within the silence threshold are no evidence
+            // of isolation.
             if self.cluster.hosts.len() == 2
                 || self.last_step >= peer.back + self.timing.silence_timeout()
             {
@@ -108,11 +111,12 @@ impl Node {
         }
     }
 
-    /// Renumbers this incarnation's own reports. `in_transit` lists, for each peer, the sequence numbers that it may still
-    /// acknowledge. They are updated in place, and all other reports are forgotten.
+    /// Renumbers this incarnation's own reports. `in_transit` lists, for each peer, the sequence
+    /// numbers that it may still acknowledge. They are updated in place, and all other reports are
+    /// forgotten.
     ///
-    /// An acknowledgement is only compared with earlier ones from the same peer, and otherwise only its
-    /// class (see `class_of`) matters. The new numbers preserve no more than that.
+    /// An acknowledgement is only compared with earlier ones from the same peer, and otherwise only
+    /// its class (see `class_of`) matters. The new numbers preserve no more than that.
     pub fn renumber_own_reports(&mut self, in_transit: &mut [(&str, Vec<&mut u64>)]) {
         let acked = |peer: &str| {
             self.membership
@@ -165,8 +169,8 @@ impl Node {
         self.stamp.seq = threshold(self.stamp.seq + 1) - 1;
     }
 
-    /// Returns what this host concludes from an acknowledgement of one of its reports: when the report was published, and
-    /// which views the peer knows of.
+    /// Returns what this host concludes from an acknowledgement of one of its reports: when the
+    /// report was published, and which views the peer knows of.
     fn class_of(&self, seq: u64) -> (Option<Time>, bool, bool) {
         (
             self.lease.time_of(seq),
@@ -210,8 +214,8 @@ impl Checkpoint {
 
 /// Clears the time at which a peer came back, once it has been heard from for half a heartbeat.
 ///
-/// From then until it next goes silent, its reports count in any case (see `lease`). The age of its acknowledgement is
-/// also irrelevant if the peer would have taken over since.
+/// From then until it next goes silent, its reports count in any case (see `lease`). The age of its
+/// acknowledgement is also irrelevant if the peer would have taken over since.
 fn normalize_return_time(peer: &mut Peer, timing: &Timing, now: Time) {
     if peer.heard.since(peer.back) < timing.heartbeat / 2 {
         return;

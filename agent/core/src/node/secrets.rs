@@ -1,8 +1,10 @@
-//! Breaks the tie between hosts that start with different secrets and therefore cannot agree on anything.
+//! Breaks the tie between hosts that start with different secrets and therefore cannot agree on
+//! anything.
 //!
-//! Their messages are unauthenticated, so they can only delay startup, and a serving host ignores them. While no host
-//! is serving, the sides take turns in order of host name. A side with more than half of the hosts does not wait for
-//! its turn or for candidates. It only waits long enough to notice a side that has just begun to serve.
+//! Their messages are unauthenticated, so they can only delay startup, and a serving host ignores
+//! them. While no host is serving, the sides take turns in order of host name. A side with more
+//! than half of the hosts does not wait for its turn or for candidates. It only waits long enough
+//! to notice a side that has just begun to serve.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -59,14 +61,17 @@ impl Node {
             .any(|service| service.is_assigned_to(host))
     }
 
-    /// Returns whether this host may send periodic ARP replies and neighbour advertisements for the VIPs.
+    /// Returns whether this host may send periodic ARP replies and neighbour advertisements for the
+    /// VIPs.
     ///
-    /// They keep hosts with another secret from starting, so a side that consists only of witnesses must not send them.
+    /// They keep hosts with another secret from starting, so a side that consists only of witnesses
+    /// must not send them.
     pub fn may_advertise_vips(&self) -> bool {
         self.state().is_serving() && !self.has_only_witnesses()
     }
 
-    /// Returns whether this host and all its live peers are witnesses, which are hosts that no service lists.
+    /// Returns whether this host and all its live peers are witnesses, which are hosts that no
+    /// service lists.
     pub fn has_only_witnesses(&self) -> bool {
         !self.is_listed_by_a_service(&self.me)
             && !self
@@ -74,13 +79,15 @@ impl Node {
                 .any(|report| self.is_listed_by_a_service(&report.host))
     }
 
-    /// Returns the hold reason if this joining host must wait for `missing` hosts that use a different secret.
+    /// Returns the hold reason if this joining host must wait for `missing` hosts that use a
+    /// different secret.
     pub(super) fn wait_for_other_secret(
         &self,
         now: Time,
         missing: &[String],
     ) -> Option<HoldReason> {
-        // A host that no service lists, such as a witness, serves nothing. It neither blocks a side nor wins for one.
+        // A host that no service lists, such as a witness, serves nothing. It neither blocks a side
+        // nor wins for one.
         let is_listed = |host: &&String| self.is_listed_by_a_service(host);
         let others = || {
             self.secrets
@@ -105,9 +112,9 @@ impl Node {
             return Some(HoldReason::Secret { hosts });
         };
         let ahead = hosts.iter().filter(|host| *host < our_first).count() as u32;
-        // A host that does not hear from us starts serving after its listening period, so the first turn must end later
-        // than that. Each turn ends with one expiry period as a candidate, which tells the hosts after us to keep
-        // waiting.
+        // A host that does not hear from us starts serving after its listening period, so the first
+        // turn must end later than that. Each turn ends with one expiry period as a candidate,
+        // which tells the hosts after us to keep waiting.
         let turn = self.listening_period() + self.timing.silence_timeout();
         let is_majority = self.is_majority(|_| true);
         let end = if is_majority {

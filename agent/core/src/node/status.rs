@@ -44,12 +44,14 @@ pub struct HostStatus {
     pub alive: bool,
     /// Milliseconds since the host's last report, or `None` if it has never been heard from.
     pub heard_ms: Option<u64>,
-    /// The age in milliseconds of our acknowledged report at the time when the host's last report arrived, or `None` if
-    /// it has acknowledged none.
+    /// The age in milliseconds of our acknowledged report at the time when the host's last report
+    /// arrived, or `None` if it has acknowledged none.
     pub ack_delay_ms: Option<u64>,
-    /// The host's last report. If it has never been heard from, this is an empty report in the joining state.
+    /// The host's last report. If it has never been heard from, this is an empty report in the
+    /// joining state.
     pub report: Arc<Report>,
-    /// The reason why the host owns no slices, keyed by service. Services in which it owns slices are omitted.
+    /// The reason why the host owns no slices, keyed by service. Services in which it owns slices
+    /// are omitted.
     pub ineligible: BTreeMap<String, Ineligible>,
 }
 
@@ -60,8 +62,8 @@ pub struct ServiceStatus {
     pub name: String,
     /// Number of slices that this host's kernel accepts.
     pub owned: u32,
-    /// Number of slices in transit. These are assigned to this host but not yet accepted, accepted but no longer
-    /// assigned to it, or still being relayed to or from it.
+    /// Number of slices in transit. These are assigned to this host but not yet accepted, accepted
+    /// but no longer assigned to it, or still being relayed to or from it.
     pub unsettled: u32,
     /// Number of moved slices that may still have connections on this host.
     pub moving: u32,
@@ -116,7 +118,8 @@ impl Node {
     }
 
     fn hosts(&self, now: Time) -> Vec<HostStatus> {
-        // The reasons are based on the current view, whether or not it is agreed. Without a view they are unknown.
+        // The reasons are based on the current view, whether or not it is agreed. Without a view
+        // they are unknown.
         let of = |members| {
             self.cluster
                 .services
@@ -182,7 +185,8 @@ impl Node {
             .filter(|mac| *mac != [0; 6])
     }
 
-    /// Returns whether no slice is in transit between this host and another, and no peer relies on its promise.
+    /// Returns whether no slice is in transit between this host and another, and no peer relies on
+    /// its promise.
     pub fn is_settled(&self) -> bool {
         let still = |h: &ServiceSlices| {
             h.all_relaying().is_empty() && h.incoming.is_empty() && h.taking.is_empty()
@@ -196,8 +200,8 @@ impl Node {
 
     /// Returns the ownership table of a service.
     ///
-    /// The table is based on the last agreed view or, without agreement, on the last view that was stable for a
-    /// heartbeat. Returns `None` while this host is joining for the first time.
+    /// The table is based on the last agreed view or, without agreement, on the last view that was
+    /// stable for a heartbeat. Returns `None` while this host is joining for the first time.
     pub fn table(&self, service: &str) -> Option<&Table> {
         self.agreement.tables.current()?.get(service)
     }
@@ -213,7 +217,8 @@ impl Node {
         }
     }
 
-    /// Returns whether every live host uses this host's view and has acknowledged that this host entered it.
+    /// Returns whether every live host uses this host's view and has acknowledged that this host
+    /// entered it.
     pub fn agreed(&self) -> bool {
         self.agreement.agreed
     }

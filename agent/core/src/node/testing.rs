@@ -27,8 +27,8 @@ pub(super) fn set(slices: &[u32]) -> SliceSet {
     slices.iter().copied().collect()
 }
 
-/// Returns host `b` of a long-stable cluster with the default timing. The host is in its 7th incarnation and has just
-/// sent its 50th report, which all peers have acknowledged.
+/// Returns host `b` of a long-stable cluster with the default timing. The host is in its 7th
+/// incarnation and has just sent its 50th report, which all peers have acknowledged.
 pub(super) fn host(others: &[&str]) -> Node {
     let cluster = Cluster {
         name: "test".into(),

@@ -1,14 +1,17 @@
-//! Handles hosts that use a different protocol version. Only the sender and its serving role can be decoded from their
-//! reports.
+//! Handles hosts that use a different protocol version. Only the sender and its serving role can be
+//! decoded from their reports.
 //!
-//! Hosts that cannot decode each other's reports cannot reach agreement, so these rules keep two versions from serving
-//! at the same time:
+//! Hosts that cannot decode each other's reports cannot reach agreement, so these rules keep two
+//! versions from serving at the same time:
 //!
-//! 1. A joining host waits while a host with a different version is serving, or one with a newer version is about to.
-//! 2. A host that hears from a different version serves only after it has been a candidate for one expiry period.
-//! 3. A leaving host that has handed over its slices does not acquire any again once a host with a different version is
-//!    about to serve.
-//! 4. If a newer version is serving or about to, because it cannot hear the older one, the older version yields.
+//! 1. A joining host waits while a host with a different version is serving, or one with a newer
+//!    version is about to.
+//! 2. A host that hears from a different version serves only after it has been a candidate for one
+//!    expiry period.
+//! 3. A leaving host that has handed over its slices does not acquire any again once a host with a
+//!    different version is about to serve.
+//! 4. If a newer version is serving or about to, because it cannot hear the older one, the older
+//!    version yields.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -44,7 +47,8 @@ impl OtherVersions {
         }
     }
 
-    /// Returns the configured hosts that currently use a different protocol version and satisfy `is_such`.
+    /// Returns the configured hosts that currently use a different protocol version and satisfy
+    /// `is_such`.
     pub(super) fn hosts(&self, is_such: impl Fn(&OtherVersionPeer) -> bool) -> Vec<String> {
         let such = self
             .peers
@@ -65,8 +69,8 @@ impl OtherVersions {
         !self.hosts(|f| f.part != ServingRole::None).is_empty()
     }
 
-    /// Returns the hosts with a newer version that a serving host must yield to. A candidate has not heard that this
-    /// host is serving, so only the lack of a quorum can still stop it.
+    /// Returns the hosts with a newer version that a serving host must yield to. A candidate has
+    /// not heard that this host is serving, so only the lack of a quorum can still stop it.
     pub(super) fn serving_newer_hosts(&self, partition: Partition) -> Vec<String> {
         let will_serve = |part| part == ServingRole::Candidate && partition == Partition::Serve;
         self.hosts(|f| f.newer && (f.part == ServingRole::Serving || will_serve(f.part)))
@@ -74,7 +78,8 @@ impl OtherVersions {
 }
 
 impl Node {
-    /// Processes a report that uses a different protocol version. The caller has already discarded replays.
+    /// Processes a report that uses a different protocol version. The caller has already discarded
+    /// replays.
     pub(super) fn handle_other_version(
         &mut self,
         now: Time,
@@ -94,8 +99,8 @@ impl Node {
         }
     }
 
-    /// Prevents a leaving host without slices from serving as a last resort, because hosts with a different version do
-    /// not wait for it.
+    /// Prevents a leaving host without slices from serving as a last resort, because hosts with a
+    /// different version do not wait for it.
     pub(super) fn yield_to_other_version(&mut self) {
         let yields = self.other_versions.is_serving();
         if let Phase::Leaving(leave) = &mut self.phase {

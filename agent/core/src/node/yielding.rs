@@ -1,8 +1,9 @@
-//! Decides whether this host must yield because of its own network. It does so only to a peer with a better [`Grade`].
+//! Decides whether this host must yield because of its own network. It does so only to a peer with
+//! a better [`Grade`].
 //!
-//! A host yields in one of two ways. It hands its slices over by reporting a delivery failure ([`super::delivery`]), or it leaves the
-//! view ([`super::isolation`]). Both only give slices up, so a wrong grade cannot cause two owners. docs/internals/serving.md
-//! describes the rule.
+//! A host yields in one of two ways. It hands its slices over by reporting a delivery failure
+//! ([`super::delivery`]), or it leaves the view ([`super::isolation`]). Both only give slices up,
+//! so a wrong grade cannot cause two owners. docs/internals/serving.md describes the rule.
 
 use core::time::Duration;
 
@@ -17,7 +18,8 @@ use crate::grade::{Grade, ProbeState};
 use crate::report::{HostState, Report};
 use crate::time::Time;
 
-/// Time within which every host notices that the router has failed or returned. Until then their grades may differ.
+/// Time within which every host notices that the router has failed or returned. Until then their
+/// grades may differ.
 const DETECTION_TIME: Duration = Duration::from_secs(2);
 /// How long a host with a lossy link assumes that a silent peer is still running.
 pub const LOSSY_PEER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -30,7 +32,8 @@ pub(super) struct Connectivity {
     pub grade: Grade,
     /// Whether there are VIPs of both IP versions.
     pub is_dual_stack: bool,
-    /// Whether the latest probe was answered although the probes count as failing. The router may just have returned.
+    /// Whether the latest probe was answered although the probes count as failing. The router may
+    /// just have returned.
     is_improving: bool,
     /// Set while the probes fail for every IP version.
     failure: Option<Failure>,
@@ -38,7 +41,8 @@ pub(super) struct Connectivity {
     outranked_since: Option<Time>,
     /// When acknowledgements were last late, or this host last had to stay out of the view.
     unsteady_at: Time,
-    /// Whether a network fault has taken this host out of the view, so that it rejoins only on steady acknowledgements.
+    /// Whether a network fault has taken this host out of the view, so that it rejoins only on
+    /// steady acknowledgements.
     pub must_settle: bool,
     pub damper: Damper,
 }
@@ -68,12 +72,14 @@ impl Node {
         }
     }
 
-    /// Returns whether a majority, or every peer that may be running, acknowledges this host in time.
+    /// Returns whether a majority, or every peer that may be running, acknowledges this host in
+    /// time.
     pub fn is_acknowledged(&self, now: Time) -> bool {
         self.is_acked_within(now, self.ack_timeout())
     }
 
-    /// Returns the number of live peers that do not acknowledge this host in time. There are none if a majority does.
+    /// Returns the number of live peers that do not acknowledge this host in time. There are none
+    /// if a majority does.
     pub fn unresponsive_peers(&self, now: Time) -> usize {
         let (limit, is_acked) = (self.ack_timeout(), self.is_acknowledged(now));
         let is_late = move |p: &&Peer| !is_acked && !p.has_acked_within(now, limit);
@@ -87,8 +93,9 @@ impl Node {
             && !self.has_silent_peer(now, self.ack_timeout())
     }
 
-    /// Returns whether the peers have been acknowledging this host in time for a while. That is at least a lease, because client
-    /// frames that other hosts have already handled may still be on their way to it.
+    /// Returns whether the peers have been acknowledging this host in time for a while. That is at
+    /// least a lease, because client frames that other hosts have already handled may still be on
+    /// their way to it.
     fn is_steady(&self, now: Time) -> bool {
         now.since(self.connectivity.unsteady_at)
             >= self
@@ -97,8 +104,8 @@ impl Node {
                 .max(self.timing.heartbeat * STEADY_HEARTBEATS)
     }
 
-    /// Returns whether frames from outside the cluster could change what this host does, and should be passed in as
-    /// [`super::Input::OutsideFrame`]. Capturing them costs CPU time.
+    /// Returns whether frames from outside the cluster could change what this host does, and should
+    /// be passed in as [`super::Input::OutsideFrame`]. Capturing them costs CPU time.
     pub fn wants_outside_frames(&self, now: Time) -> bool {
         self.connectivity.failure.is_some_and(|failure| {
             let is_stale = |at| now.since(at) >= self.timing.isolation_timeout() / 2;
@@ -145,7 +152,8 @@ impl Node {
         }
     }
 
-    /// Records a frame from a client or the router. If it came from the machine whose replies are missing, the link is lossy.
+    /// Records a frame from a client or the router. If it came from the machine whose replies are
+    /// missing, the link is lossy.
     pub(super) fn handle_outside_frame(&mut self, now: Time, is_from_target: bool) {
         if let Some(failure) = &mut self.connectivity.failure {
             failure.contact = Some(now);
@@ -154,8 +162,8 @@ impl Node {
         self.handle_frame(now);
     }
 
-    /// Records that a peer has been heard, even if only part of its report arrived. If it has a better grade and this host has
-    /// already left the view, the link is lossy.
+    /// Records that a peer has been heard, even if only part of its report arrived. If it has a
+    /// better grade and this host has already left the view, the link is lossy.
     pub(super) fn record_peer_contact(&mut self, now: Time, host: &str) {
         let Some(mut failure) = self.connectivity.failure else {
             return;
@@ -184,7 +192,8 @@ impl Node {
         if is_heartbeat {
             self.record_stability(now);
         }
-        // A host can rejoin between two heartbeats, and must not acquire slices that its hold-down then takes away.
+        // A host can rejoin between two heartbeats, and must not acquire slices that its hold-down
+        // then takes away.
         let is_held_down = self.connectivity.damper.is_held_down(now);
         self.set_grade(Grade {
             is_held_down,
@@ -220,7 +229,8 @@ impl Node {
                 self.connectivity.failure.is_some() && self.unresponsive_peers(now) > 0;
             self.is_long_outranked(now) && !self.connectivity.is_improving && !is_in_doubt
         };
-        // A host that has handed over does not take its slices back just to wait for the peers' grades again.
+        // A host that has handed over does not take its slices back just to wait for the peers'
+        // grades again.
         (self.has_delivery_failure() || may_begin())
             && !self.is_isolated()
             && self.better_peers(now).any(|p| p.alive)
@@ -236,12 +246,14 @@ impl Node {
         yields || self.is_cut_off(now)
     }
 
-    /// Returns whether all of this host's probes fail, while those of a peer that could take over are answered.
+    /// Returns whether all of this host's probes fail, while those of a peer that could take over
+    /// are answered.
     pub(super) fn is_outranked(&self, now: Time) -> bool {
         self.connectivity.failure.is_some() && self.better_peers(now).next().is_some()
     }
 
-    /// Returns whether this host has had a network fault, and its acknowledgements have not been steady since.
+    /// Returns whether this host has had a network fault, and its acknowledgements have not been
+    /// steady since.
     pub(super) fn is_settling(&self, now: Time) -> bool {
         self.connectivity.must_settle && !self.is_steady(now)
     }
@@ -259,7 +271,8 @@ impl Node {
             || self.is_settling(now) && self.configured_peers().any(serves_instead)
     }
 
-    /// Returns whether a majority, or every peer that may be running, has acknowledged a report that is at most `limit` old.
+    /// Returns whether a majority, or every peer that may be running, has acknowledged a report
+    /// that is at most `limit` old.
     ///
     /// With [`Partition::Majority`], the first host of a pair is a quorum by itself.
     pub(super) fn is_acked_within(&self, now: Time, limit: Duration) -> bool {
@@ -272,7 +285,8 @@ impl Node {
         is_quorum_alone || self.is_majority(in_time) || live.peek().is_some() && live.all(in_time)
     }
 
-    /// Returns the timeout for a timely acknowledgement: two heartbeat intervals, plus half an interval for the reply.
+    /// Returns the timeout for a timely acknowledgement: two heartbeat intervals, plus half an
+    /// interval for the reply.
     pub(super) fn ack_timeout(&self) -> Duration {
         self.timing.heartbeat * 5 / 2
     }
@@ -290,7 +304,8 @@ impl Node {
     }
 
     fn could_take_over(&self, report: &Report) -> bool {
-        // A joining host may lack a quorum for good, and one that does not compare grades may be waiting for this host.
+        // A joining host may lack a quorum for good, and one that does not compare grades may be
+        // waiting for this host.
         let may_join =
             self.partition == Partition::Serve && self.supports(&report.host, Capability::Grades);
         (report.state.is_serving() || report.state == HostState::Joining && may_join)
@@ -303,7 +318,8 @@ impl Node {
                 .any(|service| service.may_run_on(&self.cluster, &report.host))
     }
 
-    /// Returns whether a peer is heard, or its silence could be due to the fault that makes this host's probes fail.
+    /// Returns whether a peer is heard, or its silence could be due to the fault that makes this
+    /// host's probes fail.
     fn may_be_running(&self, now: Time, peer: &Peer) -> bool {
         let heard = peer.heard.max(peer.partly_heard.unwrap_or_default());
         let is_hidden_by = |failure: Failure| {
@@ -320,8 +336,8 @@ impl Node {
             .is_some_and(|since| now.since(since) >= DETECTION_TIME)
     }
 
-    /// Returns whether nothing has reached this host from outside the cluster for so long that it has no clients to lose, while a
-    /// silent peer may be standing by for it.
+    /// Returns whether nothing has reached this host from outside the cluster for so long that it
+    /// has no clients to lose, while a silent peer may be standing by for it.
     fn is_cut_off(&self, now: Time) -> bool {
         let contact = self
             .connectivity

@@ -17,14 +17,15 @@ impl Agent {
             || self.current_probe_state() != self.probe_state
     }
 
-    /// Returns whether client frames should be passed to [`Self::reachability`]. Capturing them costs CPU time, so this is rarely true.
+    /// Returns whether client frames should be passed to [`Self::reachability`]. Capturing them
+    /// costs CPU time, so this is rarely true.
     pub fn wants_client_frames(&self, now: Time) -> bool {
         self.configs.active().hosts.len() > 1
             && (self.reachability.wants_client_frames() || self.wants_outside_frames(now))
     }
 
-    /// Returns the probes to send now and passes the results so far to the core. All received replies must first be
-    /// passed to [`Self::reachability`].
+    /// Returns the probes to send now and passes the results so far to the core. All received
+    /// replies must first be passed to [`Self::reachability`].
     pub fn probe(&mut self, now: Time) -> Vec<Probe> {
         if let Some(is_from_target) = self
             .reachability

@@ -1,4 +1,5 @@
-//! Handles operator requests: commands that arrive locally or through another host, reloads and restarts.
+//! Handles operator requests: commands that arrive locally or through another host, reloads and
+//! restarts.
 
 mod stop;
 
@@ -23,8 +24,8 @@ const STALL_CATCH_UP: Duration = Duration::from_millis(200);
 /// The sender of a command, which is waiting for the reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Requester {
-    /// The local operator, identified by the ID that [`Agent::submit_command`] returned. An unknown ID belongs to a command
-    /// that the agent issued itself.
+    /// The local operator, identified by the ID that [`Agent::submit_command`] returned. An unknown
+    /// ID belongs to a command that the agent issued itself.
     Operator(u64),
     /// Another host, with the ID that it assigned to the command.
     Host(String, u64),
@@ -35,11 +36,13 @@ pub(super) struct Requests {
     /// ID of the last command. Each agent run starts from a different value.
     last: u64,
     pending: Pending<AdminCommand>,
-    /// The command ID used to send the applied config to hosts that were offline, and the time of the next attempt.
+    /// The command ID used to send the applied config to hosts that were offline, and the time of
+    /// the next attempt.
     updates: (u64, Time),
     /// Time of the last step.
     stepped: Time,
-    /// Until this time, an incoming command may have been queued for longer than its operator was willing to wait.
+    /// Until this time, an incoming command may have been queued for longer than its operator was
+    /// willing to wait.
     awake: Time,
     /// Whether a supervisor will eventually terminate this agent, regardless of operator commands.
     is_stopped: bool,
@@ -65,7 +68,8 @@ impl Requests {
         }
     }
 
-    /// Records a step. Returns whether all messages that were queued while this agent was stalled have been read.
+    /// Records a step. Returns whether all messages that were queued while this agent was stalled
+    /// have been read.
     pub(super) fn record_step(&mut self, now: Time) -> bool {
         if now.since(std::mem::replace(&mut self.stepped, now)) >= COMMAND_TIMEOUT {
             self.awake = now + STALL_CATCH_UP;
@@ -79,8 +83,8 @@ impl Requests {
 }
 
 impl Agent {
-    /// Submits an operator command for the named host, or for this host if `host` is `None`. Returns the ID that its
-    /// [`Output::Reply`] will carry.
+    /// Submits an operator command for the named host, or for this host if `host` is `None`.
+    /// Returns the ID that its [`Output::Reply`] will carry.
     pub fn submit_command(&mut self, now: Time, host: Option<&str>, command: AdminCommand) -> u64 {
         self.requests.last = self.requests.last.wrapping_add(1);
         let id = self.requests.last;
@@ -96,8 +100,8 @@ impl Agent {
 
     /// Handles a command forwarded by another host.
     ///
-    /// Returns false and ignores the command if its operator may have timed out. If the operator is still waiting, the
-    /// command will be resent.
+    /// Returns false and ignores the command if its operator may have timed out. If the operator is
+    /// still waiting, the command will be resent.
     pub fn handle_forwarded_command(
         &mut self,
         now: Time,
@@ -153,8 +157,8 @@ impl Agent {
                 }
                 Ok(Effect::Core(input, mut message)) => {
                     if self.requests.is_stopped && matches!(input, Input::Resume { .. }) {
-                        // A stop cannot be cancelled, but a start that is queued behind it runs as soon as this agent
-                        // exits.
+                        // A stop cannot be cancelled, but a start that is queued behind it runs as
+                        // soon as this agent exits.
                         message += "; systemd will still stop this agent when its stop timeout \
                                     expires, so run `systemctl start onemac` now to have it \
                                     started again immediately";
@@ -176,12 +180,14 @@ impl Agent {
         self.reply(requester, result);
     }
 
-    /// Returns the drains that must outlast a reboot. The caller stores them before it sends a reply.
+    /// Returns the drains that must outlast a reboot. The caller stores them before it sends a
+    /// reply.
     pub fn persistent_drain(&self) -> &PersistentDrain {
         &self.requests.persistent_drain
     }
 
-    /// Replaces the record of those drains without draining anything, for example because it could not be stored.
+    /// Replaces the record of those drains without draining anything, for example because it could
+    /// not be stored.
     pub fn set_persistent_drain(&mut self, drain: PersistentDrain) {
         self.requests.persistent_drain = drain;
     }
@@ -221,8 +227,8 @@ impl Agent {
         }
     }
 
-    /// Loads a config file that [`crate::configs::Configs::admit`] has accepted. Returns a message for the
-    /// operator.
+    /// Loads a config file that [`crate::configs::Configs::admit`] has accepted. Returns a message
+    /// for the operator.
     pub fn reload(&mut self, now: Time, config: ClusterConfig) -> String {
         let before = self.config();
         let (input, costs) = match self.configs.load(&self.node, config) {
@@ -253,8 +259,8 @@ impl Agent {
         }
     }
 
-    /// Returns an error if a new agent could not resume this incarnation with the given config file. An unreadable file
-    /// is rejected by the new binary itself.
+    /// Returns an error if a new agent could not resume this incarnation with the given config
+    /// file. An unreadable file is rejected by the new binary itself.
     pub fn ensure_restartable(
         &self,
         now: Time,

@@ -7,16 +7,18 @@ use onemac_core::time::Time;
 
 use super::{Authenticator, Kind, Session, Verified, number};
 
-/// Minimum interval between two greetings to a host. Any greeting starts a handshake with the host's current run,
-/// regardless of which datagram triggered it, so a flood of replayed datagrams cannot delay the handshake.
+/// Minimum interval between two greetings to a host. Any greeting starts a handshake with the
+/// host's current run, regardless of which datagram triggered it, so a flood of replayed datagrams
+/// cannot delay the handshake.
 const GREETING_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a peer must be silent before a new datagram from one of its retired runs resets the session.
+/// How long a peer must be silent before a new datagram from one of its retired runs resets the
+/// session.
 const RESET_DELAY: Duration = Duration::from_millis(500);
 
 impl Authenticator {
-    /// Returns a greeting if one is due, and the datagram that carries `body`. Until the handshake is complete, that
-    /// datagram is a greeting too and `body` is dropped.
+    /// Returns a greeting if one is due, and the datagram that carries `body`. Until the handshake
+    /// is complete, that datagram is a greeting too and `body` is dropped.
     pub fn send(&mut self, to: SocketAddr, kind: Kind, body: &[u8]) -> (Option<Vec<u8>>, Vec<u8>) {
         if !self.knows_peer(to) {
             return (None, self.sign(to, Kind::Hello, &[]));
@@ -39,7 +41,8 @@ impl Authenticator {
         let greeting = match verified {
             Verified::New(..) => {
                 self.sessions.entry(from).or_default().accepted_at = now;
-                // Acknowledge the first authentic datagram of a run, so that the peer knows it arrived.
+                // Acknowledge the first authentic datagram of a run, so that the peer knows it
+                // arrived.
                 (!was_known).then(|| self.sign(from, Kind::Hello, &[]))
             }
             Verified::NeedsGreeting => self
@@ -54,9 +57,10 @@ impl Authenticator {
         (verified, greeting)
     }
 
-    /// Starts the session over if the peer's current run may have been retired by mistake. Nonces have no order, so that
-    /// happens when the first datagram to arrive from an earlier run comes after those of the current run. Our nonce for
-    /// the peer changes, which invalidates every datagram sent so far and makes it safe to forget the retired nonces.
+    /// Starts the session over if the peer's current run may have been retired by mistake. Nonces
+    /// have no order, so that happens when the first datagram to arrive from an earlier run comes
+    /// after those of the current run. Our nonce for the peer changes, which invalidates every
+    /// datagram sent so far and makes it safe to forget the retired nonces.
     fn reset_if_locked_out(&mut self, now: Time, peer: SocketAddr, datagram: &[u8]) {
         let session = self.sessions.entry(peer).or_default();
         let [theirs, counter] = [1, 17].map(|at| number(&datagram[at..]));

@@ -44,8 +44,8 @@ fn pair() -> (Authenticator, Authenticator) {
     (a, b)
 }
 
-/// Performs the handshake. A's greeting shows B only that a host with the key wants to communicate, and B's reply
-/// gives A its nonce.
+/// Performs the handshake. A's greeting shows B only that a host with the key wants to communicate,
+/// and B's reply gives A its nonce.
 fn greet(a: &mut Authenticator, b: &mut Authenticator) {
     let (at_a, at_b) = (a.me, b.me);
     let hello = a.sign(at_b, Kind::Hello, b"");

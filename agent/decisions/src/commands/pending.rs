@@ -1,4 +1,5 @@
-//! Tracks commands in flight to other hosts. Each command is resent until a reply arrives or it times out.
+//! Tracks commands in flight to other hosts. Each command is resent until a reply arrives or it
+//! times out.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -47,7 +48,8 @@ impl<C: Clone> Pending<C> {
         self.0.values().map(|waiting| waiting.due).min()
     }
 
-    /// Returns the ID, host and command of an entry that is due. The command is `None` if it has timed out.
+    /// Returns the ID, host and command of an entry that is due. The command is `None` if it has
+    /// timed out.
     pub fn next(&mut self, now: Time) -> Option<(u64, String, Option<C>)> {
         let (&id, waiting) = self.0.iter_mut().find(|(_, waiting)| waiting.due <= now)?;
         if waiting.tries >= TRIES {

@@ -27,10 +27,11 @@ pub fn ensure_served(
     ))
 }
 
-/// Returns an error if the running hosts are at most half of the active config but a majority of the new one.
+/// Returns an error if the running hosts are at most half of the active config but a majority of
+/// the new one.
 ///
-/// The other hosts may be running behind a network partition, where they would also have a majority. Two-host clusters
-/// are exempt, because one host of a pair can decide alone anyway.
+/// The other hosts may be running behind a network partition, where they would also have a
+/// majority. Two-host clusters are exempt, because one host of a pair can decide alone anyway.
 pub fn ensure_majority(
     active: &ClusterConfig,
     new: &ClusterConfig,
@@ -79,9 +80,9 @@ fn unserved(config: &ClusterConfig, runs: impl Fn(&str) -> bool) -> BTreeMap<Str
 
 /// Returns an error if a config changes keys that cannot change while the cluster is running.
 ///
-/// `device` is the current name of the service interface on host `me`, which the new file may have adopted. `runs`
-/// returns whether another host is running with the active config. Hosts that are not may come back with a different
-/// address.
+/// `device` is the current name of the service interface on host `me`, which the new file may have
+/// adopted. `runs` returns whether another host is running with the active config. Hosts that are
+/// not may come back with a different address.
 pub fn ensure_reloadable(
     active: &ClusterConfig,
     new: &ClusterConfig,
@@ -161,7 +162,8 @@ impl std::fmt::Display for RestartKey {
     }
 }
 
-/// Returns the changed keys that require restarting all agents. The list is empty if a reload is enough.
+/// Returns the changed keys that require restarting all agents. The list is empty if a reload is
+/// enough.
 pub fn needs_restart(before: &ClusterConfig, after: &ClusterConfig, me: &str) -> Vec<RestartKey> {
     let mut keys = Vec::new();
     let other = |key: &str| RestartKey::Other(key.to_owned());
@@ -183,7 +185,8 @@ pub fn needs_restart(before: &ClusterConfig, after: &ClusterConfig, me: &str) ->
         .iter()
         .filter(|name| services(before).contains(name))
     {
-        // Hosts switch one at a time, so during the change a client would map to different slices on different hosts.
+        // Hosts switch one at a time, so during the change a client would map to different slices
+        // on different hosts.
         let differs = affinity(before, service) != affinity(after, service);
         differ(
             other(&format!("affinity of {service}")),

@@ -21,7 +21,8 @@ pub struct Applied {
     /// Hosts in the config that were not running when it was applied.
     #[serde(rename = "away")]
     pub offline: BTreeSet<String>,
-    /// IDs of the configs that have been replaced since. Any other config was edited by an operator and is left alone.
+    /// IDs of the configs that have been replaced since. Any other config was edited by an operator
+    /// and is left alone.
     former: Vec<ConfigId>,
 }
 
@@ -56,8 +57,8 @@ impl Applied {
         self.name == config.full_id
     }
 
-    /// Returns the state that must survive a reboot. The text is omitted, because it is already in the config file and
-    /// may contain credentials.
+    /// Returns the state that must survive a reboot. The text is omitted, because it is already in
+    /// the config file and may contain credentials.
     pub fn without_text(&self) -> Applied {
         let is_pending = !self.offline.is_empty();
         if is_pending {
@@ -79,8 +80,8 @@ impl Applied {
         }
     }
 
-    /// Returns the hosts that have come back and need the text now. Hosts that came back with a config other than a
-    /// replaced one are dropped from the list.
+    /// Returns the hosts that have come back and need the text now. Hosts that came back with a
+    /// config other than a replaced one are dropped from the list.
     pub fn returned_hosts(&mut self, node: &Node, in_force: &HashedConfig) -> Vec<String> {
         let is_former = |host: &String| {
             node.live_report(host)

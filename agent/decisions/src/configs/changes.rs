@@ -6,8 +6,8 @@ use onemac_core::node::{ConnectionTracking, Sources};
 use super::keys;
 use crate::core_config::{DEFAULT_SERVICE, services, table};
 
-/// Returns one line for each kind of change: hosts, VIPs, services, other keys, and the share of clients that move to another
-/// host when all hosts are healthy.
+/// Returns one line for each kind of change: hosts, VIPs, services, other keys, and the share of
+/// clients that move to another host when all hosts are healthy.
 pub fn describe(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
     let mut lines = Vec::new();
     let mut add_change = |what: &str, names: Vec<String>| {
@@ -87,8 +87,8 @@ pub fn describe(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
     lines
 }
 
-/// Describes the connections that a change will break. An implicit `default` service does not track the connections
-/// that it takes over.
+/// Describes the connections that a change will break. An implicit `default` service does not track
+/// the connections that it takes over.
 pub fn describe_broken_connections(
     before: &ConnectionTracking,
     after: &ConnectionTracking,

@@ -1,4 +1,5 @@
-//! Numbers the configs that a host has run, so that the newer of two configs wins whichever host boots first.
+//! Numbers the configs that a host has run, so that the newer of two configs wins whichever host
+//! boots first.
 
 use onemac_core::generation::Generation;
 use onemac_core::node::Node;
@@ -7,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::HashedConfig;
 
-/// A config's digest and generation. The default value represents a host that has not stored one yet.
+/// A config's digest and generation. The default value represents a host that has not stored one
+/// yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
     /// The config digest, excluding host-local keys.
@@ -17,8 +19,8 @@ pub struct History {
 }
 
 impl History {
-    /// Returns the history for an agent that starts with this config. If the file changed while no agent was running,
-    /// its age is unknown, so it starts a new lineage.
+    /// Returns the history for an agent that starts with this config. If the file changed while no
+    /// agent was running, its age is unknown, so it starts a new lineage.
     pub(super) fn resume_with(self, config: &HashedConfig) -> History {
         if self.digest == config.common {
             return self;
@@ -39,7 +41,8 @@ impl History {
         }
     }
 
-    /// Gives a config that was just activated by `apply` or `reload` a higher number than all other known configs.
+    /// Gives a config that was just activated by `apply` or `reload` a higher number than all other
+    /// known configs.
     pub(super) fn advance(&mut self, node: &Node, config: &HashedConfig) {
         if std::mem::replace(&mut self.digest, config.common) == config.common {
             return;
@@ -56,7 +59,8 @@ impl History {
         self.adopt(node);
     }
 
-    /// Adopts the highest generation among the hosts with the same config. Returns whether ours changed.
+    /// Adopts the highest generation among the hosts with the same config. Returns whether ours
+    /// changed.
     pub(super) fn adopt(&mut self, node: &Node) -> bool {
         let same = node
             .generations()

@@ -1,7 +1,9 @@
-//! Chooses the ID by which a config is known to other hosts. Hosts serve together only if their config IDs are equal.
+//! Chooses the ID by which a config is known to other hosts. Hosts serve together only if their
+//! config IDs are equal.
 //!
-//! A host with protocol version 7 derives the ID from the full text. Newer hosts exclude host-local keys as soon as
-//! their configs differ in them, and go back to the full text if a version 7 host remains in the cluster.
+//! A host with protocol version 7 derives the ID from the full text. Newer hosts exclude host-local
+//! keys as soon as their configs differ in them, and go back to the full text if a version 7 host
+//! remains in the cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,8 +17,8 @@ use onemac_core::view::ConfigId;
 
 use super::keys;
 
-/// Time after which a host that has not announced a later protocol version is assumed to use version 7. A host's
-/// version is only learned after its first report.
+/// Time after which a host that has not announced a later protocol version is assumed to use
+/// version 7. A host's version is only learned after its first report.
 const LEGACY_PEER_GRACE: Duration = Duration::from_secs(5);
 /// Interval between evaluations in [`IdScheme::update`].
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,8 +35,8 @@ pub struct IdScheme {
     due: Time,
 }
 
-/// A config with its digests. The digests cover the seed of the client hash, because hosts with different seeds would
-/// disagree about slices.
+/// A config with its digests. The digests cover the seed of the client hash, because hosts with
+/// different seeds would disagree about slices.
 #[derive(Clone, Debug)]
 pub struct HashedConfig {
     /// The parsed config.
@@ -93,15 +95,16 @@ impl IdScheme {
         }
     }
 
-    /// Starts excluding host-local keys, unless a host with protocol version 7 is alive. Returns whether they are
-    /// excluded.
+    /// Starts excluding host-local keys, unless a host with protocol version 7 is alive. Returns
+    /// whether they are excluded.
     pub fn exclude_local_keys(&mut self) -> bool {
         self.common |= !self.has_earlier;
         self.due = Time::default();
         self.common
     }
 
-    /// Updates the ID scheme to match the other hosts in the active config. Returns whether it is time to compare IDs.
+    /// Updates the ID scheme to match the other hosts in the active config. Returns whether it is
+    /// time to compare IDs.
     pub fn update(&mut self, now: Time, node: &Node, in_force: &HashedConfig) -> bool {
         if now < self.due {
             return false;
@@ -121,7 +124,8 @@ impl IdScheme {
         true
     }
 
-    /// Decides whether to exclude host-local keys. `short` is the ID without them, if that differs from the full ID.
+    /// Decides whether to exclude host-local keys. `short` is the ID without them, if that differs
+    /// from the full ID.
     fn decide(
         &mut self,
         now: Time,

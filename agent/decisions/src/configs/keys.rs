@@ -1,7 +1,8 @@
-//! Finds the keys in which two configs differ. Hosts exchange a short digest of each top-level key, so that an operator
-//! can see where a mismatched config differs.
+//! Finds the keys in which two configs differ. Hosts exchange a short digest of each top-level key,
+//! so that an operator can see where a mismatched config differs.
 
-/// The keys, in the order of their digests. This order is part of the protocol, so new keys must be appended.
+/// The keys, in the order of their digests. This order is part of the protocol, so new keys must be
+/// appended.
 const KEYS: [&str; 17] = [
     "cluster",
     "secret_file",
@@ -24,8 +25,8 @@ const KEYS: [&str; 17] = [
 /// Host-local keys. Hosts whose configs differ only in these keys can serve together.
 const LOCAL_KEYS: [&str; 2] = ["metrics", "on_event"];
 
-/// Returns the digest of each key in a serialised config, or 0 for a missing key. Digests are only comparable between
-/// hosts with the same secret and seed.
+/// Returns the digest of each key in a serialised config, or 0 for a missing key. Digests are only
+/// comparable between hosts with the same secret and seed.
 pub fn digests(text: &str, hash_key: &[u8; 32]) -> Vec<u32> {
     let section = |key: &str| {
         let begin = text.match_indices(key).map(|(at, _)| at).find(|&at| {
@@ -47,7 +48,8 @@ pub fn digests(text: &str, hash_key: &[u8; 32]) -> Vec<u32> {
         .collect()
 }
 
-/// Compares digests and returns the keys in which two configs differ. The list is empty if that is unknown.
+/// Compares digests and returns the keys in which two configs differ. The list is empty if that is
+/// unknown.
 pub fn differing_keys(ours: &[u32], theirs: &[u32]) -> Vec<&'static str> {
     if ours.first() != theirs.first() && !theirs.is_empty() {
         // The cluster names must be equal, or the hosts would be ignoring each other.

@@ -1,5 +1,5 @@
-//! Keeps a config from another host away from this host's programs and files. Otherwise, anyone with the secret on one
-//! host could run any command and use any private key on all of them.
+//! Keeps a config from another host away from this host's programs and files. Otherwise, anyone
+//! with the secret on one host could run any command and use any private key on all of them.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,7 +9,8 @@ use onemac_config::{Check, CheckKind, ClientCertificate, ClusterConfig, TlsOptio
 const ADVICE: &str = "For security, a host does not accept that from another host; copy the file \
                       to every host and run `onemac reload` on each";
 
-/// Rejects a config with a command or a file that the active config does not already use in the same way.
+/// Rejects a config with a command or a file that the active config does not already use in the
+/// same way.
 pub fn ensure_nothing_new(active: &ClusterConfig, new: &ClusterConfig) -> Result<(), String> {
     // The arguments are left out, because they may hold credentials.
     if let Some(([program, ..], _)) = commands(new).difference(&commands(active)).next() {

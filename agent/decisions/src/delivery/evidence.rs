@@ -1,4 +1,5 @@
-//! Interprets what the kernel knows about missing probes: how far they get, and whether client frames arrive.
+//! Interprets what the kernel knows about missing probes: how far they get, and whether client
+//! frames arrive.
 
 use std::time::Duration;
 
@@ -7,8 +8,8 @@ use onemac_core::time::Time;
 
 use super::history::ProbeHistory;
 
-/// A probe seen by the kernel must be at least this much later than the last received probe to count as a different
-/// one.
+/// A probe seen by the kernel must be at least this much later than the last received probe to
+/// count as a different one.
 const MIN_PROBE_GAP: Duration = Duration::from_millis(150);
 /// Resolution of the kernel's probe timestamps.
 const TIMESTAMP_RESOLUTION: Duration = Duration::from_millis(20);
@@ -33,10 +34,11 @@ pub struct WantedEvidence {
 pub struct Evidence {
     /// The latest reading of the probe counters, if they are wanted and have been read.
     pub counters: Option<CounterReading>,
-    /// The IP versions of the client frames since the previous tick, or `None` if the driver is not watching.
+    /// The IP versions of the client frames since the previous tick, or `None` if the driver is not
+    /// watching.
     pub client_frames: Option<PerVersion<bool>>,
-    /// The IP versions whose clients this host cannot serve for a reason that probes do not detect, such as a broken
-    /// return path.
+    /// The IP versions whose clients this host cannot serve for a reason that probes do not detect,
+    /// such as a broken return path.
     pub cannot_serve: PerVersion<bool>,
 }
 
@@ -61,8 +63,8 @@ pub struct CounterReading {
 }
 
 impl CounterReading {
-    /// Returns where the probes of an IP version are being lost, or `None` if the last one arrived before tracing
-    /// started. `by_frames` is the result if no probes reach the interface.
+    /// Returns where the probes of an IP version are being lost, or `None` if the last one arrived
+    /// before tracing started. `by_frames` is the result if no probes reach the interface.
     pub(super) fn locate_loss(
         &self,
         history: &ProbeHistory,
@@ -124,8 +126,8 @@ impl ClientFrames {
 mod tests {
     use super::*;
 
-    /// A probe that arrived before the input rules were traced says nothing about those rules. A firewall may be
-    /// dropping only the probes, in which case the host must keep its slices.
+    /// A probe that arrived before the input rules were traced says nothing about those rules. A
+    /// firewall may be dropping only the probes, in which case the host must keep its slices.
     #[test]
     fn only_traced_probes_count_as_dropped() {
         let ms = Duration::from_millis;

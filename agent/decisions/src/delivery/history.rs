@@ -8,27 +8,30 @@ use onemac_core::time::Time;
 
 use super::Probe;
 
-/// Maximum number of probe packets that a host sends and receives per second, regardless of cluster size.
+/// Maximum number of probe packets that a host sends and receives per second, regardless of cluster
+/// size.
 const PER_SECOND: u32 = 20;
 /// Minimum interval between a host's probes. Small clusters do not need to probe more often.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
-/// How long probes from all hosts must be missing to count as a fault. The lease is used instead if it is longer.
+/// How long probes from all hosts must be missing to count as a fault. The lease is used instead if
+/// it is longer.
 const SILENCE: Duration = Duration::from_millis(800);
-/// Gap between ticks after which this host is considered to have stalled. Half the lease is used instead if it is
-/// longer.
+/// Gap between ticks after which this host is considered to have stalled. Half the lease is used
+/// instead if it is longer.
 const STALL_THRESHOLD: Duration = Duration::from_millis(400);
 /// Maximum extra delay of a probe compared with the sender's previous probe, in milliseconds.
 const LATE_MS: u64 = 2000;
 /// Maximum number of probes counted as missed in one gap, such as after a host was suspended.
 const GAP_MAX: u64 = 3;
-/// Maximum number of a host's probes counted as lost in one gap. Longer gaps occur when the host has stalled.
+/// Maximum number of a host's probes counted as lost in one gap. Longer gaps occur when the host
+/// has stalled.
 const LOST_AT_ONCE: u64 = 2;
-/// Thresholds for lost probes among a host's last 32. A fault is raised above the first, and cleared at or below the
-/// second.
+/// Thresholds for lost probes among a host's last 32. A fault is raised above the first, and
+/// cleared at or below the second.
 const LOST: u32 = 7;
 const LOST_RECOVERY_THRESHOLD: u32 = 3;
-/// Thresholds for received probes among the last 32. Below the first, all probes are treated as missing until the count
-/// reaches the second.
+/// Thresholds for received probes among the last 32. Below the first, all probes are treated as
+/// missing until the count reaches the second.
 const TOO_FEW: u32 = 16;
 const ENOUGH: u32 = 24;
 
@@ -42,8 +45,9 @@ struct LastProbe {
 }
 
 impl LastProbe {
-    /// Returns how many probes were sent between this one and `next`, if both have sequence numbers. Elapsed time alone
-    /// is not enough, because a busy or restarting agent sends no probes.
+    /// Returns how many probes were sent between this one and `next`, if both have sequence
+    /// numbers. Elapsed time alone is not enough, because a busy or restarting agent sends no
+    /// probes.
     fn sent_before(&self, next: &Probe) -> Option<u64> {
         let (last, next) = (self.number?, next.number?);
         // Sequence numbers start over when the agent restarts.
@@ -96,7 +100,8 @@ pub struct ProbeHistory {
 }
 
 impl ProbeHistory {
-    /// Creates the state for a cluster with the given number of hosts and of IP versions among its VIPs.
+    /// Creates the state for a cluster with the given number of hosts and of IP versions among its
+    /// VIPs.
     pub fn new(now: Time, hosts: usize, versions: usize, lease: Duration) -> Self {
         let packets = (hosts * versions) as u32;
         let interval = (Duration::from_secs(1) * packets / PER_SECOND).max(INTERVAL_MIN);
@@ -119,8 +124,9 @@ impl ProbeHistory {
         }
     }
 
-    /// Updates the set of live hosts. This must be called regularly. A long gap between calls means that this host
-    /// stalled, possibly along with its neighbours, so probes missed during the gap are not counted.
+    /// Updates the set of live hosts. This must be called regularly. A long gap between calls means
+    /// that this host stalled, possibly along with its neighbours, so probes missed during the gap
+    /// are not counted.
     pub fn set_live_hosts(&mut self, now: Time, alive: &[&str]) {
         let stalled_for = now.since(std::mem::replace(&mut self.met, now));
         if stalled_for >= STALL_THRESHOLD.max(self.lease / 2) {
@@ -171,8 +177,8 @@ impl ProbeHistory {
         }
     }
 
-    /// Records a probe. `incarnation` is the sender's incarnation according to its reports. Returns false if the probe
-    /// is forged or stale.
+    /// Records a probe. `incarnation` is the sender's incarnation according to its reports. Returns
+    /// false if the probe is forged or stale.
     pub fn record(&mut self, now: Time, probe: &Probe, incarnation: Option<u64>) -> bool {
         let version = if probe.v6 {
             IpVersion::V6
@@ -232,8 +238,8 @@ impl ProbeHistory {
         Some(now.since(last.at))
     }
 
-    /// Returns the time of the last probe of an IP version, or the time at which this host started expecting probes if
-    /// that is later.
+    /// Returns the time of the last probe of an IP version, or the time at which this host started
+    /// expecting probes if that is later.
     pub fn newest(&self, version: IpVersion) -> Time {
         self.together
             .get(version)
@@ -242,8 +248,8 @@ impl ProbeHistory {
             .max(self.since)
     }
 
-    /// Returns how long all probes may be missing before it counts as a fault. Hosts that started together send their probes
-    /// together, so a short interruption can cost a whole round.
+    /// Returns how long all probes may be missing before it counts as a fault. Hosts that started
+    /// together send their probes together, so a short interruption can cost a whole round.
     pub fn silence_timeout(&self) -> Duration {
         self.lease.max(SILENCE).max(self.interval * 9 / 4)
     }
@@ -256,7 +262,8 @@ impl ProbeHistory {
 
     /// Returns where probes are being lost, if the loss is more than occasional.
     ///
-    /// With a single peer, the probes cannot show at which end they are lost. `loses_router_probes` decides it then.
+    /// With a single peer, the probes cannot show at which end they are lost. `loses_router_probes`
+    /// decides it then.
     pub fn loss(&self, loses_router_probes: bool) -> Option<Loss> {
         let lossy = self.known.iter().filter(|(_, known)| known.is_lossy);
         let lossy: Vec<String> = lossy.map(|(host, _)| host.clone()).collect();

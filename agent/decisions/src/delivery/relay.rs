@@ -1,11 +1,13 @@
 //! Relay mode: tests whether the packets that other hosts relay would reach this one.
 //!
-//! A delivery probe does not show that, because it is a datagram from the sender's own address. A relayed packet has a
-//! client's source address, and the replies to it do not pass the host that relayed it.
+//! A delivery probe does not show that, because it is a datagram from the sender's own address. A
+//! relayed packet has a client's source address, and the replies to it do not pass the host that
+//! relayed it.
 //!
-//! Each host therefore uses its probes to ask its peers for the packets of a made-up client, one [`Step`] at a time. A
-//! peer sends them just before its next probe, and says so in that probe. If only the probe arrives, the network has
-//! dropped them. The result is reported to the operator, and never changes who serves.
+//! Each host therefore uses its probes to ask its peers for the packets of a made-up client, one
+//! [`Step`] at a time. A peer sends them just before its next probe, and says so in that probe. If
+//! only the probe arrives, the network has dropped them. The result is reported to the operator,
+//! and never changes who serves.
 
 mod path;
 
@@ -22,7 +24,8 @@ use super::Probe;
 use crate::agent::Agent;
 use crate::core_config::DEFAULT_SERVICE;
 
-/// Number of probe intervals within which a test has a result, if the hosts can exchange probes at all.
+/// Number of probe intervals within which a test has a result, if the hosts can exchange probes at
+/// all.
 const ROUNDS_FOR_RESULT: u32 = 25;
 
 /// A step of the test.
@@ -32,7 +35,8 @@ pub enum Step {
     Open,
     /// The ACK that completes the handshake.
     Complete,
-    /// An ACK without a handshake, like the first relayed segment of a connection that is already open.
+    /// An ACK without a handshake, like the first relayed segment of a connection that is already
+    /// open.
     Resume,
     /// A reset, so that firewalls forget the connection.
     Close,
@@ -67,7 +71,8 @@ pub enum Packet {
     Datagram,
     /// The test client's SYN.
     Syn,
-    /// The server's reply, which this host addresses to itself so that only its own hypervisor sees it.
+    /// The server's reply, which this host addresses to itself so that only its own hypervisor sees
+    /// it.
     SynAck,
     /// The test client's ACK.
     Ack,
@@ -86,15 +91,16 @@ impl Step {
     }
 }
 
-/// Why relayed packets do not arrive, starting with the cause that affects the most traffic. It is sent to peers, so only
-/// append variants.
+/// Why relayed packets do not arrive, starting with the cause that affects the most traffic. It is
+/// sent to peers, so only append variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Cause {
     /// The network routes by IP address and carries no frames between the hosts.
     Routed,
     /// Packets with a client's source address are dropped.
     SourceFilter,
-    /// SYNs with a client's source address are dropped, on every port that was tried. Datagrams pass.
+    /// SYNs with a client's source address are dropped, on every port that was tried. Datagrams
+    /// pass.
     TcpBlocked,
     /// A stateful firewall drops connections of which it sees only one direction.
     StatefulFirewall,
@@ -142,7 +148,8 @@ struct Peer {
     latest: PerVersion<Option<(u64, u64)>>,
     /// The packets to send before the next probe.
     requested: PerVersion<Option<Request>>,
-    /// Whether its probes have [`RelayFields`], which those of release 0.3.0 do not. `None` until one has arrived.
+    /// Whether its probes have [`RelayFields`], which those of release 0.3.0 do not. `None` until
+    /// one has arrived.
     takes_part: Option<bool>,
     /// When it last reported that it may still receive VIP traffic.
     busy_at: Option<Time>,
@@ -153,9 +160,11 @@ struct Peer {
 /// The tests of the paths from all peers.
 #[derive(Debug, Default)]
 pub struct RelayTests {
-    /// The TCP ports to try, in order of preference. Firewalls outside the host may admit only some of them.
+    /// The TCP ports to try, in order of preference. Firewalls outside the host may admit only some
+    /// of them.
     pub ports: Vec<u16>,
-    /// Whether gossip uses the service interface, and so shows that the interface is on the right network.
+    /// Whether gossip uses the service interface, and so shows that the interface is on the right
+    /// network.
     pub shares_gossip_interface: bool,
     /// Whether this host is drained, and no machine sends it VIP traffic any more.
     pub is_idle: bool,
@@ -165,7 +174,8 @@ pub struct RelayTests {
     syn_acks: Vec<(IpVersion, Request)>,
 }
 
-/// Returns whether a config is set up for a routed network, where a role hook moves the VIPs to the active host.
+/// Returns whether a config is set up for a routed network, where a role hook moves the VIPs to the
+/// active host.
 pub fn moves_vips_by_hook(config: &ClusterConfig) -> bool {
     config.link == Link::Relay
         && config.service(DEFAULT_SERVICE).is_some()
@@ -202,8 +212,8 @@ impl RelayTests {
                 since: now,
                 ..Peer::default()
             });
-            // A single probe proves nothing, because a routed network delivers it to the host that has the VIP. Any
-            // result takes several round trips.
+            // A single probe proves nothing, because a routed network delivers it to the host that
+            // has the VIP. Any result takes several round trips.
             let has_result = IpVersion::BOTH
                 .iter()
                 .any(|it| peer.paths.get(*it).outcome().is_some());
@@ -214,7 +224,8 @@ impl RelayTests {
         }
     }
 
-    /// Returns the peers that are only reachable through a router. Their probes cannot be expected to arrive.
+    /// Returns the peers that are only reachable through a router. Their probes cannot be expected
+    /// to arrive.
     pub fn routed_peers(&self) -> impl Iterator<Item = &str> {
         self.peers
             .iter()
@@ -222,8 +233,8 @@ impl RelayTests {
             .map(|(name, _)| name.as_str())
     }
 
-    /// Returns whether all peers have turned out to be behind a router, or `None` while a peer is too new to tell or there
-    /// is none.
+    /// Returns whether all peers have turned out to be behind a router, or `None` while a peer is
+    /// too new to tell or there is none.
     pub fn are_all_routed(&self, now: Time) -> Option<bool> {
         if self.peers.values().any(|peer| !peer.is_routed) {
             return Some(false);
@@ -232,7 +243,8 @@ impl RelayTests {
         (now.since(newest) >= self.interval * ROUNDS_FOR_RESULT).then_some(true)
     }
 
-    /// Records a test packet. All that have arrived must be recorded before the probes that follow them.
+    /// Records a test packet. All that have arrived must be recorded before the probes that follow
+    /// them.
     pub fn record_packet(
         &mut self,
         host: &str,
@@ -272,7 +284,8 @@ impl RelayTests {
         };
         *peer.requested.get_mut(version) = fields.request;
         peer.busy_at = (!fields.is_idle).then_some(now);
-        // Connections between different hosts must not share a port, because one firewall may see all of them.
+        // Connections between different hosts must not share a port, because one firewall may see
+        // all of them.
         let hash = blake3::hash(format!("{me} {} {}", probe.host, now.0).as_bytes());
         let client_port = u16::from_be_bytes([hash.as_bytes()[0] | 0x80, hash.as_bytes()[1]]);
         let reply = path.record_probe(now, probe.number, fields.sent, &self.ports, client_port);
@@ -280,7 +293,8 @@ impl RelayTests {
             .extend(reply.map(|request| (version, request)));
     }
 
-    /// Returns the connections for which this host must send a [`Packet::SynAck`] before its next probes.
+    /// Returns the connections for which this host must send a [`Packet::SynAck`] before its next
+    /// probes.
     pub fn take_syn_acks(&mut self) -> Vec<(IpVersion, Request)> {
         std::mem::take(&mut self.syn_acks)
     }

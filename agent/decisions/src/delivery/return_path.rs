@@ -1,5 +1,5 @@
-//! Decides whether this host's routing prevents it from serving clients. Delivery probes cannot detect this, because
-//! they come from neighbours and need no reply.
+//! Decides whether this host's routing prevents it from serving clients. Delivery probes cannot
+//! detect this, because they come from neighbours and need no reply.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use onemac_core::time::Time;
 /// Period after agent startup during which new routes and addresses are added to the baseline.
 const STARTUP_PERIOD: Duration = Duration::from_secs(60);
 
-/// This many reverse path filter drops within this window are assumed to be client traffic. Every machine receives an
-/// occasional stray packet.
+/// This many reverse path filter drops within this window are assumed to be client traffic. Every
+/// machine receives an occasional stray packet.
 const CLIENT_DROPS: u64 = 10;
 const DROP_WINDOW: Duration = Duration::from_secs(10);
 
@@ -22,8 +22,9 @@ pub struct Connectivity {
     pub default_route: bool,
     /// Whether the service interface has a directly connected subnet.
     pub network: bool,
-    /// Whether the kernel has a source address for resolving the MAC addresses of routers and clients. For IPv6 this is
-    /// the interface's link-local address, because the VIP that replies are sent from belongs to a different interface.
+    /// Whether the kernel has a source address for resolving the MAC addresses of routers and
+    /// clients. For IPv6 this is the interface's link-local address, because the VIP that replies
+    /// are sent from belongs to a different interface.
     pub can_resolve_neighbours: bool,
 }
 
@@ -38,8 +39,8 @@ pub enum Missing {
     DefaultRoute,
 }
 
-/// The routes and addresses that this host had at startup. Only their loss is a fault, because a cluster may have no
-/// router, and a VPN may add a default route temporarily.
+/// The routes and addresses that this host had at startup. Only their loss is a fault, because a
+/// cluster may have no router, and a VPN may add a default route temporarily.
 #[derive(Debug)]
 pub struct Baseline {
     started: Time,
@@ -69,7 +70,8 @@ impl Baseline {
             had.default_route |= has.default_route;
             had.network |= has.network;
         }
-        // A router with a link-local address carries all replies, including those for on-link clients.
+        // A router with a link-local address carries all replies, including those for on-link
+        // clients.
         let is_link_local =
             |hop: &IpAddr| matches!(hop, IpAddr::V6(hop) if hop.is_unicast_link_local());
         let has_link_local_router =
@@ -94,7 +96,8 @@ pub struct FilterDrops {
 }
 
 impl FilterDrops {
-    /// Records the number of packets dropped since boot. `None` means that the filter is not strict.
+    /// Records the number of packets dropped since boot. `None` means that the filter is not
+    /// strict.
     pub fn record(&mut self, now: Time, dropped: Option<u64>) {
         let Some(dropped) = dropped else {
             return *self = FilterDrops::default();
@@ -130,7 +133,8 @@ mod tests {
         ..ALL
     };
 
-    /// Returns what is missing after each state. The states are a minute apart, so the first one is the baseline.
+    /// Returns what is missing after each state. The states are a minute apart, so the first one is
+    /// the baseline.
     fn missing<const N: usize>(router: &str, states: [Connectivity; N]) -> [Option<Missing>; N] {
         let router: IpAddr = router.parse().unwrap();
         let (mut baseline, mut now) = (Baseline::new(Time::default()), Time::default());

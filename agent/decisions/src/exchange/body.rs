@@ -1,8 +1,9 @@
 //! The body of a report, which is the part that does not need to be sent with every heartbeat.
 //!
-//! It covers everything except the sequence number, the host's state and view, and its acknowledgements. The body holds
-//! a snapshot of these from when it was created, and each heartbeat carries their current values. While many hosts are
-//! joining, their views change constantly but nothing else does.
+//! It covers everything except the sequence number, the host's state and view, and its
+//! acknowledgements. The body holds a snapshot of these from when it was created, and each
+//! heartbeat carries their current values. While many hosts are joining, their views change
+//! constantly but nothing else does.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -13,22 +14,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::message::MAX_BODY_LEN;
 
-/// Identifies one run of an agent. It is random, so it cannot appear in previously captured traffic.
+/// Identifies one run of an agent. It is random, so it cannot appear in previously captured
+/// traffic.
 pub type RunId = [u8; 8];
 
-/// Identifies a body by the first bytes of its BLAKE3 hash. Forging one that is accepted requires the secret.
+/// Identifies a body by the first bytes of its BLAKE3 hash. Forging one that is accepted requires
+/// the secret.
 pub type Digest = [u8; 8];
 
-/// Limit on how far an acknowledgement may advance before a new body is created, so that the delta fits in two 7-bit
-/// varint bytes. A larger value encodes a later incarnation and how much later it is.
+/// Limit on how far an acknowledgement may advance before a new body is created, so that the delta
+/// fits in two 7-bit varint bytes. A larger value encodes a later incarnation and how much later it
+/// is.
 const GROWTH_MAX: u64 = 1 << 14;
 
-/// Maximum size in bytes of the changes in a heartbeat, which must fit in one frame. Beyond this, a new body is
-/// created.
+/// Maximum size in bytes of the changes in a heartbeat, which must fit in one frame. Beyond this, a
+/// new body is created.
 const CHANGES_MAX: usize = 550;
 
-/// The first byte of the changes holds an index into this array in three bits, and flags in the others. If the view
-/// differs from the body's, it follows that byte.
+/// The first byte of the changes holds an index into this array in three bits, and flags in the
+/// others. If the view differs from the body's, it follows that byte.
 const STATES: [HostState; 5] = [
     HostState::Joining,
     HostState::Serving,
@@ -49,11 +53,11 @@ pub struct Body {
     pub bytes: Vec<u8>,
     /// The run ID of the sending agent.
     pub run: RunId,
-    /// The run IDs of other agents known to the sender. A receiver that finds its own ID here knows that the body was
-    /// sent during its current run.
+    /// The run IDs of other agents known to the sender. A receiver that finds its own ID here knows
+    /// that the body was sent during its current run.
     pub runs: Vec<RunId>,
-    /// The report, with sequence number 0. In a body from another host, `heard` is empty because only one entry matters
-    /// to us, and the state and view are those of the latest heartbeat.
+    /// The report, with sequence number 0. In a body from another host, `heard` is empty because
+    /// only one entry matters to us, and the state and view are those of the latest heartbeat.
     pub report: Arc<Report>,
     /// The view that is encoded in `bytes`.
     view: Option<ViewId>,
@@ -63,8 +67,9 @@ pub struct Body {
     place: Option<AckPosition>,
 }
 
-/// The serialised contents of a body. The receiver borrows the names in `heard` to avoid allocations, because there is
-/// one per host and every heartbeat has a new body while hosts are joining.
+/// The serialised contents of a body. The receiver borrows the names in `heard` to avoid
+/// allocations, because there is one per host and every heartbeat has a new body while hosts are
+/// joining.
 #[derive(Serialize, Deserialize)]
 struct Content<'a> {
     run: RunId,
@@ -115,7 +120,8 @@ impl Body {
         (body.bytes.len() <= MAX_BODY_LEN).then_some(body)
     }
 
-    /// Parses a body with the given digest on behalf of host `reader`. Returns `None` if it is malformed.
+    /// Parses a body with the given digest on behalf of host `reader`. Returns `None` if it is
+    /// malformed.
     pub fn read(digest: Digest, bytes: Vec<u8>, reader: &str) -> Option<Self> {
         let (content, rest): (Content<'_>, _) = postcard::take_from_bytes(&bytes).ok()?;
         let Content {
@@ -146,8 +152,8 @@ impl Body {
         })
     }
 
-    /// Encodes the changes in `report` since this body was created, for use in a heartbeat. Returns `None` if the
-    /// report needs a new body.
+    /// Encodes the changes in `report` since this body was created, for use in a heartbeat. Returns
+    /// `None` if the report needs a new body.
     pub fn changes(&self, report: &Report) -> Option<Vec<u8>> {
         let base = &self.report;
         if !has_same_body(report, base) {
@@ -182,9 +188,11 @@ impl Body {
         (changes.len() <= CHANGES_MAX).then_some(changes)
     }
 
-    /// Applies a heartbeat's changes and returns the resulting report, as seen by the host that parsed the body.
+    /// Applies a heartbeat's changes and returns the resulting report, as seen by the host that
+    /// parsed the body.
     ///
-    /// Returns `None` if the heartbeat does not belong to this body. Each incarnation has its own body.
+    /// Returns `None` if the heartbeat does not belong to this body. Each incarnation has its own
+    /// body.
     pub fn apply_changes(&mut self, stamp: Stamp, changes: &[u8]) -> Option<ReceivedReport> {
         if self.report.stamp.incarnation != stamp.incarnation {
             return None;
@@ -270,8 +278,8 @@ struct AckPosition {
     was: Stamp,
 }
 
-/// Returns whether two reports differ only in fields that a heartbeat carries. The destructuring names every field, so
-/// that a new one cannot be overlooked.
+/// Returns whether two reports differ only in fields that a heartbeat carries. The destructuring
+/// names every field, so that a new one cannot be overlooked.
 #[rustfmt::skip]
 fn has_same_body(a: &Report, b: &Report) -> bool {
     let Report {

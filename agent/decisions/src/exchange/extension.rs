@@ -1,15 +1,17 @@
 //! Embeds a report's [`Details`] in its body so that hosts with protocol version 7 ignore them.
 //!
-//! A body lists the 8-byte run IDs of the other agents that its sender has heard from, and a version 7 host only looks
-//! for its own ID there. The entries after [`MARK`] in that list can therefore carry an extension. It consists of a
-//! 2-byte little-endian content length, followed by the postcard-encoded content and zero padding.
+//! A body lists the 8-byte run IDs of the other agents that its sender has heard from, and a
+//! version 7 host only looks for its own ID there. The entries after [`MARK`] in that list can
+//! therefore carry an extension. It consists of a 2-byte little-endian content length, followed by
+//! the postcard-encoded content and zero padding.
 
 use onemac_core::compat::layout::Layout;
 use onemac_core::report::Details;
 
 use super::body::RunId;
 
-/// The entry that marks the start of an extension. Run IDs are random, so none of them has this value.
+/// The entry that marks the start of an extension. Run IDs are random, so none of them has this
+/// value.
 const MARK: RunId = *b"onemac+8";
 
 /// Appends the extension to a body's list of run IDs.
@@ -30,7 +32,8 @@ pub fn append(mut runs: Vec<RunId>, details: &Details) -> Vec<RunId> {
     runs
 }
 
-/// Decodes the extension from a body's list of run IDs. Returns [`Details::UNKNOWN`] if it is missing or malformed.
+/// Decodes the extension from a body's list of run IDs. Returns [`Details::UNKNOWN`] if it is
+/// missing or malformed.
 pub fn decode(list: &[RunId]) -> Details {
     let Some(begin) = list.iter().position(|run| *run == MARK) else {
         return Details::UNKNOWN;

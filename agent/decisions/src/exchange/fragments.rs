@@ -1,8 +1,8 @@
-//! Fragments bodies that are too large for one frame. A fragment is encoded as `index (2) | count (2) | bytes`,
-//! little-endian.
+//! Fragments bodies that are too large for one frame. A fragment is encoded as
+//! `index (2) | count (2) | bytes`, little-endian.
 //!
-//! A body is split the same way every time it is sent, so a fragment that has arrived does not need to be received
-//! again.
+//! A body is split the same way every time it is sent, so a fragment that has arrived does not need
+//! to be received again.
 
 use onemac_core::report::Stamp;
 
@@ -13,8 +13,8 @@ const HEADER: usize = 4;
 /// Maximum number of fragments per body.
 const COUNT_MAX: usize = MAX_BODY_LEN.div_ceil(1000);
 
-/// Splits a body into fragments of at most `room` bytes, or larger ones if there would otherwise be more than
-/// [`COUNT_MAX`].
+/// Splits a body into fragments of at most `room` bytes, or larger ones if there would otherwise be
+/// more than [`COUNT_MAX`].
 pub fn split(body: &[u8], room: usize) -> Vec<Vec<u8>> {
     let chunks = body.chunks(
         room.saturating_sub(HEADER)
@@ -37,8 +37,8 @@ pub struct PartialBody {
 }
 
 impl PartialBody {
-    /// Adds a fragment and returns the body if it is now complete. Only the most recently sent body of each host is
-    /// reassembled.
+    /// Adds a fragment and returns the body if it is now complete. Only the most recently sent body
+    /// of each host is reassembled.
     pub fn add_fragment(
         slot: &mut Option<PartialBody>,
         digest: Digest,

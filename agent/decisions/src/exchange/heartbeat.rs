@@ -14,7 +14,8 @@ pub const HEARTBEAT_WITH_BODY: u8 = 1;
 /// A fragment of a body.
 pub const FRAGMENT: u8 = 2;
 
-/// Maximum number of hosts in a heartbeat's list of missing messages, whose length field is one byte.
+/// Maximum number of hosts in a heartbeat's list of missing messages, whose length field is one
+/// byte.
 pub const MISSING_MAX: usize = 255;
 
 /// Which of another host's messages do not reach this host, ordered from least to most severe.
@@ -40,8 +41,8 @@ const ALL: [Missing; 4] = [
 /// Bit mask for a host's tag. The remaining two bits hold a [`Missing`].
 const TAG: u16 = !3;
 
-/// Returns the two-byte tag that identifies a host in the list of missing messages. If two hosts have the same tag, the
-/// only effect is some unnecessary messages.
+/// Returns the two-byte tag that identifies a host in the list of missing messages. If two hosts
+/// have the same tag, the only effect is some unnecessary messages.
 pub fn tag(host: &str) -> u16 {
     let hash = blake3::hash(host.as_bytes());
     u16::from_le_bytes([hash.as_bytes()[0], hash.as_bytes()[1]]) & TAG

@@ -1,13 +1,14 @@
 //! Converts reports to messages and back, without performing any I/O.
 //!
-//! A message is a [`Header`] followed by a heartbeat, a heartbeat with its body, or a fragment of a body. The encoding
-//! is described in docs/internals/wire-format.md. The same messages are sent as broadcast frames and as unicast
-//! datagrams. A datagram is only valid for one run of its receiver. A frame has no specific receiver, so a host's
-//! frames are trusted only after it has echoed our run ID. From then on, a message with a later stamp is known to have
-//! been sent later.
+//! A message is a [`Header`] followed by a heartbeat, a heartbeat with its body, or a fragment of a
+//! body. The encoding is described in docs/internals/wire-format.md. The same messages are sent as
+//! broadcast frames and as unicast datagrams. A datagram is only valid for one run of its receiver.
+//! A frame has no specific receiver, so a host's frames are trusted only after it has echoed our
+//! run ID. From then on, a message with a later stamp is known to have been sent later.
 //!
-//! A heartbeat also lists the hosts whose messages are not arriving properly. From this, each host learns whether it
-//! has to send to a peer directly, resend its body, or relay a third host's messages.
+//! A heartbeat also lists the hosts whose messages are not arriving properly. From this, each host
+//! learns whether it has to send to a peer directly, resend its body, or relay a third host's
+//! messages.
 
 mod body;
 mod extension;
@@ -35,26 +36,29 @@ use self::heartbeat::{HEARTBEAT_WITH_BODY, Heartbeat, MISSING_MAX, Missing, tag}
 use self::peer::Peer;
 use crate::message::{Header, MAX_PAYLOAD_LEN, Message, VERSION};
 
-/// How long a host must be silent, in half heartbeat intervals, before its messages count as missing. A single lost
-/// message is not enough.
+/// How long a host must be silent, in half heartbeat intervals, before its messages count as
+/// missing. A single lost message is not enough.
 const MISSING_AFTER_HALF_BEATS: u32 = 5;
-/// Number of hosts that get a datagram with each heartbeat, in round-robin order, while it is unknown whether our
-/// frames reach them.
+/// Number of hosts that get a datagram with each heartbeat, in round-robin order, while it is
+/// unknown whether our frames reach them.
 const UNKNOWN_BATCH: usize = 2;
-/// Maximum number of unicasts between two heartbeats. When all hosts start together, every host is missing every
-/// message, and the broadcasts are then sufficient.
+/// Maximum number of unicasts between two heartbeats. When all hosts start together, every host is
+/// missing every message, and the broadcasts are then sufficient.
 const UNICASTS_MAX: usize = 128;
-/// Threshold above which a host counts as missing many peers. No host relays while most hosts exceed it. If more peers
-/// than this go silent at once, there is no time to try them one by one.
+/// Threshold above which a host counts as missing many peers. No host relays while most hosts
+/// exceed it. If more peers than this go silent at once, there is no time to try them one by one.
 const MANY_MISSING: usize = 8;
 /// Number of heartbeats for which a silent host still counts as recently heard.
 const RECENT_HEARTBEATS: u32 = 10;
-/// Number of heartbeats for which a host requests no relays after it starts or after it was stalled.
+/// Number of heartbeats for which a host requests no relays after it starts or after it was
+/// stalled.
 const SETTLING: u32 = 5;
-/// Maximum number of tracked hosts, which is more than a config can have. Adding one requires the secret.
+/// Maximum number of tracked hosts, which is more than a config can have. Adding one requires the
+/// secret.
 const PEERS_MAX: usize = 1024;
 
-/// Number of heartbeats for which a host must be missing our body before it is sent in fragments of [`SMALL`] bytes.
+/// Number of heartbeats for which a host must be missing our body before it is sent in fragments of
+/// [`SMALL`] bytes.
 const TRIES: u8 = 5;
 /// Size in bytes of a message that fits through ports with a small MTU.
 const SMALL: usize = 450;
@@ -129,7 +133,8 @@ pub struct Exchange {
     body_sent: bool,
     /// Digest of the last body passed to chitchat.
     spread: Option<Digest>,
-    /// Round-robin index into the hosts that our frames may not reach, which selects the next one to get a datagram.
+    /// Round-robin index into the hosts that our frames may not reach, which selects the next one
+    /// to get a datagram.
     next_unknown: usize,
     /// The time since which this host has sent its heartbeats on schedule.
     in_time_since: Time,
@@ -143,7 +148,8 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    /// Creates the state for a new run. Datagrams are sent in addition to frames until the gossip path is known.
+    /// Creates the state for a new run. Datagrams are sent in addition to frames until the gossip
+    /// path is known.
     pub fn new(me: &str, run: RunId, timing: Timing, now: Time) -> Self {
         Exchange {
             version: VERSION,
@@ -183,8 +189,8 @@ impl Exchange {
         self.timing = timing;
     }
 
-    /// Sets whether gossip uses a dedicated network. If it does, every heartbeat is sent on both networks, because
-    /// either one may fail.
+    /// Sets whether gossip uses a dedicated network. If it does, every heartbeat is sent on both
+    /// networks, because either one may fail.
     pub fn set_dedicated_network(&mut self, own_network: bool) {
         self.dedicated_network = own_network;
     }
@@ -194,8 +200,8 @@ impl Exchange {
         self.peers.get(host)?.frame
     }
 
-    /// Returns whether more than a quarter of the running peers were missing this host's frames when it sent its last
-    /// heartbeat, although its other messages reached them.
+    /// Returns whether more than a quarter of the running peers were missing this host's frames
+    /// when it sent its last heartbeat, although its other messages reached them.
     pub(crate) fn peers_miss_frames(&self) -> bool {
         self.peers_miss_frames
     }
@@ -208,8 +214,8 @@ impl Exchange {
         to: &Recipients,
     ) -> Option<Outgoing> {
         let all = *to == Recipients::All;
-        // An agent that was too busy to send was also too busy to receive, so missing messages may be queued in its
-        // sockets.
+        // An agent that was too busy to send was also too busy to receive, so missing messages may
+        // be queued in its sockets.
         if now.since(self.last_sent) > self.timing.heartbeat * 3 / 2 {
             self.in_time_since = now;
         }
@@ -226,8 +232,9 @@ impl Exchange {
             });
         let missing = missing.take(MISSING_MAX).collect();
         let part = report.serving_role();
-        // Resend the body with a final message, which no host can request again. Also resend it when our serving role
-        // changes, because hosts that are missing the body act on that role too.
+        // Resend the body with a final message, which no host can request again. Also resend it
+        // when our serving role changes, because hosts that are missing the body act on that role
+        // too.
         let is_last = report.state == HostState::Left;
         let awaits_resume = all && self.may_have_paused_peer(now);
         if is_last
@@ -287,11 +294,12 @@ impl Exchange {
         })
     }
 
-    /// Adds the previous incarnations of hosts whose clocks jumped backwards to a report, if the core does not know
-    /// them.
+    /// Adds the previous incarnations of hosts whose clocks jumped backwards to a report, if the
+    /// core does not know them.
     ///
-    /// This happens if the core never accepted any of their reports, or if a delayed report with a different protocol
-    /// version has arrived since. Sequence number 0 is used because it acknowledges nothing.
+    /// This happens if the core never accepted any of their reports, or if a delayed report with a
+    /// different protocol version has arrived since. Sequence number 0 is used because it
+    /// acknowledges nothing.
     fn with_former_incarnations<'a>(&self, now: Time, report: &'a Report) -> Cow<'a, Report> {
         let mut report = Cow::Borrowed(report);
         for (host, peer) in &self.peers {
@@ -307,7 +315,8 @@ impl Exchange {
         report
     }
 
-    /// Returns the changes to put in the heartbeat for this report, creating a new body if necessary.
+    /// Returns the changes to put in the heartbeat for this report, creating a new body if
+    /// necessary.
     fn changes(&mut self, report: &Report, details: &Details) -> Option<Vec<u8>> {
         let mut runs: Vec<RunId> = self.peers.values().flat_map(Peer::runs).collect();
         runs.sort_unstable();
@@ -321,14 +330,16 @@ impl Exchange {
         self.body = Some(body);
         self.body_sent = false;
         if self.others.len() >= LARGE_CLUSTER {
-            // While many hosts are joining, peers miss each body because it is new, not because it is too large.
+            // While many hosts are joining, peers miss each body because it is new, not because it
+            // is too large.
             self.peers.values_mut().for_each(|peer| peer.missed = 0);
         }
         changes
     }
 
-    /// Detects hosts that receive our heartbeats but keep missing our body, which suggests a small MTU. Each of their
-    /// heartbeats counts once, so a host that has paused does not seem to keep asking.
+    /// Detects hosts that receive our heartbeats but keep missing our body, which suggests a small
+    /// MTU. Each of their heartbeats counts once, so a host that has paused does not seem to keep
+    /// asking.
     fn detect_small_mtu(&mut self, now: Time) {
         for peer in self
             .peers
@@ -364,8 +375,9 @@ impl Exchange {
 
     /// Returns whether a peer in a small cluster has fallen silent within the last two expiries.
     ///
-    /// If it is paused, it has to read a recent report before it sends anything, so it cannot ask for a body that it has missed. Every
-    /// heartbeat therefore carries the body, in messages that fit through any port.
+    /// If it is paused, it has to read a recent report before it sends anything, so it cannot ask
+    /// for a body that it has missed. Every heartbeat therefore carries the body, in messages that
+    /// fit through any port.
     fn may_have_paused_peer(&self, now: Time) -> bool {
         let mut heard = self
             .peers
@@ -400,7 +412,8 @@ impl Exchange {
             .map(|(host, _)| host.as_str())
     }
 
-    /// Returns the hosts that do not receive our frames, plus a few of those for which this is unknown.
+    /// Returns the hosts that do not receive our frames, plus a few of those for which this is
+    /// unknown.
     fn unicast_targets(&mut self, now: Time) -> Vec<String> {
         let (mut unreached, mut unknown) = (Vec::new(), Vec::new());
         // A switch may have started dropping some or all broadcasts.
@@ -423,7 +436,8 @@ impl Exchange {
                 }
                 // A host that is missing the body may have received our frame, or only a datagram.
                 None | Some(Some(Missing::Body)) => unknown.push(other),
-                // Broadcasts work in the other direction, so the host probably missed ours only because they were late.
+                // Broadcasts work in the other direction, so the host probably missed ours only
+                // because they were late.
                 Some(_)
                     if self.is_backing_off(now)
                         && peer.is_some_and(|it| self.is_recent(now, it.frame)) =>
@@ -447,8 +461,8 @@ impl Exchange {
 
     /// Returns whether this host should back off because it was recently late in a large cluster.
     ///
-    /// That delay is why it and its peers are missing each other's messages, and sending more would only delay them
-    /// further.
+    /// That delay is why it and its peers are missing each other's messages, and sending more would
+    /// only delay them further.
     fn is_backing_off(&self, now: Time) -> bool {
         self.others.len() >= LARGE_CLUSTER && self.is_settling(now)
     }
@@ -512,14 +526,15 @@ impl Exchange {
             return self.handle_other_version(now, via, &header, is_silent);
         }
         if header.stamp.incarnation < peer.newest.incarnation && via != Via::AntiEntropy {
-            // The sender's clock jumped backwards. Our report tells it its previous incarnation, so that it starts a
-            // later one.
+            // The sender's clock jumped backwards. Our report tells it its previous incarnation, so
+            // that it starts a later one.
             self.body_sent = false;
             peer.clock_rollback_at = Some(now);
         }
         if is_silent && header.stamp < peer.newest && via != Via::AntiEntropy {
-            // If our clock jumped backwards too, each host would ignore the other's request for a later incarnation.
-            // We therefore read the acknowledgement in such a message, and nothing else.
+            // If our clock jumped backwards too, each host would ignore the other's request for a
+            // later incarnation. We therefore read the acknowledgement in such a message, and
+            // nothing else.
             let outdated = peer.outdated_incarnation(host, header.stamp.incarnation);
             handle_message(outdated, (now, via), &header, rest, us)?;
             let stamp = outdated
@@ -537,8 +552,8 @@ impl Exchange {
         let known = peer.body.as_ref().map(|body| body.digest);
         let is_news = handle_message(peer, (now, via), &header, rest, us)?;
         if is_news && !peer.proven && peer.missing_from(self.tag) == Some(Missing::Body) {
-            // Our body shows the sender that we know its run ID. It can then prove that its messages were sent during
-            // our run.
+            // Our body shows the sender that we know its run ID. It can then prove that its
+            // messages were sent during our run.
             self.body_sent = false;
         }
         let had_body = known.is_some() && known == peer.body.as_ref().map(|body| body.digest);
@@ -566,7 +581,8 @@ impl Exchange {
         })
     }
 
-    /// Records a message with a different protocol version, of which only the header can be decoded.
+    /// Records a message with a different protocol version, of which only the header can be
+    /// decoded.
     fn handle_other_version(
         &mut self,
         now: Time,
@@ -581,8 +597,9 @@ impl Exchange {
             host,
         } = *header;
         let peer = self.peers.get_mut(host)?;
-        // If the host has restarted after its clock jumped backwards, it cannot read our request to use later stamps.
-        // Its own datagrams show that it is running, because the socket rejects replayed ones.
+        // If the host has restarted after its clock jumped backwards, it cannot read our request to
+        // use later stamps. Its own datagrams show that it is running, because the socket rejects
+        // replayed ones.
         let has_restarted = is_silent && via == Via::Datagram(host);
         if stamp <= peer.newest && !has_restarted || via == Via::AntiEntropy {
             return None;
@@ -626,8 +643,8 @@ fn peer_mut<'a>(peers: &'a mut BTreeMap<String, Peer>, host: &str) -> Option<&'a
     peers.get_mut(host)
 }
 
-/// Processes the part of a message that follows its header. Returns whether it is the sender's latest heartbeat, or
-/// `None` if there is nothing more to do.
+/// Processes the part of a message that follows its header. Returns whether it is the sender's
+/// latest heartbeat, or `None` if there is nothing more to do.
 fn handle_message(
     peer: &mut Peer,
     arrival: (Time, Via<'_>),
@@ -641,8 +658,8 @@ fn handle_message(
     }
 }
 
-/// Adds a body fragment. Returns `None` if the body is still incomplete, and otherwise `Some(false)`, because a
-/// fragment does not prove that its sender is alive.
+/// Adds a body fragment. Returns `None` if the body is still incomplete, and otherwise
+/// `Some(false)`, because a fragment does not prove that its sender is alive.
 fn handle_fragment(
     peer: &mut Peer,
     header: &Header<'_>,
@@ -669,8 +686,8 @@ fn handle_fragment(
     Some(false)
 }
 
-/// Processes a heartbeat, which may include its body. Returns whether it is the latest one, or `None` if it is stale or
-/// malformed.
+/// Processes a heartbeat, which may include its body. Returns whether it is the latest one, or
+/// `None` if it is stale or malformed.
 fn handle_heartbeat(
     peer: &mut Peer,
     (now, via): (Time, Via<'_>),
@@ -713,7 +730,8 @@ fn handle_heartbeat(
     Some(is_news)
 }
 
-/// Returns the sender, stamp and type of a message. The type is `None` for a different protocol version.
+/// Returns the sender, stamp and type of a message. The type is `None` for a different protocol
+/// version.
 pub fn origin(message: &[u8]) -> Option<(&str, Stamp, Option<u8>)> {
     let (header, rest) = Header::read(message)?;
     let kind = rest.first().copied().filter(|_| header.version == VERSION);

@@ -23,11 +23,13 @@ struct Accepted {
 }
 
 impl Accepted {
-    /// Returns whether this report may be a recording that is older than `previous`, although it has a later stamp.
+    /// Returns whether this report may be a recording that is older than `previous`, although it
+    /// has a later stamp.
     ///
-    /// A host whose clock jumped backwards restarts with a lower incarnation. A recording of its previous run would
-    /// then look like another restart, and make us take over the slices that it is serving. A report from another run
-    /// therefore has to acknowledge something new, unless `previous` has expired anyway.
+    /// A host whose clock jumped backwards restarts with a lower incarnation. A recording of its
+    /// previous run would then look like another restart, and make us take over the slices that it
+    /// is serving. A report from another run therefore has to acknowledge something new, unless
+    /// `previous` has expired anyway.
     fn may_predate(&self, previous: &Accepted, expiry: Duration) -> bool {
         self.run != previous.run
             && self.incarnation != previous.incarnation
@@ -42,10 +44,11 @@ pub struct Peer {
     pub tag: u16,
     /// Stamp of the latest message, whether or not it was trusted.
     pub newest: Stamp,
-    /// When a message last arrived from an incarnation earlier than [`Self::newest`], which means that the host's clock
-    /// jumped backwards.
+    /// When a message last arrived from an incarnation earlier than [`Self::newest`], which means
+    /// that the host's clock jumped backwards.
     pub clock_rollback_at: Option<Time>,
-    /// An incarnation whose stamps are earlier than [`Self::newest`], with separate receive state for its messages.
+    /// An incarnation whose stamps are earlier than [`Self::newest`], with separate receive state
+    /// for its messages.
     pub outdated: Option<(u64, Box<Peer>)>,
     /// Whether the host has proved that its messages were sent during our run.
     pub proven: bool,
@@ -61,7 +64,8 @@ pub struct Peer {
     /// Whether the report for that heartbeat has been passed to the core.
     pub delivered: bool,
     accepted: Option<Accepted>,
-    /// Arrival times of the last frame, the last datagram sent by the host itself, and the last relayed message.
+    /// Arrival times of the last frame, the last datagram sent by the host itself, and the last
+    /// relayed message.
     pub frame: Option<Time>,
     pub datagram: Option<Time>,
     pub relayed: Option<Time>,
@@ -69,7 +73,8 @@ pub struct Peer {
     pub missed: u8,
     /// The time until which the host gets only small messages, because large ones do not reach it.
     pub small_mtu_until: Option<Time>,
-    /// The messages that the host is missing according to its latest heartbeat, sorted by sender tag.
+    /// The messages that the host is missing according to its latest heartbeat, sorted by sender
+    /// tag.
     pub missing: Vec<(u16, Missing)>,
 }
 
@@ -139,8 +144,8 @@ impl Peer {
         }
     }
 
-    /// Stores a body that arrived with this message. If it contains our run ID, all later messages were sent during our
-    /// run.
+    /// Stores a body that arrived with this message. If it contains our run ID, all later messages
+    /// were sent during our run.
     pub fn set_body(
         &mut self,
         host: &str,
@@ -158,8 +163,8 @@ impl Peer {
         (self.body, self.has_new_body) = (Some(body), true);
     }
 
-    /// Returns the report for the latest heartbeat, provided that it is trusted, its body has arrived and it has not
-    /// been passed to the core yet.
+    /// Returns the report for the latest heartbeat, provided that it is trusted, its body has
+    /// arrived and it has not been passed to the core yet.
     pub fn take_report(&mut self, now: Time, expiry: Duration) -> Option<ReceivedReport> {
         let heartbeat = self
             .heartbeat

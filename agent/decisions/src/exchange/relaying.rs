@@ -34,14 +34,16 @@ impl Exchange {
         }
     }
 
-    /// Sends a host the messages that it reports as missing: our body, and the messages of hosts that cannot reach it.
+    /// Sends a host the messages that it reports as missing: our body, and the messages of hosts
+    /// that cannot reach it.
     pub(super) fn send_missing(&mut self, now: Time, to: &str, unicasts: &mut Vec<Unicast>) {
         let misses_ours = self
             .peers
             .get(to)
             .is_some_and(|peer| peer.missing_from(self.tag) == Some(Missing::Body));
-        // The first host to request the body gets it immediately. The others get it with the next heartbeat.
-        // A heartbeat from before a stall is not repeated, because its outdated acknowledgements would end the peer's lease.
+        // The first host to request the body gets it immediately. The others get it with the next
+        // heartbeat. A heartbeat from before a stall is not repeated, because its outdated
+        // acknowledgements would end the peer's lease.
         if misses_ours
             && std::mem::take(&mut self.body_sent)
             && self.is_recent(now, Some(self.last_sent))
@@ -64,8 +66,8 @@ impl Exchange {
             let lost = missing == Some(Missing::Everything) && !self.congested;
             let relays =
                 lost && self.is_recent(now, from.last_received()) && self.is_relay(now, sender, to);
-            // An agent that was restarting may have missed the final message of a departed host, which cannot resend
-            // it.
+            // An agent that was restarting may have missed the final message of a departed host,
+            // which cannot resend it.
             let repeats = missing == Some(Missing::Body) && self.has_just_left(now, from);
             if (relays || repeats) && sender != to {
                 let messages = from.relay(sender, true);
@@ -88,9 +90,9 @@ impl Exchange {
 
     /// Returns whether most hosts are missing many peers that we hear from.
     ///
-    /// In that case the hosts are all starting together or are overloaded, and relaying would make things worse. If
-    /// only a few hosts are missing many peers, they need relays, because the other hosts' leases would expire without
-    /// their acknowledgements.
+    /// In that case the hosts are all starting together or are overloaded, and relaying would make
+    /// things worse. If only a few hosts are missing many peers, they need relays, because the
+    /// other hosts' leases would expire without their acknowledgements.
     pub(super) fn is_congested(&self, now: Time) -> bool {
         let heard: Vec<&Peer> = self
             .peers
@@ -108,8 +110,8 @@ impl Exchange {
         heard.iter().filter(misses_many).count() * 2 > heard.len()
     }
 
-    /// Returns whether this host must relay from `sender` to `to`. The relays are chosen from the hosts that hear from
-    /// both, preferring those with the best link from `sender`.
+    /// Returns whether this host must relay from `sender` to `to`. The relays are chosen from the
+    /// hosts that hear from both, preferring those with the best link from `sender`.
     fn is_relay(&self, now: Time, sender: &str, to: &str) -> bool {
         let Some((from, receiver)) = self.peers.get(sender).zip(self.peers.get(to)) else {
             return false;

@@ -33,7 +33,8 @@ struct Net {
     datagrams_cut: Vec<(usize, usize)>,
     /// A host with a small MTU, and the size in bytes of the largest message that reaches it.
     narrow: Option<(usize, usize)>,
-    /// The messages of the last round as (sender, receiver, bytes). A receiver of `None` means broadcast.
+    /// The messages of the last round as (sender, receiver, bytes). A receiver of `None` means
+    /// broadcast.
     last: Vec<(usize, Option<usize>, Vec<u8>)>,
 }
 
@@ -242,7 +243,8 @@ fn lost_body_is_requested_before_report_is_delivered() {
     );
 }
 
-/// The host's clock jumped backwards, so its peers reject its messages. Their reports tell it its previous incarnation.
+/// The host's clock jumped backwards, so its peers reject its messages. Their reports tell it its
+/// previous incarnation.
 #[test]
 fn host_with_older_incarnation_is_notified_immediately() {
     let mut net = Net::new(2);
@@ -259,7 +261,8 @@ fn host_with_older_incarnation_is_notified_immediately() {
     );
 }
 
-/// One host started first, and only frames get through. The first body that contains the other host's run ID is lost.
+/// One host started first, and only frames get through. The first body that contains the other
+/// host's run ID is lost.
 #[test]
 fn recovers_from_lost_body_using_only_frames() {
     let mut net = Net::new(2);
@@ -287,7 +290,8 @@ fn recorded(net: &mut Net) -> Vec<Vec<u8>> {
     words
 }
 
-/// The receiver of a heartbeat only processes the changes, regardless of the report size and the number of hosts.
+/// The receiver of a heartbeat only processes the changes, regardless of the report size and the
+/// number of hosts.
 #[test]
 fn unchanged_heartbeats_share_report_but_update_stamps() {
     let mut net = Net::new(3);
@@ -313,8 +317,8 @@ fn unchanged_heartbeats_share_report_but_update_stamps() {
     assert_eq!(net.heard[1][&name(0)].0.report.weight, 7);
 }
 
-/// These fields change constantly while many hosts are joining, and a body is more expensive to process than a
-/// heartbeat.
+/// These fields change constantly while many hosts are joining, and a body is more expensive to
+/// process than a heartbeat.
 #[test]
 fn state_view_and_incarnation_changes_need_no_new_body() {
     let mut net = Net::new(3);
@@ -388,8 +392,8 @@ fn resends_body_on_role_change_and_final_message() {
     }
 }
 
-/// When all hosts start together, each one requests every other host's body. The first requester gets it immediately,
-/// and the rest get it with the next heartbeat.
+/// When all hosts start together, each one requests every other host's body. The first requester
+/// gets it immediately, and the rest get it with the next heartbeat.
 #[test]
 fn only_first_requester_gets_body_immediately() {
     let mut net = Net::new(8);
@@ -588,7 +592,8 @@ fn header_is_readable_across_protocol_versions() {
     assert_eq!(net.hosts[1].unicast_targets(at(net.now)), ["h0"]);
 }
 
-/// Anyone can record frames and gossip and replay them. Only a host's own datagrams are known to be new.
+/// Anyone can record frames and gossip and replay them. Only a host's own datagrams are known to be
+/// new.
 #[test]
 fn earlier_stamp_of_another_version_counts_only_in_a_datagram_from_a_silent_host() {
     let message = |incarnation| {
@@ -691,8 +696,9 @@ fn ignores_malformed_messages() {
     );
 }
 
-/// Returns the largest report that a config allows: 256 hosts and 64 services with maximum-length names, and 4,096
-/// slices, each of which may be accepted, moving, ready and relayed to any other host.
+/// Returns the largest report that a config allows: 256 hosts and 64 services with maximum-length
+/// names, and 4,096 slices, each of which may be accepted, moving, ready and relayed to any other
+/// host.
 fn largest() -> Report {
     let host = |n: usize| format!("{n:0>63}");
     let service = |n: usize| format!("{n:0>32}");
@@ -755,8 +761,8 @@ fn reassembles_largest_report_from_out_of_order_fragments() {
     let size = sender.body.as_ref().unwrap().bytes.len();
     println!("{size} bytes in {} pieces", words.len() - 1);
     assert!((MAX_BODY_LEN / 2..=MAX_BODY_LEN).contains(&size), "{size}");
-    // A third of the fragments are lost and the rest arrive in reverse order. The missing ones arrive when the body is
-    // resent.
+    // A third of the fragments are lost and the rest arrive in reverse order. The missing ones
+    // arrive when the body is resent.
     words.reverse();
     let hear = |listener: &mut Exchange, message: &[u8]| {
         listener
@@ -833,7 +839,8 @@ fn discards_invalid_fragments() {
     assert_eq!(rest, [bytes]);
 }
 
-/// The peers saw one heartbeat from a host, which failed before they trusted it. Its clock then jumped backwards.
+/// The peers saw one heartbeat from a host, which failed before they trusted it. Its clock then
+/// jumped backwards.
 #[test]
 fn host_learns_previous_incarnation_that_peers_never_trusted() {
     let mut net = Net::new(3);
@@ -853,8 +860,8 @@ fn host_learns_previous_incarnation_that_peers_never_trusted() {
     );
 }
 
-/// The host ran a different release before its clock jumped backwards. A delayed message from that time arrives after
-/// its peers have started trusting it again.
+/// The host ran a different release before its clock jumped backwards. A delayed message from that
+/// time arrives after its peers have started trusting it again.
 #[test]
 fn host_learns_previous_incarnation_from_delayed_other_version_message() {
     let mut net = Net::new(2);

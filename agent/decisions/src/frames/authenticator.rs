@@ -1,18 +1,20 @@
 //! Wraps a message in a broadcast frame with an authentication tag and a cluster mark.
 //!
-//! The frame layout is `broadcast | own MAC | 0x88b5 | length (2, big endian) | authentication (16) | content | mark`.
-//! The EtherType is the first one that IEEE 802 reserves for local experiments. The authentication tag is a keyed
-//! BLAKE3 hash of the content, using a dedicated key derived from the secret.
+//! The frame layout is `broadcast | own MAC | 0x88b5 | length (2, big endian) | authentication (16)
+//! | content | mark`. The EtherType is the first one that IEEE 802 reserves for local experiments.
+//! The authentication tag is a keyed BLAKE3 hash of the content, using a dedicated key derived from
+//! the secret.
 //!
-//! A cluster is identified by both its name and its secret, because a test cluster may be created by copying
-//! `/etc/onemac`, including the secret and the host names. The mark is therefore `"1mac" | MAC (16)`, where the MAC
-//! covers the authentication tag and uses a key derived from both. Release 0.1 does not use marks and treats this one
-//! as padding.
+//! A cluster is identified by both its name and its secret, because a test cluster may be created
+//! by copying `/etc/onemac`, including the secret and the host names. The mark is therefore
+//! `"1mac" | MAC (16)`, where the MAC covers the authentication tag and uses a key derived from
+//! both. Release 0.1 does not use marks and treats this one as padding.
 
 /// The key for datagrams, from which the keys for frames are derived.
 pub type Key = [u8; 32];
 
-/// A message authentication code for a datagram or frame, made of the first bytes of a keyed BLAKE3 hash.
+/// A message authentication code for a datagram or frame, made of the first bytes of a keyed BLAKE3
+/// hash.
 pub type Mac = [u8; 16];
 
 /// Truncates a hash to a MAC.
@@ -133,8 +135,8 @@ impl FrameAuthenticator {
     }
 }
 
-/// Returns the content of an onemac frame without authenticating it. Short frames arrive with padding, which is
-/// ignored.
+/// Returns the content of an onemac frame without authenticating it. Short frames arrive with
+/// padding, which is ignored.
 pub fn content(frame: &[u8]) -> Option<&[u8]> {
     if frame.get(12..14)? != ETHERTYPE.to_be_bytes() {
         return None;

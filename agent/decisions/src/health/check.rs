@@ -1,7 +1,7 @@
 //! The state of one health check on this host.
 //!
-//! A check with `active_only` tests a server that does not run on a standby, so it counts as passing there. It moves
-//! through these phases:
+//! A check with `active_only` tests a server that does not run on a standby, so it counts as
+//! passing there. It moves through these phases:
 //!
 //! | Phase | Results | Next phase |
 //! |---|---|---|
@@ -42,14 +42,16 @@ pub(super) struct CheckState {
 }
 
 impl CheckState {
-    /// Starts tracking a check. `was_healthy` is the service's health so far, or `None` if that is not known.
+    /// Starts tracking a check. `was_healthy` is the service's health so far, or `None` if that is
+    /// not known.
     pub(super) fn new(check: &Check, was_healthy: Option<bool>, now: Time) -> Self {
         let health = match if check.active_only {
             Some(true)
         } else {
             was_healthy
         } {
-            // No check has found the service healthy yet, so its first failure does not indicate flapping.
+            // No check has found the service healthy yet, so its first failure does not indicate
+            // flapping.
             Some(is_healthy) => Health::with_state(rules(check), is_healthy, Time::default())
                 .resume_with(rules(check), now),
             None => Health::new(rules(check), now),
@@ -113,7 +115,8 @@ impl CheckState {
         if change.is_some() {
             return self.note(change);
         }
-        // Update the reason, or the other hosts would keep showing the old error or claim that the service responds.
+        // Update the reason, or the other hosts would keep showing the old error or claim that the
+        // service responds.
         let is_held_down = self.health.is_held_down(at);
         let fails = !self.health.is_healthy() && self.health.is_failing();
         let has_new_reason = if self.held_down {
@@ -182,7 +185,8 @@ impl CheckState {
         self.tick(now)
     }
 
-    /// The time since the start does not count as healthy, so a server that never comes up is damped more each time.
+    /// The time since the start does not count as healthy, so a server that never comes up is
+    /// damped more each time.
     fn finish_starting(&mut self, now: Time) {
         self.phase = Phase::Running;
         self.health.assume_healthy(now);

@@ -1,8 +1,10 @@
-//! Implements `track_interfaces`, and decides when a host that has lost a link gives up its existing connections.
+//! Implements `track_interfaces`, and decides when a host that has lost a link gives up its
+//! existing connections.
 //!
-//! Connections normally stay on a host whose slices have moved, because their server may still be running. That is no
-//! use to clients once the host has lost a link that the service needs, or is a gateway without an uplink. The same
-//! goes for a gateway with `addresses`, because the replies follow those to the new host.
+//! Connections normally stay on a host whose slices have moved, because their server may still be
+//! running. That is no use to clients once the host has lost a link that the service needs, or is a
+//! gateway without an uplink. The same goes for a gateway with `addresses`, because the replies
+//! follow those to the new host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,8 +18,9 @@ use super::preempt_delay::PreemptDelays;
 use super::{HealthTracker, could_serve, healthy_input, unhealthy_input};
 use crate::core_config::DEFAULT_SERVICE;
 
-/// Number of check intervals for which a gateway keeps its sessions after its check has failed. If the target of the
-/// check is at fault, the other hosts fail within this time too, and no session is moved.
+/// Number of check intervals for which a gateway keeps its sessions after its check has failed. If
+/// the target of the check is at fault, the other hosts fail within this time too, and no session
+/// is moved.
 const UPLINK_GRACE_INTERVALS: u32 = 2;
 
 /// The state of the interfaces that services track.
@@ -47,7 +50,8 @@ impl TrackedLinks {
 }
 
 impl HealthTracker {
-    /// Updates the tracked interfaces from the configuration, and returns the resulting inputs for the core.
+    /// Updates the tracked interfaces from the configuration, and returns the resulting inputs for
+    /// the core.
     pub(super) fn sync_links(&mut self, config: &ClusterConfig) -> Vec<Input> {
         let required = config
             .services
@@ -59,8 +63,8 @@ impl HealthTracker {
         self.links.update().into_iter().map(healthy_input).collect()
     }
 
-    /// Records which of this host's interfaces are up, and returns the resulting inputs for the core. The agent replaces
-    /// a healthy input with whatever still keeps the service unhealthy.
+    /// Records which of this host's interfaces are up, and returns the resulting inputs for the
+    /// core. The agent replaces a healthy input with whatever still keeps the service unhealthy.
     pub(crate) fn set_links(&mut self, now: Time, up: BTreeSet<String>) -> Vec<Input> {
         let is_first = self.links.up.replace(up).is_none();
         let changed = self.links.update();
@@ -93,8 +97,8 @@ impl HealthTracker {
             .map(|name| format!("the tracked interface {name} is down or missing"))
     }
 
-    /// Returns whether this host's remaining connections of a service should move to another host at once. Services that
-    /// are linked by `follows` move together.
+    /// Returns whether this host's remaining connections of a service should move to another host
+    /// at once. Services that are linked by `follows` move together.
     pub(crate) fn abandons_connections(
         &self,
         now: Time,
@@ -128,7 +132,8 @@ impl HealthTracker {
     }
 }
 
-/// Starts `preempt_delay` afresh if the host can serve again. Returns whether the service has to wait.
+/// Starts `preempt_delay` afresh if the host can serve again. Returns whether the service has to
+/// wait.
 fn restart_delay(delays: &mut PreemptDelays, service: &str, is_usable: bool, now: Time) -> bool {
     delays.record_unhealthy(service);
     is_usable && delays.record_healthy(service, now)

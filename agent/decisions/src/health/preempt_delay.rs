@@ -1,5 +1,5 @@
-//! Implements `preempt_delay`: a preferred host only takes a service back after it has been able to serve it for that
-//! long.
+//! Implements `preempt_delay`: a preferred host only takes a service back after it has been able to
+//! serve it for that long.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,8 +18,8 @@ struct Wait {
 }
 
 impl PreemptDelays {
-    /// Updates the services and their delays from the configuration. A newly added service starts waiting now if
-    /// `begins` returns `true` for it.
+    /// Updates the services and their delays from the configuration. A newly added service starts
+    /// waiting now if `begins` returns `true` for it.
     ///
     /// Returns the services that are waiting and the services that no longer need to wait.
     pub fn sync_services(
@@ -43,7 +43,8 @@ impl PreemptDelays {
         (begin, ended.collect())
     }
 
-    /// Records that this host is now able to serve the service, and returns whether the service has to wait.
+    /// Records that this host is now able to serve the service, and returns whether the service has
+    /// to wait.
     pub fn record_healthy(&mut self, service: &str, now: Time) -> bool {
         let Some(wait) = self.0.get_mut(service) else {
             return false;
@@ -84,8 +85,8 @@ impl PreemptDelays {
         self.0.values().filter_map(|wait| wait.until).min()
     }
 
-    /// Ends the delays that have elapsed and those of services that this host is needed for. Returns the affected
-    /// services.
+    /// Ends the delays that have elapsed and those of services that this host is needed for.
+    /// Returns the affected services.
     pub fn take_finished(&mut self, now: Time, is_needed: impl Fn(&str) -> bool) -> Vec<String> {
         let is_over = |(name, wait): &(&String, &mut Wait)| {
             wait.until

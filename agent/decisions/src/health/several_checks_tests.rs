@@ -24,7 +24,8 @@ fn healthy() -> Input {
     healthy_input("db".into())
 }
 
-/// Becomes active at `start`, fails until the service is unhealthy, loses the role, and returns the hold-down in seconds.
+/// Becomes active at `start`, fails until the service is unhealthy, loses the role, and returns the
+/// hold-down in seconds.
 fn fail_to_start(healths: &mut HealthTracker, start: u64) -> u64 {
     healths.follow_roles(at(start), |_| true);
     let failed = (start..)

@@ -11,7 +11,8 @@ use crate::arp_budget::{ArpBudget, ROUTER_PROBES};
 
 /// Interval between probes while nothing is in doubt.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Time after which a probe counts as lost, unless the result is urgent or the lease leaves time to wait longer.
+/// Time after which a probe counts as lost, unless the result is urgent or the lease leaves time to
+/// wait longer.
 const TIMEOUT: Duration = Duration::from_millis(200);
 /// Number of replies in a row that end a doubt.
 const CONFIRMATIONS: u32 = 2;
@@ -27,11 +28,12 @@ struct Outstanding {
 
 #[derive(Debug)]
 pub(super) struct Prober {
-    /// The timeout while the peers are unresponsive. Three of them must leave time to promise not to take over before the
-    /// peers' leases expire.
+    /// The timeout while the peers are unresponsive. Three of them must leave time to promise not
+    /// to take over before the peers' leases expire.
     urgent_timeout: Duration,
-    /// The routers, or else at most one client. Only the probes to the first one count in `history`. The others are probed in turn, for
-    /// the status, and replace it if it stops replying.
+    /// The routers, or else at most one client. Only the probes to the first one count in
+    /// `history`. The others are probed in turn, for the status, and replace it if it stops
+    /// replying.
     targets: Vec<Target>,
     probes_clients: bool,
     history: History,
@@ -99,7 +101,8 @@ impl Prober {
         }
     }
 
-    /// Returns whether a frame comes from a target. If so, and the target has been silent, it may have come back.
+    /// Returns whether a frame comes from a target. If so, and the target has been silent, it may
+    /// have come back.
     pub fn handle_frame_from(&mut self, mac: [u8; 6]) -> bool {
         let is_target = self.targets.iter().any(|target| target.mac == Some(mac));
         if is_target && self.history.is_silent() && !std::mem::replace(&mut self.has_retried, true)
@@ -125,7 +128,8 @@ impl Prober {
         true
     }
 
-    /// Advances to `now`, and returns the probe to send. `needs_check` means that the peers have just given a reason for doubt.
+    /// Advances to `now`, and returns the probe to send. `needs_check` means that the peers have
+    /// just given a reason for doubt.
     pub fn poll(&mut self, now: Time, peers: Peers, needs_check: bool) -> Option<Probe> {
         let timeout = if peers.unresponsive > 0 {
             self.urgent_timeout
@@ -192,7 +196,8 @@ impl Prober {
         self.history.has_partial_loss()
     }
 
-    /// Probes again at once. The reply to an outstanding probe may have been dropped during the stall.
+    /// Probes again at once. The reply to an outstanding probe may have been dropped during the
+    /// stall.
     pub fn handle_stall(&mut self) {
         (self.is_outdated, self.outstanding, self.hurried) = (true, None, self.hurried.max(1));
     }

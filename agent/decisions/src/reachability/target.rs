@@ -2,9 +2,11 @@
 
 use std::net::IpAddr;
 
-/// Number of probes that decide whether probes fail. They do if at most one of them was answered, and stop once all were.
+/// Number of probes that decide whether probes fail. They do if at most one of them was answered,
+/// and stop once all were.
 const WINDOW: u32 = 4;
-/// Number of losses among the last 32 probes above which a router is reported as unreliable, and above which it remains so.
+/// Number of losses among the last 32 probes above which a router is reported as unreliable, and
+/// above which it remains so.
 const LOSSY: u32 = 8;
 const STILL_LOSSY: u32 = 3;
 
@@ -17,8 +19,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Records the result of a probe. `is_cut_off` means that other evidence contradicts a reply, so that only a whole window of them
-    /// ends a failure.
+    /// Records the result of a probe. `is_cut_off` means that other evidence contradicts a reply,
+    /// so that only a whole window of them ends a failure.
     pub fn record(&mut self, is_answered: bool, is_cut_off: bool) {
         self.losses = self.losses << 1 | u32::from(!is_answered);
         let lost = self.lost_of_last(WINDOW);
@@ -30,7 +32,8 @@ impl History {
         };
     }
 
-    /// Returns whether two replies have followed a single burst of lost probes. Asking for more could exhaust the router's rate limit.
+    /// Returns whether two replies have followed a single burst of lost probes. Asking for more
+    /// could exhaust the router's rate limit.
     fn was_interruption(&self) -> bool {
         matches!(self.losses & 0x3ff, 0b01_1100 | 0b11_1100)
     }

@@ -69,8 +69,8 @@ impl<'a> BrokenPaths<'a> {
             .collect()
     }
 
-    /// Returns the outage, if this host owns slices whose packets must be relayed to it. `listening` has the TCP ports
-    /// that servers on this host listen on.
+    /// Returns the outage, if this host owns slices whose packets must be relayed to it.
+    /// `listening` has the TCP ports that servers on this host listen on.
     pub fn outage(
         &self,
         config: &ClusterConfig,

@@ -38,7 +38,8 @@ impl LeftoverTraffic {
         }
     }
 
-    /// Records that some slices still have connections here. The kernel does not count their packets.
+    /// Records that some slices still have connections here. The kernel does not count their
+    /// packets.
     pub(super) fn record_connections(&mut self, now: Time) {
         self.uncounted = now;
     }
@@ -47,7 +48,8 @@ impl LeftoverTraffic {
         now.since(self.last_packet.max(self.uncounted)) >= duration
     }
 
-    /// Returns whether a machine keeps sending to this host, although it has had time to switch to another.
+    /// Returns whether a machine keeps sending to this host, although it has had time to switch to
+    /// another.
     pub(super) fn persists(&self, now: Time) -> bool {
         self.last_packet.since(self.since) >= SWITCHOVER && now.since(self.last_packet) < REPORTED
     }

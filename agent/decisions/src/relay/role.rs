@@ -1,4 +1,5 @@
-//! Decides when a host updates its routes, answers and announces VIPs, and keeps relaying after it has left.
+//! Decides when a host updates its routes, answers and announces VIPs, and keeps relaying after it
+//! has left.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,7 +17,8 @@ use crate::core_config;
 
 /// A stopping agent exits once no neighbour has sent it a packet for this long.
 const QUIET: Duration = Duration::from_secs(1);
-/// The same for `onemac drain --wait`. It is longer, because the host may be switched off without further ado.
+/// The same for `onemac drain --wait`. It is longer, because the host may be switched off without
+/// further ado.
 const QUIET_AFTER_DRAIN: Duration = Duration::from_secs(3);
 
 /// What the kernel needs to know about the other live hosts.
@@ -38,7 +40,8 @@ pub struct OwnVips {
 }
 
 impl OwnVips {
-    /// Returns the VIPs to answer for now. There are none without a lease, even if the agent's event loop is stuck.
+    /// Returns the VIPs to answer for now. There are none without a lease, even if the agent's
+    /// event loop is stuck.
     pub fn current(&self, now: Time) -> &[IpAddr] {
         if self.until.is_some_and(|until| now < until) {
             &self.vips
@@ -58,7 +61,8 @@ pub struct RelayRole {
     members: Members,
     /// Whether the kernel's routes reflect `members`.
     is_routed: bool,
-    /// Whether this agent has had time to hear the other hosts. Until then, it seems to be the receiver of every VIP.
+    /// Whether this agent has had time to hear the other hosts. Until then, it seems to be the
+    /// receiver of every VIP.
     knows_peers: bool,
     /// Whether the hosts agreed on a view at the last tick.
     was_agreed: bool,
@@ -134,10 +138,11 @@ impl RelayRole {
         }
     }
 
-    /// Returns the routes that the kernel needs before a change of slice states, if it does not know all hosts yet.
+    /// Returns the routes that the kernel needs before a change of slice states, if it does not
+    /// know all hosts yet.
     ///
-    /// A host reports that it is ready for a slice as soon as the change is applied. Its kernel must recognise the frames
-    /// that the owner relays from then on.
+    /// A host reports that it is ready for a slice as soon as the change is applied. Its kernel
+    /// must recognise the frames that the owner relays from then on.
     pub fn routes_before_change(&mut self, agent: &Agent) -> Option<Routes> {
         let members = agent.agreed().then(|| members(agent))?;
         if members
@@ -166,9 +171,11 @@ impl RelayRole {
         }
     }
 
-    /// Returns whether this host's VIPs must be announced now, and if so, counts the announcement as sent.
+    /// Returns whether this host's VIPs must be announced now, and if so, counts the announcement
+    /// as sent.
     pub fn poll_announcement(&mut self, now: Time, agent: &Agent) -> bool {
-        // Do not attract traffic before the kernel knows where to send it. Without a lease, nothing would be sent.
+        // Do not attract traffic before the kernel knows where to send it. Without a lease, nothing
+        // would be sent.
         let has_lease = agent.lease_until.is_some_and(|until| now < until);
         self.is_routed && has_lease && self.announcer.poll(now)
     }
@@ -202,7 +209,8 @@ impl RelayRole {
         self.is_quiet_for(now, QUIET_AFTER_DRAIN)
     }
 
-    /// Returns whether a machine keeps sending VIP traffic to this host, although it should get none.
+    /// Returns whether a machine keeps sending VIP traffic to this host, although it should get
+    /// none.
     pub fn has_stale_sender(&self, now: Time) -> bool {
         self.leftover
             .as_ref()
@@ -231,7 +239,8 @@ fn members(agent: &Agent) -> Members {
 fn routes(members: &Members, agent: &Agent) -> Routes {
     let of_service = |service: String| {
         let mut routes = members.routes(&service, agent.table(&service));
-        // The others treat a host that has left like a client, so the owner sends the copies for it.
+        // The others treat a host that has left like a client, so the owner sends the copies for
+        // it.
         if agent.state() == HostState::Left {
             routes.values_mut().for_each(|route| route.holders.clear());
         }

@@ -1,4 +1,5 @@
-//! Decides whether a joining host must wait because another machine already answers for a VIP with the cluster MAC.
+//! Decides whether a joining host must wait because another machine already answers for a VIP with
+//! the cluster MAC.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -39,13 +40,14 @@ impl VipHolder {
         self.reported.and(self.vip)
     }
 
-    /// Restarts the timeout after a stall. No requests were sent in the meantime, so the gap is no evidence that the
-    /// holder has stopped responding.
+    /// Restarts the timeout after a stall. No requests were sent in the meantime, so the gap is no
+    /// evidence that the holder has stopped responding.
     pub fn resume(&mut self, now: Time) {
         self.last_reply = self.reported.map(|mac| (now, mac)).or(self.last_reply);
     }
 
-    /// Records that no requests can be sent. The holder is kept while the link is down, and forgotten otherwise.
+    /// Records that no requests can be sent. The holder is kept while the link is down, and
+    /// forgotten otherwise.
     pub(super) fn suspend(&mut self, now: Time, has_carrier: bool) {
         self.last_reply = self
             .last_reply

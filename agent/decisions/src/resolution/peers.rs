@@ -48,7 +48,8 @@ impl<'a> LocalState<'a> {
         self.agent.state() == HostState::Joining
     }
 
-    /// Whether a single host answers for each VIP. The others must then send no proofs and no proxy replies.
+    /// Whether a single host answers for each VIP. The others must then send no proofs and no proxy
+    /// replies.
     pub(super) fn is_relay_mode(&self) -> bool {
         self.config().link == Link::Relay
     }
@@ -77,10 +78,11 @@ impl<'a> LocalState<'a> {
             .owner((self.slice_of)(client))
     }
 
-    /// Returns a source address for a request and the host expected to reply, preferring a peer. The host is `None`
-    /// while slices are moving.
+    /// Returns a source address for a request and the host expected to reply, preferring a peer.
+    /// The host is `None` while slices are moving.
     pub(super) fn request_source(&self, version: IpVersion) -> Option<(IpAddr, Option<String>)> {
-        // The unspecified address is only used for IPv4, because over IPv6 the reply would be multicast to all nodes.
+        // The unspecified address is only used for IPv4, because over IPv6 the reply would be
+        // multicast to all nodes.
         let unspecified = Some(Ipv4Addr::UNSPECIFIED.into()).filter(|_| version == IpVersion::V4);
         let mut sources = self
             .addresses

@@ -1,5 +1,5 @@
-//! Tracks proofs, which are the unsolicited ARP replies and neighbour advertisements that every serving host sends
-//! periodically to show that its replies get through.
+//! Tracks proofs, which are the unsolicited ARP replies and neighbour advertisements that every
+//! serving host sends periodically to show that its replies get through.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,10 +12,12 @@ const PER_SECOND: u32 = 4;
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Factor by which the proof interval is longer for the second IP version.
 const SECOND: u32 = 4;
-/// Number of consecutive missing proofs that counts as a fault. Occasionally losing one or two is normal.
+/// Number of consecutive missing proofs that counts as a fault. Occasionally losing one or two is
+/// normal.
 const MISSING: u32 = 3;
 
-/// Returns the interval between a host's proofs, for either the first or the second IP version of the VIPs.
+/// Returns the interval between a host's proofs, for either the first or the second IP version of
+/// the VIPs.
 pub fn interval(hosts: usize, is_second: bool) -> Duration {
     let interval = (Duration::from_secs(1) * hosts as u32 / PER_SECOND).max(INTERVAL_MIN);
     if is_second {
@@ -57,8 +59,8 @@ impl Proofs {
             .for_each(|last| *last = PerVersion { v4: now, v6: now });
     }
 
-    /// Returns whether a host's proofs are overdue even though another frame from it arrived, at time `other`, after
-    /// they were due.
+    /// Returns whether a host's proofs are overdue even though another frame from it arrived, at
+    /// time `other`, after they were due.
     pub fn are_missing(
         &self,
         host: &str,

@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use onemac_core::time::Time;
 
-/// Retry interval for an unanswered request, and the maximum number of fast retries. Later retries use the normal
-/// interval.
+/// Retry interval for an unanswered request, and the maximum number of fast retries. Later retries
+/// use the normal interval.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_FAST_RETRIES: u32 = 8;
-/// Request interval while any of the last 32 requests is unanswered, to find out quickly whether the loss was a
-/// one-off.
+/// Request interval while any of the last 32 requests is unanswered, to find out quickly whether
+/// the loss was a one-off.
 const LOSSY_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive unanswered requests after which the machine is considered unresponsive.
 const SILENT: u32 = 4;
-/// Thresholds for lost replies among the last 32 requests. Above the first, a machine becomes unresponsive. Above the
-/// second, it remains unresponsive.
+/// Thresholds for lost replies among the last 32 requests. Above the first, a machine becomes
+/// unresponsive. Above the second, it remains unresponsive.
 const LOST: u32 = 8;
 const LOST_RECOVERY_THRESHOLD: u32 = 3;
 
@@ -44,13 +44,14 @@ impl Default for ReplyTracker {
 }
 
 impl ReplyTracker {
-    /// Returns whether the next request is due and, if so, records it as sent. All received replies must be recorded
-    /// before calling this.
+    /// Returns whether the next request is due and, if so, records it as sent. All received replies
+    /// must be recorded before calling this.
     pub fn poll_request(&mut self, now: Time, interval: Duration) -> bool {
         let waits = match self.open {
             true if self.misses < MAX_FAST_RETRIES => RETRY_INTERVAL,
             true => interval,
-            // Probe more often once a machine starts responding again, to confirm its recovery quickly.
+            // Probe more often once a machine starts responding again, to confirm its recovery
+            // quickly.
             false if self.silent => RETRY_INTERVAL,
             false if !self.is_loss_free() => LOSSY_INTERVAL,
             false => interval,
@@ -80,8 +81,8 @@ impl ReplyTracker {
         }
     }
 
-    /// Discards the outstanding request. A reply that is missed while this host is stalled or has no link does not
-    /// count as lost.
+    /// Discards the outstanding request. A reply that is missed while this host is stalled or has
+    /// no link does not count as lost.
     pub fn discard_pending(&mut self) {
         (self.open, self.misses) = (false, 0);
     }
@@ -115,8 +116,9 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_secs(1);
 
-    /// Runs the prober over the time range `ms`, with `answers` deciding which requests get a reply. Returns when the
-    /// machine first became unresponsive, and whether it is unresponsive at the end.
+    /// Runs the prober over the time range `ms`, with `answers` deciding which requests get a
+    /// reply. Returns when the machine first became unresponsive, and whether it is unresponsive at
+    /// the end.
     fn run(
         tracker: &mut ReplyTracker,
         ms: std::ops::Range<u64>,

@@ -38,7 +38,8 @@ pub fn failing_servers_are_unhealthy(director: &Director) -> Result<(), String> 
     }
 }
 
-/// Clients go to exactly the healthy enabled servers, or to all enabled servers if none of them is healthy.
+/// Clients go to exactly the healthy enabled servers, or to all enabled servers if none of them is
+/// healthy.
 pub fn clients_go_to_usable_servers(director: &Director, service: &Service) -> Result<(), String> {
     let (healthy, unhealthy): (Vec<_>, Vec<_>) = enabled(director, service)
         .into_iter()
@@ -64,7 +65,8 @@ pub fn clients_go_to_usable_servers(director: &Director, service: &Service) -> R
     }
 }
 
-/// A director that takes over may not know of a failure yet, so a failure must not move a healthy server's clients.
+/// A director that takes over may not know of a failure yet, so a failure must not move a healthy
+/// server's clients.
 pub fn healthy_servers_keep_their_slots(
     director: &Director,
     service: &Service,
@@ -88,8 +90,8 @@ pub fn healthy_servers_keep_their_slots(
     }
 }
 
-/// Given the same weights and health, a client reaches the same machine through any director and any linked service.
-/// Returns whether that condition applied.
+/// Given the same weights and health, a client reaches the same machine through any director and
+/// any linked service. Returns whether that condition applied.
 pub fn same_inputs_choose_the_same_machines(
     pair: [(&Director, &Service); 2],
 ) -> Result<bool, String> {

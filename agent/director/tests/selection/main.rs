@@ -1,4 +1,5 @@
-//! Simulates three directors with failing servers, lossy replication, operator commands, reloads and restarts.
+//! Simulates three directors with failing servers, lossy replication, operator commands, reloads
+//! and restarts.
 
 mod director;
 mod invariants;

@@ -1,5 +1,5 @@
-//! Active/standby services. As with VRRP, one host at a time serves a VIP that is not load balanced, because the software
-//! behind it may depend on that.
+//! Active/standby services. As with VRRP, one host at a time serves a VIP that is not load
+//! balanced, because the software behind it may depend on that.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -12,8 +12,8 @@ use super::text::Host;
 use super::{Built, VipGroup};
 use crate::notes::Note;
 
-/// Restricts the VIP groups to the addresses in `vips`, removes duplicate addresses, and merges the members of each
-/// sync group.
+/// Restricts the VIP groups to the addresses in `vips`, removes duplicate addresses, and merges the
+/// members of each sync group.
 pub(super) fn merge_groups(
     holdings: Vec<VipGroup>,
     vips: &[IpAddr],
@@ -43,7 +43,8 @@ pub(super) fn merge_groups(
     joined
 }
 
-/// Without preemption, the files do not show which node is the master, but a new cluster starts on its first host.
+/// Without preemption, the files do not show which node is the master, but a new cluster starts on
+/// its first host.
 pub(super) fn note_first_host(holding: &VipGroup, hosts: &[Host]) -> Option<Note> {
     let first = &hosts.get(*holding.order.first()?)?.name;
     let what = format!(
@@ -53,7 +54,8 @@ pub(super) fn note_first_host(holding: &VipGroup, hosts: &[Host]) -> Option<Note
     (!holding.preempt).then(|| Note::new(holding.line, what))
 }
 
-/// Turns a virtual server whose real server is always the VRRP master into an active/standby service.
+/// Turns a virtual server whose real server is always the VRRP master into an active/standby
+/// service.
 pub(super) fn serve_on_master(
     holding: &mut VipGroup,
     hosts: &[Host],
@@ -107,8 +109,8 @@ pub(super) fn serve_on_master(
     }
 }
 
-/// Applies a VIP group's checks to the virtual servers on its VIPs, where they determine whether a host may act as
-/// director.
+/// Applies a VIP group's checks to the virtual servers on its VIPs, where they determine whether a
+/// host may act as director.
 pub(super) fn check_directors(
     holding: &VipGroup,
     vips: &[IpAddr],
@@ -169,8 +171,8 @@ pub(super) fn drop_hooks(holding: &mut VipGroup, lost: &mut Vec<Note>) {
     );
 }
 
-/// Builds the services for VIPs without virtual servers: a single one if all VIP groups follow the same rules, and
-/// otherwise one per group.
+/// Builds the services for VIPs without virtual servers: a single one if all VIP groups follow the
+/// same rules, and otherwise one per group.
 pub(super) fn services(
     holdings: &[VipGroup],
     hosts: &[Host],
@@ -206,7 +208,8 @@ pub(super) fn services(
             protocols: vec![Protocol::Tcp, Protocol::Udp],
             vips,
             all_failed: holding.all_failed,
-            // keepalived leaves no client on a node whose check has failed, such as a former database primary.
+            // keepalived leaves no client on a node whose check has failed, such as a former
+            // database primary.
             cut_connections: holding.is_tracked(),
             ..held(holding, hosts)
         };

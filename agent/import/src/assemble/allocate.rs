@@ -15,7 +15,8 @@ pub(super) struct Taken {
     names: HashSet<String>,
     /// Ports of the virtual services.
     ports: HashMap<(Protocol, IpAddr), Vec<u16>>,
-    /// Ports of all services, including the placeholders for the ports of firewall marks, which are not in the file.
+    /// Ports of all services, including the placeholders for the ports of firewall marks, which are
+    /// not in the file.
     used: HashSet<u16>,
     placeholder_ports: Vec<u16>,
     marks: HashSet<u32>,
@@ -99,8 +100,8 @@ impl Taken {
             reach,
             backends,
         } = draft;
-        // Preserve the original behaviour: if all real servers fail, clients get no reply unless there is a sorry
-        // server.
+        // Preserve the original behaviour: if all real servers fail, clients get no reply unless
+        // there is a sorry server.
         let is_checked = backends.check.is_some()
             || backends.servers.iter().any(|server| server.check.is_some());
         let all_failed = match &backends.sorry {
@@ -167,8 +168,8 @@ impl Taken {
         }
     }
 
-    /// Builds a firewall mark service. The file does not say which packets get the mark, so the port is guessed from
-    /// the real servers.
+    /// Builds a firewall mark service. The file does not say which packets get the mark, so the
+    /// port is guessed from the real servers.
     fn fwmark_service(
         &mut self,
         (line, name): (usize, Option<String>),

@@ -15,8 +15,8 @@ use crate::notes::Note;
 /// The longest persistence timeout that a config allows.
 const PERSISTENCE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The addresses needed to convert real servers: the VIPs, the hosts' own addresses (if all are known), and the
-/// servers' gateways with their line and interface.
+/// The addresses needed to convert real servers: the VIPs, the hosts' own addresses (if all are
+/// known), and the servers' gateways with their line and interface.
 pub(super) type KnownAddresses<'a> = (&'a [IpAddr], &'a [IpAddr], &'a [(usize, IpAddr, String)]);
 
 /// Converts the backends of a service. Returns `None` and adds a note if no server can be imported.
@@ -155,8 +155,9 @@ pub(super) fn backends(
     })
 }
 
-/// Handles directors that are also real servers, and returns the scheduler to use. If every director is a real server,
-/// each serves its own clients, so they are replaced by a single `local` server with the sum of their weights.
+/// Handles directors that are also real servers, and returns the scheduler to use. If every
+/// director is a real server, each serves its own clients, so they are replaced by a single `local`
+/// server with the sum of their weights.
 fn resolve_director_servers(
     servers: &mut Vec<Server>,
     hosts: &[IpAddr],
@@ -232,8 +233,8 @@ fn describe_method((method, tunnel): (Method, Tunnel)) -> String {
     }
 }
 
-/// Converts a real server's address. LVS serves clients locally if the real server has one of the director's own
-/// addresses.
+/// Converts a real server's address. LVS serves clients locally if the real server has one of the
+/// director's own addresses.
 fn place(address: IpAddr, vips: &[IpAddr]) -> Result<ServerAddress, &'static str> {
     if vips.contains(&address) || address.is_loopback() || address.is_unspecified() {
         return Ok(ServerAddress::Local);
@@ -308,7 +309,8 @@ fn quorum(service: &VirtualService, servers: &[Server]) -> Quorum {
         .filter(|least| usize::from(*least) <= servers.len());
     match least.filter(|least| *least <= 1 || servers.iter().all(|server| server.weight == 1)) {
         Some(least) if hysteresis == 0 => Quorum::Servers(least.max(1)),
-        // Cap the hysteresis. A value above the weight would behave no differently when servers fail.
+        // Cap the hysteresis. A value above the weight would behave no differently when servers
+        // fail.
         _ => Quorum::Weight {
             weight,
             hysteresis: hysteresis.min(weight.saturating_sub(1)),

@@ -1,4 +1,5 @@
-//! Assigns the real servers' gateways. With NAT, replies must pass through the director that tracks the connection.
+//! Assigns the real servers' gateways. With NAT, replies must pass through the director that tracks
+//! the connection.
 
 use std::net::IpAddr;
 
@@ -18,7 +19,8 @@ pub(super) fn nearest(gateways: &[(usize, IpAddr, String)], server: IpAddr) -> O
             .iter()
             .filter(|(_, address, _)| address.is_ipv4() == server.is_ipv4())
     };
-    // Within one /24 or /64, being closer means nothing, and the first address is the usual gateway.
+    // Within one /24 or /64, being closer means nothing, and the first address is the usual
+    // gateway.
     let subnet_bits = if server.is_ipv4() { 24 } else { 64 };
     let (_, _, nearest) = candidates()
         .rev()
@@ -34,7 +36,8 @@ pub(super) fn nearest(gateways: &[(usize, IpAddr, String)], server: IpAddr) -> O
     })
 }
 
-/// Keeps the gateways on one interface, as a config requires, and reports those that are missing or unused.
+/// Keeps the gateways on one interface, as a config requires, and reports those that are missing or
+/// unused.
 pub(super) fn finalize(
     built: &mut [Built],
     gateways: &[(usize, IpAddr, String)],

@@ -1,4 +1,5 @@
-//! Repeats the notes in a comment at the top of the config, where they outlast the terminal's output.
+//! Repeats the notes in a comment at the top of the config, where they outlast the terminal's
+//! output.
 
 use std::collections::HashSet;
 

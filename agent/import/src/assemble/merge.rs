@@ -72,7 +72,8 @@ impl Draft {
     }
 }
 
-/// Merges by protocol first and then by address, so that, for example, nameservers on two addresses become one service.
+/// Merges by protocol first and then by address, so that, for example, nameservers on two addresses
+/// become one service.
 pub(super) fn merge(drafts: Vec<Draft>) -> Vec<Draft> {
     join(join(drafts, true), false)
 }
@@ -85,8 +86,8 @@ fn join(drafts: Vec<Draft>, protocols: bool) -> Vec<Draft> {
         let mut alike = draft.reach.clone();
         let mut own = (Vec::new(), Vec::new());
         match &mut alike {
-            // Port 0 means all ports that no other service uses. Those differ between addresses, so such services are
-            // not merged.
+            // Port 0 means all ports that no other service uses. Those differ between addresses, so
+            // such services are not merged.
             TrafficMatch::Port {
                 port: 1..,
                 protocols: of,

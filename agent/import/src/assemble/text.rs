@@ -17,13 +17,15 @@ use crate::notes::Note;
 /// A host in the generated config.
 pub(super) struct Host {
     pub(super) name: String,
-    /// The host's address or, if that is unknown, one that lets the rest of the config be validated.
+    /// The host's address or, if that is unknown, one that lets the rest of the config be
+    /// validated.
     gossip: IpAddr,
     is_known: bool,
     interface: String,
 }
 
-/// Returns the directors from the source as hosts, adding placeholders so that there are at least two.
+/// Returns the directors from the source as hosts, adding placeholders so that there are at least
+/// two.
 pub(super) fn hosts(
     directors: &[Director],
     interface: Option<&str>,

@@ -1,13 +1,14 @@
-//! Ensures that the generated config passes `onemac check` once its placeholders are filled in. Each part is valid on its own, but a source file may
-//! contain invalid combinations, or values that the importers do not validate.
+//! Ensures that the generated config passes `onemac check` once its placeholders are filled in.
+//! Each part is valid on its own, but a source file may contain invalid combinations, or values
+//! that the importers do not validate.
 
 use onemac_config::{Problem, parse};
 
 use super::text::{ConfigText, Part};
 use crate::notes::{ImportErrors, Note};
 
-/// Removes the parts that the config parser rejects, adding a note for each, until the config is valid. Returns the
-/// final YAML.
+/// Removes the parts that the config parser rejects, adding a note for each, until the config is
+/// valid. Returns the final YAML.
 pub(super) fn prune_until_valid(
     config: &mut ConfigText,
     lost: &mut Vec<Note>,

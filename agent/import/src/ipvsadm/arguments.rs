@@ -48,7 +48,8 @@ enum Value {
     Maybe,
 }
 
-/// Each option's short name (or its long name if it has none), its long name, and whether it takes a value.
+/// Each option's short name (or its long name if it has none), its long name, and whether it takes
+/// a value.
 const OPTIONS: [(&str, &str, Value); 41] = [
     ("t", "tcp-service", Value::Yes),
     ("u", "udp-service", Value::Yes),
@@ -181,8 +182,8 @@ fn set(command: &mut Option<Command>, found: Command) -> Result<(), String> {
     }
 }
 
-/// Looks up an option and consumes its value, which is the attached text in `given` or else the next word. Any text
-/// left in `given` is not part of the value.
+/// Looks up an option and consumes its value, which is the attached text in `given` or else the
+/// next word. Any text left in `given` is not part of the value.
 fn option<'a>(
     is: impl Fn(&&(&'static str, &'static str, Value)) -> bool,
     word: &str,

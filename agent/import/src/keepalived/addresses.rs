@@ -2,11 +2,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Maximum number of addresses in a range. This is far more than a config allows, but still few enough to enumerate.
+/// Maximum number of addresses in a range. This is far more than a config allows, but still few
+/// enough to enumerate.
 const MAX_RANGE_LEN: u128 = 4096;
 
-/// Expands a single address or a range such as `192.0.2.1-10`, `192.0.2.250-192.0.3.5` or `192.0.2.8/29`. IPv6 supports
-/// the same forms.
+/// Expands a single address or a range such as `192.0.2.1-10`, `192.0.2.250-192.0.3.5` or
+/// `192.0.2.8/29`. IPv6 supports the same forms.
 pub(super) fn addresses(text: &str) -> Result<Vec<IpAddr>, String> {
     if let Ok(address) = text.parse() {
         return Ok(vec![address]);

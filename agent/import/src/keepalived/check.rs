@@ -1,8 +1,9 @@
 //! Converts the health checks of real servers.
 //!
-//! keepalived runs a check every `delay_loop`. After a failure, it retries `retry` times before marking the server
-//! unhealthy, and a single success marks it healthy again. `fall` is therefore `retry` plus one, and `rise` is 1. A
-//! check inherits missing settings from its real server, and then from the virtual server.
+//! keepalived runs a check every `delay_loop`. After a failure, it retries `retry` times before
+//! marking the server unhealthy, and a single success marks it healthy again. `fall` is therefore
+//! `retry` plus one, and `rise` is 1. A check inherits missing settings from its real server, and
+//! then from the virtual server.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -18,8 +19,8 @@ use super::syntax::Statement;
 use super::{Reader, number};
 use crate::lvs::RealServer;
 
-/// The check keywords, each with its default number of retries and the delay between them in seconds, which is capped
-/// at `delay_loop`.
+/// The check keywords, each with its default number of retries and the delay between them in
+/// seconds, which is capped at `delay_loop`.
 const KINDS: [(&str, u32, f64); 7] = [
     ("HTTP_GET", 1, 3.0),
     ("SSL_GET", 1, 3.0),
@@ -39,8 +40,8 @@ const INTERVAL_MAX: f64 = 3600.0;
 const STATUS: RangeInclusive<u16> = 200..=299;
 
 impl Reader<'_> {
-    /// Converts the check of a real server. If it has several, the first one that onemac supports is used. The port is
-    /// only set if the file specifies one.
+    /// Converts the check of a real server. If it has several, the first one that onemac supports
+    /// is used. The port is only set if the file specifies one.
     pub(super) fn check(
         &mut self,
         real: &Statement,
@@ -88,7 +89,8 @@ impl Reader<'_> {
         found.map(|(_, check)| check)
     }
 
-    /// Reads the `SSL` block. Its `ca` has no effect, because keepalived does not verify the server's certificate.
+    /// Reads the `SSL` block. Its `ca` has no effect, because keepalived does not verify the
+    /// server's certificate.
     pub(super) fn ssl(&mut self, block: &Statement) {
         let path = |keyword: &str| block.get(keyword)?.value().map(Into::into);
         self.client_certificate = path("certificate").map(|cert| ClientCertificate {
@@ -199,8 +201,9 @@ impl Reader<'_> {
                 .unwrap_or(retries),
             None => retries,
         };
-        // A onemac check has a single interval. It is at least the retry delay, so that short faults are ridden out, and at most
-        // keepalived's average over a failure, so that a dead server is detected as quickly.
+        // A onemac check has a single interval. It is at least the retry delay, so that short
+        // faults are ridden out, and at most keepalived's average over a failure, so that a dead
+        // server is detected as quickly.
         let shortest = if retries == 0 {
             delay_loop
         } else {
@@ -447,8 +450,8 @@ fn inherited<'a>(blocks: &[&'a Statement], keyword: &str) -> Option<&'a Statemen
     blocks.iter().find_map(|block| block.get(keyword))
 }
 
-/// Returns a single check if all servers of a service share it, or one check per server otherwise. `own` is the
-/// service's port, if known.
+/// Returns a single check if all servers of a service share it, or one check per server otherwise.
+/// `own` is the service's port, if known.
 pub(super) fn consolidate(
     checks: Vec<(RealServer, Option<Check>)>,
     own: Option<u16>,

@@ -1,7 +1,8 @@
 //! Combines the nodes into one cluster and decides how to handle each VIP.
 //!
-//! A cluster has a single service interface. A VIP on any other interface moves with the active host if keepalived ties it to
-//! a VIP on that interface. Otherwise it is the real servers' gateway on a NAT director, or part of a second cluster.
+//! A cluster has a single service interface. A VIP on any other interface moves with the active
+//! host if keepalived ties it to a VIP on that interface. Otherwise it is the real servers' gateway
+//! on a NAT director, or part of a second cluster.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -67,7 +68,8 @@ pub(super) fn combine(mut nodes: Vec<Node>, options: Options<'_>) -> Result<Sour
     }
     for (router, addresses) in routers.iter_mut().zip(addresses) {
         if addresses.is_empty() {
-            // The other members of a sync group have the scripts too, and so does the import for another interface.
+            // The other members of a sync group have the scripts too, and so does the import for
+            // another interface.
             if router[0].instance.group.is_none() && !layout.is_explicit {
                 notify::report_unused(&router[0].instance.scripts, &mut source);
             }
@@ -123,7 +125,8 @@ struct Layout {
     is_explicit: bool,
     /// With NAT, the interfaces that have virtual servers; the others face the real servers.
     nat_outside: Vec<String>,
-    /// Whether VIPs on several interfaces belong together, and there are no virtual servers. That may be a router or a proxy.
+    /// Whether VIPs on several interfaces belong together, and there are no virtual servers. That
+    /// may be a router or a proxy.
     spans_interfaces: bool,
     /// Whether they are the two sides of a router, according to the operator.
     has_two_sides: bool,
@@ -232,7 +235,8 @@ impl Layout {
         served
     }
 
-    /// Returns the VIPs of a virtual router that are on other interfaces, and move with the active host.
+    /// Returns the VIPs of a virtual router that are on other interfaces, and move with the active
+    /// host.
     fn further_addresses(&self, router: &[Candidate], lost: &mut Vec<Note>) -> Vec<ServiceAddress> {
         let (first, mut further) = (&router[0].instance, Vec::new());
         for Vip {

@@ -92,8 +92,8 @@ impl Reader<'_> {
         user
     }
 
-    /// Converts the command in a statement, and reports what would keep it from working. `owner` identifies it in notes.
-    /// Returns `None` if keepalived does not run it.
+    /// Converts the command in a statement, and reports what would keep it from working. `owner`
+    /// identifies it in notes. Returns `None` if keepalived does not run it.
     pub(super) fn command(
         &mut self,
         statement: &Statement,
@@ -292,8 +292,8 @@ pub(super) fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', "'\\''"))
 }
 
-/// Rewrites a command that names a specific server so that it works for any server. A service has a single check, which
-/// gets the server's address from an environment variable.
+/// Rewrites a command that names a specific server so that it works for any server. A service has a
+/// single check, which gets the server's address from an environment variable.
 pub(super) fn for_any_server(command: Vec<String>, address: &str) -> Vec<String> {
     let (mut script, mut named) = ("exec".to_owned(), false);
     for word in &command {

@@ -1,7 +1,8 @@
-//! Works out which node VRRP elects as master, and reports where a `mode: single` service would choose differently.
+//! Works out which node VRRP elects as master, and reports where a `mode: single` service would
+//! choose differently.
 //!
-//! VRRP compares priorities that trackers raise and lower. onemac has a fixed order of hosts, and skips those whose check fails.
-//! The two agree if every failure drops a node below all the others.
+//! VRRP compares priorities that trackers raise and lower. onemac has a fixed order of hosts, and
+//! skips those whose check fails. The two agree if every failure drops a node below all the others.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -24,8 +25,8 @@ pub(super) struct Candidate {
     pub(super) instance: Instance,
 }
 
-/// Determines the rules by which `addresses` fail over between hosts. `nodes` is the number of hosts whose
-/// configuration was read.
+/// Determines the rules by which `addresses` fail over between hosts. `nodes` is the number of
+/// hosts whose configuration was read.
 pub(super) fn vip_group(
     candidates: &[Candidate],
     addresses: Vec<IpAddr>,
@@ -35,7 +36,8 @@ pub(super) fn vip_group(
 ) -> Option<VipGroup> {
     let first = &candidates.first()?.instance;
     let mut ranked: Vec<&Candidate> = candidates.iter().collect();
-    // With equal priorities, the node that starts as master keeps the role. Otherwise, the higher address wins.
+    // With equal priorities, the node that starts as master keeps the role. Otherwise, the higher
+    // address wins.
     ranked.sort_by_key(|Candidate { host, instance }| {
         let address = source.directors.get(*host).and_then(|host| host.address);
         Reverse((
@@ -99,7 +101,8 @@ pub(super) fn vip_group(
     source
         .general
         .tolerate_pause(master_down, first.line, &mut source.lost);
-    // `track_interfaces` reacts at once, whereas a weighted link may be down briefly. A director cannot always have a check.
+    // `track_interfaces` reacts at once, whereas a weighted link may be down briefly. A director
+    // cannot always have a check.
     let is_link =
         |it: &&Tracker| it.is_plain_link() && (it.weight == 0 || !source.services.is_empty());
     let (links, tested): (Vec<&Tracker>, Vec<&Tracker>) = trackers.iter().partition(is_link);
@@ -189,8 +192,8 @@ fn healthy_priority(instance: &Instance) -> i32 {
         .max(instance.priority.into())
 }
 
-/// Returns a note about what cannot be determined from a single node's file. The only unambiguous case is the master of
-/// a pair without weighted trackers.
+/// Returns a note about what cannot be determined from a single node's file. The only unambiguous
+/// case is the master of a pair without weighted trackers.
 fn needs_other_files(instance: &Instance, is_first: bool, hosts: usize) -> Option<Note> {
     let weighted = instance
         .trackers
@@ -215,8 +218,8 @@ fn needs_other_files(instance: &Instance, is_first: bool, hosts: usize) -> Optio
     Some(Note::new(instance.line, what))
 }
 
-/// Whether a recovered node takes over from one with a lower priority. onemac has a single such setting for all hosts
-/// of a service.
+/// Whether a recovered node takes over from one with a lower priority. onemac has a single such
+/// setting for all hosts of a service.
 fn preempts(ranked: &[&Candidate], source: &mut Source) -> bool {
     let mut answers = pairs(ranked).map(|(higher, lower)| {
         (
@@ -248,8 +251,8 @@ fn pairs<'a>(ranked: &'a [&Candidate]) -> impl Iterator<Item = (&'a Instance, &'
     })
 }
 
-/// Returns the trackers of the most preferred node that has any. All hosts run the same check, so any differences get a
-/// note.
+/// Returns the trackers of the most preferred node that has any. All hosts run the same check, so
+/// any differences get a note.
 fn trackers<'a>(ranked: &[&'a Candidate], source: &mut Source) -> &'a [Tracker] {
     let instances = || ranked.iter().map(|candidate| &candidate.instance);
     let Some(chosen) = instances().find(|instance| !instance.trackers.is_empty()) else {
@@ -285,7 +288,8 @@ fn trackers<'a>(ranked: &[&'a Candidate], source: &mut Source) -> &'a [Tracker] 
     &chosen.trackers
 }
 
-/// The reason why a failure of this weighted tracker does not move the VIPs under keepalived, if there is one.
+/// The reason why a failure of this weighted tracker does not move the VIPs under keepalived, if
+/// there is one.
 fn no_failover(tracker: &Tracker, ranked: &[&Candidate], nodes: usize) -> Option<String> {
     const NO_PREEMPT: &str =
         "it has a `weight`, and with `nopreempt` a lower priority moves nothing";
@@ -313,8 +317,8 @@ fn no_failover(tracker: &Tracker, ranked: &[&Candidate], nodes: usize) -> Option
     })
 }
 
-/// Chooses the `all_failed` setting. An unweighted tracker removes the VIPs even from the last node, whereas a weighted
-/// one never does.
+/// Chooses the `all_failed` setting. An unweighted tracker removes the VIPs even from the last
+/// node, whereas a weighted one never does.
 fn all_failed(trackers: &[Tracker], has_delay: bool, source: &mut Source) -> AllFailed {
     let Some(unweighted) = trackers.iter().find(|tracker| tracker.weight == 0) else {
         return AllFailed::Serve;

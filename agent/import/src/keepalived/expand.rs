@@ -1,8 +1,10 @@
-//! Preprocesses keepalived.conf by stripping comments, substituting variables and expanding repetitions.
+//! Preprocesses keepalived.conf by stripping comments, substituting variables and expanding
+//! repetitions.
 //!
-//! `$NAME=VALUE` defines `$NAME` and `${NAME}` for the following lines, and a trailing `\` continues the value on the
-//! next line. A line that starts with `@HOST` applies only to that host, and one with `@^HOST` to all others.
-//! `~SEQ(NAME, FIRST, STEP, LAST)` and `~LST(NAME, VALUE, …)` repeat the rest of their line.
+//! `$NAME=VALUE` defines `$NAME` and `${NAME}` for the following lines, and a trailing `\`
+//! continues the value on the next line. A line that starts with `@HOST` applies only to that host,
+//! and one with `@^HOST` to all others. `~SEQ(NAME, FIRST, STEP, LAST)` and `~LST(NAME, VALUE, …)`
+//! repeat the rest of their line.
 
 use std::collections::{HashMap, HashSet};
 
@@ -23,7 +25,8 @@ const LENGTH_MAX: usize = 1 << 14;
 /// Variables that keepalived predefines, whose values are not in the file.
 const PREDEFINED: [&str; 4] = ["${_PWD}", "${_INSTANCE}", "${_RANDOM", "${_ENV"];
 
-/// The lines that one line expands to. They are produced one at a time, so that a limit can stop the expansion.
+/// The lines that one line expands to. They are produced one at a time, so that a limit can stop
+/// the expansion.
 type Lines<'a> = Box<dyn Iterator<Item = String> + 'a>;
 /// The lines of each variable's value.
 type Variables = HashMap<String, Vec<String>>;
@@ -44,7 +47,8 @@ pub(super) fn hosts(text: &str) -> Vec<String> {
         .collect()
 }
 
-/// Expands a file as it would be on `host`, adding `offset` to the line numbers. Invalid lines are skipped with a note.
+/// Expands a file as it would be on `host`, adding `offset` to the line numbers. Invalid lines are
+/// skipped with a note.
 pub(super) fn expand(
     text: &str,
     offset: usize,
@@ -132,7 +136,8 @@ fn value(first: &str, mut following: impl Iterator<Item = String>) -> Vec<String
     lines
 }
 
-/// Strips surrounding whitespace and any comment, which starts with `#` or `!` outside double quotes.
+/// Strips surrounding whitespace and any comment, which starts with `#` or `!` outside double
+/// quotes.
 fn uncommented(line: &str) -> String {
     let (mut out, mut is_quoted) = (String::new(), false);
     let mut chars = line.trim().chars().peekable();
@@ -173,8 +178,8 @@ fn is_name(text: &str) -> bool {
         && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
-/// Substitutes the first defined variable in a line and returns the resulting lines, or `None` if there is no such
-/// variable.
+/// Substitutes the first defined variable in a line and returns the resulting lines, or `None` if
+/// there is no such variable.
 fn replaced<'a>(line: &'a str, defined: &'a Variables) -> Option<Lines<'a>> {
     line.match_indices('$').find_map(|(at, _)| {
         let (before, rest) = (&line[..at], &line[at + 1..]);
@@ -201,7 +206,8 @@ fn replaced<'a>(line: &'a str, defined: &'a Variables) -> Option<Lines<'a>> {
     })
 }
 
-/// Expands a repetition. For each value, it emits a variable assignment followed by the rest of the line.
+/// Expands a repetition. For each value, it emits a variable assignment followed by the rest of the
+/// line.
 fn repeated(line: &str) -> Option<Lines<'_>> {
     let (kind, rest) = line.split_once('(')?;
     let (inner, rest) = rest.split_once(')')?;

@@ -1,9 +1,9 @@
 //! Decides whether the VIPs are a default gateway.
 //!
-//! keepalived.conf does not record this, because the kernel forwards whatever arrives. onemac needs `router: true`, and
-//! a wrong guess causes an outage either way: without the key, the clients' traffic is dropped, and with it, a host
-//! that does not forward stops serving. The operator is therefore asked whenever the file looks like it belongs to a
-//! router.
+//! keepalived.conf does not record this, because the kernel forwards whatever arrives. onemac needs
+//! `router: true`, and a wrong guess causes an outage either way: without the key, the clients'
+//! traffic is dropped, and with it, a host that does not forward stops serving. The operator is
+//! therefore asked whenever the file looks like it belongs to a router.
 
 use std::net::IpAddr;
 
@@ -90,7 +90,8 @@ fn sign_of_router(instance: &Instance) -> Option<String> {
     }
 }
 
-/// Whether the VIP is the first or last usable address of its subnet, which is taken to be a /24 or /64 if it has no prefix.
+/// Whether the VIP is the first or last usable address of its subnet, which is taken to be a /24 or
+/// /64 if it has no prefix.
 fn is_at_subnet_edge(vip: &Vip) -> bool {
     let (bits, host_bits) = match vip.address {
         IpAddr::V4(address) => (address.to_bits().into(), 32 - vip.prefix.unwrap_or(24)),

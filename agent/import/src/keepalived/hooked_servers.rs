@@ -1,7 +1,7 @@
 //! Finds weighted scripts that test a server which a notify script starts.
 //!
-//! Such a script always fails on the backup. That only lowers a priority under keepalived, but a onemac host would be
-//! unhealthy, and could not take over.
+//! Such a script always fails on the backup. That only lowers a priority under keepalived, but a
+//! onemac host would be unhealthy, and could not take over.
 
 use onemac_config::Role;
 

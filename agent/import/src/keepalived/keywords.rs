@@ -1,8 +1,8 @@
 //! Lists every keyword of keepalived.conf(5) and how the importer handles it.
 //!
-//! A test compares this table with the list in `tests/keepalived.keywords`. Keywords that are converted by their
-//! block's reader are marked [`Handling::Read`]. All others either get a note from this table or are irrelevant to a cluster
-//! without a master.
+//! A test compares this table with the list in `tests/keepalived.keywords`. Keywords that are
+//! converted by their block's reader are marked [`Handling::Read`]. All others either get a note
+//! from this table or are irrelevant to a cluster without a master.
 
 /// How the importer handles a keyword.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

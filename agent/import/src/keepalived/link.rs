@@ -1,7 +1,8 @@
 //! Chooses the link mode.
 //!
-//! A network that runs keepalived without `use_vmac` is known to accept gratuitous ARP, which is what relay mode needs. It is
-//! not known to flood. Flooding is therefore kept only for the setups that relay mode would serve less well.
+//! A network that runs keepalived without `use_vmac` is known to accept gratuitous ARP, which is
+//! what relay mode needs. It is not known to flood. Flooding is therefore kept only for the setups
+//! that relay mode would serve less well.
 
 use std::net::IpAddr;
 
@@ -72,7 +73,8 @@ pub(super) fn decide(instances: &[&Instance], requested: Option<Link>, source: &
     }
 }
 
-/// `own` has the nodes' known IPv4 addresses on the service interface, and `subnets` the IPv4 VIPs with a prefix length.
+/// `own` has the nodes' known IPv4 addresses on the service interface, and `subnets` the IPv4 VIPs
+/// with a prefix length.
 fn reason_to_flood(
     instances: &[&Instance],
     own: &[IpAddr],

@@ -1,4 +1,5 @@
-//! Works out whether keepalived sends mail. Many files keep the addresses of its sample config, but never turn alerts on.
+//! Works out whether keepalived sends mail. Many files keep the addresses of its sample config, but
+//! never turn alerts on.
 
 use std::collections::HashMap;
 

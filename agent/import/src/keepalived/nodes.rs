@@ -53,7 +53,8 @@ pub(super) fn read(
                 nodes.push(read(Some(host))?);
             }
         }
-        // A shared file may name one node only, and describe its peer with `@^HOST` or with unconditional lines.
+        // A shared file may name one node only, and describe its peer with `@^HOST` or with
+        // unconditional lines.
         if hosts.len() == 1 && nodes.len() == 1 && (files.len() == 1 || is_repeated) {
             nodes.push(read(None)?);
         }
@@ -68,7 +69,8 @@ pub(super) fn merge_notes(all: &mut Vec<Note>, more: Vec<Note>) {
     all.extend(more.into_iter().filter(|note| !known.contains(&note.what)));
 }
 
-/// Groups the nodes' instances into virtual routers. Names may differ between nodes, so instances are matched by their VIPs.
+/// Groups the nodes' instances into virtual routers. Names may differ between nodes, so instances
+/// are matched by their VIPs.
 pub(super) fn virtual_routers(nodes: &[Node], lost: &mut Vec<Note>) -> Vec<Vec<Candidate>> {
     let addresses = |instance: &Instance| {
         instance
@@ -133,7 +135,8 @@ pub(super) fn virtual_routers(nodes: &[Node], lost: &mut Vec<Note>) -> Vec<Vec<C
     routers
 }
 
-/// Returns the hosts: first the nodes in order, then any unicast peers whose files were not provided.
+/// Returns the hosts: first the nodes in order, then any unicast peers whose files were not
+/// provided.
 pub(super) fn hosts(nodes: &[Node], interface: Option<&String>) -> Vec<Director> {
     let lists: Vec<(Option<IpAddr>, Vec<IpAddr>)> = nodes
         .iter()
@@ -148,8 +151,8 @@ pub(super) fn hosts(nodes: &[Node], interface: Option<&String>) -> Vec<Director>
         .collect();
     let mut hosts = Vec::new();
     for (node, (own, peers)) in nodes.iter().zip(&lists) {
-        // Without `unicast_src_ip`, a node's address is the only one that the other nodes list as a peer but it does
-        // not.
+        // Without `unicast_src_ip`, a node's address is the only one that the other nodes list as a
+        // peer but it does not.
         let others: Vec<IpAddr> = listed
             .iter()
             .copied()
@@ -181,8 +184,8 @@ pub(super) fn hosts(nodes: &[Node], interface: Option<&String>) -> Vec<Director>
     hosts
 }
 
-/// Returns a node's own address and its peers, all in one family and on one interface. Prefers the service interface,
-/// and then IPv4.
+/// Returns a node's own address and its peers, all in one family and on one interface. Prefers the
+/// service interface, and then IPv4.
 fn addresses(node: &Node, interface: Option<&String>) -> (Option<IpAddr>, Vec<IpAddr>) {
     let network = |instance: &Instance| {
         let address = instance.source.or(instance.peers.first().copied())?;

@@ -13,7 +13,8 @@ use crate::assemble::Source;
 use crate::notes::Note;
 use crate::scripts::Analysis;
 
-/// For each role, the keyword of its script and the state that is passed to the general `notify` script.
+/// For each role, the keyword of its script and the state that is passed to the general `notify`
+/// script.
 const STATES: [(Role, &str, &str); 4] = [
     (Role::Active, "notify_master", "MASTER"),
     (Role::Standby, "notify_backup", "BACKUP"),
@@ -41,7 +42,8 @@ pub(super) struct Script {
 }
 
 impl Reader<'_> {
-    /// Reads the scripts of an instance or a sync group, in the order in which keepalived starts them.
+    /// Reads the scripts of an instance or a sync group, in the order in which keepalived starts
+    /// them.
     pub(super) fn notify_scripts(&mut self, block: &Statement) -> Vec<Script> {
         let mut scripts = Vec::new();
         for (role, keyword, _) in STATES {
@@ -74,7 +76,8 @@ impl Reader<'_> {
         scripts
     }
 
-    /// Reads `KEYWORD COMMAND [USER [GROUP]]`. Unlike with other settings, the first occurrence counts.
+    /// Reads `KEYWORD COMMAND [USER [GROUP]]`. Unlike with other settings, the first occurrence
+    /// counts.
     fn notify_script(&mut self, block: &Statement, keyword: &str, role: Role) -> Option<Script> {
         let mut statements = block.all(keyword);
         let statement = statements.next()?;
@@ -115,8 +118,8 @@ impl Reader<'_> {
     }
 }
 
-/// Returns the hooks of a virtual router, each with its line. All hosts run the same hooks, so they are taken from the
-/// most preferred node that has any.
+/// Returns the hooks of a virtual router, each with its line. All hosts run the same hooks, so they
+/// are taken from the most preferred node that has any.
 pub(super) fn hooks(
     ranked: &[&Candidate],
     trackers: &[Tracker],
@@ -172,7 +175,8 @@ pub(super) fn hooks(
     {
         source.add_placeholder_once(Note::general(PRIORITY));
     }
-    // A weighted tracker makes a node a backup, whereas any failed check gives a host the role `fault`.
+    // A weighted tracker makes a node a backup, whereas any failed check gives a host the role
+    // `fault`.
     let weighted = trackers.iter().find(|tracker| tracker.weight > 0);
     let is_ambiguous = trackers.iter().any(|tracker| tracker.weight == 0)
         || chosen
@@ -231,7 +235,8 @@ pub(super) fn report_without_vips(scripts: &[Script], source: &mut Source) {
         .extend(scripts.first().map(|script| Note::new(script.line, what)));
 }
 
-/// Reports scripts that cannot be imported because this cluster serves none of their instance's addresses.
+/// Reports scripts that cannot be imported because this cluster serves none of their instance's
+/// addresses.
 pub(super) fn report_unused(scripts: &[Script], source: &mut Source) {
     let what = "this script will not run, because the imported config has no VIP of its instance. \
                 Add it to the `role_hooks` of a service";

@@ -71,7 +71,8 @@ impl Reader<'_> {
                 .unwrap_or(0.0);
             ((seconds / POLLING.interval.as_secs_f64()).ceil() + 1.0).min(COUNT_MAX.into()) as u8
         };
-        // Unlike keepalived's tracking, pgrep can time out on a busy host, which must not move the VIPs.
+        // Unlike keepalived's tracking, pgrep can time out on a busy host, which must not move the
+        // VIPs.
         let timing = Timing {
             fall: runs("terminate_delay").max(2),
             rise: runs("fork_delay"),
@@ -85,7 +86,8 @@ impl Reader<'_> {
         Some(self.weighted(tracker, entry, block.all("weight").next()))
     }
 
-    /// Returns a command that finds the same processes as `check_process` in keepalived's track_process.c.
+    /// Returns a command that finds the same processes as `check_process` in keepalived's
+    /// track_process.c.
     fn pgrep(&mut self, block: &Statement, process: &Statement) -> Vec<String> {
         let words = &process.words[1..];
         let (line, param_match) = (escape(&words.join(" ")), block.get("param_match"));

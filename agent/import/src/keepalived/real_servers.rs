@@ -1,7 +1,8 @@
 //! Combines the virtual servers of all nodes.
 //!
-//! Usually every node has the same ones. In one common setup, however, each node lists only itself as the real server, so that
-//! the VRRP master serves all clients. Copying one node's list to all hosts would leave that cluster without failover.
+//! Usually every node has the same ones. In one common setup, however, each node lists only itself
+//! as the real server, so that the VRRP master serves all clients. Copying one node's list to all
+//! hosts would leave that cluster without failover.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -10,7 +11,8 @@ use crate::assemble::{Director, Source};
 use crate::lvs::{Target, VirtualService};
 use crate::notes::Note;
 
-/// Merges the virtual servers of the other nodes, in their order, into `source`, which has those of the first node.
+/// Merges the virtual servers of the other nodes, in their order, into `source`, which has those of
+/// the first node.
 pub(super) fn merge(source: &mut Source, others: Vec<Vec<VirtualService>>) {
     let nodes = 1 + others.len();
     let mut copies: HashMap<Target, Vec<(usize, VirtualService)>> = HashMap::new();
@@ -108,14 +110,15 @@ fn lists_itself(copies: &[(usize, VirtualService)], hosts: &[Director]) -> bool 
         server.address.is_loopback()
             || match hosts.get(*host).and_then(|host| host.address) {
                 Some(own) if own.is_ipv4() == server.address.is_ipv4() => own == server.address,
-                // If every file lists a different real server, there is no other plausible explanation.
+                // If every file lists a different real server, there is no other plausible
+                // explanation.
                 _ => copies.len() > 1 && is_new,
             }
     })
 }
 
-/// Returns a note if there is only one real server, because a single file does not show whether the other nodes list
-/// the same server or themselves.
+/// Returns a note if there is only one real server, because a single file does not show whether the
+/// other nodes list the same server or themselves.
 fn needs_other_files(service: &VirtualService, hosts: &[Director]) -> Option<Note> {
     let [server] = service.servers[..] else {
         return None;
@@ -142,8 +145,8 @@ fn needs_other_files(service: &VirtualService, hosts: &[Director]) -> Option<Not
     ))
 }
 
-/// Normalises a service for comparison by removing what may differ between equivalent files: line numbers, names and
-/// the order of real servers.
+/// Normalises a service for comparison by removing what may differ between equivalent files: line
+/// numbers, names and the order of real servers.
 fn comparable(service: &VirtualService, is_master_only: bool) -> VirtualService {
     let mut service = VirtualService {
         line: 0,

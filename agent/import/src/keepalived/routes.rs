@@ -1,7 +1,7 @@
 //! Reports `virtual_routes` and `virtual_rules`, with the role hooks that replace them.
 //!
-//! They cannot go into the hosts' network configuration. Every host has the VIP, so a standby would use a route with
-//! `src VIP` too, and the replies would go to the active host.
+//! They cannot go into the hosts' network configuration. Every host has the VIP, so a standby would
+//! use a route with `src VIP` too, and the replies would go to the active host.
 
 use super::Reader;
 use super::command::shell_join;

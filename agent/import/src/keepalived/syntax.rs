@@ -1,4 +1,5 @@
-//! Parses the syntax of keepalived.conf. A statement is a line of words, optionally followed by a block in braces.
+//! Parses the syntax of keepalived.conf. A statement is a line of words, optionally followed by a
+//! block in braces.
 
 use super::expand::Line;
 use crate::limits::{self, MAX_BLOCK_DEPTH};
@@ -35,7 +36,8 @@ impl Statement {
             .filter(move |statement| statement.keyword() == keyword)
     }
 
-    /// Returns the last statement in the block that has this keyword, since it overrides earlier ones.
+    /// Returns the last statement in the block that has this keyword, since it overrides earlier
+    /// ones.
     pub(super) fn get(&self, keyword: &str) -> Option<&Statement> {
         self.block
             .iter()
@@ -132,7 +134,8 @@ fn finish(open: &mut [Statement], statement: Statement) {
     }
 }
 
-/// Takes the previous statement if it has no block yet, because a `{` on its own line belongs to it.
+/// Takes the previous statement if it has no block yet, because a `{` on its own line belongs to
+/// it.
 fn last(open: &mut [Statement]) -> Option<Statement> {
     let before = &mut open.last_mut()?.block;
     before.pop_if(|statement| statement.block.is_empty())
@@ -157,7 +160,8 @@ fn tokens(line: &str) -> (Vec<Token>, Option<&'static str>) {
                 loop {
                     match chars.next() {
                         Some(end) if end == c => break,
-                        // Keep the escape. It is interpreted later, when the command is split into words.
+                        // Keep the escape. It is interpreted later, when the command is split into
+                        // words.
                         Some('\\') if single => {
                             word.push('\\');
                             word.extend(chars.next());
@@ -233,7 +237,8 @@ mod tests {
         );
     }
 
-    /// An unbalanced brace or quote gets a note with its line number, and the surrounding text is still parsed.
+    /// An unbalanced brace or quote gets a note with its line number, and the surrounding text is
+    /// still parsed.
     #[test]
     fn recovers_from_unbalanced_braces_and_quotes() {
         for (text, line, word, rest) in [

@@ -1,4 +1,5 @@
-//! Converts `track_script`, `track_process` and `track_interface` into the health checks and the tracked interfaces of a service.
+//! Converts `track_script`, `track_process` and `track_interface` into the health checks and the
+//! tracked interfaces of a service.
 
 use std::collections::HashSet;
 use std::rc::Rc;
@@ -33,7 +34,8 @@ pub(super) struct Tracker {
     pub(super) line: usize,
     pub(super) name: String,
     pub(super) kind: Kind,
-    /// A command that succeeds while the node has the higher priority, or is not in the FAULT state.
+    /// A command that succeeds while the node has the higher priority, or is not in the FAULT
+    /// state.
     pub(super) command: Vec<String>,
     /// How far a failure lowers the priority. With 0, a failure puts the node in the FAULT state.
     pub(super) weight: u8,
@@ -72,7 +74,8 @@ impl Tracker {
         }
     }
 
-    /// Whether `track_interfaces` can express this tracker. It cannot express `reverse`, and does not accept every name.
+    /// Whether `track_interfaces` can express this tracker. It cannot express `reverse`, and does
+    /// not accept every name.
     pub(super) fn is_plain_link(&self) -> bool {
         self.command == interface(self.line, &self.name).command && is_valid_interface(&self.name)
     }
@@ -82,10 +85,12 @@ impl Tracker {
         self.weight > 0 && self.ignored.is_none()
     }
 
-    /// Converts the tracker into a check. `master_down` is how long a backup waits before it takes over.
+    /// Converts the tracker into a check. `master_down` is how long a backup waits before it takes
+    /// over.
     ///
-    /// A lower priority moves nothing until that time has passed, and a recovery before then restores the priority. `fall`
-    /// is raised until a failure that is short enough for that leaves the check healthy.
+    /// A lower priority moves nothing until that time has passed, and a recovery before then
+    /// restores the priority. `fall` is raised until a failure that is short enough for that leaves
+    /// the check healthy.
     pub(super) fn check(&self, master_down: Duration) -> Check {
         let (
             user,
@@ -143,8 +148,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns all trackers that determine whether a node may be master for this instance. In a sync group, a failure
-    /// of any member causes all members to fail over.
+    /// Returns all trackers that determine whether a node may be master for this instance. In a
+    /// sync group, a failure of any member causes all members to fail over.
     pub(super) fn trackers(
         &mut self,
         instance: &Statement,
@@ -158,7 +163,8 @@ impl<'a> Reader<'a> {
                 .or_else(|| group.get("global_tracking"))
                 .is_some()
         });
-        // These rules follow `vrrp_complete_instance` and `sync_group_tracking_init` in keepalived's vrrp.c.
+        // These rules follow `vrrp_complete_instance` and `sync_group_tracking_init` in
+        // keepalived's vrrp.c.
         let bans_weights = if keeps_weights {
             is_owner.then_some("at priority 255")
         } else {
@@ -195,8 +201,8 @@ impl<'a> Reader<'a> {
             };
             trackers.push(tracker);
         }
-        // An instance also tracks its own interface and those of its VIPs. A director notices a dead link to its real servers
-        // through their checks.
+        // An instance also tracks its own interface and those of its VIPs. A director notices a
+        // dead link to its real servers through their checks.
         for block in instances.iter().filter(|_| !self.has_virtual_servers) {
             let own = self.interface_of(block);
             let entries = vip_entries(block)
@@ -219,8 +225,8 @@ impl<'a> Reader<'a> {
         trackers
     }
 
-    /// Reads the trackers that an instance or a sync group lists itself. `bans_weights` describes the block if keepalived
-    /// discards its weighted scripts.
+    /// Reads the trackers that an instance or a sync group lists itself. `bans_weights` describes
+    /// the block if keepalived discards its weighted scripts.
     fn listed_trackers(&mut self, block: &Statement, bans_weights: Option<&str>) -> Vec<Tracker> {
         let mut trackers = Vec::new();
         for keyword in ["track_script", "track_process", "track_interface"] {
@@ -255,7 +261,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns the block that an entry refers to. keepalived reads its file once, so it only finds a block further up.
+    /// Returns the block that an entry refers to. keepalived reads its file once, so it only finds
+    /// a block further up.
     pub(super) fn definition(
         &mut self,
         entry: &Statement,
@@ -393,7 +400,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Tracks the link state. keepalived requires IFF_RUNNING, which the kernel sets in these two operational states.
+/// Tracks the link state. keepalived requires IFF_RUNNING, which the kernel sets in these two
+/// operational states.
 pub(super) fn interface(line: usize, name: &str) -> Tracker {
     let path = format!("/sys/class/net/{name}/operstate");
     let command = ["/bin/grep", "-qx", "-e", "up", "-e", "unknown", &path]

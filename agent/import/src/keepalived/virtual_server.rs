@@ -1,6 +1,7 @@
 //! Reads virtual servers and their real servers.
 //!
-//! As in keepalived, an invalid value falls back to the default, and the rest of the block still applies.
+//! As in keepalived, an invalid value falls back to the default, and the rest of the block still
+//! applies.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -273,8 +274,8 @@ impl Reader<'_> {
     }
 }
 
-/// Returns the note for a scheduler flag that keepalived ignores because it does not follow the line that selects that
-/// scheduler.
+/// Returns the note for a scheduler flag that keepalived ignores because it does not follow the
+/// line that selects that scheduler.
 fn ignored(flag: &str, scheduler: &str) -> String {
     format!("`{flag}`: keepalived ignores this flag unless it comes after `lb_algo {scheduler}`")
 }

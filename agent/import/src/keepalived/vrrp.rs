@@ -34,7 +34,8 @@ pub(super) struct Instance {
     pub(super) preempt_delay: Option<Duration>,
     pub(super) adverts: Adverts,
     pub(super) trackers: Vec<Tracker>,
-    /// The notify scripts of the instance or, in a sync group, of all its members and of the group itself.
+    /// The notify scripts of the instance or, in a sync group, of all its members and of the group
+    /// itself.
     pub(super) scripts: Vec<Script>,
     /// The node's own address, from `unicast_src_ip` or `mcast_src_ip`.
     pub(super) source: Option<IpAddr>,
@@ -55,7 +56,8 @@ pub(super) struct Adverts {
 }
 
 impl Adverts {
-    /// Returns how long a backup with this priority waits before it takes over (`Master_Down_Interval` in RFC 5798).
+    /// Returns how long a backup with this priority waits before it takes over
+    /// (`Master_Down_Interval` in RFC 5798).
     pub(super) fn master_down(self, priority: u8) -> Duration {
         self.interval * self.missed + self.max_skew * (256 - u32::from(priority)) / 256
     }
@@ -245,8 +247,8 @@ impl Reader<'_> {
             .or_else(|| self.interface.clone())
     }
 
-    /// Returns the highest priority of any instance with `state MASTER`. An instance with a lower priority is probably
-    /// a backup for another node.
+    /// Returns the highest priority of any instance with `state MASTER`. An instance with a lower
+    /// priority is probably a backup for another node.
     fn master_priority(&self) -> u8 {
         let masters = self
             .members
@@ -345,7 +347,8 @@ impl Reader<'_> {
         )
     }
 
-    /// Whether the instance is in strict mode. Adds a note if keepalived then drops packets to its VIPs.
+    /// Whether the instance is in strict mode. Adds a note if keepalived then drops packets to its
+    /// VIPs.
     fn strict(&mut self, block: &Statement, is_owner: bool) -> bool {
         let is_strict = block
             .get("strict_mode")
@@ -417,8 +420,8 @@ pub(super) fn members(group: &Statement) -> impl Iterator<Item = &str> {
         .map(String::as_str)
 }
 
-/// Whether client traffic can arrive on this interface. Loopback, dummy and tunnel interfaces only hold addresses for
-/// the host itself.
+/// Whether client traffic can arrive on this interface. Loopback, dummy and tunnel interfaces only
+/// hold addresses for the host itself.
 fn receives_traffic(interface: &str) -> bool {
     !["lo", "dummy", "tunl"].contains(&interface.trim_end_matches(|c: char| c.is_ascii_digit()))
 }

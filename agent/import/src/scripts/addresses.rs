@@ -1,10 +1,12 @@
-//! Recognises scripts that look for the VIP among the host's addresses, or that have a provider move it.
+//! Recognises scripts that look for the VIP among the host's addresses, or that have a provider
+//! move it.
 
 use std::net::IpAddr;
 
 use super::{base_name, is_message, simple_commands};
 
-/// Parts of the commands, endpoints and API calls that move an address, in lower case and without `-` and `_`.
+/// Parts of the commands, endpoints and API calls that move an address, in lower case and without
+/// `-` and `_`.
 const PROVIDER_CALLS: [&str; 24] = [
     "associateaddress",
     "assignprivateip",
@@ -37,8 +39,8 @@ pub(super) fn calls_provider(code: &str) -> bool {
     PROVIDER_CALLS.iter().any(|call| code.contains(call))
 }
 
-/// Whether the code lists the host's addresses in order to find a particular one. Many scripts list them only to extract
-/// the host's own address.
+/// Whether the code lists the host's addresses in order to find a particular one. Many scripts list
+/// them only to extract the host's own address.
 pub(super) fn searches(code: &str) -> bool {
     let names_address = words(code).any(is_address);
     let mut listings = code

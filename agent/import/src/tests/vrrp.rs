@@ -95,7 +95,8 @@ fn crossed_priorities_give_each_vip_a_preferred_host() {
     assert_eq!(notes, "");
 }
 
-/// A weighted script only changes the priority. An unweighted one makes even the last node release the VIPs.
+/// A weighted script only changes the priority. An unweighted one makes even the last node release
+/// the VIPs.
 #[test]
 fn unweighted_script_sets_all_failed_silent() {
     for (weight, own, all_failed) in [
@@ -177,7 +178,8 @@ fn ignored_script_is_left_out() {
     }
 }
 
-/// Directors share their virtual servers, while the instance's remaining VIPs are served by one host at a time.
+/// Directors share their virtual servers, while the instance's remaining VIPs are served by one
+/// host at a time.
 #[test]
 fn vips_without_virtual_server_are_active_standby() {
     let script = "vrrp_script s {\nscript /bin/true\nuser bob\nweight 2\n}\n";
@@ -400,7 +402,8 @@ fn reports_and_skips_vip_on_another_interface() {
     );
 }
 
-/// Builds a config with a script `s` that has these settings, and an instance with this entry in its `track_script`.
+/// Builds a config with a script `s` that has these settings, and an instance with this entry in
+/// its `track_script`.
 pub(super) fn tracking(script: &str, entry: &str) -> String {
     format!("vrrp_script s {{\n{script}\n}}\n")
         + &instance("one", &format!("track_script {{\n{entry}\n}}"), "192.0.2.1")

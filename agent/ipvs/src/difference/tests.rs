@@ -208,7 +208,8 @@ proptest! {
         };
         changes.iter().for_each(|change| apply(&mut table, change));
         own.extend(wanted.iter().map(|service| service.key));
-        // A second diff is empty. The only leftover servers are those with connections, and they get no new ones.
+        // A second diff is empty. The only leftover servers are those with connections, and they
+        // get no new ones.
         prop_assert!(difference(&table, &wanted, &own).unwrap().is_empty());
         for present in &table {
             if theirs.contains(present) {

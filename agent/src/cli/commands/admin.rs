@@ -19,7 +19,8 @@ use crate::util::runtime::runtime;
 /// Interval between polls of the agent.
 const POLL: Duration = Duration::from_millis(500);
 
-/// Interval between the first polls while a configuration is being activated, which usually takes less than [`POLL`].
+/// Interval between the first polls while a configuration is being activated, which usually takes
+/// less than [`POLL`].
 const ACTIVATION_POLL: Duration = Duration::from_millis(50);
 
 /// Maximum time to wait for a restarted agent to respond.
@@ -187,7 +188,8 @@ fn wait_until_empty(run_dir: &Path, host: Option<String>, service: Option<&str>)
             .iter()
             .find(|h| h.name.eq_ignore_ascii_case(name));
         let Some(row) = row.filter(|h| h.alive) else {
-            // The host was removed from the configuration, and exits once its connections have closed.
+            // The host was removed from the configuration, and exits once its connections have
+            // closed.
             if name == status.host && !status.moving.is_empty() {
                 progress.update(describe_local_connections(&status.moving));
                 continue;
@@ -265,7 +267,8 @@ fn describe_local_connections(moving: &[MovingSlice]) -> String {
     }
 }
 
-/// Formats a line such as `3 connections left, oldest 4 min; waiting up to 9 min`. An age of 0 means unknown.
+/// Formats a line such as `3 connections left, oldest 4 min; waiting up to 9 min`. An age of 0
+/// means unknown.
 fn describe_wait(
     connections: u32,
     oldest_s: u64,

@@ -17,13 +17,14 @@ use crate::util::error::{Failure, Result};
 
 /// Maximum size of a configuration in bytes. It must fit in one datagram together with the headers.
 const MAX_CONFIG_BYTES: usize = 60_000;
-/// How often to send the configuration to a host that does not confirm it. A slow disk may need more than one timeout.
+/// How often to send the configuration to a host that does not confirm it. A slow disk may need
+/// more than one timeout.
 const ATTEMPTS: usize = 3;
 /// How long an added host gets to show up once the configuration is active.
 const NEW_HOST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Sends a configuration to every other live host and then to this one. It takes effect once all of them have it. If
-/// any host fails to confirm it, all hosts are rolled back.
+/// Sends a configuration to every other live host and then to this one. It takes effect once all of
+/// them have it. If any host fails to confirm it, all hosts are rolled back.
 pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     let text = setup::read_text(file)?;
     let config = setup::load_config_text(file, &text)?;
@@ -57,8 +58,8 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
         .hosts
         .iter()
         .filter(|host| host.alive && host.name != status.host);
-    // Include removed hosts that are still running, because the configuration takes effect only when every live host
-    // has it.
+    // Include removed hosts that are still running, because the configuration takes effect only
+    // when every live host has it.
     let others = others.map(|host| &host.name).chain(&status.leaving);
     let hosts: Vec<&str> = others.chain([&status.host]).map(String::as_str).collect();
     let send = |host: &str, command: AdminCommand| -> Result<()> {
@@ -100,8 +101,8 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
     Ok(())
 }
 
-/// Stores the configuration on all hosts, or rolls it back. The error is [`Failure::Unconfirmed`] if some host may still
-/// have it.
+/// Stores the configuration on all hosts, or rolls it back. The error is [`Failure::Unconfirmed`]
+/// if some host may still have it.
 fn distribute(
     hosts: &[&str],
     text: &str,
@@ -157,7 +158,8 @@ fn distribute(
     Ok(())
 }
 
-/// Repeats a command until the host replies. A refusal does not tell what became of an earlier, unconfirmed attempt.
+/// Repeats a command until the host replies. A refusal does not tell what became of an earlier,
+/// unconfirmed attempt.
 fn confirm(send: impl Fn() -> Result<()>) -> Result<()> {
     let mut result = send();
     for _ in 1..ATTEMPTS {
@@ -219,8 +221,8 @@ mod tests {
 
     use super::*;
 
-    /// Distributes a file to hosts a, b and c. Host b gives these replies in turn: `y` confirms, `n` refuses, and `?`
-    /// times out. Returns the commands that were sent, and the result.
+    /// Distributes a file to hosts a, b and c. Host b gives these replies in turn: `y` confirms,
+    /// `n` refuses, and `?` times out. Returns the commands that were sent, and the result.
     fn run(replies: &str) -> (String, Result<()>) {
         let (log, replies) = (RefCell::new(Vec::new()), RefCell::new(replies.chars()));
         let result = distribute(&["a", "b", "c"], "text", false, |host, command| {

@@ -47,7 +47,8 @@ pub fn execute(what: Backend) -> Result<()> {
     )
 }
 
-/// Interval between polls of the agent, and how long after the command its connection counts may still be stale.
+/// Interval between polls of the agent, and how long after the command its connection counts may
+/// still be stale.
 const POLL: Duration = Duration::from_secs(1);
 const COUNT_DELAY: Duration = Duration::from_secs(8);
 
@@ -82,7 +83,8 @@ fn drain_and_wait(server: String, of: BackendServiceArgs) -> Result<()> {
     }
 }
 
-/// Returns a real server's connection count across all hosts, and the hosts that have not reported theirs.
+/// Returns a real server's connection count across all hosts, and the hosts that have not reported
+/// theirs.
 fn remaining_connections(
     status: &Status,
     service: Option<&str>,

@@ -47,7 +47,8 @@ pub fn table(services: &[&Service]) -> String {
         .collect()
 }
 
-/// Returns the notes shown below the table, about last-resort servers and changes made by operators.
+/// Returns the notes shown below the table, about last-resort servers and changes made by
+/// operators.
 fn remarks(service: &Service) -> Vec<String> {
     let resort = service.last_resort.as_ref();
     let resort = resort.map(|who| {

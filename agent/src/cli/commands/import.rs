@@ -16,11 +16,12 @@ use crate::util::error::Result;
 
 /// Maximum number of notes that are printed with each label.
 const MAX_NOTES: usize = 200;
-/// Maximum number of characters that are printed of each note, which may quote a whole line of the input.
+/// Maximum number of characters that are printed of each note, which may quote a whole line of the
+/// input.
 const MAX_NOTE_LENGTH: usize = 1000;
 
-/// Prints the config to standard output and the notes to standard error. Fails if the config may behave differently
-/// from the original.
+/// Prints the config to standard output and the notes to standard error. Fails if the config may
+/// behave differently from the original.
 pub fn import(source: &Import) -> Result<()> {
     let mut input = Input::default();
     let imported = match source {

@@ -53,7 +53,8 @@ pub fn annotated_status(run_dir: &Path) -> Result<Status> {
     Ok(status)
 }
 
-/// Like [`annotated_status`], but sorted for display: live hosts first, in natural order (h2 before h10).
+/// Like [`annotated_status`], but sorted for display: live hosts first, in natural order (h2 before
+/// h10).
 pub fn sorted_status(run_dir: &Path) -> Result<Status> {
     let mut status = annotated_status(run_dir)?;
     status
@@ -71,7 +72,8 @@ pub fn owner_from_agent(
     json: bool,
 ) -> Result<()> {
     let port = port.map(|port| format!("&port={port}")).unwrap_or_default();
-    // Percent-encode the name, so that any input reaches the agent and gets a proper "unknown service" error.
+    // Percent-encode the name, so that any input reaches the agent and gets a proper "unknown
+    // service" error.
     let encoded = |name: &str| {
         name.bytes()
             .map(|byte| format!("%{byte:02X}"))

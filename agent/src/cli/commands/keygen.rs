@@ -1,4 +1,5 @@
-//! `onemac keygen`: generates the secret for a new cluster, and rotates the secret of a running one.
+//! `onemac keygen`: generates the secret for a new cluster, and rotates the secret of a running
+//! one.
 
 use std::path::Path;
 

@@ -253,7 +253,8 @@ fn check(file: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whether several directors NAT to real servers whose replies can return through at most one of them.
+/// Whether several directors NAT to real servers whose replies can return through at most one of
+/// them.
 fn lacks_return_path(service: &Service) -> bool {
     let elsewhere = |server: &Server| server.address != ServerAddress::Local;
     service.mode == Mode::Shared
@@ -271,7 +272,8 @@ fn plan_of(file: &Path, host: Option<&str>, alive: Option<&[String]>) -> Result<
     let secrets = Secrets::load(&setup::secret_path(file, &config));
     let wanted = match secrets {
         Ok(secrets) => initial_state(&config, host, &secrets),
-        // A plan is only informational, so it must work without the secret. Only its hash seed depends on the secret.
+        // A plan is only informational, so it must work without the secret. Only its hash seed
+        // depends on the secret.
         Err(why) => {
             eprintln!("note: {why}; the plan shows a placeholder hash seed");
             let zeros = Secrets::parse(&"0".repeat(64)).map_err(Failure::failed)?;
@@ -281,8 +283,8 @@ fn plan_of(file: &Path, host: Option<&str>, alive: Option<&[String]>) -> Result<
     Ok(plan::plan(&config, host, alive, wanted))
 }
 
-/// Removes the rules and interfaces that the last host of a cluster left in the kernel when it was stopped, unless a
-/// new agent has started in the meantime. Changes made by the operator are kept.
+/// Removes the rules and interfaces that the last host of a cluster left in the kernel when it was
+/// stopped, unless a new agent has started in the meantime. Changes made by the operator are kept.
 fn clean_leftovers(run_dir: &Path) -> Result<()> {
     runtime()?.block_on(async {
         let mut end = signal(SignalKind::terminate()).map_err(Failure::failed)?;

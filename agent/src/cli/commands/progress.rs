@@ -1,5 +1,5 @@
-//! Progress output for long operations. On a terminal it updates one line in place, and otherwise it prints a line for
-//! each change.
+//! Progress output for long operations. On a terminal it updates one line in place, and otherwise
+//! it prints a line for each change.
 
 use std::io::{IsTerminal, Write, stdout};
 
@@ -31,7 +31,8 @@ impl Progress {
         self.last_text = text;
     }
 
-    /// Like `tell`, but prints only on a terminal, because a pipe's reader wants just the final result.
+    /// Like `tell`, but prints only on a terminal, because a pipe's reader wants just the final
+    /// result.
     pub fn update_if_terminal(&mut self, text: String) {
         if self.in_place {
             self.update(text);

@@ -54,7 +54,8 @@ pub fn execute(action: &Realserver) -> Result<()> {
                     run_dir,
                 },
         } => {
-            // Only the cluster name is needed, so accept a configuration that an agent would reject.
+            // Only the cluster name is needed, so accept a configuration that an agent would
+            // reject.
             let name = full_name(&setup::read_config(file)?, service);
             print_changes(
                 runtime.block_on(clean(&name, run_dir))?,
@@ -65,8 +66,8 @@ pub fn execute(action: &Realserver) -> Result<()> {
     Ok(())
 }
 
-/// Qualifies the service name with the cluster name, because a machine may serve several clusters that have services
-/// with the same name.
+/// Qualifies the service name with the cluster name, because a machine may serve several clusters
+/// that have services with the same name.
 fn full_name(config: &ClusterConfig, service: &str) -> String {
     format!("{}/{service}", config.cluster)
 }

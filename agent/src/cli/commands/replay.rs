@@ -1,4 +1,5 @@
-//! `onemac replay`: replays a recording through the core, and prints its decisions and their causes.
+//! `onemac replay`: replays a recording through the core, and prints its decisions and their
+//! causes.
 
 use std::path::Path;
 
@@ -16,8 +17,8 @@ use crate::observe::conditions::event;
 use crate::storage::recording::{self, Entry, RunHeader};
 use crate::util::error::Result;
 
-/// Replays a recording through the core, and prints each decision with the input that caused it. If `all` is set,
-/// prints every input.
+/// Replays a recording through the core, and prints each decision with the input that caused it. If
+/// `all` is set, prints every input.
 pub fn replay(path: &Path, all: bool) -> Result<()> {
     let cannot = |e: std::io::Error| failed!("cannot replay {}: {e}", path.display());
     let mut run: Option<(RunHeader, Node, Upgrade)> = None;

@@ -24,12 +24,13 @@ const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the agent until it exits.
 pub fn run(config: &Path, host: Option<&str>, record: Option<&Path>, run_dir: &Path) -> Result<()> {
-    // If journald restarts or the reader of a pipe exits, the agent should lose log lines rather than be killed.
+    // If journald restarts or the reader of a pipe exits, the agent should lose log lines rather
+    // than be killed.
     // SAFETY: no other threads exist yet, and ignoring SIGPIPE does not install a handler.
     let _ = unsafe { signal(Signal::SIGPIPE, SigHandler::SigIgn) };
     close_inherited();
-    // Raise the priority before spawning any threads, so that they all inherit it. A starved thread would delay every
-    // thread that shares a lock with it.
+    // Raise the priority before spawning any threads, so that they all inherit it. A starved thread
+    // would delay every thread that shares a lock with it.
     let raised = priority::raise();
     let (log, journal) = open_log().map_err(cannot!("start the log"))?;
     let _last_lines = LogFlushGuard(log.clone());
@@ -51,7 +52,8 @@ fn open_log() -> io::Result<(Log, bool)> {
     }
 }
 
-/// Parses the value of `ONEMAC_LOG` into a log filter. Returns the default filter if the value is empty or invalid.
+/// Parses the value of `ONEMAC_LOG` into a log filter. Returns the default filter if the value is
+/// empty or invalid.
 fn filter(requested: &str) -> Targets {
     let parts: Vec<&str> = requested
         .split(',')
@@ -59,8 +61,9 @@ fn filter(requested: &str) -> Targets {
         .filter(|part| !part.is_empty())
         .collect();
     let requested = parts.join(",").parse().ok().filter(|_| !parts.is_empty());
-    // chitchat warns about every dead seed in every round, although the core already reports which hosts are alive.
-    // netlink_proto logs an error for every settings notification that it cannot decode.
+    // chitchat warns about every dead seed in every round, although the core already reports which
+    // hosts are alive. netlink_proto logs an error for every settings notification that it cannot
+    // decode.
     let quiet = [
         ("chitchat", LevelFilter::ERROR),
         ("netlink_proto", LevelFilter::OFF),
@@ -96,7 +99,8 @@ fn start_log(log: &Log, journal: bool) {
             .with(lines)
             .init();
     }
-    // The default panic hook writes directly to standard error, which would block the exit until that output is read.
+    // The default panic hook writes directly to standard error, which would block the exit until
+    // that output is read.
     panic::set_hook(Box::new(|panic| {
         let trace = Backtrace::capture();
         match trace.status() {

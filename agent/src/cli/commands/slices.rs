@@ -12,7 +12,8 @@ use crate::util::stdout::print_json;
 const ROW: usize = 64;
 /// Line width at which the lists of ranges are wrapped.
 const WIDTH: usize = 100;
-/// Symbols used in the map, assigned to hosts in name order. Any remaining hosts share the last symbol.
+/// Symbols used in the map, assigned to hosts in name order. Any remaining hosts share the last
+/// symbol.
 const SYMBOLS: &str = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789#";
 const MOVING: char = '*';
 const UNOWNED: char = '.';
@@ -96,7 +97,8 @@ fn text(service: &str, slices: &[Slice]) -> String {
     text
 }
 
-/// Returns whether the slice is being accepted by a host other than its owner, or is not yet accepted by any host.
+/// Returns whether the slice is being accepted by a host other than its owner, or is not yet
+/// accepted by any host.
 fn is_moving(slice: &Slice) -> bool {
     slice.owner.is_some()
         && (slice.claimed_by.len() != 1 || slice.claimed_by.first() != slice.owner.as_ref())

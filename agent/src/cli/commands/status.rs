@@ -1,7 +1,8 @@
-//! `onemac status`: prints a verdict, which host serves what, and the warnings with their advice (most urgent first).
+//! `onemac status`: prints a verdict, which host serves what, and the warnings with their advice
+//! (most urgent first).
 //!
-//! Exactly one line starts with `host `, because scripts match on it. No other line may start with a name or with text
-//! from a check.
+//! Exactly one line starts with `host `, because scripts match on it. No other line may start with
+//! a name or with text from a check.
 
 mod check;
 mod details;
@@ -36,7 +37,8 @@ pub fn status(run_dir: &Path, json: bool, verbose: bool) -> Result<()> {
     Ok(())
 }
 
-/// Returns warnings about server processes on this host, which the CLI can inspect but the agent may not be able to.
+/// Returns warnings about server processes on this host, which the CLI can inspect but the agent
+/// may not be able to.
 fn local_server_warnings(status: &Status) -> Vec<Warning> {
     let config = setup::load_config(&status.process.config).ok();
     let host = config

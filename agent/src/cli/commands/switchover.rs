@@ -1,4 +1,5 @@
-//! `onemac switchover`, which moves an active/standby service to a named host by draining it on the others.
+//! `onemac switchover`, which moves an active/standby service to a named host by draining it on the
+//! others.
 
 mod plan;
 
@@ -116,8 +117,8 @@ fn send(run_dir: &Path, host: &str, command: AdminCommand) -> Result<()> {
     .map(drop)
 }
 
-/// Waits until a host is in some state and the cluster agrees on it. This must hold for two polls in a row, because a
-/// host's report can arrive just before the view that follows from it.
+/// Waits until a host is in some state and the cluster agrees on it. This must hold for two polls
+/// in a row, because a host's report can arrive just before the view that follows from it.
 fn wait_for(
     run_dir: &Path,
     name: &str,

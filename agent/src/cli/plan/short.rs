@@ -7,7 +7,8 @@ use crate::config::instance::names;
 use crate::util::names::join_abbreviated;
 
 impl Plan {
-    /// Returns a summary of the interfaces, addresses and sysctls, and of what the rules do at each hook.
+    /// Returns a summary of the interfaces, addresses and sysctls, and of what the rules do at each
+    /// hook.
     pub fn to_short_text(&self) -> String {
         let slices = self
             .services
@@ -57,7 +58,8 @@ impl Plan {
         for hook in &self.hooks {
             let _ = writeln!(text, "  {:width$}  {}", hook.place, hook.purpose);
         }
-        // Sysctls on interfaces that the agent creates do not affect anything else, so only count them.
+        // Sysctls on interfaces that the agent creates do not affect anything else, so only count
+        // them.
         let made = |name: &str| {
             [Some(&self.link), self.gateway.as_ref()]
                 .into_iter()

@@ -1,5 +1,5 @@
-//! Relay mode: resets the connections that this host has kept after a handover, if their packets cannot be relayed to it.
-//! Their clients would otherwise wait for a timeout, and so would a drain.
+//! Relay mode: resets the connections that this host has kept after a handover, if their packets
+//! cannot be relayed to it. Their clients would otherwise wait for a timeout, and so would a drain.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -56,7 +56,8 @@ impl Stranded {
              way from the host that now receives the VIP's traffic; `onemac doctor` gives the \
              reason"
         );
-        // If this fails, or the server is in a container, the new owner resets a connection when its client next sends.
+        // If this fails, or the server is in a container, the new owner resets a connection when
+        // its client next sends.
         if let Err(error) =
             connection_reset::reset_selected(|local, remote| stranded.contains(&(local, remote)))
         {
@@ -67,7 +68,8 @@ impl Stranded {
         }
     }
 
-    /// Returns whether the packets for a destination are lost. The clients of a gateway may use any VIP as their next hop.
+    /// Returns whether the packets for a destination are lost. The clients of a gateway may use any
+    /// VIP as their next hop.
     fn covers(&self, all_vips: &[IpAddr], destination: IpAddr) -> bool {
         let mut next_hops = all_vips
             .iter()

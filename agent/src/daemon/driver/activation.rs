@@ -1,7 +1,8 @@
 //! Installs a newly active configuration in the kernel without blocking the event loop.
 //!
-//! Heartbeats and lease renewals continue during the installation. Work that depends on the new configuration waits in
-//! a backlog, and the rest of the I/O layer keeps using the previous configuration until the kernel has the new one.
+//! Heartbeats and lease renewals continue during the installation. Work that depends on the new
+//! configuration waits in a backlog, and the rest of the I/O layer keeps using the previous
+//! configuration until the kernel has the new one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,8 +24,8 @@ use crate::director::initial_state;
 use crate::util::clock;
 use crate::util::error::Result;
 
-/// Time after which the kernel is considered hung. No slice can move in the cluster during an installation, so the
-/// agent then stops sending heartbeats, and the other hosts take over.
+/// Time after which the kernel is considered hung. No slice can move in the cluster during an
+/// installation, so the agent then stops sending heartbeats, and the other hosts take over.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A configuration that the agent has activated.
@@ -32,7 +33,8 @@ pub(super) struct ActiveConfig {
     config: ClusterConfig,
     host: Host,
     id: ConfigId,
-    /// The services from which its services take over traffic, or `None` if only host-local keys changed.
+    /// The services from which its services take over traffic, or `None` if only host-local keys
+    /// changed.
     sources: Option<Sources>,
 }
 
@@ -99,7 +101,8 @@ impl Driver {
         }
     }
 
-    /// Completes the installation after [`Activation::wait`] has returned, and works through the backlog.
+    /// Completes the installation after [`Activation::wait`] has returned, and works through the
+    /// backlog.
     pub(super) async fn finish_installation(&mut self) {
         let Some(Installation { config, task, .. }) = self.activation.installation.take() else {
             return;
@@ -156,7 +159,8 @@ impl Driver {
         });
     }
 
-    /// Whether the rules of the previous configuration also fit `config`, whose desired state is `wanted`.
+    /// Whether the rules of the previous configuration also fit `config`, whose desired state is
+    /// `wanted`.
     fn has_rules_for(&self, config: &ClusterConfig, wanted: &DesiredState) -> bool {
         let before = &self.context.config;
         (&wanted.vips, &wanted.services, &wanted.interface)

@@ -29,8 +29,8 @@ impl Driver {
         )
     }
 
-    /// Loads a configuration and a secret. Nothing changes if either is invalid. A configuration under which no host
-    /// would serve is also rejected, unless `force` is set.
+    /// Loads a configuration and a secret. Nothing changes if either is invalid. A configuration
+    /// under which no host would serve is also rejected, unless `force` is set.
     pub(super) fn load(
         &mut self,
         config: ClusterConfig,
@@ -53,8 +53,8 @@ impl Driver {
         ))
     }
 
-    /// Starts the configured health checks and real servers. `continued` is true if this agent resumes the previous
-    /// agent's incarnation.
+    /// Starts the configured health checks and real servers. `continued` is true if this agent
+    /// resumes the previous agent's incarnation.
     pub fn reconfigure_services(&mut self, continued: bool) -> Result<()> {
         self.real_servers
             .reconfigure(&self.context, &self.kernel, &self.path.name, continued)?;
@@ -84,7 +84,8 @@ impl Driver {
         self.handle(Input::Link { up: self.path.up });
     }
 
-    /// Updates the agent with the name of its service interface and whether gossip uses a separate network.
+    /// Updates the agent with the name of its service interface and whether gossip uses a separate
+    /// network.
     pub fn update_network_info(&mut self) {
         self.agent.configs.interface.clone_from(&self.path.name);
         let mut here = addresses::list(Some(&self.path.name));
@@ -109,15 +110,16 @@ impl Driver {
                 "the config file is being written; try again when it has finished",
             ));
         }
-        // A new agent would refuse to start while it conflicts with IPVS virtual services created by other software.
+        // A new agent would refuse to start while it conflicts with IPVS virtual services created
+        // by other software.
         if let Some(fault) = self.context.warnings.get(&IPVS_UPDATE_FAILED) {
             return Err(failed!("{}; fix that first", fault.text().what));
         }
         self.validate_secrets(&Secrets::load(&self.context.secret_path())?)
     }
 
-    /// Removes the VIPs' local routes if the binary has been replaced, because release 0.2.0 is unaware of them and
-    /// would never remove them.
+    /// Removes the VIPs' local routes if the binary has been replaced, because release 0.2.0 is
+    /// unaware of them and would never remove them.
     pub(super) async fn prepare_for_another_binary(&self) {
         if std::env::current_exe().is_ok_and(|mine| mine != self.context.binary) {
             self.kernel
@@ -138,7 +140,8 @@ impl Driver {
             return restart::refuse(answer, why);
         }
         self.kernel.netfilter.finish().await;
-        // exec waits for every thread to stop, and a thread that is writing to a hung disk never does.
+        // exec waits for every thread to stop, and a thread that is writing to a hung disk never
+        // does.
         let stalled = if !self.context.log.finish(FLUSH_TIMEOUT) {
             Some("the log destination is blocked")
         } else if !self.files.recorder.finish(FLUSH_TIMEOUT) {
@@ -171,8 +174,8 @@ impl Driver {
             .warnings
             .events()
             .hand_over(&self.context.run_dir, false);
-        // The exec failed. Restore the earlier checkpoint so that a later agent does not resume from this soon-to-be
-        // stale state.
+        // The exec failed. Restore the earlier checkpoint so that a later agent does not resume
+        // from this soon-to-be stale state.
         self.files.checkpoint.save(self.agent.saved_checkpoint());
     }
 }

@@ -1,8 +1,8 @@
 //! Reloads, replaces and rolls back the config file without blocking the event loop.
 //!
-//! Jobs run one at a time, in order. Another thread does the disk I/O of a job, and the event loop then loads the result
-//! and replies. A configuration or secret therefore takes effect only once it is on disk, and a stalled disk delays the
-//! reply but not the lease.
+//! Jobs run one at a time, in order. Another thread does the disk I/O of a job, and the event loop
+//! then loads the result and replies. A configuration or secret therefore takes effect only once it
+//! is on disk, and a stalled disk delays the reply but not the lease.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -47,8 +47,9 @@ enum Job {
     Edit(Requester, Edit),
 }
 
-/// The state before the last `onemac apply`. The backup file cannot serve for a rollback: it dates from an earlier change
-/// if the config file already had the new contents, and it may hold edits that were never loaded.
+/// The state before the last `onemac apply`. The backup file cannot serve for a rollback: it dates
+/// from an earlier change if the config file already had the new contents, and it may hold edits
+/// that were never loaded.
 struct Undo {
     /// The command and its retries, which were queued while the disk was slow.
     requesters: Vec<Requester>,
@@ -124,7 +125,8 @@ impl Driver {
         }
     }
 
-    /// Syncs the files that the agent has started with, because the operator may just have copied them to this host.
+    /// Syncs the files that the agent has started with, because the operator may just have copied
+    /// them to this host.
     pub fn sync_config_files(&self) {
         let files = [self.context.file.clone(), self.context.secret_path()];
         // Unlike a blocking task, a detached thread is not waited for when the agent exits.
@@ -221,7 +223,8 @@ impl Driver {
                     .as_ref()
                     .filter(|undo| undo.text == *text)
                     .map(|undo| {
-                        // The previous configuration may contain a command that was deliberately removed.
+                        // The previous configuration may contain a command that was deliberately
+                        // removed.
                         if matches!(requester, Requester::Host(..)) {
                             configs
                                 .admit_from_peer(&undo.config)
@@ -237,8 +240,9 @@ impl Driver {
         }
     }
 
-    /// Returns whether a command repeats the last one, whose rollback must remain possible. Applying the active
-    /// configuration once more is a new change, and its rollback has nothing to undo.
+    /// Returns whether a command repeats the last one, whose rollback must remain possible.
+    /// Applying the active configuration once more is a new change, and its rollback has nothing to
+    /// undo.
     fn is_repeated(&self, requester: &Requester, new: &Undo, config: &ClusterConfig) -> bool {
         self.requests.config.undo.as_ref().is_some_and(|last| {
             (&last.text, &new.file, &new.config) == (&new.text, &Previous::Same, config)
@@ -264,8 +268,9 @@ impl Driver {
         Ok(warnings.join("; "))
     }
 
-    /// Rejects an address on a missing interface, which would make its service unhealthy. An interface that the active
-    /// configuration already names may be missing, so that its failure does not block other changes.
+    /// Rejects an address on a missing interface, which would make its service unhealthy. An
+    /// interface that the active configuration already names may be missing, so that its failure
+    /// does not block other changes.
     fn check_new_interfaces(&self, config: &ClusterConfig) -> Result<()> {
         let (known, mut wanted) = (
             setup::service_addresses(&self.context.config),
@@ -330,7 +335,8 @@ impl Driver {
                     }
                     why => Refusal::Failed(why.to_string()),
                 });
-                // To a peer, an error means that nothing has changed. It learns of an unknown outcome from its timeout.
+                // To a peer, an error means that nothing has changed. It learns of an unknown
+                // outcome from its timeout.
                 if !matches!(
                     (&requester, &result),
                     (Requester::Host(..), Err(Refusal::Unconfirmed(_)))

@@ -30,7 +30,8 @@ pub struct Inputs {
 pub enum Notice {
     /// A message body received through chitchat.
     GossipBody(Vec<u8>),
-    /// A frame has arrived from some other machine. This is only sent while no messages are being received.
+    /// A frame has arrived from some other machine. This is only sent while no messages are being
+    /// received.
     Frame(Sender),
     /// State of the packet path: whether clients can reach this host, and through which interface.
     Path(PathState),

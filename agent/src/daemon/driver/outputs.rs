@@ -184,8 +184,8 @@ impl Driver {
         self.kernel.netfilter.change(change.id, services, elsewhere);
     }
 
-    /// Notifies systemd and runs housekeeping when they are due. No separate timer is needed, because the core's
-    /// deadlines wake the loop several times per second.
+    /// Notifies systemd and runs housekeeping when they are due. No separate timer is needed,
+    /// because the core's deadlines wake the loop several times per second.
     fn run_housekeeping(&mut self) {
         let (now, state) = (clock::now(), self.agent.state());
         self.transports.frame_watch.wake_if_silent(now);
@@ -240,7 +240,8 @@ impl Driver {
         )
     }
 
-    /// Returns the connections of clients that have moved to other hosts, as of the last conntrack scan.
+    /// Returns the connections of clients that have moved to other hosts, as of the last conntrack
+    /// scan.
     fn open_connections(&self) -> LiveConnections {
         let (moving, mut open) = (self.agent.moving_slices(), LiveConnections::default());
         for ((service, slice), connections) in self.connections.scanner.live.iter().flatten() {

@@ -1,4 +1,5 @@
-//! Handles requests from operators (through the control socket or another host) and from other agents.
+//! Handles requests from operators (through the control socket or another host) and from other
+//! agents.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -20,7 +21,8 @@ use crate::gossip::peer_message::PeerMessage;
 use crate::gossip::sealed::Sealed;
 use crate::util::clock;
 
-/// Time allowed after a second termination signal for telling the other hosts that this one has left.
+/// Time allowed after a second termination signal for telling the other hosts that this one has
+/// left.
 const EXIT_GRACE: Duration = Duration::from_millis(500);
 
 /// Operator requests that are waiting for a reply.
@@ -71,7 +73,8 @@ impl Driver {
         }
     }
 
-    /// Sends the result of a command to whoever issued it, once any change to the persistent drain is on disk.
+    /// Sends the result of a command to whoever issued it, once any change to the persistent drain
+    /// is on disk.
     pub(super) fn reply(&mut self, requester: Requester, result: CommandResult) {
         if let Some((requester, result)) = self.files.drain.hold(&self.agent, requester, result) {
             self.send_reply(requester, result);
@@ -108,8 +111,9 @@ impl Driver {
         }
     }
 
-    /// Sends a message that may contain a config. It is encrypted unless the host runs a release that cannot decrypt
-    /// it. During a secret rotation the host may accept only one of our secrets, so one copy is sent per secret.
+    /// Sends a message that may contain a config. It is encrypted unless the host runs a release
+    /// that cannot decrypt it. During a secret rotation the host may accept only one of our
+    /// secrets, so one copy is sent per secret.
     pub(super) fn send_sealed(&self, host: &str, message: &PeerMessage) {
         if !self.agent.supports(host, Capability::SealedMessages) {
             return self.transports.send(host, message);
@@ -144,7 +148,8 @@ impl Driver {
 
     /// Handles a second termination signal. Returns `Break` if the agent must exit immediately.
     ///
-    /// A host that only waits for its connections still leaves in order, so that the others do not report it as down.
+    /// A host that only waits for its connections still leaves in order, so that the others do not
+    /// report it as down.
     pub(super) fn stop_now(&mut self) -> ControlFlow<()> {
         if self
             .agent

@@ -20,7 +20,8 @@ pub(super) struct Counters {
 }
 
 impl Counters {
-    /// Returns the latest reading, and requests the next one for as long as the counters are wanted.
+    /// Returns the latest reading, and requests the next one for as long as the counters are
+    /// wanted.
     pub(super) fn poll(
         &mut self,
         now: Time,

@@ -1,10 +1,11 @@
-//! I/O for the delivery probes ([`onemac_decisions::delivery`]). This host sends probes the way a client would, and
-//! reads those of the other hosts.
+//! I/O for the delivery probes ([`onemac_decisions::delivery`]). This host sends probes the way a
+//! client would, and reads those of the other hosts.
 //!
-//! A probe is sent as a raw frame on the service interface and received on an ordinary socket bound to the VIP, so it
-//! takes the same path as a client packet: the switch, onemac's rules, reverse-path checks and the host firewall. If no
-//! probes arrive, counters in the kernel rules show how far they got (`onemac_rules::ProbeArrivals`). This matters because a
-//! firewall that drops the probe port says nothing about client traffic.
+//! A probe is sent as a raw frame on the service interface and received on an ordinary socket bound
+//! to the VIP, so it takes the same path as a client packet: the switch, onemac's rules,
+//! reverse-path checks and the host firewall. If no probes arrive, counters in the kernel rules
+//! show how far they got (`onemac_rules::ProbeArrivals`). This matters because a firewall that
+//! drops the probe port says nothing about client traffic.
 
 mod counters;
 mod reachability;
@@ -54,7 +55,8 @@ pub struct Probes {
     counters: Counters,
     tap: Tap,
     relay_io: RelayTestIo,
-    /// The config file, which the advice for a network that does not flood refers to. `None` in relay mode.
+    /// The config file, which the advice for a network that does not flood refers to. `None` in
+    /// relay mode.
     flooding_config: Option<PathBuf>,
     pub resolution: ResolutionProbes,
     prober: Prober,
@@ -95,8 +97,8 @@ impl Probes {
         self.relay_io.listening_ports()
     }
 
-    /// Returns whether a peer's lack of layer 2 heartbeats is explained by the platform. Clouds pass only ARP and IP,
-    /// which is all that relay mode needs.
+    /// Returns whether a peer's lack of layer 2 heartbeats is explained by the platform. Clouds
+    /// pass only ARP and IP, which is all that relay mode needs.
     pub fn is_reachable_without_frames(&self, now: Time, host: &str) -> bool {
         let timeout = self.monitor.history().silence_timeout() * 3;
         let has_probes = |version| {
@@ -116,7 +118,8 @@ impl Probes {
             .min()
     }
 
-    /// Sends the probes that are due and reads the received ones. Returns inputs for the core. Never blocks.
+    /// Sends the probes that are due and reads the received ones. Returns inputs for the core.
+    /// Never blocks.
     pub fn tick(
         &mut self,
         now: Time,
@@ -132,7 +135,8 @@ impl Probes {
             ..
         } = self;
         own.refresh(now, &path.name);
-        // Run this first, so that when a host's probes resume after a stall, its replies have already been processed.
+        // Run this first, so that when a host's probes resume after a stall, its replies have
+        // already been processed.
         let mut inputs = resolution.tick(&ProbeContext {
             now,
             context,
@@ -236,7 +240,8 @@ impl Probes {
         let (Some(socket), config) = (&self.send_socket, &context.config) else {
             return;
         };
-        // Ignore errors. If the queue is full or the interface is down, the other hosts should see the probe as lost.
+        // Ignore errors. If the queue is full or the interface is down, the other hosts should see
+        // the probe as lost.
         let send = |frame: Option<Vec<u8>>| drop(frame.map(|frame| socket.send(&frame)));
         let (port, keys) = (self.monitor.config().port, context.secrets.keys());
         let size = if round.is_large {

@@ -1,5 +1,5 @@
-//! I/O for the agent's reachability probes ([`onemac_decisions::reachability`]): sends the probes and forwards received
-//! frames to the agent.
+//! I/O for the agent's reachability probes ([`onemac_decisions::reachability`]): sends the probes
+//! and forwards received frames to the agent.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -32,7 +32,8 @@ pub(super) struct Prober {
 }
 
 impl Probes {
-    /// Passes replies and client frames to the agent, and sends the probes that are due. Never blocks.
+    /// Passes replies and client frames to the agent, and sends the probes that are due. Never
+    /// blocks.
     pub fn check_reachability(
         &mut self,
         now: Time,

@@ -1,4 +1,5 @@
-//! I/O for the relay test ([`onemac_decisions::delivery::relay`]): receives its packets, and finds TCP ports to test.
+//! I/O for the relay test ([`onemac_decisions::delivery::relay`]): receives its packets, and finds
+//! TCP ports to test.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -32,7 +33,8 @@ pub(super) struct RelayTestIo {
 }
 
 impl RelayTestIo {
-    /// Periodically looks up the interface and the ports, on another thread because the kernel may be slow to respond.
+    /// Periodically looks up the interface and the ports, on another thread because the kernel may
+    /// be slow to respond.
     pub(super) fn refresh(&mut self, now: Time, vips: &[IpAddr]) {
         if now >= self.next_refresh || self.socket.is_none() {
             self.next_refresh = now + REFRESH_INTERVAL;
@@ -69,7 +71,8 @@ impl RelayTestIo {
     }
 }
 
-/// Opens a socket for the packets from the test clients, which it recognises by the first word of their address.
+/// Opens a socket for the packets from the test clients, which it recognises by the first word of
+/// their address.
 fn open(index: u32) -> std::io::Result<PacketSocket> {
     let program = [
         load(4, 14 + 12),
@@ -82,7 +85,8 @@ fn open(index: u32) -> std::io::Result<PacketSocket> {
     PacketSocket::open_with_filter(index, libc::ETH_P_ALL as u16, &program)
 }
 
-/// Returns the TCP ports to test, starting with those that a firewall outside the host is most likely to admit.
+/// Returns the TCP ports to test, starting with those that a firewall outside the host is most
+/// likely to admit.
 pub(super) fn ports_to_test(
     config: &ClusterConfig,
     listening: &[u16],

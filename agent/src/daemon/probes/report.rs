@@ -28,8 +28,8 @@ impl Probes {
         }
     }
 
-    /// Returns the worst result of the relay test for the packets that `host` relays to this host, as the status names
-    /// it. Returns `None` if there is none yet.
+    /// Returns the worst result of the relay test for the packets that `host` relays to this host,
+    /// as the status names it. Returns `None` if there is none yet.
     pub fn relay_test(&self, now: Time, host: &str) -> Option<String> {
         let outcomes =
             IpVersion::BOTH.map(|version| self.monitor.relay.outcome(now, host, version));
@@ -55,8 +55,8 @@ impl Probes {
             }
     }
 
-    /// Returns which hosts receive probes from which others. The row for `me` uses local data, and the other rows come
-    /// from the hosts' reports.
+    /// Returns which hosts receive probes from which others. The row for `me` uses local data, and
+    /// the other rows come from the hosts' reports.
     pub fn reception_matrix(
         &self,
         now: Time,
@@ -156,7 +156,8 @@ impl Probes {
 
     /// Warns about intermittent packet loss, which gossip tolerates but which affects clients.
     pub(super) fn warn_about_loss(&self, agent: &Agent, warnings: &Warnings) {
-        // With a slower heartbeat, probes are sent less often than expected, so do not count any as lost.
+        // With a slower heartbeat, probes are sent less often than expected, so do not count any as
+        // lost.
         let history = self.monitor.history();
         let loss = history.loss(agent.reachability.has_partial_loss());
         let loss = loss.filter(|_| self.monitor.config().heartbeat < history.interval);

@@ -23,11 +23,11 @@ use crate::util::addresses;
 
 /// Delay before retrying after a socket could not be opened.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of probes read per tick. This is more than all hosts send between two ticks, and any excess is read
-/// on the next tick.
+/// Maximum number of probes read per tick. This is more than all hosts send between two ticks, and
+/// any excess is read on the next tick.
 const READ_MAX: usize = 64;
-/// Length of an Ethernet header, and maximum payload size. The cap is needed because a loopback or virtual interface
-/// can have a larger MTU than any physical link.
+/// Length of an Ethernet header, and maximum payload size. The cap is needed because a loopback or
+/// virtual interface can have a larger MTU than any physical link.
 const ETHERNET: usize = 14;
 const FRAME_MAX: usize = 9000;
 /// Interval at which the host's own addresses are refreshed.
@@ -126,7 +126,8 @@ pub(super) struct LocalAddresses {
 }
 
 impl LocalAddresses {
-    /// Periodically refreshes the addresses. This runs on another thread because the kernel may be slow to respond.
+    /// Periodically refreshes the addresses. This runs on another thread because the kernel may be
+    /// slow to respond.
     pub(super) fn refresh(&mut self, now: Time, device: &str) {
         if now < self.next && self.of == device {
             return;
@@ -148,8 +149,8 @@ impl LocalAddresses {
             );
             let (found, mtu) = &mut *found.lock();
             *mtu = read.and_then(|text| text.trim().parse().ok()).unwrap_or(0);
-            // Keep sending from an address even after it is removed. Otherwise the other hosts would mistake the
-            // missing probes for a network fault.
+            // Keep sending from an address even after it is removed. Otherwise the other hosts
+            // would mistake the missing probes for a network fault.
             for (found, addresses) in [(&mut found.v4, v4), (&mut found.v6, v6)] {
                 if !addresses.is_empty() {
                     *found = addresses;
@@ -167,7 +168,8 @@ impl LocalAddresses {
             .contains(&address)
     }
 
-    /// Returns whether an address belongs to an on-link neighbour rather than a client behind a router.
+    /// Returns whether an address belongs to an on-link neighbour rather than a client behind a
+    /// router.
     pub(super) fn is_on_link(&self, address: IpAddr) -> bool {
         self.subnets
             .lock()

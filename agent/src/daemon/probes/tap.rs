@@ -24,8 +24,8 @@ pub(super) struct Tap {
 }
 
 impl Tap {
-    /// Opens or closes the tap according to `wanted`. Returns the IP versions of the client frames that have arrived, or
-    /// `None` if the tap is closed.
+    /// Opens or closes the tap according to `wanted`. Returns the IP versions of the client frames
+    /// that have arrived, or `None` if the tap is closed.
     pub(super) fn poll(
         &mut self,
         wanted: bool,
@@ -74,8 +74,8 @@ pub(super) fn client_mac(config: &ClusterConfig, own_mac: [u8; 6]) -> [u8; 6] {
     }
 }
 
-/// Returns whether a frame carries a client's packet. In relay mode, the host's own traffic has the same MAC address, so
-/// the destination IP address decides.
+/// Returns whether a frame carries a client's packet. In relay mode, the host's own traffic has the
+/// same MAC address, so the destination IP address decides.
 pub(super) fn is_client_frame(
     frame: &[u8],
     own_mac: [u8; 6],

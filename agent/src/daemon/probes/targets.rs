@@ -13,8 +13,9 @@ pub(super) fn is_host(config: &ClusterConfig, node: &Node, mac: [u8; 6]) -> bool
         .any(|host| node.peer_mac(&host.name) == Some(mac))
 }
 
-/// Returns whether an address belongs to a host or a real server, or is a VIP. Such a machine may fail together with a
-/// host, or sit behind the same broken link, so its replies say nothing about the path to the clients.
+/// Returns whether an address belongs to a host or a real server, or is a VIP. Such a machine may
+/// fail together with a host, or sit behind the same broken link, so its replies say nothing about
+/// the path to the clients.
 pub(super) fn is_member(config: &ClusterConfig, address: IpAddr) -> bool {
     let backends = config
         .services

@@ -41,12 +41,14 @@ impl Misdirected {
             .filter_map(|name| node.peer_mac(name))
             .map(MacAddr)
             .collect();
-        // The kernel must know a host before it hands a slice over. Its packets would otherwise be sent back to it.
+        // The kernel must know a host before it hands a slice over. Its packets would otherwise be
+        // sent back to it.
         if !macs.is_subset(&self.peers) {
             self.peers.extend(&macs);
             netfilter.allow_probes_from(macs.clone());
         }
-        // Only a settled host knows all of its peers, and a transaction at any other time could delay a failover.
+        // Only a settled host knows all of its peers, and a transaction at any other time could
+        // delay a failover.
         if !node.is_settled() {
             return;
         }

@@ -1,7 +1,8 @@
 //! Runs role hooks one at a time, in order, on a thread with normal priority.
 //!
-//! The queue has no limit, because a skipped hook would leave a server in the wrong state. The thread records the roles
-//! whose hooks have finished, so that an agent that resumes after a restart or a crash runs only those that have not.
+//! The queue has no limit, because a skipped hook would leave a server in the wrong state. The
+//! thread records the roles whose hooks have finished, so that an agent that resumes after a
+//! restart or a crash runs only those that have not.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
@@ -23,7 +24,8 @@ const FILE: &str = "roles.json";
 /// The outcome of a transition's hooks.
 pub struct Finished {
     pub transition: Transition,
-    /// The program of the first hook that failed, and its error. Its arguments may contain secrets, so they are left out.
+    /// The program of the first hook that failed, and its error. Its arguments may contain secrets,
+    /// so they are left out.
     pub failure: Option<(String, String)>,
 }
 
@@ -35,7 +37,8 @@ pub struct HookThread {
 }
 
 impl HookThread {
-    /// Starts the thread. If `continued` is set, also returns the roles whose hooks the previous agent has finished.
+    /// Starts the thread. If `continued` is set, also returns the roles whose hooks the previous
+    /// agent has finished.
     pub fn start(
         run_dir: &Path,
         addresses: AddressKeeper,
@@ -144,7 +147,8 @@ impl Completed {
         self.roles.remove(service);
         self.roles
             .extend(role.map(|role| (service.to_owned(), role.to_string())));
-        // Without the file, the next agent runs the hooks again. With an outdated one, it might skip them.
+        // Without the file, the next agent runs the hooks again. With an outdated one, it might
+        // skip them.
         if files::write(&self.file, &self.roles).is_err() {
             let _ = fs::remove_file(&self.file);
         }

@@ -1,4 +1,5 @@
-//! Detects cluster conditions from the core's state. Their messages are defined in [`crate::observe::conditions`].
+//! Detects cluster conditions from the core's state. Their messages are defined in
+//! [`crate::observe::conditions`].
 
 mod absence;
 mod config;
@@ -76,7 +77,8 @@ impl Detector<'_> {
         self.core.state == HostState::Serving
     }
 
-    /// Returns whether this host's hold reason already mentions `host`, in which case no separate condition is needed.
+    /// Returns whether this host's hold reason already mentions `host`, in which case no separate
+    /// condition is needed.
     fn is_named_by_hold(&self, host: &String) -> bool {
         match &self.core.hold {
             Some(

@@ -33,8 +33,8 @@ pub fn ports(service: &Service) -> Vec<String> {
         .collect()
 }
 
-/// Returns the ports that a service's checks test, if they leave some of its ports untested. What a command tests is
-/// unknown.
+/// Returns the ports that a service's checks test, if they leave some of its ports untested. What a
+/// command tests is unknown.
 pub fn checked_ports(service: &Service) -> Vec<u16> {
     let port = |check: &Check| match check.kind {
         CheckKind::Exec { .. } => None,
@@ -69,7 +69,8 @@ impl Snapshot<'_> {
             .collect()
     }
 
-    /// Returns the latest health check error for a service on a host, if the service is unhealthy there.
+    /// Returns the latest health check error for a service on a host, if the service is unhealthy
+    /// there.
     pub(super) fn health_reason(&self, host: &HostStatus, service: &str) -> Option<Unhealthy> {
         match host.name == self.context.host.name {
             true => self.agent.healths.unhealthy_reason(service),

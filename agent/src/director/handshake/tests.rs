@@ -1,7 +1,7 @@
 //! Tests with a director and a real server, each in its own network namespace.
 //!
-//! The kernel running the tests may lack tunnel support, so a thread acts as the tunnel endpoint. It decapsulates
-//! packets and injects them into the server's network stack through an interface.
+//! The kernel running the tests may lack tunnel support, so a thread acts as the tunnel endpoint.
+//! It decapsulates packets and injects them into the server's network stack through an interface.
 
 use std::mem::MaybeUninit;
 use std::net::TcpListener;
@@ -78,7 +78,8 @@ impl Lab {
         self.director.within(send_probe).unwrap().len() == 1
     }
 
-    /// Asserts that the server eventually replies, and that it stops replying after the `undo` commands.
+    /// Asserts that the server eventually replies, and that it stops replying after the `undo`
+    /// commands.
     fn assert_requires(
         &self,
         (server, at, way): (&str, &str, ProbePath),
@@ -118,7 +119,8 @@ fn hold_vips(how: &str) {
     ));
 }
 
-/// Decapsulates packets from `socket` by skipping the outer IP header, if present, and another `behind` bytes.
+/// Decapsulates packets from `socket` by skipping the outer IP header, if present, and another
+/// `behind` bytes.
 fn spawn_decapsulator(socket: Socket, behind: usize, with_header: bool) {
     thread::spawn(move || {
         let to = mac_of(if_nametoindex(END).unwrap()).unwrap().unwrap();

@@ -1,4 +1,5 @@
-//! Verifies that the cutover leaves the VIPs on keepalived's master. A new cluster starts on each service's first host.
+//! Verifies that the cutover leaves the VIPs on keepalived's master. A new cluster starts on each
+//! service's first host.
 
 use std::net::IpAddr;
 

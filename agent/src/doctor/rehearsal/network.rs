@@ -1,4 +1,5 @@
-//! Verifies that the link mode suits this machine, in the respects that an imported keepalived.conf does not show.
+//! Verifies that the link mode suits this machine, in the respects that an imported keepalived.conf
+//! does not show.
 
 use std::fs;
 use std::net::IpAddr;
@@ -12,8 +13,8 @@ use crate::doctor::{Report, Site};
 use crate::kernel::link::Links;
 use crate::kernel::sysctl;
 
-/// `local` has this host's addresses. What is only likely to fail counts as a problem if `is_migration` is set, because the
-/// cutover would then end a working service.
+/// `local` has this host's addresses. What is only likely to fail counts as a problem if
+/// `is_migration` is set, because the cutover would then end a working service.
 pub async fn check(report: &mut Report, site: &Site<'_>, local: &[IpAddr], is_migration: bool) {
     let (config, interface) = (site.config, &site.host.interface);
     if let Some(platform) = platform::detect(interface) {
@@ -49,7 +50,8 @@ pub async fn check(report: &mut Report, site: &Site<'_>, local: &[IpAddr], is_mi
     }
 }
 
-/// `names_link` is true if the operator has chosen the mode, and so may have set the platform up for it.
+/// `names_link` is true if the operator has chosen the mode, and so may have set the platform up
+/// for it.
 fn check_platform(
     report: &mut Report,
     config: &ClusterConfig,

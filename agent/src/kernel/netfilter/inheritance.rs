@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use onemac_rules::{Forward, Service, SliceState};
 
-/// Returns the `wanted` forwards, substituting the entry from `known` wherever the service and method match.
+/// Returns the `wanted` forwards, substituting the entry from `known` wherever the service and
+/// method match.
 pub(super) fn merge_forwards(mut known: Vec<Forward>, wanted: &[Forward]) -> Vec<Forward> {
     let same = |a: &Forward, b: &Forward| a.service == b.service && a.method == b.method;
     let one = |wanted: &Forward| match known.iter().position(|known| same(known, wanted)) {
@@ -14,7 +15,8 @@ pub(super) fn merge_forwards(mut known: Vec<Forward>, wanted: &[Forward]) -> Vec
     wanted.iter().map(one).collect()
 }
 
-/// Gives a service the routes that it had before or, if it is new, those of a service whose traffic it takes over.
+/// Gives a service the routes that it had before or, if it is new, those of a service whose traffic
+/// it takes over.
 pub(super) fn inherit_routes(
     before: &[Service],
     service: &mut Service,
@@ -28,7 +30,8 @@ pub(super) fn inherit_routes(
     }
 }
 
-/// Returns a service's slice states after a configuration change. Mirrors `onemac_core::slice_states::inherit`.
+/// Returns a service's slice states after a configuration change. Mirrors
+/// `onemac_core::slice_states::inherit`.
 pub(super) fn inherited(
     before: &[Service],
     service: &Service,

@@ -1,7 +1,8 @@
 //! The thread that renews and revokes the kernel's lease as directed by the core.
 //!
-//! It never waits for other ruleset changes, however large, because a renewal only sends a few frames and reads one
-//! small set. No other thread modifies that set, except during a full installation, which recreates the tables.
+//! It never waits for other ruleset changes, however large, because a renewal only sends a few
+//! frames and reads one small set. No other thread modifies that set, except during a full
+//! installation, which recreates the tables.
 
 use std::io;
 use std::net::IpAddr;
@@ -54,7 +55,8 @@ pub(super) enum Call {
 }
 
 impl LeaseHandle {
-    /// Starts the thread. The rules must already be installed, with a lease that lasts until `until`.
+    /// Starts the thread. The rules must already be installed, with a lease that lasts until
+    /// `until`.
     pub(super) fn start(
         wanted: &DesiredState,
         until: Option<Time>,
@@ -105,7 +107,8 @@ impl LeaseHandle {
         }
     }
 
-    /// Records that the rules were reinstalled for `wanted`, or that the installation failed if it is `None`.
+    /// Records that the rules were reinstalled for `wanted`, or that the installation failed if it
+    /// is `None`.
     pub(super) fn installed(&self, wanted: Option<&DesiredState>) {
         let mut terms = self.terms.lock();
         (terms.renewal, terms.installs) = (wanted.map(Renewal::from), terms.installs + 1);
@@ -181,8 +184,8 @@ impl LeaseThread {
         };
         self.notice_clock_steps();
         let Some(renewal) = renewal else {
-            // The macvlan interface is down. Fix the rules first, because renewing the lease would let incorrect rules
-            // keep accepting traffic.
+            // The macvlan interface is down. Fix the rules first, because renewing the lease would
+            // let incorrect rules keep accepting traffic.
             queue_check(&self.requests, &self.shared.check_queued);
             return Ok(());
         };
@@ -215,7 +218,8 @@ impl LeaseThread {
                 }
                 Ok(())
             }
-            // No repair is needed. The rules are unchanged, and no packets arrive while the interface is down.
+            // No repair is needed. The rules are unchanged, and no packets arrive while the
+            // interface is down.
             Err(error @ Error::InterfaceDown { .. }) => {
                 self.shared
                     .warnings
@@ -225,7 +229,8 @@ impl LeaseThread {
                 Ok(())
             }
             Err(error @ Error::LeaseRemoved) => {
-                // The tables may be stale, so they get no lease until they have been installed again.
+                // The tables may be stale, so they get no lease until they have been installed
+                // again.
                 let mut terms = self.terms.lock();
                 if terms.installs == installs {
                     terms.renewal = None;
@@ -236,8 +241,8 @@ impl LeaseThread {
         }
     }
 
-    /// Warns if many consecutive renewals needed a transaction. An occasional one is normal, for example when the wall
-    /// clock is set or a lease is shortened.
+    /// Warns if many consecutive renewals needed a transaction. An occasional one is normal, for
+    /// example when the wall clock is set or a lease is shortened.
     fn warn_if_using_transactions(&mut self, renewed: Renewed, device: &str) {
         self.commits = if renewed == Renewed::ByCommit {
             self.commits + 1
@@ -254,8 +259,8 @@ impl LeaseThread {
             });
     }
 
-    /// Logs wall clock steps. A forward step expires the lease early, until this renewal. After a backward step, the
-    /// kernel's own timeout still expires it.
+    /// Logs wall clock steps. A forward step expires the lease early, until this renewal. After a
+    /// backward step, the kernel's own timeout still expires it.
     fn notice_clock_steps(&mut self) {
         let offset = clock_offset();
         let step_ms = (offset - self.clock_offset) / 1_000_000;
@@ -266,17 +271,19 @@ impl LeaseThread {
     }
 }
 
-/// Signals to the rules for local clients that the agent is alive, by sending a host-local packet with a special
-/// priority.
+/// Signals to the rules for local clients that the agent is alive, by sending a host-local packet
+/// with a special priority.
 fn signal_alive(vip: IpAddr) -> io::Result<()> {
     let socket = crate::util::addresses::socket_for(vip)?;
     setsockopt(&socket, sockopt::Priority, &LOCAL_PRIORITY.cast_signed())?;
     socket.send_to(&[], (vip, ALIVE_PORT)).map(drop)
 }
 
-/// Returns the remainder of a lease as both a timeout and a wall-clock deadline, or `None` if it has expired.
+/// Returns the remainder of a lease as both a timeout and a wall-clock deadline, or `None` if it
+/// has expired.
 pub(super) fn remaining_lease(until: Time) -> Option<Lease> {
-    // Read the clocks in this order, so that a delay between the two reads can only shorten the lease.
+    // Read the clocks in this order, so that a delay between the two reads can only shorten the
+    // lease.
     let unix_ns = clock::unix_ns();
     let left = until.since(clock::now());
     // The kernel uses whole milliseconds, so round down to be safe.

@@ -1,4 +1,5 @@
-//! Detects whether other software applies DNAT to this host's own connections, as container runtimes do.
+//! Detects whether other software applies DNAT to this host's own connections, as container
+//! runtimes do.
 
 use onemac_rules::netlink::Netfilter;
 

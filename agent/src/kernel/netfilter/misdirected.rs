@@ -1,6 +1,7 @@
 //! Decides when VIP traffic that is sent to this host's own MAC address deserves a warning.
 //!
-//! Such traffic is normal after a cutover from keepalived, until the router has received the gratuitous ARP.
+//! Such traffic is normal after a cutover from keepalived, until the router has received the
+//! gratuitous ARP.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ const ANNOUNCING: Duration = Duration::from_secs(3);
 const JOINING: Duration = Duration::from_secs(30);
 /// Time without a packet after which the warning ends.
 const QUIET: Duration = Duration::from_secs(3);
-/// A warning that returns within this time has a slow sender, and lasts for as long as the kernel lists that sender.
+/// A warning that returns within this time has a slow sender, and lasts for as long as the kernel
+/// lists that sender.
 const RELAPSE: Duration = Duration::from_secs(60);
 
 pub(super) struct MisdirectedTraffic {

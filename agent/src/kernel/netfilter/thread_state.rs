@@ -33,15 +33,17 @@ use crate::util::random;
 
 /// Tracing of delivery probes stops if it has not been requested for this long.
 const TRACED: Duration = Duration::from_secs(1);
-/// Total slice count across all services above which changes take so long that the thread drops its real-time priority.
+/// Total slice count across all services above which changes take so long that the thread drops its
+/// real-time priority.
 const MANY_SLICES: usize = 16_384;
 
 /// State of the netfilter thread.
 pub(super) struct State {
     rules: Rules,
     wanted: DesiredState,
-    /// The subset of [`DesiredState::remote_connections`] to keep after the next lease renewal. The other entries must remain until
-    /// then, for packets that the kernel is already processing in the successor state.
+    /// The subset of [`DesiredState::remote_connections`] to keep after the next lease renewal. The
+    /// other entries must remain until then, for packets that the kernel is already processing in
+    /// the successor state.
     stays: Option<BTreeSet<(IpAddr, u16)>>,
     /// When tracing of delivery probes started, and when it was last requested.
     traced: Option<(Time, Time)>,
@@ -71,8 +73,8 @@ impl State {
         let left = if take_over { rules.read_back()? } else { None };
         let mut leftover = Leftover::default();
         let left_lease = left.as_ref().and_then(|left| left.lease);
-        // Reuse the token only if the lease is active. Otherwise another process may know it, for example from a saved
-        // ruleset loaded at boot.
+        // Reuse the token only if the lease is active. Otherwise another process may know it, for
+        // example from a saved ruleset loaded at boot.
         let token = left
             .as_ref()
             .filter(|left| left.lease.and_then(lease_expiry).is_some());
@@ -154,8 +156,8 @@ impl State {
         inbox: &mpsc::Receiver<Request>,
         committed: &async_mpsc::UnboundedSender<Committed>,
     ) {
-        // Set the priority only now. Otherwise the lease thread would inherit it and might lack permission to raise its
-        // own.
+        // Set the priority only now. Otherwise the lease thread would inherit it and might lack
+        // permission to raise its own.
         take_priority_for(&self.wanted);
         let mut queue = VecDeque::new();
         while let Some(request) = queue.pop_front().or_else(|| inbox.recv().ok()) {
@@ -181,7 +183,8 @@ impl State {
                 Request::NetworkRouted(is_routed) => {
                     self.update_rules(|wanted| wanted.is_network_routed = is_routed)
                 }
-                // Skip this request if a later one supersedes it. Every real server health check can trigger one.
+                // Skip this request if a later one supersedes it. Every real server health check
+                // can trigger one.
                 Request::Forward(_) if is_forward_superseded(&queue) => {}
                 // The configuration may have changed since the request was sent.
                 Request::Forward(forwards) => {
@@ -189,7 +192,8 @@ impl State {
                         wanted.forwards = merge_forwards(forwards, &wanted.forwards)
                     });
                 }
-                // Routes are urgent during a handover, so do not spend a transaction on outdated ones.
+                // Routes are urgent during a handover, so do not spend a transaction on outdated
+                // ones.
                 Request::Routes(_) if matches!(queue.front(), Some(Request::Routes(_))) => {}
                 Request::Routes(routes) => self.set_routes(routes),
                 Request::PacketsToRelay { done } => {
@@ -274,8 +278,8 @@ impl State {
             (new.hosts, new.relaying, new.traced) = (old.hosts, old.relaying, old.traced);
         }
         self.wanted = wanted;
-        // Send only the differences if possible. After a replacement, the check that follows every commit reads the
-        // rules back.
+        // Send only the differences if possible. After a replacement, the check that follows every
+        // commit reads the rules back.
         self.install_with(
             |rules, wanted| match installed.map(|from| rules.update(&from, wanted)) {
                 Some(Ok(true)) => Ok(()),
@@ -312,7 +316,8 @@ impl State {
         self.wanted.just_moved =
             !self.wanted.moves_connections() && (from.just_moved || from.moves_connections());
         self.stays = None;
-        // If the lease is being revoked, apply that first, since it stops this host from accepting anything.
+        // If the lease is being revoked, apply that first, since it stops this host from accepting
+        // anything.
         if self.refused.is_none()
             && self.lease.lease().is_none()
             && let Err(error) = self.lease.flush()
@@ -330,7 +335,8 @@ impl State {
             self.stays = Some(std::mem::replace(&mut self.wanted.remote_connections, both));
         }
         let done = self.write(&from);
-        // Other hosts start accepting only after this change is reported, so reset the connections first.
+        // Other hosts start accepting only after this change is reported, so reset the connections
+        // first.
         for service in connection_reset::services_to_reset(&from.services, &self.wanted.services) {
             match connection_reset::reset_connections(&self.wanted, service) {
                 Ok(0) => {}
@@ -388,14 +394,16 @@ impl State {
         done
     }
 
-    /// Modifies the desired rules and applies only the difference to the kernel. Slice states are kept.
+    /// Modifies the desired rules and applies only the difference to the kernel. Slice states are
+    /// kept.
     fn update_rules(&mut self, change: impl FnOnce(&mut DesiredState)) {
         let from = ruleset(&self.wanted);
         change(&mut self.wanted);
         self.apply(|rules, wanted| rules.update(&from, &ruleset(wanted)));
     }
 
-    /// Uses `act` to update the kernel to the desired rules. Falls back to a full installation if `act` cannot do so.
+    /// Uses `act` to update the kernel to the desired rules. Falls back to a full installation if
+    /// `act` cannot do so.
     fn apply(
         &mut self,
         act: impl FnOnce(&mut Rules, &DesiredState) -> std::result::Result<bool, Error>,
@@ -443,8 +451,8 @@ impl State {
             .send_if_modified(|known| std::mem::replace(known, now) != *known);
     }
 
-    /// Adds the rules for published ports when they become necessary. They then stay, so that a host with thousands of
-    /// chains is not searched after every change.
+    /// Adds the rules for published ports when they become necessary. They then stay, so that a
+    /// host with thousands of chains is not searched after every change.
     fn check_local_dnat(&mut self) {
         if !self.wanted.has_local_dnat && self.local_dnat.exists(&mut self.rules) {
             self.update_rules(|wanted| wanted.has_local_dnat = true);
@@ -481,8 +489,8 @@ impl State {
     }
 }
 
-/// Drops this thread to normal priority if the desired ruleset is large, so that it cannot starve the agent's event
-/// loop or the servers for seconds.
+/// Drops this thread to normal priority if the desired ruleset is large, so that it cannot starve
+/// the agent's event loop or the servers for seconds.
 fn take_priority_for(wanted: &DesiredState) {
     // If the agent has no real-time priority or cannot regain it, the thread continues without it.
     let _ = match wanted.services.len() * wanted.slices as usize > MANY_SLICES {
@@ -491,10 +499,11 @@ fn take_priority_for(wanted: &DesiredState) {
     };
 }
 
-/// Returns the expiry time, on the protocol clock, of a lease found in the kernel. This is the earlier of the kernel's
-/// timeout and the wall-clock deadline.
+/// Returns the expiry time, on the protocol clock, of a lease found in the kernel. This is the
+/// earlier of the kernel's timeout and the wall-clock deadline.
 fn lease_expiry(lease: Lease) -> Option<Time> {
-    // Read the clocks in this order, so that a delay between the two reads can only shorten the lease.
+    // Read the clocks in this order, so that a delay between the two reads can only shorten the
+    // lease.
     let now = clock::now();
     let by_wall = Duration::from_nanos(lease.deadline_unix_ns.saturating_sub(clock::unix_ns()));
     let left = lease.timeout.min(by_wall);
@@ -503,15 +512,17 @@ fn lease_expiry(lease: Lease) -> Option<Time> {
 
 /// Returns a token that no other process on this host can guess.
 fn random_token() -> Token {
-    // Even without a random token, only root in a container on the service interface could renew leases.
+    // Even without a random token, only root in a container on the service interface could renew
+    // leases.
     Token::new(random::bytes().unwrap_or_else(|error| {
         tracing::warn!("{error}");
         [0; 8]
     }))
 }
 
-/// Returns whether the queue has another real server update before the next slice change. Updates after that change do
-/// not count, because newly acquired slices need the servers that were current at the time.
+/// Returns whether the queue has another real server update before the next slice change. Updates
+/// after that change do not count, because newly acquired slices need the servers that were current
+/// at the time.
 fn is_forward_superseded(queue: &VecDeque<Request>) -> bool {
     let mut soon = queue
         .iter()

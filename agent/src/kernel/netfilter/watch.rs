@@ -1,4 +1,5 @@
-//! Watches all nftables changes on this host and queues a check of our rules whenever another process commits.
+//! Watches all nftables changes on this host and queues a check of our rules whenever another
+//! process commits.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +10,8 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 
 use super::Request;
 
-/// `NFNLGRP_NFTABLES` from linux/netfilter/nfnetlink.h, the multicast group that reports every committed change.
+/// `NFNLGRP_NFTABLES` from linux/netfilter/nfnetlink.h, the multicast group that reports every
+/// committed change.
 const NFTABLES_GROUP: u32 = 7;
 
 /// A handle to the listener thread.
@@ -38,7 +40,8 @@ impl Watch {
 
     fn listen(&self) {
         loop {
-            // The contents do not matter. An overrun (ENOBUFS) also means that a change was committed.
+            // The contents do not matter. An overrun (ENOBUFS) also means that a change was
+            // committed.
             let _ = self.socket.recv(&mut &mut [0; 16][..], 0);
             if !queue_check(&self.requests, &self.queued) {
                 return;
@@ -47,15 +50,15 @@ impl Watch {
     }
 }
 
-/// Queues a check of the rules unless one is already queued, since one check covers all earlier commits. Returns
-/// `false` if the netfilter thread has exited.
+/// Queues a check of the rules unless one is already queued, since one check covers all earlier
+/// commits. Returns `false` if the netfilter thread has exited.
 pub(super) fn queue_check(requests: &mpsc::Sender<Request>, queued: &AtomicBool) -> bool {
     queued.swap(true, Ordering::AcqRel) || requests.send(Request::Check { done: None }).is_ok()
 }
 
-/// Runs one of our own commits with the watch unsubscribed. If there is any listener, the kernel allocates a page for
-/// each changed element and holds all of them until the commit finishes. On success, queues a check to cover anything
-/// that others committed in the meantime.
+/// Runs one of our own commits with the watch unsubscribed. If there is any listener, the kernel
+/// allocates a page for each changed element and holds all of them until the commit finishes. On
+/// success, queues a check to cover anything that others committed in the meantime.
 pub(super) fn unwatched<T, E>(
     watch: Option<&Watch>,
     commit: impl FnOnce() -> Result<T, E>,

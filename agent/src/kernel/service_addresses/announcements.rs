@@ -1,4 +1,5 @@
-//! Sends gratuitous ARP and unsolicited neighbour advertisements for the addresses that this host has taken over.
+//! Sends gratuitous ARP and unsolicited neighbour advertisements for the addresses that this host
+//! has taken over.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -72,7 +73,8 @@ pub(super) struct Announcements {
 }
 
 impl Announcements {
-    /// Sets the addresses that this host has. Those that are new, or whose interface has changed, are announced.
+    /// Sets the addresses that this host has. Those that are new, or whose interface has changed,
+    /// are announced.
     pub(super) fn set(&mut self, now: Time, held: BTreeMap<IpAddr, Sender>) {
         self.schedules
             .retain(|address, (sender, _)| held.get(address) == Some(sender));
@@ -101,7 +103,8 @@ impl Announcements {
     pub(super) fn send_due(&mut self, now: Time) {
         let mut sockets = BTreeMap::new();
         for (address, sender) in self.take_due(now) {
-            // The rules drop the frame if the lease has expired, and the interface may just have gone down.
+            // The rules drop the frame if the lease has expired, and the interface may just have
+            // gone down.
             if let Err(error) = sender.announce(address, &mut sockets) {
                 tracing::debug!("cannot announce {address} on {}: {error}", sender.name);
             }

@@ -1,7 +1,8 @@
 //! Finds other users of the services' addresses.
 //!
-//! The active host replies with its interface's own MAC address, like any other machine. A reply is therefore a conflict
-//! only if this host is active itself, or if no host of the cluster is serving.
+//! The active host replies with its interface's own MAC address, like any other machine. A reply is
+//! therefore a conflict only if this host is active itself, or if no host of the cluster is
+//! serving.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +26,8 @@ pub async fn on_this_host(addresses: &[ServiceAddress]) -> Result<Vec<AddressFau
         .collect())
 }
 
-/// Fails if this host already has one of the addresses, because the rules of a standby would cut it off.
+/// Fails if this host already has one of the addresses, because the rules of a standby would cut it
+/// off.
 pub async fn ensure_none_on_this_host(addresses: &[ServiceAddress]) -> Result<()> {
     on_this_host(addresses)
         .await?
@@ -33,8 +35,8 @@ pub async fn ensure_none_on_this_host(addresses: &[ServiceAddress]) -> Result<()
         .map_or(Ok(()), |fault| Err(Failure::failed(fault)))
 }
 
-/// Returns the conflicts with other machines before this host's agent has started. There are none while the cluster is
-/// serving, because its active host may be the one that replies.
+/// Returns the conflicts with other machines before this host's agent has started. There are none
+/// while the cluster is serving, because its active host may be the one that replies.
 pub async fn before_start(wanted: &DesiredState) -> Result<Vec<AddressFault>> {
     let found = probe(wanted, &wanted.addresses).await?;
     let is_foreign = !found.is_empty()

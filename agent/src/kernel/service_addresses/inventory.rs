@@ -1,7 +1,8 @@
 //! Lists, adds and removes addresses on interfaces that the agent shares with other software.
 //!
-//! The agent recognises its own addresses by their metric. Unlike a record in a file, that mark is set atomically, and is
-//! gone if another program has removed the address and added it again. The address protocol would need Linux 5.18.
+//! The agent recognises its own addresses by their metric. Unlike a record in a file, that mark is
+//! set atomically, and is gone if another program has removed the address and added it again. The
+//! address protocol would need Linux 5.18.
 
 use futures_util::TryStreamExt;
 use ipnet::IpNet;
@@ -19,7 +20,8 @@ use crate::kernel::sysctl;
 use crate::observe::conditions::AddressFault;
 use crate::util::error::Result;
 
-/// The metric of the unnamed instance's addresses. It is higher than those that network managers give their routes.
+/// The metric of the unnamed instance's addresses. It is higher than those that network managers
+/// give their routes.
 const METRIC: u32 = 7953;
 
 /// This host's interfaces and addresses at one moment.
@@ -129,7 +131,8 @@ impl Inventory {
                 (deprecated.ifa_preferred, deprecated.ifa_valid) = (0, FOREVER);
                 attributes.push(AddressAttribute::CacheInfo(deprecated));
             }
-            // The kernel would leave a second route to the subnet behind when the address is removed.
+            // The kernel would leave a second route to the subnet behind when the address is
+            // removed.
             let has_route = own.any(|it| {
                 it.address.prefix_len() == entry.prefix_length
                     && it.address.contains(&entry.address)

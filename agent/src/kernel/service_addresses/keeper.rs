@@ -1,4 +1,5 @@
-//! The task that gives the interfaces exactly those addresses for which the rules make this host active.
+//! The task that gives the interfaces exactly those addresses for which the rules make this host
+//! active.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -46,7 +47,8 @@ enum Request {
 }
 
 impl AddressKeeper {
-    /// Starts the task. Even if no address is configured, it removes those that a previous agent has left.
+    /// Starts the task. Even if no address is configured, it removes those that a previous agent
+    /// has left.
     pub fn spawn(kernel: &Arc<Kernel>) -> Self {
         let (requests, inbox) = mpsc::unbounded_channel();
         let fenced = kernel.netfilter.fenced.clone();
@@ -103,7 +105,8 @@ struct Task {
     fenced: Fenced,
     /// The addresses that the interfaces had after the last check.
     held: Vec<ServiceAddress>,
-    /// Addresses that another machine had when a reload introduced them. They are added once they are free.
+    /// Addresses that another machine had when a reload introduced them. They are added once they
+    /// are free.
     withheld: BTreeSet<IpAddr>,
     /// The active addresses for which another machine replied to the last probe.
     conflicts: BTreeMap<IpAddr, AddressFault>,
@@ -179,7 +182,8 @@ impl Task {
         }
         // The probe in progress may get its reply from the new active host.
         self.probe = JoinSet::new();
-        // A takeover does not wait for a probe, which a switch with ARP suppression may answer for the failed host.
+        // A takeover does not wait for a probe, which a switch with ARP suppression may answer for
+        // the failed host.
         let mut new = fenced.active.clone();
         new.retain(|entry| {
             !self

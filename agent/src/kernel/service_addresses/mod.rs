@@ -1,8 +1,9 @@
 //! The addresses that a `mode: single` service has on other interfaces.
 //!
-//! The rules decide whether this host may use an address, and the interfaces follow them. The netfilter thread publishes
-//! what it has installed as [`Fenced`], and the task in `keeper` then adds, announces and removes the addresses. Safety
-//! does not depend on that task, which can wait for the kernel's lock for seconds.
+//! The rules decide whether this host may use an address, and the interfaces follow them. The
+//! netfilter thread publishes what it has installed as [`Fenced`], and the task in `keeper` then
+//! adds, announces and removes the addresses. Safety does not depend on that task, which can wait
+//! for the kernel's lock for seconds.
 
 mod announcements;
 pub mod conflicts;

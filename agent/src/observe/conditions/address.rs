@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::text::Text;
 
-/// Why an entry of a service's `addresses` does not work. It is sent to peers, so only append variants.
+/// Why an entry of a service's `addresses` does not work. It is sent to peers, so only append
+/// variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AddressFault {
     OnThisHost {

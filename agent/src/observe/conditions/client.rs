@@ -1,7 +1,7 @@
 //! Faults on one host that affect its clients, and their messages.
 //!
-//! These types are sent to the other hosts in postcard encoding. Only append variants, and never change the fields of a
-//! released one. Their text must not depend on the host that formats it.
+//! These types are sent to the other hosts in postcard encoding. Only append variants, and never
+//! change the fields of a released one. Their text must not depend on the host that formats it.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -66,8 +66,9 @@ pub enum ClientFault {
         interface: String,
         missing: Missing,
     },
-    /// Only sent to peers; the host itself has the details in [`super::LocalFault::RoleHookFailed`]. The arguments and the
-    /// output are left out, because they may contain secrets.
+    /// Only sent to peers; the host itself has the details in
+    /// [`super::LocalFault::RoleHookFailed`]. The arguments and the output are left out, because
+    /// they may contain secrets.
     RoleHookFailed {
         service: String,
         role: String,

@@ -11,7 +11,8 @@ use super::text::Text;
 /// A way in which third-party rules on this host are certain to block required packets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FirewallFault {
-    /// The rules drop `traffic`. `to` is the local address and port, and `tracked` is set if conntrack sees the packets.
+    /// The rules drop `traffic`. `to` is the local address and port, and `tracked` is set if
+    /// conntrack sees the packets.
     Drops {
         traffic: Traffic,
         protocol: String,
@@ -21,7 +22,8 @@ pub enum FirewallFault {
         #[serde(skip)]
         details: DropDetails,
     },
-    /// VIP traffic to these ports, such as `80/tcp`, bypasses conntrack and therefore a container's DNAT rule.
+    /// VIP traffic to these ports, such as `80/tcp`, bypasses conntrack and therefore a container's
+    /// DNAT rule.
     PublishedPortsUntracked { ports: Vec<String> },
 }
 
@@ -93,7 +95,8 @@ impl FirewallFault {
                     Traffic::Replies => {
                         format!("add a rule that accepts `{protocol} sport {ports}`{states}")
                     }
-                    // An interface without a zone gives an empty name, which stands for the default zone.
+                    // An interface without a zone gives an empty name, which stands for the default
+                    // zone.
                     _ if details.is_firewalld => format!(
                         "run `firewall-cmd --permanent --add-port={ports}/{protocol} \
                          --zone=$(firewall-cmd --get-zone-of-interface={interface})` and \

@@ -204,7 +204,8 @@ impl KernelFault {
                 ),
                 "the agent tries again every second; see `ip route show table all proto 147`",
             ),
-            // The message omits the addresses, so that each new destination does not cause a new event.
+            // The message omits the addresses, so that each new destination does not cause a new
+            // event.
             Self::RoutingDisabled => Text::new(
                 "packets for other networks arrive at the cluster MAC and are dropped, because \
                  `router` is off",

@@ -1,11 +1,13 @@
 //! Structured representation of the problems that a cluster or host can have.
 //!
-//! Detection code builds a [`Condition`]. Its [`Code`], [`Severity`] and subject are machine-readable. Its text is only
-//! for display, and nothing may depend on it.
+//! Detection code builds a [`Condition`]. Its [`Code`], [`Severity`] and subject are
+//! machine-readable. Its text is only for display, and nothing may depend on it.
 //!
 //! - `codes` is the table of stable codes, with the explanations that `onemac explain` prints.
-//! - `text` formats the conditions of the cluster as text, delegating two groups of them to `hold` and `rotation`.
-//! - `local`, `kernel`, `client`, `firewall`, `probe` and `server` each have the conditions and messages of one area.
+//! - `text` formats the conditions of the cluster as text, delegating two groups of them to `hold`
+//!   and `rotation`.
+//! - `local`, `kernel`, `client`, `firewall`, `probe` and `server` each have the conditions and
+//!   messages of one area.
 //! - `peer` encodes and decodes the faults that hosts report to each other.
 //! - `slot` identifies the warnings that replace each other.
 //! - `status` converts conditions to the entries of the status.
@@ -64,16 +66,16 @@ pub enum Condition {
     LeaseExpired,
     /// The hosts have disagreed about the membership for too long.
     NoAgreement { hosts: Vec<String> },
-    /// A peer's heartbeats have stopped. `partitioned` is set if at least half of the cluster is silent, and `serving`
-    /// is set if this host is serving.
+    /// A peer's heartbeats have stopped. `partitioned` is set if at least half of the cluster is
+    /// silent, and `serving` is set if this host is serving.
     HostDown {
         host: String,
         silent_s: u64,
         partitioned: bool,
         serving: bool,
     },
-    /// A peer has stopped without being drained and has not come back. `is_overdue` is set once a reboot no longer
-    /// explains that.
+    /// A peer has stopped without being drained and has not come back. `is_overdue` is set once a
+    /// reboot no longer explains that.
     HostLeft {
         host: String,
         absent_s: u64,
@@ -86,7 +88,8 @@ pub enum Condition {
     },
     /// These peers are up but have not finished joining.
     Joining { hosts: Vec<String> },
-    /// These peers acknowledge heartbeats too slowly. Each is listed with its delay in milliseconds.
+    /// These peers acknowledge heartbeats too slowly. Each is listed with its delay in
+    /// milliseconds.
     SlowPeers { delays_ms: Vec<(String, u64)> },
     /// These peers send heartbeats but receive nothing.
     CannotReceive { hosts: Vec<String> },
@@ -163,7 +166,8 @@ pub enum Condition {
     Probe(ProbeFault),
     /// A server on this host is not set up for the VIPs.
     Server(ServerFault),
-    /// The configuration is valid but risky. The text comes from the config crate, which `onemac check` also uses.
+    /// The configuration is valid but risky. The text comes from the config crate, which
+    /// `onemac check` also uses.
     ConfigAdvice(Text),
     /// A secret rotation is in progress. `accepted` lists this host's secrets, newest first.
     SecretRotation {
@@ -177,8 +181,8 @@ pub enum Condition {
         cluster_protocol: u8,
         own_protocol: u8,
     },
-    /// Without this host, the `remaining` hosts would have no quorum. `one_suffices` is set if starting just one of the
-    /// `absent` hosts would restore it.
+    /// Without this host, the `remaining` hosts would have no quorum. `one_suffices` is set if
+    /// starting just one of the `absent` hosts would restore it.
     LeavingLosesQuorum {
         host: String,
         remaining: Vec<String>,

@@ -1,4 +1,5 @@
-//! The faults that hosts report to each other: their encoding, and their messages on the receiving host.
+//! The faults that hosts report to each other: their encoding, and their messages on the receiving
+//! host.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +34,8 @@ impl From<ClientFault> for Fault {
 }
 
 impl ReportedFault {
-    /// Returns a host's faults. Its text is used only if it sends no encoded faults, because both describe the same ones.
+    /// Returns a host's faults. Its text is used only if it sends no encoded faults, because both
+    /// describe the same ones.
     pub fn list(encoded: &[EncodedFault], text: &[Fault]) -> Vec<Self> {
         if encoded.is_empty() {
             return text.iter().cloned().map(Self::Text).collect();
@@ -44,8 +46,8 @@ impl ReportedFault {
             .collect()
     }
 
-    /// Returns one condition for each fault that peers report and this host does not have. Faults are compared by their
-    /// text, because that is all that older hosts send.
+    /// Returns one condition for each fault that peers report and this host does not have. Faults
+    /// are compared by their text, because that is all that older hosts send.
     pub fn group<'a>(
         peers: impl Iterator<Item = (&'a str, Vec<Self>)>,
         own: &[Self],

@@ -11,8 +11,8 @@ use onemac_rules::MacAddr;
 use super::codes::{Code, network};
 use super::text::Text;
 
-/// The firewall of an unrelated virtual machine gets flooded packets too, and sends its rejections from their
-/// destination MAC address.
+/// The firewall of an unrelated virtual machine gets flooded packets too, and sends its rejections
+/// from their destination MAC address.
 const NEIGHBOUR_FIREWALL: &str = "another guest's firewall that rejects the flooded packets makes \
                                   the switch learn the cluster MAC (on Proxmox, find the port \
                                   with `bridge fdb`, and change that guest's input policy from \

@@ -18,8 +18,8 @@ pub enum RotationStage {
     NotDroppedOnPeers { hosts: Vec<String> },
 }
 
-/// Returns the message for a rotation stage. `accepted` lists this host's secrets, newest first, and `file` is the path
-/// of its secret file.
+/// Returns the message for a rotation stage. `accepted` lists this host's secrets, newest first,
+/// and `file` is the path of its secret file.
 pub(super) fn text(accepted: &[SecretId], file: &str, stage: &RotationStage) -> Text {
     let ids: Vec<String> = accepted.iter().map(ToString::to_string).collect();
     let (new, old) = (

@@ -6,7 +6,8 @@ use onemac_config::Protocol;
 
 use super::text::Text;
 
-/// A problem with a local server, which `onemac doctor` and `onemac status` detect without the agent.
+/// A problem with a local server, which `onemac doctor` and `onemac status` detect without the
+/// agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServerFault {
     /// A process listens on these addresses and ports, but not on the VIP.

@@ -4,8 +4,8 @@ use super::codes::{Code, host, network};
 
 /// A place for one active warning. Raising a condition replaces the previous one in its slot.
 ///
-/// Most codes have a single slot, and convert to it. A code whose conditions can be active at the same time has one slot
-/// for each of its kinds.
+/// Most codes have a single slot, and convert to it. A code whose conditions can be active at the
+/// same time has one slot for each of its kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Slot(&'static str);
 

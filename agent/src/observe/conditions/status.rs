@@ -4,7 +4,8 @@ use super::{ClientFault, Condition, Severity, Text};
 use crate::observe::status::{Problem, Subject, Warning};
 
 impl Condition {
-    /// Returns the affected host, service or real server, for conditions that can apply to several of them at once.
+    /// Returns the affected host, service or real server, for conditions that can apply to several
+    /// of them at once.
     fn subject(&self) -> Option<Subject> {
         let state = self.slot().kind();
         match self {

@@ -11,7 +11,8 @@ use crate::util::names::format_age;
 pub struct Text {
     /// What has happened, and to which object.
     pub what: String,
-    /// What to do about it. The status groups conditions with the same advice, so it rarely names the object.
+    /// What to do about it. The status groups conditions with the same advice, so it rarely names
+    /// the object.
     pub advice: String,
 }
 

@@ -1,4 +1,5 @@
-//! Sums up in one line whether clients are being served. It claims only what the checks and probes show.
+//! Sums up in one line whether clients are being served. It claims only what the checks and probes
+//! show.
 
 use std::fmt;
 
@@ -12,8 +13,8 @@ use crate::observe::conditions::codes::{Code, cluster, config, host, network, se
 use crate::observe::status::{CheckState, Host, Service, State, Status, Warning};
 use crate::util::names::join_with_and;
 
-/// Warnings that, unless they are urgent, leave the clients of the active hosts alone. Any other warning casts doubt on
-/// whether they are served.
+/// Warnings that, unless they are urgent, leave the clients of the active hosts alone. Any other
+/// warning casts doubt on whether they are served.
 const HARMLESS_TO_CLIENTS: &[&Code] = &[
     &cluster::HOST_DOWN,
     &cluster::HOST_LEFT,

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Subject of a fault that can affect many services, hosts or real servers at once. Clients use it to summarise such
-/// faults in one sentence (see [`crate::observe::summary`]).
+/// Subject of a fault that can affect many services, hosts or real servers at once. Clients use it
+/// to summarise such faults in one sentence (see [`crate::observe::summary`]).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subject {
     /// The affected service, if the fault is specific to one.
@@ -72,8 +72,8 @@ pub struct Problem {
     pub about: Option<Subject>,
 }
 
-/// An entry of `warnings` or `notes` in the status. It has the same fields as [`Problem`], but the advice is serialised
-/// as `do`.
+/// An entry of `warnings` or `notes` in the status. It has the same fields as [`Problem`], but the
+/// advice is serialised as `do`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Warning {
     #[serde(default, skip_serializing_if = "String::is_empty")]

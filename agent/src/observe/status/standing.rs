@@ -33,7 +33,8 @@ pub enum Exclusion {
     /// The host has had repeated network faults, and waits before it takes slices from a peer.
     HeldDown,
     Standby,
-    /// The host is not a serving member of the cluster, or the reason is one that only a later release knows.
+    /// The host is not a serving member of the cluster, or the reason is one that only a later
+    /// release knows.
     #[serde(other)]
     Absent,
 }

@@ -1,4 +1,5 @@
-//! The state of a host and the mode of a service, with the names that they have in JSON and in the metrics.
+//! The state of a host and the mode of a service, with the names that they have in JSON and in the
+//! metrics.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
-//! A test network of two hosts and a client on a switch, each in its own network namespace. The hosts have VIPs, rules
-//! and servers like real ones.
+//! A test network of two hosts and a client on a switch, each in its own network namespace. The
+//! hosts have VIPs, rules and servers like real ones.
 
 use std::{
     io::{ErrorKind, Read, Write},
@@ -162,8 +162,8 @@ fn plug(switch: &Netns, to: &Netns, name: &str, mac: MacAddr) {
         run("ip", &["link", "set", &port, "master", "br0", "up"]);
     });
     to.run(|| {
-        // Neighbour solicitations need a link-local source address, which duplicate address detection would delay by a
-        // second.
+        // Neighbour solicitations need a link-local source address, which duplicate address
+        // detection would delay by a second.
         for setting in ["accept_dad", "dad_transmits"] {
             std::fs::write(
                 format!("/proc/sys/net/ipv6/conf/{INTERFACE}/{setting}"),
@@ -249,7 +249,8 @@ impl Host {
         }
     }
 
-    /// Reinstalls the same rules, as an agent does when it takes over. If `more` is set, also adds a VIP and a service.
+    /// Reinstalls the same rules, as an agent does when it takes over. If `more` is set, also adds
+    /// a VIP and a service.
     pub fn reinstall(&self, more: bool) {
         let mut wanted = self.wanted.clone();
         if more {
@@ -271,7 +272,8 @@ impl Host {
         self.set_state_with_remote(state, &[]);
     }
 
-    /// Sets the state of all slices, and lists the connections of these clients as being on another host.
+    /// Sets the state of all slices, and lists the connections of these clients as being on another
+    /// host.
     pub fn set_state_with_remote(&mut self, state: SliceState, remote_connections: &[SocketAddr]) {
         let services = vec![all(state, self.wanted.services[0].tracked)];
         let remote_connections = remote_connections
@@ -317,7 +319,8 @@ pub fn wait_until(condition: impl Fn() -> bool) {
     }
 }
 
-/// Enlarges the receive buffer, so that nothing is lost while the thread is descheduled on a busy machine.
+/// Enlarges the receive buffer, so that nothing is lost while the thread is descheduled on a busy
+/// machine.
 pub fn enlarge_receive_buffer(socket: &UdpSocket) {
     setsockopt(socket, sockopt::RcvBufForce, &(16 << 20)).unwrap();
 }

@@ -1,4 +1,5 @@
-//! Injects frames at both ends of the service interface's link, and observes which ones pass the rules.
+//! Injects frames at both ends of the service interface's link, and observes which ones pass the
+//! rules.
 
 use std::{
     thread,
@@ -86,8 +87,8 @@ impl Link {
         observed_count(Direction::In, "probe") > before
     }
 
-    /// Whether a frame sent on the service interface reaches the far end. Asserts that its source is not the cluster
-    /// MAC.
+    /// Whether a frame sent on the service interface reaches the far end. Asserts that its source
+    /// is not the cluster MAC.
     pub fn passes_out(&mut self, frame: &[u8]) -> bool {
         let before = observed_count(Direction::Out, "probe");
         self.send_and_wait(Direction::Out, frame);
@@ -110,7 +111,8 @@ impl Link {
         }
     }
 
-    /// Sends inbound frames in batches, because the kernel's queue is shared by all tests and holds only 1,000 frames.
+    /// Sends inbound frames in batches, because the kernel's queue is shared by all tests and holds
+    /// only 1,000 frames.
     pub fn send_all(&mut self, frames: &[&[u8]]) {
         for turn in frames.chunks(64) {
             let (last, first) = turn.split_last().unwrap();
@@ -121,7 +123,8 @@ impl Link {
         }
     }
 
-    /// Returns the indexes of the frames that get past the rules. Each frame must have been tagged with [`tag_frame`].
+    /// Returns the indexes of the frames that get past the rules. Each frame must have been tagged
+    /// with [`tag_frame`].
     pub fn passed(&mut self, frames: &[&[u8]]) -> Vec<usize> {
         let observer = format!(
             "table netdev passed\ndelete table netdev passed\ntable netdev passed {{\n\

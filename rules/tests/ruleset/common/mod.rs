@@ -55,7 +55,8 @@ pub fn in_namespace<T: Send>(test: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-/// Runs a command in the current thread's namespace and returns its output. Panics if the command fails.
+/// Runs a command in the current thread's namespace and returns its output. Panics if the command
+/// fails.
 pub fn run(program: &str, arguments: &[&str]) -> String {
     command::run(program, arguments).unwrap()
 }
@@ -66,7 +67,8 @@ pub fn nft_load(text: &str, options: &[&str]) -> Result<String, String> {
     command::run_with_input(nft.args(options).args(["-f", "-"]), text).map_err(|e| format!("{e:#}"))
 }
 
-/// Returns the output of `nft list ruleset` without the elements' remaining times, which change constantly.
+/// Returns the output of `nft list ruleset` without the elements' remaining times, which change
+/// constantly.
 pub fn listing() -> String {
     let text = run("nft", &["list", "ruleset"]);
     let mut words = Vec::new();
@@ -83,7 +85,8 @@ pub fn listing() -> String {
     words.join("\n")
 }
 
-/// Returns the desired state of a host with these VIPs that owns every third slice and holds a long lease.
+/// Returns the desired state of a host with these VIPs that owns every third slice and holds a long
+/// lease.
 pub fn wanted(vips: &[&str]) -> DesiredState {
     DesiredState {
         table: onemac_rules::TABLE,
@@ -123,7 +126,8 @@ pub fn wanted(vips: &[&str]) -> DesiredState {
     }
 }
 
-/// Returns a copy of `wanted` with different services and no lease, so that applying it leaves the running lease alone.
+/// Returns a copy of `wanted` with different services and no lease, so that applying it leaves the
+/// running lease alone.
 pub fn with_services(wanted: &DesiredState, services: impl Into<Vec<Service>>) -> DesiredState {
     DesiredState {
         services: services.into(),
@@ -146,7 +150,8 @@ pub fn all(state: SliceState, tracked: bool) -> Service {
     }
 }
 
-/// Returns a DNS, a web and a catch-all service. Each has one slice in every state, starting at a different slice.
+/// Returns a DNS, a web and a catch-all service. Each has one slice in every state, starting at a
+/// different slice.
 pub fn services() -> Vec<Service> {
     let slices = |first: u32| {
         (0..)
@@ -590,8 +595,8 @@ pub fn example_states() -> Vec<(&'static str, DesiredState)> {
                 second_mask: true,
                 lease: Some(fixed_lease()),
                 slices: 16,
-                // Use a single port, so that a reply identifies the port that its client connected to. A `dns` server
-                // replies from the same port.
+                // Use a single port, so that a reply identifies the port that its client connected
+                // to. A `dns` server replies from the same port.
                 services: services()
                     .into_iter()
                     .map(|service| match service.name.as_str() {

@@ -17,7 +17,8 @@ const ROUTER6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 2, 0, 0, 0, 0, 1);
 /// Ports of a connection that conntrack knows, and of one that it does not.
 pub const KNOWN: (u16, u16) = (4000, 80);
 pub const UNKNOWN: (u16, u16) = (4001, 80);
-/// Ports of a connection that is neither in conntrack nor listed as being on another host. The other two are listed.
+/// Ports of a connection that is neither in conntrack nor listed as being on another host. The
+/// other two are listed.
 pub const ORPHANED: (u16, u16) = (4002, 80);
 
 /// What happened to a packet.
@@ -61,8 +62,8 @@ impl Host {
         let mut netfilter = Netfilter::open().unwrap();
         netfilter.install(&ruleset(&wanted)).unwrap();
         let wire = Link::new(&wanted);
-        // IPv6 must be enabled for packets to the host itself. Without an address, the kernel sends little traffic of
-        // its own.
+        // IPv6 must be enabled for packets to the host itself. Without an address, the kernel sends
+        // little traffic of its own.
         for (setting, value) in [("addr_gen_mode", "1"), ("disable_ipv6", "0")] {
             std::fs::write(
                 format!("/proc/sys/net/ipv6/conf/{INTERFACE}/{setting}"),
@@ -117,8 +118,8 @@ impl Host {
         }
     }
 
-    /// Raises the fingerprint timeouts beyond the duration of any test. Some are only 100 ms, and on a busy machine
-    /// more than that can pass between two test packets.
+    /// Raises the fingerprint timeouts beyond the duration of any test. Some are only 100 ms, and
+    /// on a busy machine more than that can pass between two test packets.
     pub fn extend_fingerprint_timeouts(&self) {
         let text = ruleset(&self.wanted).to_nft();
         let longer = ["100ms", "1s"]
@@ -194,7 +195,8 @@ fn counters() -> BTreeMap<String, u64> {
     text.lines().filter_map(count).collect()
 }
 
-/// Wraps a packet in a frame for the cluster MAC. `direct` does the same for the host's own MAC address.
+/// Wraps a packet in a frame for the cluster MAC. `direct` does the same for the host's own MAC
+/// address.
 pub fn flooded(kind: u16, packet: &[u8]) -> Vec<u8> {
     for_cluster(kind, packet)
 }
@@ -238,8 +240,8 @@ fn listed() -> BTreeSet<(IpAddr, u16)> {
         .collect()
 }
 
-/// Returns packets whose connections are not listed as being on another host, although their address or port matches an
-/// entry.
+/// Returns packets whose connections are not listed as being on another host, although their
+/// address or port matches an entry.
 pub fn unlisted() -> Vec<(&'static str, u16, Vec<u8>)> {
     let (other4, other6) = (
         Ipv4Addr::new(198, 51, 100, 8),

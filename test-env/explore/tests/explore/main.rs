@@ -1,5 +1,5 @@
-//! Small exhaustive searches, and checks that disabling a protocol rule is detected. `test-env/explore-all` runs larger
-//! searches.
+//! Small exhaustive searches, and checks that disabling a protocol rule is detected.
+//! `test-env/explore-all` runs larger searches.
 
 mod timelines;
 
@@ -62,8 +62,8 @@ fn assert_mutation_detected(rule: Mutation, config: Config) -> Invariant {
 #[test]
 fn idle_cluster_has_few_states() {
     let outcome = assert_invariants_hold(&config(0, &[], false));
-    // This is about two heartbeats' worth of states. If every further heartbeat produced new states, the search would
-    // not terminate this early.
+    // This is about two heartbeats' worth of states. If every further heartbeat produced new
+    // states, the search would not terminate this early.
     assert!(outcome.states < 200, "{outcome:?}");
 }
 
@@ -124,7 +124,8 @@ fn detects_claims_released_before_kernel_update() {
     assert_mutation_detected(Mutation::ReportBeforeRelease, config(0, &[], true));
 }
 
-/// A host that resumes reads its peer's claim before it sends anything, so a link must fail as well.
+/// A host that resumes reads its peer's claim before it sends anything, so a link must fail as
+/// well.
 #[test]
 fn detects_missing_guards_after_pause() {
     let config = config(2, &[FaultKind::Pause, FaultKind::Cut], false);
@@ -177,7 +178,8 @@ fn three_hosts_survive_lost_report_in_every_order() {
     assert_invariants_hold(&three_hosts(Schedule::Reports, &[FaultKind::Loss]));
 }
 
-/// A host that hears neither peer declares both down, while the owner renews its lease with the third host.
+/// A host that hears neither peer declares both down, while the owner renews its lease with the
+/// third host.
 #[test]
 fn detects_unannounced_takeover_from_quorum() {
     let config = three_hosts(Schedule::Fixed, &[FaultKind::Inbound]);
@@ -187,7 +189,8 @@ fn detects_unannounced_takeover_from_quorum() {
     );
 }
 
-/// The same fault, but the owner disregards the announcement. This rule affects nothing but the quorum lease.
+/// The same fault, but the owner disregards the announcement. This rule affects nothing but the
+/// quorum lease.
 #[test]
 fn detects_quorum_lease_that_ignores_announcement() {
     let config = three_hosts(Schedule::Fixed, &[FaultKind::Inbound]);

@@ -1,8 +1,9 @@
 //! Rules that keep a short partition of a pair from causing a split brain.
 //!
-//! The search tolerates two owners for a while after any partition, however short, so it does not notice that these rules
-//! are missing. Each test instead tries one sequence of faults at many timings, and looks for a timing at which the slice
-//! has two owners without the rule but not with it.
+//! The search tolerates two owners for a while after any partition, however short, so it does not
+//! notice that these rules are missing. Each test instead tries one sequence of faults at many
+//! timings, and looks for a timing at which the slice has two owners without the rule but not with
+//! it.
 
 use onemac_core::node::Mutation;
 use onemac_explore::config::{Config, Schedule};
@@ -91,7 +92,8 @@ fn assert_rule_prevents_split_brain(rule: Mutation, mut timelines: impl Iterator
     assert!(timelines.any(is_prevented), "{rule:?} went unnoticed");
 }
 
-/// The peer restarts during a partition. The owner hears it again while it is listening, but it never hears the owner.
+/// The peer restarts during a partition. The owner hears it again while it is listening, but it
+/// never hears the owner.
 fn peer_restarts_during_partition() -> impl Iterator<Item = Timeline> {
     (12..40).map(|heard_at| {
         vec![
@@ -114,7 +116,8 @@ fn detects_too_short_listening_period() {
     assert_rule_prevents_split_brain(Mutation::ShortListening, peer_restarts_during_partition());
 }
 
-/// An owner that is not heard must not keep its lease by excluding a peer that is silent for less than half a lease.
+/// An owner that is not heard must not keep its lease by excluding a peer that is silent for less
+/// than half a lease.
 #[test]
 fn detects_briefly_silent_peer_treated_as_down() {
     let timelines = (0..12).map(|silent_at| {

@@ -1,9 +1,9 @@
-//! Checks that a fault on one host affects only that host's slices, and only for a bounded time, and that operator
-//! actions on a healthy cluster disrupt no host.
+//! Checks that a fault on one host affects only that host's slices, and only for a bounded time,
+//! and that operator actions on a healthy cluster disrupt no host.
 //!
-//! The check applies to runs in which all faults can be attributed to one host or are just operator actions. It is
-//! active from the first fault until all faults heal, provided that the cluster was fully operational when the first
-//! fault occurred.
+//! The check applies to runs in which all faults can be attributed to one host or are just operator
+//! actions. It is active from the first fault until all faults heal, provided that the cluster was
+//! fully operational when the first fault occurred.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,23 +41,26 @@ pub struct BlastRadiusChecker {
     armed: bool,
     /// Hosts that must currently not be disrupted.
     whole: HostSet,
-    /// Number of faults that may cause other hosts to lose their slices. If there are any, only the number of such
-    /// losses is checked.
+    /// Number of faults that may cause other hosts to lose their slices. If there are any, only the
+    /// number of such losses is checked.
     costly: usize,
     /// For each host, how often it has lost its slices and whether it has had none since.
     lost: BTreeMap<usize, (usize, bool)>,
     /// When a fault last started or ended.
     stirred: SimTime,
-    /// For each unserved slice, when it became unserved and whether it belongs to the faulty host's share.
+    /// For each unserved slice, when it became unserved and whether it belongs to the faulty host's
+    /// share.
     unserved: Vec<Option<(SimTime, bool)>>,
-    /// Slices that involved the faulty host when they were last served (`lone`) and when the check started (`first`).
+    /// Slices that involved the faulty host when they were last served (`lone`) and when the check
+    /// started (`first`).
     lone: Mask,
     first: Mask,
     /// Maximum time for which the faulty host's share may be unserved.
     bound: SimTime,
     /// Maximum time for which any other slice may be unserved while it moves between hosts.
     gap: SimTime,
-    /// Whether the operator requested a move while another was in progress, in which case packets may briefly be lost.
+    /// Whether the operator requested a move while another was in progress, in which case packets
+    /// may briefly be lost.
     moves_meet: bool,
     /// Slices that have been served without interruption whenever a host was able to serve them.
     kept: Mask,
@@ -138,8 +141,8 @@ impl BlastRadiusChecker {
         }
     }
 
-    /// Records that a fault or operator action is about to start or end. Activates the check if the cluster was fully
-    /// operational until now.
+    /// Records that a fault or operator action is about to start or end. Activates the check if the
+    /// cluster was fully operational until now.
     pub fn on_disturbance(&mut self, world: &World) {
         self.stirred = world.now;
         let is_settled = |host: &Host| {
@@ -164,7 +167,8 @@ impl BlastRadiusChecker {
         std::mem::take(&mut self.armed)
     }
 
-    /// Records that a host's agent has exited, or that a new agent has started without resuming its incarnation.
+    /// Records that a host's agent has exited, or that a new agent has started without resuming its
+    /// incarnation.
     pub fn on_agent_exit(&mut self, host: usize) {
         if self.of == RunClass::Operator {
             self.whole &= !(1 << host);
@@ -213,7 +217,8 @@ impl BlastRadiusChecker {
         }
     }
 
-    /// Records that a host has stopped accepting traffic while it still had connections in these slices.
+    /// Records that a host has stopped accepting traffic while it still had connections in these
+    /// slices.
     pub fn on_connections_cut(&mut self, host: usize, cut: &Mask, now: SimTime) {
         if self.is_protected(host) && self.costly == 0 {
             let slices: Vec<u32> = cut.iter().collect();
@@ -225,7 +230,8 @@ impl BlastRadiusChecker {
         }
     }
 
-    /// Checks the slices. This happens after every kernel change if no host is faulty, and periodically otherwise.
+    /// Checks the slices. This happens after every kernel change if no host is faulty, and
+    /// periodically otherwise.
     pub(super) fn check(&mut self, world: &World, moved: WorldChange) -> Result<(), Violation> {
         let is_due = moved == WorldChange::Time
             || moved != WorldChange::Nothing && self.of == RunClass::Operator;
@@ -279,7 +285,8 @@ impl BlastRadiusChecker {
             Some(h) if h.replies_lost_since.is_some() || h.ipv6_replies_lost > 0 => {
                 cut_off_bound(&world.config)
             }
-            // Acknowledgements that still get through keep the lease alive, so the host hands over and its last one expires.
+            // Acknowledgements that still get through keep the lease alive, so the host hands over
+            // and its last one expires.
             Some(h) if (1..1000).contains(&h.uplink_loss) => {
                 cut_off_bound(&world.config) + self.bound
             }
@@ -339,8 +346,9 @@ impl BlastRadiusChecker {
     }
 }
 
-/// Returns whether one host of a pair stops receiving while there is no dependable machine outside the cluster to show
-/// that the fault is local. Its peer then stands by until the host gives up, which `liveness` checks.
+/// Returns whether one host of a pair stops receiving while there is no dependable machine outside
+/// the cluster to show that the fault is local. Its peer then stands by until the host gives up,
+/// which `liveness` checks.
 fn cannot_tell_who_failed(config: &Config, plan: &[PlannedFault]) -> bool {
     let has_witness = config.router.is_dependable() || (1..=100).contains(&config.frames_every_ms);
     let stops_receiving = |p: &PlannedFault| {
@@ -357,8 +365,9 @@ fn cannot_tell_who_failed(config: &Config, plan: &[PlannedFault]) -> bool {
     !has_witness && plan.iter().any(stops_receiving)
 }
 
-/// Returns whether a host's frames are delayed by more than 0.4 leases in both directions. Its report that it is held
-/// down may then arrive after its notice period has ended, so the other hosts may lose their leases once.
+/// Returns whether a host's frames are delayed by more than 0.4 leases in both directions. Its
+/// report that it is held down may then arrive after its notice period has ended, so the other
+/// hosts may lose their leases once.
 fn is_late_both_ways(config: &Config, fault: &Fault) -> bool {
     let is_late = |d: &Impairment| {
         (d.late_ms + d.jitter_ms + d.burst_ms) * MS > nanos(config.timing.lease) * 2 / 5
@@ -367,8 +376,8 @@ fn is_late_both_ways(config: &Config, fault: &Fault) -> bool {
 }
 
 /// Returns whether the plan contains one of two cases that the guarantees do not cover:
-/// - Two faults occur within two leases of each other. A host that stops receiving and crashes before it can report
-///   that disrupts the others more than either fault alone.
+/// - Two faults occur within two leases of each other. A host that stops receiving and crashes
+///   before it can report that disrupts the others more than either fault alone.
 /// - A configuration is staged while the previous one may not have taken effect yet.
 fn has_overlapping_faults(config: &Config, plan: &[PlannedFault]) -> bool {
     let soon = 2 * nanos(config.timing.lease);

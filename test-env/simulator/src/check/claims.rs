@@ -7,7 +7,8 @@ use crate::mask::Mask;
 use crate::name::name;
 use crate::world::{Severity, Violation, World};
 
-/// Checks that the core's claims cover the slices that the kernel accepts, once the agent knows the kernel's state.
+/// Checks that the core's claims cover the slices that the kernel accepts, once the agent knows the
+/// kernel's state.
 pub(super) fn check(world: &World, i: usize) -> Result<(), Violation> {
     let host = &world.hosts[i];
     let Some(node) = host.node.as_ref().filter(|_| host.emptied) else {
@@ -34,7 +35,8 @@ pub(super) fn check(world: &World, i: usize) -> Result<(), Violation> {
     }
 }
 
-/// Checks the same for a report at the moment it is published. A host that has left must not accept anything.
+/// Checks the same for a report at the moment it is published. A host that has left must not accept
+/// anything.
 pub(super) fn check_published_report(
     world: &World,
     number: usize,

@@ -1,4 +1,5 @@
-//! Checks that a kernel fences itself, accepting no traffic later than one lease after its agent's last heartbeat.
+//! Checks that a kernel fences itself, accepting no traffic later than one lease after its agent's
+//! last heartbeat.
 
 use crate::name::name;
 use crate::world::{Severity, Violation, World};

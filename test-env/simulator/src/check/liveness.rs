@@ -1,8 +1,8 @@
-//! Checks that clients are served within a time bound whenever they can reach a healthy host, even while faults
-//! persist.
+//! Checks that clients are served within a time bound whenever they can reach a healthy host, even
+//! while faults persist.
 //!
-//! The bound is measured from the last change, which is the start or end of a fault or an operator action. Hold-downs
-//! do not extend it.
+//! The bound is measured from the last change, which is the start or end of a fault or an operator
+//! action. Hold-downs do not extend it.
 
 use std::time::Duration;
 
@@ -28,8 +28,8 @@ pub(super) struct Liveness {
     pub is_overdue: bool,
 }
 
-/// Returns the time within which a host must notice that its routers only reply to other hosts, and hand over its
-/// slices.
+/// Returns the time within which a host must notice that its routers only reply to other hosts, and
+/// hand over its slices.
 pub fn cut_off_bound(config: &Config) -> SimTime {
     on_slowest_clock(Duration::from_secs(5) + config.timing.heartbeat * 12)
 }
@@ -105,7 +105,8 @@ fn is_healthy(world: &World, host: &Host) -> bool {
         && host.port == <(Impairment, Impairment)>::default()
 }
 
-/// Returns whether two hosts have the same secret, protocol version and config, so that they can serve together.
+/// Returns whether two hosts have the same secret, protocol version and config, so that they can
+/// serve together.
 fn are_compatible(a: &Host, b: &Host) -> bool {
     let side = |host: &Host| {
         (
@@ -119,9 +120,10 @@ fn are_compatible(a: &Host, b: &Host) -> bool {
 
 /// Returns whether the clients of a host count as served.
 ///
-/// Those of a host that loses nearly all incoming frames do not, provided that it has a router or neighbour to probe.
-/// Without one, the hosts cannot tell which of them is losing the frames. Nor can hosts behind a failed uplink tell that from an
-/// idle network if they have never learned of a machine outside the cluster.
+/// Those of a host that loses nearly all incoming frames do not, provided that it has a router or
+/// neighbour to probe. Without one, the hosts cannot tell which of them is losing the frames. Nor
+/// can hosts behind a failed uplink tell that from an idle network if they have never learned of a
+/// machine outside the cluster.
 fn is_reachable(world: &World, host: &Host) -> bool {
     host.uplink_loss > 0 && !world.has_probe_target(host)
         || !host.has_broken_client_path()
@@ -143,7 +145,8 @@ fn unserved(world: &World) -> Vec<u32> {
     if served.len() == slices * world.config.services.len() as u32 {
         return Vec::new();
     }
-    // Hosts that cannot agree with a serving host must stand by, even if a service's `hosts` are all among them.
+    // Hosts that cannot agree with a serving host must stand by, even if a service's `hosts` are
+    // all among them.
     let is_serving = |host: &usize| !serves[*host].is_empty();
     let serving = all.clone().find(is_serving).map(|host| &world.hosts[host]);
     let mut healthy = all
@@ -174,7 +177,8 @@ fn unserved(world: &World) -> Vec<u32> {
         .collect()
 }
 
-/// Returns the indexes of the services that the config allows these hosts to serve without the others.
+/// Returns the indexes of the services that the config allows these hosts to serve without the
+/// others.
 fn servable(world: &World, hosts: &[usize]) -> Vec<u32> {
     let Some(agent) = hosts
         .first()
@@ -204,7 +208,8 @@ fn servable(world: &World, hosts: &[usize]) -> Vec<u32> {
         .collect()
 }
 
-/// Returns the largest quorum among these hosts whose links to each other all work, or no hosts if there is none.
+/// Returns the largest quorum among these hosts whose links to each other all work, or no hosts if
+/// there is none.
 fn largest_quorum(world: &World, cluster: &Cluster, hosts: &[usize]) -> Vec<usize> {
     let is_quorum = |group: &Vec<usize>| {
         Partition::Majority.allows_serving(cluster, |host| {

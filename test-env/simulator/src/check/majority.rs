@@ -1,6 +1,7 @@
 //! Checks that with `partition: majority`, only the side that has quorum accepts slices.
 //!
-//! Within the last lease, an accepting host must have heard from more hosts than any other side could have.
+//! Within the last lease, an accepting host must have heard from more hosts than any other side
+//! could have.
 
 use onemac_core::node::Partition;
 
@@ -19,8 +20,8 @@ impl Majority {
     pub(super) fn new(config: &Config) -> Self {
         Majority {
             asked: config.partition == Partition::Majority,
-            // The lease in real time on the slowest clock, plus the delay with which kernels notice that it has
-            // expired.
+            // The lease in real time on the slowest clock, plus the delay with which kernels notice
+            // that it has expired.
             lease: on_slowest_clock(config.timing.lease) + 12 * MS,
         }
     }

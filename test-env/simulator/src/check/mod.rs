@@ -68,7 +68,8 @@ impl Observer for Checks {
             claims::check(world, host)?;
             self.majority.check(world, host)?;
         }
-        // These checks come last and report each finding once, so that a run can go on without missing anything else.
+        // These checks come last and report each finding once, so that a run can go on without
+        // missing anything else.
         if let Err(violation) = self.share.check(world, moved) {
             self.share.disarm();
             return Err(violation);

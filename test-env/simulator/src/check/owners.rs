@@ -1,9 +1,11 @@
-//! Checks that no flow ever has two owners, meaning that no two kernels accept the same slice at the same time.
+//! Checks that no flow ever has two owners, meaning that no two kernels accept the same slice at
+//! the same time.
 //!
-//! There is one exception with `partition: serve`. Two hosts may both accept a slice while they are partitioned,
-//! meaning that both are running and neither has heard from the other, directly or through other hosts (see
-//! [`crate::knowledge::Knowledge`]). The exception ends once one of them has heard from the other and its kernel has
-//! had time to react. The only other exception is a host that wakes up with a stopped clock, for the rest of its lease.
+//! There is one exception with `partition: serve`. Two hosts may both accept a slice while they are
+//! partitioned, meaning that both are running and neither has heard from the other, directly or
+//! through other hosts (see [`crate::knowledge::Knowledge`]). The exception ends once one of them
+//! has heard from the other and its kernel has had time to react. The only other exception is a
+//! host that wakes up with a stopped clock, for the rest of its lease.
 
 use onemac_core::node::Partition;
 use onemac_core::service::Mode;
@@ -38,13 +40,14 @@ impl OwnershipChecker {
         self.excused
     }
 
-    /// Returns whether two hosts currently accept the same slice, which requires rechecking. An overlap can only start
-    /// with a kernel change, but it can stop being tolerated at any time.
+    /// Returns whether two hosts currently accept the same slice, which requires rechecking. An
+    /// overlap can only start with a kernel change, but it can stop being tolerated at any time.
     pub(super) fn has_overlap(&self) -> bool {
         self.overlap.is_some()
     }
 
-    /// Checks all hosts, because a change in one kernel can make another host serve a slice by relaying packets to it.
+    /// Checks all hosts, because a change in one kernel can make another host serve a slice by
+    /// relaying packets to it.
     pub(super) fn check(&mut self, world: &World) -> Result<(), Violation> {
         let all = world.hosts.len();
         let accepts: Vec<Mask> = world.served_slices();
@@ -89,7 +92,8 @@ impl OwnershipChecker {
         Ok(())
     }
 
-    /// Checks that only one host serves a service with `mode: single`, regardless of which slices it holds.
+    /// Checks that only one host serves a service with `mode: single`, regardless of which slices
+    /// it holds.
     fn check_single(&self, world: &World, serves: &[Mask]) -> Result<(), Violation> {
         for (i, service) in world.config.services.iter().enumerate() {
             if !matches!(service.mode, Mode::Single { .. }) {
@@ -126,8 +130,9 @@ impl OwnershipChecker {
         Ok(())
     }
 
-    /// Returns whether the hosts responsible for `a` and `b` serving a slice were partitioned from each other. The
-    /// responsible host is the serving host itself if it accepts the slice, and otherwise the host that relays it.
+    /// Returns whether the hosts responsible for `a` and `b` serving a slice were partitioned from
+    /// each other. The responsible host is the serving host itself if it accepts the slice, and
+    /// otherwise the host that relays it.
     fn is_excused(&self, world: &World, slice: u32, a: usize, b: usize) -> bool {
         let (for_a, for_b) = (
             world.responsible_hosts(slice, a),
@@ -137,7 +142,8 @@ impl OwnershipChecker {
     }
 }
 
-/// Returns whether one of two hosts has woken up with a stopped clock, and the lease that it had then has not ended yet.
+/// Returns whether one of two hosts has woken up with a stopped clock, and the lease that it had
+/// then has not ended yet.
 fn has_outdated_lease(world: &World, hosts: [usize; 2]) -> bool {
     hosts
         .iter()

@@ -1,4 +1,5 @@
-//! Checks that freezing one host costs no connection if it serves again in time, and never costs another host one.
+//! Checks that freezing one host costs no connection if it serves again in time, and never costs
+//! another host one.
 //!
 //! Unless the frozen host's clock stops too, the other hosts must also keep their leases.
 
@@ -34,7 +35,8 @@ impl Pauses {
         if config.router == Router::RateLimited {
             return Pauses::default();
         }
-        // Pauses with less than a second between them count as one, because the host may not get to serve in between.
+        // Pauses with less than a second between them count as one, because the host may not get to
+        // serve in between.
         let end = |it: &PlannedFault| it.at + it.fault.duration_ms() * MS;
         let mut series = plan.chunk_by(|a, b| b.at < end(a) + 1000 * MS);
         let are_short = series.all(|it| end(&it[it.len() - 1]) - it[0].at <= TOLERATED_MS * MS);

@@ -1,15 +1,18 @@
-//! Checks that no live connection is reset. A host may only reset unknown connections if it is certain that no other
-//! host has them.
+//! Checks that no live connection is reset. A host may only reset unknown connections if it is
+//! certain that no other host has them.
 //!
-//! A successor treats every connection that is not in its kernel's lists as unknown, including one that was opened
-//! after the list was created.
+//! A successor treats every connection that is not in its kernel's lists as unknown, including one
+//! that was opened after the list was created.
 //!
-//! A connection dies when its host's lease expires, and another host may then respond to its packets. Resets are also
-//! tolerated when a host cannot know about the connection:
+//! A connection dies when its host's lease expires, and another host may then respond to its
+//! packets. Resets are also tolerated when a host cannot know about the connection:
 //! - The two hosts are partitioned (see [`crate::knowledge::Knowledge`]).
-//! - The kernel still applies a decision from the time of the partition, because later ones have not reached it yet.
-//! - The connection is on a host whose agent is dead and that is missing from the resetting host's config file.
-//! - One of the two hosts has woken up with a stopped clock, and the lease that it had then has not ended yet.
+//! - The kernel still applies a decision from the time of the partition, because later ones have
+//!   not reached it yet.
+//! - The connection is on a host whose agent is dead and that is missing from the resetting host's
+//!   config file.
+//! - One of the two hosts has woken up with a stopped clock, and the lease that it had then has not
+//!   ended yet.
 
 use onemac_decisions::agent::Agent;
 

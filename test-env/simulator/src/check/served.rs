@@ -1,5 +1,5 @@
-//! Checks that at least one host is serving regardless of what an admin does, and that a cluster never starts serving
-//! while a foreign host owns the VIP.
+//! Checks that at least one host is serving regardless of what an admin does, and that a cluster
+//! never starts serving while a foreign host owns the VIP.
 
 use onemac_core::report::HostState;
 
@@ -11,7 +11,8 @@ use crate::world::{Host, Severity, Violation, World};
 
 #[derive(Debug, Default)]
 pub(super) struct Served {
-    /// Time of the last action, or the last time at which all slices were served or no host was able to serve.
+    /// Time of the last action, or the last time at which all slices were served or no host was
+    /// able to serve.
     since: SimTime,
     /// Whether the VIP has been free of foreign owners at any point.
     was_free: bool,

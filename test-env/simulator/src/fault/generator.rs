@@ -247,8 +247,8 @@ impl PlanGenerator {
                 },
             ),
             _ => {
-                // Cut the reverse direction later and for a different duration, so that the two sides see different
-                // states.
+                // Cut the reverse direction later and for a different duration, so that the two
+                // sides see different states.
                 let at = at + self.rng.below(nanos(self.config.timing.lease) * 5 / 4);
                 let ms = self.random_duration_ms();
                 self.add(
@@ -396,8 +396,8 @@ impl PlanGenerator {
         }
     }
 
-    /// Plans a datagram size limit. The lowest limits block everything, and the highest block only reports about moving
-    /// slices.
+    /// Plans a datagram size limit. The lowest limits block everything, and the highest block only
+    /// reports about moving slices.
     fn size_limit(&mut self, at: SimTime) {
         let (from, to) = self.links();
         let (bytes, ms) = (self.rng.between(450, 1000), self.random_duration_ms());
@@ -498,8 +498,8 @@ impl PlanGenerator {
         }
     }
 
-    /// Plans a rolling upgrade, in which one host after another stops, gracefully or not, and returns with the next
-    /// version.
+    /// Plans a rolling upgrade, in which one host after another stops, gracefully or not, and
+    /// returns with the next version.
     fn upgrade(&mut self, at: SimTime) {
         let (gap, in_order) = (self.random_duration_ms() * MS, self.rng.chance(700));
         let some = self.rng.between(1, self.config.hosts as u64) as usize;
@@ -530,8 +530,9 @@ impl PlanGenerator {
         std::mem::swap(&mut self.rng, &mut rng);
     }
 
-    /// Adds faults that only probes can detect to some runs, using a separate random stream. In runs with a single
-    /// faulty host this replaces all other faults, so that its impact can be checked.
+    /// Adds faults that only probes can detect to some runs, using a separate random stream. In
+    /// runs with a single faulty host this replaces all other faults, so that its impact can be
+    /// checked.
     fn delivery_failures(&mut self) {
         let mut rng = SimRng::new(self.config.seed, 9);
         if self.config.kind == RunKind::Operator || rng.chance(850) {
@@ -620,8 +621,8 @@ impl PlanGenerator {
         self.add(at, Fault::Apply { host, config });
     }
 
-    /// Plans a stop or crash of one or all agents, usually followed by a restart either in the same boot or after a
-    /// reboot.
+    /// Plans a stop or crash of one or all agents, usually followed by a restart either in the same
+    /// boot or after a reboot.
     fn stop_and_start(&mut self, at: SimTime) {
         let (one, all, in_order) = (self.host(), self.rng.chance(300), self.rng.chance(600));
         for host in (0..self.config.hosts).filter(|host| all || *host == one) {
@@ -649,7 +650,8 @@ impl PlanGenerator {
         self.add(at, Fault::RouterDown { ms });
     }
 
-    /// Plans a power failure on all hosts, which then boot in any order with whatever config files they have.
+    /// Plans a power failure on all hosts, which then boot in any order with whatever config files
+    /// they have.
     fn power_cut(&mut self, at: SimTime) {
         for host in 0..self.config.hosts {
             self.add(at, Fault::PowerCut { host });

@@ -1,4 +1,5 @@
-//! Faults and their schedule. A plan is a plain list derived from a seed, so any subset of it can be run on its own.
+//! Faults and their schedule. A plan is a plain list derived from a seed, so any subset of it can
+//! be run on its own.
 
 mod generator;
 mod pauses;
@@ -18,8 +19,8 @@ pub type HostSet = u64;
 
 /// A fault or an operator action.
 ///
-/// `host` is the affected host, `from` and `to` are the senders and receivers, and `ms` is the duration in
-/// milliseconds. Rates are given in thousandths.
+/// `host` is the affected host, `from` and `to` are the senders and receivers, and `ms` is the
+/// duration in milliseconds. Rates are given in thousandths.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are explained together")]
 pub enum Fault {
@@ -32,7 +33,8 @@ pub enum Fault {
     },
     /// The agent is asked to leave gracefully.
     Leave { host: usize },
-    /// An operator issues a command for a host. It is issued on that host or, in an admin run, often on the next one.
+    /// An operator issues a command for a host. It is issued on that host or, in an admin run,
+    /// often on the next one.
     Command { host: usize, command: AdminCommand },
     /// The health check fails for the service with the given index.
     Unhealthy {
@@ -40,14 +42,15 @@ pub enum Fault {
         service: usize,
         ms: u64,
     },
-    /// The agent is not scheduled, as with SIGSTOP or on an overloaded machine. The kernel may continue to process its
-    /// requests.
+    /// The agent is not scheduled, as with SIGSTOP or on an overloaded machine. The kernel may
+    /// continue to process its requests.
     Pause {
         host: usize,
         ms: u64,
         kernel_continues: bool,
     },
-    /// The hypervisor freezes the whole host, and possibly its clock. It keeps the first `queue` packets for it and drops the rest.
+    /// The hypervisor freezes the whole host, and possibly its clock. It keeps the first `queue`
+    /// packets for it and drops the rest.
     Freeze {
         host: usize,
         ms: u64,
@@ -56,15 +59,16 @@ pub enum Fault {
     },
     /// All packets from some hosts to others are lost.
     Cut { from: HostSet, to: HostSet, ms: u64 },
-    /// The link between two switches loses frames on their way to the `far` hosts, and optionally all that they send. The router
-    /// and the other hosts are on the near switch.
+    /// The link between two switches loses frames on their way to the `far` hosts, and optionally
+    /// all that they send. The router and the other hosts are on the near switch.
     Uplink {
         far: HostSet,
         inbound_loss: u64,
         blocks_outbound: bool,
         ms: u64,
     },
-    /// From now on, the network loses and duplicates packets, and delays one in ten by up to `slow_ms`.
+    /// From now on, the network loses and duplicates packets, and delays one in ten by up to
+    /// `slow_ms`.
     DegradedNetwork {
         loss: u64,
         duplicates: u64,
@@ -78,7 +82,8 @@ pub enum Fault {
     },
     /// A kernel stops applying changes.
     KernelStuck { host: usize, ms: u64 },
-    /// The service interface loses its carrier. This also affects gossip if it uses the same interface.
+    /// The service interface loses its carrier. This also affects gossip if it uses the same
+    /// interface.
     Unplug {
         host: usize,
         ms: u64,
@@ -88,8 +93,8 @@ pub enum Fault {
     CannotReceive { host: usize, ms: u64 },
     /// A host cannot send datagrams or frames, but still receives them.
     CannotSend { host: usize, ms: u64 },
-    /// Client frames do not reach a host, but gossip does. With `by_nobody`, the other hosts' frames do not reach it
-    /// either, and gossip uses a different network.
+    /// Client frames do not reach a host, but gossip does. With `by_nobody`, the other hosts'
+    /// frames do not reach it either, and gossip uses a different network.
     NoDelivery {
         host: usize,
         ms: u64,
@@ -99,13 +104,14 @@ pub enum Fault {
     NoIpv6Delivery { host: usize, ms: u64 },
     /// A host loses its IPv4 default route, and its agent notices.
     NoReturnPath { host: usize, ms: u64 },
-    /// A host's delivery probes do not reach any other host, but all its other traffic does. This must not disrupt the
-    /// host.
+    /// A host's delivery probes do not reach any other host, but all its other traffic does. This
+    /// must not disrupt the host.
     ProbesLost { host: usize, ms: u64 },
-    /// A host's replies to clients are lost, along with all its other frames. Its datagrams still arrive, and it
-    /// receives everything.
+    /// A host's replies to clients are lost, along with all its other frames. Its datagrams still
+    /// arrive, and it receives everything.
     RepliesLost { host: usize, ms: u64 },
-    /// The IPv6 frames that a host sends are lost: its replies to clients and its probes. IPv4 works, and it receives everything.
+    /// The IPv6 frames that a host sends are lost: its replies to clients and its probes. IPv4
+    /// works, and it receives everything.
     Ipv6RepliesLost { host: usize, ms: u64 },
     /// A kernel rejects lease renewals but accepts all other changes.
     NoRenewals { host: usize, ms: u64 },
@@ -133,13 +139,14 @@ pub enum Fault {
     },
     /// Old reports from host `of` are delivered to host `to` again, in their original order.
     Replay { of: usize, to: usize, ms: u64 },
-    /// A host's wall clock jumps forward. Its kernel accepts no traffic until the agent sets a new lease expiry time.
+    /// A host's wall clock jumps forward. Its kernel accepts no traffic until the agent sets a new
+    /// lease expiry time.
     ///
-    /// A backward jump is not modelled as a separate fault. The core does not read the wall clock, and the kernel also
-    /// stores the lease as a timeout, which does not depend on the clock.
+    /// A backward jump is not modelled as a separate fault. The core does not read the wall clock,
+    /// and the kernel also stores the lease as a timeout, which does not depend on the clock.
     WallClock { host: usize },
-    /// An agent cannot write its checkpoint. The previous checkpoint is deleted if `removed` is set, and kept
-    /// otherwise.
+    /// An agent cannot write its checkpoint. The previous checkpoint is deleted if `removed` is
+    /// set, and kept otherwise.
     NoCheckpoint { host: usize, ms: u64, removed: bool },
     /// A config file (see [`crate::files`]) is installed on a host.
     Edit { host: usize, config: u8 },
@@ -147,12 +154,13 @@ pub enum Fault {
     Stage { host: usize, config: u8 },
     /// A config file is distributed with `onemac apply`.
     Apply { host: usize, config: u8 },
-    /// The agent is terminated if it is running, and an agent with the next protocol version is started.
+    /// The agent is terminated if it is running, and an agent with the next protocol version is
+    /// started.
     Upgrade { host: usize },
     /// As soon as no slices are moving, the agent replaces itself and resumes its incarnation.
     Restart { host: usize },
-    /// From now on, a cluster with a different name runs on the service network. Its host has the same name as one of
-    /// ours and may share our secret.
+    /// From now on, a cluster with a different name runs on the service network. Its host has the
+    /// same name as one of ours and may share our secret.
     ForeignCluster { named: usize, has_secret: bool },
     /// A machine outside the cluster replies to address resolution requests for the VIP.
     ForeignOwner { ms: u64 },
@@ -165,7 +173,8 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Returns a fault that loses a host's replies to all clients or, in some dual-stack runs, only to IPv6 clients.
+    /// Returns a fault that loses a host's replies to all clients or, in some dual-stack runs, only
+    /// to IPv6 clients.
     fn lost_replies(rng: &mut SimRng, config: &Config, host: usize, ms: u64) -> Self {
         if config.is_dual_stack && rng.chance(500) {
             Fault::Ipv6RepliesLost { host, ms }
@@ -183,7 +192,8 @@ impl Fault {
             .into()
     }
 
-    /// Returns the hosts that could each be the sole cause of the fault. The set is empty if no single host can be.
+    /// Returns the hosts that could each be the sole cause of the fault. The set is empty if no
+    /// single host can be.
     pub fn culprits(&self, all: HostSet) -> HostSet {
         let one = |hosts: HostSet| if hosts.count_ones() == 1 { hosts } else { 0 };
         match *self {
@@ -192,9 +202,10 @@ impl Fault {
             Fault::Cut { from, to, .. }
             | Fault::Link { from, to, .. }
             | Fault::SizeLimit { from, to, .. } => {
-                // If only some hosts receive a host's messages, the others disagree about which hosts are up.
-                // Conversely, a host that receives client packets but nothing from its peers cannot know that they are
-                // up and can hear it. It then serves all slices, so they must not.
+                // If only some hosts receive a host's messages, the others disagree about which
+                // hosts are up. Conversely, a host that receives client packets but nothing from
+                // its peers cannot know that they are up and can hear it. It then serves all
+                // slices, so they must not.
                 if from | to == all { one(from) } else { 0 }
             }
             Fault::Uplink { far, .. } => one(far),
@@ -248,8 +259,8 @@ impl Fault {
         )
     }
 
-    /// Returns whether this is an action by an operator on a healthy cluster or by a machine outside it. Such actions
-    /// must not disrupt any host.
+    /// Returns whether this is an action by an operator on a healthy cluster or by a machine
+    /// outside it. Such actions must not disrupt any host.
     pub fn is_benign(&self) -> bool {
         matches!(
             self,
@@ -316,8 +327,8 @@ pub enum Incarnation {
     Later,
     /// A lower incarnation than before, because the clock was set back.
     Earlier,
-    /// The previous agent's run directory is kept. The agent resumes from its checkpoint, or uses the next higher
-    /// incarnation if the checkpoint is unusable.
+    /// The previous agent's run directory is kept. The agent resumes from its checkpoint, or uses
+    /// the next higher incarnation if the checkpoint is unusable.
     Same,
     /// A higher incarnation and a different cluster configuration.
     OtherConfig,
@@ -332,7 +343,8 @@ pub struct PlannedFault {
     pub fault: Fault,
 }
 
-/// Formats the fault in the syntax used by scenario tests, so that a failing run can be turned into a test.
+/// Formats the fault in the syntax used by scenario tests, so that a failing run can be turned into
+/// a test.
 impl fmt::Display for PlannedFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "at({}, Fault::{:?}),", self.at / MS, self.fault)

@@ -1,4 +1,5 @@
-//! Fault plans for [`RunKind::Pauses`](crate::config::RunKind::Pauses) runs, in which a hypervisor freezes one host.
+//! Fault plans for [`RunKind::Pauses`](crate::config::RunKind::Pauses) runs, in which a hypervisor
+//! freezes one host.
 
 use super::{Fault, PlannedFault};
 use crate::clock::MS;
@@ -10,7 +11,8 @@ pub const TOLERATED_MS: u64 = 3000;
 /// Numbers of packets that a hypervisor may keep for a frozen guest.
 pub(super) const QUEUES: [usize; 4] = [0, 3, 12, usize::MAX];
 
-/// Returns a plan with one pause, a few pauses, or a series of stalls that are shorter than the lease.
+/// Returns a plan with one pause, a few pauses, or a series of stalls that are shorter than the
+/// lease.
 pub(super) fn plan(config: &Config, host: usize) -> Vec<PlannedFault> {
     let mut rng = SimRng::new(config.seed, 19);
     let (lease, heartbeat) = (

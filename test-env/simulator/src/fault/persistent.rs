@@ -1,5 +1,5 @@
-//! Fault plans for [persistent](crate::config::RunKind::Persistent) runs, in which liveness is checked while the faults
-//! persist.
+//! Fault plans for [persistent](crate::config::RunKind::Persistent) runs, in which liveness is
+//! checked while the faults persist.
 
 use super::{Fault, Incarnation, PlannedFault};
 use crate::clock::MS;
@@ -64,13 +64,15 @@ pub(super) fn plan(config: &Config) -> Vec<PlannedFault> {
     plan
 }
 
-/// Returns a permanent fault of a host, or of the links between a group that includes it and the other hosts.
+/// Returns a permanent fault of a host, or of the links between a group that includes it and the
+/// other hosts.
 fn impairment(rng: &mut SimRng, config: &Config, host: usize) -> Fault {
     let (ms, none) = (FOREVER, Impairment::default());
     let all = (1 << config.hosts) - 1;
     let other = (host + 1 + rng.below(config.hosts as u64 - 1) as usize) % config.hosts;
     let group = (rng.below(all) | 1 << host) & !(1 << other);
-    // Some faults are detected with the help of a peer's probe results, which release 0.1 does not publish.
+    // Some faults are detected with the help of a peer's probe results, which release 0.1 does not
+    // publish.
     let is_upgraded = !config.has_unsupported_release();
     match rng.below(18) {
         0 | 1 => Fault::CannotReceive { host, ms },

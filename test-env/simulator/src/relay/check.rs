@@ -1,4 +1,5 @@
-//! The invariants of relay mode. They compare it with a network that floods, given the same slice states.
+//! The invariants of relay mode. They compare it with a network that floods, given the same slice
+//! states.
 
 use super::trace::{Trace, trace};
 use crate::clock::{MS, SimTime};

@@ -1,5 +1,6 @@
-//! The series of runs with `link: relay`. Each run does one thing to one host of a converged cluster and then undoes it,
-//! while the router sends each VIP's packets to the host in its neighbour cache.
+//! The series of runs with `link: relay`. Each run does one thing to one host of a converged
+//! cluster and then undoes it, while the router sends each VIP's packets to the host in its
+//! neighbour cache.
 
 mod check;
 mod trace;
@@ -55,7 +56,8 @@ enum Scenario {
     Pause,
 }
 
-/// Executes the run for a seed. Returns the trace, which is empty unless `tell` is set, and the first violation.
+/// Executes the run for a seed. Returns the trace, which is empty unless `tell` is set, and the
+/// first violation.
 pub fn run(
     seed: u64,
     hosts: Option<usize>,

@@ -1,5 +1,5 @@
-//! Follows a TCP SYN through the hosts' kernels. This models the chains in `rules/src/desired/relay.rs`, for a packet
-//! that takes no time to travel.
+//! Follows a TCP SYN through the hosts' kernels. This models the chains in
+//! `rules/src/desired/relay.rs`, for a packet that takes no time to travel.
 
 use onemac_core::slice_states::SliceState;
 
@@ -43,7 +43,8 @@ pub(super) fn trace(world: &World, host: usize, slice: u32) -> Trace {
 
 impl Trace {
     fn visit(&mut self, world: &World, host: usize, bit: u32, frame: Frame) {
-        // A kernel only distinguishes frames from peers from other frames, so a longer path repeats itself.
+        // A kernel only distinguishes frames from peers from other frames, so a longer path repeats
+        // itself.
         self.loops |= frame.hops > 2 * world.hosts.len();
         if self.loops {
             return;

@@ -61,8 +61,8 @@ impl World {
         self.follow_up(host);
     }
 
-    /// Sends a config file to all hosts that one host can hear. Unlike `onemac apply`, this does not roll back if a
-    /// host rejects it.
+    /// Sends a config file to all hosts that one host can hear. Unlike `onemac apply`, this does
+    /// not roll back if a host rejects it.
     pub(super) fn apply(&mut self, host: usize, number: u8) {
         let command = Shipped::Apply {
             config: self.file(number).config.to_yaml(),

@@ -1,4 +1,5 @@
-//! Simulates clients, which open connections to the hosts that serve them and close them at any time.
+//! Simulates clients, which open connections to the hosts that serve them and close them at any
+//! time.
 
 use onemac_core::node::{ConntrackScan, Input};
 use onemac_core::report::Claims;
@@ -8,7 +9,8 @@ use crate::config::CONNECTIONS_CLOSE_PERMILLE;
 use crate::mask::Mask;
 
 impl World {
-    /// Drops the connections of a host whose lease has expired, because other hosts may have responded to them by now.
+    /// Drops the connections of a host whose lease has expired, because other hosts may have
+    /// responded to them by now.
     ///
     /// In a run with nothing but pauses, they last until another host resets them.
     pub(super) fn drop_connections_if_expired(&mut self, host: usize) {
@@ -29,8 +31,9 @@ impl World {
         kernel.alive = kernel.alive.minus(&lost);
     }
 
-    /// Returns the slices in which other hosts reset a host's connections, or have asked their kernels to. Hosts that have just
-    /// woken up with a stopped clock are ignored, as in the check for resets.
+    /// Returns the slices in which other hosts reset a host's connections, or have asked their
+    /// kernels to. Hosts that have just woken up with a stopped clock are ignored, as in the check
+    /// for resets.
     fn reset_connections(&self, host: usize) -> Mask {
         let kernel = &self.hosts[host].kernel;
         let has_lease = |it: &super::Host| {
@@ -53,8 +56,8 @@ impl World {
         let serves = self.served_slices();
         for (host, served) in serves.iter().enumerate() {
             self.drop_connections_if_expired(host);
-            // A leaving host waits for its last connection to close, which takes forever in runs where connections
-            // never close.
+            // A leaving host waits for its last connection to close, which takes forever in runs
+            // where connections never close.
             let leaves = self.hosts[host].is_leaving() && self.config.connections_end > 0;
             let least = if leaves {
                 CONNECTIONS_CLOSE_PERMILLE
@@ -63,7 +66,8 @@ impl World {
             };
             let gone = self.rng.chance(self.config.connections_end.max(least));
             let kernel = &mut self.hosts[host].kernel;
-            // Connections in slices that are neither accepted nor moving are refused and permanently lost.
+            // Connections in slices that are neither accepted nor moving are refused and
+            // permanently lost.
             let reached = kernel
                 .holds
                 .accepted

@@ -283,20 +283,22 @@ impl World {
         self.start(host, Incarnation::Later);
     }
 
-    /// Heals all link faults, kernel faults and pauses. Agents with a different configuration are given the correct
-    /// one, agents that are leaving are terminated, and agents that are not running are started if `start` returns
-    /// `true`.
+    /// Heals all link faults, kernel faults and pauses. Agents with a different configuration are
+    /// given the correct one, agents that are leaving are terminated, and agents that are not
+    /// running are started if `start` returns `true`.
     pub fn heal(&mut self, start: impl Fn(usize) -> bool) {
         self.log(|| "everything heals".into());
         self.with_observer(|observer, world| observer.on_disturbance(world));
         self.counts.impact_checked += u64::from(self.observer.on_heal());
-        // A host that is left alone may mistake the silence for isolation until client frames arrive.
+        // A host that is left alone may mistake the silence for isolation until client frames
+        // arrive.
         self.config.frames_every_ms = 100;
         self.network.clear_faults();
         // A foreign cluster keeps running, because it must have no effect.
         (self.foreign_owners, self.router.down) = (0, 0);
         self.plan.clear();
-        // A datagram that would arrive more than two heartbeats from now is treated as part of the faults and dropped.
+        // A datagram that would arrive more than two heartbeats from now is treated as part of the
+        // faults and dropped.
         let late = self.now + 2 * self.config.timing.heartbeat.as_nanos() as u64;
         self.queue.retain(|q| match q.0.event {
             Event::Fault(_) | Event::EndFault(_) | Event::Restart { .. } | Event::Client => false,

@@ -1,5 +1,5 @@
-//! Simulates machines outside the cluster: a foreign cluster on the same segment, and a machine that already has the
-//! VIP.
+//! Simulates machines outside the cluster: a foreign cluster on the same segment, and a machine
+//! that already has the VIP.
 
 use std::rc::Rc;
 
@@ -16,8 +16,8 @@ use crate::files::{self, SECRET};
 use crate::network::{Content, Datagram};
 
 impl World {
-    /// Starts a foreign cluster's agent. Its incarnation is later than any of ours, so a host that trusted its reports
-    /// would yield to it.
+    /// Starts a foreign cluster's agent. Its incarnation is later than any of ours, so a host that
+    /// trusted its reports would yield to it.
     pub(super) fn start_foreign_cluster(&mut self, named: usize, has_secret: bool) {
         let (file, now) = (
             files::foreign_cluster_file(&self.config, named),
@@ -40,8 +40,8 @@ impl World {
         self.foreign_agent = Some((Agent::new(now, node, configs, frames, [8; 8]), named));
     }
 
-    /// Lets the foreign agent send any messages that are due, and notifies joining hosts of whether another machine
-    /// responds for the VIP.
+    /// Lets the foreign agent send any messages that are due, and notifies joining hosts of whether
+    /// another machine responds for the VIP.
     pub(super) fn step_foreign_machines(&mut self) {
         (0..self.hosts.len()).for_each(|host| self.check_vip_in_use(host));
         let (now, mut frames) = (Time(self.now), Vec::new());
@@ -100,8 +100,8 @@ impl World {
             .node
             .as_ref()
             .is_some_and(|agent| agent.state() == HostState::Joining);
-        // The kernel that accepts the joining host's slice responds as well. This only matters if the hosts' files may
-        // differ.
+        // The kernel that accepts the joining host's slice responds as well. This only matters if
+        // the hosts' files may differ.
         let slice = (self.config.services.len() as u32 - 1) * self.config.slices
             + host as u32 % self.config.slices;
         let accepts = |other: usize| other != host && self.accepted_slices(other).contains(slice);
@@ -125,10 +125,11 @@ impl World {
         }
     }
 
-    /// Returns whether a serving host's unsolicited ARP reply reaches a host, which keeps that host from starting to serve.
+    /// Returns whether a serving host's unsolicited ARP reply reaches a host, which keeps that host
+    /// from starting to serve.
     ///
-    /// Safety must not depend on these replies, so they are simulated only in half of the runs with persistent faults, where they
-    /// might prolong an outage.
+    /// Safety must not depend on these replies, so they are simulated only in half of the runs with
+    /// persistent faults, where they might prolong an outage.
     fn hears_unsolicited_reply(&mut self, to: usize) -> bool {
         let receiver = &self.hosts[to];
         let can_receive =

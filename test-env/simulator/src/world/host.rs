@@ -57,7 +57,8 @@ pub struct Host {
     pub agent: u64,
     /// When the agent started. The transport rejects earlier reports as replays.
     pub(super) began: SimTime,
-    /// Whether the kernel has applied this agent's first request, which clears the previous slice states.
+    /// Whether the kernel has applied this agent's first request, which clears the previous slice
+    /// states.
     pub emptied: bool,
     /// Time until which the agent is paused.
     pub paused_until: SimTime,
@@ -75,20 +76,22 @@ pub struct Host {
     pub cannot_receive: u32,
     /// Number of active faults that prevent the host's datagrams and frames from being delivered.
     pub cannot_send: u32,
-    /// Fraction of the router's frames that are lost on their way to the host's switch, in thousandths.
+    /// Fraction of the router's frames that are lost on their way to the host's switch, in
+    /// thousandths.
     pub uplink_loss: u64,
     /// Whether the host's frames are lost on their way to the router's switch.
     pub(super) uplink_blocks: bool,
     /// Number of active faults that prevent client frames from reaching the host.
     pub no_delivery: u32,
-    /// Number of active faults that prevent other hosts' messages from reaching the service interface, while they still
-    /// arrive by other paths.
+    /// Number of active faults that prevent other hosts' messages from reaching the service
+    /// interface, while they still arrive by other paths.
     pub off_segment: u32,
     /// Number of active faults that prevent IPv6 client frames from reaching the host.
     pub no_ipv6_delivery: u32,
     /// Number of active faults that drop the IPv6 frames that the host sends.
     pub ipv6_replies_lost: u32,
-    /// Number of active faults that prevent the host's delivery probes from reaching any other host.
+    /// Number of active faults that prevent the host's delivery probes from reaching any other
+    /// host.
     pub probes_lost: u32,
     /// Number of active faults that have removed the host's route to its clients.
     pub no_return_path: u32,
@@ -96,7 +99,8 @@ pub struct Host {
     pub replies_lost_since: Option<SimTime>,
     /// The machine that already responds for the VIP, as far as the agent knows.
     pub(super) vip_holder: VipHolder,
-    /// Hosts that are unknown to the agent's socket. It neither sends datagrams to them nor reads datagrams from them.
+    /// Hosts that are unknown to the agent's socket. It neither sends datagrams to them nor reads
+    /// datagrams from them.
     pub(super) unknown: Vec<usize>,
     run_files: RunFiles,
     /// The delivery probes of the current or most recent agent.
@@ -135,10 +139,12 @@ pub struct Host {
     pub port: (Impairment, Impairment),
     /// The config's generation on the host's disk.
     history: History,
-    /// Whether the secret on the host's disk is outdated, and whether the running agent is using an outdated secret.
+    /// Whether the secret on the host's disk is outdated, and whether the running agent is using an
+    /// outdated secret.
     pub(super) has_old_secret: bool,
     pub(crate) uses_old_secret: bool,
-    /// For each peer, the earliest time at which the agent is notified again that its datagrams fail authentication.
+    /// For each peer, the earliest time at which the agent is notified again that its datagrams
+    /// fail authentication.
     pub(super) unauthenticated_from: BTreeMap<usize, SimTime>,
     /// Time at which each of this host's reports was sent.
     pub(super) report_times: BTreeMap<Stamp, SimTime>,
@@ -183,7 +189,8 @@ impl Host {
         self.receives_vip_frames() && self.uplink_loss < 1000
     }
 
-    /// Returns whether frames for the cluster MAC that get as far as the host's switch reach the host.
+    /// Returns whether frames for the cluster MAC that get as far as the host's switch reach the
+    /// host.
     pub(super) fn receives_vip_frames(&self) -> bool {
         self.cannot_receive == 0 && self.no_delivery == 0 && !self.unplugged
     }
@@ -212,7 +219,8 @@ impl Host {
             .is_some_and(|n| n.state() == HostState::Leaving)
     }
 
-    /// Removes the previous agent's checkpoint and the operator overrides that it saved for its successor.
+    /// Removes the previous agent's checkpoint and the operator overrides that it saved for its
+    /// successor.
     pub(super) fn clear_saved_state(&mut self) {
         (self.checkpoint, self.run_files.decided) = (None, OperatorOverrides::default());
     }
@@ -244,7 +252,8 @@ impl World {
         } else {
             RunFiles::default()
         };
-        // After a crash, the active configuration stays in effect and the file is loaded as if by a reload.
+        // After a crash, the active configuration stays in effect and the file is loaded as if by a
+        // reload.
         let in_force = in_force
             .filter(|_| !self.hosts[host].other_config)
             .unwrap_or_else(|| file.clone());
@@ -283,7 +292,8 @@ impl World {
             incarnation,
             leftover: h.kernel.holds.requested.clone(),
             lease_until: Some(h.kernel.lease_until),
-            // If checkpoint writes are currently failing, the stored checkpoint may be older than the last report.
+            // If checkpoint writes are currently failing, the stored checkpoint may be older than
+            // the last report.
             checkpoint: h
                 .checkpoint
                 .take()
@@ -299,7 +309,8 @@ impl World {
         let run = ((host as u64) << 32 | h.agent).to_le_bytes();
         h.emptied = node.state() != HostState::Joining;
         let goes_on = h.emptied;
-        // An agent that resumes an incarnation knows about the host failures that its predecessor recorded.
+        // An agent that resumes an incarnation knows about the host failures that its predecessor
+        // recorded.
         if !goes_on || h.checkpoint_failed {
             h.orphaned = Mask::default();
         }
@@ -338,8 +349,8 @@ impl World {
         if self.hosts[host].unplugged {
             self.feed(host, Input::Link { up: false });
         }
-        // Report health check results immediately, because an agent that resumes its incarnation may have outdated
-        // ones.
+        // Report health check results immediately, because an agent that resumes its incarnation
+        // may have outdated ones.
         self.report_all_health(host);
     }
 
@@ -363,8 +374,8 @@ impl World {
         self.drop_connections_if_expired(host);
     }
 
-    /// Shuts the agent down gracefully and removes everything it created. The last host leaves its kernel state in
-    /// place until the lease expires.
+    /// Shuts the agent down gracefully and removes everything it created. The last host leaves its
+    /// kernel state in place until the lease expires.
     pub(super) fn stop_agent(&mut self, host: usize) {
         self.log(|| format!("{} ends", name(host)));
         self.observer.on_agent_exit(host);
@@ -453,7 +464,8 @@ impl World {
         self.counts.commits += 1;
         self.drop_connections_if_expired(host);
         let h = &mut self.hosts[host];
-        // Use the newer lease from a later request if there is one, as the agent's netfilter thread does.
+        // Use the newer lease from a later request if there is one, as the agent's netfilter thread
+        // does.
         let newer = h
             .kernel
             .queue
@@ -482,7 +494,8 @@ impl World {
             KernelRequest::Apply(change, elsewhere, decided) => {
                 let refused = self.rng.chance(h.kernel.refuses);
                 let lease_until = newer.unwrap_or(change.lease_until);
-                // A change that is reported as failed may still have been applied, with only the reply lost.
+                // A change that is reported as failed may still have been applied, with only the
+                // reply lost.
                 if !refused || self.rng.chance(200) {
                     let c = &self.config;
                     h.kernel.holds = InstalledSlices::from_states(
@@ -534,14 +547,15 @@ impl World {
         }
     }
 
-    /// Delivers a frame to the service interface. The agent is notified at most once per heartbeat, and a paused agent
-    /// is notified when it resumes.
+    /// Delivers a frame to the service interface. The agent is notified at most once per heartbeat,
+    /// and a paused agent is notified when it resumes.
     pub(super) fn notify_frame(&mut self, host: usize) {
         let h = &mut self.hosts[host];
         if h.node.is_none() || self.now < h.frames_from || h.kernel.is_frozen && h.queue_room == 0 {
             return;
         }
-        // Use a fixed schedule, as the real binary does, so that a frame that arrives slightly early still counts.
+        // Use a fixed schedule, as the real binary does, so that a frame that arrives slightly
+        // early still counts.
         let heartbeat = h.clock.to_real_duration(self.config.timing.heartbeat);
         h.frames_from = if self.now < h.frames_from + heartbeat {
             h.frames_from
@@ -626,7 +640,8 @@ impl World {
         }
     }
 
-    /// Resumes a paused agent. Its timer, datagrams and kernel replies all become ready at the same time.
+    /// Resumes a paused agent. Its timer, datagrams and kernel replies all become ready at the same
+    /// time.
     pub(super) fn resume(&mut self, host: usize) {
         if self.hosts[host].node.is_none() || self.hosts[host].paused_until > self.now {
             return;

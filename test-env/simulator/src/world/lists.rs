@@ -1,7 +1,7 @@
 //! Simulates the exchange of connection lists.
 //!
-//! A host that inherits slices from a failed host requests connection lists from its peers, stores them as the daemon
-//! does, and passes them to its kernel along with the inherited slices.
+//! A host that inherits slices from a failed host requests connection lists from its peers, stores
+//! them as the daemon does, and passes them to its kernel along with the inherited slices.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -51,7 +51,8 @@ impl World {
         self.send_to(host, of, Content::ConnectionRequest(Rc::new(ask)));
     }
 
-    /// Starts a conntrack scan in response to a request. The agent replies when the scan has finished.
+    /// Starts a conntrack scan in response to a request. The agent replies when the scan has
+    /// finished.
     pub(super) fn handle_list_request(&mut self, host: usize, by: usize, ask: &ConnectionRequest) {
         let h = &mut self.hosts[host];
         let Some(node) = &h.node else { return };
@@ -152,8 +153,8 @@ impl World {
         }
     }
 
-    /// Records the slices whose connections an agent could know to be lost, based on the last reports of the hosts that
-    /// it has seen fail.
+    /// Records the slices whose connections an agent could know to be lost, based on the last
+    /// reports of the hosts that it has seen fail.
     pub(super) fn record_host_failures(&mut self, host: usize, decision: &Decision) {
         let h = &mut self.hosts[host];
         match decision {
@@ -178,8 +179,9 @@ impl World {
         }
     }
 
-    /// Returns the slices with lost connections whose owner does not send resets to the clients, although it has known
-    /// about the loss for `patience` and all other hosts with connections are able to reply.
+    /// Returns the slices with lost connections whose owner does not send resets to the clients,
+    /// although it has known about the loss for `patience` and all other hosts with connections are
+    /// able to reply.
     pub fn missing_resets(&self, patience: SimTime) -> Vec<(usize, Mask)> {
         let knows = |h: &Host| h.node.is_some() && h.deaths_known_since + patience <= self.now;
         let hosts = self.hosts.iter().enumerate().filter(|(_, h)| knows(h));

@@ -1,4 +1,5 @@
-//! Carries messages between agents, turning their output into packets and received packets into reports.
+//! Carries messages between agents, turning their output into packets and received packets into
+//! reports.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -76,8 +77,8 @@ impl World {
         }
     }
 
-    /// Authenticates a datagram as the real binary does. A datagram addressed to a different agent gets a greeting in
-    /// reply.
+    /// Authenticates a datagram as the real binary does. A datagram addressed to a different agent
+    /// gets a greeting in reply.
     fn authenticate(&mut self, host: usize, from: usize, agents: (u64, u64)) -> bool {
         let h = &mut self.hosts[host];
         let is_ours = agents.1 == h.agent;
@@ -99,7 +100,8 @@ impl World {
         is_ours
     }
 
-    /// Makes an agent read its queued packets. All reports in them are passed to the core in one batch.
+    /// Makes an agent read its queued packets. All reports in them are passed to the core in one
+    /// batch.
     pub(super) fn receive(&mut self, host: usize, packets: Vec<Datagram>) {
         let (mut frames, mut messages) = (Vec::new(), Vec::new());
         for Datagram { from, content } in packets {
@@ -154,7 +156,8 @@ impl World {
         self.follow_up(host);
     }
 
-    /// Notifies an agent of a datagram signed with a different secret, with the same rate limit as the real socket.
+    /// Notifies an agent of a datagram signed with a different secret, with the same rate limit as
+    /// the real socket.
     fn fails_authentication(&mut self, host: usize, from: usize) {
         let due = self.hosts[host]
             .unauthenticated_from

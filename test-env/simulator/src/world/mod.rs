@@ -66,7 +66,8 @@ enum Event {
     Client,
     /// The hosts send delivery probes and read the ones they have received.
     Probes,
-    /// A reply to a probe arrives, from the router or the usual client, or else from the other client.
+    /// A reply to a probe arrives, from the router or the usual client, or else from the other
+    /// client.
     Reply {
         host: usize,
         agent: u64,
@@ -131,7 +132,8 @@ impl Ord for Queued {
 pub struct Counts {
     /// Number of injected faults, by [`Fault::kind`].
     pub faults: BTreeMap<String, u64>,
-    /// Number of runs in which the impact of a single faulty host or of operator actions was checked.
+    /// Number of runs in which the impact of a single faulty host or of operator actions was
+    /// checked.
     pub impact_checked: u64,
     /// Number of datagrams sent.
     pub datagrams: u64,
@@ -161,7 +163,8 @@ pub struct World {
     pub cluster: Cluster,
     /// Cache of the config files generated so far, by number.
     files: BTreeMap<u8, HashedConfig>,
-    /// A foreign cluster's agent on the service network, and the index of the host whose name it uses.
+    /// A foreign cluster's agent on the service network, and the index of the host whose name it
+    /// uses.
     foreign_agent: Option<(Agent, usize)>,
     /// Number of machines outside the cluster that respond for the VIP.
     pub foreign_owners: u32,
@@ -169,9 +172,11 @@ pub struct World {
     pub router: RouterState,
     /// The router's neighbour cache, which only matters in relay mode.
     pub neighbours: NeighbourCache,
-    /// Whether a test feeds the agents messages of machines that this world does not model. Liveness cannot be checked then.
+    /// Whether a test feeds the agents messages of machines that this world does not model.
+    /// Liveness cannot be checked then.
     pub has_unmodelled_machines: bool,
-    /// Whether the only faults are pauses of one host, so that connections are expected to outlast a lease.
+    /// Whether the only faults are pauses of one host, so that connections are expected to outlast
+    /// a lease.
     keeps_paused_connections: bool,
     /// Current real time in the simulation.
     pub now: SimTime,
@@ -194,8 +199,8 @@ pub struct World {
     observer: Box<dyn Observer>,
     /// Maximum scheduling delay of a process, in microseconds.
     late_us: u64,
-    /// Cache of the slices that each host should accept, with the members and configuration for which they were
-    /// computed.
+    /// Cache of the slices that each host should accept, with the members and configuration for
+    /// which they were computed.
     pub wanted: RefCell<ExpectedSlices>,
 }
 
@@ -320,8 +325,8 @@ impl World {
         }
     }
 
-    /// Runs the simulation until `end` or until `done`, which is called periodically, returns `true`. Stops early on an
-    /// invariant violation.
+    /// Runs the simulation until `end` or until `done`, which is called periodically, returns
+    /// `true`. Stops early on an invariant violation.
     pub fn run(
         &mut self,
         end: SimTime,
@@ -512,7 +517,8 @@ impl World {
                     .as_ref()
                     .is_some_and(|agent| agent.configs.active().hosts.len() == 1)
                 {
-                    // The configuration has no other host that could take over, so every step counts as a heartbeat.
+                    // The configuration has no other host that could take over, so every step
+                    // counts as a heartbeat.
                     h.last_sent = clock.read(self.now);
                 }
                 self.log(|| {

@@ -12,7 +12,8 @@ use crate::mask::Mask;
 /// The classes of violations, from the most to the least severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// A slice had two owners, a live connection was reset, or a rule that prevents this was broken.
+    /// A slice had two owners, a live connection was reset, or a rule that prevents this was
+    /// broken.
     Safety,
     /// The cluster did not recover, however long the run went on.
     PermanentOutage,
@@ -82,13 +83,14 @@ pub trait Observer {
     /// Called just before a fault or operator action starts or ends.
     fn on_disturbance(&mut self, _world: &World) {}
 
-    /// Called when all faults heal. Returns whether the impact of a single faulty host or of operator actions was being
-    /// checked.
+    /// Called when all faults heal. Returns whether the impact of a single faulty host or of
+    /// operator actions was being checked.
     fn on_heal(&mut self) -> bool {
         false
     }
 
-    /// Called when a host's agent exits, or when a new agent starts without resuming its incarnation.
+    /// Called when a host's agent exits, or when a new agent starts without resuming its
+    /// incarnation.
     fn on_agent_exit(&mut self, _host: usize) {}
 
     /// Called when an agent has made a decision.
@@ -97,7 +99,8 @@ pub trait Observer {
     /// Called just before a host publishes a report.
     fn on_publish(&mut self, _world: &World, _host: usize, _report: &Report) {}
 
-    /// Called when a host has stopped accepting traffic while it still had connections in these slices.
+    /// Called when a host has stopped accepting traffic while it still had connections in these
+    /// slices.
     fn on_connections_cut(&mut self, _host: usize, _cut: &Mask, _now: SimTime) {}
 
     /// Called when another host resets the connections of a host that has no lease.

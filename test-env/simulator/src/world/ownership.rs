@@ -10,8 +10,8 @@ use crate::mask::Mask;
 use crate::name::{index, name};
 
 impl World {
-    /// Returns, for each service, whether the hosts other than `lone` are allowed to serve it and would take over its
-    /// slices.
+    /// Returns, for each service, whether the hosts other than `lone` are allowed to serve it and
+    /// would take over its slices.
     pub fn could_be_served_without(&self, lone: Option<usize>) -> Vec<bool> {
         let counts = |host: &String| index(host) != lone;
         let suffice = self.config.partition.allows_serving(&self.cluster, counts);
@@ -24,8 +24,8 @@ impl World {
             .collect()
     }
 
-    /// Returns a view's members for the running hosts that `counts` selects, based on their actual state rather than
-    /// their reports.
+    /// Returns a view's members for the running hosts that `counts` selects, based on their actual
+    /// state rather than their reports.
     pub fn members(&self, counts: impl Fn(usize) -> bool) -> BTreeMap<String, Member> {
         let unhealthy = |host: &Host| {
             let failing = self
@@ -50,8 +50,8 @@ impl World {
             .collect()
     }
 
-    /// Returns the slices for which each host currently serves new flows, whether its kernel accepts them directly or
-    /// relayed from another host.
+    /// Returns the slices for which each host currently serves new flows, whether its kernel
+    /// accepts them directly or relayed from another host.
     pub fn served_slices(&self) -> Vec<Mask> {
         let open = |host: &&Host| host.kernel.is_lease_valid(host.clock.read(self.now));
         let mut serves: Vec<Mask> = (0..self.hosts.len())

@@ -49,8 +49,8 @@ fn probe_config(agent: &Agent) -> ProbeConfig {
 }
 
 impl World {
-    /// Returns how long a host may take to report a delivery failure. The last probe may be read one tick after it
-    /// arrives, and the timeout is only checked once per tick.
+    /// Returns how long a host may take to report a delivery failure. The last probe may be read
+    /// one tick after it arrives, and the timeout is only checked once per tick.
     pub fn delivery_timeout(&self) -> SimTime {
         let history = ProbeHistory::new(
             Time::default(),
@@ -108,7 +108,8 @@ impl World {
         let round = monitor.poll_round(now, agent);
         let wanted = monitor.wanted_evidence(now, agent);
         let was_tap_open = std::mem::replace(is_tap_open, wanted.client_frames);
-        // The simulated faults drop probes before they reach the host, so its counters see none of them.
+        // The simulated faults drop probes before they reach the host, so its counters see none of
+        // them.
         let reading = wanted.counters.then(|| CounterReading {
             at: now,
             ..CounterReading::default()
@@ -166,8 +167,8 @@ impl World {
         }
     }
 
-    /// Returns whether a host is held down, because it reports a delivery failure or has not been free of faults for
-    /// long enough.
+    /// Returns whether a host is held down, because it reports a delivery failure or has not been
+    /// free of faults for long enough.
     pub fn is_held_down(&self, host: usize) -> bool {
         self.hosts[host]
             .node
@@ -176,8 +177,8 @@ impl World {
     }
 }
 
-/// Returns the maximum time after recovery for which a host may be held down following repeated delivery failures or
-/// other faults.
+/// Returns the maximum time after recovery for which a host may be held down following repeated
+/// delivery failures or other faults.
 pub fn max_hold_down() -> SimTime {
     nanos(onemac_core::health::MAX_HOLD_DOWN + Duration::from_secs(10))
 }

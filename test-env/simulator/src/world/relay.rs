@@ -15,7 +15,8 @@ pub const VIPS: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 53)),
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 54)),
 ];
-/// Age at which the router starts to send ARP requests for an entry. It uses the entry until one is answered.
+/// Age at which the router starts to send ARP requests for an entry. It uses the entry until one is
+/// answered.
 pub const ENTRY_LIFETIME: SimTime = 20_000 * MS;
 
 /// The router's neighbour cache.
@@ -35,8 +36,8 @@ impl World {
             .is_some_and(|relay| relay.mutation == Some(mutation))
     }
 
-    /// Returns the hosts that would answer an ARP request for a VIP. A paused agent counts, because it answers from
-    /// another thread.
+    /// Returns the hosts that would answer an ARP request for a VIP. A paused agent counts, because
+    /// it answers from another thread.
     pub fn answering_hosts(&self, vip: usize) -> Vec<usize> {
         let answers = |h: &Host| {
             let now = h.clock.read(self.now);
@@ -92,7 +93,8 @@ impl World {
         }
     }
 
-    /// Makes the router resolve its missing and expired entries. Returns the hosts that receive its client frames.
+    /// Makes the router resolve its missing and expired entries. Returns the hosts that receive its
+    /// client frames.
     pub(super) fn route_client_frames(&mut self) -> Vec<usize> {
         for vip in 0..VIPS.len() {
             if self.neighbours.entries[vip].is_none_or(|(_, at)| self.now >= at + ENTRY_LIFETIME) {

@@ -1,5 +1,5 @@
-//! Simulates the router, or the neighbours on a network without one. The router replies to probes and forwards client
-//! frames.
+//! Simulates the router, or the neighbours on a network without one. The router replies to probes
+//! and forwards client frames.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::rc::Rc;
@@ -18,18 +18,20 @@ use crate::network::Content;
 /// Address and MAC address of the machine that hosts probe.
 const ADDRESS: [u8; 4] = [10, 0, 255, 1];
 const MAC: [u8; 6] = [2, 0, 0, 0, 255, 1];
-/// The router's second address in dual-stack runs. Clients on a network without a router use only IPv4.
+/// The router's second address in dual-stack runs. Clients on a network without a router use only
+/// IPv4.
 const IPV6_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
 /// Address and MAC address of another client on a network without a router.
 const OTHER_ADDRESS: [u8; 4] = [10, 0, 255, 2];
 const OTHER_MAC: [u8; 6] = [2, 0, 0, 0, 255, 2];
 /// Rate limit of [`Router::RateLimited`]: one reply per second, with bursts of five.
 ///
-/// Its second is 1 % too long. Simulated timers are exact, so the router would otherwise stay in phase with one host's probes and
-/// answer only that host for ever. Real timers fire a little late and drift apart.
+/// Its second is 1 % too long. Simulated timers are exact, so the router would otherwise stay in
+/// phase with one host's probes and answer only that host for ever. Real timers fire a little late
+/// and drift apart.
 const LIMIT: (SimTime, u64) = (1010 * MS, 5);
-/// What [`Router::LimitsEachSource`] leaves for a host's probes. Its other ARP frames take two of the four per second, and one of a
-/// burst of four.
+/// What [`Router::LimitsEachSource`] leaves for a host's probes. Its other ARP frames take two of
+/// the four per second, and one of a burst of four.
 const LIMIT_FOR_EACH_SOURCE: (SimTime, u64) = (500 * MS, 3);
 
 /// State of the machine that hosts probe.
@@ -42,8 +44,8 @@ pub struct RouterState {
 }
 
 impl World {
-    /// Returns whether client frames reach the hosts' network. On a flat network, other clients remain when one
-    /// neighbour is unplugged.
+    /// Returns whether client frames reach the hosts' network. On a flat network, other clients
+    /// remain when one neighbour is unplugged.
     pub fn has_clients(&self) -> bool {
         self.config.frames_every_ms > 0
             && (self.router.down == 0 || self.config.router == Router::None)
@@ -63,7 +65,8 @@ impl World {
                 .is_some_and(|agent| agent.reachability.has_target())
     }
 
-    /// Delivers a client frame to every reachable host, or in relay mode to the hosts in the neighbour cache.
+    /// Delivers a client frame to every reachable host, or in relay mode to the hosts in the
+    /// neighbour cache.
     pub(super) fn client(&mut self) {
         self.schedule(self.now + self.config.frames_every_ms * MS, Event::Client);
         if !self.has_clients() {
@@ -82,7 +85,8 @@ impl World {
         {
             let h = &mut self.hosts[host];
             if !h.receives_client_traffic() || self.rng.chance(h.port.0.loss.max(h.uplink_loss)) {
-                // In every second run, a neighbour behind a failed uplink keeps sending frames, although it is not a client.
+                // In every second run, a neighbour behind a failed uplink keeps sending frames,
+                // although it is not a client.
                 if h.uplink_loss > 0 && h.receives_vip_frames() && self.config.seed % 2 == 1 {
                     self.notify_frame(host);
                 }
@@ -193,7 +197,8 @@ impl World {
         has_token
     }
 
-    /// Delivers a probe reply. A paused agent finds it in its socket before it counts any probe as lost.
+    /// Delivers a probe reply. A paused agent finds it in its socket before it counts any probe as
+    /// lost.
     pub(super) fn reply(&mut self, host: usize, agent: u64, from: IpAddr) {
         let h = &mut self.hosts[host];
         let is_received = h.agent == agent

@@ -1,4 +1,5 @@
-//! Tests for detecting hosts that receive no VIP traffic, based on all hosts' delivery probe results.
+//! Tests for detecting hosts that receive no VIP traffic, based on all hosts' delivery probe
+//! results.
 
 use onemac_core::delivery::{Arrival, Delivery, PerVersion};
 use onemac_core::node::{Input, Partition};

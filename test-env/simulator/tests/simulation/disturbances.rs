@@ -1,4 +1,5 @@
-//! Small disturbances must change nothing, and a sick host must not stop a healthy one. All tests use the default timing.
+//! Small disturbances must change nothing, and a sick host must not stop a healthy one. All tests
+//! use the default timing.
 //!
 //! Run them with `--nocapture` to see the measured limits and rates.
 
@@ -13,7 +14,8 @@ use onemac_sim::world::World;
 
 const HALF_A_LEASE_MS: u64 = 400;
 
-/// Returns settled clusters of new hosts, quiet and busy, IPv4-only and dual-stack, each with a host to disturb.
+/// Returns settled clusters of new hosts, quiet and busy, IPv4-only and dual-stack, each with a
+/// host to disturb.
 fn clusters(hosts: usize, first_seed: u64) -> impl Iterator<Item = (World, usize)> {
     let variant = move |seed: u64| {
         let bit = |n: u32| seed >> n & 1 == 1;
@@ -175,7 +177,8 @@ fn host_that_runs_only_briefly_between_stalls_keeps_its_connections() {
     }
 }
 
-/// The standby's last reports acknowledge nothing new, so it might be about to take over, and the active host has to stop.
+/// The standby's last reports acknowledge nothing new, so it might be about to take over, and the
+/// active host has to stop.
 #[test]
 fn host_that_a_failing_peer_has_stopped_is_not_held_down_and_gets_its_role_back() {
     for (mut world, _) in clusters(2, 0)
@@ -206,7 +209,8 @@ fn host_that_a_failing_peer_has_stopped_is_not_held_down_and_gets_its_role_back(
     }
 }
 
-/// The paused host rejoins within milliseconds, while the standby's kernel is still applying the takeover.
+/// The paused host rejoins within milliseconds, while the standby's kernel is still applying the
+/// takeover.
 #[test]
 fn standby_that_has_become_active_keeps_the_role() {
     for (mut world, _) in clusters(2, 0)
@@ -227,7 +231,8 @@ fn standby_that_has_become_active_keeps_the_role() {
     }
 }
 
-/// The fourth pause holds the second host down too. If it rejoined before saying so, it would displace the first one for a moment.
+/// The fourth pause holds the second host down too. If it rejoined before saying so, it would
+/// displace the first one for a moment.
 #[test]
 fn each_of_several_pauses_moves_the_role_at_most_once() {
     for (mut world, _) in clusters(2, 0)
@@ -275,7 +280,8 @@ fn loss_that_tcp_survives_rarely_breaks_connections() {
     );
 }
 
-/// Returns whether the other hosts keep their leases while the first one receives its frames in bursts.
+/// Returns whether the other hosts keep their leases while the first one receives its frames in
+/// bursts.
 fn majority_survives_bursts(config: &Config, burst_ms: u64) -> bool {
     let mut world = converged_cluster(&Config {
         seed: burst_ms,
@@ -336,8 +342,8 @@ fn host_with_a_slow_link_leaves_the_view_instead_of_handing_over() {
     }
 }
 
-/// The survivor's promise lasts two and a half heartbeats, and its notice two expiries. Timers may be late by half a heartbeat,
-/// which does not count as notice.
+/// The survivor's promise lasts two and a half heartbeats, and its notice two expiries. Timers may
+/// be late by half a heartbeat, which does not count as notice.
 #[test]
 fn failover_during_a_promise_waits_for_the_notice() {
     for (mut world, host) in clusters(2, 0).take(16) {

@@ -1,5 +1,5 @@
-//! Scenarios with a single faulty host or with operator actions. The other hosts must not be disrupted, and must take
-//! over the faulty host's slices within a stated time.
+//! Scenarios with a single faulty host or with operator actions. The other hosts must not be
+//! disrupted, and must take over the faulty host's slices within a stated time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,8 +104,8 @@ fn receive_failure_affects_only_the_faulty_host() {
     }
 }
 
-/// The host's configuration prevents it from serving, so it stays in the joining state. It then stops receiving
-/// anything.
+/// The host's configuration prevents it from serving, so it stays in the joining state. It then
+/// stops receiving anything.
 #[test]
 #[ignore = "slow; test-env/test --all runs it"]
 fn receive_failure_on_joining_host_causes_no_disruption() {
@@ -151,7 +151,8 @@ fn send_failure_affects_only_the_faulty_host() {
     }
 }
 
-/// The host's service interface still receives client packets, so the host does not know that it cannot hear its peers.
+/// The host's service interface still receives client packets, so the host does not know that it
+/// cannot hear its peers.
 #[test]
 fn receiving_only_client_traffic_affects_only_the_faulty_host() {
     for policy in BOTH {
@@ -163,7 +164,8 @@ fn receiving_only_client_traffic_affects_only_the_faulty_host() {
     }
 }
 
-/// Reports from serving hosts are too large for a network path, but those from a joining host are not.
+/// Reports from serving hosts are too large for a network path, but those from a joining host are
+/// not.
 #[test]
 fn joining_host_that_misses_large_reports_causes_no_disruption() {
     let plan = [
@@ -197,7 +199,8 @@ fn joining_host_that_misses_large_reports_causes_no_disruption() {
     }
 }
 
-/// One host fails while another cannot receive. The remaining hosts take over the failed host's slices.
+/// One host fails while another cannot receive. The remaining hosts take over the failed host's
+/// slices.
 #[test]
 fn failover_succeeds_while_a_peer_cannot_receive() {
     for policy in BOTH {
@@ -249,8 +252,9 @@ fn reload_causes_no_disruption() {
     }
 }
 
-/// Host ns0 has staged the next configuration and is waiting for the others. Host ns1 receives it right after starting,
-/// before any report, so it switches on its own and waits until the others have it too.
+/// Host ns0 has staged the next configuration and is waiting for the others. Host ns1 receives it
+/// right after starting, before any report, so it switches on its own and waits until the others
+/// have it too.
 #[test]
 fn newly_started_host_does_not_trigger_config_switch() {
     let stage = |ms, host| at(ms, Fault::Stage { host, config: 1 });
@@ -277,7 +281,8 @@ fn newly_started_host_does_not_trigger_config_switch() {
     }
 }
 
-/// Cases that would lose quorum are not tested, because the operator is warned beforehand and accepts the outage.
+/// Cases that would lose quorum are not tested, because the operator is warned beforehand and
+/// accepts the outage.
 #[test]
 fn graceful_leave_does_not_disrupt_peers() {
     for (policy, hosts) in [
@@ -311,7 +316,8 @@ fn drains_and_weight_changes_cause_no_disruption() {
     }
 }
 
-/// A host is excluded while it is silent. It is then heard again before it takes over, but still cannot receive.
+/// A host is excluded while it is silent. It is then heard again before it takes over, but still
+/// cannot receive.
 #[test]
 fn lease_ends_when_peer_returns_without_acknowledging() {
     let plan = [
@@ -378,8 +384,8 @@ fn joining_host_does_not_take_over_before_it_is_heard() {
     assert_no_violations(50, &plan, &config(2, Partition::Serve));
 }
 
-/// A joining host hears no peers. Its only peer receives its first reports late, and that peer's kernel then hangs, so
-/// it could not shorten its lease.
+/// A joining host hears no peers. Its only peer receives its first reports late, and that peer's
+/// kernel then hangs, so it could not shorten its lease.
 #[test]
 fn joining_host_does_not_require_shortening_a_lease() {
     let plan = [
@@ -442,7 +448,8 @@ fn stale_checkpoint_causes_no_split_brain() {
     }
 }
 
-/// Host ns2 is down. Its reports are replayed in their original order to ns1, which has just started.
+/// Host ns2 is down. Its reports are replayed in their original order to ns1, which has just
+/// started.
 #[test]
 fn replayed_reports_from_failed_host_do_not_block_agreement() {
     for policy in BOTH {
@@ -481,8 +488,8 @@ fn replayed_reports_from_failed_host_do_not_block_agreement() {
     }
 }
 
-/// Host ns2 fails while it cannot send. Its last reports arrive seconds later, when all other hosts have moved on
-/// without it.
+/// Host ns2 fails while it cannot send. Its last reports arrive seconds later, when all other hosts
+/// have moved on without it.
 #[test]
 fn delayed_reports_from_failed_host_cause_no_disruption() {
     let plan = [
@@ -502,9 +509,9 @@ fn delayed_reports_from_failed_host_cause_no_disruption() {
     }
 }
 
-/// Host ns3 is leaving and waits for its connections to close. It is cut off while the others switch to a new
-/// configuration, so it still has the old one when ns4 fails or all others are restarted. It holds no slices, so no
-/// host waits for it.
+/// Host ns3 is leaving and waits for its connections to close. It is cut off while the others
+/// switch to a new configuration, so it still has the old one when ns4 fails or all others are
+/// restarted. It holds no slices, so no host waits for it.
 #[test]
 fn leaving_host_with_connections_does_not_block_agreement() {
     for all_anew in [false, true] {
@@ -536,8 +543,8 @@ fn leaving_host_with_connections_does_not_block_agreement() {
     }
 }
 
-/// The last report from ns2 is delayed, so it acknowledges nothing new. It limits the other hosts' leases until ns2 has
-/// been silent for half a lease, which is shortly before they expire.
+/// The last report from ns2 is delayed, so it acknowledges nothing new. It limits the other hosts'
+/// leases until ns2 has been silent for half a lease, which is shortly before they expire.
 #[test]
 fn leases_survive_delayed_last_report_from_failed_host() {
     let config = config(4, Partition::Serve);
@@ -558,7 +565,8 @@ fn leases_survive_delayed_last_report_from_failed_host() {
     }
 }
 
-/// A host is absent for various durations and reasons. Neither its absence nor its return affects the others.
+/// A host is absent for various durations and reasons. Neither its absence nor its return affects
+/// the others.
 #[test]
 #[ignore = "slow; test-env/test --all runs it"]
 fn returning_host_causes_no_disruption() {
@@ -640,7 +648,8 @@ fn returning_host_causes_no_disruption() {
     );
 }
 
-/// All other hosts have failed and there is little client traffic. The host must not conclude that it is isolated.
+/// All other hosts have failed and there is little client traffic. The host must not conclude that
+/// it is isolated.
 #[test]
 fn last_host_serves_with_little_client_traffic() {
     for frames_every_ms in [100, 500, 2000] {
@@ -706,8 +715,8 @@ fn cluster_survives_maximum_incarnation_number() {
     assert_eq!(world.run(world.now + 4000 * MS, others_serve), Ok(true));
 }
 
-/// Applies realistic impairments to one port for several leases. No other host loses its lease, and no other host's
-/// slice is unserved for longer than a move takes.
+/// Applies realistic impairments to one port for several leases. No other host loses its lease, and
+/// no other host's slice is unserved for longer than a move takes.
 #[test]
 fn impaired_port_affects_only_its_own_host() {
     let none = Impairment::default();
@@ -815,8 +824,8 @@ fn impaired_port_affects_only_its_own_host() {
     assert!(broken.is_empty(), "{}", broken.join("\n"));
 }
 
-/// A host's round trip is delayed by about one lease. It briefly loses quorum and reports that, but the report only
-/// arrives when the lease that it revokes has almost expired.
+/// A host's round trip is delayed by about one lease. It briefly loses quorum and reports that, but
+/// the report only arrives when the lease that it revokes has almost expired.
 #[test]
 fn host_delayed_by_a_lease_does_not_disrupt_majority() {
     let config = Config {
@@ -851,8 +860,8 @@ fn host_delayed_by_a_lease_does_not_disrupt_majority() {
     assert!(broken.is_empty(), "{}", broken.join("\n"));
 }
 
-/// The foreign cluster's host has the same name as one of ours, and a later incarnation. Meanwhile, another of our
-/// hosts fails and comes back.
+/// The foreign cluster's host has the same name as one of ours, and a later incarnation. Meanwhile,
+/// another of our hosts fails and comes back.
 #[test]
 fn foreign_cluster_causes_no_disruption() {
     for has_secret in [true, false] {
@@ -890,8 +899,9 @@ fn waits_for_foreign_owner_and_fails_over_on_lost_replies() {
     assert_eq!((owned(&world)[0], owned(&world).iter().sum()), (0, 16));
 }
 
-/// The host's report that it is held down arrives late, so the others may lose their slices temporarily. If there is no
-/// router to reveal its fault, it may be the one that serves afterwards.
+/// The host's report that it is held down arrives late, so the others may lose their slices
+/// temporarily. If there is no router to reveal its fault, it may be the one that serves
+/// afterwards.
 #[test]
 fn cluster_recovers_from_bidirectional_delay() {
     let bursts = |burst_ms| Impairment {

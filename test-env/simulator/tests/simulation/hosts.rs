@@ -44,8 +44,8 @@ fn simultaneous_start_serves_once_all_peers_are_heard() {
     assert_eq!(world.run(world.now + 600 * MS, is_converged), Ok(true));
 }
 
-/// The agent on a host that is missing from their config may have crashed too, and its kernel may still be accepting
-/// traffic.
+/// The agent on a host that is missing from their config may have crashed too, and its kernel may
+/// still be accepting traffic.
 #[test]
 fn agents_wait_one_expiry_after_simultaneous_crash() {
     let mut world = crashed_cluster(&serve(4));
@@ -106,7 +106,8 @@ fn next_deadline_stays_in_the_future_without_frames() {
     }
 }
 
-/// The connections remain in the host's state while the kernel does not respond, and they eventually time out.
+/// The connections remain in the host's state while the kernel does not respond, and they
+/// eventually time out.
 #[test]
 fn unresponsive_kernel_causes_no_extra_wakeups() {
     let mut world = converged_cluster(&Config {
@@ -200,8 +201,8 @@ fn host_with_minority_config_waits_on_simultaneous_start() {
     );
 }
 
-/// A different configuration may divide clients into different slices, so the claims of a host that uses one are
-/// meaningless. Such a host is only harmless if it is not serving yet.
+/// A different configuration may divide clients into different slices, so the claims of a host that
+/// uses one are meaningless. Such a host is only harmless if it is not serving yet.
 #[test]
 fn serving_peer_with_different_config_blocks_agreement() {
     for mutation in [None, Some(Mutation::IgnoreOtherConfigs)] {
@@ -367,7 +368,8 @@ fn config_takes_effect_once_all_hosts_have_it() {
     assert!((0..3).all(|host| node(&world, host).config() != first && node(&world, host).agreed()));
 }
 
-/// Only one host has loaded the new configuration, and its agent is then paused for longer than a lease.
+/// Only one host has loaded the new configuration, and its agent is then paused for longer than a
+/// lease.
 #[test]
 fn new_incarnation_does_not_activate_staged_config() {
     let mut world = converged_cluster(&serve(3));
@@ -390,7 +392,8 @@ fn new_incarnation_does_not_activate_staged_config() {
     assert!(node(&world, 0).incarnation() > incarnation && node(&world, 0).config() == first);
 }
 
-/// The kernel rejects every change for the active configuration, so the incarnation never starts listening.
+/// The kernel rejects every change for the active configuration, so the incarnation never starts
+/// listening.
 #[test]
 fn config_rejected_by_kernel_can_be_replaced() {
     let mut world = converged_cluster(&serve(1));
@@ -550,7 +553,8 @@ fn host_rejoins_after_name_conflict_ends() {
     }
 }
 
-/// The agent must read its queued datagrams before concluding that its peers are down or that it is isolated.
+/// The agent must read its queued datagrams before concluding that its peers are down or that it is
+/// isolated.
 #[test]
 fn half_second_stall_causes_no_disruption() {
     for ms in (50..=500).step_by(50) {
@@ -569,8 +573,8 @@ fn half_second_stall_causes_no_disruption() {
     }
 }
 
-/// Without `preempt`, a service with `mode: single` stays on its current host. The reload only changes the service to
-/// that mode.
+/// Without `preempt`, a service with `mode: single` stays on its current host. The reload only
+/// changes the service to that mode.
 #[test]
 fn single_mode_service_fails_back_only_with_preempt() {
     for preempt in [false, true] {
@@ -593,7 +597,8 @@ fn single_mode_service_fails_back_only_with_preempt() {
     }
 }
 
-/// The delay is measured from the host's return, whatever caused its absence. It never leaves clients unserved.
+/// The delay is measured from the host's return, whatever caused its absence. It never leaves
+/// clients unserved.
 #[test]
 fn preempt_delay_applies_only_while_another_host_serves() {
     let pause = Fault::Pause {
@@ -637,8 +642,8 @@ fn preempt_delay_applies_only_while_another_host_serves() {
     }
 }
 
-/// The new configuration has only one host, but the others must still hand over instead of exiting as a lone host
-/// would.
+/// The new configuration has only one host, but the others must still hand over instead of exiting
+/// as a lone host would.
 #[test]
 fn hosts_hand_over_when_config_shrinks_to_one_host() {
     let mut world = converged_cluster(&Config {
@@ -654,8 +659,8 @@ fn hosts_hand_over_when_config_shrinks_to_one_host() {
     );
 }
 
-/// The agent learns about its peer from the checkpoint but never hears from it. There is no router to confirm that the
-/// agent can receive.
+/// The agent learns about its peer from the checkpoint but never hears from it. There is no router
+/// to confirm that the agent can receive.
 #[test]
 fn no_hold_down_when_peer_failed_before_agent_start() {
     let mut world = converged_cluster(&Config {

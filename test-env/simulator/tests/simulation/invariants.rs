@@ -1,4 +1,5 @@
-//! Checks that the protocol upholds its invariants and that the simulator exercises them as intended.
+//! Checks that the protocol upholds its invariants and that the simulator exercises them as
+//! intended.
 
 use onemac_core::node::Partition;
 use onemac_sim::config::Config;
@@ -32,10 +33,11 @@ fn invariants_hold_in_two_thousand_runs() {
     );
     assert_eq!(summary.violations, []);
     assert_eq!(summary.runs, 2000);
-    // Verify the fault coverage: there must be many faults of every kind, and partitions with an owner on each side.
+    // Verify the fault coverage: there must be many faults of every kind, and partitions with an
+    // owner on each side.
     let counts = summary.counts;
-    // Lost replies are only planned behind an ordinary router, and uplink faults only in persistent runs.
-    // A quarter of the lost replies affect only IPv6.
+    // Lost replies are only planned behind an ordinary router, and uplink faults only in persistent
+    // runs. A quarter of the lost replies affect only IPv6.
     let is_frequent = |(kind, count): (&String, &u64)| match kind.as_str() {
         "Ipv6RepliesLost" => *count > 15 / 4,
         "RepliesLost" | "Uplink" => *count > 15,
@@ -53,8 +55,8 @@ fn invariants_hold_in_two_thousand_runs() {
     assert!(counts.impact_checked > 280, "{counts:?}");
 }
 
-/// In two of these runs, a host outside the view has open connections: in run 10030 while a successor sends resets for
-/// a failed host, and in run 26010 while an agent restarts.
+/// In two of these runs, a host outside the view has open connections: in run 10030 while a
+/// successor sends resets for a failed host, and in run 26010 while an agent restarts.
 #[test]
 fn invariants_hold_in_admin_runs() {
     for from in [10_000, 26_000] {

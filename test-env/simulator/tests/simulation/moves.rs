@@ -38,8 +38,8 @@ fn old_owner_relays_briefly_after_handover() {
     assert!((90..=130).contains(&lasted), "{lasted} ms");
 }
 
-/// The next owner is also drained, at any point during the move. The remaining host gets all slices, and no host keeps
-/// relaying.
+/// The next owner is also drained, at any point during the move. The remaining host gets all
+/// slices, and no host keeps relaying.
 #[test]
 fn moving_slice_is_redirected_when_next_owner_changes() {
     for ms in 0..60 {
@@ -60,7 +60,8 @@ fn moving_slice_is_redirected_when_next_owner_changes() {
     }
 }
 
-/// A host reports that it holds a `mode: single` service until exactly when it has released the last slice.
+/// A host reports that it holds a `mode: single` service until exactly when it has released the
+/// last slice.
 #[test]
 fn host_reports_single_mode_service_until_released() {
     let mut config: Config = config(3, Partition::Serve);
@@ -81,9 +82,9 @@ fn host_reports_single_mode_service_until_released() {
     );
 }
 
-/// On one side of a partition, ns1 relays slices to ns2, which requests them from its kernel, reports that to ns1, and
-/// is paused. Then the partition heals. Host ns0, which serves the same slices on the other side, releases them because
-/// of the report from ns1.
+/// On one side of a partition, ns1 relays slices to ns2, which requests them from its kernel,
+/// reports that to ns1, and is paused. Then the partition heals. Host ns0, which serves the same
+/// slices on the other side, releases them because of the report from ns1.
 #[test]
 fn relayed_slice_counts_as_claimed_by_its_receiver() {
     let config = config(3, Partition::Serve);

@@ -1,5 +1,5 @@
-//! Checks that the simulator detects the removal of any protocol rule, either within 2,000 seeds or in a dedicated
-//! scenario.
+//! Checks that the simulator detects the removal of any protocol rule, either within 2,000 seeds or
+//! in a dedicated scenario.
 
 use onemac_core::node::{Mutation, Partition, RULES};
 use onemac_sim::config::{Config, RunKind};
@@ -55,7 +55,8 @@ fn scenario(rule: &str) -> Option<(Vec<PlannedFault>, Config)> {
             };
             Some((vec![at(4000, freeze(340)), at(4390, freeze(600))], config))
         }
-        // ns0 crashes with a lease that relies on the promise, and ns1 has heard nothing from it since before its pause.
+        // ns0 crashes with a lease that relies on the promise, and ns1 has heard nothing from it
+        // since before its pause.
         "promise-notice" => {
             let pause = Fault::Freeze {
                 host: 1,
@@ -88,8 +89,8 @@ fn scenario(rule: &str) -> Option<(Vec<PlannedFault>, Config)> {
     }
 }
 
-/// ns0 restarts without a checkpoint while ns1 relays slices to it. ns1 takes them back, but its kernel is slow and
-/// keeps relaying new connections to the new incarnation.
+/// ns0 restarts without a checkpoint while ns1 relays slices to it. ns1 takes them back, but its
+/// kernel is slow and keeps relaying new connections to the new incarnation.
 fn restart_during_relay() -> (Vec<PlannedFault>, Config) {
     let plan = vec![
         at(

@@ -1,4 +1,5 @@
-//! Tests for two hosts behind an ordinary router, and for clusters whose hosts boot with different files.
+//! Tests for two hosts behind an ordinary router, and for clusters whose hosts boot with different
+//! files.
 
 use std::time::Duration;
 
@@ -80,7 +81,8 @@ fn host_that_stops_receiving_again_soon_after_a_repair_yields() {
     }
 }
 
-/// A fault that begins just after the probes have used up their ARP budget is detected too late. That must remain rare.
+/// A fault that begins just after the probes have used up their ARP budget is detected too late.
+/// That must remain rare.
 #[test]
 fn host_whose_receive_path_keeps_failing_nearly_always_yields_in_time() {
     let takes_over = |ms: &u64| {
@@ -150,12 +152,14 @@ fn host_that_receives_few_frames_stays_out_of_service() {
     }
 }
 
-/// Measures a known outage. It depends on how many probes the host has left in that second, so the fault begins at every phase.
+/// Measures a known outage. It depends on how many probes the host has left in that second, so the
+/// fault begins at every phase.
 #[test]
 #[ignore = "slow; test-env/test --all runs it"]
 fn host_that_receives_few_frames_rarely_stops_its_peer() {
     const RUNS: u64 = 1000;
-    // The host is late if one of three probes gets through in every IP version, or two of four in any.
+    // The host is late if one of three probes gets through in every IP version, or two of four in
+    // any.
     let (one_of_three, two_of_four) = (3.0 * 0.03_f64, 6.0 * 0.03 * 0.03);
     let out = Impairment::default();
     let fault = Fault::Port {
@@ -224,7 +228,8 @@ fn lossy_host_yields_behind_any_router_even_if_it_was_serving_alone() {
     }
 }
 
-/// Random loss can spare four probes in a row, so no bound holds for every run, and the host may return for a moment.
+/// Random loss can spare four probes in a row, so no bound holds for every run, and the host may
+/// return for a moment.
 #[test]
 #[ignore = "slow; test-env/test --all runs it"]
 fn host_that_loses_most_outgoing_frames_usually_stays_out_after_seven_seconds() {
@@ -584,7 +589,8 @@ fn exactly_one_host_serves_when_they_boot_with_different_secrets() {
     }
 }
 
-/// Two of the four hosts are not a quorum, so ns0's turn comes first. The third one boots before, during or after it.
+/// Two of the four hosts are not a quorum, so ns0's turn comes first. The third one boots before,
+/// during or after it.
 #[test]
 fn late_quorum_does_not_serve_beside_a_host_with_an_old_secret() {
     for late_ms in (3500..9000).step_by(100) {
@@ -613,8 +619,8 @@ fn late_quorum_does_not_serve_beside_a_host_with_an_old_secret() {
     }
 }
 
-/// Cuts the power of four hosts, boots ns0 with an old secret and then the others after the given delays, and returns
-/// how many slices ns0 and the others own in the end.
+/// Cuts the power of four hosts, boots ns0 with an old secret and then the others after the given
+/// delays, and returns how many slices ns0 and the others own in the end.
 fn owned_after_boot_with_old_secret(config: &Config, delays_ms: [u64; 4]) -> (u32, u32) {
     let mut world = converged_cluster(config);
     world.inject_fault(Fault::OldSecret { host: 0 });
@@ -713,7 +719,8 @@ fn newer_config_wins_whichever_host_boots_first() {
     }
 }
 
-/// ns1 rejoins while ns0 cannot write its checkpoint, so the agent that resumes from it believes that it is alone.
+/// ns1 rejoins while ns0 cannot write its checkpoint, so the agent that resumes from it believes
+/// that it is alone.
 #[test]
 fn outdated_checkpoint_causes_no_duplicate_ownership() {
     let plan = [
@@ -747,7 +754,8 @@ fn outdated_checkpoint_causes_no_duplicate_ownership() {
     }
 }
 
-/// The router has fewer replies than the hosts have probes, so some hosts get none and yield to the others.
+/// The router has fewer replies than the hosts have probes, so some hosts get none and yield to the
+/// others.
 #[test]
 fn hosts_that_share_a_rate_limited_router_keep_serving() {
     for seed in 0..3 {
@@ -860,7 +868,8 @@ fn hosts_find_each_other_after_both_clocks_were_set_back() {
     }
 }
 
-/// ns0's report changes while ns1 is paused and drops its frames. ns1 pauses again before its second heartbeat.
+/// ns0's report changes while ns1 is paused and drops its frames. ns1 pauses again before its
+/// second heartbeat.
 #[test]
 fn paused_host_that_missed_a_report_does_not_end_the_lease_of_its_peer() {
     let freeze = |ms| Fault::Freeze {

@@ -1,4 +1,5 @@
-//! Feeds every input to every host state and checks that the transitions match docs/internals/protocol.md.
+//! Feeds every input to every host state and checks that the transitions match
+//! docs/internals/protocol.md.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -200,7 +201,8 @@ fn state_transitions_match_protocol_documentation() {
         expected.map(|(before, name, after)| (before.into(), name, after.into()))
     );
 
-    // docs/internals/protocol.md lists the possible successors of each state. A new incarnation always begins in the first state.
+    // docs/internals/protocol.md lists the possible successors of each state. A new incarnation
+    // always begins in the first state.
     let protocol = include_str!("../../../../docs/internals/protocol.md");
     for (before, input, after) in changes.iter().filter(|(_, _, after)| after != "starting") {
         let row = protocol

@@ -15,9 +15,9 @@ use onemac_sim::scenarios::{
 };
 use onemac_sim::world::{Severity, World};
 
-/// Host ns1 is listening with a different configuration and is cut off. Host ns2, which was joining when ns1 last heard
-/// it, resumes serving with ns0. When ns1 declares ns0 down and starts serving, the reports that ns2 sent while joining
-/// must not count as acknowledgements.
+/// Host ns1 is listening with a different configuration and is cut off. Host ns2, which was joining
+/// when ns1 last heard it, resumes serving with ns0. When ns1 declares ns0 down and starts serving,
+/// the reports that ns2 sent while joining must not count as acknowledgements.
 #[test]
 fn ignores_acknowledgements_from_before_view_was_reentered() {
     let plan = [
@@ -50,9 +50,10 @@ fn ignores_acknowledgements_from_before_view_was_reentered() {
     );
 }
 
-/// Host ns1 starts a new incarnation and hears ns0 before its own kernel is ready. It only starts listening after that,
-/// and no longer hears ns0. Host ns0 still hears ns1, and relies on not being declared down until an expiry period
-/// later. When ns2 starts, ns1 has no other reason to keep listening.
+/// Host ns1 starts a new incarnation and hears ns0 before its own kernel is ready. It only starts
+/// listening after that, and no longer hears ns0. Host ns0 still hears ns1, and relies on not being
+/// declared down until an expiry period later. When ns2 starts, ns1 has no other reason to keep
+/// listening.
 #[test]
 fn peer_heard_before_listening_does_not_expire_early() {
     let plan = [
@@ -81,9 +82,9 @@ fn peer_heard_before_listening_does_not_expire_early() {
     );
 }
 
-/// In a cluster of five hosts, ns0 and ns4 are cut off from the rest. Host ns3 loses contact with them half a second
-/// later than ns1 and ns2 do. Host ns2 regains contact after it has agreed to continue without them, while ns1 still
-/// relies on that agreement.
+/// In a cluster of five hosts, ns0 and ns4 are cut off from the rest. Host ns3 loses contact with
+/// them half a second later than ns1 and ns2 do. Host ns2 regains contact after it has agreed to
+/// continue without them, while ns1 still relies on that agreement.
 #[test]
 fn acknowledgement_counts_towards_quorum_only_after_probation() {
     let mut plan = no_datagrams(5);
@@ -115,7 +116,8 @@ fn acknowledgement_counts_towards_quorum_only_after_probation() {
     );
 }
 
-/// Runs the same faults under both policies. A slice has two owners with `serve`, but never with `majority`.
+/// Runs the same faults under both policies. A slice has two owners with `serve`, but never with
+/// `majority`.
 #[test]
 fn partition_causes_split_brain_only_with_serve_policy() {
     let plan = [
@@ -128,9 +130,9 @@ fn partition_causes_split_brain_only_with_serve_policy() {
     assert_eq!((majority.violation, majority.excused.times), (None, 0));
 }
 
-/// Hosts ns1 and ns2 cannot hear each other. Half of the hosts are a quorum if they include ns0, so both hold a lease
-/// based on acknowledgements from ns0. Then ns0 restarts or leaves and stops acknowledging them, so neither may acquire
-/// a slice for the remainder of its lease.
+/// Hosts ns1 and ns2 cannot hear each other. Half of the hosts are a quorum if they include ns0, so
+/// both hold a lease based on acknowledgements from ns0. Then ns0 restarts or leaves and stops
+/// acknowledging them, so neither may acquire a slice for the remainder of its lease.
 #[test]
 fn lease_without_quorum_acquires_no_slices() {
     let apart = [
@@ -167,8 +169,8 @@ fn lease_without_quorum_acquires_no_slices() {
     }
 }
 
-/// The agents are paused briefly just before the partition. They do not notice one heartbeat of that pause, so each
-/// side starts serving that much earlier.
+/// The agents are paused briefly just before the partition. They do not notice one heartbeat of
+/// that pause, so each side starts serving that much earlier.
 #[test]
 #[ignore = "slow; test-env/test --all runs it"]
 fn partition_is_recognised_after_agent_pause() {
@@ -193,8 +195,8 @@ fn partition_is_recognised_after_agent_pause() {
     );
 }
 
-/// Host ns2 is cut off, so its lease excludes the silent hosts. It then hears them again, but they do not hear it and
-/// take over. Its lease now has to be shortened, but its kernel is hung.
+/// Host ns2 is cut off, so its lease excludes the silent hosts. It then hears them again, but they
+/// do not hear it and take over. Its lease now has to be shortened, but its kernel is hung.
 #[test]
 #[ignore = "slow; test-env/test --all runs it"]
 fn partitioned_host_with_hung_kernel_may_serve_until_lease_expires() {
@@ -212,13 +214,15 @@ fn partitioned_host_with_hung_kernel_may_serve_until_lease_expires() {
     let broken = |plan: &[_]| violations(50, None, plan, &config(3, Partition::Serve));
     assert_eq!(broken(&cuts), []);
     assert_eq!(broken(&hangs(4470)), []);
-    // If the kernel hangs before the host can have stopped waiting for its peers, the lease expires in time.
+    // If the kernel hangs before the host can have stopped waiting for its peers, the lease expires
+    // in time.
     assert_eq!(broken(&hangs(4300)), []);
 }
 
-/// Host ns2 is cut off from the others for less than the expiry period, during which its agent crashes and a new one
-/// resumes the incarnation. The new agent still hears no peers, and takes over when the previous one would have. The
-/// others can hear it, and their leases expire based on the previous agent's acknowledgements.
+/// Host ns2 is cut off from the others for less than the expiry period, during which its agent
+/// crashes and a new one resumes the incarnation. The new agent still hears no peers, and takes
+/// over when the previous one would have. The others can hear it, and their leases expire based on
+/// the previous agent's acknowledgements.
 #[test]
 #[ignore = "slow; test-env/test --all runs it"]
 fn resumed_isolated_agent_takes_over_after_peer_leases_expire() {
@@ -240,9 +244,10 @@ fn resumed_isolated_agent_takes_over_after_peer_leases_expire() {
     );
 }
 
-/// Host ns3 hears no peers for ten seconds. During that time ns1 starts a new incarnation, hears ns3 with a delay, and
-/// then stops hearing it. When ns3 hears ns1 again, the acknowledgement is older than a lease. Host ns1 must be treated
-/// as about to take over, and not as a joining host that still has to listen.
+/// Host ns3 hears no peers for ten seconds. During that time ns1 starts a new incarnation, hears
+/// ns3 with a delay, and then stops hearing it. When ns3 hears ns1 again, the acknowledgement is
+/// older than a lease. Host ns1 must be treated as about to take over, and not as a joining host
+/// that still has to listen.
 #[test]
 #[ignore = "slow; test-env/test --all runs it"]
 fn handles_acknowledgement_older_than_the_lease() {
@@ -269,9 +274,9 @@ fn handles_acknowledgement_older_than_the_lease() {
     );
 }
 
-/// Hosts ns0 and ns1 use different protocol versions and wait for ns2, which uses a third version and then fails. From
-/// then on, half of the newer host's reports are lost and the rest are delayed by almost the expiry period. The older
-/// host waits for it that long, but no longer.
+/// Hosts ns0 and ns1 use different protocol versions and wait for ns2, which uses a third version
+/// and then fails. From then on, half of the newer host's reports are lost and the rest are delayed
+/// by almost the expiry period. The older host waits for it that long, but no longer.
 #[test]
 fn long_delay_between_versions_counts_as_partition() {
     let upgrade = |ms, host| {
@@ -299,9 +304,9 @@ fn long_delay_between_versions_counts_as_partition() {
     assert_eq!(violations(100, None, &plan, &config), []);
 }
 
-/// Host ns0 uses a newer protocol version and waits for the others. When it hears no peers for the expiry period, it
-/// must not serve immediately, because they are still serving. When it is heard again, ns3 does not receive that
-/// information.
+/// Host ns0 uses a newer protocol version and waits for the others. When it hears no peers for the
+/// expiry period, it must not serve immediately, because they are still serving. When it is heard
+/// again, ns3 does not receive that information.
 #[test]
 fn host_announces_candidacy_after_waiting_for_other_version() {
     let plan = [
@@ -315,8 +320,8 @@ fn host_announces_candidacy_after_waiting_for_other_version() {
     );
 }
 
-/// Host ns3 is alone when its disk fails, and the others join afterwards. Its next agent finds the old checkpoint but
-/// cannot write one either, so it must not resume from it.
+/// Host ns3 is alone when its disk fails, and the others join afterwards. Its next agent finds the
+/// old checkpoint but cannot write one either, so it must not resume from it.
 #[test]
 fn agent_ignores_checkpoint_it_cannot_overwrite() {
     let leave = |host| at(3000, Fault::Leave { host });
@@ -353,8 +358,8 @@ fn agent_ignores_checkpoint_it_cannot_overwrite() {
     assert_eq!(violations(20, None, &plan, &config), []);
 }
 
-/// Host ns1 switches to a new configuration, and its agent crashes before hearing any peer that uses it. The next agent
-/// must not assume that it is alone.
+/// Host ns1 switches to a new configuration, and its agent crashes before hearing any peer that
+/// uses it. The next agent must not assume that it is alone.
 #[test]
 fn crash_after_reload_keeps_peers_in_view() {
     for us in (0..4000).step_by(500) {
@@ -408,7 +413,8 @@ fn cluster_of_256_hosts_fails_over_within_three_seconds() {
     println!("agreed {} ms after the death", (world.now - died) / MS);
 }
 
-/// Host ns0 has another protocol version and restarts with earlier stamps. Host ns1 must still hear that it is serving.
+/// Host ns0 has another protocol version and restarts with earlier stamps. Host ns1 must still hear
+/// that it is serving.
 #[test]
 fn hears_another_version_whose_clock_jumped_backwards() {
     let plan = [
@@ -436,8 +442,9 @@ fn hears_another_version_whose_clock_jumped_backwards() {
     );
 }
 
-/// Host ns2 serves alone with a configuration that lists every host. Host ns1, whose configuration lists only itself and
-/// ns3, waits for it. When ns3 starts, it hears from ns1 before it hears from ns2, so ns1 must not vote for their view.
+/// Host ns2 serves alone with a configuration that lists every host. Host ns1, whose configuration
+/// lists only itself and ns3, waits for it. When ns3 starts, it hears from ns1 before it hears from
+/// ns2, so ns1 must not vote for their view.
 #[test]
 fn withholds_vote_while_an_unlisted_host_serves() {
     let start = |ms, host| {
@@ -566,7 +573,8 @@ fn restart_behind_a_slow_and_lossy_link_causes_no_duplicate_ownership() {
     assert_eq!(found, []);
 }
 
-/// After a power cut, ns3 is handing slices to ns2 when three hosts with a newer config outvote both.
+/// After a power cut, ns3 is handing slices to ns2 when three hosts with a newer config outvote
+/// both.
 #[test]
 fn handover_between_outvoted_hosts_does_not_block_the_others() {
     let config = Config::from_seed(203_008_153, None, None);
@@ -576,7 +584,8 @@ fn handover_between_outvoted_hosts_does_not_block_the_others() {
     );
 }
 
-/// Host ns1 is removed from a pair, ns0 stops, and ns1 is added back while ns0's lease is still running.
+/// Host ns1 is removed from a pair, ns0 stops, and ns1 is added back while ns0's lease is still
+/// running.
 #[test]
 fn host_that_is_added_back_waits_for_the_lease_of_the_last_host() {
     let config = Config::from_seed(221_030_319, Some(2), None);
@@ -586,7 +595,8 @@ fn host_that_is_added_back_waits_for_the_lease_of_the_last_host() {
     );
 }
 
-/// Host ns2 hears no peer and has announced a takeover. Host ns1, which supported ns0's lease, restarts and hears ns2 first.
+/// Host ns2 hears no peer and has announced a takeover. Host ns1, which supported ns0's lease,
+/// restarts and hears ns2 first.
 #[test]
 fn vote_of_a_restarted_host_does_not_cut_the_notice_period_short() {
     for hosts in [3, 4] {
@@ -642,7 +652,8 @@ fn quorum_takes_over_from_a_rebooted_host_that_hears_no_peer() {
     }
 }
 
-/// ns0 and ns3 are a quorum. Their probes can fail behind the rate-limited router, while they still hear ns2.
+/// ns0 and ns3 are a quorum. Their probes can fail behind the rate-limited router, while they still
+/// hear ns2.
 #[test]
 fn quorum_does_not_wait_for_a_joining_host_that_hears_no_peer() {
     let config = Config::persistent_from_seed(306_003_655, None, None);
@@ -670,7 +681,8 @@ fn quorum_does_not_wait_for_a_joining_host_that_hears_no_peer() {
     }
 }
 
-/// The old agent's reports keep arriving until shortly before the new one may take over, and the new one's are lost.
+/// The old agent's reports keep arriving until shortly before the new one may take over, and the
+/// new one's are lost.
 #[test]
 fn late_reports_from_before_a_notice_cause_no_duplicate_ownership() {
     let link = |from, to| {
@@ -710,7 +722,8 @@ fn late_reports_from_before_a_notice_cause_no_duplicate_ownership() {
     );
 }
 
-/// ns0 restarts with a config that lists only itself, and has staged one that lists the hosts whose agents have just crashed.
+/// ns0 restarts with a config that lists only itself, and has staged one that lists the hosts whose
+/// agents have just crashed.
 #[test]
 fn joining_host_waits_for_the_hosts_of_its_staged_config() {
     let plan = [

@@ -51,8 +51,8 @@ fn slices_with_resets(world: &World, dead: usize) -> Mask {
     all
 }
 
-/// Returns a world in which one host is drained but keeps its connections, and a host that took over its slices has
-/// failed. Also returns the slices that had connections on the failed host.
+/// Returns a world in which one host is drained but keeps its connections, and a host that took
+/// over its slices has failed. Also returns the slices that had connections on the failed host.
 fn after_host_failure(seed: u64, drained: usize, dies: usize) -> (World, Mask) {
     let config = Config {
         seed,
@@ -78,7 +78,8 @@ fn successor_state_lasts_while_peers_have_connections() {
             Mask::default(),
             "seed {seed}"
         );
-        // A successor only withholds resets because another host has connections, usually the drained one.
+        // A successor only withholds resets because another host has connections, usually the
+        // drained one.
         for (i, host) in world.hosts.iter().enumerate() {
             let others = world
                 .hosts
@@ -115,8 +116,8 @@ fn owner(world: &World) -> usize {
         .expect("somebody owns it")
 }
 
-/// Two hosts have connections in the failed host's slice, and then one of them fails too. Nothing else changes for the
-/// successor.
+/// Two hosts have connections in the failed host's slice, and then one of them fails too. Nothing
+/// else changes for the successor.
 #[test]
 fn connection_list_is_dropped_when_its_host_fails() {
     let config = Config {
@@ -145,9 +146,9 @@ fn connection_list_is_dropped_when_its_host_fails() {
     assert_eq!(slices_with_resets(&world, drained[1]), Mask::default());
 }
 
-/// A connection list that was requested before a slice was released is not valid after the slice has come back. Host
-/// ns0 inherits slices in which ns1 has connections, returns them to ns1, and then gets them again. Every datagram is
-/// duplicated, and the copy may arrive seconds later.
+/// A connection list that was requested before a slice was released is not valid after the slice
+/// has come back. Host ns0 inherits slices in which ns1 has connections, returns them to ns1, and
+/// then gets them again. Every datagram is duplicated, and the copy may arrive seconds later.
 #[test]
 fn ignores_list_requested_before_slice_was_released() {
     let plan = [
@@ -176,9 +177,9 @@ fn ignores_list_requested_before_slice_was_released() {
     assert!(resets(&broken(Some(Mutation::StaleLists))) > 0);
 }
 
-/// Host ns0 inherits slices in which ns1 has connections. They should go back to ns1, but its kernel rejects the
-/// change, so ns0 releases them after a timeout. The kernel of ns0 is slow, which leaves time to send a request about
-/// them.
+/// Host ns0 inherits slices in which ns1 has connections. They should go back to ns1, but its
+/// kernel rejects the change, so ns0 releases them after a timeout. The kernel of ns0 is slow,
+/// which leaves time to send a request about them.
 #[test]
 fn does_not_request_lists_for_slices_being_released() {
     let plan = [
@@ -259,8 +260,9 @@ fn restarted_agent_ignores_replies_to_earlier_requests() {
     assert_eq!(violations(400, None, &plan, &config), []);
 }
 
-/// Host ns1 has only connections left, and fails while the others switch to a new configuration. It is therefore in
-/// none of their views when they notice. The agent of ns0 crashes immediately afterwards.
+/// Host ns1 has only connections left, and fails while the others switch to a new configuration. It
+/// is therefore in none of their views when they notice. The agent of ns0 crashes immediately
+/// afterwards.
 #[test]
 fn restarted_agent_remembers_failure_outside_the_view() {
     let mut plan = vec![
@@ -285,8 +287,8 @@ fn restarted_agent_remembers_failure_outside_the_view() {
     assert_eq!(violations(200, None, &plan, &config), []);
 }
 
-/// Host ns0 receives nothing further from the failed owner. Its own lease expires at the same time, and its next
-/// incarnation is never notified of the failure.
+/// Host ns0 receives nothing further from the failed owner. Its own lease expires at the same time,
+/// and its next incarnation is never notified of the failure.
 #[test]
 fn new_incarnation_remembers_silent_hosts() {
     for seed in 0..20 {
@@ -344,8 +346,8 @@ fn orphaned_slices_eventually_expire() {
     assert!(!remembers(&world));
 }
 
-/// No host hears ns2 for most of the expiry period, and then all except ns4 hear it again. Host ns4 considers it down
-/// although its connections are still alive.
+/// No host hears ns2 for most of the expiry period, and then all except ns4 hear it again. Host ns4
+/// considers it down although its connections are still alive.
 #[test]
 fn one_sided_failure_detection_resets_no_connections() {
     let plan = [
@@ -372,7 +374,8 @@ fn one_sided_failure_detection_resets_no_connections() {
     );
 }
 
-/// ns3 serves alone, meets the other hosts, and stops hearing them before they agree, because ns4 is paused.
+/// ns3 serves alone, meets the other hosts, and stops hearing them before they agree, because ns4
+/// is paused.
 #[test]
 fn host_that_is_cut_off_during_a_merge_gives_notice_before_taking_over() {
     let into = Impairment {

@@ -22,7 +22,8 @@ fn start(world: &mut World, hosts: &[usize]) {
         .for_each(|host| world.start(*host, Incarnation::Later));
 }
 
-/// For `ms` milliseconds, feeds `hosts` reports saying that ns2 uses a different version and has this role.
+/// For `ms` milliseconds, feeds `hosts` reports saying that ns2 uses a different version and has
+/// this role.
 fn feed_other_version(world: &mut World, hosts: &[usize], part: ServingRole, newer: bool, ms: u64) {
     for _ in 0..ms / 100 {
         let stamp = Stamp {
@@ -112,7 +113,8 @@ fn older_version_yields_to_a_newer_one_that_serves_or_is_about_to() {
     }
 }
 
-/// Hosts with the newer version have been serving without being heard, so there is no host left to hand over to.
+/// Hosts with the newer version have been serving without being heard, so there is no host left to
+/// hand over to.
 #[test]
 fn leaving_host_yields_to_newer_version() {
     let mut world = converged_cluster(&serve());
@@ -170,8 +172,9 @@ fn waiting_host_announces_candidacy_for_one_expiry() {
     }
 }
 
-/// A joining host with a different version is waiting. Its process is paused for less than the stall threshold, and its
-/// timer fires while the serving hosts' reports are still queued in its socket.
+/// A joining host with a different version is waiting. Its process is paused for less than the
+/// stall threshold, and its timer fires while the serving hosts' reports are still queued in its
+/// socket.
 #[test]
 fn short_pause_does_not_expire_peers_of_other_version() {
     for offset in (0..100).step_by(20) {
@@ -207,8 +210,8 @@ fn two_versions(partition: Partition) -> World {
     world
 }
 
-/// Runs both versions for `ms` milliseconds, asserting that they never serve at the same time. Returns the number of
-/// slices that each version accepts at the end.
+/// Runs both versions for `ms` milliseconds, asserting that they never serve at the same time.
+/// Returns the number of slices that each version accepts at the end.
 fn run_both_versions(world: &mut World, ms: u64) -> (u32, u32) {
     let mut accepted = (0, 0);
     for _ in 0..ms / 20 {
@@ -242,8 +245,8 @@ fn different_versions_never_serve_simultaneously() {
     }
 }
 
-/// Two of three hosts have the old version and one has the new one. All start at the same time, as after a power
-/// failure.
+/// Two of three hosts have the old version and one has the new one. All start at the same time, as
+/// after a power failure.
 #[test]
 fn majority_does_not_wait_forever_for_newer_minority() {
     let mut world = two_versions(Partition::Majority);
@@ -251,7 +254,8 @@ fn majority_does_not_wait_forever_for_newer_minority() {
     assert_eq!(run_both_versions(&mut world, 10_000), (SLICES, 0));
 }
 
-/// Like the previous test, but with the `serve` policy, and the upgraded host temporarily has no carrier.
+/// Like the previous test, but with the `serve` policy, and the upgraded host temporarily has no
+/// carrier.
 #[test]
 fn does_not_wait_for_newer_version_that_cannot_serve() {
     let mut world = two_versions(Partition::Serve);

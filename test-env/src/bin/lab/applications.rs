@@ -6,7 +6,8 @@ use clap::builder::PossibleValuesParser;
 use onemac_test_env::applications::{Application, CLIENTS, Deployment, catalog};
 use onemac_testkit::say;
 
-/// Runs a server from Debian on three hosts and tests it with its own client, through a drain and a power failure.
+/// Runs a server from Debian on three hosts and tests it with its own client, through a drain and a
+/// power failure.
 #[derive(Args)]
 pub struct Options {
     /// The applications to test. Without any, they are listed.

@@ -1,5 +1,5 @@
-//! Full-scale benchmark of TCP connections during maintenance operations and a host failure, and of DNS queries during
-//! the same operations. The results are printed as tables.
+//! Full-scale benchmark of TCP connections during maintenance operations and a host failure, and of
+//! DNS queries during the same operations. The results are printed as tables.
 //!
 //! Run it with `test-env/bench/connections`.
 
@@ -20,7 +20,8 @@ use crate::target::Target;
 /// Target for the time from a client's first packet after `timing.reset_after` until its reset.
 const RESET_TARGET_MS: f64 = 1000.0;
 
-/// Measures how drains, joins, reloads, restarts and a host failure affect open connections, new connections and DNS queries.
+/// Measures how drains, joins, reloads, restarts and a host failure affect open connections, new
+/// connections and DNS queries.
 #[derive(Args)]
 pub struct Options {
     /// Number of long-lived connections.
@@ -117,7 +118,8 @@ pub fn run(options: Options) -> Result<ExitCode> {
         failures.extend(moves(&options, &script)?);
     }
     if options.should_run("failure") {
-        // The second run covers the case where other hosts hold connections in the failed host's slices.
+        // The second run covers the case where other hosts hold connections in the failed host's
+        // slices.
         let drained = [
             Operation::Drain(3),
             Operation::Drain(1),

@@ -15,8 +15,8 @@ use onemac_testkit::{progress, say};
 use serde::Serialize;
 
 const SERVERS: u8 = 3;
-/// With `--changes`, the configuration has this additional server, which fails during the run. The server with the next
-/// number is added at runtime.
+/// With `--changes`, the configuration has this additional server, which fails during the run. The
+/// server with the next number is added at runtime.
 const FAILING_SERVER: u8 = SERVERS + 1;
 /// The ports of [`numbered`] and of [`EchoServer`].
 const PORTS: [(&str, u16); 2] = [("udp", 7007), ("tcp", 7008)];
@@ -34,8 +34,8 @@ const SYNC_DELAY: Duration = Duration::from_secs(5);
 const CHANGE_INTERVAL: Duration = Duration::from_millis(300);
 /// Shortest gap between replies that counts as an outage for a client.
 const OUTAGE_THRESHOLD: Duration = Duration::from_millis(100);
-/// A connection that survives gets its reply within this time. The client's kernel retransmits after 200 ms, 400 ms,
-/// 800 ms and so on.
+/// A connection that survives gets its reply within this time. The client's kernel retransmits
+/// after 200 ms, 400 ms, 800 ms and so on.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -108,14 +108,15 @@ struct Measurements {
 
 #[derive(Serialize)]
 struct PowerCutResult {
-    /// Number of connections that broke or still had no reply after [`RECOVERY_TIMEOUT`], excluding those to the failed real
-    /// server.
+    /// Number of connections that broke or still had no reply after [`RECOVERY_TIMEOUT`], excluding
+    /// those to the failed real server.
     lost: usize,
     /// Number of connections to the failed real server.
     of_dead_server: usize,
 }
 
-/// Cuts the power of one of two directors, and compares broken connections between onemac and keepalived.
+/// Cuts the power of one of two directors, and compares broken connections between onemac and
+/// keepalived.
 #[derive(Args)]
 pub struct Options {
     /// Power failures per setup.
@@ -139,7 +140,8 @@ pub struct Options {
     /// Smoke test: one power failure per setup, 60 connections.
     #[arg(long)]
     quick: bool,
-    /// Reweight, drain, add, remove and fail real servers just before the power failure (onemac only).
+    /// Reweight, drain, add, remove and fail real servers just before the power failure (onemac
+    /// only).
     #[arg(long)]
     changes: bool,
     /// Print the results as JSON.
@@ -349,7 +351,8 @@ fn cut(
         change(&lab, &servers)?;
     }
     lab.host(1).power_off()?;
-    // Wait before checking, because the clients may not have noticed the failure until the host counts as down.
+    // Wait before checking, because the clients may not have noticed the failure until the host
+    // counts as down.
     sleep(OUTAGE_THRESHOLD);
     served(Instant::now())?;
     // A connection that has not recovered by the deadline is reported as stalled.
@@ -373,7 +376,8 @@ fn cut(
     })
 }
 
-/// Changes the real servers of the long-lived connections through both directors, then disconnects one server.
+/// Changes the real servers of the long-lived connections through both directors, then disconnects
+/// one server.
 fn change(lab: &Lab, servers: &[RealServer]) -> Result<()> {
     let changes = [
         (1, "weight", 0, Some("5")),

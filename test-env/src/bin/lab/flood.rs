@@ -18,7 +18,8 @@ const LOAD: Load = Load {
     interval: Duration::from_millis(100),
 };
 
-/// Measures the CPU time that an agent spends on junk, forged and replayed datagrams. No lease may expire.
+/// Measures the CPU time that an agent spends on junk, forged and replayed datagrams. No lease may
+/// expire.
 #[derive(Args)]
 pub struct Options {
     /// Datagrams per second.

@@ -1,10 +1,11 @@
-//! The least that any nftables ruleset with a shared MAC address has to do, as a lower bound for the benchmarks.
+//! The least that any nftables ruleset with a shared MAC address has to do, as a lower bound for
+//! the benchmarks.
 
 use onemac_test_env::addr;
 
-/// Returns a table that hashes each packet that `matches` to a slice, checks a deadline, applies the rules in `accept`,
-/// and hides the cluster MAC in outgoing frames. `own_mac` is the interface's address, and `sets` are further
-/// declarations.
+/// Returns a table that hashes each packet that `matches` to a slice, checks a deadline, applies
+/// the rules in `accept`, and hides the cluster MAC in outgoing frames. `own_mac` is the
+/// interface's address, and `sets` are further declarations.
 pub fn table(own_mac: &str, matches: &[String], sets: &str, accept: &str) -> String {
     let slices: Vec<String> = (0..1024)
         .map(|slice| format!("{slice} : goto leased"))

@@ -1,6 +1,7 @@
-//! Measures the cost of forwarding a packet, both by rewriting only its MAC address and by NAT. The setup has one agent
-//! with its own ruleset, real servers and open connections, and the frames are synthetic. It also measures complete
-//! requests, and compares them with a connection that bypasses the director and with hand-written rules.
+//! Measures the cost of forwarding a packet, both by rewriting only its MAC address and by NAT. The
+//! setup has one agent with its own ruleset, real servers and open connections, and the frames are
+//! synthetic. It also measures complete requests, and compares them with a connection that bypasses
+//! the director and with hand-written rules.
 //!
 //! Run it with `test-env/bench/forward`.
 
@@ -29,7 +30,8 @@ const NAT: u16 = 5301;
 const MANUAL_DIRECTOR: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 60);
 const MANUAL_SHARED_DIRECTOR: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 61);
 
-/// Measures the cost of forwarding a packet with the `direct` and `nat` methods, and the request rate through each.
+/// Measures the cost of forwarding a packet with the `direct` and `nat` methods, and the request
+/// rate through each.
 #[derive(Args)]
 pub struct Options {
     /// Rounds per method.
@@ -63,7 +65,8 @@ pub fn run(options: Options) -> Result<()> {
     packets(&options)
 }
 
-/// Measures the request rate of each forwarding method, relative to a connection that bypasses the director.
+/// Measures the request rate of each forwarding method, relative to a connection that bypasses the
+/// director.
 fn requests(options: &Options) -> Result<()> {
     let lab = Lab::build(&plan("method: nat, snat: true", "192.0.2.151", ""))?;
     let (server, by_hand) = (RealServer::start(&lab, 1)?, RealServer::start(&lab, 2)?);
@@ -71,7 +74,8 @@ fn requests(options: &Options) -> Result<()> {
     let shared_by_hand = RealServer::start(&lab, 3)?;
     set_up_manual_director(&by_hand, MANUAL_DIRECTOR, &server, false)?;
     set_up_manual_director(&shared_by_hand, MANUAL_SHARED_DIRECTOR, &server, true)?;
-    // A hardware switch floods frames for free, but this bridge would charge each copy to the sending thread.
+    // A hardware switch floods frames for free, but this bridge would charge each copy to the
+    // sending thread.
     for port in ["lan", "s1", "s2", "s3"] {
         lab.switch()
             .netns()
@@ -143,9 +147,10 @@ fn requests(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Turns a machine into a director with a minimal ruleset: one server, no slices, no lease, and no connection tracking
-/// for `direct`. With `is_shared`, it also does the least that one of several active directors has to do: it applies the
-/// rules from [`floor`], and remembers the server of each `direct` connection.
+/// Turns a machine into a director with a minimal ruleset: one server, no slices, no lease, and no
+/// connection tracking for `direct`. With `is_shared`, it also does the least that one of several
+/// active directors has to do: it applies the rules from [`floor`], and remembers the server of
+/// each `direct` connection.
 fn set_up_manual_director(
     director: &RealServer,
     address: Ipv4Addr,
@@ -265,8 +270,8 @@ fn print_results(kinds: &[TrafficKind; 5]) {
     }
 }
 
-/// Returns a plan with one director and one service per method. `nat` holds the config keys of the NAT service, and
-/// `behind` is the address of its real server.
+/// Returns a plan with one director and one service per method. `nat` holds the config keys of the
+/// NAT service, and `behind` is the address of its real server.
 fn plan(nat: &str, behind: &str, check: &str) -> Plan {
     let mut plan = Plan {
         gossip_network: true,
@@ -323,8 +328,8 @@ fn datagrams(port: u16) -> Vec<Vec<u8>> {
     client_v4(CLIENTS).into_iter().map(datagram).collect()
 }
 
-/// Returns sinks that drop the packets forwarded to each real server at the host's switch port. The agent's health
-/// checks still get through.
+/// Returns sinks that drop the packets forwarded to each real server at the host's switch port. The
+/// agent's health checks still get through.
 fn sinks(servers: &[RealServer; 2]) -> [Sink; 2] {
     let end = |name: &str, port: &str, server: &RealServer| Sink {
         name: name.into(),

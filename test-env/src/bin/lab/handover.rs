@@ -1,5 +1,6 @@
-//! Measures how long a planned handover takes. Hosts repeatedly leave gracefully and rejoin under a steady load of
-//! numbered queries. With `--faults`, it measures the longest client outage for each fault instead.
+//! Measures how long a planned handover takes. Hosts repeatedly leave gracefully and rejoin under a
+//! steady load of numbered queries. With `--faults`, it measures the longest client outage for each
+//! fault instead.
 //!
 //! Run it with `test-env/bench/handover`.
 
@@ -38,14 +39,15 @@ struct Measurements {
     silence_ms: Vec<f64>,
     median_ms: f64,
     worst_ms: f64,
-    /// Baseline: the longest gap during an equally long period without a handover. It shows how much the clients and
-    /// the machine contribute.
+    /// Baseline: the longest gap during an equally long period without a handover. It shows how
+    /// much the clients and the machine contribute.
     calm_ms: f64,
     lost: usize,
     answered_twice: usize,
 }
 
-/// Measures the longest client outage when a host leaves gracefully or joins. Targets: median 20 ms, worst 60 ms.
+/// Measures the longest client outage when a host leaves gracefully or joins. Targets: median
+/// 20 ms, worst 60 ms.
 #[derive(Args)]
 pub struct Options {
     /// Number of times that a host leaves and joins.
@@ -194,8 +196,8 @@ impl HandoverStats {
         sleep(QUIET_PERIOD);
         let ended = Instant::now();
         let results = clients.stop()?;
-        // Do this only after the measurement, because the processes that query the hosts' status would disturb the
-        // clients.
+        // Do this only after the measurement, because the processes that query the hosts' status
+        // would disturb the clients.
         lab.wait_settled()?;
         let silence = results.longest_outage(moved, ended).context("no clients")?;
         let undisturbed = results.longest_outage(calm, moved).context("no clients")?;

@@ -16,17 +16,17 @@ use crate::target::Target;
 
 /// Number of hosts in the cluster.
 const HOSTS: u8 = 4;
-/// Health check settings, chosen so that even a busy machine replies within the timeout on at least one attempt in
-/// three.
+/// Health check settings, chosen so that even a busy machine replies within the timeout on at least
+/// one attempt in three.
 const INTERVAL: Duration = Duration::from_millis(500);
 const FALL: u32 = 3;
 /// Multiplier for the check interval, because a check can run up to 10% late.
 const JITTER: f64 = 1.1;
-/// Duration of a view change, from a host reporting itself unhealthy until the other hosts' kernels are updated. This
-/// is the default heartbeat interval.
+/// Duration of a view change, from a host reporting itself unhealthy until the other hosts' kernels
+/// are updated. This is the default heartbeat interval.
 const VIEW_CHANGE: Duration = Duration::from_millis(100);
-/// Query rate as a fraction of the maximum rate. It leaves CPU time for the health checks, the agents and the crash
-/// itself.
+/// Query rate as a fraction of the maximum rate. It leaves CPU time for the health checks, the
+/// agents and the crash itself.
 const LOAD_FRACTION: f64 = 0.75;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -51,8 +51,8 @@ struct CrashSummary {
     lost_calm: u64,
     /// Results of each crash.
     crashes: Vec<CrashResult>,
-    /// Additional queries lost in a crash, as a fraction of the allowed loss. This field is the median and the next is
-    /// the worst case.
+    /// Additional queries lost in a crash, as a fraction of the allowed loss. This field is the
+    /// median and the next is the worst case.
     ratio: f64,
     worst: f64,
 }
@@ -62,7 +62,8 @@ struct CrashResult {
     lost: u64,
     /// Fraction of the clients that the host was serving.
     share: f64,
-    /// Allowed loss: the number of queries that these clients send during `fall` health checks and one view change.
+    /// Allowed loss: the number of queries that these clients send during `fall` health checks and
+    /// one view change.
     allowed: f64,
 }
 
@@ -111,8 +112,8 @@ pub fn run(options: Options) -> Result<()> {
 
 /// Starts a cluster with a health check on its DNS servers.
 fn start() -> Result<Lab> {
-    // Use a longer lease than usual, because this benchmark is not about how the agent copes with an overloaded
-    // machine.
+    // Use a longer lease than usual, because this benchmark is not about how the agent copes with
+    // an overloaded machine.
     let mut plan = Plan::hosts(HOSTS).lease("3s");
     let interval = INTERVAL.as_millis();
     let check = format!(
@@ -128,7 +129,8 @@ fn start() -> Result<Lab> {
     Ok(lab)
 }
 
-/// Kills each DNS server in turn under load, and waits each time until the other hosts serve all clients.
+/// Kills each DNS server in turn under load, and waits each time until the other hosts serve all
+/// clients.
 fn measure_crashes(
     lab: &Lab,
     runs: usize,
@@ -151,8 +153,8 @@ fn measure_crashes(
         let share = (v4 + v6) as f64 / clients.clients().len() as f64;
         let counts = load(Dnsperf::start(lab, per_second)?, span, || {
             victim.kill_nameserver();
-            // Do not poll the status during this time, because that would take CPU time from the processes being
-            // measured.
+            // Do not poll the status during this time, because that would take CPU time from the
+            // processes being measured.
             sleep(noticed);
             let lost_all = || Ok(owned_slices(&victim.status()?)? == 0);
             lab.wait_until("the others to serve", TIMEOUT, lost_all)

@@ -1,5 +1,6 @@
-//! Runs four hosts with the default timing on a machine under external stress. No live host may be declared down or
-//! considered to receive no VIP traffic, no lease may expire, and no query may be answered twice.
+//! Runs four hosts with the default timing on a machine under external stress. No live host may be
+//! declared down or considered to receive no VIP traffic, no lease may expire, and no query may be
+//! answered twice.
 //!
 //! Run it with `test-env/bench/hostile`.
 
@@ -26,11 +27,13 @@ use serde::Serialize;
 
 use crate::target::Target;
 
-/// Enough clients to detect any slice with the wrong owner. The benchmark measures the agents, not the clients.
+/// Enough clients to detect any slice with the wrong owner. The benchmark measures the agents, not
+/// the clients.
 const CLIENTS: u16 = 50;
 /// Number of the host whose log reader and supervisor stall.
 const VICTIM: usize = 2;
-/// Name of the host whose weight is changed during the run, so that every agent has something to log.
+/// Name of the host whose weight is changed during the run, so that every agent has something to
+/// log.
 const REWEIGHTED_HOST: &str = "h3";
 const ADDRESSES: u32 = 5000;
 /// Time limit for each step, long enough for an emulated machine.
@@ -57,7 +60,8 @@ enum Stressor {
 }
 
 impl Stressor {
-    /// The default stressors. `swap` is excluded because swapping slows down more than just the agents.
+    /// The default stressors. `swap` is excluded because swapping slows down more than just the
+    /// agents.
     const DEFAULT: [Self; 6] = [
         Self::Hogs,
         Self::Memory,
@@ -68,7 +72,8 @@ impl Stressor {
     ];
 }
 
-/// Runs a cluster with default timing on an overloaded machine. No lease may expire, and no query may be answered twice.
+/// Runs a cluster with default timing on an overloaded machine. No lease may expire, and no query
+/// may be answered twice.
 #[derive(Args)]
 pub struct Options {
     /// Duration in seconds.
@@ -117,23 +122,26 @@ struct Measurements {
     false_yields: usize,
     leases_expired: usize,
     stalls: usize,
-    /// Number of agents that rejoined. It is derived from the hosts' incarnations, because a stalled log loses lines.
+    /// Number of agents that rejoined. It is derived from the hosts' incarnations, because a
+    /// stalled log loses lines.
     rejoined: usize,
     sent: usize,
     lost: usize,
     answered_twice: usize,
     longest_silence_ms: u128,
-    /// Mean and maximum CPU usage of an agent, followed by the time that it spent waiting for a CPU.
+    /// Mean and maximum CPU usage of an agent, followed by the time that it spent waiting for a
+    /// CPU.
     agent_cpu_percent: f64,
     agent_cpu_percent_max: f64,
     agent_waits_percent: f64,
-    /// Amount of the agents' own memory that was swapped out at the end of the run. It should be zero, because that
-    /// memory is locked.
+    /// Amount of the agents' own memory that was swapped out at the end of the run. It should be
+    /// zero, because that memory is locked.
     agents_swapped_kib: u64,
-    /// Longest period in which even the highest-priority thread did not run. Such stalls are caused by other guests on
-    /// the same hardware.
+    /// Longest period in which even the highest-priority thread did not run. Such stalls are caused
+    /// by other guests on the same hardware.
     machine_stood_still_ms: u128,
-    /// Number of frames dropped before they reached any host, because the per-CPU backlog queues were full.
+    /// Number of frames dropped before they reached any host, because the per-CPU backlog queues
+    /// were full.
     machine_dropped: u64,
     /// `agreed` if the cluster converged again at the end, otherwise the reason why it did not.
     in_the_end: String,
@@ -273,13 +281,15 @@ fn measure(options: &Options, stressors: &[Stressor]) -> Result<Measurements> {
         host.start_agent_with(surroundings)?;
     }
     lab.settles_within(TIMEOUT)?;
-    // The agents are already running, so the higher priority applies only to the observers and stressors started below.
+    // The agents are already running, so the higher priority applies only to the observers and
+    // stressors started below.
     set_niceness(-20)?;
     let junk = earlier
         .zip(taps)
         .map(|(earlier, taps)| junk_frames(&lab, &earlier, &taps.finish()?))
         .transpose()?;
-    // Warm up first, because the first packets between machines are lost until their neighbour entries are resolved.
+    // Warm up first, because the first packets between machines are lost until their neighbour
+    // entries are resolved.
     let started = Instant::now();
     let load = Load {
         v4: CLIENTS,
@@ -398,7 +408,8 @@ fn measure(options: &Options, stressors: &[Stressor]) -> Result<Measurements> {
     let machine_stood_still_ms = stills.longest()?.as_millis();
     let results = clients.stop()?;
     let machine_dropped = backlog_drops()? - dropped;
-    // The log reader and the supervisor are still stalled, and the cluster must converge regardless.
+    // The log reader and the supervisor are still stalled, and the cluster must converge
+    // regardless.
     let in_the_end = match lab.hosts().iter().find(|host| !is_responsive(host)) {
         Some(host) => format!("the agent of {} does not respond", host.name()),
         None => lab

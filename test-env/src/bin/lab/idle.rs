@@ -1,5 +1,5 @@
-//! Measures the CPU time and the wake-ups of an idle agent next to those of an idle keepalived, and the traffic and
-//! the startup time of a larger cluster.
+//! Measures the CPU time and the wake-ups of an idle agent next to those of an idle keepalived, and
+//! the traffic and the startup time of a larger cluster.
 //!
 //! Run it with `test-env/bench/idle`.
 
@@ -157,7 +157,8 @@ fn agents(name: &'static str, lab: &Lab, thread: Option<&'static str>) -> Result
     })
 }
 
-/// Prints the usage of each group relative to `reference`, which defaults to the first group. Returns the reference.
+/// Prints the usage of each group relative to `reference`, which defaults to the first group.
+/// Returns the reference.
 fn measure(options: &Options, groups: &[Group], mut reference: Option<f64>) -> Result<f64> {
     if !options.quick {
         progress::sleep_with_progress("warming up", WARM_UP);
@@ -179,7 +180,8 @@ fn measure(options: &Options, groups: &[Group], mut reference: Option<f64>) -> R
 }
 
 impl Group {
-    /// Returns the CPU time in nanoseconds and the number of times scheduled, including child processes.
+    /// Returns the CPU time in nanoseconds and the number of times scheduled, including child
+    /// processes.
     fn usage(&self) -> Result<[f64; 2]> {
         let (mut total, mut processes) = ([0.0; 2], self.processes.clone());
         while let Some(process) = processes.pop() {

@@ -1,4 +1,5 @@
-//! Measures how long it takes to list another application's large ruleset, on a host with an agent and on one without.
+//! Measures how long it takes to list another application's large ruleset, on a host with an agent
+//! and on one without.
 //!
 //! Run it with `test-env/bench/listing`.
 
@@ -33,7 +34,8 @@ struct Measurements {
     given_up: usize,
 }
 
-/// Measures how much an agent slows down `nft list ruleset` for another program's large set. Target: at most 1.2 times.
+/// Measures how much an agent slows down `nft list ruleset` for another program's large set.
+/// Target: at most 1.2 times.
 #[derive(Args)]
 pub struct Options {
     /// Number of elements in the set.

@@ -1,7 +1,8 @@
 //! The benchmarks, as subcommands of one binary.
 //!
-//! The scripts `test-env/release-tests/upgrade` and `test-env/bench/*` install what a subcommand needs, build it and run it.
-//! A benchmark fails only on wrong behaviour, and prints whether it has met its speed targets.
+//! The scripts `test-env/release-tests/upgrade` and `test-env/bench/*` install what a subcommand
+//! needs, build it and run it. A benchmark fails only on wrong behaviour, and prints whether it has
+//! met its speed targets.
 
 mod applications;
 mod connections;

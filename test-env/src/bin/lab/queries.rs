@@ -1,6 +1,7 @@
-//! Measures the agent's overhead for a DNS server: the query rate at the VIP and at the host's own address, with and
-//! without an agent. It also measures conntrack alone, because an agent that tracks connections enables conntrack for
-//! the whole host, and conntrack with the least rules that a shared MAC address needs.
+//! Measures the agent's overhead for a DNS server: the query rate at the VIP and at the host's own
+//! address, with and without an agent. It also measures conntrack alone, because an agent that
+//! tracks connections enables conntrack for the whole host, and conntrack with the least rules that
+//! a shared MAC address needs.
 //!
 //! Run it with `test-env/bench/queries`.
 
@@ -15,7 +16,8 @@ use serde::Serialize;
 
 use crate::floor;
 
-/// Measures a DNS server's query rate with and without an agent, at the VIP and at the host's own address.
+/// Measures a DNS server's query rate with and without an agent, at the VIP and at the host's own
+/// address.
 #[derive(Args)]
 pub struct Options {
     /// Number of rounds.
@@ -66,7 +68,8 @@ const CONNTRACK: &str = "table inet control { chain unused { ct state new; }; }"
 
 pub fn run(options: Options) -> Result<()> {
     let _line = progress::show();
-    // Use the same host for all measurements, because two identically built hosts differ by up to 5%.
+    // Use the same host for all measurements, because two identically built hosts differ by up to
+    // 5%.
     let mut plan = Plan::hosts(1).default_timing();
     if options.untracked {
         plan.config.more = "services: [{ name: default, track: never }]\n".into();
@@ -83,7 +86,8 @@ pub fn run(options: Options) -> Result<()> {
         .collect();
     host.start_nameserver_at(&all)?;
     addresses(&lab, "add", "nodad")?;
-    // A hardware switch floods frames for free, but this bridge would spend the machine's CPU time on the copy.
+    // A hardware switch floods frames for free, but this bridge would spend the machine's CPU time
+    // on the copy.
     lab.switch()
         .netns()
         .ip("link set lan type bridge_slave flood off")?;
@@ -176,7 +180,8 @@ fn serve(lab: &Lab, with_agent: bool) -> Result<()> {
     }
     // The router may have cached a different MAC address.
     lab.router().ip("neigh flush dev eth0")?;
-    // Warm up first, because a burst loses its first packets while neighbours are still being resolved.
+    // Warm up first, because a burst loses its first packets while neighbours are still being
+    // resolved.
     Dnsperf::start(lab, 1000)?.stop().map(drop)
 }
 
@@ -187,8 +192,8 @@ fn addresses(lab: &Lab, action: &str, flag: &str) -> Result<()> {
 }
 
 fn rate(lab: &Lab, servers: (Ipv4Addr, Ipv6Addr)) -> Result<f64> {
-    // The load continues for just over a second after the request to stop. Many short rounds cancel out changes in the
-    // machine's speed better than a few long ones.
+    // The load continues for just over a second after the request to stop. Many short rounds cancel
+    // out changes in the machine's speed better than a few long ones.
     let rate = Dnsperf::start_unthrottled_at(lab, servers)?
         .stop()?
         .per_second()?;

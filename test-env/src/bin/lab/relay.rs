@@ -1,7 +1,9 @@
-//! Compares the CPU cost of a relayed packet with kernel IP forwarding and with hand-written nftables rules.
+//! Compares the CPU cost of a relayed packet with kernel IP forwarding and with hand-written
+//! nftables rules.
 //!
-//! Every path gets the same packets from the router's MAC address, and must address them to the MAC address of the host
-//! that owns all slices. The reference paths run on machines without an agent, so that they pass none of its rules.
+//! Every path gets the same packets from the router's MAC address, and must address them to the MAC
+//! address of the host that owns all slices. The reference paths run on machines without an agent,
+//! so that they pass none of its rules.
 //!
 //! Run it with `test-env/bench/relay`.
 
@@ -180,8 +182,9 @@ fn paths(lab: &Lab) -> Result<Vec<Path>> {
     Ok(paths)
 }
 
-/// Makes `machine` a router with the cheapest settings, which routes the VIPs to `next_hop`. It has two interfaces,
-/// because a router that forwards on the same interface also does the work of ICMP redirects.
+/// Makes `machine` a router with the cheapest settings, which routes the VIPs to `next_hop`. It has
+/// two interfaces, because a router that forwards on the same interface also does the work of ICMP
+/// redirects.
 fn connect_router(
     switch: &Netns,
     machine: &Netns,

@@ -1,5 +1,5 @@
-//! Measures how long `onemac apply` takes to add a service to a pair, and what that costs the clients of an unchanged
-//! service.
+//! Measures how long `onemac apply` takes to add a service to a pair, and what that costs the
+//! clients of an unchanged service.
 //!
 //! Run it with `test-env/bench/reload`.
 
@@ -23,7 +23,8 @@ const LOAD: Load = Load {
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Target for the duration of `onemac apply`.
 const TARGET_MS: f64 = 1000.0;
-/// Numbers of services after the change, and of slices. The last two are the largest without a warning from `check`.
+/// Numbers of services after the change, and of slices. The last two are the largest without a
+/// warning from `check`.
 const SIZES: [(u16, u32); 4] = [(4, 1024), (32, 1024), (64, 1024), (16, 4096)];
 
 /// Adds a service to pairs of several sizes while clients use another service.

@@ -1,8 +1,8 @@
-//! Measures how the total DNS query rate grows with the number of hosts, with flooding, in relay mode and with
-//! keepalived.
+//! Measures how the total DNS query rate grows with the number of hosts, with flooding, in relay
+//! mode and with keepalived.
 //!
-//! Every host's DNS server gets the same small CPU quota, so that many hosts fit on one machine. The clients send more
-//! queries than the servers can answer, and the benchmark counts the replies.
+//! Every host's DNS server gets the same small CPU quota, so that many hosts fit on one machine.
+//! The clients send more queries than the servers can answer, and the benchmark counts the replies.
 //!
 //! Run it with `test-env/bench/scale`.
 
@@ -23,7 +23,8 @@ const OVERLOAD: f64 = 1.4;
 /// Target for how far four hosts may fall short of linear scaling, in percent.
 const MAX_SHORTFALL: f64 = 10.0;
 
-/// Measures the total DNS query rate of 1, 2, 4 and 8 hosts with flooding, in relay mode and with keepalived.
+/// Measures the total DNS query rate of 1, 2, 4 and 8 hosts with flooding, in relay mode and with
+/// keepalived.
 #[derive(Args)]
 pub struct Options {
     /// Cluster sizes to measure after one host.
@@ -69,7 +70,8 @@ struct Measurement {
 
 pub fn run(options: Options) -> Result<()> {
     let _line = progress::show();
-    // A closed loop finds one server's capacity. It would not suit a cluster, whose busiest host would set the pace.
+    // A closed loop finds one server's capacity. It would not suit a cluster, whose busiest host
+    // would set the pace.
     let capacity = measure(&options, Setup::Keepalived, 1, None)?;
     for (setup, name) in [
         (Setup::Flooding, "onemac, flooding"),
@@ -127,7 +129,8 @@ pub fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-/// Returns the median number of replies per second at the `offered` query rate, or in a closed loop if it is `None`.
+/// Returns the median number of replies per second at the `offered` query rate, or in a closed loop
+/// if it is `None`.
 fn measure(options: &Options, setup: Setup, hosts: u8, offered: Option<f64>) -> Result<f64> {
     let plan = Plan::hosts(hosts).default_timing();
     let lab = Lab::build(&if setup == Setup::Relay {

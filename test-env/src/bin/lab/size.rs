@@ -1,6 +1,6 @@
-//! Compares a typical configuration with the largest slice counts that `onemac check` accepts, and with a configuration
-//! that has many real servers. Each is tested through startup with one host missing, a join, a rejected reload and a
-//! host failure.
+//! Compares a typical configuration with the largest slice counts that `onemac check` accepts, and
+//! with a configuration that has many real servers. Each is tested through startup with one host
+//! missing, a join, a rejected reload and a host failure.
 //!
 //! Run it with `test-env/bench/size`.
 
@@ -24,8 +24,8 @@ const LOAD: Load = Load {
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time to keep observing after a step, so that any losses show up.
 const OBSERVATION_TIME: Duration = Duration::from_secs(2);
-/// Rules that redirect the ports of all services to a real server's web server, because the directors probe these ports
-/// too.
+/// Rules that redirect the ports of all services to a real server's web server, because the
+/// directors probe these ports too.
 const ALL_PORTS: &str = "table ip lab { chain to_web { type nat hook prerouting priority -100; \
                          tcp dport >= 10000 redirect to :80; }; }";
 
@@ -33,7 +33,8 @@ const ALL_PORTS: &str = "table ip lab { chain to_web { type nat hook prerouting 
 struct Size {
     services: u16,
     slices: u32,
-    /// Number of health-checked real servers in each service, except the service that the clients use.
+    /// Number of health-checked real servers in each service, except the service that the clients
+    /// use.
     servers: u8,
 }
 
@@ -71,8 +72,8 @@ struct Measurements {
     size: Size,
     /// Time until two of the three hosts serve all clients and report all real servers as healthy.
     start_ms: u128,
-    /// Longest client outage in each step: while the third host joins, while a host rejects a 1 GiB config file, and
-    /// after a power cut.
+    /// Longest client outage in each step: while the third host joins, while a host rejects a 1 GiB
+    /// config file, and after a power cut.
     join_ms: u128,
     reload_ms: u128,
     death_ms: u128,
@@ -80,7 +81,8 @@ struct Measurements {
     answered_twice: usize,
 }
 
-/// Tests the largest supported configurations through startup, a join, a rejected reload and a host failure.
+/// Tests the largest supported configurations through startup, a join, a rejected reload and a host
+/// failure.
 #[derive(Args)]
 pub struct Options {
     /// Test only a typical configuration.
@@ -142,7 +144,8 @@ pub fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-/// Returns the `services` section of the configuration. The clients' service comes last, both by position and by name.
+/// Returns the `services` section of the configuration. The clients' service comes last, both by
+/// position and by name.
 fn services(size: Size, servers: &[RealServer]) -> String {
     let servers: Vec<String> = servers
         .iter()

@@ -1,5 +1,5 @@
-//! Measures the overhead of onemac's slice filter in front of IPVS. It compares the cost of forwarding a packet on a
-//! host with an agent and on a host with a manually configured IPVS table.
+//! Measures the overhead of onemac's slice filter in front of IPVS. It compares the cost of
+//! forwarding a packet on a host with an agent and on a host with a manually configured IPVS table.
 //!
 //! This needs a kernel with IPVS. `test-env/vm.d/slices` runs it in the virtual machine.
 
@@ -73,7 +73,8 @@ impl Method {
     }
 }
 
-/// Measures a cluster host and a host with a manually configured table. Both forward to the same real server.
+/// Measures a cluster host and a host with a manually configured table. Both forward to the same
+/// real server.
 fn measure(method: Method, options: &Options) -> Result<()> {
     let lab = Lab::build(&plan(method))?;
     let server = match method {
@@ -206,8 +207,8 @@ fn configure_ipvs_manually(host: &Host, method: Method, server: &RealServer) -> 
         .map(drop)
 }
 
-/// Returns sinks that drop the packets forwarded by the two hosts at their switch ports. The agent's health checks
-/// still get through.
+/// Returns sinks that drop the packets forwarded by the two hosts at their switch ports. The
+/// agent's health checks still get through.
 fn sinks(method: Method, server: &RealServer) -> Vec<Sink> {
     let end = |name: &str, port: &str, frames: &str| Sink {
         name: name.into(),

@@ -1,5 +1,6 @@
-//! Runs four real agents for hours through maintenance operations, host failures, reloads, restarts, commands and
-//! floods. No resource may leak, no query may be answered twice, and no connection may break unless its host fails.
+//! Runs four real agents for hours through maintenance operations, host failures, reloads,
+//! restarts, commands and floods. No resource may leak, no query may be answered twice, and no
+//! connection may break unless its host fails.
 //!
 //! Run it with `test-env/bench/soak`.
 
@@ -12,8 +13,8 @@ use onemac_test_env::Lab;
 use onemac_test_env::soak::{Soak, plan};
 use onemac_testkit::{progress, say};
 
-/// Runs four hosts through random operations, failures and floods, and fails on resource leaks, duplicate replies or broken
-/// connections.
+/// Runs four hosts through random operations, failures and floods, and fails on resource leaks,
+/// duplicate replies or broken connections.
 #[derive(Args)]
 pub struct Options {
     /// Duration in minutes.

@@ -1,5 +1,6 @@
-//! Speed targets. A benchmark prints whether it has met them, but its exit status does not depend on that, because
-//! speed also depends on the machine. Only wrong behaviour, such as a duplicate reply, makes a benchmark fail.
+//! Speed targets. A benchmark prints whether it has met them, but its exit status does not depend
+//! on that, because speed also depends on the machine. Only wrong behaviour, such as a duplicate
+//! reply, makes a benchmark fail.
 
 use std::fmt;
 

@@ -1,7 +1,9 @@
-//! Upgrades a cluster one host at a time and then downgrades it again, under a load of long-lived connections, new
-//! connections and queries. A drain, a reload and a host failure are tested while both releases are serving.
+//! Upgrades a cluster one host at a time and then downgrades it again, under a load of long-lived
+//! connections, new connections and queries. A drain, a reload and a host failure are tested while
+//! both releases are serving.
 //!
-//! Run it with `test-env/release-tests/upgrade`, which passes the two binaries in `ONEMAC_BIN` and `ONEMAC_NEXT_BIN`.
+//! Run it with `test-env/release-tests/upgrade`, which passes the two binaries in `ONEMAC_BIN` and
+//! `ONEMAC_NEXT_BIN`.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -15,7 +17,8 @@ use onemac_test_env::tcp::trial::{self, COLUMN_HEADERS, Traffic};
 use onemac_test_env::{Lab, Plan};
 use onemac_testkit::{progress, say};
 
-/// Upgrades four hosts one at a time under load and rolls them back. Fails on broken connections or duplicate replies.
+/// Upgrades four hosts one at a time under load and rolls them back. Fails on broken connections or
+/// duplicate replies.
 #[derive(Args)]
 pub struct Options {
     /// Number of long-lived connections.
@@ -26,8 +29,8 @@ pub struct Options {
     queries: u32,
 }
 
-/// Returns a script in which each host switches binaries twice. While both releases are running, hosts of each release
-/// are drained and all hosts reload a changed configuration.
+/// Returns a script in which each host switches binaries twice. While both releases are running,
+/// hosts of each release are drained and all hosts reload a changed configuration.
 fn script() -> Script {
     let mixed = [
         Operation::Drain(1),

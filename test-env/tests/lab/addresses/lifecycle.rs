@@ -1,4 +1,5 @@
-//! Tests that the agent adds and removes only its own addresses, from its start to the cleanup after a crash.
+//! Tests that the agent adds and removes only its own addresses, from its start to the cleanup
+//! after a crash.
 
 use onemac_test_env::Snapshot;
 
@@ -42,7 +43,8 @@ fn clean_keeps_the_addresses_of_other_programs() -> Result<()> {
     h1.netns().ip("addr del 198.51.100.11/24 dev eth1")?;
     pair.start(ADDRESSES)?;
     h1.kill_agent();
-    // The host's own address is now a secondary of the agent's, and the IPv6 address belongs to another program.
+    // The host's own address is now a secondary of the agent's, and the IPv6 address belongs to
+    // another program.
     h1.netns().ip("addr add 198.51.100.11/24 dev eth1")?;
     h1.netns().ip(&format!(
         "addr del {ADDRESS6}/64 dev eth1\naddr add {ADDRESS6}/64 dev eth1 nodad"

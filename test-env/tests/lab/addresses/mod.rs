@@ -1,4 +1,5 @@
-//! Tests a service's addresses on a second network, to which the hosts are connected through `eth1`.
+//! Tests a service's addresses on a second network, to which the hosts are connected through
+//! `eth1`.
 
 mod failover;
 mod lifecycle;
@@ -29,7 +30,8 @@ pub struct TwoNetworks {
 }
 
 impl TwoNetworks {
-    /// Builds the lab without starting the agents. Routers translate the LAN's source addresses to the moving address.
+    /// Builds the lab without starting the agents. Routers translate the LAN's source addresses to
+    /// the moving address.
     pub fn build(is_router: bool) -> Result<Self> {
         let mut plan = Plan {
             gossip_network: true,
@@ -42,7 +44,8 @@ impl TwoNetworks {
         outside.ip(&format!(
             "addr add {OUTSIDE4}/24 dev eth1\naddr add {OUTSIDE6}/64 dev eth1 nodad"
         ))?;
-        // Like a real router, it does not notice a stale entry in time, so only an announcement moves its traffic.
+        // Like a real router, it does not notice a stale entry in time, so only an announcement
+        // moves its traffic.
         outside.sysctl(&[
             ("net.ipv4.neigh.eth1.delay_first_probe_time", "600"),
             ("net.ipv6.neigh.eth1.delay_first_probe_time", "600"),
@@ -101,7 +104,8 @@ impl TwoNetworks {
         self.wait_for("h1").map(drop)
     }
 
-    /// Waits until this host serves every address, and forwards if it is a router. Returns how long that took.
+    /// Waits until this host serves every address, and forwards if it is a router. Returns how long
+    /// that took.
     pub fn wait_for(&self, host: &str) -> Result<Duration> {
         let from_lan = |to| {
             fetch_tcp(
@@ -133,7 +137,8 @@ impl TwoNetworks {
         fetch_tcp(&self.outside, client, (address, PORT).into(), 1, timeout)
     }
 
-    /// Returns how many of the two addresses a host serves for a client that still has its MAC address.
+    /// Returns how many of the two addresses a host serves for a client that still has its MAC
+    /// address.
     pub fn served_directly_by(&self, host: &Host) -> Result<usize> {
         let link = host
             .netns()

@@ -1,4 +1,5 @@
-//! Tests how `onemac apply`, `onemac reload` and `onemac keygen` store files: power cuts, stalled disks and permissions.
+//! Tests how `onemac apply`, `onemac reload` and `onemac keygen` store files: power cuts, stalled
+//! disks and permissions.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
@@ -16,7 +17,8 @@ use serde_json::{Value, json};
 struct Disk(PathBuf);
 
 impl Disk {
-    /// Moves a host's config file, its backup and its secret to a new disk, and leaves symlinks in their place.
+    /// Moves a host's config file, its backup and its secret to a new disk, and leaves symlinks in
+    /// their place.
     fn for_host(host: &Host) -> Result<Self> {
         let disk = Disk(host.dir().join("disk"));
         fs::create_dir(&disk.0)?;
@@ -181,7 +183,8 @@ fn stalled_disk_keeps_the_lease_and_leaves_the_outcome_unknown() -> Result<()> {
         "{after}"
     );
 
-    // The write completes, and then the rollback that was queued behind it. A reload waits for both.
+    // The write completes, and then the rollback that was queued behind it. A reload waits for
+    // both.
     disk.run("fsfreeze --unfreeze $0")?;
     lab.wait_until("a reload", Duration::from_secs(30), || {
         Ok(host.onemac(&["reload"])?.code == 0)
@@ -194,7 +197,8 @@ fn stalled_disk_keeps_the_lease_and_leaves_the_outcome_unknown() -> Result<()> {
     Ok(())
 }
 
-/// The command's retries queue up behind the first write, and must not replace the state that the rollback restores.
+/// The command's retries queue up behind the first write, and must not replace the state that the
+/// rollback restores.
 #[test]
 #[ignore = "needs root"]
 fn apply_is_rolled_back_after_the_local_disk_stalls() -> Result<()> {
@@ -203,8 +207,9 @@ fn apply_is_rolled_back_after_the_local_disk_stalls() -> Result<()> {
     start(&lab)?;
     let old = read(host.config_path())?;
     disk.run("fsfreeze --freeze $0")?;
-    // These are the requests of an `onemac apply` whose three attempts on h1 time out. The test sends them itself, because
-    // the disk must recover after h1's rollback is queued and before h2's.
+    // These are the requests of an `onemac apply` whose three attempts on h1 time out. The test
+    // sends them itself, because the disk must recover after h1's rollback is queued and before
+    // h2's.
     let new = with_weight(&lab, 3);
     let store = json!({ "apply": { "definition": new, "force": false } });
     let roll_back = json!({ "takeback": { "definition": new } });
@@ -290,7 +295,8 @@ fn rollback_never_restores_an_older_backup() -> Result<()> {
     ensure!(apply(&lab, &active)?.code == 0);
     // h1 is the last to get the file, and now refuses everything.
     fs::remove_file(lab.host(1).dir().join("secret.key"))?;
-    // h2 already has the file: first because it is active, and then because the operator has copied it there.
+    // h2 already has the file: first because it is active, and then because the operator has copied
+    // it there.
     for text in [&active, &copied] {
         fs::write(lab.host(2).config_path(), text)?;
         let refused = apply(&lab, text)?;

@@ -43,7 +43,8 @@ fn vip_is_never_the_source_of_the_hosts_own_connections() -> Result<()> {
     before.ensure_same(&Snapshot::take(host.netns())?, "after clean")
 }
 
-/// Sends unicast solicitations without a link-layer address option, and returns the flags of the reply.
+/// Sends unicast solicitations without a link-layer address option, and returns the flags of the
+/// reply.
 fn solicit(lab: &Lab) -> Result<u8> {
     // Use one of the neighbour's other addresses, which no host has resolved yet.
     let from = IpAddr::from(onemac_test_env::neighbour_v6(7)[6]);
@@ -190,7 +191,8 @@ fn status_warns_of_gateway_traffic_while_router_is_off() -> Result<()> {
     lab.wait_until("the warning", PATIENCE, || {
         warns_after_packet_to(client_v4(1)[0])
     })?;
-    // Packets addressed to a neighbour are caused by a stale ARP entry, and do not keep the warning active.
+    // Packets addressed to a neighbour are caused by a stale ARP entry, and do not keep the warning
+    // active.
     lab.wait_until("its end", PATIENCE, || {
         warns_after_packet_to([192, 0, 2, 54].into()).map(|warns| !warns)
     })

@@ -43,7 +43,8 @@ fn bridged(mut plan: Plan, nf_call: &str) -> Result<Lab> {
     Ok(lab)
 }
 
-/// Attaches a guest with twenty LAN addresses to a bridge on h1, and checks that both hosts serve it.
+/// Attaches a guest with twenty LAN addresses to a bridge on h1, and checks that both hosts serve
+/// it.
 fn ensure_guest_is_served(lab: &Lab, bridge: &str) -> Result<()> {
     let guest = Netns::create(&format!("{}guest", lab.prefix()))?;
     let plug = format!(
@@ -99,7 +100,8 @@ fn sysctl_may_change_while_connections_move() -> Result<()> {
     Ok(())
 }
 
-/// The bridge runs DNAT before the slice lookup, so every host would pass every client to its container.
+/// The bridge runs DNAT before the slice lookup, so every host would pass every client to its
+/// container.
 #[test]
 #[ignore = "needs root"]
 fn published_port_is_served_by_one_host() -> Result<()> {

@@ -1,4 +1,5 @@
-//! Tests that daemons which use every interface, such as Avahi and DHCP servers, do not see the LAN a second time on onemac0.
+//! Tests that daemons which use every interface, such as Avahi and DHCP servers, do not see the LAN
+//! a second time on onemac0.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;

@@ -34,8 +34,8 @@ fn wait_rules(lab: &Lab, host: &Host) -> Result<()> {
     .map(drop)
 }
 
-/// Runs `disturb` under TCP and UDP traffic. No connection may break, no query may get two replies, and the switch must not
-/// learn the cluster MAC.
+/// Runs `disturb` under TCP and UDP traffic. No connection may break, no query may get two replies,
+/// and the switch must not learn the cluster MAC.
 fn ensure_unnoticed(
     lab: &Lab,
     connections: &mut [Connection],
@@ -106,7 +106,8 @@ fn twenty_reloads_reset_no_connection_and_duplicate_no_reply() -> Result<()> {
     retry_on_disturbance(|| ensure_reloads_are_harmless(&two_host_plan("")))
 }
 
-/// Flushes h1's rules while its agent cannot restore them, and leaves the host in that state for a while.
+/// Flushes h1's rules while its agent cannot restore them, and leaves the host in that state for a
+/// while.
 fn ensure_fenced_without_agent(plan: &Plan, signal: Signal) -> Result<(Lab, Vec<Server>)> {
     let lab = Lab::build(plan)?;
     lab.start_responders()?;
@@ -159,7 +160,8 @@ fn flushed_host_with_a_hung_agent_stays_silent_and_clean_is_refused() -> Result<
     ensure_alive(&mut connect_clients(&lab)?)
 }
 
-/// The saved rules assign every slice to h1, and contain the token that its agent uses to renew the lease.
+/// The saved rules assign every slice to h1, and contain the token that its agent uses to renew the
+/// lease.
 #[test]
 #[ignore = "needs root"]
 fn loading_a_saved_ruleset_does_not_revive_its_slices() -> Result<()> {

@@ -29,8 +29,8 @@ fn wait_health(lab: &Lab, host: &Host, healthy: bool) -> Result<()> {
     .map(drop)
 }
 
-/// Verifies that every type of health check fails on h1 while only h2 runs the servers, and passes once h1 runs them
-/// too.
+/// Verifies that every type of health check fails on h1 while only h2 runs the servers, and passes
+/// once h1 runs them too.
 fn ensure_checks_are_right_behind(rules: &str) -> Result<()> {
     let connect = format!("exec 3<>/dev/tcp/{}/9003", addr::VIP4);
     let services = [

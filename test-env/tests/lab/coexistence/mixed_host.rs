@@ -1,5 +1,5 @@
-//! End-to-end test on hosts with a realistic mix of software, started before or after the agent. Both onemac and the
-//! other software must work, and onemac must leave nothing behind.
+//! End-to-end test on hosts with a realistic mix of software, started before or after the agent.
+//! Both onemac and the other software must work, and onemac must leave nothing behind.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,8 @@ fn start_software(lab: &Lab, hosts: &[Host]) -> Result<Vec<Process>> {
         for rules in [KUBE_PROXY, LAN_MASQUERADE, CONNMARK_RESTORE] {
             host.netns().run("nft", &[rules])?;
         }
-        // The source routing rule is evaluated first, so its table also needs a route to the container.
+        // The source routing rule is evaluated first, so its table also needs a route to the
+        // container.
         source_routing(host)?;
         host.netns().ip("route add throw 10.88.0.0/16 table 100")?;
     }

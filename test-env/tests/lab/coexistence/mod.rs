@@ -1,4 +1,5 @@
-//! Tests onemac alongside other software on the same host: policy routing, NAT, VPNs, containers and firewall reloads.
+//! Tests onemac alongside other software on the same host: policy routing, NAT, VPNs, containers
+//! and firewall reloads.
 
 mod addresses;
 mod bridge;

@@ -1,4 +1,5 @@
-//! Hosts that have no address of their own in the VIP's subnet, behind a router that ignores ARP from other subnets.
+//! Hosts that have no address of their own in the VIP's subnet, behind a router that ignores ARP
+//! from other subnets.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +8,8 @@ use onemac_test_env::{Lab, addr, client_v4};
 
 use super::support::*;
 
-/// Replaces each host's IPv4 address on the service interface with `own(number)`, and checks that clients are served.
+/// Replaces each host's IPv4 address on the service interface with `own(number)`, and checks that
+/// clients are served.
 fn serves_without_address_in_subnet(own: fn(usize) -> Option<String>) -> Result<()> {
     let mut plan = two_host_plan("").with_gossip_network();
     plan.config.vips = vec![addr::VIP4.into()];
@@ -46,7 +48,8 @@ fn serves_without_address_in_subnet(own: fn(usize) -> Option<String>) -> Result<
         )
     };
     ensure!(serving_hosts()?.len() == 2, "one host serves all clients");
-    // A host without an address of its own cannot send delivery probes, and warns about that after a few seconds.
+    // A host without an address of its own cannot send delivery probes, and warns about that after
+    // a few seconds.
     if own(1).is_some() {
         wait_clean(&lab)?;
     }

@@ -81,8 +81,8 @@ fn local_rule_may_be_moved() -> Result<()> {
     wait_clean(&lab)
 }
 
-/// Recreates the state that a restarted and then killed 0.2.0 agent leaves behind: its rules and routes, and one of the
-/// host's own rules ahead of `local`.
+/// Recreates the state that a restarted and then killed 0.2.0 agent leaves behind: its rules and
+/// routes, and one of the host's own rules ahead of `local`.
 #[test]
 #[ignore = "needs root"]
 fn cleans_up_routing_policy_of_release_0_2_0() -> Result<()> {
@@ -153,7 +153,8 @@ fn strict_rp_filter_is_reported_only_if_it_drops_clients() -> Result<()> {
     ensure_drain_is_harmless(&lab)?;
     wait_clean(&lab)?;
 
-    // Without the rule, the main table applies. It still has the correct route to the clients, so no packets are lost.
+    // Without the rule, the main table applies. It still has the correct route to the clients, so
+    // no packets are lost.
     host.netns().ip(&format!(
         "route add 198.18.0.0/22 via {}\nroute flush table 100\nrule del lookup 100",
         addr::ROUTER4

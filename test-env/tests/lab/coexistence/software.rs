@@ -14,8 +14,8 @@ pub const PUBLISHED: u16 = 9100;
 /// An address that is reachable only through the [`wg_quick`] tunnel.
 pub const BEHIND_TUNNEL: &str = "10.200.0.1";
 
-/// Runs a script with a private `/run` and waits for it to finish. Any daemons it starts keep running until the result
-/// is dropped.
+/// Runs a script with a private `/run` and waits for it to finish. Any daemons it starts keep
+/// running until the result is dropped.
 pub fn run_isolated(lab: &Lab, netns: &Netns, name: &str, script: &str) -> Result<Process> {
     let file = |ending: &str| lab.dir().join(format!("{}-{name}.{ending}", netns.name()));
     let script = format!(
@@ -51,8 +51,8 @@ fn key_pair(netns: &Netns) -> Result<(String, String)> {
     Ok((private.into(), public.into()))
 }
 
-/// Starts wg-quick with a default route on the given hosts, and their peer on the neighbour machine. Routes to the
-/// clients stay outside the tunnel.
+/// Starts wg-quick with a default route on the given hosts, and their peer on the neighbour
+/// machine. Routes to the clients stay outside the tunnel.
 pub fn wg_quick(lab: &Lab, hosts: &[Host]) -> Result<Vec<Process>> {
     let up = |netns: &Netns, config: String| {
         let script = format!(
@@ -88,7 +88,8 @@ const CONTAINER: [u8; 4] = [10, 88, 0, 2];
 /// The port on which that container takes the requests of [`ask_from_container`].
 const CLIENT_CONTROL: u16 = 9101;
 
-/// Makes the container connect to a port of the IPv4 VIP over `tcp` or `udp`, and returns the name of the host that replies.
+/// Makes the container connect to a port of the IPv4 VIP over `tcp` or `udp`, and returns the name
+/// of the host that replies.
 pub fn ask_from_container(host: &Host, protocol: &str, port: u16) -> Result<String> {
     let mut control = host.netns().within(|| {
         Ok(TcpStream::connect(SocketAddr::from((
@@ -100,7 +101,8 @@ pub fn ask_from_container(host: &Host, protocol: &str, port: u16) -> Result<Stri
     Ok(std::io::read_to_string(control)?)
 }
 
-/// Starts a Podman container that publishes [`PUBLISHED`] and sends the same greeting as a `Server`.
+/// Starts a Podman container that publishes [`PUBLISHED`] and sends the same greeting as a
+/// `Server`.
 pub fn podman(lab: &Lab, host: &Host) -> Result<Process> {
     let server = format!(
         "import socket, socketserver, threading
@@ -129,8 +131,8 @@ while True: server.accept()[0].sendall(b'{}\\n')",
     run_isolated(lab, host.netns(), "podman", &script)
 }
 
-/// Enables ufw with Debian's default files, and opens the given ports, the gossip port and the container's published
-/// port.
+/// Enables ufw with Debian's default files, and opens the given ports, the gossip port and the
+/// container's published port.
 pub fn ufw(host: &Host, ports: &[u16]) -> Result<()> {
     let files = ufw_files(host)?;
     for port in ports.iter().chain(&[7946]) {
@@ -140,7 +142,8 @@ pub fn ufw(host: &Host, ports: &[u16]) -> Result<()> {
     files.run("ufw", &["--force", "enable"]).map(drop)
 }
 
-/// Rules similar to kube-proxy's. They masquerade packets with mark bit 0x4000 and do not forward invalid packets.
+/// Rules similar to kube-proxy's. They masquerade packets with mark bit 0x4000 and do not forward
+/// invalid packets.
 pub const KUBE_PROXY: &str = "table inet kube {
     chain postrouting { type nat hook postrouting priority srcnat;
         meta mark & 0x4000 != 0 meta mark set meta mark ^ 0x4000 masquerade fully-random; }

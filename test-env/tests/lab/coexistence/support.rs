@@ -23,7 +23,8 @@ pub fn two_host_plan(services: &str) -> Plan {
     plan
 }
 
-/// Starts a [`Server`] on [`PORT`] and the agent on every host, and waits until the cluster has settled.
+/// Starts a [`Server`] on [`PORT`] and the agent on every host, and waits until the cluster has
+/// settled.
 pub fn serve(lab: &Lab) -> Result<Vec<Server>> {
     let servers = lab
         .hosts()
@@ -67,7 +68,8 @@ pub fn wait_clean(lab: &Lab) -> Result<()> {
     .map(drop)
 }
 
-/// Returns the unspecified address in the family of `vip`, which lets the kernel choose the source address.
+/// Returns the unspecified address in the family of `vip`, which lets the kernel choose the source
+/// address.
 pub fn any_source(vip: IpAddr) -> IpAddr {
     if vip.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
@@ -134,7 +136,8 @@ impl Connection {
     }
 }
 
-/// Opens connections from 20 clients of each IP version, and checks that every host gets some of them.
+/// Opens connections from 20 clients of each IP version, and checks that every host gets some of
+/// them.
 pub fn connect_clients(lab: &Lab) -> Result<Vec<Connection>> {
     let open = |client: IpAddr| {
         Connection::open(
@@ -165,7 +168,8 @@ pub fn ensure_alive(connections: &mut [Connection]) -> Result<()> {
         .try_for_each(|connection| connection.transfer(3000))
 }
 
-/// Checks that connections survive draining and resuming h1, and that h2 serves h1's local clients in between.
+/// Checks that connections survive draining and resuming h1, and that h2 serves h1's local clients
+/// in between.
 pub fn ensure_drain_is_harmless(lab: &Lab) -> Result<()> {
     let mut connections = connect_clients(lab)?;
     command(lab.host(1), "drain")?;

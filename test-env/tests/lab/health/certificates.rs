@@ -15,7 +15,8 @@ impl Authority {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::new(Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        // Server certificates use the default name. If the CA used it too, OpenSSL would treat them as self-signed.
+        // Server certificates use the default name. If the CA used it too, OpenSSL would treat them
+        // as self-signed.
         params
             .distinguished_name
             .push(DnType::CommonName, "lab authority");

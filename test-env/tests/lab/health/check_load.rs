@@ -1,4 +1,5 @@
-//! Tests that many concurrent health checks against broken servers do not delay the agent's event loop.
+//! Tests that many concurrent health checks against broken servers do not delay the agent's event
+//! loop.
 
 use std::fmt::Write as _;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -12,8 +13,8 @@ use socket2::{Domain, Socket, Type};
 use super::cluster::{DNS, PATIENCE, service_status, start, wait_owned};
 
 const SILENT_PORT: u16 = 9000;
-/// Number of services whose server never responds. Together with the other services, this makes 64, the maximum that a
-/// configuration allows.
+/// Number of services whose server never responds. Together with the other services, this makes 64,
+/// the maximum that a configuration allows.
 const SILENT: u16 = 60;
 /// Misbehaving check commands, each given as its name, its script and part of the expected error.
 const COMMANDS: [(&str, &str, &str); 3] = [

@@ -14,8 +14,8 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 /// Name in the web servers' certificates.
 pub const NAME: &str = "www.example.org";
 
-/// The DNS service, provided by Knot on every host. To tolerate a busy machine, a server is unhealthy only after it
-/// fails four consecutive 400 ms checks.
+/// The DNS service, provided by Knot on every host. To tolerate a busy machine, a server is
+/// unhealthy only after it fails four consecutive 400 ms checks.
 pub const DNS: &str = "  - name: dns
     ports: [53]
     protocols: [udp, tcp]
@@ -29,8 +29,8 @@ pub const WEB: &str = "  - name: web
 /// A service without a health check.
 pub const ECHO: &str = "  - { name: echo, ports: [7000-7010] }\n";
 
-/// Builds a lab with the given services and starts nameservers and echo servers, but no agents. The lease tolerates
-/// machine stalls of a second or two.
+/// Builds a lab with the given services and starts nameservers and echo servers, but no agents. The
+/// lease tolerates machine stalls of a second or two.
 pub fn build(hosts: u8, services: &str) -> Result<Lab> {
     let mut plan = Plan::hosts(hosts).lease("3s");
     plan.config.more = format!("services:\n{services}");
@@ -115,8 +115,8 @@ pub fn reported_service_states(lab: &Lab, who: &str, service: &str) -> Result<Ve
     lab.hosts().iter().map(of).collect()
 }
 
-/// Waits until every host reports the service as unhealthy on `who` with the given reason. Then waits until `who` owns
-/// none of the service's slices and every other host owns some.
+/// Waits until every host reports the service as unhealthy on `who` with the given reason. Then
+/// waits until `who` owns none of the service's slices and every other host owns some.
 pub fn wait_service_moved_off(lab: &Lab, who: &Host, service: &str, why: &str) -> Result<()> {
     lab.wait_until(
         &format!("all to tell that {service} is ill on {}: {why}", who.name()),

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 const DASHBOARD: &str = include_str!("../../../../examples/grafana/onemac.json");
 
-/// One minute is the default scrape interval of Prometheus. A range with fewer than two samples results in an empty
-/// panel.
+/// One minute is the default scrape interval of Prometheus. A range with fewer than two samples
+/// results in an empty panel.
 #[test]
 #[ignore = "needs promtool"]
 fn rates_have_data_with_a_one_minute_scrape_interval() -> Result<()> {

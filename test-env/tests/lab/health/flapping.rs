@@ -7,8 +7,8 @@ use onemac_test_env::dns::Prober;
 
 use super::cluster::{DNS, PATIENCE, service_status, start, wait_owned};
 
-/// Maximum number of failures to inject. The hold-down time doubles with each one. A machine stall may hide one
-/// hold-down, but the next is longer still.
+/// Maximum number of failures to inject. The hold-down time doubles with each one. A machine stall
+/// may hide one hold-down, but the next is longer still.
 const ROUNDS: usize = 6;
 
 #[test]

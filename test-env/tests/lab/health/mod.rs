@@ -117,16 +117,16 @@ fn all_failed_policy_applies_when_no_host_is_healthy() -> Result<()> {
     Ok(())
 }
 
-/// One host serves while the others are on standby. A preferred host that returns takes over again only if `preempt` is
-/// set.
+/// One host serves while the others are on standby. A preferred host that returns takes over again
+/// only if `preempt` is set.
 #[test]
 #[ignore = "needs root"]
 fn single_mode_follows_host_preference() -> Result<()> {
     for preempt in [false, true] {
         let more = format!("    mode: single\n    hosts: [h2, h3, h1]\n    preempt: {preempt}\n");
         let lab = build(3, &format!("{DNS}{more}{ECHO}"))?;
-        // Keep the other nameservers down at first. On a busy machine, another host could become healthy first and keep
-        // the service.
+        // Keep the other nameservers down at first. On a busy machine, another host could become
+        // healthy first and keep the service.
         lab.host(1).kill_nameserver();
         lab.host(3).kill_nameserver();
         lab.start_agents()?;
@@ -177,8 +177,8 @@ fn single_mode_follows_host_preference() -> Result<()> {
     Ok(())
 }
 
-/// With `preempt_delay`, a preferred host that returns lets the other host keep serving for a while. The delay does not
-/// apply at startup, when no other host is serving.
+/// With `preempt_delay`, a preferred host that returns lets the other host keep serving for a
+/// while. The delay does not apply at startup, when no other host is serving.
 #[test]
 #[ignore = "needs root"]
 fn preempt_delay_postpones_takeover() -> Result<()> {
@@ -204,7 +204,8 @@ fn preempt_delay_postpones_takeover() -> Result<()> {
     Ok(())
 }
 
-/// Waits until the given host owns all DNS slices. It queries only that host, because failed hosts have no status.
+/// Waits until the given host owns all DNS slices. It queries only that host, because failed hosts
+/// have no status.
 fn wait_until_owner(lab: &Lab, number: usize) -> Result<()> {
     lab.wait_until("the next host serves", PATIENCE, || {
         let status = lab.host(number).status()?;

@@ -29,7 +29,8 @@ fn restarts_every_agent() -> Result<()> {
     wait_service_moved_off(&lab, lab.host(2), "dns", ":53")?;
     let (dns, echo) = (owned_per_host(&lab, "dns")?, owned_per_host(&lab, "echo")?);
 
-    // If a slice moved even briefly, a client would get a reply from another host or no reply at all.
+    // If a slice moved even briefly, a client would get a reply from another host or no reply at
+    // all.
     let watch = Prober::new(lab.clients(), 60, 60).watch(Duration::from_millis(200))?;
     for host in lab.hosts() {
         let before = host.status()?;
@@ -89,8 +90,8 @@ fn reload_adds_changes_and_removes_checks() -> Result<()> {
     wait_service_moved_off(&lab, lab.host(2), "dns", "returned fresh instead of served")?;
     wait_service_moved_off(&lab, lab.host(2), "mirror", "connection refused")?;
 
-    // With its check removed, the DNS service counts as healthy. The removed service no longer appears in any host's
-    // status.
+    // With its check removed, the DNS service counts as healthy. The removed service no longer
+    // appears in any host's status.
     let unchecked: String = DNS
         .lines()
         .filter(|line| !line.contains("check:"))

@@ -1,4 +1,5 @@
-//! Tests different kinds of server faults. In each case, only the affected service moves off the host.
+//! Tests different kinds of server faults. In each case, only the affected service moves off the
+//! host.
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
@@ -26,8 +27,8 @@ struct FaultTarget<'a> {
     authority: &'a Authority,
 }
 
-/// Nameserver faults. Each is injected on a different host, because a host that was recently unhealthy is held down for
-/// longer.
+/// Nameserver faults. Each is injected on a different host, because a host that was recently
+/// unhealthy is held down for longer.
 const DNS_FAULTS: [ServerFault; 4] = [
     ServerFault {
         why: "returned SERVFAIL instead of NOERROR",
@@ -103,7 +104,8 @@ fn repair_web(patient: &FaultTarget<'_>) -> Result<()> {
 #[ignore = "needs root"]
 fn each_fault_moves_only_the_affected_service() -> Result<()> {
     let dns = DNS.replace("record: TXT", "record: TXT, answer: served");
-    // A host keeps the reason of its first failure, so a busy machine must not make the checks time out.
+    // A host keeps the reason of its first failure, so a busy machine must not make the checks time
+    // out.
     let lab = build(4, &format!("{dns}{WEB}{ECHO}").replace("400ms", "1s"))?;
     let (authority, webs) = start_web_servers(&lab)?;
     lab.start_agents()?;

@@ -1,6 +1,8 @@
-//! Runs each setup under keepalived and, after import, under onemac, and checks which host serves at every stage.
+//! Runs each setup under keepalived and, after import, under onemac, and checks which host serves
+//! at every stage.
 //!
-//! Each setup has two tests. `keepalived` verifies the expectations themselves, and `onemac` the import.
+//! Each setup has two tests. `keepalived` verifies the expectations themselves, and `onemac` the
+//! import.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};
@@ -174,7 +176,8 @@ fn run(test: &str, program: Program) -> Result<()> {
     expect("after the host booted again").map(drop)
 }
 
-/// Waits until each host's notify scripts have recorded the expected state, which they store as the alias of `lo`.
+/// Waits until each host's notify scripts have recorded the expected state, which they store as the
+/// alias of `lo`.
 fn wait_for_scripts(lab: &Lab, states: &str, stage: &str) -> Result<()> {
     let have_run = || {
         for (host, state) in lab
@@ -200,7 +203,8 @@ fn wait_for_scripts(lab: &Lab, states: &str, stage: &str) -> Result<()> {
     .map(drop)
 }
 
-/// Imports the nodes' files, checks the exit code, fills in the hosts' addresses, and follows the note's advice.
+/// Imports the nodes' files, checks the exit code, fills in the hosts' addresses, and follows the
+/// note's advice.
 fn import(lab: &Lab, setup: &Setup, is_shared_file: bool) -> Result<()> {
     let files =
         lab.hosts()
@@ -238,7 +242,8 @@ fn import(lab: &Lab, setup: &Setup, is_shared_file: bool) -> Result<()> {
         .try_for_each(|host| Ok(fs::write(host.config_path(), &yaml)?))
 }
 
-/// Makes the check on the active host fail for exactly one run, and verifies that a connection and the roles survive that.
+/// Makes the check on the active host fail for exactly one run, and verifies that a connection and
+/// the roles survive that.
 fn survive_one_failure(lab: &Lab) -> Result<()> {
     let host = lab.host(1).netns();
     let mut stream = lab
@@ -314,7 +319,8 @@ impl<'a> Node<'a> {
         Ok(())
     }
 
-    /// Powers the host off. The links go down before keepalived exits, so that it cannot notify its peers.
+    /// Powers the host off. The links go down before keepalived exits, so that it cannot notify its
+    /// peers.
     fn power_off(self) -> Result<()> {
         self.host.power_off()
     }

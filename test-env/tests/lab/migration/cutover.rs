@@ -1,7 +1,8 @@
 //! Runs the commands of the migration guide on a live keepalived pair, under client traffic.
 //!
-//! The lab has no systemd and no SSH. `systemctl` starts and stops the processes directly, and `scp` copies between the hosts'
-//! directories. Everything else runs in a shell as written. `test-env/release-tests/migration` runs the guide under a booted systemd.
+//! The lab has no systemd and no SSH. `systemctl` starts and stops the processes directly, and
+//! `scp` copies between the hosts' directories. Everything else runs in a shell as written.
+//! `test-env/release-tests/migration` runs the guide under a booted systemd.
 
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -15,8 +16,8 @@ use super::{PATIENCE, read_template, start_keepalived, write_config};
 
 const GUIDE: &str = include_str!("../../../../docs/how-to/migrate-from-keepalived.md");
 const CLIENTS: u16 = 20;
-/// The limit is far more than a busy machine needs, but less than the time the router takes to detect a stale ARP entry
-/// on its own.
+/// The limit is far more than a busy machine needs, but less than the time the router takes to
+/// detect a stale ARP entry on its own.
 const MAX_OUTAGE: Duration = Duration::from_secs(12);
 
 #[test]
@@ -105,8 +106,8 @@ fn guide_cutover_and_rollback_under_traffic() -> Result<()> {
     Ok(())
 }
 
-/// Returns the shell blocks of a section. Each consists of the index of the host named in its first line, and its
-/// commands.
+/// Returns the shell blocks of a section. Each consists of the index of the host named in its first
+/// line, and its commands.
 fn steps(section: &str) -> Result<Vec<(usize, Vec<&'static str>)>> {
     let text = GUIDE
         .split("\n## ")

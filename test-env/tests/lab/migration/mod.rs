@@ -1,5 +1,5 @@
-//! Tests migration from keepalived: imported configs behave like the originals, and the guide's cutover and rollback
-//! work.
+//! Tests migration from keepalived: imported configs behave like the originals, and the guide's
+//! cutover and rollback work.
 
 mod compare;
 mod cutover;
@@ -17,8 +17,8 @@ use onemac_test_env::{Host, Process};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Writes a host's keepalived.conf. In the template, `[[A|B]]` stands for A on the first host and B on the second, and
-/// `HOST_DIR` for the host's directory.
+/// Writes a host's keepalived.conf. In the template, `[[A|B]]` stands for A on the first host and B
+/// on the second, and `HOST_DIR` for the host's directory.
 fn write_config(host: &Host, index: usize, template: &str) -> Result<()> {
     let mut parts = template.split("[[");
     let mut text = parts.next().unwrap_or_default().to_owned();

@@ -12,7 +12,8 @@ use super::PATIENCE;
 use super::setups::Clients;
 
 pub const PORT: u16 = 9000;
-/// How long an outcome must persist to count. This is longer than either program takes to fail over.
+/// How long an outcome must persist to count. This is longer than either program takes to fail
+/// over.
 const STABLE: Duration = Duration::from_secs(5);
 const SECOND_SUBNET_CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 50);
 const SECOND_SUBNET_VIP: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 10);

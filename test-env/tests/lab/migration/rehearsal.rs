@@ -78,7 +78,8 @@ fn import_on(lab: &Lab, host: &Host) -> Result<String> {
     )
 }
 
-/// Installs a config, and verifies that the rehearsal finds this problem on both hosts, or else passes.
+/// Installs a config, and verifies that the rehearsal finds this problem on both hosts, or else
+/// passes.
 fn rehearse(lab: &Lab, config: &str, problem: Option<&str>) -> Result<()> {
     for host in lab.hosts() {
         fs::write(host.config_path(), config)?;

@@ -1,8 +1,9 @@
 //! The keepalived setups in `setups/`, and which host must serve at each stage.
 //!
-//! The stages are: the start; the check fails on the active host; it fails on all hosts; the other hosts recover; the first one
-//! recovers; the active host loses power; it boots again. Setups without a check skip the four stages in the middle. At each
-//! stage, `h1+h2` means that h1 serves the first VIP and h2 the second, and `-` that clients get no reply.
+//! The stages are: the start; the check fails on the active host; it fails on all hosts; the other
+//! hosts recover; the first one recovers; the active host loses power; it boots again. Setups
+//! without a check skip the four stages in the middle. At each stage, `h1+h2` means that h1 serves
+//! the first VIP and h2 the second, and `-` that clients get no reply.
 
 use self::Clients::{Lan, Routed, SecondSubnet};
 use self::Fault::{Service, Uplink};
@@ -17,11 +18,11 @@ pub struct Setup {
     pub options: &'static [&'static str],
     pub keepalived: &'static str,
     pub onemac: &'static str,
-    /// For each stage, the first letter of the state that each host's notify scripts have recorded, or `?` for a host
-    /// that is off. The same is expected of both programs.
+    /// For each stage, the first letter of the state that each host's notify scripts have recorded,
+    /// or `?` for a host that is off. The same is expected of both programs.
     pub notified: &'static str,
-    /// The note that the import must print when it exits with code 1. If this is `None`, the import must exit with code
-    /// 0.
+    /// The note that the import must print when it exits with code 1. If this is `None`, the import
+    /// must exit with code 0.
     pub note: Option<&'static str>,
     /// Edits the imported config as the notes advise.
     pub advice: fn(String, &str) -> String,
@@ -37,16 +38,16 @@ pub enum Clients {
     Routed(&'static [&'static str]),
     /// The clients are on the hosts' network, in a subnet where the VIP is the hosts' only address.
     SecondSubnet,
-    /// The clients are on the hosts' network and use the VIP as their gateway, with one long-lived UDP session through
-    /// it.
+    /// The clients are on the hosts' network and use the VIP as their gateway, with one long-lived
+    /// UDP session through it.
     Lan,
 }
 
 /// The fault that makes a host's check fail.
 #[derive(Clone, Copy)]
 pub enum Fault {
-    /// The service that the script probes stops. The host can still reply to clients, which shows whether it has the
-    /// VIP.
+    /// The service that the script probes stops. The host can still reply to clients, which shows
+    /// whether it has the VIP.
     Service,
     /// eth1 loses its link.
     Uplink,

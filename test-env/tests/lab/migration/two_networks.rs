@@ -39,7 +39,8 @@ fn compare(template: &str, is_router: bool) -> Result<()> {
         "the hung host serves {served_when_hung} addresses"
     );
 
-    // The rollback, in the order of the guide. h1 first has to recover, with the addresses of its killed agent.
+    // The rollback, in the order of the guide. h1 first has to recover, with the addresses of its
+    // killed agent.
     h1.set_cable(true)?;
     h1.set_gossip_cable(true)?;
     h1.start_agent()?;
@@ -63,8 +64,8 @@ fn compare(template: &str, is_router: bool) -> Result<()> {
     Ok(())
 }
 
-/// Checks that all addresses move together after each fault of h1, and leaves that host switched off. Returns how many
-/// addresses on the second network it still served while its daemon hung.
+/// Checks that all addresses move together after each fault of h1, and leaves that host switched
+/// off. Returns how many addresses on the second network it still served while its daemon hung.
 fn run_faults(
     pair: &TwoNetworks,
     name: &str,

@@ -1,4 +1,5 @@
-//! Runs the check that `onemac init --service dns` writes against servers that have no zone and no Internet access.
+//! Runs the check that `onemac init --service dns` writes against servers that have no zone and no
+//! Internet access.
 
 use std::fs;
 

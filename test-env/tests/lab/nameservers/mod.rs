@@ -1,6 +1,6 @@
-//! Verifies each statement in the nameserver guide (docs/how-to/nameservers.md). Each of Debian's nameservers runs on
-//! three hosts with the configuration from the guide, and is queried both through the VIPs and on the hosts' own
-//! addresses.
+//! Verifies each statement in the nameserver guide (docs/how-to/nameservers.md). Each of Debian's
+//! nameservers runs on three hosts with the configuration from the guide, and is queried both
+//! through the VIPs and on the hosts' own addresses.
 
 mod generated_check;
 mod page;
@@ -191,7 +191,8 @@ fn own(host: &Host, like: IpAddr) -> IpAddr {
 struct Trial<'a> {
     lab: &'a Lab,
     program: &'a Nameserver,
-    /// Remote clients, and LAN machines that may transfer the zone. Both lists cover every host and address family.
+    /// Remote clients, and LAN machines that may transfer the zone. Both lists cover every host and
+    /// address family.
     clients: Vec<Client<'a>>,
     secondaries: Vec<Client<'a>>,
 }
@@ -249,7 +250,8 @@ impl<'a> Trial<'a> {
         Ok(answers)
     }
 
-    /// Checks that all clients get the same responses, both from the VIP and from their host's own address.
+    /// Checks that all clients get the same responses, both from the VIP and from their host's own
+    /// address.
     fn same_answers(&self, questions: &[Query]) -> Result<()> {
         let mut first: Option<Vec<suite::Response>> = None;
         for client in &self.clients {
@@ -308,8 +310,9 @@ impl<'a> Trial<'a> {
         Ok(())
     }
 
-    /// Checks that UDP queries to the VIPs have left no conntrack entry on any host. There must be entries for TCP
-    /// queries, for all queries to the hosts' own addresses, and for a resolver's upstream queries.
+    /// Checks that UDP queries to the VIPs have left no conntrack entry on any host. There must be
+    /// entries for TCP queries, for all queries to the hosts' own addresses, and for a resolver's
+    /// upstream queries.
     fn untracked(&self) -> Result<()> {
         for host in self.lab.hosts() {
             let entries = host.netns().run("conntrack", &["-L"])?;
@@ -345,8 +348,8 @@ impl<'a> Trial<'a> {
         Ok(())
     }
 
-    /// Checks that all hosts share a DNS cookie secret. Within the same second they give a client the same cookie, and
-    /// each accepts the others' cookies.
+    /// Checks that all hosts share a DNS cookie secret. Within the same second they give a client
+    /// the same cookie, and each accepts the others' cookies.
     fn cookies(&self) -> Result<()> {
         let Client { address, .. } = self.clients[0];
         let clients = self.lab.clients();
@@ -366,8 +369,8 @@ impl<'a> Trial<'a> {
                         one.len() == 48 && two.len() == 48,
                         "no server cookies: {one:?}, {two:?}"
                     );
-                    // The layout is 8 bytes of client cookie, 4 of version and reserved, 4 of timestamp and 8 of hash (RFC
-                    // 9018, section 4).
+                    // The layout is 8 bytes of client cookie, 4 of version and reserved, 4 of
+                    // timestamp and 8 of hash (RFC 9018, section 4).
                     let same_second = one[24..32] == two[24..32];
                     if same_second && one != two {
                         return Err(FatalError(format!(
@@ -388,7 +391,8 @@ impl<'a> Trial<'a> {
         Ok(())
     }
 
-    /// Checks that secondaries served by each host get the same complete zone from the VIP as from the primary.
+    /// Checks that secondaries served by each host get the same complete zone from the VIP as from
+    /// the primary.
     fn transfers(&self) -> Result<()> {
         let lan: &Netns = self.lab.neighbour();
         let zone = suite::transfer(lan, addr::NEIGHBOUR4.into(), addr::NEIGHBOUR4.into())?;
@@ -405,8 +409,8 @@ impl<'a> Trial<'a> {
         Ok(())
     }
 
-    /// Checks that clients are served while a host is drained and resumed. This covers fragmented signed responses, 64
-    /// KiB responses over TCP, zone transfers and NOTIFY messages.
+    /// Checks that clients are served while a host is drained and resumed. This covers fragmented
+    /// signed responses, 64 KiB responses over TCP, zone transfers and NOTIFY messages.
     fn through_moves(&self) -> Result<()> {
         let moved = self.lab.host(2);
         let (over, lan) = (AtomicBool::new(false), self.lab.neighbour());
@@ -457,8 +461,8 @@ impl<'a> Trial<'a> {
         })
     }
 
-    /// Checks that a NOTIFY to the VIP reaches only one host, and that sending one to each host's own address updates
-    /// them all.
+    /// Checks that a NOTIFY to the VIP reaches only one host, and that sending one to each host's
+    /// own address updates them all.
     fn notifies(&self, primary: &Primary) -> Result<()> {
         let (lan, from) = (self.lab.neighbour(), IpAddr::from(addr::NEIGHBOUR4));
         let serial = |host: &Host| suite::serial(lan, from, host.v4().into());

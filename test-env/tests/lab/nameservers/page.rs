@@ -1,10 +1,12 @@
-//! Gives the tests direct access to docs/how-to/nameservers.md, so that the guide and the tests cannot drift apart.
+//! Gives the tests direct access to docs/how-to/nameservers.md, so that the guide and the tests
+//! cannot drift apart.
 
 use anyhow::{Context, Result};
 
 const PAGE: &str = include_str!("../../../../docs/how-to/nameservers.md");
 
-/// Returns the code block whose opening fence is labelled with `file`, such as `/etc/knot/knot.conf`.
+/// Returns the code block whose opening fence is labelled with `file`, such as
+/// `/etc/knot/knot.conf`.
 pub fn block(file: &str) -> Result<&'static str> {
     let text = PAGE.split_once(&format!(" {file}\n")).map(|(_, rest)| rest);
     let block = text

@@ -1,5 +1,5 @@
-//! DNS servers outside the cluster: a primary with a signed zone, and a downstream secondary that receives NOTIFY
-//! messages.
+//! DNS servers outside the cluster: a primary with a signed zone, and a downstream secondary that
+//! receives NOTIFY messages.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -16,14 +16,16 @@ use onemac_test_env::{Lab, Process, addr, poll_until, run};
 use super::suite;
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Number of long TXT records, each with three strings of 213 characters. Together they are almost 64 KiB, the maximum
-/// message size. BIND accepts at most 100 records per name and type, and `PowerDNS` transfers 100 records per message.
+/// Number of long TXT records, each with three strings of 213 characters. Together they are almost
+/// 64 KiB, the maximum message size. BIND accepts at most 100 records per name and type, and
+/// `PowerDNS` transfers 100 records per message.
 pub const HUGE: usize = 98;
-/// Number of TXT records with one string of 220 characters. Together they exceed one frame but stay below 4,096 bytes.
+/// Number of TXT records with one string of 220 characters. Together they exceed one frame but stay
+/// below 4,096 bytes.
 pub const BIG: usize = 12;
 
-/// A Knot primary that allows zone transfers only to the hosts' own addresses. It does not send NOTIFY messages on its
-/// own.
+/// A Knot primary that allows zone transfers only to the hosts' own addresses. It does not send
+/// NOTIFY messages on its own.
 #[derive(Debug)]
 pub struct Primary<'a> {
     lab: &'a Lab,
@@ -158,8 +160,8 @@ impl DownstreamSecondary {
         })
     }
 
-    /// Waits until every host has sent a NOTIFY in both address families, and checks that all came from the hosts' own
-    /// addresses.
+    /// Waits until every host has sent a NOTIFY in both address families, and checks that all came
+    /// from the hosts' own addresses.
     pub fn ensure_from_own_addresses(&self, lab: &Lab) -> Result<()> {
         let own: BTreeSet<IpAddr> = lab
             .hosts()
@@ -183,8 +185,8 @@ impl DownstreamSecondary {
         Ok(())
     }
 
-    /// Returns the senders of the NOTIFY messages received since the last call. Knot and BIND use TCP, and the others
-    /// use UDP.
+    /// Returns the senders of the NOTIFY messages received since the last call. Knot and BIND use
+    /// TCP, and the others use UDP.
     fn notify_senders(&self) -> Vec<IpAddr> {
         let mut heard = Vec::new();
         let mut message = [0; 4096];
@@ -211,7 +213,8 @@ impl DownstreamSecondary {
     }
 }
 
-/// Returns whether a message is a NOTIFY (opcode 4, RFC 1996). Some servers query the serial number first.
+/// Returns whether a message is a NOTIFY (opcode 4, RFC 1996). Some servers query the serial number
+/// first.
 fn is_notify(message: &[u8]) -> bool {
     message.get(2).is_some_and(|flags| flags >> 3 & 15 == 4)
 }

@@ -45,7 +45,8 @@ pub const NSD: Nameserver = Nameserver {
     etc: "/etc/nsd",
     files: &["nsd.conf"],
     state: "/var/lib/nsd",
-    // nsd stores transfers in /tmp, in files named after its PID, which is the same on all lab hosts.
+    // nsd stores transfers in /tmp, in files named after its PID, which is the same on all lab
+    // hosts.
     script: "mkdir -p /run/nsd /run/tmp; nsd=$(realpath $(command -v nsd)); mount --bind /run/tmp \
              /tmp; $nsd -d -P '' -u ''",
     transfers: true,
@@ -90,8 +91,8 @@ pub const UNBOUND: Nameserver = Nameserver {
 };
 
 impl Nameserver {
-    /// Starts the server on a host and waits until it is listening. `size` replaces the guide's EDNS buffer size of
-    /// 1232.
+    /// Starts the server on a host and waits until it is listening. `size` replaces the guide's
+    /// EDNS buffer size of 1232.
     pub fn start(&self, host: &Host, tls: &Path, size: &str) -> Result<Process> {
         let dir = host.dir().join(self.name);
         let command =
@@ -108,7 +109,8 @@ impl Nameserver {
             fs::copy(tls.join(file), etc.join(file))?;
         }
         let mut process = Process::start(command, self.name, &dir.join("log"), false)?;
-        // Wait only for the host's own addresses, because the VIPs do not exist until the agent starts.
+        // Wait only for the host's own addresses, because the VIPs do not exist until the agent
+        // starts.
         let own = [format!("{}:53", host.v4()), format!("[{}]:53", host.v6())];
         let waited = poll_until(PATIENCE, || {
             let sockets = listening(host)?;
@@ -159,8 +161,8 @@ fn listening(host: &Host) -> Result<String> {
     host.netns().run("ss", &["-Hlntu", "sport", "=", "53"])
 }
 
-/// Adapts the guide's text, which is written for host ns1, to the given host. On the second host the kernel chooses the
-/// server's source addresses, so that both variants are tested.
+/// Adapts the guide's text, which is written for host ns1, to the given host. On the second host
+/// the kernel chooses the server's source addresses, so that both variants are tested.
 fn on_host(text: &str, host: &Host) -> String {
     let kept = |line: &&str| host.name() != "h2" || !line.contains("or leave it to the kernel");
     let lines: Vec<&str> = text.lines().filter(kept).collect();

@@ -56,8 +56,8 @@ fn truncated(words: &str) -> Query {
     }
 }
 
-/// Returns the queries to send to every nameserver. DNS over TLS queries are included if `tls` gives the server's
-/// certificate.
+/// Returns the queries to send to every nameserver. DNS over TLS queries are included if `tls`
+/// gives the server's certificate.
 pub fn standard_queries(tls: Option<&Path>) -> Vec<Query> {
     let mut all = vec![
         query("www.example.org A", "NOERROR", "53/UDP", 1),
@@ -70,7 +70,8 @@ pub fn standard_queries(tls: Option<&Path>) -> Vec<Query> {
         query("www.example.org A +dnssec", "NOERROR", "53/UDP", 2),
         query("none.example.org A +dnssec", "NXDOMAIN", "53/UDP", 0),
         truncated("big.example.org TXT +ignore +bufsize=512"),
-        // Responses larger than 1,232 bytes use TCP even if the client accepts more, so they are never fragmented.
+        // Responses larger than 1,232 bytes use TCP even if the client accepts more, so they are
+        // never fragmented.
         truncated("big.example.org TXT +dnssec +ignore +bufsize=4096"),
         query(
             "big.example.org TXT +bufsize=1232",
@@ -122,7 +123,8 @@ pub fn large_queries() -> Vec<Query> {
     fragmented_queries().into_iter().chain([huge]).collect()
 }
 
-/// Returns only the first query, which is enough to see whether a server responds and which one it is.
+/// Returns only the first query, which is enough to see whether a server responds and which one it
+/// is.
 pub fn basic_queries() -> Vec<Query> {
     standard_queries(None)
         .split_off(0)

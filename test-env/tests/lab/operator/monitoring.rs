@@ -1,4 +1,5 @@
-//! Tests what the status tells an unprivileged user, and what it says about traffic and changes to the cluster.
+//! Tests what the status tells an unprivileged user, and what it says about traffic and changes to
+//! the cluster.
 
 use std::fs::{self, Permissions};
 use std::io::{BufRead, BufReader, Write};

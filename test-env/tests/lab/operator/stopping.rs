@@ -21,7 +21,8 @@ fn start(timing: &str) -> Result<Lab> {
     Ok(lab)
 }
 
-/// Opens an idle connection and sends SIGTERM to its host. Returns that host, the other one and the connection.
+/// Opens an idle connection and sends SIGTERM to its host. Returns that host, the other one and the
+/// connection.
 fn stop_with_idle_connection(lab: &Lab) -> Result<(&Host, &Host, TcpStream)> {
     let name = owner(lab, CLIENT.into())?;
     let (host, other) = (
@@ -55,7 +56,8 @@ fn ensure_left_in_order(lab: &Lab, host: &Host, other: &Host) -> Result<()> {
         .ensure_answered_once("after the stop")
 }
 
-/// Starts the agent again, and checks that the connection that was given up does not hold up a drain.
+/// Starts the agent again, and checks that the connection that was given up does not hold up a
+/// drain.
 fn ensure_next_drain_finishes(lab: &Lab, host: &Host) -> Result<()> {
     host.start_agent()?;
     lab.wait_settled()?;

@@ -101,7 +101,8 @@ fn programs_on_the_hosts_reach_the_owner() -> Result<()> {
     lab.hosts()
         .iter()
         .try_for_each(|host| reaches_h3(host).map(drop))?;
-    // Without an agent, h1 is an ordinary client. It sends to h2, which must not take the frames for relayed ones.
+    // Without an agent, h1 is an ordinary client. It sends to h2, which must not take the frames
+    // for relayed ones.
     lab.host(1).stop_agent()?;
     reaches_h3(lab.host(1)).map(drop)
 }

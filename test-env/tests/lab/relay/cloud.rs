@@ -1,7 +1,8 @@
 //! Follows docs/how-to/routed-clouds.md in a model of a routed cloud.
 //!
-//! No frame passes between the hosts. The router answers ARP for every address and routes between them, and the ports
-//! filter by source address. The floating address is a route, which the role hook changes.
+//! No frame passes between the hosts. The router answers ARP for every address and routes between
+//! them, and the ports filter by source address. The floating address is a route, which the role
+//! hook changes.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -27,7 +28,8 @@ fn start() -> Result<Lab> {
         .context("the guide has no services")?
         .0
         .replace(HOOK, &hook.to_string_lossy());
-    // The hosts share a file system, so the hook finds its host's addresses in the network namespace.
+    // The hosts share a file system, so the hook finds its host's addresses in the network
+    // namespace.
     let script = format!(
         "#!/bin/sh -e\nset -- $(ip -o address show dev eth0 scope global | sed 's|.*inet6* \\([^/]*\\)/.*|\\1|')\n\
          ip -n {router} route replace {} via $1\nip -n {router} route replace {} via $2\n",

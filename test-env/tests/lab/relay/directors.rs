@@ -6,7 +6,8 @@ use onemac_test_env::{GATEWAY4, Lab, Plan, RealServer, client_v4, client_v6};
 
 use super::{PATIENCE, plan};
 
-/// Starts two directors with two real servers. `method` holds the keys of `backends` that select the forwarding method.
+/// Starts two directors with two real servers. `method` holds the keys of `backends` that select
+/// the forwarding method.
 fn start(
     mut plan: Plan,
     method: &str,

@@ -29,7 +29,8 @@ fn power_cut(hosts: u8, victim: u8) -> Result<()> {
     let cut = Instant::now();
     host.power_off()?;
     lab.wait_settled()?;
-    // Only an announcement can have done this, because the router takes much longer to give up on an entry.
+    // Only an announcement can have done this, because the router takes much longer to give up on
+    // an entry.
     let successor = lab.host(usize::from(victim % hosts) + 1);
     lab.wait_until("the router uses the next host", EVERY * 30, || {
         router_uses(&lab, vip, successor)
@@ -139,7 +140,8 @@ fn failed_check_moves_clients_with_four_hosts() -> Result<()> {
     failed_check(4)
 }
 
-/// With two hosts, only the client frames at the receiver show that the other host is the one that probes do not reach.
+/// With two hosts, only the client frames at the receiver show that the other host is the one that
+/// probes do not reach.
 #[test]
 #[ignore = "needs root"]
 fn unreachable_host_of_a_pair_releases_its_slices() -> Result<()> {

@@ -34,7 +34,8 @@ fn connect(lab: &Lab, outside: &RealServer) -> Result<Vec<[TcpStream; 2]>> {
     Ok(pairs)
 }
 
-/// Returns the number of source addresses that the server sees, which is one per forwarding host and IP version.
+/// Returns the number of source addresses that the server sees, which is one per forwarding host
+/// and IP version.
 fn count_sources(pairs: &[[TcpStream; 2]]) -> Result<usize> {
     let sources = pairs.iter().map(|[_, far]| Ok(far.peer_addr()?.ip()));
     Ok(sources.collect::<Result<BTreeSet<_>>>()?.len())

@@ -10,7 +10,8 @@ use super::{
 
 const STANDBY: &str = "services: [{ name: default, mode: single, hosts: [h1, h2] }]\n";
 
-/// Puts a bridge of its own between a host and the switch, like a hypervisor that runs only this guest.
+/// Puts a bridge of its own between a host and the switch, like a hypervisor that runs only this
+/// guest.
 fn add_node(lab: &Lab, host: &Host) -> Result<Netns> {
     let node = Netns::create(&format!("{}node-{}", lab.prefix(), host.name()))?;
     node.sysctl(&[("net.ipv6.conf.default.disable_ipv6", "1")])?;
@@ -25,8 +26,8 @@ fn add_node(lab: &Lab, host: &Host) -> Result<Netns> {
     Ok(node)
 }
 
-/// Turns on Proxmox's datacenter firewall, which drops bridged packets that conntrack considers invalid. The guests'
-/// own firewalls admit TCP only to the echo server.
+/// Turns on Proxmox's datacenter firewall, which drops bridged packets that conntrack considers
+/// invalid. The guests' own firewalls admit TCP only to the echo server.
 fn enable_firewall(node: &Netns) -> Result<()> {
     node.sysctl(&[
         ("net.bridge.bridge-nf-call-iptables", "1"),

@@ -1,4 +1,5 @@
-//! In the link modes that flood, a host relays the packets that a router sends to its own MAC address.
+//! In the link modes that flood, a host relays the packets that a router sends to its own MAC
+//! address.
 
 use anyhow::{Result, ensure};
 use onemac_test_env::machine::retry_on_disturbance;

@@ -1,4 +1,5 @@
-//! Tests `link: relay` on a switch that floods no unicast frames to the hosts and lets them use only their own MAC address.
+//! Tests `link: relay` on a switch that floods no unicast frames to the hosts and lets them use
+//! only their own MAC address.
 
 mod bgp;
 mod clients;
@@ -104,7 +105,8 @@ fn wait_clean(lab: &Lab, result: &str) -> Result<()> {
     .map(drop)
 }
 
-/// Waits until the hosts have run for long enough to report missing layer 2 heartbeats, which takes 100 of them.
+/// Waits until the hosts have run for long enough to report missing layer 2 heartbeats, which takes
+/// 100 of them.
 fn wait_for_segment_check() {
     std::thread::sleep(Duration::from_secs(11));
 }

@@ -1,10 +1,11 @@
-//! Tests the compatibility contract: the commands, flags, JSON keys, metrics and recordings of every release must still
-//! work.
+//! Tests the compatibility contract: the commands, flags, JSON keys, metrics and recordings of
+//! every release must still work.
 //!
-//! Each directory next to this file was written by that release's binary: 0.1.0 by commit 620b324, 0.2.0 by 103584ba,
-//! 0.3.0 by 9df27780 and 0.4.0 by 1733909d. For a new release, add it to [`RELEASES`], create its directory, update
-//! `test-env/release-tests/released.txt`, and run `ONEMAC_BIN=BINARY ONEMAC_WRITE_CONTRACT=VERSION test-env/test released::`. Then
-//! delete any keys that do not appear in every run.
+//! Each directory next to this file was written by that release's binary: 0.1.0 by commit 620b324,
+//! 0.2.0 by 103584ba, 0.3.0 by 9df27780 and 0.4.0 by 1733909d. For a new release, add it to
+//! [`RELEASES`], create its directory, update `test-env/release-tests/released.txt`, and run
+//! `ONEMAC_BIN=BINARY ONEMAC_WRITE_CONTRACT=VERSION test-env/test released::`. Then delete any keys
+//! that do not appear in every run.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -267,7 +268,8 @@ fn collect_keys(host: &Host, found: &mut Contract) -> Result<()> {
     Ok(())
 }
 
-/// Name of the file with a three-second recording, in which a host joins a cluster and serves alongside another host.
+/// Name of the file with a three-second recording, in which a host joins a cluster and serves
+/// alongside another host.
 const RECORDING: &str = "recording";
 
 #[test]

@@ -9,8 +9,8 @@ use onemac_test_env::{AgentOptions, Lab, Plan};
 
 use super::{PATIENCE, run};
 
-/// Starts one worker for each name. After a restart or a crash, it prints more than a pipe holds, and records that it could.
-/// The hook `slow` is still running when the agent is killed.
+/// Starts one worker for each name. After a restart or a crash, it prints more than a pipe holds,
+/// and records that it could. The hook `slow` is still running when the agent is killed.
 const SCRIPT: &str = r#"#!/bin/sh
 cd "${0%/*}" && mkdir "$1" 2>/dev/null || exit 0
 for step in start restart crash; do

@@ -9,7 +9,8 @@ use serde_json::Value;
 
 use super::{PATIENCE, PORT, add_uplink, run, set_uplink};
 
-/// Builds a pair whose hook waits while the file `block` exists, fails if `fail` does, and otherwise logs its role.
+/// Builds a pair whose hook waits while the file `block` exists, fails if `fail` does, and
+/// otherwise logs its role.
 fn pair() -> Result<Lab> {
     let mut plan = Plan::hosts(2).lease("3s");
     plan.config.more = format!(
@@ -27,7 +28,8 @@ fn pair() -> Result<Lab> {
     );
     let lab = Lab::build(&plan)?;
     for host in lab.hosts() {
-        // The hosts share a file system and a configuration, so the hook finds its directory through the network namespace.
+        // The hosts share a file system and a configuration, so the hook finds its directory
+        // through the network namespace.
         host.netns()
             .ip(&format!("link set lo alias {}", host.dir().display()))?;
         add_uplink(&lab, host)?;
@@ -120,7 +122,8 @@ fn hooks_and_events_follow_the_role() -> Result<()> {
         "{events:?}"
     );
 
-    // A restart changes no role, so it runs no hook. The last host to stop has nobody to hand over to.
+    // A restart changes no role, so it runs no hook. The last host to stop has nobody to hand over
+    // to.
     restart(&lab, 1)?;
     lab.wait_settled()?;
     ensure!(second.stop_agent()?.success() && first.stop_agent()?.success());
@@ -215,8 +218,8 @@ fn active_hooks_run_again_after_a_split_brain() -> Result<()> {
     let lab = pair()?;
     lab.switch().partition(&["h1"], &["h2"], "")?;
     wait_for_hooks(&lab, 2, "standby active")?;
-    // Just after the takeover, an acknowledgement from before the partition still counts. It would end h1's lease, and h2
-    // would stay active until h1 has rejoined.
+    // Just after the takeover, an acknowledgement from before the partition still counts. It would
+    // end h1's lease, and h2 would stay active until h1 has rejoined.
     std::thread::sleep(std::time::Duration::from_secs(1));
     lab.switch().heal_partition()?;
     wait_for_hooks(&lab, 2, "standby active standby")?;

@@ -1,4 +1,5 @@
-//! Tests that sessions leave a gateway that has lost its uplink, instead of staying for `drain_timeout`.
+//! Tests that sessions leave a gateway that has lost its uplink, instead of staying for
+//! `drain_timeout`.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -63,7 +64,8 @@ impl Gateways {
         Ok(gateways)
     }
 
-    /// Waits until the session passes through this host, and no other, for several datagrams in a row.
+    /// Waits until the session passes through this host, and no other, for several datagrams in a
+    /// row.
     fn wait_for_session(&mut self, host: &str) -> Result<()> {
         let Gateways {
             lab,

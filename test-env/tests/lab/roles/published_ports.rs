@@ -1,4 +1,5 @@
-//! Tests an active/standby service whose server is behind a DNAT rule, as a container's published port is.
+//! Tests an active/standby service whose server is behind a DNAT rule, as a container's published
+//! port is.
 
 use std::net::SocketAddr;
 use std::time::Duration;

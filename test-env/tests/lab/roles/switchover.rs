@@ -27,7 +27,8 @@ fn cluster(hosts: u8, preempt: bool) -> Result<(Lab, Vec<Server>)> {
     Ok((lab, servers))
 }
 
-/// Switches over, and checks that the target serves at once and that exactly these hosts remain drained.
+/// Switches over, and checks that the target serves at once and that exactly these hosts remain
+/// drained.
 fn switch(lab: &Lab, target: &str, drained: &[&str]) -> Result<String> {
     let output = run(lab.host(1), &["switchover", target])?;
     ensure!(serving_host(lab, PATIENCE)? == target, "{output}");

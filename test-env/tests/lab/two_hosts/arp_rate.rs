@@ -1,4 +1,5 @@
-//! Tests that an agent stays below the rate at which dynamic ARP inspection shuts down a switch port.
+//! Tests that an agent stays below the rate at which dynamic ARP inspection shuts down a switch
+//! port.
 
 use std::net::Ipv4Addr;
 use std::thread::sleep;
@@ -50,7 +51,8 @@ fn add_static_neighbours(lab: &Lab) -> Result<()> {
     lab.router().ip(&all).map(drop)
 }
 
-/// Counts the frames of both hosts while they start one after the other, and while h2 cannot receive.
+/// Counts the frames of both hosts while they start one after the other, and while h2 cannot
+/// receive.
 fn stays_within(link: &str, limit: usize) -> Result<()> {
     // The heartbeat keeps its default, because a slower one would lower the rate.
     let mut plan = plan(link, "lease: 2s");
@@ -81,7 +83,8 @@ fn stays_within(link: &str, limit: usize) -> Result<()> {
             host.name(),
             times.len()
         );
-        // A stall between the decision to send a frame and the system call can move frames closer together.
+        // A stall between the decision to send a frame and the system call can move frames closer
+        // together.
         let peak = most_in_one_second(&times);
         ensure_on_time!(
             peak <= limit,

@@ -1,7 +1,8 @@
 //! Tests that small disturbances change nothing.
 //!
-//! These pairs have only an IPv4 VIP, and their clients are silent during a short disturbance. Other traffic would give the agents
-//! evidence about their network that a real pair lacks at night.
+//! These pairs have only an IPv4 VIP, and their clients are silent during a short disturbance.
+//! Other traffic would give the agents evidence about their network that a real pair lacks at
+//! night.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use onemac_test_env::{Host, Lab, Plan, Queue, addr, ensure_on_time};
 use super::vm::Pair;
 use super::{HEARTBEAT, LEASE, PATIENCE, SCALED_TIMING, open_sessions, owned, plan, with_logs};
 
-/// Returns the length of a disturbance that must change nothing: half a lease, less the time that it takes to inject.
+/// Returns the length of a disturbance that must change nothing: half a lease, less the time that
+/// it takes to inject.
 fn short() -> Duration {
     LEASE / 2 - HEARTBEAT / 4
 }
@@ -124,8 +126,9 @@ fn relay_short_disturbances_of_the_active_host_change_nothing() -> Result<()> {
     retry_on_disturbance(|| disturb_active_host("relay"))
 }
 
-/// Random loss does harm only now and then, so this is an unlucky stretch of it. It begins with a burst, and then h1 never gets
-/// four replies in a row from the router. Of the other frames, every fifth is lost.
+/// Random loss does harm only now and then, so this is an unlucky stretch of it. It begins with a
+/// burst, and then h1 never gets four replies in a row from the router. Of the other frames, every
+/// fifth is lost.
 fn lose_frames(link: &str) -> Result<()> {
     let reset_after = LEASE * 4;
     let pair = Pair::start(&ipv4_plan(

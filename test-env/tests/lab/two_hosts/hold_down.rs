@@ -1,4 +1,5 @@
-//! Tests that a host whose link has flapped is held down. The simulator tests the faults of its peer that end this early.
+//! Tests that a host whose link has flapped is held down. The simulator tests the faults of its
+//! peer that end this early.
 
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,7 @@
 //! Tests that a pair of hosts behind an ordinary router keeps serving.
 //!
-//! These tests wait for service to return and make no timing assertions. `test-env/bench/pair` measures the timings.
+//! These tests wait for service to return and make no timing assertions. `test-env/bench/pair`
+//! measures the timings.
 
 mod arp_rate;
 mod cold_boot;
@@ -22,7 +23,8 @@ use onemac_test_env::tcp::Session;
 use onemac_test_env::{Host, Lab, Plan, client_v4, client_v6, owned_slices};
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// The default timing, slowed down to a lease of 3 s. Use it if the number of heartbeats per lease matters.
+/// The default timing, slowed down to a lease of 3 s. Use it if the number of heartbeats per lease
+/// matters.
 const SCALED_TIMING: &str = "heartbeat: 375ms, lease: 3s";
 /// The heartbeat interval and the lease of [`SCALED_TIMING`].
 const HEARTBEAT: Duration = Duration::from_millis(375);

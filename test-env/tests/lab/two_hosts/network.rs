@@ -10,7 +10,8 @@ use onemac_test_env::{Capture, Frame, Lab, Plan, addr, neighbour_v4};
 
 use super::{LEASE, PATIENCE, clients, owned, wait_served_by};
 
-/// Injects a fault on h1, and checks that h2 takes over without giving up its own slices on the way.
+/// Injects a fault on h1, and checks that h2 takes over without giving up its own slices on the
+/// way.
 fn ensure_h2_takes_over(lab: &Lab, fault: impl FnOnce() -> Result<()>) -> Result<()> {
     let incarnation = lab.host(2).incarnation()?;
     fault()?;
@@ -33,7 +34,8 @@ fn failover_succeeds_when_the_router_stops_answering_ping() -> Result<()> {
     ensure_h2_takes_over(&lab, || lab.host(1).power_off())
 }
 
-/// The hosts have no default route, so the lab's router is just a neighbour. The clients are on the LAN and have not sent before.
+/// The hosts have no default route, so the lab's router is just a neighbour. The clients are on the
+/// LAN and have not sent before.
 #[test]
 #[ignore = "needs root"]
 fn failover_succeeds_when_the_only_known_neighbour_is_unplugged() -> Result<()> {
@@ -66,7 +68,8 @@ fn host_that_stops_receiving_right_after_startup_yields() -> Result<()> {
     wait_served_by(&lab, &[1, 2], &clients(&lab))
 }
 
-/// Half of h1's IPv4 probes get through, which must not convince it that only IPv6 has failed and that h2 is down.
+/// Half of h1's IPv4 probes get through, which must not convince it that only IPv6 has failed and
+/// that h2 is down.
 #[test]
 #[ignore = "needs root"]
 fn host_that_receives_only_scattered_replies_yields() -> Result<()> {
@@ -82,7 +85,8 @@ fn host_that_receives_only_scattered_replies_yields() -> Result<()> {
     wait_served_by(&lab, &[1, 2], &clients(&lab))
 }
 
-/// h1's probes are answered, so it takes h2 for dead. Clients may go unserved until the repair, but there must never be two owners.
+/// h1's probes are answered, so it takes h2 for dead. Clients may go unserved until the repair, but
+/// there must never be two owners.
 #[test]
 #[ignore = "needs root"]
 fn port_that_passes_only_arp_is_safe() -> Result<()> {
@@ -105,8 +109,8 @@ fn port_that_passes_only_arp_is_safe() -> Result<()> {
         .ensure_no_duplicates("behind the port filter")
 }
 
-/// If the frame is an ARP request or neighbour solicitation for the router, returns whether it lacks a source address.
-/// Returns `None` for any other frame.
+/// If the frame is an ARP request or neighbour solicitation for the router, returns whether it
+/// lacks a source address. Returns `None` for any other frame.
 fn probe_of_router(frame: &Frame) -> Option<bool> {
     let data = &frame.data;
     match data.get(12..14)? {

@@ -1,5 +1,5 @@
-//! Tests that the host which can serve more clients is the one that serves, when a fault leaves part of the network
-//! working.
+//! Tests that the host which can serve more clients is the one that serves, when a fault leaves
+//! part of the network working.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};

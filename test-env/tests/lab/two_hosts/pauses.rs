@@ -1,7 +1,9 @@
-//! Tests that a host which is away for a few seconds loses no connections, and does not disturb its peer.
+//! Tests that a host which is away for a few seconds loses no connections, and does not disturb its
+//! peer.
 //!
-//! The host that is away is always h1. In relay mode it receives the IPv4 traffic and h2 receives the IPv6 traffic, so each
-//! test covers both roles. `test-env/bench/pause` repeats the main scenario with the default timing.
+//! The host that is away is always h1. In relay mode it receives the IPv4 traffic and h2 receives
+//! the IPv6 traffic, so each test covers both roles. `test-env/bench/pause` repeats the main
+//! scenario with the default timing.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -28,7 +30,8 @@ fn plan(link: &str, timing: &str) -> Plan {
     super::plan(link, &format!("{timing}, reset_after: 2m"))
 }
 
-/// Takes h1 away until h2 has served its clients, and checks that h1's connections only stall in the meantime.
+/// Takes h1 away until h2 has served its clients, and checks that h1's connections only stall in
+/// the meantime.
 fn survives_takeover(
     link: &str,
     begin: impl Fn(&Pair) -> Result<()>,
@@ -137,8 +140,9 @@ fn relay_crashed_agent_returns_in_time() -> Result<()> {
     survives_crash("relay")
 }
 
-/// Pauses h1 several times for a little less than a lease, one heartbeat interval apart. The lengths differ, because the effect
-/// depends on which heartbeats a pause covers. Either host may lose its lease, and the simulator counts how often.
+/// Pauses h1 several times for a little less than a lease, one heartbeat interval apart. The
+/// lengths differ, because the effect depends on which heartbeats a pause covers. Either host may
+/// lose its lease, and the simulator counts how often.
 fn survives_stalls(link: &str, queue: Queue) -> Result<()> {
     let pair = Pair::start(&plan(link, SCALED_TIMING))?;
     pair.ensure_safe(|_| {
@@ -167,7 +171,8 @@ fn relay_repeated_stalls_with_queued_frames() -> Result<()> {
     survives_stalls("relay", Queue::UNLIMITED)
 }
 
-/// The agent cannot withdraw a message at this point, so it arrives outdated. A pause at a random moment rarely hits it.
+/// The agent cannot withdraw a message at this point, so it arrives outdated. A pause at a random
+/// moment rarely hits it.
 #[test]
 #[ignore = "needs root"]
 fn pause_while_sending() -> Result<()> {
@@ -186,8 +191,8 @@ fn pause_while_sending() -> Result<()> {
     })
 }
 
-/// h1 never learns that the old connections were closed, so it resumes with sockets and conntrack entries that match the
-/// new ones.
+/// h1 never learns that the old connections were closed, so it resumes with sockets and conntrack
+/// entries that match the new ones.
 fn reconnects_from_same_port(link: &str) -> Result<()> {
     retry_on_disturbance(|| {
         let pair = Pair::start(&plan(link, TIMING))?;
@@ -199,7 +204,8 @@ fn reconnects_from_same_port(link: &str) -> Result<()> {
             wait_for_takeover(&pair.lab)?;
             drop(old);
             for client in clients {
-                // The port stays in use while a child process that has not yet called `exec` has a copy of the socket.
+                // The port stays in use while a child process that has not yet called `exec` has a
+                // copy of the socket.
                 pair.lab.wait_until("the client reconnects", PATIENCE, || {
                     new.push(Session::open(pair.lab.clients(), client)?);
                     Ok(true)

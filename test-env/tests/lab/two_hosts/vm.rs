@@ -60,7 +60,8 @@ impl Pair {
         self.resume()
     }
 
-    /// Like [`Self::ensure_safe`], and also checks that h2 keeps its lease, unless h1 may have been paused while sending a report.
+    /// Like [`Self::ensure_safe`], and also checks that h2 keeps its lease, unless h1 may have been
+    /// paused while sending a report.
     pub fn ensure_harmless(&self, fault: impl FnOnce(&Clients) -> Result<()>) -> Result<()> {
         let h2 = self.lab.host(2);
         let incarnation = h2.incarnation()?;
@@ -73,8 +74,9 @@ impl Pair {
         Ok(())
     }
 
-    /// Runs `fault` under TCP and UDP traffic, and waits until both hosts serve again. Checks that no connection is broken, that no
-    /// query was answered twice, and that no host suspects the MTU.
+    /// Runs `fault` under TCP and UDP traffic, and waits until both hosts serve again. Checks that
+    /// no connection is broken, that no query was answered twice, and that no host suspects the
+    /// MTU.
     pub fn ensure_safe(&self, fault: impl FnOnce(&Clients) -> Result<()>) -> Result<()> {
         let lab = &self.lab;
         with_logs(lab, || {

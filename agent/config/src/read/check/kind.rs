@@ -93,8 +93,8 @@ const TEXT_MAX: usize = 1024;
 /// Maximum length of a user name in bytes, as enforced by `useradd`.
 const USER_MAX: usize = 32;
 
-/// Reads all type-specific keys. This is done even if the type is invalid, so that errors in those keys are reported
-/// too.
+/// Reads all type-specific keys. This is done even if the type is invalid, so that errors in those
+/// keys are reported too.
 pub(super) fn read(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<CheckKind> {
     if let Some(kind) = kind {
         only_own_keys(check, kind, sink);
@@ -328,7 +328,8 @@ fn url_path(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     None
 }
 
-/// Reads a header field (RFC 9110, section 5): a token, a colon, and a value of visible characters and spaces.
+/// Reads a header field (RFC 9110, section 5): a token, a colon, and a value of visible characters
+/// and spaces.
 fn header(slot: &Slot<'_>, sink: &mut Sink) -> Option<(String, String)> {
     let text = slot.text(sink)?;
     let token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
@@ -476,8 +477,8 @@ fn host(slot: &Slot<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<String> 
     None
 }
 
-/// Whether the text can appear in a certificate, that is, whether it is an IP address or a domain name without a
-/// trailing dot.
+/// Whether the text can appear in a certificate, that is, whether it is an IP address or a domain
+/// name without a trailing dot.
 fn in_certificate(text: &str) -> bool {
     text.parse::<IpAddr>().is_ok() || (name::is_domain(text) && !text.ends_with('.'))
 }

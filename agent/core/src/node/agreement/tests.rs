@@ -86,8 +86,8 @@ fn earlier_acks_do_not_confirm_new_view() {
     assert_eq!((node.view_entry_seq(), node.stamp.seq), (51, 50));
 }
 
-/// Whether a host holds a `mode: single` service depends on the owner of its 8 slices and on how many of them the host
-/// accepts.
+/// Whether a host holds a `mode: single` service depends on the owner of its 8 slices and on how
+/// many of them the host accepts.
 #[test]
 fn single_mode_holder_changes_only_after_all_slices_move() {
     let cases = [

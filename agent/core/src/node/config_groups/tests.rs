@@ -18,8 +18,8 @@ fn names(hosts: &[&str]) -> Vec<String> {
 fn smaller_config_group_yields() {
     use HostState::{Joining, Leaving, Serving};
     type Others = [(u8, HostState); 3];
-    // Columns: whether this host is serving, the peers' configs (ours is 5) and states, and the hosts that it yields
-    // to.
+    // Columns: whether this host is serving, the peers' configs (ours is 5) and states, and the
+    // hosts that it yields to.
     let cases: &[(bool, Others, Option<&[&str]>)] = &[
         (false, [(5, Joining), (5, Joining), (5, Joining)], None),
         // The larger group wins, and a tie goes to the group that is already serving.
@@ -129,8 +129,8 @@ fn outvoted_host_resumes_when_peers_adopt_its_config() {
     }
 }
 
-/// An old config file was restored that lists only this host, while the other hosts have long been using a different
-/// one.
+/// An old config file was restored that lists only this host, while the other hosts have long been
+/// using a different one.
 #[test]
 fn waits_for_hosts_not_listed_in_config() {
     let joins = || {

@@ -56,7 +56,8 @@ fn arrange(node: &mut Node, slice: u32, words: &str) {
 
 #[test]
 fn slice_state_transitions() {
-    // Columns: the slice's owner in the view, its local state, the peers' reports, and its expected next state.
+    // Columns: the slice's owner in the view, its local state, the peers' reports, and its expected
+    // next state.
     let cases: &[(&str, &str, &str, SliceState<'_>)] = &[
         ("b", "", "", Own),
         ("b", "", "a claims", Incoming),
@@ -203,7 +204,8 @@ fn acquires_no_slices_once_lease_expires() {
     }
 }
 
-/// Computing tables is slow with many hosts, so it is skipped for a view that is neither agreed nor stable.
+/// Computing tables is slow with many hosts, so it is skipped for a view that is neither agreed nor
+/// stable.
 #[test]
 fn computes_ownership_only_for_agreed_or_stable_view() {
     for (lasts, backed, serves) in [
@@ -282,7 +284,8 @@ fn change_reports_acquired_and_released_slices() {
         (&[1], &[1], 0, 0),
     ] {
         let mut node = host(&["a", "c"]);
-        // After a host fails, the peers' connection lists for its slices stay valid until those slices are released.
+        // After a host fails, the peers' connection lists for its slices stay valid until those
+        // slices are released.
         report(&mut node, "c").claims = claims(&[1, 2]);
         let dead = peer(&mut node, "c").report.clone();
         node.record_host_failure(NOW, &dead);

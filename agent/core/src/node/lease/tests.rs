@@ -46,8 +46,8 @@ fn lease_expires_before_any_peer_can_take_over() {
             |p| (p.acked_seq, Arc::make_mut(&mut p.report).candidate) = (None, true),
             0,
         ),
-        // When a peer is heard from again after an expiry period plus two heartbeats, it may have failed since sending
-        // its first reports.
+        // When a peer is heard from again after an expiry period plus two heartbeats, it may have
+        // failed since sending its first reports.
         (
             "away for less",
             |p| (p.basis, p.back) = (Some(NOW - ms(1069)), NOW),
@@ -131,8 +131,8 @@ fn majority_lease_needs_acks_from_a_removed_host() {
 /// `a` reports that it has no majority, and may or may not have to give notice before taking over.
 #[test]
 fn majority_lease_expires_before_minority_takes_over() {
-    // Columns: milliseconds since the latest acknowledgement, whether the host gives notice, and the expected lease
-    // expiry.
+    // Columns: milliseconds since the latest acknowledgement, whether the host gives notice, and
+    // the expected lease expiry.
     for (ago, gives_notice, until) in [
         (700, false, 100),
         (900, false, -100),
@@ -227,8 +227,8 @@ fn majority_lease_is_limited_by_required_acks() {
     }
 }
 
-/// Each case lists the policy, the kernel's current expiry and the justified expiry in milliseconds, and whether the
-/// lease is renewed.
+/// Each case lists the policy, the kernel's current expiry and the justified expiry in
+/// milliseconds, and whether the lease is renewed.
 #[test]
 fn renews_lease_only_if_urgent_or_extended_by_half_a_heartbeat() {
     let cases = [

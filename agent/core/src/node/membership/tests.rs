@@ -112,9 +112,9 @@ fn accepts_only_newer_reports_from_configured_hosts() {
 
 #[test]
 fn report_updates_ack_state() {
-    // Columns: the peer's incarnation, its acknowledgement, the report of ours that counts as acknowledged (provided
-    // that the peer has not lost track of this incarnation), and the time since which the peer cannot have declared us
-    // down.
+    // Columns: the peer's incarnation, its acknowledgement, the report of ours that counts as
+    // acknowledged (provided that the peer has not lost track of this incarnation), and the time
+    // since which the peer cannot have declared us down.
     let cases = [
         (1, Some(stamp(7, 50)), Some(50), Some(0)),
         (1, Some(stamp(7, 48)), Some(48), Some(-200)),
@@ -138,8 +138,8 @@ fn report_updates_ack_state() {
     }
 }
 
-/// Other hosts may have reached agreement without it in the meantime, and may take over because the hosts missing from
-/// their view are not a majority.
+/// Other hosts may have reached agreement without it in the meantime, and may take over because the
+/// hosts missing from their view are not a majority.
 #[test]
 fn acks_sent_while_held_down_do_not_shorten_probation() {
     let mut node = host(&["a", "c"]);
@@ -214,8 +214,8 @@ fn departed_or_isolated_joining_host_counts_as_down() {
 #[test]
 fn report_changes_invalidate_view_or_slices() {
     type Change = fn(&mut Report);
-    // Expected results: whether the view may change, whether slices may move within the same view, and the number of
-    // operator events.
+    // Expected results: whether the view may change, whether slices may move within the same view,
+    // and the number of operator events.
     let cases: &[(&str, Change, bool, bool, usize)] = &[
         ("nothing", |_| {}, false, false, 0),
         ("state", |r| r.state = HostState::Leaving, true, false, 1),
@@ -348,7 +348,8 @@ fn stops_rejoining_after_nine_name_conflicts() {
 #[test]
 fn isolated_host_with_two_live_peers_ends_incarnation() {
     type Change = fn(&mut Node);
-    // The first two columns are the milliseconds since the last frame and since `a` was first heard from.
+    // The first two columns are the milliseconds since the last frame and since `a` was first heard
+    // from.
     let cases: &[(u64, u64, Change, bool)] = &[
         (400, 400, |_| {}, true),
         (399, 400, |_| {}, false),
@@ -409,8 +410,9 @@ fn listening_starts_after_kernel_reset_and_restarts_on_first_frame() {
     assert_eq!(node.report().heard["a"], stamp(1, 0));
 }
 
-/// A gap of one heartbeat interval is not a stall. Beyond one and a half intervals, the host discounts the time without
-/// frames and reads its sockets before sending. After a pause, it sends its promise at once.
+/// A gap of one heartbeat interval is not a stall. Beyond one and a half intervals, the host
+/// discounts the time without frames and reads its sockets before sending. After a pause, it sends
+/// its promise at once.
 #[test]
 fn stall_does_not_count_as_peer_silence() {
     for (gap, since, ears, speaks) in [
@@ -535,8 +537,8 @@ fn slices_of_peer_missing_after_rejoin_are_orphaned() {
     assert!(node.membership.peers.values().all(|peer| !peer.lost));
 }
 
-/// Simulates another machine that has used the host's name `times` times and was last heard from `ago` milliseconds
-/// ago.
+/// Simulates another machine that has used the host's name `times` times and was last heard from
+/// `ago` milliseconds ago.
 fn set_name_conflict(node: &mut Node, times: u32, ago: u64) {
     (node.name_conflicts.count, node.name_conflicts.last) =
         (times, Some((stamp(8, 1), NOW - ms(ago))));
@@ -564,7 +566,8 @@ fn hold_reasons_for_joining_host() {
             .values_mut()
             .for_each(|peer| peer.alive = false)
     };
-    // Columns: case name, listening time in milliseconds, a change to the host, and the expected hold reason.
+    // Columns: case name, listening time in milliseconds, a change to the host, and the expected
+    // hold reason.
     let cases: &[(&str, u64, Change, Option<HoldReason>)] = &[
         ("all have answered", 1000, |_| {}, None),
         (

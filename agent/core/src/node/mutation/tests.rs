@@ -1,4 +1,5 @@
-//! Mutations that random faults expose too rarely. Each test states what a rule guarantees, and checks that this fails without it.
+//! Mutations that random faults expose too rarely. Each test states what a rule guarantees, and
+//! checks that this fails without it.
 
 use super::Mutation;
 use crate::node::testing::{NOW, host, ms, peer, set};

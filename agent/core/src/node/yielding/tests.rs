@@ -20,7 +20,8 @@ enum Decision {
     Leaves,
 }
 
-/// Returns a host whose probes have just got the result `own`, and whose peers have reported `theirs`.
+/// Returns a host whose probes have just got the result `own`, and whose peers have reported
+/// `theirs`.
 fn graded(peers: &[&str], own: Answered, theirs: Answered) -> Node {
     let mut node = host(peers);
     let grade = Grade {
@@ -79,7 +80,8 @@ fn host_yields_only_to_a_better_grade() {
 
 #[test]
 fn silent_peer_counts_for_as_long_as_the_evidence_allows() {
-    // The first column is whether a frame from outside has arrived, and whether it came from the probed machine.
+    // The first column is whether a frame from outside has arrived, and whether it came from the
+    // probed machine.
     for (frame, after_ms, stays_out) in [
         (None, 60_000, true),
         (Some(false), 869, true),
@@ -253,7 +255,8 @@ fn host_does_not_begin_to_yield_while_the_router_is_returning() {
     }
 }
 
-/// The probes of the two IP versions fail one after the other, so for a moment the second result is outdated.
+/// The probes of the two IP versions fail one after the other, so for a moment the second result is
+/// outdated.
 #[test]
 fn only_a_new_reply_counts_as_a_received_frame() {
     let mut node = host(&["a"]);

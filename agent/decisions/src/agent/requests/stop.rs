@@ -9,8 +9,8 @@ use onemac_core::time::Time;
 use crate::agent::Agent;
 
 impl Agent {
-    /// Starts a graceful leave. Set `by_supervisor` if a supervisor requested it and will kill this agent after a
-    /// timeout.
+    /// Starts a graceful leave. Set `by_supervisor` if a supervisor requested it and will kill this
+    /// agent after a timeout.
     pub fn leave(&mut self, now: Time, by_supervisor: bool) {
         self.requests.is_stopped |= by_supervisor;
         self.requests
@@ -19,12 +19,14 @@ impl Agent {
         self.handle(now, Input::Leave);
     }
 
-    /// Returns when the agent stops waiting for its clients, or `None` if it has not been told to stop.
+    /// Returns when the agent stops waiting for its clients, or `None` if it has not been told to
+    /// stop.
     pub fn stop_deadline(&self) -> Option<Time> {
         self.requests.stop_deadline
     }
 
-    /// Returns the slices, each with its service, that were released at the deadline although they may have had connections.
+    /// Returns the slices, each with its service, that were released at the deadline although they
+    /// may have had connections.
     pub fn abandoned_slices(&self) -> &BTreeSet<(String, u32)> {
         &self.requests.abandoned
     }
@@ -37,8 +39,9 @@ impl Agent {
             .map(|deadline| deadline.min(now));
     }
 
-    /// Once the deadline has passed, tells the core that no connection is left. It then finishes the handover as usual,
-    /// so new clients are never affected and the other hosts see an orderly departure.
+    /// Once the deadline has passed, tells the core that no connection is left. It then finishes
+    /// the handover as usual, so new clients are never affected and the other hosts see an orderly
+    /// departure.
     pub(super) fn enforce_stop_timeout(&mut self, now: Time) {
         if !matches!(self.state(), HostState::Leaving | HostState::Left) {
             // The operator has cancelled the stop.

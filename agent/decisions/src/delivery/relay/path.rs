@@ -8,10 +8,11 @@ use super::{Cause, Outcome, Packet, Request, Step};
 
 /// Time between the end of one test and the start of the next.
 const PAUSE: Duration = Duration::from_secs(2);
-/// Number of consecutive attempts that must fail, with no probe lost in between, before a step has failed. Random loss
-/// does that with a probability of less than one in 65,000, whatever its rate.
+/// Number of consecutive attempts that must fail, with no probe lost in between, before a step has
+/// failed. Random loss does that with a probability of less than one in 65,000, whatever its rate.
 const ATTEMPTS: usize = 8;
-/// Number of attempts that confirm a known failure of the handshake. The first one is made without a SYN-ACK.
+/// Number of attempts that confirm a known failure of the handshake. The first one is made without
+/// a SYN-ACK.
 const ATTEMPTS_TO_CONFIRM: usize = 2;
 /// Number of lost SYNs after which other ports are tried.
 const ATTEMPTS_PER_PORT: usize = 3;
@@ -54,8 +55,9 @@ impl PathTest {
         }
     }
 
-    /// Records a probe and the packets that it says were sent. `client_port` is used if a new connection is needed.
-    /// Returns the connection for which this host must send a SYN-ACK, if any.
+    /// Records a probe and the packets that it says were sent. `client_port` is used if a new
+    /// connection is needed. Returns the connection for which this host must send a SYN-ACK, if
+    /// any.
     pub(super) fn record_probe(
         &mut self,
         now: Time,
@@ -82,8 +84,9 @@ impl PathTest {
         if !is_repeated {
             (self.has_datagram, self.has_segment, self.next_test) = (false, false, now + PAUSE);
         }
-        // A firewall on this host's own hypervisor sees real replies, so it must see one here too. Other networks are
-        // spared the SYN-ACK, since some switches treat a frame that is addressed to its sender as an attack.
+        // A firewall on this host's own hypervisor sees real replies, so it must see one here too.
+        // Other networks are spared the SYN-ACK, since some switches treat a frame that is
+        // addressed to its sender as an attack.
         next.filter(|request| is_repeated && request.step == Step::Complete)
     }
 
@@ -118,7 +121,8 @@ impl PathTest {
                 breaks_connections: true,
             }
         } else if self.has_datagram && self.lost_syns >= limit * 2 {
-            // The ports in use may not have been tried, so this does not justify resetting anything.
+            // The ports in use may not have been tried, so this does not justify resetting
+            // anything.
             Outcome::Failed {
                 cause: Cause::TcpBlocked,
                 breaks_connections: false,
@@ -165,8 +169,8 @@ impl PathTest {
         })
     }
 
-    /// Linux's conntrack drops the rest of a handshake whose SYN-ACK it has not seen, but by default it adopts a
-    /// connection that is already open.
+    /// Linux's conntrack drops the rest of a handshake whose SYN-ACK it has not seen, but by
+    /// default it adopts a connection that is already open.
     fn after_resume(&mut self, request: Request) -> Option<Request> {
         self.misses += 1;
         if !self.has_segment && self.misses < ATTEMPTS {
@@ -203,8 +207,8 @@ mod tests {
     }
 
     impl Link {
-        /// Runs for ten seconds on a network that delivers the packets for which `passes` is true. It is also told
-        /// whether a SYN-ACK has been sent. Every `lost_probe`th probe is lost.
+        /// Runs for ten seconds on a network that delivers the packets for which `passes` is true.
+        /// It is also told whether a SYN-ACK has been sent. Every `lost_probe`th probe is lost.
         fn run_with_loss(
             &mut self,
             lost_probe: u32,

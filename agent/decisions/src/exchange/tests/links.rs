@@ -110,8 +110,8 @@ fn no_relaying_during_widespread_message_loss() {
     assert!(!net.last.iter().any(is_relayed));
 }
 
-/// Storm control on a switch can cause this, for example. Each host then has less than one lease to reach all of its
-/// peers.
+/// Storm control on a switch can cause this, for example. Each host then has less than one lease to
+/// reach all of its peers.
 #[test]
 fn large_cluster_falls_back_to_datagrams_when_broadcasts_fail() {
     for trunk_alone in [false, true] {
@@ -131,8 +131,8 @@ fn large_cluster_falls_back_to_datagrams_when_broadcasts_fail() {
     }
 }
 
-/// If the host relayed only some messages, hosts whose messages are lost would still limit their peers' leases without
-/// acknowledging them.
+/// If the host relayed only some messages, hosts whose messages are lost would still limit their
+/// peers' leases without acknowledging them.
 #[test]
 fn only_host_bridging_a_partition_relays_all_messages() {
     let mut net = Net::new(20);
@@ -190,7 +190,8 @@ fn stalled_host_in_large_cluster_limits_datagrams_unless_broadcasts_fail() {
     }
 }
 
-/// While many hosts are joining, bodies are replaced quickly, so a busy host can miss several in a row.
+/// While many hosts are joining, bodies are replaced quickly, so a busy host can miss several in a
+/// row.
 #[test]
 fn rapidly_changing_bodies_do_not_trigger_small_mtu_fallback() {
     let mut net = Net::new(20);
@@ -214,7 +215,8 @@ fn rapidly_changing_bodies_do_not_trigger_small_mtu_fallback() {
     );
 }
 
-/// A report with a third of 1,024 slices for each of eight services does not fit in one small message.
+/// A report with a third of 1,024 slices for each of eight services does not fit in one small
+/// message.
 #[test]
 fn host_with_small_mtu_receives_every_change() {
     let mut net = Net::new(4);
@@ -236,7 +238,8 @@ fn host_with_small_mtu_receives_every_change() {
     assert_eq!(narrow, ["h2"]);
 }
 
-/// Otherwise the new agent would wait an expiry period for the departed host, and acquire no slices in the meantime.
+/// Otherwise the new agent would wait an expiry period for the departed host, and acquire no slices
+/// in the meantime.
 #[test]
 fn restarted_agent_receives_final_message_of_departed_host() {
     let mut net = Net::new(3);

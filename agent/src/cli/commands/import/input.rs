@@ -19,8 +19,8 @@ const CONFIG_DIRECTORY: &str = "/etc/keepalived/";
 pub struct Input {
     text: String,
     lines: usize,
-    /// Where each file fragment starts: the line in the expanded text, the file, and the line in that file. Lines are
-    /// zero-based.
+    /// Where each file fragment starts: the line in the expanded text, the file, and the line in
+    /// that file. Lines are zero-based.
     parts: Vec<(usize, PathBuf, usize)>,
     bytes_read: usize,
     /// The number of patterns and files that `include` lines have led to.
@@ -35,7 +35,8 @@ pub struct Input {
 }
 
 impl Input {
-    /// Appends a file given on the command line, and returns its text with the included files inserted.
+    /// Appends a file given on the command line, and returns its text with the included files
+    /// inserted.
     pub fn read(&mut self, file: &Path, includes: bool) -> Result<String> {
         let path = if file == Path::new("-") {
             Path::new("/dev/stdin")
@@ -50,7 +51,8 @@ impl Input {
         Ok(self.text[start..].to_owned())
     }
 
-    /// Appends a file. `conditions` goes in front of every line, and is `None` if the format has no `include`.
+    /// Appends a file. `conditions` goes in front of every line, and is `None` if the format has no
+    /// `include`.
     fn add(&mut self, file: &Path, opened: File, conditions: Option<&str>) -> Result<()> {
         let mut bytes = Vec::new();
         let room = MAX_INPUT_BYTES - self.bytes_read;
@@ -79,7 +81,8 @@ impl Input {
         ensure_size(file, self.text.len())
     }
 
-    /// Inserts the files that a pattern matches. What cannot be read stays an `include` line, which the importer reports.
+    /// Inserts the files that a pattern matches. What cannot be read stays an `include` line, which
+    /// the importer reports.
     fn include(
         &mut self,
         (file, index): (&Path, usize),
@@ -124,7 +127,8 @@ impl Input {
         for pattern in expand_braces(pattern).ok_or_else(too_many)? {
             let mut paths = glob(&directory, &pattern);
             let literal = directory.join(&pattern);
-            // A wildcard may match nothing, but a missing file or directory was probably not copied from the node.
+            // A wildcard may match nothing, but a missing file or directory was probably not copied
+            // from the node.
             let has_directory = literal
                 .parent()
                 .is_some_and(|parent| Path::new(".").join(parent).is_dir());
@@ -195,7 +199,8 @@ pub fn copied_directory(file: &Path) -> Option<PathBuf> {
         .map(Path::to_owned)
 }
 
-/// Returns whether a pattern matches files only in the original directory, because just the main file was copied.
+/// Returns whether a pattern matches files only in the original directory, because just the main
+/// file was copied.
 fn is_left_behind(original: &Path, copy: &Path, pattern: &str) -> bool {
     let has_match = |directory| {
         expand_braces(pattern)
@@ -227,7 +232,8 @@ fn decode(bytes: Vec<u8>) -> String {
     text.trim_start_matches('\u{feff}').to_owned()
 }
 
-/// Splits an `include` line into its `@HOST ` condition, which may be empty, its keyword and its pattern.
+/// Splits an `include` line into its `@HOST ` condition, which may be empty, its keyword and its
+/// pattern.
 fn parse_include(line: &str) -> Option<(&str, &str, &str)> {
     let line = line.trim();
     let statement = if line.starts_with('@') {
@@ -249,7 +255,8 @@ fn parse_include(line: &str) -> Option<(&str, &str, &str)> {
     Some((&line[..line.len() - statement.len()], keyword, pattern))
 }
 
-/// Expands `{a,b}` as a shell does. Returns `None` if there are more alternatives than files may be included.
+/// Expands `{a,b}` as a shell does. Returns `None` if there are more alternatives than files may be
+/// included.
 fn expand_braces(pattern: &str) -> Option<Vec<String>> {
     let (mut waiting, mut done) = (vec![pattern.to_owned()], Vec::new());
     for _ in 0..2 * MAX_INCLUDED_FILES {
@@ -317,8 +324,8 @@ fn glob(directory: &Path, pattern: &str) -> Vec<PathBuf> {
     let Ok(pattern) = CString::new(pattern.as_os_str().as_bytes()) else {
         return Vec::new();
     };
-    // SAFETY: all zeros is an empty `glob_t`. `glob` fills it with `gl_pathc` valid strings, which are copied before
-    // `globfree` releases them.
+    // SAFETY: all zeros is an empty `glob_t`. `glob` fills it with `gl_pathc` valid strings, which
+    // are copied before `globfree` releases them.
     unsafe {
         let mut found: libc::glob_t = std::mem::zeroed();
         libc::glob(pattern.as_ptr(), 0, None, &raw mut found);

@@ -4,7 +4,8 @@ use onemac_config::Link;
 
 use crate::doctor::platform::{Network, Platform};
 
-/// Returns the link mode, and a paragraph that tells the operator why it was chosen and what it needs.
+/// Returns the link mode, and a paragraph that tells the operator why it was chosen and what it
+/// needs.
 pub fn choose(requested: Option<Link>, platform: Option<&Platform>) -> (Link, String) {
     let link = requested.unwrap_or(if platform.is_some() {
         Link::Relay

@@ -1,4 +1,5 @@
-//! `onemac init` and `onemac join`: write the config file and the secret of a new cluster, and check the host.
+//! `onemac init` and `onemac join`: write the config file and the secret of a new cluster, and
+//! check the host.
 
 mod link;
 mod network;
@@ -33,8 +34,8 @@ const WIDTH: usize = 100;
 /// Describes the new cluster.
 #[derive(Args, Debug)]
 pub struct InitArgs {
-    /// The virtual IP: an unused address in the hosts' subnet, with or without a prefix length. Repeat the option for
-    /// more VIPs.
+    /// The virtual IP: an unused address in the hosts' subnet, with or without a prefix length.
+    /// Repeat the option for more VIPs.
     #[arg(long, value_name = "ADDRESS", required = true)]
     vip: Vec<Vip>,
     /// Another host, as [NAME=]ADDRESS[%INTERFACE]. Repeat the option for more hosts.
@@ -44,13 +45,15 @@ pub struct InitArgs {
     peer: Vec<Peer>,
     /// A service to check on each host: `web`, `dns`, or a TCP port. Repeat the option for more.
     ///
-    /// `web` covers ports 80 and 443, and accepts any HTTP status below 500 on port 80. `dns` sends a query that needs
-    /// no zone, over UDP and TCP. Without this option, the hosts share all ports and nothing is checked.
+    /// `web` covers ports 80 and 443, and accepts any HTTP status below 500 on port 80. `dns` sends
+    /// a query that needs no zone, over UDP and TCP. Without this option, the hosts share all ports
+    /// and nothing is checked.
     #[arg(long, value_name = "SERVICE")]
     service: Vec<Preset>,
     /// How the VIP's traffic reaches the hosts; `relay` is for networks that do not flood.
     ///
-    /// The default is `relay` on Wi-Fi, VMware, Hyper-V, VirtualBox, OpenStack and public clouds, and `unicast` elsewhere.
+    /// The default is `relay` on Wi-Fi, VMware, Hyper-V, VirtualBox, OpenStack and public clouds,
+    /// and `unicast` elsewhere.
     #[arg(long, value_name = "MODE", value_parser = link_parser())]
     link: Option<Link>,
     /// The cluster's name.
@@ -224,7 +227,8 @@ fn write_and_check(
     Ok(checked)
 }
 
-/// The agent finds its entry by hostname first, so a cloned machine with a peer's hostname would run as that peer.
+/// The agent finds its entry by hostname first, so a cloned machine with a peer's hostname would
+/// run as that peer.
 fn ensure_agent_picks(config: &ClusterConfig, me: &Member) -> Result<()> {
     match setup::pick_host(config, None) {
         Ok(host) if host.name != me.name => Err(usage!(
@@ -237,8 +241,9 @@ fn ensure_agent_picks(config: &ClusterConfig, me: &Member) -> Result<()> {
     }
 }
 
-/// Creates all of the files, each with its contents and mode, or none of them. A file that already has the right
-/// contents is left alone, so that `join` can be repeated. Returns whether any file was created.
+/// Creates all of the files, each with its contents and mode, or none of them. A file that already
+/// has the right contents is left alone, so that `join` can be repeated. Returns whether any file
+/// was created.
 fn write_files(files: &[(PathBuf, String, u32)]) -> Result<bool> {
     let mut created = Vec::new();
     for (file, text, mode) in files {

@@ -38,7 +38,8 @@ pub fn local() -> Vec<Local> {
     .collect()
 }
 
-/// Returns the first host's service interface and gossip address. `chosen` is the value of `--interface`.
+/// Returns the first host's service interface and gossip address. `chosen` is the value of
+/// `--interface`.
 pub fn detect(
     local: &[Local],
     vips: &[IpAddr],
@@ -105,8 +106,8 @@ pub fn detect(
     }
 }
 
-/// Returns why an address cannot be a VIP. A second address of an interface can, because during a migration keepalived
-/// still holds it. The doctor reports that.
+/// Returns why an address cannot be a VIP. A second address of an interface can, because during a
+/// migration keepalived still holds it. The doctor reports that.
 fn unusable_reason(local: &[Local], vip: IpAddr) -> Option<String> {
     local.iter().find_map(|Local { interface, net }| {
         let has_other = local
@@ -141,7 +142,8 @@ pub fn find_member<'a>(local: &[Local], hosts: &'a [Member]) -> Result<&'a Membe
             describe(local)
         ));
     };
-    // With a separate heartbeat network, the service interface may have no address, and the doctor checks it.
+    // With a separate heartbeat network, the service interface may have no address, and the doctor
+    // checks it.
     let is_used = |name: &str| local.iter().any(|it| it.interface == name);
     if !is_used(&me.interface) && nix::net::if_::if_nametoindex(me.interface.as_str()).is_err() {
         return Err(usage!(

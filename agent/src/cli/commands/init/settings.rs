@@ -7,8 +7,8 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-/// Everything that each host needs in order to write the same config file. The join token carries it, so a change to
-/// the fields of these types needs a new token prefix.
+/// Everything that each host needs in order to write the same config file. The join token carries
+/// it, so a change to the fields of these types needs a new token prefix.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     pub cluster: String,
@@ -16,7 +16,8 @@ pub struct Settings {
     pub gossip_port: u16,
     pub hosts: Vec<Member>,
     pub services: Vec<Preset>,
-    /// The link mode. It is `None` in a token of release 0.3.0, whose config files do not mention it.
+    /// The link mode. It is `None` in a token of release 0.3.0, whose config files do not mention
+    /// it.
     pub link: Option<String>,
 }
 
@@ -43,8 +44,8 @@ pub struct Peer {
     pub interface: Option<String>,
 }
 
-/// The value of `--service`. A token carries the position of the variant, and must give the same file in every release,
-/// so a better check needs a new variant at the end.
+/// The value of `--service`. A token carries the position of the variant, and must give the same
+/// file in every release, so a better check needs a new variant at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Preset {
     /// [`Self::Http`] up to release 0.4.0, whose check fails on a 4xx status.
@@ -61,13 +62,15 @@ pub enum Preset {
     Dns,
 }
 
-/// The check of a web server. certbot, for example, makes nginx return 404 unless the request names a site.
+/// The check of a web server. certbot, for example, makes nginx return 404 unless the request names
+/// a site.
 const HTTP_CHECK: &str = "    # The request names no site, so a 404 counts as healthy. To test one site, replace `status` with `host: NAME`.
     check: { type: http, status: 200-499 }
 ";
 
-/// The check of any DNS server. Resolvers answer this query themselves (RFC 6303), whereas BIND sends one for `localhost`
-/// to the root servers unless it has that zone. Authoritative servers refuse it.
+/// The check of any DNS server. Resolvers answer this query themselves (RFC 6303), whereas BIND
+/// sends one for `localhost` to the root servers unless it has that zone. Authoritative servers
+/// refuse it.
 const DNS_CHECK: &str = "    # This tests that the server replies. To test its data too, use: { type: dns, query: example.org }
     check: { type: dns, query: 1.0.0.127.in-addr.arpa, record: PTR, rcode: [NOERROR, NXDOMAIN, REFUSED] }
 ";
@@ -131,7 +134,8 @@ impl Settings {
 }
 
 impl Peer {
-    /// Fills in what was left out. The name need not be the hostname, because the agent also recognises its address.
+    /// Fills in what was left out. The name need not be the hostname, because the agent also
+    /// recognises its address.
     pub fn into_member(self, usual_interface: &str) -> Member {
         let from_address = || format!("host-{}", self.address).replace(['.', ':'], "-");
         Member {
@@ -190,7 +194,8 @@ impl fmt::Display for Vip {
 }
 
 impl Preset {
-    /// Returns services that share no port. Port 443 keeps a check of its own if it is listed next to `web`.
+    /// Returns services that share no port. Port 443 keeps a check of its own if it is listed next
+    /// to `web`.
     pub fn without_overlap(requested: &[Preset]) -> Vec<Preset> {
         let mut services = Vec::new();
         for &service in requested {

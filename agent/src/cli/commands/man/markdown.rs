@@ -1,4 +1,5 @@
-//! Converts Markdown to roff. It supports only what the manual uses: headings, paragraphs, lists, tables and code blocks.
+//! Converts Markdown to roff. It supports only what the manual uses: headings, paragraphs, lists,
+//! tables and code blocks.
 
 use std::fmt::Write as _;
 
@@ -83,8 +84,8 @@ pub(super) fn verbatim(text: &str) -> String {
     )
 }
 
-/// Converts a table to a tagged list. The first cell of a row is the tag. The "Value" column follows without a label, and
-/// the other columns are labelled with their headers.
+/// Converts a table to a tagged list. The first cell of a row is the tag. The "Value" column
+/// follows without a label, and the other columns are labelled with their headers.
 fn items(rows: &[&str]) -> String {
     let cells = |row: &str| -> Vec<String> {
         row.trim_matches('|')

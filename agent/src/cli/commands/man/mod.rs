@@ -1,5 +1,5 @@
-//! `onemac man`: generates a man page for each command from the clap definitions, and onemac.yaml(5) from the
-//! configuration reference.
+//! `onemac man`: generates a man page for each command from the clap definitions, and
+//! onemac.yaml(5) from the configuration reference.
 
 mod markdown;
 
@@ -58,7 +58,8 @@ pub fn man(words: &[String], to: Option<&Path>) -> Result<()> {
     stdout().write_all(&page.text).map_err(Failure::failed)
 }
 
-/// Returns the pages for the config file, for `onemac` itself, and for every command and subcommand.
+/// Returns the pages for the config file, for `onemac` itself, and for every command and
+/// subcommand.
 fn pages() -> std::io::Result<Vec<Page>> {
     let mut all = Cli::command().disable_help_subcommand(true);
     all.build();
@@ -94,7 +95,8 @@ fn page(command: &Command) -> std::io::Result<Page> {
     })
 }
 
-/// Returns the sections that follow the options: examples, files, environment, exit status and "see also".
+/// Returns the sections that follow the options: examples, files, environment, exit status and "see
+/// also".
 fn trailing_sections(command: &Command) -> String {
     let name = command.get_display_name().unwrap_or("onemac");
     let words = name
@@ -180,7 +182,8 @@ fn config_page() -> Page {
 mod tests {
     use super::*;
 
-    /// These sections are looked up by table header or file name, so an edit to the manual could silently empty them.
+    /// These sections are looked up by table header or file name, so an edit to the manual could
+    /// silently empty them.
     #[test]
     fn sections_copied_from_the_manual_are_not_empty() {
         let mut checked = 0;

@@ -1,4 +1,5 @@
-//! `onemac status --check` and `--nagios`, which give every user one line of output and an exit code.
+//! `onemac status --check` and `--nagios`, which give every user one line of output and an exit
+//! code.
 
 use std::path::Path;
 
@@ -10,7 +11,8 @@ use crate::observe::plugin::PluginOutput;
 use crate::util::error::{Failure, Result};
 use crate::util::runtime::runtime;
 
-/// Prints whether this host is serving `service` (or any service, if `None`), and returns an error if it is not.
+/// Prints whether this host is serving `service` (or any service, if `None`), and returns an error
+/// if it is not.
 pub fn check(run_dir: &Path, service: Option<&str>) -> Result<()> {
     // Monitoring systems read standard output, so print errors there too.
     let results = read(run_dir).inspect_err(|why| println!("{why}"))?;

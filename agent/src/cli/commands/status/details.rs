@@ -1,4 +1,5 @@
-//! The part of the status that only `--verbose` shows: the protocol's state and the kernel's counters.
+//! The part of the status that only `--verbose` shows: the protocol's state and the kernel's
+//! counters.
 
 use crate::control::messages::{Host, State, Status, format_slice_count};
 

@@ -6,7 +6,8 @@ use ratatui::termion;
 
 use crate::util::names::wrap_words;
 
-/// Size of the smallest terminal for which the output is wrapped or truncated. A serial console reports 0 by 0.
+/// Size of the smallest terminal for which the output is wrapped or truncated. A serial console
+/// reports 0 by 0.
 const MIN_SIZE: (u16, u16) = (20, 8);
 
 /// Size of a terminal, in characters.
@@ -46,7 +47,8 @@ impl Screen {
             .sum()
     }
 
-    /// Word-wraps a line that is too long. Table rows, recognised by their runs of spaces, are not wrapped.
+    /// Word-wraps a line that is too long. Table rows, recognised by their runs of spaces, are not
+    /// wrapped.
     pub fn wrap(self, line: &str) -> Vec<String> {
         if line.chars().count() <= self.width || line.trim_start().contains("  ") {
             return vec![line.into()];

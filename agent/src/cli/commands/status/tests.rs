@@ -338,7 +338,8 @@ fn local_hold_down_is_shown() {
     assert!(text(&status, None, false).contains("unhealthy; held down for another 2 s"));
 }
 
-/// Returns a status with 64 services that are unhealthy on every host, with errors that differ only in the port.
+/// Returns a status with 64 services that are unhealthy on every host, with errors that differ only
+/// in the port.
 fn all_unhealthy() -> Status {
     let mut status = example();
     set_checks(&mut status, CheckState::Failing);

@@ -76,7 +76,8 @@ impl Plan {
     }
 }
 
-/// Returns the named service, or the one that it follows. Without a name, returns the only candidate.
+/// Returns the named service, or the one that it follows. Without a name, returns the only
+/// candidate.
 fn choose_service<'a>(config: &'a ClusterConfig, name: Option<&str>) -> Result<&'a Service> {
     let mut candidates = config
         .services
@@ -110,7 +111,8 @@ fn choose_service<'a>(config: &'a ClusterConfig, name: Option<&str>) -> Result<&
     })
 }
 
-/// Returns the reason why a host cannot serve a service, apart from a drain that the switchover would end.
+/// Returns the reason why a host cannot serve a service, apart from a drain that the switchover
+/// would end.
 fn obstacle(host: &Host, service: &Service) -> Option<String> {
     let name = &service.name;
     let standing = host.services.get(name)?;

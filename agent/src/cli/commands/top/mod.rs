@@ -1,7 +1,9 @@
-//! `onemac top`: a live view of the cluster in the terminal, with keys for the most common operator commands.
+//! `onemac top`: a live view of the cluster in the terminal, with keys for the most common operator
+//! commands.
 //!
-//! The UI thread never blocks on the agent: one thread polls the agent, and each command runs on its own thread. Key
-//! handling is in `board` and rendering is in `view`. Neither depends on a real terminal.
+//! The UI thread never blocks on the agent: one thread polls the agent, and each command runs on
+//! its own thread. Key handling is in `board` and rendering is in `view`. Neither depends on a real
+//! terminal.
 
 mod board;
 mod view;
@@ -52,7 +54,8 @@ static SHOULD_EXIT: AtomicBool = AtomicBool::new(false);
 
 /// Runs `onemac top`.
 pub fn top(run_dir: &Path) -> Result<()> {
-    // Query the agent before taking over the terminal, so that a missing agent is reported as a normal error message.
+    // Query the agent before taking over the terminal, so that a missing agent is reported as a
+    // normal error message.
     let first: Status = inspect::query(run_dir, "/status")?;
     let dumb = std::env::var("TERM").is_ok_and(|term| term == "dumb")
         || std::env::var_os("TERM").is_none();
@@ -90,7 +93,8 @@ pub fn top(run_dir: &Path) -> Result<()> {
     }
 }
 
-/// Installs signal handlers so that the terminal is also restored when a signal terminates the process.
+/// Installs signal handlers so that the terminal is also restored when a signal terminates the
+/// process.
 fn install_signal_handlers() {
     extern "C" fn end(_: nix::libc::c_int) {
         SHOULD_EXIT.store(true, Ordering::Relaxed);

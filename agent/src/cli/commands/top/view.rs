@@ -17,7 +17,8 @@ use crate::observe::summary::group_warnings;
 const MIN_SIZE: (u16, u16) = (40, 8);
 /// Minimum terminal width at which events are shown next to the warnings.
 const WIDE: u16 = 130;
-/// Number of rows that events get below the warnings, including their heading, unless the terminal is very low.
+/// Number of rows that events get below the warnings, including their heading, unless the terminal
+/// is very low.
 const EVENT_ROWS: u16 = 5;
 const BOLD: Style = Style::new().add_modifier(Modifier::BOLD);
 

@@ -1,5 +1,5 @@
-//! I/O for the address resolution probes ([`onemac_decisions::resolution`]): sends and receives ARP and neighbour
-//! discovery frames on the service interface.
+//! I/O for the address resolution probes ([`onemac_decisions::resolution`]): sends and receives ARP
+//! and neighbour discovery frames on the service interface.
 
 mod problems;
 mod proxy;
@@ -67,7 +67,8 @@ pub struct ResolutionProbes {
 }
 
 impl ResolutionProbes {
-    /// Reads received replies and sends the frames that are due. Returns inputs for the core. Never blocks.
+    /// Reads received replies and sends the frames that are due. Returns inputs for the core. Never
+    /// blocks.
     pub(super) fn tick(&mut self, here: &ProbeContext<'_>) -> Vec<Input> {
         if here.now < self.monitor.next_deadline() {
             return Vec::new();
@@ -148,7 +149,8 @@ impl ResolutionProbes {
         self.monitor.holder = VipHolder::known(now, mac);
     }
 
-    /// Processes an ARP reply or neighbour advertisement. Returns its sender if it may answer a router probe.
+    /// Processes an ARP reply or neighbour advertisement. Returns its sender if it may answer a
+    /// router probe.
     fn handle_reply(&mut self, here: &ProbeContext<'_>, frame: &[u8]) -> Option<(IpAddr, MacAddr)> {
         let (address, mac) = parse_reply(frame)?;
         let sender: [u8; 6] = *frame.get(6..)?.first_chunk()?;
@@ -166,7 +168,8 @@ impl ResolutionProbes {
             }
             return frame.starts_with(&here.path.mac).then_some((address, mac));
         }
-        // The router of a routed network answers for every address, including a VIP that it delivers to another host.
+        // The router of a routed network answers for every address, including a VIP that it
+        // delivers to another host.
         if self.routers.values().any(|router| *router == mac.0)
             && moves_vips_by_hook(&here.context.config)
         {

@@ -1,5 +1,5 @@
-//! Turns address resolution probe results into problems for operators. They are derived from the results of all hosts,
-//! so every host reports the same ones.
+//! Turns address resolution probe results into problems for operators. They are derived from the
+//! results of all hosts, so every host reports the same ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,8 @@ pub fn problems(me: &str, core: &Status, agent: &Agent, config: &ClusterConfig) 
     let serving: Vec<&str> = serving.map(|host| host.name.as_str()).collect();
     let mut problems = all.foreign_hosts();
     problems.extend(all.blocked_replies(&serving, config));
-    // Skip routers if this host has lost the service network, because then it cannot reach any of them.
+    // Skip routers if this host has lost the service network, because then it cannot reach any of
+    // them.
     if !matches!(
         core.hold,
         Some(HoldReason::NoLink | HoldReason::Isolated | HoldReason::HeldDown)
@@ -97,8 +98,8 @@ impl HostResults<'_> {
         blocked.iter().map(fault).collect()
     }
 
-    /// Returns the faults reported by other hosts. The local host's faults are already among its warnings. Hosts that
-    /// report the same fault are grouped.
+    /// Returns the faults reported by other hosts. The local host's faults are already among its
+    /// warnings. Hosts that report the same fault are grouped.
     fn peer_faults(&self, me: &str, agent: &Agent) -> Vec<Condition> {
         let peers = self.hosts.iter().filter(|(host, _)| **host != me);
         let reported = peers.map(|(host, results)| {

@@ -1,8 +1,8 @@
 //! Proxy replies for hosts whose ARP replies are blocked.
 //!
-//! Dynamic ARP inspection and hypervisor filters drop ARP replies whose payload advertises a MAC address other than the
-//! frame's source. If this happens on one host's port, another host replies on its behalf. The replies are identical,
-//! so duplicates are harmless.
+//! Dynamic ARP inspection and hypervisor filters drop ARP replies whose payload advertises a MAC
+//! address other than the frame's source. If this happens on one host's port, another host replies
+//! on its behalf. The replies are identical, so duplicates are harmless.
 
 use std::net::IpAddr;
 

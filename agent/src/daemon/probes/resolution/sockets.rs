@@ -15,7 +15,8 @@ const READ_MAX: usize = 256;
 /// Number of bytes captured per frame, enough for a neighbour advertisement with its options.
 pub const LENGTH: usize = 128;
 
-/// Sockets for incoming replies. Packets dropped by the rules never reach them, so those add no overhead.
+/// Sockets for incoming replies. Packets dropped by the rules never reach them, so those add no
+/// overhead.
 pub struct ReplySockets {
     arp: PacketSocket,
     advertisements: PacketSocket,
@@ -55,15 +56,15 @@ impl ReplySockets {
             .collect()
     }
 
-    /// Sends a frame. Errors caused by a full queue or a down interface are ignored, since clients get no replies in
-    /// that case either.
+    /// Sends a frame. Errors caused by a full queue or a down interface are ignored, since clients
+    /// get no replies in that case either.
     pub fn send(&self, frame: Option<Vec<u8>>) {
         let _ = frame.map(|frame| self.arp.send(&frame));
     }
 }
 
-/// Opens a socket that receives all incoming requests, including those that the rules drop because they belong to
-/// another host. The socket adds overhead to every frame.
+/// Opens a socket that receives all incoming requests, including those that the rules drop because
+/// they belong to another host. The socket adds overhead to every frame.
 pub fn open_request_socket(index: u32) -> io::Result<PacketSocket> {
     let untagged = [
         load(4, (libc::SKF_AD_OFF + libc::SKF_AD_VLAN_TAG_PRESENT) as u32),

@@ -6,7 +6,8 @@ use onemac_core::report::HostState;
 use super::{Detector, about_hosts};
 use crate::observe::conditions::{Condition, HoldContext};
 
-/// Time within which the hosts normally reach agreement after a failure or join, in multiples of the expiry time.
+/// Time within which the hosts normally reach agreement after a failure or join, in multiples of
+/// the expiry time.
 const SETTLE_EXPIRIES: u32 = 2;
 /// A peer whose replies are older than this is reported as slow.
 const SLOW_MS: u64 = 250;
@@ -60,7 +61,8 @@ impl Detector<'_> {
         let is_impaired = |host: &HostStatus| {
             self.core.hold.is_none() && self.has_dropped_out(host) && !self.is_silent(host)
         };
-        // If a peer's last reply is older than this, the peer is not receiving at all rather than slow.
+        // If a peer's last reply is older than this, the peer is not receiving at all rather than
+        // slow.
         let limit_ms = self.snapshot.context.config.timing.lease.as_millis() as u64 * 3;
         let delay_ms = |host: &HostStatus| {
             host.ack_delay_ms
@@ -126,7 +128,8 @@ impl Detector<'_> {
         conditions
     }
 
-    /// Returns whether this host is able to assess its peers. Without a working link, they all appear to be down.
+    /// Returns whether this host is able to assess its peers. Without a working link, they all
+    /// appear to be down.
     fn can_receive(&self) -> bool {
         match self.core.hold {
             Some(HoldReason::NoLink | HoldReason::Isolated) => false,
@@ -150,8 +153,8 @@ impl Detector<'_> {
         self.has_dropped_out(host) && self.is_silent(host)
     }
 
-    /// Returns whether a peer has dropped out without leaving. A peer with the wrong secret is excluded, because it is
-    /// running and is reported separately.
+    /// Returns whether a peer has dropped out without leaving. A peer with the wrong secret is
+    /// excluded, because it is running and is reported separately.
     fn has_dropped_out(&self, host: &HostStatus) -> bool {
         !host.alive
             && host.report.state != HostState::Left

@@ -6,8 +6,8 @@ use super::{Detector, Snapshot, about_hosts};
 use crate::daemon::transports::expects_unknown_senders;
 use crate::observe::conditions::Condition;
 
-/// Number of consecutive missed frames that indicates a fault. Peers send a frame on the VIP's segment with every
-/// heartbeat.
+/// Number of consecutive missed frames that indicates a fault. Peers send a frame on the VIP's
+/// segment with every heartbeat.
 const MISSED_FRAMES: u32 = 100;
 
 impl Detector<'_> {

@@ -121,7 +121,8 @@ impl Detector<'_> {
         conditions
     }
 
-    /// Returns what has happened to an unhealthy host's clients, or `None` if the host would not serve them anyway.
+    /// Returns what has happened to an unhealthy host's clients, or `None` if the host would not
+    /// serve them anyway.
     fn failover(&self, host: &HostStatus, service: &str) -> Option<Failover> {
         let is_healthy_but_drained = |host: &HostStatus| {
             host.report.drained.contains(service)

@@ -1,4 +1,5 @@
-//! Installs the whole ruleset, and restores it after a failure or after another program has changed it.
+//! Installs the whole ruleset, and restores it after a failure or after another program has changed
+//! it.
 
 use std::sync::atomic::Ordering;
 
@@ -25,8 +26,9 @@ impl State {
         }
         self.shared.foreign.store(true, Ordering::Release);
         if self.rules.rules_missing().unwrap_or(false) {
-            // Without the secondary fence, the host would accept every client and the switch would learn the cluster
-            // MAC. With the fence, the interfaces can stay up and keep their IPv6 addresses.
+            // Without the secondary fence, the host would accept every client and the switch would
+            // learn the cluster MAC. With the fence, the interfaces can stay up and keep their IPv6
+            // addresses.
             let is_shut = !self.shared.gate.is_fenced() && self.shared.gate.take_down().is_ok();
             self.repaired(
                 "another program removed onemac's nftables rules; the agent restores them",
@@ -46,8 +48,8 @@ impl State {
                     self.reinstall();
                 }
             }
-            // Other processes are committing continuously. That does not mean our rules have changed, and they will be
-            // checked again.
+            // Other processes are committing continuously. That does not mean our rules have
+            // changed, and they will be checked again.
             Err(Error::ConcurrentModification { .. }) => {}
             Err(error) => drop(self.repair(&error)),
         }
@@ -68,8 +70,8 @@ impl State {
 
     fn reinstall(&mut self) -> bool {
         self.repairs += 1;
-        // Replace the token. While the rules were missing, a renewal frame may have leaked onto the network, where any
-        // machine could read it.
+        // Replace the token. While the rules were missing, a renewal frame may have leaked onto the
+        // network, where any machine could read it.
         self.wanted.token = random_token();
         let done = self.install();
         self.shared.state_changed.notify_one();
@@ -122,7 +124,8 @@ impl State {
         self.refused.is_none()
     }
 
-    /// Rechecks the rules before bringing the interfaces up, so that the decision is never based on a stale result.
+    /// Rechecks the rules before bringing the interfaces up, so that the decision is never based on
+    /// a stale result.
     pub(super) fn open_gate(&mut self) -> std::result::Result<(), String> {
         self.check();
         self.refused.clone().map_or(Ok(()), Err)?;

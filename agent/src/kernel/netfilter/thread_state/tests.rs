@@ -3,7 +3,8 @@ use std::collections::BTreeMap;
 use super::*;
 use onemac_rules::MacAddr;
 
-/// Only the last of several real server updates is applied, unless a slice change comes between them.
+/// Only the last of several real server updates is applied, unless a slice change comes between
+/// them.
 #[test]
 fn later_real_server_update_supersedes_earlier_one() {
     let forward = || Request::Forward(Vec::new());
@@ -18,7 +19,8 @@ fn later_real_server_update_supersedes_earlier_one() {
     assert!(!is_forward_superseded(&[change(), forward()].into()));
 }
 
-/// Simulates a host that has just become the last survivor and takes over all slices of all services.
+/// Simulates a host that has just become the last survivor and takes over all slices of all
+/// services.
 #[test]
 #[ignore = "needs root"]
 fn lease_is_renewed_during_large_change() {
@@ -46,7 +48,8 @@ fn lease_is_renewed_during_large_change() {
             keeper.set_deadline(Some(clock::now() + Duration::from_secs(60)));
             keeper.flush().unwrap();
             renewals += u32::from(renewed.swap(0, Ordering::AcqRel) > 0);
-            // Sleep so that the higher-priority lease thread does not starve the thread that changes the slices.
+            // Sleep so that the higher-priority lease thread does not starve the thread that
+            // changes the slices.
             std::thread::sleep(Duration::from_millis(10));
         }
         renewals
@@ -61,7 +64,8 @@ fn lease_is_renewed_during_large_change() {
     assert!(renewals > 3, "{renewals} renewals");
 }
 
-/// Retrying a change that the kernel rejected must not falsely report success, even after a reinstallation.
+/// Retrying a change that the kernel rejected must not falsely report success, even after a
+/// reinstallation.
 #[test]
 #[ignore = "needs root"]
 fn retrying_rejected_change_does_not_report_false_success() {

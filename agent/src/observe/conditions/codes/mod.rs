@@ -1,8 +1,10 @@
 //! The table of condition codes. A code never changes once it has been released, but its text may.
 //!
-//! After changing an entry, regenerate the reference page using the command at the top of that page.
+//! After changing an entry, regenerate the reference page using the command at the top of that
+//! page.
 
-/// Declares a constant for each entry, and `ALL`. An entry is `NAME "code" ["kind", ...] "title" "meaning" "action";`.
+/// Declares a constant for each entry, and `ALL`. An entry is
+/// `NAME "code" ["kind", ...] "title" "meaning" "action";`.
 macro_rules! codes {
     ($($name:ident $id:literal [$($kind:literal),*] $title:literal $meaning:literal $action:literal;)*) => {
         $(pub const $name: super::Code =

@@ -1,4 +1,5 @@
-//! The messages for a network that drops relayed packets, and the commands that change the link mode.
+//! The messages for a network that drops relayed packets, and the commands that change the link
+//! mode.
 
 use std::path::Path;
 

@@ -24,7 +24,8 @@ pub struct Guest {
 }
 
 impl Guest {
-    /// Starts to boot the guest. Its NIC is a tap device on the lab's switch, which queues up to `queue` frames.
+    /// Starts to boot the guest. Its NIC is a tap device on the lab's switch, which queues up to
+    /// `queue` frames.
     pub fn start(lab: &Lab, queue: u32) -> Result<Self> {
         let (host, switch) = (lab.host(1), lab.switch().netns());
         let (port, mac) = (host.port(), host.mac());
@@ -108,7 +109,8 @@ impl Guest {
 
 impl Drop for Guest {
     fn drop(&mut self) {
-        // On SIGTERM, the script stops QEMU and removes its files. This fails if it has already exited.
+        // On SIGTERM, the script stops QEMU and removes its files. This fails if it has already
+        // exited.
         let _ = self
             .script
             .signal(Signal::SIGTERM)
@@ -116,7 +118,8 @@ impl Drop for Guest {
     }
 }
 
-/// Runs inside the guest: configures its NIC, and runs the servers and the agent until the guest is powered off.
+/// Runs inside the guest: configures its NIC, and runs the servers and the agent until the guest is
+/// powered off.
 pub fn serve(config: &Path, addresses: &[String]) -> Result<()> {
     run("modprobe", &["virtio_net"])?;
     let netns = Netns::create("h1")?;

@@ -1,7 +1,8 @@
 //! Pauses a real guest together with its clocks, which a network namespace cannot imitate.
 //!
-//! The guest resumes with a lease that looks valid, so for a short time both hosts accept its slices. This measures for how
-//! long clients notice that. Run it with `test-env/bench/guest-pause`.
+//! The guest resumes with a lease that looks valid, so for a short time both hosts accept its
+//! slices. This measures for how long clients notice that. Run it with
+//! `test-env/bench/guest-pause`.
 
 mod guest;
 
@@ -26,8 +27,9 @@ const TIMING: &str = "timing: { heartbeat: 400ms, lease: 3200ms, reset_after: 20
 const FAILOVER: Duration = Duration::from_secs(4);
 /// The time between pauses. After it, a hold-down is as short as the first one.
 const REST: Duration = Duration::from_secs(70);
-/// For how long the guest must have had its share before the first pause. The emulator is slow on code that runs for the
-/// first time, so the guest may lose its slices again right after it has booted.
+/// For how long the guest must have had its share before the first pause. The emulator is slow on
+/// code that runs for the first time, so the guest may lose its slices again right after it has
+/// booted.
 const WARM_UP: Duration = Duration::from_secs(15);
 const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -128,7 +130,8 @@ fn wait_for_share(lab: &Lab, guest: &mut Guest, span: Duration, limit: Duration)
     .map(drop)
 }
 
-/// Pauses the guest once and prints a row. Returns the number of broken connections among those from before the pause.
+/// Pauses the guest once and prints a row. Returns the number of broken connections among those
+/// from before the pause.
 fn measure(lab: &Lab, guest: &mut Guest, pause: Duration) -> Result<usize> {
     let established = ConnectionPool::open_with(lab.clients(), CONNECTIONS)?;
     ensure!(

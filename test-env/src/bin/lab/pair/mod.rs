@@ -26,7 +26,8 @@ const STAGGER: Duration = Duration::from_millis(1300);
 /// Time for every client to connect, and for keepalived to repeat its gratuitous ARP.
 const WARM_UP: Duration = Duration::from_secs(8);
 
-/// Compares onemac and keepalived in a series of everyday faults. Fails if onemac answers a query twice.
+/// Compares onemac and keepalived in a series of everyday faults. Fails if onemac answers a query
+/// twice.
 #[derive(Args)]
 pub struct Options {
     /// Selects the order, the lengths and the moments of the faults.

@@ -50,7 +50,8 @@ impl Run {
     }
 }
 
-/// Prints the totals of pairs that had the same clients, and then their results for each kind of fault.
+/// Prints the totals of pairs that had the same clients, and then their results for each kind of
+/// fault.
 pub fn print(runs: &[Run]) {
     let Some(first) = runs.first() else { return };
     say!(

@@ -53,7 +53,8 @@ impl Kind {
         }
     }
 
-    /// Returns whether a failover is needless: the fault is over within a second, TCP survives it, or it affects both hosts alike.
+    /// Returns whether a failover is needless: the fault is over within a second, TCP survives it,
+    /// or it affects both hosts alike.
     pub fn needs_no_failover(self) -> bool {
         self.length_ms().end <= 1000 || matches!(self, Self::Loss | Self::RouterReboot)
     }
@@ -62,15 +63,16 @@ impl Kind {
 #[derive(Debug)]
 pub struct Fault {
     pub kind: Kind,
-    /// Whether it hits the host that serves the first client, or the other one. Choosing the host by name would favour a pair
-    /// whose service happens to be elsewhere.
+    /// Whether it hits the host that serves the first client, or the other one. Choosing the host
+    /// by name would favour a pair whose service happens to be elsewhere.
     pub hits_serving_host: bool,
     /// A wait before the fault, so that it falls anywhere between two heartbeats or advertisements.
     pub delay: Duration,
     pub length: Duration,
 }
 
-/// Returns rounds in which each kind of fault hits the serving host and the other one, in random order.
+/// Returns rounds in which each kind of fault hits the serving host and the other one, in random
+/// order.
 pub fn generate(seed: u64, rounds: u16, kinds: &[Kind]) -> Vec<Fault> {
     let (mut rng, mut series) = (Rng::new(seed), Vec::new());
     for _ in 0..rounds {

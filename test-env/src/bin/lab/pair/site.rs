@@ -106,7 +106,8 @@ impl Site {
                 .iter()
                 .try_for_each(|host| host.install_binary(&link))?;
         }
-        // A router that is down sends no ICMP errors. They would undo the backoff of the clients' TCP.
+        // A router that is down sends no ICMP errors. They would undo the backoff of the clients'
+        // TCP.
         let chain = "chain output { type filter hook output priority 0; oifname eth1 ip protocol \
                      icmp drop; }";
         lab.router()
@@ -189,7 +190,8 @@ impl Site {
         }
     }
 
-    /// Returns how often a host has taken over all clients so far. Quiet clients would miss a short takeover, so this reads the logs.
+    /// Returns how often a host has taken over all clients so far. Quiet clients would miss a short
+    /// takeover, so this reads the logs.
     pub fn takeovers(&self) -> Result<usize> {
         let (any_change, takeover) = if self.setup == Setup::Keepalived {
             (" STATE", "Entering MASTER STATE")

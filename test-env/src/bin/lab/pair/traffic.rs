@@ -108,7 +108,8 @@ impl Traffic {
     }
 }
 
-/// Exchanges a byte at each of the times, unless the last one is still waiting. Reconnects when the connection breaks.
+/// Exchanges a byte at each of the times, unless the last one is still waiting. Reconnects when the
+/// connection breaks.
 fn run_tcp_client(
     netns: &Netns,
     client: IpAddr,
@@ -171,7 +172,8 @@ impl Record {
         }
     }
 
-    /// Adds up the time within a period for which each client was waiting. The waits for queued queries overlap, and count once.
+    /// Adds up the time within a period for which each client was waiting. The waits for queued
+    /// queries overlap, and count once.
     fn total_outage(&self, period: &Range<Instant>) -> Duration {
         let mut outages = self.queries.outages(period.start, period.end, OUTAGE);
         outages.sort_by_key(|(outage, _)| outage.from);

@@ -1,4 +1,5 @@
-//! Pauses one host of a pair for various times, and compares what clients lose between onemac and keepalived.
+//! Pauses one host of a pair for various times, and compares what clients lose between onemac and
+//! keepalived.
 //!
 //! Run it with `test-env/bench/pause`.
 
@@ -126,7 +127,8 @@ fn measure(options: &Options) -> Result<Vec<Row>> {
     };
     let mut rows: Vec<Row> = setups.iter().flat_map(rows_of).collect();
     let mut trials: Vec<usize> = (0..options.runs).flat_map(|_| 0..rows.len()).collect();
-    // Pairs with the same pause take about the same time, so none waits long for the others of its batch.
+    // Pairs with the same pause take about the same time, so none waits long for the others of its
+    // batch.
     trials.sort_by_key(|row| rows[*row].pause);
     let batches = trials.chunks(options.jobs.into());
     for (number, batch) in batches.clone().enumerate() {

@@ -13,7 +13,8 @@ use onemac_test_env::{Hypervisor, Lab, Plan, Process, Queue, Vrrp};
 
 use super::TOLERATED_PAUSE;
 
-/// With one byte per second, the connections' retransmissions are spread out, so some arrive at every stage of a failover.
+/// With one byte per second, the connections' retransmissions are spread out, so some arrive at
+/// every stage of a failover.
 const CONNECTIONS: Load = Load {
     connections: 100,
     interval: Duration::from_secs(1),
@@ -170,8 +171,8 @@ fn start(lab: &Lab, setup: Setup) -> Result<Vec<Process>> {
     Ok(Vec::new())
 }
 
-/// Waits for up to `limit` until every connection has echoed a new byte or has ended. Returns the number of connections
-/// on h1 and h2, and the number of those that got no such echo.
+/// Waits for up to `limit` until every connection has echoed a new byte or has ended. Returns the
+/// number of connections on h1 and h2, and the number of those that got no such echo.
 pub fn count_broken(pool: &ConnectionPool, limit: Duration) -> ([usize; 2], [usize; 2]) {
     let before = pool.connections();
     // A connection that still hangs after the limit counts as broken.

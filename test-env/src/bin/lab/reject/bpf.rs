@@ -1,9 +1,10 @@
 //! Packet injector: hand-assembled XDP programs that the kernel runs on generated frames.
 //!
-//! `BPF_PROG_RUN` with `BPF_F_TEST_XDP_LIVE_FRAMES` builds real frames, runs an XDP program on each one and applies its
-//! verdict. `XDP_PASS` passes the frame to the network stack as if the interface had received it. No driver is
-//! involved, so the measured time covers only the stack and the rules. No BPF library is used, because only a few
-//! commands of a single system call are needed.
+//! `BPF_PROG_RUN` with `BPF_F_TEST_XDP_LIVE_FRAMES` builds real frames, runs an XDP program on each
+//! one and applies its verdict. `XDP_PASS` passes the frame to the network stack as if the
+//! interface had received it. No driver is involved, so the measured time covers only the stack and
+//! the rules. No BPF library is used, because only a few commands of a single system call are
+//! needed.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
@@ -45,8 +46,8 @@ pub struct Field {
     pub len: usize,
 }
 
-/// Size in bytes of a client's row in the map. A row holds the values of all [`Field`]s in order, each padded to 4
-/// bytes.
+/// Size in bytes of a client's row in the map. A row holds the values of all [`Field`]s in order,
+/// each padded to 4 bytes.
 const CLIENT_BYTES: usize = 20;
 
 /// A BPF instruction (`struct bpf_insn`).
@@ -137,8 +138,9 @@ struct XdpMd {
 }
 
 fn bpf<T>(command: libc::c_long, attr: &mut T) -> io::Result<i32> {
-    // SAFETY: `attr` is a valid, writable struct with the layout that the kernel expects for this command, and its size
-    // is passed along with it. Every pointer in it refers to a buffer that outlives the call.
+    // SAFETY: `attr` is a valid, writable struct with the layout that the kernel expects for this
+    // command, and its size is passed along with it. Every pointer in it refers to a buffer that
+    // outlives the call.
     let answer = unsafe {
         libc::syscall(
             libc::SYS_bpf,
@@ -166,11 +168,13 @@ pub struct Program {
 }
 
 impl Program {
-    /// Loads a program that rewrites each frame with a randomly chosen row of `clients` and then returns `action`. The
-    /// number of rows must be a power of two, and each row holds the bytes of all `fields` in order.
+    /// Loads a program that rewrites each frame with a randomly chosen row of `clients` and then
+    /// returns `action`. The number of rows must be a power of two, and each row holds the bytes of
+    /// all `fields` in order.
     ///
     /// # Errors
-    /// Returns an error if the kernel rejects the map or the program, or if the rows do not match the fields.
+    /// Returns an error if the kernel rejects the map or the program, or if the rows do not match
+    /// the fields.
     pub fn with_random_clients(
         action: Action,
         fields: &[Field],
@@ -234,8 +238,8 @@ impl Program {
     /// Injects `frame` `repeat` times into interface `ifindex` in the caller's network namespace.
     ///
     /// # Errors
-    /// Returns an error if the kernel rejects the request because the interface does not exist, the kernel is older
-    /// than 5.18, or the frame is shorter than 14 bytes.
+    /// Returns an error if the kernel rejects the request because the interface does not exist, the
+    /// kernel is older than 5.18, or the frame is shorter than 14 bytes.
     pub fn run(&self, frame: &[u8], ifindex: u32, repeat: u32, batch: u32) -> Result<()> {
         run(self.fd.as_fd(), frame, ifindex, repeat, batch)
     }
@@ -298,7 +302,8 @@ pub fn load_drop_program() -> Result<OwnedFd> {
     ])
 }
 
-/// Attaches a program to an interface in driver mode. It stays attached until the returned link is closed.
+/// Attaches a program to an interface in driver mode. It stays attached until the returned link is
+/// closed.
 ///
 /// # Errors
 /// Returns an error if the driver rejects the program.

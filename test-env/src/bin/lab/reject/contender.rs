@@ -27,8 +27,8 @@ pub const XT_CLUSTER_EMULATED: &str = "xt_cluster recipe, EMULATED";
 
 /// Number of clients that are probed to find those that a contender rejects.
 pub const PROBED_CLIENTS: u32 = 1024;
-/// Number of rejected clients whose packets are timed, in random order. The injector requires a power of two. The
-/// number is large enough that lookups do not always hit the same entry.
+/// Number of rejected clients whose packets are timed, in random order. The injector requires a
+/// power of two. The number is large enough that lookups do not always hit the same entry.
 pub const CLIENTS: usize = 256;
 
 /// A ruleset in the form in which it is loaded into the kernel.
@@ -56,10 +56,11 @@ pub enum ObserverHook {
 pub enum RejectedClients {
     /// The contender owns no clients, so it rejects all of them.
     All,
-    /// It rejects the clients that are not observed after its rules. At least one client must be observed.
+    /// It rejects the clients that are not observed after its rules. At least one client must be
+    /// observed.
     Unobserved,
-    /// It rejects the clients that onemac reports. They cannot be found by observation, because onemac's rules pass no
-    /// client unless an agent is renewing the lease.
+    /// It rejects the clients that onemac reports. They cannot be found by observation, because
+    /// onemac's rules pass no client unless an agent is renewing the lease.
     Listed(Vec<IpAddr>),
 }
 
@@ -148,7 +149,8 @@ impl Contender {
     }
 }
 
-/// Returns contenders for onemac with its default settings, and with variations that should not affect the cost.
+/// Returns contenders for onemac with its default settings, and with variations that should not
+/// affect the cost.
 ///
 /// # Errors
 /// Returns an error if onemac's rules cannot be generated.
@@ -276,8 +278,9 @@ pub const SLICES: u32 = 1024;
 
 const LEASE: Duration = Duration::from_secs(3600);
 
-/// Returns contenders for onemac with varying numbers of services, where the host owns a quarter of each service's
-/// slices. The frames are addressed either to a port-based service or to the catch-all service.
+/// Returns contenders for onemac with varying numbers of services, where the host owns a quarter of
+/// each service's slices. The frames are addressed either to a port-based service or to the
+/// catch-all service.
 pub fn multi_service_contenders() -> Vec<Contender> {
     let quarter = |service: Service| service.owning((0..SLICES).step_by(4));
     let rest = || quarter(Service::catch_all("default", true));
@@ -325,12 +328,12 @@ pub fn multi_service_contenders() -> Vec<Contender> {
     .into()
 }
 
-/// Rules that run last on the input hook and drop accepted packets, so that processing ends the same way for every
-/// contender.
+/// Rules that run last on the input hook and drop accepted packets, so that processing ends the
+/// same way for every contender.
 const SINK: &str = "table inet sink {\n chain input {\n  type filter hook input priority 100; policy drop;\n }\n}\n";
 
-/// Returns contenders for onemac's rules that accept packets, with and without connection tracking, plus a baseline
-/// with no rules.
+/// Returns contenders for onemac's rules that accept packets, with and without connection tracking,
+/// plus a baseline with no rules.
 ///
 /// # Errors
 /// Returns an error if one of the additional rule `files` cannot be read.
@@ -367,8 +370,8 @@ pub fn accepting_contenders(files: &[PathBuf]) -> Result<Vec<Contender>> {
     .map(|(name, what, text)| Ok(Contender::new(name, what, Rules::Nft(text))));
     let accepting = |mut contender: Contender| {
         if let Rules::Nft(text) = &mut contender.rules {
-            // Without rules, frames must be addressed to the interface's own MAC. With rules, such frames would cost
-            // more because they are recorded.
+            // Without rules, frames must be addressed to the interface's own MAC. With rules, such
+            // frames would cost more because they are recorded.
             if text.is_empty() {
                 contender.mac = INTERFACE_MAC;
             }
@@ -388,8 +391,8 @@ pub fn accepting_contenders(files: &[PathBuf]) -> Result<Vec<Contender>> {
         .collect()
 }
 
-/// Returns the contenders other than onemac. Must be called inside the namespace, because it probes the kernel for
-/// xt_cluster.
+/// Returns the contenders other than onemac. Must be called inside the namespace, because it probes
+/// the kernel for xt_cluster.
 ///
 /// # Errors
 /// Returns an error if iptables is not installed.
@@ -417,8 +420,8 @@ pub fn baseline_contenders(flavour: &str, emulate: bool) -> Result<Vec<Contender
     ])
 }
 
-/// Builds the recipe from the "cluster" section of iptables-extensions(8), for node 1 of 4 on one interface. The
-/// arptables part is omitted because IPv4 packets never traverse it.
+/// Builds the recipe from the "cluster" section of iptables-extensions(8), for node 1 of 4 on one
+/// interface. The arptables part is omitted because IPv4 packets never traverse it.
 fn xt_cluster(flavour: &str, emulate: bool) -> Result<Contender> {
     let text = format!(
         "*mangle\n\
@@ -447,7 +450,8 @@ fn xt_cluster(flavour: &str, emulate: bool) -> Result<Contender> {
                  nft"
             );
         }
-        // The emulation uses the same hook and order as the original, and also takes the client address from conntrack.
+        // The emulation uses the same hook and order as the original, and also takes the client
+        // address from conntrack.
         let text = format!(
             "table ip cluster {{\n chain prerouting {{\n  type filter hook prerouting priority mangle; policy \
              accept;\n  iifname \"{INTERFACE}\" jhash ct original ip saddr mod 4 seed 0xdeadbeef == 0 meta mark \
@@ -462,8 +466,8 @@ fn xt_cluster(flavour: &str, emulate: bool) -> Result<Contender> {
     Ok(cluster)
 }
 
-/// Reconstructs the technique published in 2001 from its description, for host 0 of 4. All hosts share one MAC address,
-/// and the INPUT chain selects clients by the low bits of their address.
+/// Reconstructs the technique published in 2001 from its description, for host 0 of 4. All hosts
+/// share one MAC address, and the INPUT chain selects clients by the low bits of their address.
 fn recipe_2001(flavour: &str) -> Contender {
     let mut text = String::from(
         "*filter\n-A INPUT -i lo -j ACCEPT\n-A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT\n",
@@ -485,8 +489,8 @@ fn recipe_2001(flavour: &str) -> Contender {
     recipe
 }
 
-/// Returns `count` IPv4 VIPs, including the one that is measured. The others are scattered over a /16 so that they
-/// cannot be merged into a prefix.
+/// Returns `count` IPv4 VIPs, including the one that is measured. The others are scattered over a
+/// /16 so that they cannot be merged into a prefix.
 fn vips4(count: usize) -> Vec<Ipv4Addr> {
     let strewn = (1u32..).map(|n| {
         let bytes = n.wrapping_mul(40_503).to_be_bytes();
@@ -497,7 +501,8 @@ fn vips4(count: usize) -> Vec<Ipv4Addr> {
 
 /// Returns client address `number` in the address family of `vip`.
 pub fn client(vip: IpAddr, number: u32) -> IpAddr {
-    // The step is coprime to the range, so no address repeats and consecutive clients are far apart.
+    // The step is coprime to the range, so no address repeats and consecutive clients are far
+    // apart.
     let strewn = number.wrapping_mul(2_654_435_761);
     match vip {
         IpAddr::V4(_) => Ipv4Addr::from(0x0a00_0000 | (strewn & 0x00ff_ffff)).into(),

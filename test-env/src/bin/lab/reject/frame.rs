@@ -37,7 +37,8 @@ pub fn frame(mac: Mac, client: IpAddr, vip: IpAddr, transport: Transport) -> Vec
     frames::ethernet_ip(mac, [0x02, 0, 0, 0, 0, 0x99], &packet)
 }
 
-/// Returns the fields that differ between the frames of different clients, for use with [`crate::reject::bpf::Program::with_random_clients`].
+/// Returns the fields that differ between the frames of different clients, for use with
+/// [`crate::reject::bpf::Program::with_random_clients`].
 #[must_use]
 pub fn client_fields(vip: IpAddr, transport: Transport) -> Vec<Field> {
     let mut fields = Vec::new();

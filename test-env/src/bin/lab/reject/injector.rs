@@ -1,7 +1,8 @@
 //! Injects the frames of many clients into the test interface, in random order.
 //!
-//! `BPF_PROG_RUN` with live frames has the least overhead. Some kernels refuse it even to root. The frames are then
-//! written to a tap device, and the time that the same writes take when the driver drops the frames is subtracted.
+//! `BPF_PROG_RUN` with live frames has the least overhead. Some kernels refuse it even to root. The
+//! frames are then written to a tap device, and the time that the same writes take when the driver
+//! drops the frames is subtracted.
 
 use std::net::IpAddr;
 use std::os::fd::AsFd;
@@ -29,7 +30,8 @@ pub enum Injector<'a> {
 }
 
 impl<'a> Injector<'a> {
-    /// Prepares frames from `clients`, whose number must be a power of two. `action` applies only to live frames.
+    /// Prepares frames from `clients`, whose number must be a power of two. `action` applies only
+    /// to live frames.
     ///
     /// # Errors
     /// Returns an error if the kernel rejects the injector's program.
@@ -44,7 +46,8 @@ impl<'a> Injector<'a> {
             |client: &IpAddr| frame::frame(contender.mac, *client, contender.vip, transport);
         let frames: Vec<Vec<u8>> = clients.iter().map(build).collect();
         if let Some(tap) = &lab.tap {
-            // The clients' addresses are already scattered, so cycling through them defeats any caching of one lookup.
+            // The clients' addresses are already scattered, so cycling through them defeats any
+            // caching of one lookup.
             return Ok(Self::Tap { tap, frames });
         }
         let fields = frame::client_fields(contender.vip, transport);

@@ -1,6 +1,7 @@
 //! The benchmark environment: a private network namespace containing the test interface.
 //!
-//! The namespace is anonymous and is destroyed when the process exits. The machine's own network is never modified.
+//! The namespace is anonymous and is destroyed when the process exits. The machine's own network is
+//! never modified.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::process::Command;
@@ -37,9 +38,9 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Moves the process's only thread into a new network namespace and creates the test interface there. The IPv4 VIP
-    /// is assigned to the interface, because the older recipes drop packets inside the IP stack, which needs a local
-    /// destination for each packet.
+    /// Moves the process's only thread into a new network namespace and creates the test interface
+    /// there. The IPv4 VIP is assigned to the interface, because the older recipes drop packets
+    /// inside the IP stack, which needs a local destination for each packet.
     ///
     /// # Errors
     /// Returns an error if the caller is not root or `ip` is not installed.
@@ -73,7 +74,8 @@ impl Lab {
     }
 }
 
-/// Pins the process to one core. The default is the last core, because interrupts tend to be handled on the first.
+/// Pins the process to one core. The default is the last core, because interrupts tend to be
+/// handled on the first.
 ///
 /// # Errors
 /// Returns an error if the core does not exist.
@@ -88,7 +90,8 @@ pub fn pin(core: Option<usize>) -> Result<()> {
 /// Runs a command with `input` on its standard input, and returns its output.
 ///
 /// # Errors
-/// Returns an error if the command cannot be started or fails. The error includes the command's stderr.
+/// Returns an error if the command cannot be started or fails. The error includes the command's
+/// stderr.
 pub fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<String> {
     onemac_testkit::command::run_with_input(Command::new(program).args(arguments), input)
 }

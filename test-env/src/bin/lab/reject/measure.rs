@@ -1,5 +1,5 @@
-//! Runs the measurement: first verifies that every contender rejects the right clients, then times them over many
-//! rounds.
+//! Runs the measurement: first verifies that every contender rejects the right clients, then times
+//! them over many rounds.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -35,7 +35,8 @@ pub struct Measurement {
     pub name: String,
     /// A copy of [`Contender::description`].
     pub description: String,
-    /// Number of clients that passed, out of [`PROBED_CLIENTS`]. This is zero for onemac, because its lease is not renewed here.
+    /// Number of clients that passed, out of [`PROBED_CLIENTS`]. This is zero for onemac, because
+    /// its lease is not renewed here.
     pub accepted_clients: usize,
     /// CPU time per frame in nanoseconds, with one value per round.
     pub ns: Vec<f64>,
@@ -51,7 +52,8 @@ struct Turn<'a> {
 /// Verifies every contender, then measures them in turn.
 ///
 /// # Errors
-/// Returns an error if a contender cannot be loaded or rejects the wrong clients, or if the injector does not work.
+/// Returns an error if a contender cannot be loaded or rejects the wrong clients, or if the
+/// injector does not work.
 pub fn all(lab: &Lab, contenders: &[Contender], effort: RunParams) -> Result<Vec<Measurement>> {
     let mut turns = Vec::new();
     for contender in contenders {
@@ -93,7 +95,8 @@ pub fn run_interleaved(
     Ok(times)
 }
 
-/// Like [`all`], but for accepted packets. Verifies that every client's packets arrive, then measures them.
+/// Like [`all`], but for accepted packets. Verifies that every client's packets arrive, then
+/// measures them.
 ///
 /// # Errors
 /// Same as [`all`].
@@ -154,9 +157,9 @@ fn time(turn: &Turn, effort: RunParams) -> Result<f64> {
     Ok(ns)
 }
 
-/// Returns the CPU time of this thread. The kernel processes the frames inside the thread's own system call, so this
-/// captures their full cost. It excludes other processes on the core and the grace periods that the kernel waits for at
-/// the start and end of each run.
+/// Returns the CPU time of this thread. The kernel processes the frames inside the thread's own
+/// system call, so this captures their full cost. It excludes other processes on the core and the
+/// grace periods that the kernel waits for at the start and end of each run.
 pub fn cpu_ns() -> Result<i64> {
     let now =
         clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).context("reading the thread's CPU time")?;
@@ -234,7 +237,8 @@ fn prepare<'a>(lab: &'a Lab, contender: &'a Contender, effort: RunParams) -> Res
     })
 }
 
-/// Returns rules that record the clients they see. They run after all chains with a lower priority value.
+/// Returns rules that record the clients they see. They run after all chains with a lower priority
+/// value.
 fn observer_rules(contender: &Contender, priority: i32) -> String {
     let (kind, saddr) = match contender.vip {
         IpAddr::V4(_) => ("ipv4_addr", "ip saddr"),

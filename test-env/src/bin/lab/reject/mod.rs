@@ -1,9 +1,11 @@
-//! Measures the cost per rejected packet of onemac's rules, compared with a bare drop rule, XDP and the older recipes.
+//! Measures the cost per rejected packet of onemac's rules, compared with a bare drop rule, XDP and
+//! the older recipes.
 //!
-//! All contenders use the same interface and injector, and take turns over many rounds within a single run. Each
-//! reported ratio is the median of the per-round ratios, so a temporary slowdown of the machine affects both sides
-//! equally. Costs are in nanoseconds of CPU time on a single thread. Only rejected clients are timed. They are
-//! identified beforehand by an observer chain placed after each contender's rules.
+//! All contenders use the same interface and injector, and take turns over many rounds within a
+//! single run. Each reported ratio is the median of the per-round ratios, so a temporary slowdown
+//! of the machine affects both sides equally. Costs are in nanoseconds of CPU time on a single
+//! thread. Only rejected clients are timed. They are identified beforehand by an observer chain
+//! placed after each contender's rules.
 
 mod bpf;
 mod contender;
@@ -63,8 +65,8 @@ pub struct Options {
     /// Compare onemac's XDP program with one that drops every frame.
     #[arg(long, conflicts_with_all = ["accepted", "tries"])]
     xdp: bool,
-    /// Also measure this nft file. It must use the interface "service", and must pass some clients in 10.0.0.0/8 and
-    /// drop others. With --accepted, it must pass all of them.
+    /// Also measure this nft file. It must use the interface "service", and must pass some clients
+    /// in 10.0.0.0/8 and drop others. With --accepted, it must pass all of them.
     #[arg(long = "try", value_name = "FILE")]
     tries: Vec<PathBuf>,
 }

@@ -9,7 +9,8 @@ use serde_json::Value;
 
 use super::lab::{self, INTERFACE};
 
-/// The host whose rules are measured, and the list of live hosts. Each host owns a quarter of the slices.
+/// The host whose rules are measured, and the list of live hosts. Each host owns a quarter of the
+/// slices.
 const HOST: &str = "a";
 const ALIVE: &str = "a,b,c,d";
 
@@ -39,8 +40,8 @@ impl Drop for OnemacCli {
 }
 
 impl OnemacCli {
-    /// Writes a cluster configuration with the given parameters. Uses the binary named by `ONEMAC_BIN`, or else the one
-    /// next to this executable.
+    /// Writes a cluster configuration with the given parameters. Uses the binary named by
+    /// `ONEMAC_BIN`, or else the one next to this executable.
     ///
     /// # Errors
     /// Returns an error if the binary is missing or the configuration cannot be written.
@@ -61,7 +62,8 @@ impl OnemacCli {
             directory,
             file,
         };
-        // A fixed secret keeps the seed, the slice owners and the selected clients the same in every run.
+        // A fixed secret keeps the seed, the slice owners and the selected clients the same in
+        // every run.
         write(&product.directory.join("secret.key"), &"5e".repeat(32))?;
         write(Path::new(&product.file), &config(shape))?;
         Ok(product)
@@ -121,7 +123,8 @@ fn config(shape: &ClusterSize) -> String {
     text
 }
 
-/// Writes a file that only its owner can read, because onemac rejects a secret that is readable by others.
+/// Writes a file that only its owner can read, because onemac rejects a secret that is readable by
+/// others.
 fn write(path: &Path, text: &str) -> Result<()> {
     use std::io::Write;
     let mut options = std::fs::OpenOptions::new();

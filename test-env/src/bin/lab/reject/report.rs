@@ -81,8 +81,8 @@ fn find<'a>(figures: &'a [Measurement], name: &str) -> Result<&'a Measurement> {
         .with_context(|| format!("\"{name}\" was not measured"))
 }
 
-/// Returns the cost of `one` as a multiple of `other`. This is the median of the per-round ratios, so a temporary
-/// slowdown of the machine affects both sides equally.
+/// Returns the cost of `one` as a multiple of `other`. This is the median of the per-round ratios,
+/// so a temporary slowdown of the machine affects both sides equally.
 pub fn ratio(one: &Measurement, other: &Measurement) -> f64 {
     quantile(
         &one.ns

@@ -31,7 +31,8 @@ impl Tap {
         let mut request = [0; 40];
         request[..name.len()].copy_from_slice(name.as_bytes());
         request[16..18].copy_from_slice(&((libc::IFF_TAP | libc::IFF_NO_PI) as u16).to_ne_bytes());
-        // SAFETY: The file is open, and the request buffer is as large as the struct that the kernel reads and writes.
+        // SAFETY: The file is open, and the request buffer is as large as the struct that the
+        // kernel reads and writes.
         let made = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, request.as_mut_ptr()) };
         nix::errno::Errno::result(made).context("making a tap device")?;
         lab::run("ip", &["link", "set", name, "addrgenmode", "none", "up"])?;

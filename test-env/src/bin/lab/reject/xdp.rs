@@ -1,8 +1,8 @@
 //! Compares onemac's XDP program with one that drops every frame.
 //!
-//! A tap device runs the program in its driver for each frame written to it, but each frame also costs a system call.
-//! If the kernel allows live frames, they are measured too. No target applies to them, because they bypass the driver
-//! entirely.
+//! A tap device runs the program in its driver for each frame written to it, but each frame also
+//! costs a system call. If the kernel allows live frames, they are measured too. No target applies
+//! to them, because they bypass the driver entirely.
 
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd};

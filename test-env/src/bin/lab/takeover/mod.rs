@@ -1,5 +1,5 @@
-//! Compares onemac and keepalived. It measures the outage when a host loses power, and how often a live host is declared
-//! down while the CPUs are busy.
+//! Compares onemac and keepalived. It measures the outage when a host loses power, and how often a
+//! live host is declared down while the CPUs are busy.
 //!
 //! Run it with `test-env/bench/takeover`.
 
@@ -29,7 +29,8 @@ const LEASE_MARGIN_MS: u32 = 200;
 /// Target for how much longer the median outage may be in relay mode.
 const RELAY_MARGIN_MS: f64 = 100.0;
 
-/// Compares onemac with keepalived: outage after a power failure, and false failovers under CPU load.
+/// Compares onemac with keepalived: outage after a power failure, and false failovers under CPU
+/// load.
 #[derive(Args)]
 pub struct Options {
     /// Power failures per setup.
@@ -204,8 +205,8 @@ fn targets(setups: &[Setup], results: &[Measurements]) -> Vec<Target> {
     all().filter_map(target).collect()
 }
 
-/// Starts a cluster, waits for `delay` once every client is served, and cuts the power of one host. Returns the longest
-/// outage of any client.
+/// Starts a cluster, waits for `delay` once every client is served, and cuts the power of one host.
+/// Returns the longest outage of any client.
 fn cut_power(options: &Options, setup: Setup, delay: Duration) -> Result<Duration> {
     let (lab, _programs) = setup.start(options.hosts, options.ipv6)?;
     let clients = Clients::start(lab.clients(), options.load(QUERY_INTERVAL))?;
@@ -215,7 +216,8 @@ fn cut_power(options: &Options, setup: Setup, delay: Duration) -> Result<Duratio
         })
     };
     served(Instant::now())?;
-    // The worst case is the failure of the host that the router sends to. With flooding, all hosts are alike.
+    // The worst case is the failure of the host that the router sends to. With flooding, all hosts
+    // are alike.
     let victim = if matches!(setup, Setup::Onemac(_)) {
         lab.host(1)
     } else {
@@ -230,8 +232,8 @@ fn cut_power(options: &Options, setup: Setup, delay: Duration) -> Result<Duratio
     };
     sleep(delay);
     let cut = Instant::now();
-    // Stop the heartbeats and the replies together. Otherwise the kernel would keep replying after the agent's last
-    // heartbeat, and the outage would look shorter than it is.
+    // Stop the heartbeats and the replies together. Otherwise the kernel would keep replying after
+    // the agent's last heartbeat, and the outage would look shorter than it is.
     victim.silence()?;
     victim.power_off()?;
     // Replies from before the power cut are still in flight.
@@ -248,7 +250,8 @@ fn cut_power(options: &Options, setup: Setup, delay: Duration) -> Result<Duratio
         .length)
 }
 
-/// Runs all setups at once alongside busy loops, without any host failure, and adds the counts to their results.
+/// Runs all setups at once alongside busy loops, without any host failure, and adds the counts to
+/// their results.
 fn run_under_load(options: &Options, setups: &[Setup], results: &mut [Measurements]) -> Result<()> {
     let mut running = Vec::new();
     for &setup in setups {

@@ -17,8 +17,8 @@ const BFD_TIMEOUT: Duration = Duration::from_secs(30);
 /// The high-availability software that manages the VIP.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Setup {
-    /// One host holds the VIP and sends VRRP advertisements at this interval, in milliseconds. The second value is the
-    /// interval of BFD, if it is used.
+    /// One host holds the VIP and sends VRRP advertisements at this interval, in milliseconds. The
+    /// second value is the interval of BFD, if it is used.
     Keepalived(u32, Option<u32>),
     /// onemac with `link: unicast`.
     Onemac(Timing),
@@ -29,7 +29,8 @@ pub enum Setup {
 impl Setup {
     pub const DEFAULT: Self = Self::Onemac(DEFAULT_TIMING);
 
-    /// 10 ms is the shortest interval that VRRP and keepalived's BFD support, and onemac's shortest heartbeat.
+    /// 10 ms is the shortest interval that VRRP and keepalived's BFD support, and onemac's shortest
+    /// heartbeat.
     pub const ALL: [Self; 11] = [
         Self::Keepalived(1000, None),
         Self::Keepalived(1000, Some(10)),
@@ -57,7 +58,8 @@ impl Setup {
         Duration::from_millis(ms.into())
     }
 
-    /// Starts hosts that manage the VIP. Returns the lab and any processes that the hosts run other than agents.
+    /// Starts hosts that manage the VIP. Returns the lab and any processes that the hosts run other
+    /// than agents.
     pub fn start(self, hosts: u8, dual_stack: bool) -> Result<(Lab, Vec<Process>)> {
         let mut plan = Plan::hosts(hosts).default_timing();
         if !dual_stack {
@@ -91,7 +93,8 @@ impl Setup {
         Ok((lab, programs))
     }
 
-    /// Returns how many times a host has taken over or declared a peer down so far, according to the logs.
+    /// Returns how many times a host has taken over or declared a peer down so far, according to
+    /// the logs.
     pub fn failovers(self, lab: &Lab) -> Result<usize> {
         let of_host = |host: &Host| -> Result<usize> {
             if !self.is_onemac() {

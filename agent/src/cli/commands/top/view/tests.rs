@@ -12,7 +12,8 @@ use crate::observe::events::{Events, Kind, NewEvent};
 use crate::observe::traffic::Rates;
 use crate::util::error::Failure;
 
-/// Returns the status of a three-host cluster as seen by `ns1`. `edit` modifies it into the state under test.
+/// Returns the status of a three-host cluster as seen by `ns1`. `edit` modifies it into the state
+/// under test.
 fn status(edit: impl FnOnce(&mut Value)) -> Status {
     let host = |name: &str, slices: u32| {
         json!({ "name": name, "state": "serving", "alive": true, "weight": 1, "heard_ms": 40,
