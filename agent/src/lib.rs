@@ -13,6 +13,7 @@ mod control;
 mod daemon;
 mod director;
 mod doctor;
+mod exporters;
 mod gossip;
 mod kernel;
 #[cfg(test)]
@@ -20,7 +21,6 @@ mod layers;
 #[cfg(test)]
 mod malformed_input;
 mod observe;
-mod observers;
 mod realserver;
 mod storage;
 

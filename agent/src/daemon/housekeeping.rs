@@ -20,10 +20,10 @@ use super::shares::Shares;
 use super::stop_wait::WaitLog;
 use super::systemd::Systemd;
 use crate::config::setup;
+use crate::exporters::Exporters;
 use crate::kernel::service_addresses::AddressKeeper;
 use crate::kernel::{Announce, Kernel};
 use crate::observe::log::Losses;
-use crate::observers::Observers;
 use crate::util::error::Result;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 pub struct Housekeeping {
     pub systemd: Systemd,
     pub counts: EventCounts,
-    pub observers: Observers,
+    pub exporters: Exporters,
     pub roles: RoleReporter,
     pub wait_log: WaitLog,
     pub fault_log: FaultLog,
@@ -51,8 +51,8 @@ impl Housekeeping {
         continued: bool,
     ) -> Result<Self> {
         let events = context.warnings.events();
-        let mut observers = Observers::default();
-        observers.start(
+        let mut exporters = Exporters::default();
+        exporters.start(
             &context.config,
             context.run_dir.clone(),
             events.initial_id(),
@@ -63,7 +63,7 @@ impl Housekeeping {
             roles: RoleReporter::new(context, AddressKeeper::spawn(kernel), continued)?,
             systemd: Systemd::open(now),
             counts: EventCounts::new(),
-            observers,
+            exporters,
             wait_log: WaitLog::default(),
             fault_log: FaultLog::default(),
             event_log,
@@ -74,9 +74,9 @@ impl Housekeeping {
         })
     }
 
-    /// Applies a new configuration, in which observers, addresses and ports may have changed.
+    /// Applies a new configuration, in which exporters, addresses and ports may have changed.
     pub fn reconfigure(&mut self, now: Time, context: &Context) {
-        self.observers.start(
+        self.exporters.start(
             &context.config,
             context.run_dir.clone(),
             context.warnings.events().last_id(),
@@ -134,7 +134,7 @@ impl Housekeeping {
         };
         self.announcements
             .tick(now, node.state() == HostState::Serving, scope, kernel);
-        self.observers.check(&context.warnings);
+        self.exporters.check(&context.warnings);
         true
     }
 }

@@ -69,7 +69,7 @@ fn claimants(claims: &BTreeMap<&str, Claims>, service: &str, slice: u32) -> Vec<
 impl Snapshot<'_> {
     /// Collects the counters from the driver and the other components.
     fn counters(&self) -> Counters {
-        let deliveries = &self.housekeeping.observers.deliveries;
+        let deliveries = &self.housekeeping.exporters.deliveries;
         // Omit the checks of services that a reload has removed.
         let mut checks = self.housekeeping.counts.counters.checks.clone();
         checks.retain(|service, _| self.context.config.service(service).is_some());

@@ -1,4 +1,4 @@
-//! Caches the agent's latest responses for observers, so that the agent is queried only a few times
+//! Caches the agent's latest responses for exporters, so that the agent is queried only a few times
 //! a second regardless of the number of clients.
 
 use std::path::PathBuf;

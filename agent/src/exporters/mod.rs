@@ -1,8 +1,8 @@
-//! Read-only observers of the agent: the `on_event` command, and HTTP clients of the metrics and
+//! Read-only exporters of the agent: the `on_event` command, and HTTP clients of the metrics and
 //! status page.
 //!
 //! They are served by a normal-priority thread that queries the agent through its control socket,
-//! like any other client. The thread shares no lock with the event loop, so an observer can never
+//! like any other client. The thread shares no lock with the event loop, so an exporter can never
 //! delay a lease renewal.
 
 mod hook;
@@ -28,9 +28,9 @@ use crate::util::runtime::runtime;
 /// Capacity of the message queue to the event loop, which drains it every second.
 const QUEUE: usize = 1024;
 
-/// Manages the thread that serves the observers and collects its results.
+/// Manages the thread that serves the exporters and collects its results.
 #[derive(Default)]
-pub struct Observers {
+pub struct Exporters {
     running: Option<Running>,
     pub deliveries: Deliveries,
 }
@@ -43,14 +43,14 @@ struct Running {
     _end: oneshot::Sender<()>,
 }
 
-/// A message from the observer thread to the event loop.
+/// A message from the exporter thread to the event loop.
 enum ObserverMessage {
     Event(Delivery),
     /// Whether the metrics endpoint is listening, or the error if it is not.
     Listening(Result<(), String>),
 }
 
-impl Observers {
+impl Exporters {
     /// Starts serving with this configuration. The command receives the events with an ID greater
     /// than `after`.
     pub fn start(&mut self, config: &ClusterConfig, run_dir: PathBuf, after: u64) {
@@ -82,7 +82,7 @@ impl Observers {
         };
         let failed = sender.clone();
         let started = thread::Builder::new()
-            .name("observers".into())
+            .name("exporters".into())
             .spawn(move || {
                 if let Err(why) = run() {
                     let _ = failed.try_send(ObserverMessage::Listening(Err(why)));
@@ -119,7 +119,7 @@ impl Observers {
     }
 }
 
-/// Serves the configured observers forever.
+/// Serves the configured exporters forever.
 async fn serve(
     config: ClusterConfig,
     run_dir: PathBuf,
@@ -151,6 +151,6 @@ async fn serve(
         .await;
     };
     tokio::join!(listen, deliver);
-    // Unreachable, because at least one observer is configured and it runs forever.
+    // Unreachable, because at least one exporter is configured and it runs forever.
     std::future::pending().await
 }
