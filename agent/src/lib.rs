@@ -3,6 +3,16 @@
 //! Client packets never pass through this crate. The kernel filters them, using the ruleset that
 //! [`onemac_rules`] describes. `docs/internals/architecture.md` has a map of the modules.
 
+#![cfg_attr(
+    not(test),
+    warn(
+        clippy::match_bool,
+        clippy::needless_for_each,
+        clippy::manual_let_else,
+        clippy::semicolon_if_nothing_returned
+    )
+)]
+
 // Declared first because it defines macros for the other modules.
 #[macro_use]
 mod util;

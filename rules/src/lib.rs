@@ -11,6 +11,16 @@
 //! This crate does not decide slice ownership, which is the job of onemac-core. Links, addresses
 //! and writing the sysctls are handled by the agent.
 
+#![cfg_attr(
+    not(test),
+    warn(
+        clippy::match_bool,
+        clippy::needless_for_each,
+        clippy::manual_let_else,
+        clippy::semicolon_if_nothing_returned
+    )
+)]
+
 mod bytecode;
 mod desired;
 pub mod firewall;

@@ -12,6 +12,16 @@
 //! and `/etc/passwd`), worker threads for a second runtime, and `fork`, which would hold the memory
 //! locks of the whole process.
 
+#![cfg_attr(
+    not(test),
+    warn(
+        clippy::match_bool,
+        clippy::needless_for_each,
+        clippy::manual_let_else,
+        clippy::semicolon_if_nothing_returned
+    )
+)]
+
 mod bounded;
 mod checker;
 mod clock;

@@ -15,6 +15,15 @@
 //! of the parser underlying serde-saphyr, which preserves the raw text.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(
+    not(test),
+    warn(
+        clippy::match_bool,
+        clippy::needless_for_each,
+        clippy::manual_let_else,
+        clippy::semicolon_if_nothing_returned
+    )
+)]
 
 mod address;
 mod bytes;

@@ -7,6 +7,15 @@
 //! binary and the simulator drive it in the same way: pass in the events, call
 //! [`agent::Agent::poll`] until there is nothing left to do, then sleep until the next deadline.
 #![forbid(unsafe_code)]
+#![cfg_attr(
+    not(test),
+    warn(
+        clippy::match_bool,
+        clippy::needless_for_each,
+        clippy::manual_let_else,
+        clippy::semicolon_if_nothing_returned
+    )
+)]
 
 pub mod agent;
 pub mod arp_budget;

@@ -10,6 +10,15 @@
 //!
 //! `agent/src/director` runs the checks and installs the result in the kernel.
 #![forbid(unsafe_code)]
+#![cfg_attr(
+    not(test),
+    warn(
+        clippy::match_bool,
+        clippy::needless_for_each,
+        clippy::manual_let_else,
+        clippy::semicolon_if_nothing_returned
+    )
+)]
 
 pub mod advice;
 pub mod changes;

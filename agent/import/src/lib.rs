@@ -5,6 +5,15 @@
 //! services, which `assemble` turns into onemac services. The crate does no I/O.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(
+    not(test),
+    warn(
+        clippy::match_bool,
+        clippy::needless_for_each,
+        clippy::manual_let_else,
+        clippy::semicolon_if_nothing_returned
+    )
+)]
 
 mod assemble;
 mod global_settings;

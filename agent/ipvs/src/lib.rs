@@ -7,6 +7,15 @@
 //! replies. [`Ipvs`] is the generic netlink socket that applies the changes.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(
+    not(test),
+    warn(
+        clippy::match_bool,
+        clippy::needless_for_each,
+        clippy::manual_let_else,
+        clippy::semicolon_if_nothing_returned
+    )
+)]
 
 mod attributes;
 mod codec;

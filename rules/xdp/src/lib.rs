@@ -8,6 +8,16 @@
 //! only after the rules drop it. Call [`XdpFilter::prepare`], then update the rules, then call
 //! [`XdpFilter::commit`].
 
+#![cfg_attr(
+    not(test),
+    warn(
+        clippy::match_bool,
+        clippy::needless_for_each,
+        clippy::manual_let_else,
+        clippy::semicolon_if_nothing_returned
+    )
+)]
+
 mod program;
 mod table;
 
