@@ -173,45 +173,46 @@ impl Netfilter {
         wanted: DesiredState,
         take_over: bool,
         shared: Shared,
-        sieve: XdpFilter,
+        xdp_filter: XdpFilter,
     ) -> Result<(Self, Leftover, async_mpsc::UnboundedReceiver<Committed>)> {
         let state_changed = Arc::clone(&shared.state_changed);
+        let check_queued = Arc::clone(&shared.check_queued);
+        let renewed = Arc::clone(&shared.renewed);
+        let foreign = Arc::clone(&shared.foreign);
+        let fenced = shared.fenced.subscribe();
+
         let (committed, commits) = async_mpsc::unbounded_channel();
-        let (news, renewed) = (
-            Arc::clone(&shared.check_queued),
-            Arc::clone(&shared.renewed),
-        );
-        let (foreign, fenced) = (Arc::clone(&shared.foreign), shared.fenced.subscribe());
         let (requests, inbox) = mpsc::channel();
         let (done, installed) = oneshot::channel();
-        let to_itself = requests.clone();
+        let own_requests = requests.clone();
+
         crate::util::runtime::thread("netfilter", move || {
-            let (mut state, leftover) =
-                match State::open(wanted, take_over, shared, sieve, to_itself.clone()) {
-                    Ok(opened) => opened,
-                    Err(error) => return drop(done.send(Err(error))),
-                };
-            state.watch = Watch::start(to_itself, news);
+            let opened = State::open(wanted, take_over, shared, xdp_filter, own_requests.clone());
+            let (mut state, leftover) = match opened {
+                Ok(opened) => opened,
+                Err(error) => {
+                    let _ = done.send(Err(error));
+                    return;
+                }
+            };
+
+            state.watch = Watch::start(own_requests, check_queued);
             if done.send(Ok((leftover, state.lease.clone()))).is_ok() {
                 state.serve(&inbox, &committed);
             }
         })?;
-        let (leftover, lease) = installed
-            .await
-            .map_err(|_| thread_exited())?
-            .map_err(Failure::failed)?;
-        Ok((
-            Netfilter {
-                requests,
-                lease,
-                state_changed,
-                renewed,
-                foreign,
-                fenced,
-            },
-            leftover,
-            commits,
-        ))
+
+        let outcome = installed.await.map_err(|_| thread_exited())?;
+        let (leftover, lease) = outcome.map_err(Failure::failed)?;
+        let netfilter = Netfilter {
+            requests,
+            lease,
+            state_changed,
+            renewed,
+            foreign,
+            fenced,
+        };
+        Ok((netfilter, leftover, commits))
     }
 
     /// Sets the kernel's slice states to exactly these. For slices that this host holds as a
@@ -228,20 +229,21 @@ impl Netfilter {
     /// Replaces the rules for a new set of addresses and services. The lease and the slice states
     /// of the remaining services are kept.
     pub async fn rebase(&self, wanted: DesiredState, sources: Sources) -> Result<()> {
-        match self
+        let is_installed = self
             .call(|done| Request::Rebase {
                 wanted: Box::new(wanted),
                 sources,
                 done,
             })
-            .await?
-        {
-            true => Ok(()),
-            false => Err(Failure::failed(
+            .await?;
+
+        if !is_installed {
+            return Err(Failure::failed(
                 "the kernel rejected the nftables rules for the new configuration; the previous \
                  log messages give the reason",
-            )),
+            ));
         }
+        Ok(())
     }
 
     /// Returns a function that replaces the list of internal interfaces (see
@@ -255,7 +257,9 @@ impl Netfilter {
     /// Returns a function that replaces the real servers (see [`DesiredState::forwards`]).
     pub fn forward_updater(&self) -> impl Fn(Vec<Forward>) + Send + use<> {
         let requests = self.requests.clone();
-        move |forwards| drop(requests.send(Request::Forward(forwards)))
+        move |forwards| {
+            let _ = requests.send(Request::Forward(forwards));
+        }
     }
 
     /// Adds MAC addresses from which delivery probes are accepted.
@@ -330,7 +334,8 @@ impl Netfilter {
     /// succeeded since the last call. Renewals do not wake any task, so the caller polls this
     /// before making a decision.
     pub fn renewed(&self) -> Option<Time> {
-        Some(Time(self.renewed.swap(0, Ordering::AcqRel))).filter(|until| *until > Time::default())
+        let until = Time(self.renewed.swap(0, Ordering::AcqRel));
+        (until > Time::default()).then_some(until)
     }
 
     /// Removes the rules and stops the thread.

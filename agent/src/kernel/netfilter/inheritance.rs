@@ -7,12 +7,17 @@ use onemac_rules::{Forward, Service, SliceState};
 /// Returns the `wanted` forwards, substituting the entry from `known` wherever the service and
 /// method match.
 pub(super) fn merge_forwards(mut known: Vec<Forward>, wanted: &[Forward]) -> Vec<Forward> {
-    let same = |a: &Forward, b: &Forward| a.service == b.service && a.method == b.method;
-    let one = |wanted: &Forward| match known.iter().position(|known| same(known, wanted)) {
-        Some(place) => known.swap_remove(place),
-        None => wanted.clone(),
-    };
-    wanted.iter().map(one).collect()
+    let mut merged = Vec::new();
+    for forward in wanted {
+        let position = known
+            .iter()
+            .position(|old| old.service == forward.service && old.method == forward.method);
+        match position {
+            Some(index) => merged.push(known.swap_remove(index)),
+            None => merged.push(forward.clone()),
+        }
+    }
+    merged
 }
 
 /// Gives a service the routes that it had before or, if it is new, those of a service whose traffic
@@ -25,7 +30,7 @@ pub(super) fn inherit_routes(
     let mut names = [&service.name]
         .into_iter()
         .chain(sources.into_iter().flatten());
-    if let Some(former) = names.find_map(|name| before.iter().find(|s| s.name == *name)) {
+    if let Some(former) = names.find_map(|name| find_service(before, name)) {
         service.routes.clone_from(&former.routes);
     }
 }
@@ -37,30 +42,43 @@ pub(super) fn inherited(
     service: &Service,
     sources: Option<&BTreeSet<String>>,
 ) -> BTreeMap<u32, SliceState> {
-    let of = |name: &String| before.iter().find(|s| s.name == *name);
-    let former = of(&service.name);
+    let former = find_service(before, &service.name);
     let Some(sources) = sources else {
-        return former.map(|s| s.slices.clone()).unwrap_or_default();
+        return former
+            .map(|former| former.slices.clone())
+            .unwrap_or_default();
     };
-    let others: Vec<&Service> = sources.iter().filter_map(of).collect();
-    match (former, &others[..]) {
-        (None, [one]) => {
-            let listed_no_more = |state: SliceState| match state {
-                SliceState::Successor => SliceState::Shared,
-                other => other,
-            };
-            one.slices
-                .iter()
-                .map(|(slice, state)| (*slice, listed_no_more(*state)))
-                .collect()
+    let sources: Vec<&Service> = sources
+        .iter()
+        .filter_map(|name| find_service(before, name))
+        .collect();
+
+    // A new service with a single source takes its states, but not its lists of connections.
+    if former.is_none()
+        && let [source] = sources[..]
+    {
+        let mut slices = source.slices.clone();
+        for state in slices.values_mut() {
+            if *state == SliceState::Successor {
+                *state = SliceState::Shared;
+            }
         }
-        _ if !service.tracked => BTreeMap::new(),
-        _ => {
-            let all = others.into_iter().chain(former).flat_map(|s| &s.slices);
-            let lived = all.filter(|(_, state)| **state != SliceState::Foreign);
-            lived
-                .map(|(slice, _)| (*slice, SliceState::Moving))
-                .collect()
-        }
+        return slices;
     }
+
+    if !service.tracked {
+        return BTreeMap::new();
+    }
+
+    // Keep the existing connections of every slice that may have some.
+    let predecessors = sources.into_iter().chain(former);
+    predecessors
+        .flat_map(|predecessor| &predecessor.slices)
+        .filter(|(_, state)| **state != SliceState::Foreign)
+        .map(|(slice, _)| (*slice, SliceState::Moving))
+        .collect()
+}
+
+fn find_service<'a>(services: &'a [Service], name: &str) -> Option<&'a Service> {
+    services.iter().find(|service| service.name == name)
 }

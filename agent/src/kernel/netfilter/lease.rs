@@ -30,12 +30,12 @@ const COMMITS: u32 = 10;
 /// A handle to the lease thread. Clones refer to the same thread.
 #[derive(Clone)]
 pub(super) struct LeaseHandle {
-    terms: Arc<Mutex<DesiredLease>>,
+    desired: Arc<Mutex<DesiredLease>>,
     calls: mpsc::Sender<Call>,
 }
 
 /// The desired lease state, shared with the thread.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct DesiredLease {
     /// Time until which the kernel may accept traffic, according to the core's latest decision.
     until: Option<Time>,
@@ -64,45 +64,49 @@ impl LeaseHandle {
         shared: Shared,
         requests: mpsc::Sender<Request>,
     ) -> Result<Self, Error> {
-        let terms = DesiredLease {
+        let desired = DesiredLease {
             until,
             renewal: Some(wanted.into()),
             ..DesiredLease::default()
         };
-        let terms = Arc::new(Mutex::new(terms));
+        let desired = Arc::new(Mutex::new(desired));
         let (calls, inbox) = mpsc::channel();
-        let (opened, open) = mpsc::channel();
-        let (its_terms, table) = (Arc::clone(&terms), wanted.table);
-        let serve = move || {
+        let (opened_sender, opened) = mpsc::channel();
+
+        let thread_desired = Arc::clone(&desired);
+        let table = wanted.table;
+        let spawned = thread::Builder::new().name("lease".into()).spawn(move || {
             priority::raise_above_other_threads();
             let rules = match Rules::open_shared(commits) {
                 Ok(rules) => rules.with_table_name(table),
-                Err(error) => return drop(opened.send(Err(error))),
+                Err(error) => {
+                    let _ = opened_sender.send(Err(error));
+                    return;
+                }
             };
-            let _ = opened.send(Ok(()));
-            let (terms, clock_offset) = (its_terms, clock_offset());
+            let _ = opened_sender.send(Ok(()));
+
             let lease = LeaseThread {
                 rules,
-                terms,
+                desired: thread_desired,
                 shared,
                 requests,
                 may_have_lease: true,
                 commits: 0,
-                clock_offset,
+                clock_offset: clock_offset(),
             };
             lease.serve(&inbox);
-        };
-        thread::Builder::new()
-            .name("lease".into())
-            .spawn(serve)
-            .map_err(Error::Open)?;
-        open.recv().unwrap_or(Ok(()))?;
-        Ok(LeaseHandle { terms, calls })
+        });
+        spawned.map_err(Error::Open)?;
+
+        opened.recv().unwrap_or(Ok(()))?;
+        Ok(LeaseHandle { desired, calls })
     }
 
     /// Sets the time until which the kernel accepts traffic. `None` revokes the lease immediately.
     pub(super) fn set_deadline(&self, until: Option<Time>) {
-        if std::mem::replace(&mut self.terms.lock().until, until) != until {
+        let previous = std::mem::replace(&mut self.desired.lock().until, until);
+        if previous != until {
             let _ = self.calls.send(Call::Update);
         }
     }
@@ -110,21 +114,23 @@ impl LeaseHandle {
     /// Records that the rules were reinstalled for `wanted`, or that the installation failed if it
     /// is `None`.
     pub(super) fn installed(&self, wanted: Option<&DesiredState>) {
-        let mut terms = self.terms.lock();
-        (terms.renewal, terms.installs) = (wanted.map(Renewal::from), terms.installs + 1);
-        if terms.renewal.is_some() {
+        let mut desired = self.desired.lock();
+        desired.renewal = wanted.map(Renewal::from);
+        desired.installs += 1;
+
+        if desired.renewal.is_some() {
             let _ = self.calls.send(Call::Update);
         }
     }
 
     /// Returns the number of installations so far.
     pub(super) fn installs(&self) -> u64 {
-        self.terms.lock().installs
+        self.desired.lock().installs
     }
 
     /// Requests a [`Request::Renewed`] notification after the next renewal.
     pub(super) fn notify_on_next_renewal(&self) {
-        self.terms.lock().awaited = true;
+        self.desired.lock().awaited = true;
     }
 
     /// Blocks until the kernel has the desired lease.
@@ -137,14 +143,14 @@ impl LeaseHandle {
 
     /// Returns the remainder of the desired lease, as both a timeout and a wall-clock deadline.
     pub(super) fn lease(&self) -> Option<Lease> {
-        remaining_lease(self.terms.lock().until?)
+        remaining_lease(self.desired.lock().until?)
     }
 }
 
 /// State of the lease thread.
 struct LeaseThread {
     rules: Rules,
-    terms: Arc<Mutex<DesiredLease>>,
+    desired: Arc<Mutex<DesiredLease>>,
     shared: Shared,
     requests: mpsc::Sender<Request>,
     /// Whether the kernel may currently have a lease.
@@ -159,63 +165,71 @@ impl LeaseThread {
     fn serve(mut self, calls: &mpsc::Receiver<Call>) {
         while let Ok(first) = calls.recv() {
             // One renewal covers all earlier calls.
-            let waits = |call| match call {
-                Call::Flush(answer) => Some(answer),
-                Call::Update => None,
-            };
-            let waiting = std::iter::once(first)
-                .chain(calls.try_iter())
-                .filter_map(waits)
-                .last();
-            let installs = self.terms.lock().installs;
-            match (self.reconcile(), waiting) {
-                (outcome, Some(answer)) => drop(answer.send(outcome)),
-                (Ok(()), None) => {}
-                (Err(error), None) => drop(self.requests.send(Request::Repair { error, installs })),
+            let mut flush_reply = None;
+            for call in std::iter::once(first).chain(calls.try_iter()) {
+                if let Call::Flush(reply) = call {
+                    flush_reply = Some(reply);
+                }
+            }
+
+            let installs = self.desired.lock().installs;
+            let outcome = self.reconcile();
+
+            if let Some(reply) = flush_reply {
+                let _ = reply.send(outcome);
+            } else if let Err(error) = outcome {
+                let _ = self.requests.send(Request::Repair { error, installs });
             }
         }
     }
 
     /// Applies the desired lease to the kernel.
     fn reconcile(&mut self) -> Result<(), Error> {
-        let (until, renewal, installs) = {
-            let terms = self.terms.lock();
-            (terms.until, terms.renewal.clone(), terms.installs)
-        };
+        let desired = self.desired.lock().clone();
         self.notice_clock_steps();
-        let Some(renewal) = renewal else {
+
+        let Some(renewal) = desired.renewal else {
             // The macvlan interface is down. Fix the rules first, because renewing the lease would
             // let incorrect rules keep accepting traffic.
             queue_check(&self.requests, &self.shared.check_queued);
             return Ok(());
         };
-        let Some((lease, until)) = until.and_then(|until| Some((remaining_lease(until)?, until)))
-        else {
-            if std::mem::take(&mut self.may_have_lease) {
-                self.rules
-                    .drop_lease()
-                    .inspect_err(|_| self.may_have_lease = true)?;
-            }
-            return Ok(());
-        };
+
+        if let Some(until) = desired.until
+            && let Some(lease) = remaining_lease(until)
+        {
+            self.renew(&renewal, lease, until, desired.installs)
+        } else {
+            self.revoke()
+        }
+    }
+
+    fn revoke(&mut self) -> Result<(), Error> {
+        if self.may_have_lease {
+            self.rules.drop_lease()?;
+            self.may_have_lease = false;
+        }
+        Ok(())
+    }
+
+    /// Extends the kernel's lease. `installs` is the installation that `renewal` belongs to.
+    fn renew(
+        &mut self,
+        renewal: &Renewal,
+        lease: Lease,
+        until: Time,
+        installs: u64,
+    ) -> Result<(), Error> {
         self.may_have_lease = true;
-        match self.rules.extend(Renewal {
+        let request = Renewal {
             lease: Some(lease),
             ..renewal.clone()
-        }) {
+        };
+
+        match self.rules.extend(request) {
             Ok(renewed) => {
-                let early = renewal.early_expiry(lease, renewed);
-                self.shared
-                    .renewed
-                    .store((until - early).0, Ordering::Release);
-                self.warn_if_using_transactions(renewed, &renewal.interface);
-                if let Some(vip) = renewal.keepalive_vip {
-                    // Without this packet, local clients are sent to other hosts.
-                    let _ = signal_alive(vip);
-                }
-                if std::mem::take(&mut self.terms.lock().awaited) {
-                    let _ = self.requests.send(Request::Renewed);
-                }
+                let valid_until = until - renewal.early_expiry(lease, renewed);
+                self.report_renewal(renewal, renewed, valid_until);
                 Ok(())
             }
             // No repair is needed. The rules are unchanged, and no packets arrive while the
@@ -231,13 +245,28 @@ impl LeaseThread {
             Err(error @ Error::LeaseRemoved) => {
                 // The tables may be stale, so they get no lease until they have been installed
                 // again.
-                let mut terms = self.terms.lock();
-                if terms.installs == installs {
-                    terms.renewal = None;
+                let mut desired = self.desired.lock();
+                if desired.installs == installs {
+                    desired.renewal = None;
                 }
                 Err(error)
             }
             Err(error) => Err(error),
+        }
+    }
+
+    fn report_renewal(&mut self, renewal: &Renewal, renewed: Renewed, valid_until: Time) {
+        self.shared.renewed.store(valid_until.0, Ordering::Release);
+        self.warn_if_using_transactions(renewed, &renewal.interface);
+
+        if let Some(vip) = renewal.keepalive_vip {
+            // Without this packet, local clients are sent to other hosts.
+            let _ = signal_alive(vip);
+        }
+
+        let is_awaited = std::mem::take(&mut self.desired.lock().awaited);
+        if is_awaited {
+            let _ = self.requests.send(Request::Renewed);
         }
     }
 
@@ -250,8 +279,10 @@ impl LeaseThread {
             0
         };
         if self.commits < COMMITS {
-            return self.shared.warnings.clear(&LEASE_RENEWAL_DEGRADED);
+            self.shared.warnings.clear(&LEASE_RENEWAL_DEGRADED);
+            return;
         }
+
         self.shared
             .warnings
             .raise(KernelFault::RenewalNeedsTransactions {
@@ -286,6 +317,7 @@ pub(super) fn remaining_lease(until: Time) -> Option<Lease> {
     // lease.
     let unix_ns = clock::unix_ns();
     let left = until.since(clock::now());
+
     // The kernel uses whole milliseconds, so round down to be safe.
     let timeout = Duration::from_millis(left.as_millis() as u64);
     let deadline_unix_ns = unix_ns.saturating_add(left.as_nanos() as u64);

@@ -23,6 +23,7 @@ impl LocalDnat {
                 Err(error) => tracing::debug!("{error}"),
             }
         }
+
         std::fs::read_to_string(LEGACY_TABLES)
             .is_ok_and(|tables| tables.lines().any(|name| name == "nat"))
     }

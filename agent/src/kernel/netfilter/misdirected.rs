@@ -46,20 +46,29 @@ impl MisdirectedTraffic {
         senders: &[(MacAddr, Duration)],
     ) -> Option<MacAddr> {
         if has_lease && !self.has_served {
-            (self.has_served, self.counts_from) = (true, now + ANNOUNCING);
+            self.has_served = true;
+            self.counts_from = now + ANNOUNCING;
         }
+
         let is_relapse = self.ended.is_some_and(|at| now.since(at) < RELAPSE);
-        let quiet = self
-            .quiet
-            .unwrap_or(if is_relapse { Duration::MAX } else { QUIET });
-        let found = senders
-            .iter()
-            .find(|(_, age)| *age < quiet.min(now.since(self.counts_from)));
-        if found.is_none() && self.quiet.is_some() {
-            (self.ended, self.counts_from) = (Some(now), self.counts_from.max(now));
+        let quiet = match self.quiet {
+            Some(quiet) => quiet,
+            None if is_relapse => Duration::MAX,
+            None => QUIET,
+        };
+
+        let max_age = quiet.min(now.since(self.counts_from));
+        if let Some((sender, _)) = senders.iter().find(|(_, age)| *age < max_age) {
+            self.quiet = Some(quiet);
+            return Some(*sender);
         }
-        self.quiet = found.map(|_| quiet);
-        found.map(|(mac, _)| *mac)
+
+        let was_warning = self.quiet.take().is_some();
+        if was_warning {
+            self.ended = Some(now);
+            self.counts_from = self.counts_from.max(now);
+        }
+        None
     }
 }
 

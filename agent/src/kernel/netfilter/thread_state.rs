@@ -12,9 +12,10 @@ use onemac_core::node::Sources;
 use onemac_core::time::Time;
 use onemac_rules::netlink::{Error, Netfilter as Rules};
 use onemac_rules::{
-    DesiredState, Lease, MAX_REMOTE_CONNECTIONS, Service, SliceState, Token, ruleset,
+    DesiredState, Lease, MAX_REMOTE_CONNECTIONS, MacAddr, ReadBack, Service, SliceState, Token,
+    ruleset,
 };
-use tokio::sync::mpsc as async_mpsc;
+use tokio::sync::{mpsc as async_mpsc, oneshot};
 
 use super::inheritance::{inherit_routes, inherited, merge_forwards};
 use super::lease::{self, LeaseHandle};
@@ -32,7 +33,7 @@ use crate::util::priority;
 use crate::util::random;
 
 /// Tracing of delivery probes stops if it has not been requested for this long.
-const TRACED: Duration = Duration::from_secs(1);
+const TRACE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Total slice count across all services above which changes take so long that the thread drops its
 /// real-time priority.
 const MANY_SLICES: usize = 16_384;
@@ -44,9 +45,8 @@ pub(super) struct State {
     /// The subset of [`DesiredState::remote_connections`] to keep after the next lease renewal. The
     /// other entries must remain until then, for packets that the kernel is already processing in
     /// the successor state.
-    stays: Option<BTreeSet<(IpAddr, u16)>>,
-    /// When tracing of delivery probes started, and when it was last requested.
-    traced: Option<(Time, Time)>,
+    connections_after_renewal: Option<BTreeSet<(IpAddr, u16)>>,
+    trace: Option<ProbeTrace>,
     pub(super) lease: LeaseHandle,
     pub(super) watch: Option<Watch>,
     /// Why the kernel rejected the desired rules. If set, the installed rules differ from them.
@@ -54,8 +54,15 @@ pub(super) struct State {
     repairs: u64,
     misdirected: MisdirectedTraffic,
     shared: Shared,
-    sieve: XdpFilter,
+    xdp_filter: XdpFilter,
     local_dnat: LocalDnat,
+}
+
+/// A period in which delivery probes are traced.
+#[derive(Clone, Copy)]
+struct ProbeTrace {
+    started_at: Time,
+    last_requested_at: Time,
 }
 
 impl State {
@@ -63,58 +70,30 @@ impl State {
         mut wanted: DesiredState,
         take_over: bool,
         shared: Shared,
-        mut sieve: XdpFilter,
+        mut xdp_filter: XdpFilter,
         requests: mpsc::Sender<Request>,
     ) -> std::result::Result<(Self, Leftover), Error> {
         let mut rules = Rules::open()?.with_table_name(wanted.table);
         let mut local_dnat = LocalDnat::default();
         wanted.has_local_dnat = local_dnat.exists(&mut rules);
         look_up_interfaces(&mut wanted.addresses);
-        let left = if take_over { rules.read_back()? } else { None };
-        let mut leftover = Leftover::default();
-        let left_lease = left.as_ref().and_then(|left| left.lease);
-        // Reuse the token only if the lease is active. Otherwise another process may know it, for
-        // example from a saved ruleset loaded at boot.
-        let token = left
+
+        let previous = if take_over { rules.read_back()? } else { None };
+        let had_lease = previous
             .as_ref()
-            .filter(|left| left.lease.and_then(lease_expiry).is_some());
-        wanted.token = token
-            .and_then(|left| left.token)
+            .is_some_and(|previous| previous.lease.is_some());
+        wanted.token = previous
+            .as_ref()
+            .and_then(reusable_token)
             .unwrap_or_else(random_token);
-        if let Some(mut left) = left {
-            left.services
-                .retain(|name, _| wanted.services.iter().any(|s| s.name == *name));
-            leftover = Leftover {
-                services: left.services.clone(),
-                lease_until: left.lease.and_then(lease_expiry),
-            };
-            wanted.remote_connections = left.elsewhere;
-            if let Some(probes) = &mut wanted.probes {
-                (probes.hosts, probes.relaying) = (left.hosts, left.relaying);
-            }
-            for service in &mut wanted.services {
-                service.slices = left
-                    .services
-                    .get(&service.name)
-                    .cloned()
-                    .unwrap_or_default();
-                if let Some(routes) = &mut service.routes {
-                    *routes = left.routes.remove(&service.name).unwrap_or_default();
-                }
-                // This agent does not know the previous agent's connection lists or relay targets.
-                for state in service.slices.values_mut() {
-                    *state = match *state {
-                        SliceState::Successor => SliceState::Shared,
-                        SliceState::Relaying(_) => SliceState::Moving,
-                        other => other,
-                    };
-                }
-            }
-        }
+        let leftover = match previous {
+            Some(previous) => adopt_previous_state(&mut wanted, previous),
+            None => Leftover::default(),
+        };
         let lease_until = leftover.lease_until;
-        let stays = Some(BTreeSet::new()).filter(|_| !wanted.remote_connections.is_empty());
+
         // Leave the rules untouched if they already match.
-        if left_lease.is_none() || !rules.verify(&ruleset(&wanted))?.is_empty() {
+        if !had_lease || !rules.verify(&ruleset(&wanted))?.is_empty() {
             let lease = lease_until.and_then(lease::remaining_lease);
             let ruleset = ruleset(&DesiredState {
                 lease,
@@ -122,7 +101,8 @@ impl State {
             });
             rules.install_in_batches(&ruleset)?;
         }
-        sieve.sync(&wanted);
+        xdp_filter.sync(&wanted);
+
         let lease = LeaseHandle::start(
             &wanted,
             lease_until,
@@ -130,20 +110,20 @@ impl State {
             shared.clone(),
             requests,
         )?;
-        let (traced, watch, refused) = (None, None, None);
-        let misdirected = MisdirectedTraffic::new(clock::now());
+
+        let has_remote_connections = !wanted.remote_connections.is_empty();
         let state = State {
             rules,
             wanted,
-            stays,
-            traced,
+            connections_after_renewal: has_remote_connections.then(BTreeSet::new),
+            trace: None,
             lease,
-            watch,
-            refused,
+            watch: None,
+            refused: None,
             repairs: 0,
-            misdirected,
+            misdirected: MisdirectedTraffic::new(clock::now()),
             shared,
-            sieve,
+            xdp_filter,
             local_dnat,
         };
         state.await_renewal();
@@ -159,9 +139,14 @@ impl State {
         // Set the priority only now. Otherwise the lease thread would inherit it and might lack
         // permission to raise its own.
         take_priority_for(&self.wanted);
+
         let mut queue = VecDeque::new();
         while let Some(request) = queue.pop_front().or_else(|| inbox.recv().ok()) {
             queue.extend(inbox.try_iter());
+            if self.is_obsolete(&request, &queue) {
+                continue;
+            }
+
             match request {
                 Request::Change {
                     change,
@@ -175,133 +160,160 @@ impl State {
                     wanted,
                     sources,
                     done,
-                } => drop(done.send(self.rebase(*wanted, &sources))),
+                } => reply(done, self.rebase(*wanted, &sources)),
                 Request::InternalInterfaces(devices) => {
                     self.update_rules(|wanted| wanted.internal_interfaces = devices);
                     self.shared.state_changed.notify_one();
                 }
                 Request::NetworkRouted(is_routed) => {
-                    self.update_rules(|wanted| wanted.is_network_routed = is_routed)
+                    self.update_rules(|wanted| wanted.is_network_routed = is_routed);
                 }
-                // Skip this request if a later one supersedes it. Every real server health check
-                // can trigger one.
-                Request::Forward(_) if is_forward_superseded(&queue) => {}
                 // The configuration may have changed since the request was sent.
-                Request::Forward(forwards) => {
-                    self.update_rules(|wanted| {
-                        wanted.forwards = merge_forwards(forwards, &wanted.forwards)
-                    });
-                }
-                // Routes are urgent during a handover, so do not spend a transaction on outdated
-                // ones.
-                Request::Routes(_) if matches!(queue.front(), Some(Request::Routes(_))) => {}
+                Request::Forward(forwards) => self.update_rules(|wanted| {
+                    wanted.forwards = merge_forwards(forwards, &wanted.forwards);
+                }),
                 Request::Routes(routes) => self.set_routes(routes),
-                Request::PacketsToRelay { done } => {
-                    drop(done.send(self.rules.packets_to_relay().ok()))
+                Request::PacketsToRelay { done } => reply(done, self.rules.packets_to_relay().ok()),
+                Request::AllowProbesFrom(hosts) => self.allow_probes_from(hosts),
+                Request::RelayingHosts(hosts) => self.set_relaying_hosts(hosts),
+                Request::ProbeCounters { trace, done } => reply(done, self.probe_counters(trace)),
+                Request::Finish { done } => reply(done, ()),
+                Request::Renewed => self.handle_renewal(),
+                Request::Repair { error, .. } => {
+                    self.repair(&error);
                 }
-                // The hosts are set together with the routes.
-                Request::AllowProbesFrom(_) if self.wanted.is_relay_mode() => {}
-                Request::AllowProbesFrom(hosts) => {
-                    let from = self.wanted.clone();
-                    // Keep the hosts that the previous agent knew about.
-                    let known = self.wanted.probes.as_mut().map(|probes| &mut probes.hosts);
-                    if let Some(known) = known.filter(|known| !hosts.is_subset(known)) {
-                        known.extend(hosts);
-                        self.write(&from);
-                    }
-                }
-                Request::RelayingHosts(hosts) => {
-                    let from = self.wanted.clone();
-                    self.wanted
-                        .probes
-                        .iter_mut()
-                        .for_each(|probes| probes.relaying.clone_from(&hosts));
-                    if self.wanted != from {
-                        self.write(&from);
-                    }
-                }
-                Request::ProbeCounters { trace, done } => drop(done.send(self.probed(trace))),
-                Request::Finish { done } => drop(done.send(())),
-                Request::Renewed => self.renewed(),
-                // Ignore the error if the rules have been reinstalled since.
-                Request::Repair { installs, .. } if installs != self.lease.installs() => {}
-                Request::Repair { error, .. } => drop(self.repair(&error)),
-                Request::Check { done } => {
-                    self.shared.check_queued.store(false, Ordering::Release);
-                    self.check();
-                    self.check_local_dnat();
-                    if let Some(done) = done {
-                        self.traced.take_if(|(_, requested_at)| {
-                            clock::now().since(*requested_at) >= TRACED
-                        });
-                        self.trace(self.traced.is_some());
-                        self.check_misdirected();
-                        let not_routed = self
-                            .rules
-                            .unrouted_destinations(&self.wanted)
-                            .unwrap_or_default();
-                        let _ = done.send(RulesState {
-                            refused: self.refused.clone(),
-                            repairs: self.repairs,
-                            not_routed,
-                            has_guests: !self.wanted.internal_interfaces.is_empty(),
-                        });
-                    }
-                }
-                Request::Open { done } => drop(done.send(self.open_gate())),
+                Request::Check { done } => self.handle_check(done),
+                Request::Open { done } => reply(done, self.open_gate()),
                 Request::Remove { done } => {
                     self.lease.set_deadline(None);
                     let _ = self.lease.flush();
-                    return drop(done.send(self.rules.remove()));
+                    reply(done, self.rules.remove());
+                    return;
                 }
             }
         }
     }
 
+    /// Whether a request can be skipped. `queue` has the requests that follow it.
+    fn is_obsolete(&self, request: &Request, queue: &VecDeque<Request>) -> bool {
+        match request {
+            // Every real server health check can trigger such a request.
+            Request::Forward(_) => is_forward_superseded(queue),
+            // Routes are urgent during a handover, so do not spend a transaction on outdated ones.
+            Request::Routes(_) => matches!(queue.front(), Some(Request::Routes(_))),
+            // Ignore the error if the rules have been reinstalled since.
+            Request::Repair { installs, .. } => *installs != self.lease.installs(),
+            _ => false,
+        }
+    }
+
+    fn allow_probes_from(&mut self, hosts: BTreeSet<MacAddr>) {
+        // In relay mode, the hosts are set together with the routes.
+        if self.wanted.is_relay_mode() {
+            return;
+        }
+
+        let from = self.wanted.clone();
+        if let Some(probes) = &mut self.wanted.probes
+            && !hosts.is_subset(&probes.hosts)
+        {
+            // Keep the hosts that the previous agent knew about.
+            probes.hosts.extend(hosts);
+            self.write(&from);
+        }
+    }
+
+    fn set_relaying_hosts(&mut self, hosts: BTreeSet<MacAddr>) {
+        let from = self.wanted.clone();
+        if let Some(probes) = &mut self.wanted.probes {
+            probes.relaying = hosts;
+        }
+
+        if self.wanted != from {
+            self.write(&from);
+        }
+    }
+
+    fn handle_check(&mut self, done: Option<oneshot::Sender<RulesState>>) {
+        self.shared.check_queued.store(false, Ordering::Release);
+        self.check();
+        self.check_local_dnat();
+
+        // The rest is not needed after a commit by another process.
+        let Some(done) = done else { return };
+        self.expire_trace();
+        self.check_misdirected();
+
+        let not_routed = self.rules.unrouted_destinations(&self.wanted);
+        let state = RulesState {
+            refused: self.refused.clone(),
+            repairs: self.repairs,
+            not_routed: not_routed.unwrap_or_default(),
+            has_guests: !self.wanted.internal_interfaces.is_empty(),
+        };
+        reply(done, state);
+    }
+
     fn rebase(&mut self, mut wanted: DesiredState, sources: &Sources) -> bool {
         take_priority_for(&wanted);
+
+        // The installed rules are unknown after a failure, or if an interface has changed.
         let is_known = self.refused.is_none() && !look_up_interfaces(&mut self.wanted.addresses);
         let installed = is_known.then(|| ruleset(&self.wanted));
+
+        self.carry_over_runtime_state(&mut wanted, sources);
+        self.wanted = wanted;
+
+        // Send only the differences if possible. After a replacement, the check that follows every
+        // commit reads the rules back.
+        self.install_with(|rules, wanted| {
+            if let Some(installed) = installed
+                && let Ok(true) = rules.update(&installed, wanted)
+            {
+                return Ok(());
+            }
+            rules.replace(wanted)
+        })
+    }
+
+    /// Moves everything that does not come from the configuration into `wanted`.
+    fn carry_over_runtime_state(&mut self, wanted: &mut DesiredState, sources: &Sources) {
         for service in &mut wanted.services {
             service.slices = inherited(&self.wanted.services, service, sources.get(&service.name));
             inherit_routes(&self.wanted.services, service, sources.get(&service.name));
         }
+
         wanted.remote_connections = std::mem::take(&mut self.wanted.remote_connections);
-        (wanted.token, wanted.just_moved) = (self.wanted.token, self.wanted.just_moved);
+        wanted.token = self.wanted.token;
+        wanted.just_moved = self.wanted.just_moved;
         wanted.internal_interfaces = std::mem::take(&mut self.wanted.internal_interfaces);
         wanted.has_local_dnat = self.wanted.has_local_dnat;
         wanted.is_network_routed = self.wanted.is_network_routed;
+
         // The current forwards have more up-to-date real server state than the configuration.
         wanted.forwards =
             merge_forwards(std::mem::take(&mut self.wanted.forwards), &wanted.forwards);
-        if let Some((new, old)) = wanted.probes.as_mut().zip(self.wanted.probes.take()) {
-            (new.hosts, new.relaying, new.traced) = (old.hosts, old.relaying, old.traced);
+
+        if let Some(old) = self.wanted.probes.take()
+            && let Some(new) = &mut wanted.probes
+        {
+            new.hosts = old.hosts;
+            new.relaying = old.relaying;
+            new.traced = old.traced;
         }
-        self.wanted = wanted;
-        // Send only the differences if possible. After a replacement, the check that follows every
-        // commit reads the rules back.
-        self.install_with(
-            |rules, wanted| match installed.map(|from| rules.update(&from, wanted)) {
-                Some(Ok(true)) => Ok(()),
-                _ => rules.replace(wanted),
-            },
-        )
     }
 
-    fn set_routes(
-        &mut self,
-        Routes {
-            hosts,
-            mut services,
-        }: Routes,
-    ) {
+    fn set_routes(&mut self, mut routes: Routes) {
         let from = self.wanted.clone();
         if let Some(probes) = &mut self.wanted.probes {
-            probes.hosts = hosts;
+            probes.hosts = routes.hosts;
         }
         for service in &mut self.wanted.services {
-            service.routes = services.remove(&service.name).or(service.routes.take());
+            if let Some(new) = routes.services.remove(&service.name) {
+                service.routes = Some(new);
+            }
         }
+
         if self.wanted != from {
             self.write(&from);
         }
@@ -309,13 +321,15 @@ impl State {
 
     fn change(&mut self, mut services: Vec<Service>, elsewhere: BTreeSet<(IpAddr, u16)>) -> bool {
         let from = self.wanted.clone();
-        services
-            .iter_mut()
-            .for_each(|service| inherit_routes(&from.services, service, None));
-        (self.wanted.services, self.wanted.remote_connections) = (services, elsewhere);
+        for service in &mut services {
+            inherit_routes(&from.services, service, None);
+        }
+        self.wanted.services = services;
+        self.wanted.remote_connections = elsewhere;
         self.wanted.just_moved =
             !self.wanted.moves_connections() && (from.just_moved || from.moves_connections());
-        self.stays = None;
+        self.connections_after_renewal = None;
+
         // If the lease is being revoked, apply that first, since it stops this host from accepting
         // anything.
         if self.refused.is_none()
@@ -324,19 +338,27 @@ impl State {
         {
             return self.repair(&error);
         }
-        let both: BTreeSet<_> = self
-            .wanted
-            .remote_connections
-            .union(&from.remote_connections)
-            .copied()
-            .collect();
-        if both.len() > self.wanted.remote_connections.len() && both.len() <= MAX_REMOTE_CONNECTIONS
-        {
-            self.stays = Some(std::mem::replace(&mut self.wanted.remote_connections, both));
-        }
-        let done = self.write(&from);
+
+        self.keep_remote_connections_until_renewal(&from);
+        let is_applied = self.write(&from);
+
         // Other hosts start accepting only after this change is reported, so reset the connections
         // first.
+        self.reset_connections(&from);
+        is_applied
+    }
+
+    /// Postpones the removal of remote connections, provided that the set has room for them.
+    fn keep_remote_connections_until_renewal(&mut self, from: &DesiredState) {
+        let wanted = &mut self.wanted.remote_connections;
+        let combined: BTreeSet<_> = wanted.union(&from.remote_connections).copied().collect();
+
+        if combined.len() > wanted.len() && combined.len() <= MAX_REMOTE_CONNECTIONS {
+            self.connections_after_renewal = Some(std::mem::replace(wanted, combined));
+        }
+    }
+
+    fn reset_connections(&self, from: &DesiredState) {
         for service in connection_reset::services_to_reset(&from.services, &self.wanted.services) {
             match connection_reset::reset_connections(&self.wanted, service) {
                 Ok(0) => {}
@@ -352,46 +374,56 @@ impl State {
                 ),
             }
         }
-        done
     }
 
-    fn probed(&mut self, trace: bool) -> Option<Traces> {
+    fn probe_counters(&mut self, trace: bool) -> Option<Traces> {
         if trace {
-            self.trace(true);
+            self.set_traced(true);
             let now = clock::now();
-            self.traced = Some((self.traced.map_or(now, |(since, _)| since), now));
+            self.trace = Some(ProbeTrace {
+                started_at: self.trace.map_or(now, |trace| trace.started_at),
+                last_requested_at: now,
+            });
         }
-        let traced_for = self
-            .traced
-            .map_or(Duration::ZERO, |(since, _)| clock::now().since(since));
+
+        let traced_for = match self.trace {
+            Some(trace) => clock::now().since(trace.started_at),
+            None => Duration::ZERO,
+        };
         Some(Traces {
             probed: self.rules.probe_arrivals().ok()?,
             traced_for,
         })
     }
 
-    /// Adds or removes the chain that traces delivery probes.
-    fn trace(&mut self, traced: bool) {
-        if self
-            .wanted
-            .probes
-            .as_ref()
-            .is_some_and(|probes| probes.traced != traced)
+    fn expire_trace(&mut self) {
+        if let Some(trace) = self.trace
+            && clock::now().since(trace.last_requested_at) >= TRACE_TIMEOUT
         {
-            let from = self.wanted.clone();
-            self.wanted
-                .probes
-                .iter_mut()
-                .for_each(|probes| probes.traced = traced);
-            self.write(&from);
+            self.trace = None;
         }
+        self.set_traced(self.trace.is_some());
+    }
+
+    /// Adds or removes the chain that traces delivery probes.
+    fn set_traced(&mut self, traced: bool) {
+        let probes = self.wanted.probes.as_ref();
+        if probes.is_none_or(|probes| probes.traced == traced) {
+            return;
+        }
+
+        let from = self.wanted.clone();
+        if let Some(probes) = &mut self.wanted.probes {
+            probes.traced = traced;
+        }
+        self.write(&from);
     }
 
     /// Updates the kernel's set elements from the previous desired state to the current one.
     fn write(&mut self, from: &DesiredState) -> bool {
-        let done = self.apply(|rules, wanted| rules.change(from, wanted).map(|()| true));
+        let is_applied = self.apply(|rules, wanted| rules.change(from, wanted).map(|()| true));
         self.await_renewal();
-        done
+        is_applied
     }
 
     /// Modifies the desired rules and applies only the difference to the kernel. Slice states are
@@ -411,10 +443,11 @@ impl State {
         if self.refused.is_some() {
             return self.install();
         }
-        self.sieve.prepare(&self.wanted);
+
+        self.xdp_filter.prepare(&self.wanted);
         match unwatched(self.watch.as_ref(), || act(&mut self.rules, &self.wanted)) {
             Ok(true) => {
-                self.sieve.sync(&self.wanted);
+                self.xdp_filter.sync(&self.wanted);
                 self.publish_addresses();
                 true
             }
@@ -425,30 +458,37 @@ impl State {
 
     /// Requests a notification of the next renewal if there will be work to do after it.
     fn await_renewal(&self) {
-        if self.stays.is_some() || self.wanted.just_moved || self.sieve.is_loaded() {
+        if self.has_change_after_renewal() || self.xdp_filter.is_loaded() {
             self.lease.notify_on_next_renewal();
         }
     }
 
-    fn renewed(&mut self) {
-        self.sieve.renew(self.wanted.longest_lease);
-        if self.stays.is_some() || self.wanted.just_moved {
+    fn has_change_after_renewal(&self) -> bool {
+        self.connections_after_renewal.is_some() || self.wanted.just_moved
+    }
+
+    fn handle_renewal(&mut self) {
+        self.xdp_filter.renew(self.wanted.longest_lease);
+
+        if self.has_change_after_renewal() {
             let from = self.wanted.clone();
-            self.wanted.remote_connections = self
-                .stays
-                .take()
-                .unwrap_or_else(|| from.remote_connections.clone());
+            if let Some(connections) = self.connections_after_renewal.take() {
+                self.wanted.remote_connections = connections;
+            }
             self.wanted.just_moved = false;
             self.write(&from);
         }
+
         self.await_renewal();
     }
 
     fn publish_addresses(&self) {
-        let now = Fenced::new(&self.wanted, self.refused.is_none());
-        self.shared
-            .fenced
-            .send_if_modified(|known| std::mem::replace(known, now) != *known);
+        let fenced = Fenced::new(&self.wanted, self.refused.is_none());
+        self.shared.fenced.send_if_modified(|published| {
+            let has_changed = *published != fenced;
+            *published = fenced;
+            has_changed
+        });
     }
 
     /// Adds the rules for published ports when they become necessary. They then stay, so that a
@@ -464,38 +504,85 @@ impl State {
         let Ok(mut senders) = self.rules.misdirected_senders() else {
             return;
         };
+
         // Ignore cluster hosts, which relay packets for slices that are being handed over.
-        senders.retain(|(mac, _)| {
-            self.wanted
-                .probes
-                .as_ref()
-                .is_none_or(|probes| !probes.hosts.contains(mac))
-        });
-        let Some(first) =
-            self.misdirected
-                .update(clock::now(), self.lease.lease().is_some(), &senders)
-        else {
-            return self.shared.warnings.clear(&MISDIRECTED_TRAFFIC);
+        let probes = self.wanted.probes.as_ref();
+        if let Some(probes) = probes {
+            senders.retain(|(mac, _)| !probes.hosts.contains(mac));
+        }
+
+        let now = clock::now();
+        let has_lease = self.lease.lease().is_some();
+        let Some(sender) = self.misdirected.update(now, has_lease, &senders) else {
+            self.shared.warnings.clear(&MISDIRECTED_TRAFFIC);
+            return;
         };
+
         self.shared.warnings.raise(ClientFault::Misdirected {
-            sender: first.0,
+            sender: sender.0,
             cluster_mac: self.wanted.cluster_mac.0,
-            is_relayed: self
-                .wanted
-                .probes
-                .as_ref()
-                .is_some_and(|probes| !probes.relaying.is_empty()),
+            is_relayed: probes.is_some_and(|probes| !probes.relaying.is_empty()),
         });
     }
+}
+
+/// Replies to a request, whose sender may have stopped waiting.
+fn reply<T>(done: oneshot::Sender<T>, value: T) {
+    let _ = done.send(value);
+}
+
+/// Returns the previous run's token only if its lease is active. Otherwise another process may know
+/// it, for example from a saved ruleset loaded at boot.
+fn reusable_token(previous: &ReadBack) -> Option<Token> {
+    let is_active = previous.lease.and_then(lease_expiry).is_some();
+    if is_active { previous.token } else { None }
+}
+
+/// Copies the slice states, routes and hosts that a previous run left in the kernel into `wanted`.
+fn adopt_previous_state(wanted: &mut DesiredState, mut previous: ReadBack) -> Leftover {
+    previous
+        .services
+        .retain(|name, _| wanted.services.iter().any(|service| service.name == *name));
+    let leftover = Leftover {
+        services: previous.services.clone(),
+        lease_until: previous.lease.and_then(lease_expiry),
+    };
+
+    wanted.remote_connections = previous.elsewhere;
+    if let Some(probes) = &mut wanted.probes {
+        probes.hosts = previous.hosts;
+        probes.relaying = previous.relaying;
+    }
+
+    for service in &mut wanted.services {
+        let slices = previous.services.get(&service.name);
+        service.slices = slices.cloned().unwrap_or_default();
+        if let Some(routes) = &mut service.routes {
+            *routes = previous.routes.remove(&service.name).unwrap_or_default();
+        }
+
+        // This agent does not know the previous agent's connection lists or relay targets.
+        for state in service.slices.values_mut() {
+            *state = match *state {
+                SliceState::Successor => SliceState::Shared,
+                SliceState::Relaying(_) => SliceState::Moving,
+                other => other,
+            };
+        }
+    }
+    leftover
 }
 
 /// Drops this thread to normal priority if the desired ruleset is large, so that it cannot starve
 /// the agent's event loop or the servers for seconds.
 fn take_priority_for(wanted: &DesiredState) {
+    let total_slices = wanted.services.len() * wanted.slices as usize;
+
     // If the agent has no real-time priority or cannot regain it, the thread continues without it.
-    let _ = match wanted.services.len() * wanted.slices as usize > MANY_SLICES {
-        true => onemac_checks::drop_realtime_priority(),
-        false => priority::raise(),
+    let _ = if total_slices > MANY_SLICES {
+        onemac_checks::drop_realtime_priority()
+    } else {
+        priority::raise()
     };
 }
 
@@ -524,10 +611,10 @@ fn random_token() -> Token {
 /// after that change do not count, because newly acquired slices need the servers that were current
 /// at the time.
 fn is_forward_superseded(queue: &VecDeque<Request>) -> bool {
-    let mut soon = queue
+    queue
         .iter()
-        .take_while(|request| !matches!(request, Request::Change { .. }));
-    soon.any(|request| matches!(request, Request::Forward(_)))
+        .take_while(|request| !matches!(request, Request::Change { .. }))
+        .any(|request| matches!(request, Request::Forward(_)))
 }
 
 #[cfg(test)]

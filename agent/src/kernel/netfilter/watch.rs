@@ -31,6 +31,7 @@ impl Watch {
             requests,
             queued,
         };
+
         let listener = watch.clone();
         crate::util::runtime::thread("netfilter-watch", move || listener.listen())
             .map_err(warn)
@@ -53,7 +54,11 @@ impl Watch {
 /// Queues a check of the rules unless one is already queued, since one check covers all earlier
 /// commits. Returns `false` if the netfilter thread has exited.
 pub(super) fn queue_check(requests: &mpsc::Sender<Request>, queued: &AtomicBool) -> bool {
-    queued.swap(true, Ordering::AcqRel) || requests.send(Request::Check { done: None }).is_ok()
+    let was_queued = queued.swap(true, Ordering::AcqRel);
+    if was_queued {
+        return true;
+    }
+    requests.send(Request::Check { done: None }).is_ok()
 }
 
 /// Runs one of our own commits with the watch unsubscribed. If there is any listener, the kernel
@@ -64,12 +69,13 @@ pub(super) fn unwatched<T, E>(
     commit: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, E> {
     let Some(watch) = watch else { return commit() };
+
     let _ = watch.socket.drop_membership(NFTABLES_GROUP);
     let outcome = commit();
-    watch
-        .socket
-        .add_membership(NFTABLES_GROUP)
-        .unwrap_or_else(warn);
+    if let Err(error) = watch.socket.add_membership(NFTABLES_GROUP) {
+        warn(error);
+    }
+
     if outcome.is_ok() {
         queue_check(&watch.requests, &watch.queued);
     }

@@ -24,24 +24,36 @@ impl State {
         if !self.rules.needs_verification().unwrap_or(true) {
             return;
         }
+
         self.shared.foreign.store(true, Ordering::Release);
         if self.rules.rules_missing().unwrap_or(false) {
-            // Without the secondary fence, the host would accept every client and the switch would
-            // learn the cluster MAC. With the fence, the interfaces can stay up and keep their IPv6
-            // addresses.
-            let is_shut = !self.shared.gate.is_fenced() && self.shared.gate.take_down().is_ok();
-            self.repaired(
-                "another program removed onemac's nftables rules; the agent restores them",
-            );
-            if self.reinstall() && is_shut && self.shared.gate.open().is_err() {
-                self.shared.state_changed.notify_one();
-            }
-            return;
+            self.restore_missing_rules();
+        } else {
+            self.restore_changed_rules();
         }
+    }
+
+    fn restore_missing_rules(&mut self) {
+        // Without the secondary fence, the host would accept every client and the switch would
+        // learn the cluster MAC. With the fence, the interfaces can stay up and keep their IPv6
+        // addresses.
+        let took_down = !self.shared.gate.is_fenced() && self.shared.gate.take_down().is_ok();
+
+        self.report_repair(
+            "another program removed onemac's nftables rules; the agent restores them",
+        );
+        let is_installed = self.reinstall();
+
+        if is_installed && took_down && self.shared.gate.open().is_err() {
+            self.shared.state_changed.notify_one();
+        }
+    }
+
+    fn restore_changed_rules(&mut self) {
         match self.rules.verify(&ruleset(&self.wanted)) {
             Ok(differences) => {
                 if let Some(difference) = differences.first() {
-                    self.repaired(format!(
+                    self.report_repair(format!(
                         "another program changed onemac's nftables rules ({difference}); the \
                          agent restores them"
                     ));
@@ -51,11 +63,13 @@ impl State {
             // Other processes are committing continuously. That does not mean our rules have
             // changed, and they will be checked again.
             Err(Error::ConcurrentModification { .. }) => {}
-            Err(error) => drop(self.repair(&error)),
+            Err(error) => {
+                self.repair(&error);
+            }
         }
     }
 
-    fn repaired(&self, what: impl Into<String>) {
+    fn report_repair(&self, what: impl Into<String>) {
         self.shared
             .warnings
             .events()
@@ -73,9 +87,10 @@ impl State {
         // Replace the token. While the rules were missing, a renewal frame may have leaked onto the
         // network, where any machine could read it.
         self.wanted.token = random_token();
-        let done = self.install();
+
+        let is_installed = self.install();
         self.shared.state_changed.notify_one();
-        done
+        is_installed
     }
 
     /// Installs the desired rules, or takes the macvlan interface down if that fails.
@@ -85,50 +100,67 @@ impl State {
 
     pub(super) fn install_with(
         &mut self,
-        how: impl FnOnce(&mut Rules, &Ruleset) -> std::result::Result<(), Error>,
+        install: impl FnOnce(&mut Rules, &Ruleset) -> std::result::Result<(), Error>,
     ) -> bool {
         look_up_interfaces(&mut self.wanted.addresses);
         let wanted = DesiredState {
             lease: self.lease.lease(),
             ..self.wanted.clone()
         };
-        self.sieve.prepare(&self.wanted);
+
+        self.xdp_filter.prepare(&self.wanted);
         let outcome = unwatched(self.watch.as_ref(), || {
-            how(&mut self.rules, &ruleset(&wanted))
+            install(&mut self.rules, &ruleset(&wanted))
         });
-        let refused = outcome.err().map(|error| error.to_string());
-        self.lease
-            .installed(Some(&self.wanted).filter(|_| refused.is_none()));
-        let turns = refused.is_some() != self.refused.is_some();
-        if refused.is_some() {
-            self.sieve.stop();
-            let gate = self.shared.gate.close(&self.wanted.vips);
-            if let Err(error) = gate {
-                tracing::error!(
-                    "the nftables rules are missing, and the macvlan interface cannot be taken \
-                     down: {error}"
-                );
-            }
+
+        let is_installed = outcome.is_ok();
+        if is_installed {
+            self.lease.installed(Some(&self.wanted));
+            self.xdp_filter.sync(&self.wanted);
         } else {
-            self.sieve.sync(&self.wanted);
+            self.fail_closed();
         }
+
+        self.set_refused(outcome.err().map(|error| error.to_string()));
+        is_installed
+    }
+
+    /// Stops accepting traffic, because the rules could not be installed.
+    fn fail_closed(&mut self) {
+        self.lease.installed(None);
+        self.xdp_filter.stop();
+
+        if let Err(error) = self.shared.gate.close(&self.wanted.vips) {
+            tracing::error!(
+                "the nftables rules are missing, and the macvlan interface cannot be taken down: \
+                 {error}"
+            );
+        }
+    }
+
+    /// Records the result of an installation, and tells the operator and the other threads.
+    fn set_refused(&mut self, refused: Option<String>) {
         let fault = refused
             .clone()
             .map(|error| KernelFault::RulesNotInstalled { error });
         self.shared.warnings.set(&RULES_NOT_INSTALLED, fault);
+
+        let has_changed = refused.is_some() != self.refused.is_some();
         self.refused = refused;
         self.publish_addresses();
-        if turns {
+        if has_changed {
             self.shared.state_changed.notify_one();
         }
-        self.refused.is_none()
     }
 
     /// Rechecks the rules before bringing the interfaces up, so that the decision is never based on
     /// a stale result.
     pub(super) fn open_gate(&mut self) -> std::result::Result<(), String> {
         self.check();
-        self.refused.clone().map_or(Ok(()), Err)?;
+        if let Some(reason) = &self.refused {
+            return Err(reason.clone());
+        }
+
         self.shared
             .gate
             .open()
