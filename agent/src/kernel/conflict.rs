@@ -38,7 +38,15 @@ const LENGTH: usize = 2048;
 /// This is the check at startup. If a host of the cluster answers for the first IPv4 VIP, the
 /// others are skipped: that host has checked them, and would have to reply to every probe.
 pub async fn ensure_no_address_conflict(wanted: &DesiredState) -> Result<Option<MacAddr>> {
-    probe(wanted, true).await?.ensure_no_conflict(wanted)
+    let holders = probe(wanted, Occasion::Startup).await?;
+    holders.ensure_no_conflict(wanted)
+}
+
+/// When the VIPs are probed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Occasion {
+    Startup,
+    Other,
 }
 
 /// The machines that respond to probes for the VIPs.
@@ -52,20 +60,26 @@ pub struct Holders {
 
 /// Probes every VIP. Returns an error if the probes cannot be sent.
 pub async fn holders(wanted: &DesiredState) -> Result<Holders> {
-    probe(wanted, false).await
+    probe(wanted, Occasion::Other).await
 }
 
-async fn probe(wanted: &DesiredState, is_startup: bool) -> Result<Holders> {
+async fn probe(wanted: &DesiredState, occasion: Occasion) -> Result<Holders> {
     let desired = wanted.clone();
-    let found = tokio::task::spawn_blocking(move || probe_vips(&desired, is_startup)).await;
-    let (device, advice) = (
-        &wanted.interface,
-        "this needs root, or CAP_NET_ADMIN and CAP_NET_RAW",
-    );
-    let cannot = |e| failed!("cannot check for duplicate VIPs on {device}: {e}; {advice}");
-    found
-        .unwrap_or_else(|e| Err(io::Error::other(e)))
-        .map_err(cannot)
+    let holders = run_blocking(move || probe_vips(&desired, occasion)).await;
+
+    holders.map_err(|error| {
+        let device = &wanted.interface;
+        let advice = "this needs root, or CAP_NET_ADMIN and CAP_NET_RAW";
+        failed!("cannot check for duplicate VIPs on {device}: {error}; {advice}")
+    })
+}
+
+async fn run_blocking<T: Send + 'static>(
+    job: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(job)
+        .await
+        .map_err(io::Error::other)?
 }
 
 /// Returns a description of the foreign machine that responds for a VIP, if there is one. Returns
@@ -77,8 +91,10 @@ pub async fn describe_conflict(wanted: &DesiredState) -> Result<Option<String>> 
 impl Holders {
     /// Evaluates the replies as described for [`ensure_no_address_conflict`].
     pub fn ensure_no_conflict(&self, wanted: &DesiredState) -> Result<Option<MacAddr>> {
-        self.describe_conflict(wanted)
-            .map_or(Ok(self.with_cluster_mac), |what| Err(Failure::failed(what)))
+        match self.describe_conflict(wanted) {
+            Some(conflict) => Err(Failure::failed(conflict)),
+            None => Ok(self.with_cluster_mac),
+        }
     }
 
     fn describe_conflict(&self, wanted: &DesiredState) -> Option<String> {
@@ -95,69 +111,74 @@ impl Holders {
 /// Sends gratuitous ARP and unsolicited neighbour advertisements that map the VIPs to the cluster
 /// MAC.
 pub async fn announce(wanted: DesiredState, is_repeat: bool) -> Result<()> {
-    let announce = move || {
-        let socket = PacketSocket::open(if_nametoindex(wanted.interface.as_str())?, 0)?;
-        let frame = |vip: &IpAddr| {
-            with_router_flag(
-                announcement(wanted.interface_mac, *vip, wanted.cluster_mac)?,
-                wanted.router,
-            )
-        };
-        let list = || {
-            (
-                addresses::list(None).collect::<BTreeSet<_>>(),
-                Instant::now(),
-            )
-        };
-        let (mut assigned, mut listed_at) = list();
-        for vip in &wanted.vips {
-            if vip.is_ipv4() && assigned.contains(vip) {
-                arp_budget::wait(if is_repeat {
-                    arp_budget::REPEATS
-                } else {
-                    arp_budget::SERIES
-                });
-            }
-            // A reload or the teardown may have removed VIPs during the wait.
-            if listed_at.elapsed() > ADDRESSES_MAX_AGE {
-                (assigned, listed_at) = list();
-            }
-            if let Some(frame) = frame(vip).filter(|_| assigned.contains(vip)) {
-                socket.send(&frame)?;
-            }
-        }
-        Ok(())
+    let arp_limit = if is_repeat {
+        arp_budget::REPEATS
+    } else {
+        arp_budget::SERIES
     };
+
     // Run on a blocking thread, because closing a packet socket takes the kernel many milliseconds.
-    let announced = tokio::task::spawn_blocking(announce).await;
-    announced
-        .unwrap_or_else(|e| Err(io::Error::other(e)))
-        .map_err(Failure::failed)
+    let outcome = run_blocking(move || send_announcements(&wanted, arp_limit)).await;
+    outcome.map_err(Failure::failed)
+}
+
+/// Announces those of the VIPs that this host has.
+fn send_announcements(wanted: &DesiredState, arp_limit: usize) -> io::Result<()> {
+    let socket = PacketSocket::open(if_nametoindex(wanted.interface.as_str())?, 0)?;
+    let mut assigned: BTreeSet<_> = addresses::list(None).collect();
+    let mut listed_at = Instant::now();
+
+    for vip in &wanted.vips {
+        if vip.is_ipv4() && assigned.contains(vip) {
+            arp_budget::wait(arp_limit);
+        }
+
+        // A reload or the teardown may have removed VIPs during the wait.
+        if listed_at.elapsed() > ADDRESSES_MAX_AGE {
+            assigned = addresses::list(None).collect();
+            listed_at = Instant::now();
+        }
+
+        if assigned.contains(vip)
+            && let Some(frame) = announcement(wanted.interface_mac, *vip, wanted.cluster_mac)
+            && let Some(frame) = with_router_flag(frame, wanted.router)
+        {
+            socket.send(&frame)?;
+        }
+    }
+    Ok(())
 }
 
 /// Sends the probes and blocks while collecting the replies.
-fn probe_vips(wanted: &DesiredState, is_startup: bool) -> io::Result<Holders> {
-    let limit = if is_startup {
-        arp_budget::BACKGROUND
-    } else {
-        arp_budget::SERIES
+fn probe_vips(wanted: &DesiredState, occasion: Occasion) -> io::Result<Holders> {
+    let limit = match occasion {
+        Occasion::Startup => arp_budget::BACKGROUND,
+        Occasion::Other => arp_budget::SERIES,
     };
     let socket = open(if_nametoindex(wanted.interface.as_str())?)?;
     // Nothing is read while the probes wait for the ARP budget.
     socket.set_buffers(4 << 20);
+
     let mut found = Holders::default();
-    let (mut is_cluster_running, first_arp) = (false, wanted.vips.iter().find(|vip| vip.is_ipv4()));
+    let mut is_cluster_running = false;
+    let first_ipv4_vip = wanted.vips.iter().find(|vip| vip.is_ipv4());
+
     for round in 0..PROBES {
         for vip in &wanted.vips {
-            match vip {
-                IpAddr::V6(_) => {}
-                _ if is_cluster_running => continue,
-                _ if round == 0 => arp_budget::wait(limit),
-                _ if arp_budget::try_spend(limit) => {}
-                _ => continue,
+            if vip.is_ipv4() {
+                if is_cluster_running {
+                    continue;
+                }
+                // Only the first probe of an address is worth waiting for.
+                if round == 0 {
+                    arp_budget::wait(limit);
+                } else if !arp_budget::try_spend(limit) {
+                    continue;
+                }
             }
             socket.send(&address_probe(wanted.interface_mac, *vip).unwrap_or_default())?;
-            if is_startup && round == 0 && first_arp == Some(vip) {
+
+            if occasion == Occasion::Startup && round == 0 && first_ipv4_vip == Some(vip) {
                 listen(&socket, wanted, FIRST_WAIT, &mut found)?;
                 is_cluster_running = found.with_cluster_mac.is_some();
             }
@@ -183,23 +204,30 @@ fn listen(
 ) -> io::Result<()> {
     let until = Instant::now() + time;
     let mut buffer = [0; LENGTH];
+
     loop {
         let left = until.saturating_duration_since(Instant::now());
         if left.is_zero() {
             return Ok(());
         }
+
         let Some(len) = socket.receive(&mut buffer, left)? else {
             continue;
         };
-        let answer = parse_reply(&buffer[..len]).filter(|(vip, _)| wanted.vips.contains(vip));
-        match answer {
-            // In relay mode, a cluster host replies with its own MAC address, like any other
-            // machine. The core keeps this host from serving unless it hears from a serving peer.
-            Some((_, mac)) if mac == wanted.cluster_mac || wanted.is_relay_mode() => {
-                found.with_cluster_mac = buffer[6..].first_chunk().copied().map(MacAddr);
-            }
-            Some((vip, mac)) => drop(found.others.insert(vip, mac)),
-            None => {}
+        let Some((vip, mac)) = parse_reply(&buffer[..len]) else {
+            continue;
+        };
+        if !wanted.vips.contains(&vip) {
+            continue;
+        }
+
+        // In relay mode, a cluster host replies with its own MAC address, like any other machine.
+        // The core keeps this host from serving unless it hears from a serving peer.
+        if mac == wanted.cluster_mac || wanted.is_relay_mode() {
+            let ethernet_source = buffer[6..].first_chunk().copied();
+            found.with_cluster_mac = ethernet_source.map(MacAddr);
+        } else {
+            found.others.insert(vip, mac);
         }
     }
 }

@@ -30,16 +30,31 @@ type Identity = [u8; IDENTITY];
 /// An address and a port.
 pub type Endpoint = (IpAddr, u16);
 
+/// The ends of a connection, in the order in which a socket ID has them.
+#[derive(Clone, Copy)]
+enum End {
+    Local,
+    Remote,
+}
+
+/// An `inet_diag_req_v2` request for TCP sockets.
+struct Request {
+    kind: u16,
+    flags: u16,
+    family: i32,
+    states: u32,
+    identity: Identity,
+}
+
 /// Returns the services whose local connections must be reset now, because they allow only one host
 /// at a time and this host has just stopped serving them.
 pub fn services_to_reset<'a>(
     from: &'a [Service],
     to: &'a [Service],
 ) -> impl Iterator<Item = &'a Service> {
-    let had = move |now: &&Service| from.iter().any(|old| old.name == now.name && old.accepts());
     to.iter()
         .filter(|now| now.cut && !now.accepts())
-        .filter(had)
+        .filter(move |now| from.iter().any(|old| old.name == now.name && old.accepts()))
 }
 
 /// Resets all local TCP connections on this service's VIPs and ports. Returns how many were reset.
@@ -49,36 +64,33 @@ pub fn reset_connections(wanted: &DesiredState, service: &Service) -> io::Result
     } else {
         &service.vips
     };
-    let has = |port| {
-        service.matches_all_ports()
-            || service
-                .ports
-                .iter()
-                .flatten()
-                .any(|it| *it == (Protocol::Tcp, port))
-    };
-    reset_selected(|(address, port), _| vips.contains(&address) && has(port))
+    reset_selected(|(address, port), _| vips.contains(&address) && has_tcp_port(service, port))
+}
+
+fn has_tcp_port(service: &Service, port: u16) -> bool {
+    let ports = service.ports.as_deref().unwrap_or_default();
+    service.matches_all_ports() || ports.contains(&(Protocol::Tcp, port))
 }
 
 /// Resets the local TCP connections that are selected by their local and remote end. Returns how
 /// many were reset.
 pub fn reset_selected(is_selected: impl Fn(Endpoint, Endpoint) -> bool) -> io::Result<usize> {
-    let (socket, mut count) = (open()?, 0);
+    let socket = open()?;
+    let mut count = 0;
+
     for family in [AF_INET, AF_INET6] {
-        let is_selected =
-            |id: &Identity| is_selected(endpoint(id, family, 0), endpoint(id, family, 1));
-        for identity in list(&socket, family, CONNECTED, is_selected)? {
-            match send_request(
-                &socket,
-                (DESTROY, ACK),
-                family,
-                CONNECTED,
-                &identity,
-                |_| {},
-            ) {
+        let selected = list(&socket, family, CONNECTED, |identity| {
+            let local = endpoint(identity, family, End::Local);
+            let remote = endpoint(identity, family, End::Remote);
+            is_selected(local, remote)
+        })?;
+
+        for identity in selected {
+            match destroy(&socket, family, identity) {
+                Ok(()) => count += 1,
                 // The connection has already closed.
                 Err(error) if error.raw_os_error() == Some(Errno::ENOENT as i32) => {}
-                done => done.map(|()| count += 1)?,
+                Err(error) => return Err(error),
             }
         }
     }
@@ -87,29 +99,23 @@ pub fn reset_selected(is_selected: impl Fn(Endpoint, Endpoint) -> bool) -> io::R
 
 /// Returns the TCP ports on which local servers accept connections to a VIP.
 pub fn listening_ports(vips: &[IpAddr]) -> io::Result<BTreeSet<u16>> {
-    let (socket, mut ports) = (open()?, BTreeSet::new());
+    let socket = open()?;
+    let mut ports = BTreeSet::new();
+
     for family in [AF_INET, AF_INET6] {
-        let ends = list(&socket, family, LISTENING, |_| true)?
-            .into_iter()
-            .map(|id| endpoint(&id, family, 0));
-        ports.extend(
-            ends.filter(|(address, _)| address.is_unspecified() || vips.contains(address))
-                .map(|end| end.1),
-        );
+        for identity in list(&socket, family, LISTENING, |_| true)? {
+            let (address, port) = endpoint(&identity, family, End::Local);
+            if address.is_unspecified() || vips.contains(&address) {
+                ports.insert(port);
+            }
+        }
     }
     Ok(ports)
 }
 
 /// Returns whether the kernel can reset connections, by asking it to reset one that cannot exist.
 pub fn is_supported() -> io::Result<bool> {
-    match send_request(
-        &open()?,
-        (DESTROY, ACK),
-        AF_INET,
-        CONNECTED,
-        &[0; IDENTITY],
-        |_| {},
-    ) {
+    match destroy(&open()?, AF_INET, [0; IDENTITY]) {
         Err(error) if error.raw_os_error() == Some(Errno::EOPNOTSUPP as i32) => Ok(false),
         Err(error) if error.raw_os_error() != Some(Errno::ENOENT as i32) => Err(error),
         _ => Ok(true),
@@ -130,27 +136,41 @@ fn list(
     states: u32,
     is_selected: impl Fn(&Identity) -> bool,
 ) -> io::Result<Vec<Identity>> {
-    let mut found = Vec::new();
-    send_request(
-        socket,
-        (SOCKETS, DUMP),
+    let request = Request {
+        kind: SOCKETS,
+        flags: DUMP,
         family,
         states,
-        &[0; IDENTITY],
-        |reply| {
-            found.extend(
-                reply
-                    .get(4..)
-                    .and_then(<[u8]>::first_chunk)
-                    .filter(|id| is_selected(id)),
-            );
-        },
-    )?;
-    Ok(found)
+        identity: [0; IDENTITY],
+    };
+
+    let mut selected = Vec::new();
+    send_request(socket, &request, |reply| {
+        if let Some(identity) = reply.get(4..).and_then(<[u8]>::first_chunk)
+            && is_selected(identity)
+        {
+            selected.push(*identity);
+        }
+    })?;
+    Ok(selected)
 }
 
-/// Returns the local (0) or remote (1) end of a socket.
-fn endpoint(identity: &Identity, family: i32, end: usize) -> Endpoint {
+fn destroy(socket: &Socket, family: i32, identity: Identity) -> io::Result<()> {
+    let request = Request {
+        kind: DESTROY,
+        flags: ACK,
+        family,
+        states: CONNECTED,
+        identity,
+    };
+    send_request(socket, &request, |_| {})
+}
+
+/// Reads one end of a socket. An ID begins with both ports, followed by both addresses.
+fn endpoint(identity: &Identity, family: i32, end: End) -> Endpoint {
+    let end = end as usize;
+    let port = u16::from_be_bytes([identity[end * 2], identity[end * 2 + 1]]);
+
     let mut address = [0; 16];
     address.copy_from_slice(&identity[4 + end * 16..][..16]);
     let address = match family {
@@ -160,60 +180,59 @@ fn endpoint(identity: &Identity, family: i32, end: usize) -> Endpoint {
         // An IPv6 socket may carry an IPv4 connection.
         _ => IpAddr::V6(Ipv6Addr::from(address)).to_canonical(),
     };
-    (
-        address,
-        u16::from_be_bytes([identity[end * 2], identity[end * 2 + 1]]),
-    )
+    (address, port)
 }
 
-/// Sends an `inet_diag_req_v2` request and reads all replies.
+impl Request {
+    fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        bytes.extend(((HEADER + 8 + IDENTITY) as u32).to_ne_bytes());
+        bytes.extend(self.kind.to_ne_bytes());
+        bytes.extend((self.flags | REQUEST).to_ne_bytes());
+        // The sequence number and the port ID.
+        bytes.extend([0; 8]);
+
+        bytes.extend([self.family as u8, IPPROTO_TCP as u8, 0, 0]);
+        bytes.extend(self.states.to_ne_bytes());
+        bytes.extend(self.identity);
+        bytes
+    }
+}
+
+/// Sends a request and reads all replies.
 fn send_request(
     socket: &Socket,
-    (kind, flags): (u16, u16),
-    family: i32,
-    states: u32,
-    identity: &Identity,
+    request: &Request,
     mut on_reply: impl FnMut(&[u8]),
 ) -> io::Result<()> {
-    let mut request = Vec::new();
-    request.extend(((HEADER + 8 + IDENTITY) as u32).to_ne_bytes());
-    request.extend(
-        [kind, flags | REQUEST]
-            .iter()
-            .flat_map(|field| field.to_ne_bytes()),
-    );
-    request.extend([0; 8]);
-    request.extend([family as u8, IPPROTO_TCP as u8, 0, 0]);
-    request.extend(states.to_ne_bytes());
-    request.extend(identity);
-    socket.send(&request, 0)?;
+    socket.send(&request.encode(), 0)?;
+
     loop {
-        let (reply, _) = socket.recv_from_full()?;
-        let mut rest = &reply[..];
-        while let Some((length, kind)) = rest.first_chunk::<6>().map(|b| {
-            (
-                u32::from_ne_bytes([b[0], b[1], b[2], b[3]]) as usize,
-                u16::from_ne_bytes([b[4], b[5]]),
-            )
-        }) {
-            let Some(data) = rest.get(HEADER..length) else {
-                break;
-            };
+        let (datagram, _) = socket.recv_from_full()?;
+        let mut rest = &datagram[..];
+        while let Some((kind, payload)) = take_message(&mut rest) {
             match kind {
                 DONE => return Ok(()),
-                ERROR => {
-                    let code = data
-                        .first_chunk()
-                        .map_or(0, |code| i32::from_ne_bytes(*code));
-                    return if code == 0 {
-                        Ok(())
-                    } else {
-                        Err(io::Error::from_raw_os_error(-code))
-                    };
-                }
-                _ => on_reply(data),
+                ERROR => return parse_acknowledgement(payload),
+                _ => on_reply(payload),
             }
-            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
         }
+    }
+}
+
+/// Removes the first netlink message from `bytes`, and returns its type and payload.
+fn take_message<'a>(bytes: &mut &'a [u8]) -> Option<(u16, &'a [u8])> {
+    let length = u32::from_ne_bytes(*bytes.first_chunk()?) as usize;
+    let kind = u16::from_ne_bytes(*bytes.get(4..)?.first_chunk()?);
+    let payload = bytes.get(HEADER..length)?;
+
+    *bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+    Some((kind, payload))
+}
+
+fn parse_acknowledgement(payload: &[u8]) -> io::Result<()> {
+    match payload.first_chunk().copied().map(i32::from_ne_bytes) {
+        None | Some(0) => Ok(()),
+        Some(code) => Err(io::Error::from_raw_os_error(-code)),
     }
 }

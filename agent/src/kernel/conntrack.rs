@@ -25,30 +25,29 @@ const BOOT_FILES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.co
 /// Reads the current and maximum number of tracked connections. Returns `None` if the kernel has no
 /// conntrack.
 pub fn table() -> Option<Conntrack> {
-    let read = |what| {
-        super::sysctl::read(&format!("net/netfilter/nf_conntrack_{what}"))
-            .ok()
-            .map(u64::from)
-    };
+    let count = super::sysctl::read("net/netfilter/nf_conntrack_count").ok()?;
+    let max = super::sysctl::read("net/netfilter/nf_conntrack_max").ok()?;
     Some(Conntrack {
-        count: read("count")?,
-        max: read("max")?,
+        count: count.into(),
+        max: max.into(),
     })
 }
 
 /// Logs at startup that connection tracking is enabled and which services need it.
-pub fn log_tracked_services(followed: &[String]) {
-    if followed.is_empty() {
+pub fn log_tracked_services(services: &[String]) {
+    if services.is_empty() {
         return;
     }
-    let filled = table().map_or_else(String::new, |t| {
-        format!(" ({} of {} entries now)", t.count, t.max)
-    });
+
+    let usage = match table() {
+        Some(Conntrack { count, max }) => format!(" ({count} of {max} entries now)"),
+        None => String::new(),
+    };
     tracing::info!(
-        "connection tracking is active on this host{filled}, so that the TCP connections of {} \
+        "connection tracking is active on this host{usage}, so that the TCP connections of {} \
          survive when slices move; UDP-only services and services with `track: never` do not need \
          it",
-        followed.join(", ")
+        services.join(", ")
     );
 }
 
@@ -62,10 +61,10 @@ pub async fn watch_boot_file(warnings: Warnings) {
 
 /// Returns the first boot file below `root` that contains our rules.
 fn find_saved_rules(root: &Path) -> Option<&'static str> {
-    let text = |file: &str| boot_text(&root.join(file.trim_start_matches('/')));
-    BOOT_FILES
-        .into_iter()
-        .find(|file| text(file).is_ok_and(|text| contains_our_rules(&text)))
+    BOOT_FILES.into_iter().find(|file| {
+        let path = root.join(file.trim_start_matches('/'));
+        boot_text(&path).is_ok_and(|text| contains_our_rules(&text))
+    })
 }
 
 /// Reads a regular file up to the size limit. Does not block if the path is a FIFO.
@@ -74,6 +73,7 @@ fn boot_text(path: &Path) -> io::Result<String> {
         .read(true)
         .custom_flags(nix::libc::O_NONBLOCK)
         .open(path)?;
+
     let mut text = String::new();
     if file.metadata()?.is_file() {
         file.take(BOOT_FILE_MAX).read_to_string(&mut text)?;
@@ -86,6 +86,7 @@ pub(super) fn check_usage(table: Option<Conntrack>, warnings: &Warnings) {
     let Some(Conntrack { count, max }) = table.filter(|table| table.max > 0) else {
         return;
     };
+
     if count >= max {
         warnings.raise(ClientFault::ConntrackFull { max });
     } else if count * 100 >= max * NEARLY_FULL {

@@ -40,8 +40,12 @@ pub fn address_probe(from: MacAddr, vip: IpAddr) -> Option<Vec<u8>> {
 pub type Endpoint = (MacAddr, IpAddr);
 
 /// Builds an ARP request or neighbour solicitation from a client that has an IP address. It is
-/// unicast to `of` if the target's MAC is known, and broadcast or multicast otherwise.
-pub fn request((mac, own): Endpoint, target: IpAddr, of: Option<MacAddr>) -> Option<Vec<u8>> {
+/// unicast if `target_mac` is known, and broadcast or multicast otherwise.
+pub fn request(
+    (mac, own): Endpoint,
+    target: IpAddr,
+    target_mac: Option<MacAddr>,
+) -> Option<Vec<u8>> {
     let mut frame = match (own, target) {
         (IpAddr::V4(own), IpAddr::V4(target)) => arp_request(mac, (mac, own), target)?,
         (IpAddr::V6(own), IpAddr::V6(target)) => {
@@ -50,8 +54,9 @@ pub fn request((mac, own): Endpoint, target: IpAddr, of: Option<MacAddr>) -> Opt
         }
         _ => return None,
     };
-    if let Some(of) = of {
-        frame[..6].copy_from_slice(&of.0);
+
+    if let Some(target_mac) = target_mac {
+        set_destination(&mut frame, target_mac);
     }
     Some(frame)
 }
@@ -64,36 +69,49 @@ pub fn reply(
     (client, to): Endpoint,
 ) -> Option<Vec<u8>> {
     match (vip, to) {
-        (IpAddr::V4(vip), IpAddr::V4(to)) => {
-            let mut frame = arp_request(from, (mac, vip), to)?;
-            frame[..6].copy_from_slice(&client.0);
-            let mut arp = MutableArpPacket::new(&mut frame[ETHERNET..])?;
-            arp.set_operation(ArpOperations::Reply);
-            arp.set_target_hw_addr(PnetMac::from(client.0));
-            Some(frame)
-        }
-        (IpAddr::V6(vip), IpAddr::V6(to)) => {
-            // A request from the unspecified address is answered to the all-nodes group (RFC 4861,
-            // 7.2.4).
-            let (to, flags) = if to.is_unspecified() {
-                (ALL_NODES, 0)
-            } else {
-                (to, NeighborAdvertFlags::Solicited)
-            };
-            let mut message = message(
-                Icmpv6Types::NeighborAdvert,
-                vip,
-                flags | NeighborAdvertFlags::Override,
-                (TARGET, mac),
-            )?;
-            let mut frame = icmpv6(from, (vip, to), &mut message)?;
-            if !to.is_multicast() {
-                frame[..6].copy_from_slice(&client.0);
-            }
-            Some(frame)
-        }
+        (IpAddr::V4(vip), IpAddr::V4(to)) => arp_reply(from, (vip, mac), (client, to)),
+        (IpAddr::V6(vip), IpAddr::V6(to)) => advertisement(from, (vip, mac), (client, to)),
         _ => None,
     }
+}
+
+fn arp_reply(
+    from: MacAddr,
+    (vip, mac): (Ipv4Addr, MacAddr),
+    (client, to): (MacAddr, Ipv4Addr),
+) -> Option<Vec<u8>> {
+    let mut frame = arp_request(from, (mac, vip), to)?;
+    set_destination(&mut frame, client);
+
+    let mut arp = MutableArpPacket::new(&mut frame[ETHERNET..])?;
+    arp.set_operation(ArpOperations::Reply);
+    arp.set_target_hw_addr(PnetMac::from(client.0));
+    Some(frame)
+}
+
+fn advertisement(
+    from: MacAddr,
+    (vip, mac): (Ipv6Addr, MacAddr),
+    (client, mut to): (MacAddr, Ipv6Addr),
+) -> Option<Vec<u8>> {
+    // A request from the unspecified address is answered to the all-nodes group (RFC 4861, 7.2.4).
+    let mut flags = NeighborAdvertFlags::Override;
+    if to.is_unspecified() {
+        to = ALL_NODES;
+    } else {
+        flags |= NeighborAdvertFlags::Solicited;
+    }
+
+    let mut message = message(Icmpv6Types::NeighborAdvert, vip, flags, (TARGET, mac))?;
+    let mut frame = icmpv6(from, (vip, to), &mut message)?;
+    if !to.is_multicast() {
+        set_destination(&mut frame, client);
+    }
+    Some(frame)
+}
+
+fn set_destination(frame: &mut [u8], mac: MacAddr) {
+    frame[..6].copy_from_slice(&mac.0);
 }
 
 /// Builds an unsolicited test reply for the other hosts. If it does not arrive, replies to clients
@@ -105,8 +123,10 @@ pub fn test_reply((from, own): Endpoint, vip: IpAddr, mac: MacAddr) -> Option<Ve
     } else {
         own
     };
-    let mut frame = reply(from, (vip, mac), (MacAddr([0xff; 6]), to))?;
-    frame[..6].fill(0xff);
+
+    let broadcast = MacAddr([0xff; 6]);
+    let mut frame = reply(from, (vip, mac), (broadcast, to))?;
+    set_destination(&mut frame, broadcast);
     Some(frame)
 }
 
@@ -118,24 +138,33 @@ pub fn parse_request(frame: &[u8]) -> Option<(Endpoint, IpAddr)> {
     let ethernet = EthernetPacket::new(frame)?;
     if ethernet.get_ethertype() == EtherTypes::Arp {
         let arp = ArpPacket::new(ethernet.payload())?;
-        let sender = (
-            MacAddr(arp.get_sender_hw_addr().octets()),
-            arp.get_sender_proto_addr().into(),
-        );
-        return (arp.get_operation() == ArpOperations::Request)
-            .then(|| (sender, arp.get_target_proto_addr().into()));
+        if arp.get_operation() != ArpOperations::Request {
+            return None;
+        }
+
+        let mac = MacAddr(arp.get_sender_hw_addr().octets());
+        let sender = (mac, arp.get_sender_proto_addr().into());
+        return Some((sender, arp.get_target_proto_addr().into()));
     }
-    let ip = Ipv6Packet::new(ethernet.payload())
-        .filter(|_| ethernet.get_ethertype() == EtherTypes::Ipv6)?;
-    let solicits = ip.get_next_header() == IpNextHeaderProtocols::Icmpv6
-        && ip.payload().first() == Some(&Icmpv6Types::NeighborSolicit.0);
-    let target: [u8; 16] = *ip.payload().get(8..).filter(|_| solicits)?.first_chunk()?;
+
+    let ip = parse_icmpv6(&ethernet, Icmpv6Types::NeighborSolicit)?;
+    let target: [u8; 16] = *ip.payload().get(8..)?.first_chunk()?;
     let mac =
         link_layer_option(ip.payload(), SOURCE).unwrap_or_else(|| ethernet.get_source().octets());
-    Some((
-        (MacAddr(mac), ip.get_source().into()),
-        Ipv6Addr::from(target).into(),
-    ))
+    let sender = (MacAddr(mac), ip.get_source().into());
+    Some((sender, Ipv6Addr::from(target).into()))
+}
+
+/// Returns a frame's IPv6 packet if it carries an ICMPv6 message of this type.
+fn parse_icmpv6<'a>(ethernet: &'a EthernetPacket<'_>, kind: Icmpv6Type) -> Option<Ipv6Packet<'a>> {
+    if ethernet.get_ethertype() != EtherTypes::Ipv6 {
+        return None;
+    }
+
+    let ip = Ipv6Packet::new(ethernet.payload())?;
+    let is_match = ip.get_next_header() == IpNextHeaderProtocols::Icmpv6
+        && ip.payload().first() == Some(&kind.0);
+    is_match.then_some(ip)
 }
 
 /// Builds an ARP announcement (RFC 5227, 2.3) or unsolicited neighbour advertisement (RFC 4861,
@@ -155,6 +184,7 @@ pub fn with_router_flag(mut frame: Vec<u8>, is_router: bool) -> Option<Vec<u8>> 
         let ip = Ipv6Packet::new(&headers[ETHERNET..])?;
         let mut advert = MutableNeighborAdvertPacket::new(message)?;
         advert.set_flags(advert.get_flags() | NeighborAdvertFlags::Router);
+
         let sum = icmpv6::checksum(
             &Icmpv6Packet::new(message)?,
             &ip.get_source(),
@@ -178,6 +208,7 @@ fn arp_request(
         &[0; ARP],
     ]
     .concat();
+
     let mut arp = MutableArpPacket::new(&mut frame[ETHERNET..])?;
     arp.set_hardware_type(ArpHardwareTypes::Ethernet);
     arp.set_protocol_type(EtherTypes::Ipv4);
@@ -201,6 +232,7 @@ fn solicitation(from: MacAddr, vip: Ipv6Addr) -> Option<Vec<u8>> {
     let mut solicit = MutableNeighborSolicitPacket::new(&mut message)?;
     solicit.set_icmpv6_type(Icmpv6Types::NeighborSolicit);
     solicit.set_target_addr(vip);
+
     icmpv6(
         from,
         (Ipv6Addr::UNSPECIFIED, solicited_node(vip)),
@@ -221,6 +253,7 @@ fn message(
     advert.set_icmpv6_type(kind);
     advert.set_flags(flags);
     advert.set_target_addr(target);
+
     // The option length is in units of eight bytes.
     message[SOLICITATION..][..2].copy_from_slice(&[option, 1]);
     message[SOLICITATION + 2..].copy_from_slice(&mac.0);
@@ -236,6 +269,7 @@ fn icmpv6(
 ) -> Option<Vec<u8>> {
     let sum = icmpv6::checksum(&Icmpv6Packet::new(message)?, &sender, &to);
     MutableIcmpv6Packet::new(message)?.set_checksum(sum);
+
     let [.., a, b, c, d] = to.octets();
     let group = [0x33, 0x33, a, b, c, d];
     let mut frame = [
@@ -245,6 +279,7 @@ fn icmpv6(
         &[0; IPV6],
     ]
     .concat();
+
     let mut ip = MutableIpv6Packet::new(&mut frame[ETHERNET..])?;
     ip.set_version(6);
     ip.set_payload_length(message.len() as u16);
@@ -252,6 +287,7 @@ fn icmpv6(
     ip.set_hop_limit(255);
     ip.set_source(sender);
     ip.set_destination(to);
+
     frame.extend_from_slice(message);
     Some(frame)
 }
@@ -264,13 +300,8 @@ pub fn parse_reply(frame: &[u8]) -> Option<(IpAddr, MacAddr)> {
         let mac = MacAddr(arp.get_sender_hw_addr().octets());
         return Some((arp.get_sender_proto_addr().into(), mac));
     }
-    let ip = Ipv6Packet::new(ethernet.payload())
-        .filter(|_| ethernet.get_ethertype() == EtherTypes::Ipv6)?;
-    let icmp = Icmpv6Packet::new(ip.payload())
-        .filter(|_| ip.get_next_header() == IpNextHeaderProtocols::Icmpv6)?;
-    if icmp.get_icmpv6_type() != Icmpv6Types::NeighborAdvert {
-        return None;
-    }
+
+    let ip = parse_icmpv6(&ethernet, Icmpv6Types::NeighborAdvert)?;
     let advert = NeighborAdvertPacket::new(ip.payload())?;
     let mac = link_layer_option(ip.payload(), TARGET);
     let mac = mac.unwrap_or_else(|| ethernet.get_source().octets());
@@ -285,11 +316,13 @@ fn link_layer_option(message: &[u8], wanted: u8) -> Option<[u8; 6]> {
         if *kind == wanted {
             return value.first_chunk().copied();
         }
+
         // The length is in units of eight bytes and includes the type and length fields. A length
         // of 0 would loop forever.
-        options = options
-            .get(usize::from(*length) * 8..)
-            .filter(|_| *length > 0)?;
+        if *length == 0 {
+            return None;
+        }
+        options = options.get(usize::from(*length) * 8..)?;
     }
     None
 }

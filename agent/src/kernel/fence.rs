@@ -53,19 +53,34 @@ pub(super) enum Fence {
     Missing,
 }
 
+/// What [`Links::ensure_fence`] does with filters that are already attached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Existing {
+    Keep,
+    /// Overwrite the filters of a previous agent, since it may have been a different version.
+    Replace,
+}
+
 impl Kernel {
     /// Attaches the secondary fence to these interfaces. The host can still serve without it, so a
-    /// failure only raises a warning.
+    /// failure only raises a warning. Returns a description of each repair.
     pub(super) async fn ensure_fences(
         &self,
         fenced: &mut Vec<u32>,
         interfaces: Vec<(u32, MacAddr)>,
-        repairs: &mut Vec<String>,
-    ) {
-        let (before, mut refused) = (std::mem::take(fenced), None);
+    ) -> Vec<String> {
+        let previously_fenced = std::mem::take(fenced);
+        let mut repairs = Vec::new();
+        let mut refused = None;
+
         for (index, mac) in interfaces {
-            let is_known = before.contains(&index);
-            match self.links.ensure_fence(index, mac, !is_known).await {
+            let is_known = previously_fenced.contains(&index);
+            let existing = if is_known {
+                Existing::Keep
+            } else {
+                Existing::Replace
+            };
+            match self.links.ensure_fence(index, mac, existing).await {
                 Ok(Fence::Missing) if is_known => repairs.push("a tc filter was missing".into()),
                 Ok(_) => {}
                 Err(errno) => {
@@ -75,40 +90,44 @@ impl Kernel {
             }
             fenced.push(index);
         }
+
         self.gate.set_fenced(refused.is_none());
         let fault = refused.map(|errno| KernelFault::TcFiltersRefused {
             interface: names().vip_interface.clone(),
             error: errno.desc().into(),
         });
         self.warnings.set(&TC_FILTERS_UNAVAILABLE, fault);
+        repairs
     }
 }
 
 impl Links {
-    /// Attaches the filters to a macvlan interface with this MAC address. If `replace` is set,
-    /// filters left by a previous agent are overwritten, since it may have been a different
-    /// version.
+    /// Attaches the filters to a macvlan interface with this MAC address.
     pub(super) async fn ensure_fence(
         &self,
         index: u32,
         mac: MacAddr,
-        replace: bool,
+        existing: Existing,
     ) -> Result<Fence, Errno> {
-        let flags = NLM_F_CREATE | if replace { NLM_F_REPLACE } else { NLM_F_EXCL };
-        let mut found = Fence::Present;
-        for (hook, program) in [
+        let flags = match existing {
+            Existing::Keep => NLM_F_CREATE | NLM_F_EXCL,
+            Existing::Replace => NLM_F_CREATE | NLM_F_REPLACE,
+        };
+        let filters = [
             (TcHandle::MIN_EGRESS, egress(mac)),
             (TcHandle::MIN_INGRESS, ingress(mac)),
-        ] {
-            let add = || self.request(filter(index, hook, &program), flags);
-            match add().await {
+        ];
+
+        let mut found = Fence::Present;
+        for (hook, program) in filters {
+            match self.request(filter(index, hook, &program), flags).await {
                 Err(Errno::EEXIST) => {}
-                Ok(()) if replace => {}
+                Ok(()) if existing == Existing::Replace => {}
                 Ok(()) => found = Fence::Missing,
                 // The interface has no clsact qdisc yet.
                 Err(_) => {
                     self.request(clsact(index), NLM_F_CREATE).await?;
-                    add().await?;
+                    self.request(filter(index, hook, &program), flags).await?;
                     found = Fence::Missing;
                 }
             }
@@ -136,6 +155,7 @@ fn filter(index: u32, hook: u16, program: &[Instruction]) -> RouteNetlinkMessage
     };
     filter.header.handle = TcHandle { major: 0, minor: 1 };
     filter.header.info = PRIORITY << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
+
     let options = [
         TcFilterBpfOption::Other(DefaultNla::new(
             TCA_BPF_OPS_LEN,
@@ -148,6 +168,7 @@ fn filter(index: u32, hook: u16, program: &[Instruction]) -> RouteNetlinkMessage
     filter
         .attributes
         .push(TcAttribute::Options(options.map(TcOption::Bpf).into()));
+
     RouteNetlinkMessage::NewTrafficFilter(filter)
 }
 
@@ -177,6 +198,7 @@ fn ingress(mac: MacAddr) -> Vec<Instruction> {
         end(PASS),
         end(DROP),
     ];
+
     let ipv6 = [
         // First byte of the destination.
         load(libc::BPF_B, 38),
@@ -194,6 +216,7 @@ fn ingress(mac: MacAddr) -> Vec<Instruction> {
         end(PASS),
         end(DROP),
     ];
+
     let mut program = Vec::from(if_mac(SOURCE, mac, PASS));
     program.push(load(libc::BPF_H, 12));
     for (ethertype, block) in [(libc::ETH_P_IP, &ipv4[..]), (libc::ETH_P_IPV6, &ipv6)] {
@@ -233,6 +256,7 @@ fn end(action: u32) -> Instruction {
 }
 
 fn instruction(code: u32, yes: u8, no: u8, value: u32) -> Instruction {
-    let ([a, b], [c, d, e, f]) = ((code as u16).to_ne_bytes(), value.to_ne_bytes());
+    let [a, b] = (code as u16).to_ne_bytes();
+    let [c, d, e, f] = value.to_ne_bytes();
     [a, b, yes, no, c, d, e, f]
 }

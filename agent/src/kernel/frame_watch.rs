@@ -46,7 +46,8 @@ fn silence_threshold(heartbeat: Duration) -> Duration {
 impl FrameWatch {
     /// Returns the time of the last frame from another machine, if any.
     pub fn last_frame_time(&self) -> Option<Time> {
-        Some(Time(self.last.load(Ordering::Relaxed))).filter(|at| *at > Time::default())
+        let time = Time(self.last.load(Ordering::Relaxed));
+        (time > Time::default()).then_some(time)
     }
 
     /// Wakes the listener thread if no frame has arrived for a while. Call this once per heartbeat.
@@ -63,12 +64,14 @@ impl FrameWatch {
         if now < self.due {
             return false;
         }
+
         // Advance on a fixed schedule so that a slightly early frame still counts.
-        self.due = if now < self.due + self.heartbeat {
-            self.due
+        let next = self.due + self.heartbeat;
+        self.due = if now < next {
+            next
         } else {
-            now
-        } + self.heartbeat;
+            now + self.heartbeat
+        };
         true
     }
 }
@@ -105,6 +108,7 @@ pub fn open(
 ) -> Result<(FrameWatch, mpsc::Receiver<Sender>)> {
     let last = Arc::new(AtomicU64::new(0));
     let (notify, frames) = mpsc::channel(2);
+
     let listener = Listener {
         path,
         heartbeat,
@@ -113,15 +117,14 @@ pub fn open(
         warnings: warnings.clone(),
     };
     let listener = crate::util::runtime::thread("frame-watch", move || listener.listen())?;
-    Ok((
-        FrameWatch {
-            heartbeat,
-            last,
-            due: Time::default(),
-            listener,
-        },
-        frames,
-    ))
+
+    let watch = FrameWatch {
+        heartbeat,
+        last,
+        due: Time::default(),
+        listener,
+    };
+    Ok((watch, frames))
 }
 
 struct Listener {
@@ -140,6 +143,7 @@ impl Listener {
                 thread::park();
                 continue;
             }
+
             let PathState { index, mac, .. } = self.path.borrow().clone();
             match self.await_frame(index, mac) {
                 Ok(heard) => {
@@ -157,6 +161,7 @@ impl Listener {
                     let _ = self.notify.try_send(Sender::Machine);
                 }
             }
+
             thread::sleep(self.heartbeat);
         }
     }
@@ -169,24 +174,22 @@ impl Listener {
             libc::ETH_P_ALL as u16,
             &incoming_frame_filter(mac),
         )?;
-        let began = clock::now().0;
+        let started_at = clock::now().0;
+
         loop {
             let mut header = [0; 14];
-            match socket
-                .receive(&mut header, self.heartbeat)?
-                .map(|_| Sender::of(header))
-            {
-                Some(Sender::Machine) => return Ok(true),
-                Some(Sender::SwitchPort) => drop(self.notify.try_send(Sender::SwitchPort)),
-                None => {}
+            if socket.receive(&mut header, self.heartbeat)?.is_some() {
+                if Sender::of(header) == Sender::Machine {
+                    return Ok(true);
+                }
+                let _ = self.notify.try_send(Sender::SwitchPort);
             }
-            let PathState {
-                index: now,
-                mac: own,
-                ..
-            } = self.path.borrow().clone();
-            let elsewhere = (now, own) != (index, mac) || !socket.is_bound_to(index);
-            if elsewhere || self.last.load(Ordering::Relaxed) > began || self.notify.is_closed() {
+
+            let path = self.path.borrow().clone();
+            let has_interface_changed =
+                path.index != index || path.mac != mac || !socket.is_bound_to(index);
+            let has_report_arrived = self.last.load(Ordering::Relaxed) > started_at;
+            if has_interface_changed || has_report_arrived || self.notify.is_closed() {
                 return Ok(false);
             }
         }
@@ -206,8 +209,10 @@ fn is_interface_down(error: &io::Error) -> bool {
 fn incoming_frame_filter(mac: [u8; 6]) -> [SockFilter; 10] {
     let [a, b, c, d, e, f] = mac;
     [
+        // Reject outgoing frames.
         load(4, (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE) as u32),
         jump_if_equal(libc::PACKET_OUTGOING.into(), 7, 0),
+        // Reject frames with a VLAN ID.
         load(4, (libc::SKF_AD_OFF + libc::SKF_AD_VLAN_TAG) as u32),
         SockFilter::new(
             (libc::BPF_JMP | libc::BPF_JSET | libc::BPF_K) as u16,
@@ -215,6 +220,7 @@ fn incoming_frame_filter(mac: [u8; 6]) -> [SockFilter; 10] {
             0,
             0x0fff,
         ),
+        // Reject frames from this host's MAC address.
         load(4, 6),
         jump_if_equal(u32::from_be_bytes([a, b, c, d]), 0, 2),
         load(2, 10),

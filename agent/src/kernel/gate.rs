@@ -27,7 +27,7 @@ pub struct Gate(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     devices: Vec<u32>,
-    is_shut: bool,
+    is_down: bool,
     is_fenced: bool,
 }
 
@@ -39,7 +39,7 @@ impl Gate {
 
     /// Returns whether the agent itself took the interfaces down.
     pub fn is_down(&self) -> bool {
-        self.0.lock().is_shut
+        self.0.lock().is_down
     }
 
     /// Records whether the interfaces have the tc filters of the secondary fence.
@@ -60,60 +60,58 @@ impl Gate {
     /// keep responding for those addresses on all other interfaces. IPv6 addresses are removed
     /// automatically. A missing interface is not an error.
     pub fn close(&self, vips: &[IpAddr]) -> io::Result<()> {
-        let v4 = vips.iter().filter_map(|vip| match vip {
-            IpAddr::V4(vip) => Some(*vip),
-            IpAddr::V6(_) => None,
-        });
-        let mut closed = self.take_down();
+        // Every step is attempted, and the first error is returned.
+        let mut outcome = self.take_down();
+
         for vip in vips {
-            closed = closed.and(ignore_missing(send_request(RouteNetlinkMessage::DelRoute(
-                routes::deletion(*vip),
-            ))));
+            let request = RouteNetlinkMessage::DelRoute(routes::deletion(*vip));
+            outcome = outcome.and(ignore_missing(send_request(request)));
         }
-        for vip in v4 {
+
+        for vip in vips {
+            let IpAddr::V4(vip) = vip else { continue };
             for index in self.devices() {
-                closed = closed.and(ignore_missing(remove_address(index, vip)));
+                outcome = outcome.and(ignore_missing(remove_address(index, *vip)));
             }
         }
-        closed
+        outcome
     }
 
     /// Takes the interfaces down temporarily.
     pub fn take_down(&self) -> io::Result<()> {
-        self.0.lock().is_shut = true;
-        let mut shut = Ok(());
+        self.0.lock().is_down = true;
+
+        let mut outcome = Ok(());
         for index in self.devices() {
-            shut = shut.and(ignore_missing(set(index, false)));
+            outcome = outcome.and(ignore_missing(set_down(index)));
         }
-        shut
+        outcome
     }
 
     pub fn open(&self) -> io::Result<()> {
-        self.devices()
-            .into_iter()
-            .try_for_each(|index| set(index, true))?;
-        self.0.lock().is_shut = false;
+        for index in self.devices() {
+            set_up(index)?;
+        }
+        self.0.lock().is_down = false;
         Ok(())
     }
 }
 
-fn set(index: u32, up: bool) -> io::Result<()> {
-    let link = LinkUnspec::new_with_index(index);
-    let link = if up { link.up() } else { link.down() }.build();
+fn set_up(index: u32) -> io::Result<()> {
+    let link = LinkUnspec::new_with_index(index).up().build();
     send_request(RouteNetlinkMessage::SetLink(link))
 }
 
-fn ignore_missing(done: io::Result<()>) -> io::Result<()> {
-    match done {
-        Err(error)
-            if matches!(
-                error.raw_os_error(),
-                Some(libc::ENODEV | libc::EADDRNOTAVAIL | libc::ESRCH)
-            ) =>
-        {
-            Ok(())
-        }
-        other => other,
+fn set_down(index: u32) -> io::Result<()> {
+    let link = LinkUnspec::new_with_index(index).down().build();
+    send_request(RouteNetlinkMessage::SetLink(link))
+}
+
+fn ignore_missing(outcome: io::Result<()>) -> io::Result<()> {
+    let Err(error) = outcome else { return Ok(()) };
+    match error.raw_os_error() {
+        Some(libc::ENODEV | libc::EADDRNOTAVAIL | libc::ESRCH) => Ok(()),
+        _ => Err(error),
     }
 }
 
@@ -135,6 +133,7 @@ fn socket() -> io::Result<Socket> {
     if spare.is_none() {
         *spare = File::open("/dev/null").ok();
     }
+
     Socket::open(Bus::Route).or_else(|_| {
         *spare = None;
         Socket::open(Bus::Route)
@@ -142,18 +141,20 @@ fn socket() -> io::Result<Socket> {
 }
 
 /// Sends one request to the kernel and waits for the acknowledgement.
-fn send_request(what: RouteNetlinkMessage) -> io::Result<()> {
-    let mut message = NetlinkMessage::from(what);
+fn send_request(request: RouteNetlinkMessage) -> io::Result<()> {
+    let mut message = NetlinkMessage::from(request);
     message.header.flags = NLM_F_REQUEST | NLM_F_ACK;
     message.finalize();
     let mut bytes = vec![0; message.buffer_len()];
     message.serialize(&mut bytes);
+
     let socket = socket()?;
     socket.send(&bytes)?;
-    let mut answer = [0; 4096];
-    let len = socket.recv_raw(&mut answer)?;
-    let answer = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&answer[..len]);
-    match answer.map_err(io::Error::other)?.payload {
+
+    let mut reply = [0; 4096];
+    let len = socket.recv_raw(&mut reply)?;
+    let reply = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&reply[..len]);
+    match reply.map_err(io::Error::other)?.payload {
         NetlinkPayload::Error(refused) if refused.code.is_some() => Err(refused.to_io()),
         _ => Ok(()),
     }

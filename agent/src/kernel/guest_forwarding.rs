@@ -51,12 +51,14 @@ impl GuestForwarding {
     ) -> Result<()> {
         let forwards = self.is_needed(wanted) && is_fenced;
         let setting = macvlan_forwarding(&wanted.macvlan, forwards);
+
         // Write a change here, so that it is not reported as a repair.
         if forwards != self.forwards_replies {
             sysctl::apply_without_saving(std::slice::from_ref(&setting))?;
             self.forwards_replies = forwards;
         }
-        if let Some(default) = settings.iter_mut().find(|it| it.path == setting.path) {
+
+        if let Some(default) = settings.iter_mut().find(|other| other.path == setting.path) {
             *default = setting;
         }
         Ok(())
@@ -66,19 +68,17 @@ impl GuestForwarding {
 impl Links {
     /// Maps the IPv4 VIPs to the cluster MAC on the service interface.
     pub(super) async fn refresh_vip_neighbours(&self, wanted: &DesiredState) {
-        for mut entry in wanted
-            .vips
-            .iter()
-            .filter_map(|vip| neighbour(wanted.indexes.interface, *vip))
-        {
+        for vip in &wanted.vips {
+            let Some(mut entry) = neighbour(wanted.indexes.interface, *vip) else {
+                continue;
+            };
             entry.header.state = NeighbourState::Reachable;
             entry.attributes.push(NeighbourAttribute::LinkLayerAddress(
                 wanted.cluster_mac.0.to_vec(),
             ));
-            if let Err(errno) = self
-                .request(NewNeighbour(entry), NLM_F_CREATE | NLM_F_REPLACE)
-                .await
-            {
+
+            let flags = NLM_F_CREATE | NLM_F_REPLACE;
+            if let Err(errno) = self.request(NewNeighbour(entry), flags).await {
                 tracing::debug!("cannot add the neighbour entry of a VIP: {errno}");
             }
         }
@@ -90,6 +90,7 @@ impl Links {
         let Ok(Some(service)) = self.macvlan_parent(macvlan).await else {
             return;
         };
+
         let entries: Vec<_> = addresses::list(Some(macvlan))
             .filter_map(|vip| neighbour(service.index, vip))
             .collect();
@@ -102,8 +103,10 @@ impl Links {
 
 fn neighbour(interface: u32, vip: IpAddr) -> Option<NeighbourMessage> {
     let IpAddr::V4(vip) = vip else { return None };
+
     let mut entry = NeighbourMessage::default();
-    (entry.header.family, entry.header.ifindex) = (AddressFamily::Inet, interface);
+    entry.header.family = AddressFamily::Inet;
+    entry.header.ifindex = interface;
     entry
         .attributes
         .push(NeighbourAttribute::Destination(NeighbourAddress::Inet(vip)));

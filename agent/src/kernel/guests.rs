@@ -10,7 +10,7 @@ use netlink_packet_route::neighbour::{NeighbourFlags, NeighbourMessage};
 use onemac_config::is_agent_interface;
 use onemac_rules::MacAddr;
 
-use super::link::Links;
+use super::link::{Interface, Links};
 use super::rtnl;
 use crate::util::error::Result;
 
@@ -21,43 +21,49 @@ impl Links {
     pub async fn guest_interfaces(&self, index: u32) -> Result<Vec<String>> {
         let links = self.all().await?;
         let known: BTreeSet<MacAddr> = links.iter().filter_map(|link| link.mac).collect();
-        // These interface types exchange frames with their siblings directly, bypassing the rules
-        // on the parent interface.
-        let kinds = [
-            InfoKind::MacVlan,
-            InfoKind::MacVtap,
-            InfoKind::IpVlan,
-            InfoKind::IpVtap,
-        ]
-        .map(Some);
-        let here = links
-            .into_iter()
-            .filter(|it| it.lower == Some(index) && kinds.contains(&it.kind));
-        let mut names: Vec<String> = here
-            .map(|it| it.name)
-            .filter(|name| !is_agent_interface(name))
-            .collect();
+
+        let mut names = Vec::new();
+        for link in links {
+            if link.lower == Some(index) && is_guest(&link) {
+                names.push(link.name);
+            }
+        }
+
+        for mac in self.listened_macs(index).await {
+            if !mac.is_multicast() && !known.contains(&mac) {
+                names.push(format!("{mac} in another namespace"));
+            }
+        }
+        Ok(names)
+    }
+
+    /// Returns the additional MAC addresses that an interface listens for.
+    async fn listened_macs(&self, index: u32) -> BTreeSet<MacAddr> {
         let request = self
             .handle()
             .neighbours()
             .get()
             .set_address_family(AddressFamily::Bridge);
-        let _alone = self.lock_for_dump().await;
-        let heard: Vec<NeighbourMessage> =
+        let _dump_lock = self.lock_for_dump().await;
+        let entries: Vec<NeighbourMessage> =
             request.execute().try_collect().await.unwrap_or_default();
-        let elsewhere: BTreeSet<MacAddr> = heard
+
+        entries
             .iter()
             .filter(|entry| {
                 entry.header.ifindex == index && entry.header.flags.contains(NeighbourFlags::Own)
             })
             .filter_map(rtnl::mac)
-            .filter(|mac| !mac.is_multicast() && !known.contains(mac))
-            .collect();
-        names.extend(
-            elsewhere
-                .iter()
-                .map(|mac| format!("{mac} in another namespace")),
-        );
-        Ok(names)
+            .collect()
     }
+}
+
+fn is_guest(link: &Interface) -> bool {
+    // These interface types exchange frames with their siblings directly, bypassing the rules on
+    // the parent interface.
+    let bypasses_rules = matches!(
+        link.kind,
+        Some(InfoKind::MacVlan | InfoKind::MacVtap | InfoKind::IpVlan | InfoKind::IpVtap)
+    );
+    bypasses_rules && !is_agent_interface(&link.name)
 }

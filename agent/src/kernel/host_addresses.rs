@@ -17,10 +17,11 @@ pub(super) struct HostAddress {
 
 /// Returns the addresses of an interface that are suitable as the source of new connections.
 pub(super) fn sources(addresses: &[HostAddress], interface: u32) -> Vec<IpAddr> {
-    let good = addresses
+    addresses
         .iter()
-        .filter(|it| it.interface == interface && !it.is_deprecated);
-    good.map(|it| it.address.addr()).collect()
+        .filter(|own| own.interface == interface && !own.is_deprecated)
+        .map(|own| own.address.addr())
+        .collect()
 }
 
 /// Returns the settings that keep a second NIC on the VIPs' subnet from answering ARP requests for
@@ -30,18 +31,16 @@ pub(super) fn arp_settings(
     vips: &[IpAddr],
     service: u32,
 ) -> Vec<Sysctl> {
-    let has_vip = |it: &&HostAddress| {
-        vips.iter()
-            .any(|vip| vip.is_ipv4() && it.address.contains(vip))
-    };
-    let others = addresses
-        .iter()
-        .filter(|it| it.interface != service)
-        .filter(has_vip);
-    let names = others.filter_map(|it| nix::net::if_::if_indextoname(it.interface).ok());
-    names
-        .map(|name| no_arp_for_vips(&name.to_string_lossy()))
-        .collect()
+    let mut settings = Vec::new();
+    for own in addresses.iter().filter(|own| own.interface != service) {
+        let is_on_vip_subnet = vips
+            .iter()
+            .any(|vip| vip.is_ipv4() && own.address.contains(vip));
+        if is_on_vip_subnet && let Ok(name) = nix::net::if_::if_indextoname(own.interface) {
+            settings.push(no_arp_for_vips(&name.to_string_lossy()));
+        }
+    }
+    settings
 }
 
 /// Returns the settings that keep the kernel from choosing a VIP as the source of the host's own
@@ -51,9 +50,12 @@ pub(super) fn arp_settings(
 /// addresses. The settings then limit the choice to the addresses of the outgoing interface, which
 /// excludes nothing but the VIPs.
 pub(super) fn source_settings(addresses: &[HostAddress], vips: &[IpAddr]) -> Vec<Sysctl> {
-    if !vips.iter().any(IpAddr::is_ipv6) || addresses.iter().any(|it| it.address.addr().is_ipv6()) {
+    let has_ipv6_vip = vips.iter().any(IpAddr::is_ipv6);
+    let has_own_ipv6 = addresses.iter().any(|own| own.address.addr().is_ipv6());
+    if !has_ipv6_vip || has_own_ipv6 {
         return Vec::new();
     }
+
     let Ok(interfaces) = nix::net::if_::if_nameindex() else {
         return Vec::new();
     };

@@ -23,41 +23,53 @@ struct Mode {
 /// Returns an interface and all interfaces below it, each before its own lower interfaces. Bridge
 /// ports are skipped because they also carry other machines' frames.
 pub(super) fn stack(service: &str) -> Vec<String> {
-    let (mut found, mut names) = (Vec::new(), vec![service.to_owned()]);
-    while let Some(name) = names.pop() {
+    let mut found = Vec::new();
+    let mut pending = vec![service.to_owned()];
+
+    while let Some(name) = pending.pop() {
         if found.contains(&name) {
             continue;
         }
+
         let path = Path::new(DEVICES).join(&name);
         if !path.join("bridge").exists() {
-            let files = fs::read_dir(&path).into_iter().flatten().flatten();
-            names.extend(files.filter_map(|file| {
-                Some(
-                    file.file_name()
-                        .to_str()?
-                        .strip_prefix("lower_")?
-                        .to_owned(),
-                )
-            }));
+            pending.extend(lower_interfaces(&path));
         }
         found.push(name);
     }
     found
 }
 
+/// Lists the interfaces directly below the one with this sysfs directory.
+fn lower_interfaces(directory: &Path) -> Vec<String> {
+    let Ok(files) = fs::read_dir(directory) else {
+        return Vec::new();
+    };
+
+    let mut names = Vec::new();
+    for file in files.flatten() {
+        if let Some(file_name) = file.file_name().to_str()
+            && let Some(name) = file_name.strip_prefix("lower_")
+        {
+            names.push(name.to_owned());
+        }
+    }
+    names
+}
+
 /// Reads the modes of the service interface and its lower interfaces.
 fn read(service: &str) -> Vec<Mode> {
-    let mode = |name: String| {
-        let bond = fs::read_to_string(Path::new(DEVICES).join(&name).join("bonding/mode")).ok();
-        let bond = bond.and_then(|mode| Some(mode.split_whitespace().next()?.to_owned()));
-        let feeds_macvlans = name == service && ethtool::is_enabled(&name, ethtool::L2_FWD_OFFLOAD);
-        Mode {
-            name,
-            bond,
-            feeds_macvlans,
-        }
-    };
-    stack(service).into_iter().map(mode).collect()
+    let modes = stack(service).into_iter().map(|name| Mode {
+        bond: bonding_mode(&name),
+        feeds_macvlans: name == service && ethtool::is_enabled(&name, ethtool::L2_FWD_OFFLOAD),
+        name,
+    });
+    modes.collect()
+}
+
+fn bonding_mode(name: &str) -> Option<String> {
+    let text = fs::read_to_string(Path::new(DEVICES).join(name).join("bonding/mode")).ok()?;
+    text.split_whitespace().next().map(str::to_owned)
 }
 
 /// Returns a fault for each harmful mode on the service interface or its lower interfaces.
@@ -66,28 +78,21 @@ pub fn check(service: &str) -> Vec<KernelFault> {
 }
 
 fn faults(modes: &[Mode]) -> Vec<KernelFault> {
-    let fault = |mode: &Mode| match mode {
-        Mode {
-            name,
-            bond: Some(bond),
-            ..
-        } if ["balance-tlb", "balance-alb"].contains(&bond.as_str()) => {
-            Some(KernelFault::BondLeaksClusterMac {
-                bond: name.clone(),
-                mode: bond.clone(),
-            })
+    let mut faults = Vec::new();
+    for mode in modes {
+        if let Some(bonding @ ("balance-tlb" | "balance-alb")) = mode.bond.as_deref() {
+            faults.push(KernelFault::BondLeaksClusterMac {
+                bond: mode.name.clone(),
+                mode: bonding.to_owned(),
+            });
+        } else if mode.feeds_macvlans {
+            faults.push(KernelFault::MacvlanOffload {
+                interface: mode.name.clone(),
+                feature: ethtool::L2_FWD_OFFLOAD,
+            });
         }
-        Mode {
-            name,
-            feeds_macvlans: true,
-            ..
-        } => Some(KernelFault::MacvlanOffload {
-            interface: name.clone(),
-            feature: ethtool::L2_FWD_OFFLOAD,
-        }),
-        _ => None,
-    };
-    modes.iter().filter_map(fault).collect()
+    }
+    faults
 }
 
 #[cfg(test)]

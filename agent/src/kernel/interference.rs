@@ -7,7 +7,7 @@ use super::Kernel;
 use crate::observe::conditions::KernelFault;
 use crate::observe::conditions::codes::host::RULES_OVERWRITTEN;
 
-/// Number of ruleset repairs within the [`INTERFERENCE`] window that indicates interference by
+/// Number of ruleset repairs within the [`WINDOW`] that indicates interference by
 /// another process. A firewall reload causes one or two repairs and interrupts only this host's
 /// clients for a few milliseconds, so a burst of reloads should not make the host release its
 /// slices.
@@ -15,29 +15,27 @@ const RULE_REPAIRS: usize = 100;
 
 /// This many repairs within this window indicate that another process keeps undoing the agent's
 /// changes. The condition clears after a full window without repairs.
-const INTERFERENCE: (usize, Duration) = (20, Duration::from_secs(10));
+const REPAIRS: usize = 20;
+const WINDOW: Duration = Duration::from_secs(10);
 
 impl Kernel {
     /// Records a check of the packet path, and raises or clears the warning.
     pub(super) fn track_interference(
         &self,
         interference: &mut Interference,
-        repaired: bool,
-        rules: u64,
-        what: Option<&String>,
+        repairs: &[String],
+        total_rule_repairs: u64,
     ) {
-        let before = interference.on;
-        interference.note(Instant::now(), repaired, rules);
-        match (before, interference.on) {
-            (false, true) => {
-                let (last_change, quiet_s) = (what.cloned(), INTERFERENCE.1.as_secs());
-                self.warnings.raise(KernelFault::RulesOverwritten {
-                    last_change,
-                    quiet_s,
-                });
-            }
-            (true, false) => self.warnings.clear(&RULES_OVERWRITTEN),
-            _ => {}
+        let was_on = interference.on;
+        interference.note(Instant::now(), !repairs.is_empty(), total_rule_repairs);
+
+        if interference.on && !was_on {
+            self.warnings.raise(KernelFault::RulesOverwritten {
+                last_change: repairs.first().cloned(),
+                quiet_s: WINDOW.as_secs(),
+            });
+        } else if was_on && !interference.on {
+            self.warnings.clear(&RULES_OVERWRITTEN);
         }
     }
 }
@@ -47,36 +45,36 @@ impl Kernel {
 pub(super) struct Interference {
     repairs: VecDeque<Instant>,
     rule_repairs: VecDeque<Instant>,
-    rules: u64,
+    total_rule_repairs: u64,
     pub on: bool,
 }
 
 impl Interference {
-    /// Records a check of the packet path. `rules` is the total number of ruleset repairs since
-    /// startup.
-    fn note(&mut self, now: Instant, repaired: bool, rules: u64) {
-        let (many, span) = INTERFERENCE;
-        let rules = rules.saturating_sub(std::mem::replace(&mut self.rules, rules));
-        let rules = usize::try_from(rules)
-            .unwrap_or(RULE_REPAIRS)
-            .min(RULE_REPAIRS);
-        let mut is_frequent = false;
-        for (times, new, limit) in [
-            (&mut self.repairs, usize::from(repaired), many),
-            (&mut self.rule_repairs, rules, RULE_REPAIRS),
-        ] {
-            times.extend(std::iter::repeat_n(now, new));
-            while times.len() > limit
-                || times
-                    .front()
-                    .is_some_and(|&at| now.duration_since(at) >= span)
-            {
-                times.pop_front();
-            }
-            is_frequent |= times.len() >= limit;
+    /// Records a check of the packet path. `total_rule_repairs` counts from startup.
+    fn note(&mut self, now: Instant, repaired: bool, total_rule_repairs: u64) {
+        let new_rule_repairs = total_rule_repairs.saturating_sub(self.total_rule_repairs);
+        self.total_rule_repairs = total_rule_repairs;
+
+        record(&mut self.repairs, now, u64::from(repaired), REPAIRS);
+        record(&mut self.rule_repairs, now, new_rule_repairs, RULE_REPAIRS);
+
+        if self.repairs.len() >= REPAIRS || self.rule_repairs.len() >= RULE_REPAIRS {
+            self.on = true;
+        } else if self.repairs.is_empty() && self.rule_repairs.is_empty() {
+            self.on = false;
         }
-        self.on =
-            is_frequent || self.on && !(self.repairs.is_empty() && self.rule_repairs.is_empty());
+    }
+}
+
+/// Adds `count` repairs to `times`, and keeps only the last `limit` of those within the window.
+fn record(times: &mut VecDeque<Instant>, now: Instant, count: u64, limit: usize) {
+    let count = usize::try_from(count).unwrap_or(limit).min(limit);
+    times.extend(std::iter::repeat_n(now, count));
+
+    while let Some(&oldest) = times.front()
+        && (times.len() > limit || now.duration_since(oldest) >= WINDOW)
+    {
+        times.pop_front();
     }
 }
 

@@ -29,8 +29,8 @@ use onemac_core::delivery::PerVersion;
 use onemac_decisions::delivery::return_path::{Baseline, Connectivity};
 use onemac_rules::MAX_INTERNAL_INTERFACES;
 
+use super::Kernel;
 use super::link::{self, Interface};
-use super::netfilter::Netfilter;
 use super::return_path::ReturnPath;
 use super::reverse_path::{self, ReturnRoute, ReversePath};
 use super::routes;
@@ -92,38 +92,43 @@ impl NetworkSnapshot {
     async fn return_route(
         &self,
         handle: &Handle,
-        outside: &ExternalNetwork,
+        external: &ExternalNetwork,
     ) -> Option<ReturnRoute> {
         let own = self
             .own_v4
             .iter()
-            .filter(|(index, _)| *index == outside.service)
+            .filter(|(index, _)| *index == external.service)
             .map(|(_, address)| address);
         // The kernel rejects a VIP as the source until the agent has started, so also try the
         // host's own addresses.
-        let sources = outside.vips.iter().filter(|vip| vip.is_ipv4()).chain(own);
+        let sources = external.vips.iter().filter(|vip| vip.is_ipv4()).chain(own);
         let interfaces =
             reverse_path::interfaces_to_clients(handle, sources.copied().collect()).await;
+
         let other = self
             .devices
             .iter()
             .find(|device| interfaces.contains(&device.index))?;
+        if interfaces.contains(&external.service) {
+            return None;
+        }
+
         let has_routed_clients = self
             .gateways
             .iter()
-            .any(|(index, hop)| *index == outside.service && hop.is_ipv4());
-        (!interfaces.contains(&outside.service)).then(|| ReturnRoute {
+            .any(|(index, hop)| *index == external.service && hop.is_ipv4());
+        Some(ReturnRoute {
             interface: other.name.clone(),
             has_routed_clients,
         })
     }
 
     /// Returns up to [`NEXT_HOPS_MAX`] gateways on the service network.
-    fn next_hops(&self, outside: &ExternalNetwork) -> Vec<IpAddr> {
+    fn next_hops(&self, external: &ExternalNetwork) -> Vec<IpAddr> {
         let hops = self
             .gateways
             .iter()
-            .filter(|(device, _)| *device == outside.service);
+            .filter(|(device, _)| *device == external.service);
         hops.map(|(_, gateway)| *gateway)
             .take(NEXT_HOPS_MAX)
             .collect()
@@ -131,43 +136,85 @@ impl NetworkSnapshot {
 
     /// Returns the routes available for replies to clients. Returns `None` while the service
     /// interface has no carrier and therefore no routes.
-    fn return_paths(&self, outside: &ExternalNetwork) -> Option<PerVersion<Connectivity>> {
-        self.devices
+    fn return_paths(&self, external: &ExternalNetwork) -> Option<PerVersion<Connectivity>> {
+        let service = external.service;
+        let has_carrier = self
+            .devices
             .iter()
-            .find(|device| device.index == outside.service && device.carrier)?;
-        let has_network = |v4: bool| {
-            self.on_link
-                .iter()
-                .any(|(index, net)| *index == outside.service && net.addr().is_ipv4() == v4)
-        };
+            .any(|device| device.index == service && device.carrier);
+        if !has_carrier {
+            return None;
+        }
+
         Some(PerVersion {
             v4: Connectivity {
                 default_route: !self.default.v4.is_empty(),
-                network: has_network(true),
+                network: self.networks_on(service).any(|net| net.addr().is_ipv4()),
                 can_resolve_neighbours: true,
             },
             v6: Connectivity {
                 default_route: !self.default.v6.is_empty(),
-                network: has_network(false),
-                can_resolve_neighbours: self.link_local.contains(&outside.service),
+                network: self.networks_on(service).any(|net| net.addr().is_ipv6()),
+                can_resolve_neighbours: self.link_local.contains(&service),
             },
         })
+    }
+
+    fn networks_on(&self, interface: u32) -> impl Iterator<Item = &IpNet> {
+        self.on_link
+            .iter()
+            .filter(move |(index, _)| *index == interface)
+            .map(|(_, network)| network)
+    }
+
+    fn is_internal(&self, device: &Interface, external: &ExternalNetwork) -> bool {
+        let is_candidate = device.index != external.service
+            && !self.used_by_other_instances.contains(&device.index)
+            && device.master.is_none()
+            && self.has_internal_link_type(device)
+            && !self.uplinks.contains(&device.index);
+        if !is_candidate {
+            return false;
+        }
+
+        let mut networks = self.networks_on(device.index).peekable();
+        networks.peek().is_some() && !networks.any(|network| self.is_external(network, external))
+    }
+
+    fn has_internal_link_type(&self, device: &Interface) -> bool {
+        match device.kind {
+            Some(InfoKind::Veth | InfoKind::Tun) => true,
+            // A bridge port that is a NIC or a tunnel leads to other machines.
+            Some(InfoKind::Bridge) => self
+                .devices
+                .iter()
+                .filter(|port| port.master == Some(device.index))
+                .all(|port| matches!(port.kind, Some(InfoKind::Veth | InfoKind::Tun))),
+            _ => is_ip_tunnel(device),
+        }
+    }
+
+    /// Whether a network overlaps one of the service interface's, or contains a VIP or a host.
+    fn is_external(&self, network: &IpNet, external: &ExternalNetwork) -> bool {
+        let overlaps = self
+            .networks_on(external.service)
+            .any(|other| other.contains(network) || network.contains(other));
+        let mut cluster_addresses = external.vips.iter().chain(&external.hosts);
+        overlaps || cluster_addresses.any(|address| network.contains(address))
     }
 }
 
 /// Returns the indices of the internal interfaces.
-pub async fn detect(outside: &ExternalNetwork) -> Result<BTreeSet<u32>> {
-    Ok(classify(&read_snapshot(&rtnl::connect()?).await?, outside))
+pub async fn detect(external: &ExternalNetwork) -> Result<BTreeSet<u32>> {
+    Ok(classify(&read_snapshot(&rtnl::connect()?).await?, external))
 }
 
 /// Checks the routes once and warns about any that cause client requests to be dropped.
-pub async fn check_routes(outside: &ExternalNetwork, warnings: &Warnings) -> Result<()> {
+pub async fn check_routes(external: &ExternalNetwork, warnings: &Warnings) -> Result<()> {
     let handle = rtnl::connect()?;
-    let route = read_snapshot(&handle)
-        .await?
-        .return_route(&handle, outside)
-        .await;
-    ReversePath::default().update_route(&outside.name, route, warnings);
+    let snapshot = read_snapshot(&handle).await?;
+    let route = snapshot.return_route(&handle, external).await;
+    ReversePath::default().update_route(&external.name, route, warnings);
     Ok(())
 }
 
@@ -182,100 +229,179 @@ pub async fn default_routes() -> Result<PerVersion<bool>> {
 
 /// Spawns a task that keeps the ruleset's list of internal interfaces up to date. It also warns
 /// about routes that cause client requests to be dropped.
-pub fn spawn_monitor(
-    mut outside: watch::Receiver<ExternalNetwork>,
-    now: BTreeSet<u32>,
-    netfilter: &Netfilter,
-    (reverse_path, way_back): (ReversePath, ReturnPath),
-    warnings: Warnings,
-) -> Result<()> {
+pub(super) fn spawn_monitor(kernel: &Kernel, known: BTreeSet<u32>) -> Result<()> {
     use MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv4Rule, Ipv6Ifaddr, Ipv6Route, Link};
     let groups = [Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route, Ipv4Rule];
-    let (connection, handle, mut news) =
+    let (connection, handle, notifications) =
         new_multicast_connection(&groups).map_err(cannot!("subscribe to interface changes"))?;
     tokio::spawn(connection);
-    let update_rules = netfilter.internal_interface_updater();
-    tokio::spawn(async move {
-        // Start with a scan, to catch changes made before the subscription.
-        let mut known = now;
+
+    let monitor = Monitor {
+        handle,
+        external: kernel.external.subscribe(),
+        known,
+        reverse_path: kernel.reverse_path.clone(),
+        return_path: kernel.return_path.clone(),
+        warnings: kernel.warnings.clone(),
+    };
+    let update_rules = kernel.netfilter.internal_interface_updater();
+    tokio::spawn(monitor.run(notifications, update_rules));
+    Ok(())
+}
+
+/// The task that scans the interfaces and routes whenever they change.
+struct Monitor {
+    handle: Handle,
+    external: watch::Receiver<ExternalNetwork>,
+    /// The internal interfaces that the ruleset lists.
+    known: BTreeSet<u32>,
+    reverse_path: ReversePath,
+    return_path: ReturnPath,
+    warnings: Warnings,
+}
+
+/// What ends the monitor's wait.
+enum Wakeup {
+    ScanDue,
+    SubscriptionEnded,
+    Shutdown,
+}
+
+impl Monitor {
+    async fn run(
+        mut self,
+        mut notifications: impl Stream + Unpin,
+        update_rules: impl Fn(BTreeSet<u32>) -> bool,
+    ) {
         let mut baseline = Baseline::new(crate::util::clock::now());
+
+        // Start with a scan, to catch changes made before the subscription.
         loop {
-            drain_during(&mut news, tokio::time::sleep(DEBOUNCE)).await;
-            let began = Instant::now();
-            let apart_from = outside.borrow_and_update().clone();
+            drain_during(&mut notifications, tokio::time::sleep(DEBOUNCE)).await;
+
             // Scanning does not itself cause notifications, so any that arrive during it trigger
             // another scan.
-            let (read, more) = drain_during(&mut news, read_snapshot(&handle)).await;
-            let was_read = read.is_ok();
-            let found = match read {
-                Ok(facts) => {
-                    let route = facts.return_route(&handle, &apart_from).await;
-                    reverse_path.update_route(&apart_from.name, route, &warnings);
-                    if let Some(ways) = facts.return_paths(&apart_from) {
-                        way_back.set_next_hops(facts.next_hops(&apart_from));
-                        way_back.check(
-                            &mut baseline,
-                            ways,
-                            &apart_from.name,
-                            &apart_from.vips,
-                            &warnings,
-                        );
-                    }
-                    classify(&facts, &apart_from)
-                }
-                Err(error) => {
-                    tracing::warn!(
-                        "{error}; containers on this host cannot use the VIPs until the next \
-                         attempt succeeds"
-                    );
-                    BTreeSet::new()
-                }
-            };
-            let fault = KernelFault::TooManyContainerInterfaces { count: found.len() };
-            warnings.set(
-                &CONTAINERS_NOT_ROUTED,
-                (found.len() > MAX_INTERNAL_INTERFACES).then_some(fault),
-            );
-            if found != known {
-                tracing::debug!("container interfaces on this host: {found:?}");
-                if !update_rules(found.clone()) {
+            let started_at = Instant::now();
+            let external = self.external.borrow_and_update().clone();
+            let (snapshot, changed_during_scan) =
+                drain_during(&mut notifications, read_snapshot(&self.handle)).await;
+            let scan_failed = snapshot.is_err();
+            if let Ok(snapshot) = &snapshot {
+                self.check_routes(snapshot, &external, &mut baseline).await;
+            }
+
+            let internal = self.classify_and_warn(snapshot, &external);
+            if internal != self.known {
+                tracing::debug!("container interfaces on this host: {internal:?}");
+                if !update_rules(internal.clone()) {
                     return;
                 }
-                known = found;
+                self.known = internal;
             }
-            let rest = tokio::time::sleep(MIN_SCAN_DELAY.max(began.elapsed() * SCAN_DELAY_FACTOR));
-            let ((), still_more) = drain_during(&mut news, rest).await;
-            if more || still_more {
+
+            let pause = MIN_SCAN_DELAY.max(started_at.elapsed() * SCAN_DELAY_FACTOR);
+            let ((), changed_during_pause) =
+                drain_during(&mut notifications, tokio::time::sleep(pause)).await;
+            if changed_during_scan || changed_during_pause {
                 continue;
             }
-            tokio::select! {
-                more = news.next() => if more.is_none() {
-                    return warnings.raise(KernelFault::InterfaceMonitorStopped);
-                },
-                changed = outside.changed() => if changed.is_err() { return },
-                // Retry on a timer, because on a quiet host the next notification may be days away.
-                () = tokio::time::sleep(RETRY_DELAY), if !was_read => {}
+
+            match self.wait(&mut notifications, scan_failed).await {
+                Wakeup::ScanDue => {}
+                Wakeup::SubscriptionEnded => {
+                    self.warnings.raise(KernelFault::InterfaceMonitorStopped);
+                    return;
+                }
+                Wakeup::Shutdown => return,
             }
         }
-    });
-    Ok(())
+    }
+
+    async fn wait(
+        &mut self,
+        notifications: &mut (impl Stream + Unpin),
+        scan_failed: bool,
+    ) -> Wakeup {
+        tokio::select! {
+            notification = notifications.next() => match notification {
+                Some(_) => Wakeup::ScanDue,
+                None => Wakeup::SubscriptionEnded,
+            },
+            changed = self.external.changed() => match changed {
+                Ok(()) => Wakeup::ScanDue,
+                Err(_) => Wakeup::Shutdown,
+            },
+            // Retry on a timer, because on a quiet host the next notification may be days away.
+            () = tokio::time::sleep(RETRY_DELAY), if scan_failed => Wakeup::ScanDue,
+        }
+    }
+
+    /// Updates the warnings about the reverse path filter and the return path.
+    async fn check_routes(
+        &self,
+        snapshot: &NetworkSnapshot,
+        external: &ExternalNetwork,
+        baseline: &mut Baseline,
+    ) {
+        let route = snapshot.return_route(&self.handle, external).await;
+        self.reverse_path
+            .update_route(&external.name, route, &self.warnings);
+
+        if let Some(connectivity) = snapshot.return_paths(external) {
+            self.return_path.set_next_hops(snapshot.next_hops(external));
+            self.return_path.check(
+                baseline,
+                connectivity,
+                &external.name,
+                &external.vips,
+                &self.warnings,
+            );
+        }
+    }
+
+    /// Returns the internal interfaces, of which there are none if the scan has failed.
+    fn classify_and_warn(
+        &self,
+        snapshot: Result<NetworkSnapshot>,
+        external: &ExternalNetwork,
+    ) -> BTreeSet<u32> {
+        let internal = match snapshot {
+            Ok(snapshot) => classify(&snapshot, external),
+            Err(error) => {
+                tracing::warn!(
+                    "{error}; containers on this host cannot use the VIPs until the next attempt \
+                     succeeds"
+                );
+                BTreeSet::new()
+            }
+        };
+
+        let count = internal.len();
+        let fault = (count > MAX_INTERNAL_INTERFACES)
+            .then_some(KernelFault::TooManyContainerInterfaces { count });
+        self.warnings.set(&CONTAINERS_NOT_ROUTED, fault);
+        internal
+    }
 }
 
 /// Awaits `wait` while draining the notification queue, which would otherwise grow without bound.
 /// Also returns whether any notifications arrived.
 async fn drain_during<T>(
-    news: &mut (impl Stream + Unpin),
+    notifications: &mut (impl Stream + Unpin),
     wait: impl Future<Output = T>,
 ) -> (T, bool) {
     let mut wait = pin!(wait);
-    let (mut any, mut goes_on) = (false, true);
+    let mut was_notified = false;
+    let mut is_open = true;
+
     loop {
-        tokio::select! {
-            done = &mut wait => return (done, any),
-            more = news.next(), if goes_on => {
-                goes_on = more.is_some();
-                any |= goes_on;
-            }
+        let notification = tokio::select! {
+            output = &mut wait => return (output, was_notified),
+            notification = notifications.next(), if is_open => notification,
+        };
+        match notification {
+            Some(_) => was_notified = true,
+            None => is_open = false,
         }
     }
 }
@@ -290,64 +416,29 @@ fn is_ip_tunnel(device: &Interface) -> bool {
     }
 }
 
-fn classify(facts: &NetworkSnapshot, outside: &ExternalNetwork) -> BTreeSet<u32> {
-    let of = |index: u32| {
-        facts
-            .on_link
-            .iter()
-            .filter(move |(i, _)| *i == index)
-            .map(|(_, net)| net)
-    };
-    let service: Vec<&IpNet> = of(outside.service).collect();
-    let overlap = |a: &IpNet, b: &IpNet| a.contains(b) || b.contains(a);
-    let is_apart = |net: &IpNet| {
-        !service.iter().any(|s| overlap(s, net))
-            && !outside
-                .vips
-                .iter()
-                .chain(&outside.hosts)
-                .any(|a| net.contains(a))
-    };
-    let leads_nowhere_else = |device: &Interface| match device.kind {
-        Some(InfoKind::Veth | InfoKind::Tun) => true,
-        // A bridge port that is a NIC or a tunnel leads to other machines.
-        Some(InfoKind::Bridge) => facts
-            .devices
-            .iter()
-            .filter(|port| port.master == Some(device.index))
-            .all(|port| matches!(port.kind, Some(InfoKind::Veth | InfoKind::Tun))),
-        _ => is_ip_tunnel(device),
-    };
-    facts
+fn classify(snapshot: &NetworkSnapshot, external: &ExternalNetwork) -> BTreeSet<u32> {
+    snapshot
         .devices
         .iter()
-        .filter(|d| {
-            d.index != outside.service
-                && !facts.used_by_other_instances.contains(&d.index)
-                && d.master.is_none()
-        })
-        .filter(|d| leads_nowhere_else(d) && !facts.uplinks.contains(&d.index))
-        .filter(|d| of(d.index).next().is_some() && of(d.index).all(is_apart))
-        .map(|d| d.index)
+        .filter(|device| snapshot.is_internal(device, external))
+        .map(|device| device.index)
         .collect()
 }
 
 async fn read_snapshot(handle: &Handle) -> Result<NetworkSnapshot> {
-    let mut facts = NetworkSnapshot {
+    let mut snapshot = NetworkSnapshot {
         devices: link::list_interfaces(handle).await?,
         ..NetworkSnapshot::default()
     };
-    facts.ip_tunnels = facts
-        .devices
-        .iter()
-        .filter(|it| is_ip_tunnel(it))
-        .map(|it| it.index)
-        .collect();
-    let others = facts
-        .devices
-        .iter()
-        .filter(|made| names().belongs_to_other_instance(&made.name));
-    facts.used_by_other_instances = others.filter_map(|made| made.macvlan_on).collect();
+    for device in &snapshot.devices {
+        if is_ip_tunnel(device) {
+            snapshot.ip_tunnels.insert(device.index);
+        }
+        if names().belongs_to_other_instance(&device.name) {
+            snapshot.used_by_other_instances.extend(device.macvlan_on);
+        }
+    }
+
     let addresses: Vec<AddressMessage> = handle
         .address()
         .get()
@@ -355,13 +446,9 @@ async fn read_snapshot(handle: &Handle) -> Result<NetworkSnapshot> {
         .try_collect()
         .await
         .map_err(cannot!("list the addresses"))?;
-    facts.on_link.extend(addresses.iter().filter_map(subnet));
-    let own_v4 = |message: &AddressMessage| {
-        let address = attribute!(message.attributes, AddressAttribute::Local)
-            .filter(|address| address.is_ipv4())?;
-        Some((message.header.index, *address))
-    };
-    facts.own_v4 = addresses.iter().filter_map(own_v4).collect();
+    snapshot.on_link.extend(addresses.iter().filter_map(subnet));
+    snapshot.own_v4 = addresses.iter().filter_map(local_ipv4_address).collect();
+
     let v4 = RouteMessageBuilder::<Ipv4Addr>::new().build();
     let v6 = RouteMessageBuilder::<Ipv6Addr>::new().build();
     for family in [v4, v6] {
@@ -371,80 +458,96 @@ async fn read_snapshot(handle: &Handle) -> Result<NetworkSnapshot> {
             .await
             .map_err(cannot!("list the routes"))?
         {
-            record_route(&route, &mut facts);
+            record_route(&route, &mut snapshot);
         }
     }
+
     // No client is reachable through link-local addresses alone.
-    let is_link_local =
-        |net: &IpNet| matches!(net, IpNet::V6(v6) if v6.addr().is_unicast_link_local());
-    facts.link_local = facts
-        .on_link
-        .iter()
-        .filter(|(_, net)| is_link_local(net))
-        .map(|(index, _)| *index)
-        .collect();
-    facts
+    for (index, network) in &snapshot.on_link {
+        if is_link_local(network) {
+            snapshot.link_local.insert(*index);
+        }
+    }
+    snapshot
         .on_link
         .retain(|(index, net)| !is_link_local(net) && *net != routes::placeholders(*index));
-    Ok(facts)
+    Ok(snapshot)
+}
+
+fn is_link_local(network: &IpNet) -> bool {
+    matches!(network, IpNet::V6(v6) if v6.addr().is_unicast_link_local())
+}
+
+fn local_ipv4_address(message: &AddressMessage) -> Option<(u32, IpAddr)> {
+    let address = *attribute!(message.attributes, AddressAttribute::Local)?;
+    address.is_ipv4().then_some((message.header.index, address))
 }
 
 /// Returns the subnet of an address, or of its peer if it has one.
 fn subnet(message: &AddressMessage) -> Option<(u32, IpNet)> {
     let address = *attribute!(message.attributes, AddressAttribute::Address)?;
-    Some((
-        message.header.index,
-        IpNet::new(address, message.header.prefix_len).ok()?.trunc(),
-    ))
+    let network = IpNet::new(address, message.header.prefix_len).ok()?;
+    Some((message.header.index, network.trunc()))
 }
 
-fn record_route(route: &RouteMessage, facts: &mut NetworkSnapshot) {
+fn record_route(route: &RouteMessage, snapshot: &mut NetworkSnapshot) {
     if route.header.kind != RouteType::Unicast {
         return;
     }
-    let gateway =
-        |attributes: &[RouteAttribute]| rtnl::ip(attribute!(attributes, RouteAttribute::Gateway)?);
+
     let hops =
         attribute!(route.attributes, RouteAttribute::MultiPath).map_or(&[][..], Vec::as_slice);
-    let oif = attribute!(route.attributes, RouteAttribute::Oif)
-        .copied()
-        .into_iter();
-    let oif: Vec<u32> = oif
-        .chain(hops.iter().map(|hop| hop.interface_index))
-        .collect();
-    let has_gateway = rtnl::has_gateway(&route.attributes)
-        || hops.iter().any(|hop| rtnl::has_gateway(&hop.attributes));
-    let is_uplink = route.header.destination_prefix_length == 0
-        || has_gateway && !oif.iter().all(|index| facts.ip_tunnels.contains(index));
-    facts.gateways.extend(
-        hops.iter()
-            .filter_map(|hop| Some((hop.interface_index, gateway(&hop.attributes)?))),
-    );
-    facts
-        .gateways
-        .extend(oif.first().copied().zip(gateway(&route.attributes)));
-    // Only the main table counts, because routes in other tables apply to only some packets.
-    let stands = !route
-        .header
-        .flags
-        .intersects(RouteFlags::Dead | RouteFlags::Linkdown);
-    let is_main = route.header.table == RouteHeader::RT_TABLE_MAIN;
-    if route.header.destination_prefix_length == 0 && is_main && stands {
+    let mut interfaces: Vec<u32> = Vec::new();
+    interfaces.extend(attribute!(route.attributes, RouteAttribute::Oif));
+    interfaces.extend(hops.iter().map(|hop| hop.interface_index));
+
+    for hop in hops {
+        if let Some(gateway) = gateway(&hop.attributes) {
+            snapshot.gateways.insert((hop.interface_index, gateway));
+        }
+    }
+    if let Some(&interface) = interfaces.first()
+        && let Some(gateway) = gateway(&route.attributes)
+    {
+        snapshot.gateways.insert((interface, gateway));
+    }
+
+    if is_usable_default_route(&route.header) {
         match route.header.address_family {
-            AddressFamily::Inet => facts.default.v4.extend(&oif),
-            AddressFamily::Inet6 => facts.default.v6.extend(&oif),
+            AddressFamily::Inet => snapshot.default.v4.extend(&interfaces),
+            AddressFamily::Inet6 => snapshot.default.v6.extend(&interfaces),
             _ => {}
         }
     }
-    if is_uplink {
-        facts.uplinks.extend(oif);
-    } else if let Some(net) = rtnl::destination(route)
-        .and_then(|a| IpNet::new(a, route.header.destination_prefix_length).ok())
+
+    let prefix_length = route.header.destination_prefix_length;
+    let has_gateway = rtnl::has_gateway(&route.attributes)
+        || hops.iter().any(|hop| rtnl::has_gateway(&hop.attributes));
+    let is_tunnelled = interfaces
+        .iter()
+        .all(|index| snapshot.ip_tunnels.contains(index));
+    if prefix_length == 0 || (has_gateway && !is_tunnelled) {
+        snapshot.uplinks.extend(interfaces);
+    } else if let Some(destination) = rtnl::destination(route)
+        && let Ok(network) = IpNet::new(destination, prefix_length)
     {
-        facts
-            .on_link
-            .extend(oif.into_iter().map(|index| (index, net)));
+        for index in interfaces {
+            snapshot.on_link.push((index, network));
+        }
     }
+}
+
+fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
+    rtnl::ip(attribute!(attributes, RouteAttribute::Gateway)?)
+}
+
+fn is_usable_default_route(header: &RouteHeader) -> bool {
+    // Only the main table counts, because routes in other tables apply to only some packets.
+    let is_main = header.table == RouteHeader::RT_TABLE_MAIN;
+    let is_down = header
+        .flags
+        .intersects(RouteFlags::Dead | RouteFlags::Linkdown);
+    header.destination_prefix_length == 0 && is_main && !is_down
 }
 
 #[cfg(test)]

@@ -8,13 +8,14 @@ use std::net::IpAddr;
 
 use futures_util::TryStreamExt;
 use netlink_packet_route::RouteNetlinkMessage::{
-    DelNeighbour, DelRoute, DelRule, NewRoute, NewRule,
+    self, DelNeighbour, DelRoute, DelRule, NewRoute, NewRule,
 };
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
 use netlink_packet_route::route::{
     RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use netlink_packet_route::rule::{RuleAttribute, RuleMessage};
+use nix::errno::Errno;
 use rtnetlink::IpVersion;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 
@@ -38,19 +39,22 @@ impl Links {
         for vip in vips {
             let query = self.handle().route().get(rtnl::route_to(*vip)?).execute();
             let used: Vec<RouteMessage> = query.try_collect().await.unwrap_or_default();
-            if used
+            let legacy_table = RouteAttribute::Table(TABLE);
+            let is_legacy = used
                 .iter()
-                .any(|route| route.attributes.contains(&RouteAttribute::Table(TABLE)))
-            {
-                let mut held = rtnl::route_to(*vip)?;
-                (held.header.kind, held.header.scope) =
-                    (RouteType::Unreachable, RouteScope::Universe);
-                held.header.protocol = RouteProtocol::Kernel;
-                held.attributes.push(RouteAttribute::Table(TABLE));
-                let _ = self
-                    .request(NewRoute(held), NLM_F_CREATE | NLM_F_REPLACE)
-                    .await;
+                .any(|route| route.attributes.contains(&legacy_table));
+            if !is_legacy {
+                continue;
             }
+
+            let mut route = rtnl::route_to(*vip)?;
+            route.header.kind = RouteType::Unreachable;
+            route.header.scope = RouteScope::Universe;
+            route.header.protocol = RouteProtocol::Kernel;
+            route.attributes.push(legacy_table);
+            let _ = self
+                .request(NewRoute(route), NLM_F_CREATE | NLM_F_REPLACE)
+                .await;
         }
         Ok(())
     }
@@ -59,26 +63,23 @@ impl Links {
     /// restores the order of the host's own rules. `follows_old_release` is set if a 0.2.0 agent
     /// removed its rules just before it executed this binary.
     pub(super) async fn remove_legacy_routing(&self, follows_old_release: bool) -> Result<()> {
-        let others = self
-            .all_addresses()
-            .await?
+        let addresses = self.all_addresses().await?;
+        let vips_of_others: Vec<IpAddr> = addresses
             .into_iter()
-            .filter(|(_, link)| names().belongs_to_other_instance(link));
-        let others: Vec<IpAddr> = others.map(|(address, _)| address).collect();
+            .filter(|(_, link)| names().belongs_to_other_instance(link))
+            .map(|(address, _)| address)
+            .collect();
+
         for is_ipv4 in [true, false] {
             let mut is_in_use = false;
-            let is_legacy = |route: &RouteMessage| {
-                let is_in = |table| route.attributes.contains(&RouteAttribute::Table(table));
-                route.header.protocol == RouteProtocol::Kernel
-                    && (is_in(TABLE) || is_in(LOCAL_DELIVERY_TABLE))
-            };
-            for route in self.list_routes(is_ipv4, is_legacy).await? {
+            for route in self.list_routes(is_ipv4, is_legacy_route).await? {
                 match rtnl::destination(&route) {
-                    Some(vip) if others.contains(&vip) => is_in_use = true,
+                    Some(vip) if vips_of_others.contains(&vip) => is_in_use = true,
                     Some(vip) => self.remove_legacy_route(vip, route).await,
                     None => {}
                 }
             }
+
             if !is_in_use {
                 self.repair_rules(is_ipv4, follows_old_release).await?;
             }
@@ -91,64 +92,63 @@ impl Links {
     async fn remove_legacy_route(&self, vip: IpAddr, route: RouteMessage) {
         if let Some(interface) = attribute!(route.attributes, RouteAttribute::Oif) {
             let mut neighbour = NeighbourMessage::default();
-            (neighbour.header.family, neighbour.header.ifindex) =
-                (family(vip.is_ipv4()), *interface);
+            neighbour.header.family = family(vip.is_ipv4());
+            neighbour.header.ifindex = *interface;
             neighbour
                 .attributes
                 .push(NeighbourAttribute::Destination(vip.into()));
             let _ = self.request(DelNeighbour(neighbour), 0).await;
         }
+
         let _ = self.request(DelRoute(route), 0).await;
     }
 
-    async fn repair_rules(&self, is_ipv4: bool, follows_old_release: bool) -> Result<()> {
-        let _common = Lock::acquire_common();
+    async fn list_rules(&self, is_ipv4: bool) -> Result<Vec<RuleMessage>> {
         let version = if is_ipv4 {
             IpVersion::V4
         } else {
             IpVersion::V6
         };
-        let rules = {
-            let _alone = self.lock_for_dump().await;
-            self.handle()
-                .rule()
-                .get(version)
-                .execute()
-                .try_collect::<Vec<RuleMessage>>()
-                .await
-        };
-        let mut rules = match rules {
-            Ok(rules) => rules,
-            // The kernel has no policy routing for this IP version.
-            Err(error) if rtnl::errno(&error) == nix::errno::Errno::EAFNOSUPPORT => return Ok(()),
-            Err(error) => {
-                return Err(netlink_failure(
-                    "list the routing rules",
-                    &error,
-                    "check `ip rule`",
-                ));
+
+        let _dump_lock = self.lock_for_dump().await;
+        let dump = self.handle().rule().get(version).execute();
+        match dump.try_collect::<Vec<RuleMessage>>().await {
+            Ok(mut rules) => {
+                rules.retain(|rule| rule.header.family == family(is_ipv4));
+                Ok(rules)
             }
-        };
-        rules.retain(|rule| rule.header.family == family(is_ipv4));
-        let failure = |errno: nix::errno::Errno| {
+            // The kernel has no policy routing for this IP version.
+            Err(error) if rtnl::errno(&error) == Errno::EAFNOSUPPORT => Ok(Vec::new()),
+            Err(error) => Err(netlink_failure(
+                "list the routing rules",
+                &error,
+                "check `ip rule`",
+            )),
+        }
+    }
+
+    async fn change_rule(&self, request: RouteNetlinkMessage, flags: u16) -> Result<()> {
+        self.request(request, flags).await.map_err(|errno| {
             failed!(
                 "cannot undo the routing rules of onemac 0.2.0: {}; check `ip rule`",
                 errno.desc()
             )
-        };
+        })
+    }
+
+    async fn repair_rules(&self, is_ipv4: bool, follows_old_release: bool) -> Result<()> {
+        let _common = Lock::acquire_common();
+        let rules = self.list_rules(is_ipv4).await?;
+
         for rule in rules.iter().filter(|rule| is_legacy(rule)) {
-            self.request(DelRule(rule.clone()), 0)
-                .await
-                .map_err(failure)?;
+            self.change_rule(DelRule(rule.clone()), 0).await?;
         }
+
         for (rule, priority) in displaced(&rules, follows_old_release) {
             // Add the copy before deleting the original so that the rule is never missing.
-            self.request(NewRule(with_priority(rule, priority)), NLM_F_CREATE)
-                .await
-                .map_err(failure)?;
-            self.request(DelRule(with_priority(rule, 0)), 0)
-                .await
-                .map_err(failure)?;
+            let copy = with_priority(rule, priority);
+            self.change_rule(NewRule(copy), NLM_F_CREATE).await?;
+            self.change_rule(DelRule(with_priority(rule, 0)), 0).await?;
             tracing::warn!(
                 "a routing rule that had landed at priority 0 because of onemac 0.2.0 now has \
                  priority {priority}; see `ip{} rule`",
@@ -162,22 +162,25 @@ impl Links {
 /// Returns the rules that have landed at priority 0, each with the priority that the kernel would
 /// have given it.
 fn displaced(rules: &[RuleMessage], follows_old_release: bool) -> Vec<(&RuleMessage, u32)> {
-    let at_zero = || rules.iter().filter(|rule| priority(rule) == 0);
+    let at_zero = rules.iter().filter(|rule| priority(rule) == 0);
+
     // An administrator who deliberately puts a rule before the `local` rule has to re-add the
     // `local` rule, which changes its protocol.
-    let was_moved = at_zero()
+    let was_moved = at_zero
+        .clone()
         .skip(1)
         .any(|rule| is_local(rule) && is_kernel_rule(rule));
     if !(follows_old_release || was_moved || rules.iter().any(is_legacy)) {
         return Vec::new();
     }
+
     // By default, the kernel assigns one less than the first priority after the `local` rule.
     let next = rules
         .iter()
         .map(priority)
         .find(|priority| *priority > 0)
         .unwrap_or(0);
-    let foreign = at_zero().filter(|rule| !is_local(rule) && !is_legacy(rule));
+    let foreign = at_zero.filter(|rule| !is_local(rule) && !is_legacy(rule));
     foreign
         .zip(1..)
         .map(|(rule, n)| (rule, next.saturating_sub(n)))
@@ -208,10 +211,23 @@ fn is_local(rule: &RuleMessage) -> bool {
 }
 
 fn is_legacy(rule: &RuleMessage) -> bool {
-    let looks_up = |table| rule.attributes.contains(&RuleAttribute::Table(table));
-    priority(rule) == 0
-        && is_kernel_rule(rule)
-        && (looks_up(TABLE) || looks_up(LOCAL_DELIVERY_TABLE))
+    let uses_legacy_table = rule.attributes.iter().any(|attribute| {
+        matches!(
+            attribute,
+            RuleAttribute::Table(TABLE | LOCAL_DELIVERY_TABLE)
+        )
+    });
+    priority(rule) == 0 && is_kernel_rule(rule) && uses_legacy_table
+}
+
+fn is_legacy_route(route: &RouteMessage) -> bool {
+    let is_in_legacy_table = route.attributes.iter().any(|attribute| {
+        matches!(
+            attribute,
+            RouteAttribute::Table(TABLE | LOCAL_DELIVERY_TABLE)
+        )
+    });
+    route.header.protocol == RouteProtocol::Kernel && is_in_legacy_table
 }
 
 #[cfg(test)]

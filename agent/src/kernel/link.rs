@@ -31,7 +31,7 @@ use crate::observe::conditions::LocalConflict;
 use crate::util::error::{Failure, Result};
 
 /// The infinite address lifetime (RFC 4861, 4.6.2).
-pub(super) const FOREVER: u32 = u32::MAX;
+const FOREVER: u32 = u32::MAX;
 
 /// Delay between leaving a multicast group and removing the interface.
 const GROUP_LEAVE_DELAY: Duration = Duration::from_millis(50);
@@ -97,6 +97,7 @@ impl Interface {
             macvlan_on,
             ..
         } = self;
+
         if !self.up {
             return Err(failed!(
                 "interface {name} is down; run `ip link set {name} up`"
@@ -112,6 +113,7 @@ impl Interface {
         let mac = mac.ok_or_else(|| {
             failed!("interface {name} has no MAC address; onemac needs an Ethernet interface")
         })?;
+
         Ok(ServiceInterface {
             index,
             name,
@@ -154,14 +156,15 @@ impl Events {
 
     /// Waits for a notification about an interface with one of these indices or names. Returns
     /// `false` if the stream has ended.
-    pub async fn wait_for_change(&mut self, of: &[u32], named: &[&str]) -> bool {
+    pub async fn wait_for_change(&mut self, indexes: &[u32], names: &[&str]) -> bool {
         loop {
             let Some(message) = self.0.next().await else {
                 return false;
             };
-            if !concerns(&message, of, named) {
+            if !concerns(&message, indexes, names) {
                 continue;
             }
+
             // Discard any other queued notifications, since one check covers them all.
             while let Some(Some(_)) = self.0.next().now_or_never() {}
             return true;
@@ -169,14 +172,19 @@ impl Events {
     }
 }
 
-fn concerns(message: &NetlinkMessage<RouteNetlinkMessage>, of: &[u32], named: &[&str]) -> bool {
+fn concerns(
+    message: &NetlinkMessage<RouteNetlinkMessage>,
+    indexes: &[u32],
+    names: &[&str],
+) -> bool {
     use RouteNetlinkMessage::{DelAddress, DelLink, NewAddress, NewLink};
     match &message.payload {
         NetlinkPayload::InnerMessage(NewLink(link) | DelLink(link)) => {
-            of.contains(&link.header.index) || named.contains(&parse_interface(link).name.as_str())
+            indexes.contains(&link.header.index)
+                || names.contains(&parse_interface(link).name.as_str())
         }
-        NetlinkPayload::InnerMessage(NewAddress(it) | DelAddress(it)) => {
-            of.contains(&it.header.index)
+        NetlinkPayload::InnerMessage(NewAddress(address) | DelAddress(address)) => {
+            indexes.contains(&address.header.index)
         }
         other => matches!(other, NetlinkPayload::Overrun(_)),
     }
@@ -190,7 +198,8 @@ impl Links {
         let own = crate::util::runtime::runtime()?;
         let runtime = own.handle().clone();
         crate::util::runtime::thread("devices", move || own.block_on(std::future::pending()))?;
-        let _inside = runtime.enter();
+
+        let _runtime = runtime.enter();
         Ok(Links {
             handle: rtnl::connect()?.into(),
             dump_lock: Default::default(),
@@ -200,7 +209,7 @@ impl Links {
 
     /// Opens a new netlink connection. A connection that has failed or lost a reply never recovers.
     pub fn reconnect(&self) -> Result<()> {
-        let _inside = self.runtime.enter();
+        let _runtime = self.runtime.enter();
         *self.handle.lock() = rtnl::connect()?;
         Ok(())
     }
@@ -208,32 +217,21 @@ impl Links {
     /// Looks up the service interface and checks that the macvlan can be created on it.
     pub async fn service_interface(&self, name: &str) -> Result<ServiceInterface> {
         let Some(device) = self.by_name(name).await? else {
-            let all: Vec<_> = self
-                .all()
-                .await?
-                .into_iter()
-                .map(|d| d.name)
-                .filter(|n| n != "lo")
-                .collect();
+            let interfaces = self.all().await?;
+            let mut available: Vec<_> = interfaces.into_iter().map(|link| link.name).collect();
+            available.retain(|name| name != "lo");
             return Err(failed!(
                 "there is no interface {name} on this host; set `interface` in the config file to \
                  the one on which client traffic arrives (this host has {})",
-                all.join(", ")
+                available.join(", ")
             ));
         };
         device.into_service_interface()
     }
 
     pub async fn by_index(&self, index: u32) -> Result<Option<Interface>> {
-        let links: std::result::Result<Vec<LinkMessage>, _> = self
-            .handle()
-            .link()
-            .get()
-            .match_index(index)
-            .execute()
-            .try_collect()
-            .await;
-        match links {
+        let request = self.handle().link().get().match_index(index);
+        match request.execute().try_collect::<Vec<LinkMessage>>().await {
             Ok(links) => Ok(links.first().map(parse_interface)),
             Err(error) if errno(&error) == Errno::ENODEV => Ok(None),
             Err(error) => Err(netlink_failure(
@@ -246,20 +244,14 @@ impl Links {
 
     pub async fn by_name(&self, name: &str) -> Result<Option<Interface>> {
         // List all interfaces, because a lookup by name returns an error if there is no match.
-        Ok(self
-            .all()
-            .await?
-            .into_iter()
-            .find(|device| device.name == name))
+        let interfaces = self.all().await?;
+        Ok(interfaces.into_iter().find(|device| device.name == name))
     }
 
     /// Returns the parent interface of the macvlan with this name.
     pub async fn macvlan_parent(&self, name: &str) -> Result<Option<Interface>> {
-        match self
-            .by_name(name)
-            .await?
-            .and_then(|device| device.macvlan_on)
-        {
+        let macvlan = self.by_name(name).await?;
+        match macvlan.and_then(|device| device.macvlan_on) {
             Some(lower) => self.by_index(lower).await,
             None => Ok(None),
         }
@@ -267,51 +259,51 @@ impl Links {
 
     /// Fails if a VIP is configured on another interface of this host.
     pub async fn ensure_no_local_conflict(&self, vips: &[IpAddr]) -> Result<()> {
-        self.find_local_conflict(vips)
-            .await?
-            .map_or(Ok(()), |what| Err(Failure::failed(what)))
+        match self.find_local_conflict(vips).await? {
+            Some(conflict) => Err(Failure::failed(conflict)),
+            None => Ok(()),
+        }
     }
 
     /// Returns the conflict if a VIP is configured on another interface of this host.
     pub async fn find_local_conflict(&self, vips: &[IpAddr]) -> Result<Option<LocalConflict>> {
-        let ours = self
-            .by_name(&names().vip_interface)
-            .await?
-            .map(|device| device.index);
+        let macvlan = self.by_name(&names().vip_interface).await?;
+        let macvlan_index = macvlan.map(|device| device.index);
+
         for message in self.addresses(None).await? {
-            let Some(address) = address_of(&message).filter(|a| vips.contains(a)) else {
+            let Some(vip) = address_of(&message).filter(|address| vips.contains(address)) else {
                 continue;
             };
-            if Some(message.header.index) != ours {
-                let device = self
-                    .by_index(message.header.index)
-                    .await?
-                    .map(|device| device.name);
-                let device = device.unwrap_or_else(|| format!("number {}", message.header.index));
-                if names().belongs_to_other_instance(&device) {
-                    return Ok(Some(LocalConflict::OtherInstance {
-                        vip: address,
-                        interface: device,
-                    }));
-                }
-                let prefix = message.header.prefix_len;
-                return Ok(Some(LocalConflict::OtherInterface {
-                    vip: address,
-                    prefix,
-                    interface: device,
-                }));
+            let index = message.header.index;
+            if Some(index) == macvlan_index {
+                continue;
             }
+
+            let interface = match self.by_index(index).await? {
+                Some(device) => device.name,
+                None => format!("number {index}"),
+            };
+            let conflict = if names().belongs_to_other_instance(&interface) {
+                LocalConflict::OtherInstance { vip, interface }
+            } else {
+                LocalConflict::OtherInterface {
+                    vip,
+                    prefix: message.header.prefix_len,
+                    interface,
+                }
+            };
+            return Ok(Some(conflict));
         }
         Ok(None)
     }
 
     /// Returns the interface that has this address.
     pub async fn by_address(&self, address: IpAddr) -> Result<Option<Interface>> {
-        let found = self.addresses(None).await?;
-        match found
+        let messages = self.addresses(None).await?;
+        let found = messages
             .iter()
-            .find(|message| address_of(message) == Some(address))
-        {
+            .find(|message| address_of(message) == Some(address));
+        match found {
             Some(message) => self.by_index(message.header.index).await,
             None => Ok(None),
         }
@@ -327,42 +319,48 @@ impl Links {
     pub async fn ensure_macvlan(
         &self,
         name: &str,
-        on: &ServiceInterface,
+        parent: &ServiceInterface,
         mac: [u8; 6],
     ) -> Result<(Interface, bool)> {
         if let Some(found) = self.by_name(name).await? {
-            if found.macvlan_on == Some(on.index) && found.mac == Some(MacAddr(mac)) {
+            if found.macvlan_on == Some(parent.index) && found.mac == Some(MacAddr(mac)) {
                 return Ok((found, false));
             }
             self.remove(name).await?;
         }
-        self.ensure_no_other_instance(on).await?;
-        let message = LinkMacVlan::new(name, on.index, MacVlanMode::Bridge)
+
+        self.ensure_no_other_instance(parent).await?;
+        self.create_macvlan(name, parent, mac).await?;
+
+        match self.by_name(name).await? {
+            Some(created) => Ok((created, true)),
+            None => Err(failed!(
+                "interface {name} disappeared right after it was created"
+            )),
+        }
+    }
+
+    async fn create_macvlan(
+        &self,
+        name: &str,
+        parent: &ServiceInterface,
+        mac: [u8; 6],
+    ) -> Result<()> {
+        let message = LinkMacVlan::new(name, parent.index, MacVlanMode::Bridge)
             .address(mac.to_vec())
             .alias("onemac")
             .build();
-        let service = &on.name;
-        self.handle()
-            .link()
-            .add(message)
-            .execute()
-            .await
-            .map_err(|e| {
-                let advice = format!(
-                    "if {service} is a port of a bridge or bond, set `interface` to that bridge \
-                     or bond; otherwise check that the kernel supports macvlan (`modprobe \
-                     macvlan`)"
-                );
-                netlink_failure(
-                    &format!("create the macvlan interface {name} on {service}"),
-                    &e,
-                    &advice,
-                )
-            })?;
-        let made = self.by_name(name).await?;
-        let made =
-            made.ok_or_else(|| failed!("interface {name} disappeared right after it was created"))?;
-        Ok((made, true))
+        let outcome = self.handle().link().add(message).execute().await;
+
+        outcome.map_err(|error| {
+            let service = &parent.name;
+            let action = format!("create the macvlan interface {name} on {service}");
+            let advice = format!(
+                "if {service} is a port of a bridge or bond, set `interface` to that bridge or \
+                 bond; otherwise check that the kernel supports macvlan (`modprobe macvlan`)"
+            );
+            netlink_failure(&action, &error, &advice)
+        })
     }
 
     /// Sets an interface's MTU to match its parent's and enables ARP on it.
@@ -386,17 +384,17 @@ impl Links {
             .neighbours()
             .add_bridge(index, &group.0)
             .flags(NeighbourFlags::Own);
+
         match request.execute().await {
             // This request reports success as an error message with code 0.
             Err(rtnetlink::Error::NetlinkError(done)) if done.raw_code() == 0 => Ok(true),
             Err(error) if errno(&error) == Errno::EEXIST => Ok(false),
-            other => other.map(|()| true).map_err(|e| {
-                netlink_failure(
-                    &format!("add the multicast address {group} to {name}"),
-                    &e,
-                    "check `bridge fdb`",
-                )
-            }),
+            Err(error) => Err(netlink_failure(
+                &format!("add the multicast address {group} to {name}"),
+                &error,
+                "check `bridge fdb`",
+            )),
+            Ok(()) => Ok(true),
         }
     }
 
@@ -412,6 +410,7 @@ impl Links {
         let message = LinkUnspec::new_with_index(index)
             .append_extra_attribute(xdp)
             .build();
+
         self.handle()
             .link()
             .set(message)
@@ -422,12 +421,9 @@ impl Links {
 
     /// Returns the interfaces that have an XDP program attached.
     pub async fn with_xdp(&self) -> Result<Vec<Interface>> {
-        Ok(self
-            .all()
-            .await?
-            .into_iter()
-            .filter(|device| device.xdp.is_some())
-            .collect())
+        let mut interfaces = self.all().await?;
+        interfaces.retain(|device| device.xdp.is_some());
+        Ok(interfaces)
     }
 
     /// Sets the interface's addresses to exactly `vips` and returns a description of each change.
@@ -440,23 +436,26 @@ impl Links {
         vips: &[IpAddr],
     ) -> Result<Vec<String>> {
         let wanted: BTreeSet<IpAddr> = vips.iter().copied().collect();
-        let mut there = BTreeSet::new();
+        let mut present = BTreeSet::new();
         let mut changed = Vec::new();
+
         for message in self.addresses(Some(index)).await? {
             let Some(address) = address_of(&message) else {
                 continue;
             };
-            let whole = message.header.prefix_len == host_prefix(&address);
+            let has_host_prefix = message.header.prefix_len == host_prefix(&address);
             // The kernel disables an address for which duplicate address detection has failed.
             let is_refused = message.header.flags.contains(AddressHeaderFlags::Dadfailed);
-            if wanted.contains(&address) && whole && !is_refused {
-                there.insert(address);
+            if wanted.contains(&address) && has_host_prefix && !is_refused {
+                present.insert(address);
                 continue;
             }
+
             self.delete(name, address, message).await?;
             changed.push(format!("{name} had the unexpected address {address}"));
         }
-        for address in wanted.difference(&there) {
+
+        for address in wanted.difference(&present) {
             self.add_address(name, index, *address).await?;
             changed.push(format!("{address} was missing on {name}"));
         }
@@ -471,29 +470,8 @@ impl Links {
             .handle()
             .address()
             .add(index, address, host_prefix(&address));
-        let message = request.message_mut();
-        message
-            .attributes
-            .retain(|a| !matches!(a, AddressAttribute::Broadcast(_)));
-        if address.is_multicast() {
-            // A multicast address must never be used as a source.
-            message.header.scope = AddressScope::Host;
-            // The request builder omits these attributes for multicast addresses.
-            message.attributes.push(AddressAttribute::Address(address));
-            message.attributes.push(AddressAttribute::Local(address));
-            message
-                .attributes
-                .push(AddressAttribute::Flags(AddressFlags::Mcautojoin));
-        }
-        if address.is_ipv6() {
-            message.header.flags = AddressHeaderFlags::Nodad;
-            let flags = AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute);
-            let mut lifetime = CacheInfo::default();
-            (lifetime.ifa_preferred, lifetime.ifa_valid) = (0, FOREVER);
-            message
-                .attributes
-                .extend([flags, AddressAttribute::CacheInfo(lifetime)]);
-        }
+        adjust_address_request(request.message_mut(), address);
+
         let advice = match address {
             IpAddr::V6(_) => "check whether IPv6 is disabled (net.ipv6.conf.all.disable_ipv6)",
             _ if address.is_multicast() => {
@@ -514,11 +492,16 @@ impl Links {
         let Some(device) = self.by_name(name).await? else {
             return Ok(false);
         };
-        let held = self.addresses(Some(device.index)).await?;
-        let Some(message) = held.into_iter().find(|m| address_of(m) == Some(address)) else {
+        let messages = self.addresses(Some(device.index)).await?;
+        let found = messages
+            .into_iter()
+            .find(|message| address_of(message) == Some(address));
+        let Some(message) = found else {
             return Ok(false);
         };
-        self.delete(name, address, message).await.map(|()| true)
+
+        self.delete(name, address, message).await?;
+        Ok(true)
     }
 
     /// Deletes a previously listed address. Succeeds if it has been removed in the meantime.
@@ -536,25 +519,12 @@ impl Links {
     /// Lists the global addresses of this host that have passed duplicate address detection, except
     /// those on these interfaces.
     pub(super) async fn host_addresses(&self, except: &[u32]) -> Result<Vec<HostAddress>> {
-        let parse = |message: &AddressMessage| {
-            let header = &message.header;
-            let is_usable = header.scope == AddressScope::Universe
-                && !header.flags.contains(AddressHeaderFlags::Tentative)
-                && !except.contains(&header.index);
-            let address = ipnet::IpNet::new(address_of(message)?, header.prefix_len).ok()?;
-            let is_deprecated = header.flags.contains(AddressHeaderFlags::Deprecated);
-            is_usable.then_some(HostAddress {
-                interface: header.index,
-                address,
-                is_deprecated,
-            })
-        };
-        Ok(self
-            .addresses(None)
-            .await?
+        let messages = self.addresses(None).await?;
+        let addresses = messages
             .iter()
-            .filter_map(parse)
-            .collect())
+            .filter_map(parse_host_address)
+            .filter(|address| !except.contains(&address.interface));
+        Ok(addresses.collect())
     }
 
     /// Whether the interface is a bridge, or a VLAN on one.
@@ -583,6 +553,7 @@ impl Links {
             .handle()
             .request(message)
             .map_err(|_| Errno::ENOTCONN)?;
+
         while let Some(reply) = replies.next().await {
             if let NetlinkPayload::Error(error) = reply.payload
                 && error.code.is_some()
@@ -596,17 +567,16 @@ impl Links {
     /// Lists every address of this host with the name of its interface.
     pub async fn all_addresses(&self) -> Result<Vec<(IpAddr, String)>> {
         let links = self.all().await?;
-        let name = |index| {
-            links
-                .iter()
-                .find(|device| device.index == index)
-                .map(|device| device.name.clone())
-        };
-        let held = self.addresses(None).await?;
-        let held = held
-            .iter()
-            .filter_map(|m| Some((address_of(m)?, name(m.header.index)?)));
-        Ok(held.collect())
+
+        let mut addresses = Vec::new();
+        for message in self.addresses(None).await? {
+            if let Some(address) = address_of(&message)
+                && let Some(link) = links.iter().find(|link| link.index == message.header.index)
+            {
+                addresses.push((address, link.name.clone()));
+            }
+        }
+        Ok(addresses)
     }
 
     /// Returns the current netlink connection, which [`Self::reconnect`] may later replace.
@@ -627,15 +597,12 @@ impl Links {
 
     /// Returns the name of the macvlan that another instance has created on this interface, if any.
     pub async fn other_instance(&self, index: u32) -> Result<Option<String>> {
-        let is_it = |made: &Interface| {
-            made.macvlan_on == Some(index) && names().belongs_to_other_instance(&made.name)
-        };
-        Ok(self
-            .all()
-            .await?
-            .into_iter()
-            .find(is_it)
-            .map(|made| made.name))
+        for link in self.all().await? {
+            if link.macvlan_on == Some(index) && names().belongs_to_other_instance(&link.name) {
+                return Ok(Some(link.name));
+            }
+        }
+        Ok(None)
     }
 
     /// Fails if another instance uses this interface.
@@ -660,6 +627,7 @@ impl Links {
         let Some(Interface { index, .. }) = found else {
             return Ok(false);
         };
+
         self.leave_groups(index).await?;
         let removed = self.handle().link().del(index).execute().await;
         removed.map_err(|e| {
@@ -675,15 +643,17 @@ impl Links {
     /// Removes the multicast addresses that made the kernel join a group. The kernel does not leave
     /// these groups when the interface is removed, and the number of memberships is limited.
     async fn leave_groups(&self, index: u32) -> Result<()> {
-        let mut left = false;
+        let mut has_left_group = false;
         for message in self.addresses(Some(index)).await? {
-            if address_of(&message)
-                .is_some_and(|address| address.is_ipv4() && address.is_multicast())
+            if let Some(IpAddr::V4(address)) = address_of(&message)
+                && address.is_multicast()
             {
-                left |= self.handle().address().del(message).execute().await.is_ok();
+                let removed = self.handle().address().del(message).execute().await;
+                has_left_group |= removed.is_ok();
             }
         }
-        if left {
+
+        if has_left_group {
             // The kernel sends the leave message to the switches after a short delay.
             tokio::time::sleep(GROUP_LEAVE_DELAY).await;
         }
@@ -697,7 +667,7 @@ impl Links {
     }
 
     pub async fn all(&self) -> Result<Vec<Interface>> {
-        let _alone = self.lock_for_dump().await;
+        let _dump_lock = self.lock_for_dump().await;
         list_interfaces(&self.handle()).await
     }
 
@@ -706,7 +676,8 @@ impl Links {
         if let Some(index) = index {
             request = request.set_link_index_filter(index);
         }
-        let _alone = self.lock_for_dump().await;
+
+        let _dump_lock = self.lock_for_dump().await;
         let addresses = request.execute().try_collect().await;
         addresses.map_err(|e| netlink_failure("list the addresses", &e, "check `ip address`"))
     }
@@ -724,54 +695,110 @@ pub(super) async fn list_interfaces(handle: &Handle) -> Result<Vec<Interface>> {
     links.map_err(|e| netlink_failure("list the interfaces", &e, "check `ip link`"))
 }
 
-pub(super) fn address_of(message: &AddressMessage) -> Option<IpAddr> {
-    let known = matches!(
-        message.header.family,
-        AddressFamily::Inet | AddressFamily::Inet6
-    );
-    let local = attribute!(message.attributes, AddressAttribute::Local);
-    local
-        .or(attribute!(message.attributes, AddressAttribute::Address))
-        .filter(|_| known)
-        .copied()
+/// Gives a request the attributes that [`Links::add_address`] describes.
+fn adjust_address_request(message: &mut AddressMessage, address: IpAddr) {
+    let attributes = &mut message.attributes;
+    attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
+
+    if address.is_multicast() {
+        // A multicast address must never be used as a source.
+        message.header.scope = AddressScope::Host;
+        // The request builder omits these attributes for multicast addresses.
+        attributes.push(AddressAttribute::Address(address));
+        attributes.push(AddressAttribute::Local(address));
+        attributes.push(AddressAttribute::Flags(AddressFlags::Mcautojoin));
+    }
+
+    if address.is_ipv6() {
+        message.header.flags = AddressHeaderFlags::Nodad;
+        let flags = AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute);
+        attributes.extend([flags, deprecated_lifetime()]);
+    }
 }
 
-fn parse_interface(
-    LinkMessage {
-        header, attributes, ..
-    }: &LinkMessage,
-) -> Interface {
-    let flags = header.flags;
-    let mac =
-        attribute!(attributes, LinkAttribute::Address).and_then(|bytes| bytes[..].try_into().ok());
+/// Returns the lifetime of an address that never expires, but is not preferred as a source.
+pub(super) fn deprecated_lifetime() -> AddressAttribute {
+    let mut lifetime = CacheInfo::default();
+    lifetime.ifa_preferred = 0;
+    lifetime.ifa_valid = FOREVER;
+    AddressAttribute::CacheInfo(lifetime)
+}
+
+/// Returns `None` unless the address is global and has passed duplicate address detection.
+fn parse_host_address(message: &AddressMessage) -> Option<HostAddress> {
+    let header = &message.header;
+    let is_tentative = header.flags.contains(AddressHeaderFlags::Tentative);
+    if header.scope != AddressScope::Universe || is_tentative {
+        return None;
+    }
+
+    Some(HostAddress {
+        interface: header.index,
+        address: ipnet::IpNet::new(address_of(message)?, header.prefix_len).ok()?,
+        is_deprecated: header.flags.contains(AddressHeaderFlags::Deprecated),
+    })
+}
+
+pub(super) fn address_of(message: &AddressMessage) -> Option<IpAddr> {
+    let family = message.header.family;
+    if !matches!(family, AddressFamily::Inet | AddressFamily::Inet6) {
+        return None;
+    }
+
+    let local = attribute!(message.attributes, AddressAttribute::Local);
+    let address = attribute!(message.attributes, AddressAttribute::Address);
+    local.or(address).copied()
+}
+
+fn parse_mac(link: &LinkMessage) -> Option<MacAddr> {
+    let bytes = attribute!(link.attributes, LinkAttribute::Address)?;
+    let mac: [u8; 6] = bytes[..].try_into().ok()?;
+    if mac == [0; 6] || link.header.flags.contains(LinkFlags::Loopback) {
+        return None;
+    }
+    Some(MacAddr(mac))
+}
+
+fn parse_xdp(link: &LinkMessage) -> Option<AttachedXdp> {
+    let xdp = attribute!(link.attributes, LinkAttribute::Xdp)?;
+    Some(AttachedXdp {
+        native: xdp.contains(&LinkXdp::Attached(XdpAttached::Driver)),
+        program: *attribute!(xdp, LinkXdp::ProgId)?,
+    })
+}
+
+fn generates_link_local(link: &LinkMessage) -> bool {
+    let families = attribute!(link.attributes, LinkAttribute::AfSpecUnspec);
+    let ipv6 = families.and_then(|families| attribute!(families, AfSpecUnspec::Inet6));
+    ipv6.is_none_or(|ipv6| !ipv6.contains(&AfSpecInet6::AddrGenMode(In6AddrGenMode::None)))
+}
+
+fn parse_interface(link: &LinkMessage) -> Interface {
+    let attributes = &link.attributes;
+    let flags = link.header.flags;
     let kind = attribute!(attributes, LinkAttribute::LinkInfo)
-        .and_then(|it| attribute!(it, LinkInfo::Kind));
+        .and_then(|info| attribute!(info, LinkInfo::Kind));
+    let is_macvlan = kind == Some(&InfoKind::MacVlan);
     let lower = attribute!(attributes, LinkAttribute::Link).copied();
-    let xdp = attribute!(attributes, LinkAttribute::Xdp).map_or(&[][..], Vec::as_slice);
-    let native = xdp.contains(&LinkXdp::Attached(XdpAttached::Driver));
-    let ipv6 = attribute!(attributes, LinkAttribute::AfSpecUnspec)
-        .and_then(|it| attribute!(it, AfSpecUnspec::Inet6));
+
     Interface {
-        index: header.index,
+        index: link.header.index,
         name: attribute!(attributes, LinkAttribute::IfName)
             .cloned()
             .unwrap_or_default(),
-        mac: mac
-            .filter(|mac| *mac != [0; 6] && !flags.contains(LinkFlags::Loopback))
-            .map(MacAddr),
+        mac: parse_mac(link),
         up: flags.contains(LinkFlags::Up),
         carrier: flags.contains(LinkFlags::Up | LinkFlags::LowerUp),
         arp: !flags.contains(LinkFlags::Noarp),
-        generates_link_local: ipv6
-            .is_none_or(|it| !it.contains(&AfSpecInet6::AddrGenMode(In6AddrGenMode::None))),
+        generates_link_local: generates_link_local(link),
         mtu: attribute!(attributes, LinkAttribute::Mtu)
             .copied()
             .unwrap_or(0),
         kind: kind.cloned(),
         master: attribute!(attributes, LinkAttribute::Controller).copied(),
         lower,
-        macvlan_on: lower.filter(|_| kind == Some(&InfoKind::MacVlan)),
-        xdp: attribute!(xdp, LinkXdp::ProgId).map(|&program| AttachedXdp { native, program }),
+        macvlan_on: if is_macvlan { lower } else { None },
+        xdp: parse_xdp(link),
     }
 }
 

@@ -75,31 +75,15 @@ impl Lock {
     }
 
     fn acquire_in(directory: &Path, name: &str, taken: &str) -> Result<Self> {
-        let cannot = |e: io::Error| {
-            failed!(
-                "cannot take the agent's lock in {}: {e}; run onemac as root",
-                directory.display()
-            )
-        };
-        match DirBuilder::new().mode(0o700).create(directory) {
-            Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(cannot(e)),
-            _ => {}
-        }
-        let found = fs::symlink_metadata(directory).map_err(cannot)?;
-        let me = nix::unistd::geteuid().as_raw();
-        if !found.is_dir() || (found.uid() != 0 && found.uid() != me) || found.mode() & 0o022 != 0 {
-            return Err(failed!(
-                "{} must be a directory that only root can write to; remove it and start the \
-                 agent again",
-                directory.display()
-            ));
-        }
+        ensure_private_directory(directory)?;
+
         let path = directory.join(name);
         let mut options = OpenOptions::new();
         options.create(true).write(true).truncate(false).mode(0o600);
+
         let until = Instant::now() + RELEASE_TIMEOUT;
         loop {
-            let file = options.open(&path).map_err(cannot)?;
+            let file = options.open(&path).map_err(cannot_lock(directory))?;
             match file.try_lock() {
                 Ok(()) => {}
                 Err(TryLockError::WouldBlock) if Instant::now() < until => {
@@ -107,14 +91,44 @@ impl Lock {
                     continue;
                 }
                 Err(TryLockError::WouldBlock) => return Err(Failure::failed(taken)),
-                Err(TryLockError::Error(e)) => return Err(cannot(e)),
+                Err(TryLockError::Error(error)) => return Err(cannot_lock(directory)(error)),
             }
-            let locked = file.metadata().map_err(cannot)?.ino();
+
             // The previous holder may have removed the file after we opened it.
-            if fs::metadata(&path).is_ok_and(|there| there.ino() == locked) {
+            let locked = file.metadata().map_err(cannot_lock(directory))?;
+            if fs::metadata(&path).is_ok_and(|current| current.ino() == locked.ino()) {
                 return Ok(Lock { file, path });
             }
         }
+    }
+}
+
+/// Creates the directory if it is missing, and fails if another user could write to it.
+fn ensure_private_directory(directory: &Path) -> Result<()> {
+    match DirBuilder::new().mode(0o700).create(directory) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+        outcome => outcome.map_err(cannot_lock(directory))?,
+    }
+
+    let metadata = fs::symlink_metadata(directory).map_err(cannot_lock(directory))?;
+    let has_trusted_owner = [0, nix::unistd::geteuid().as_raw()].contains(&metadata.uid());
+    let is_writable_by_others = metadata.mode() & 0o022 != 0;
+    if !metadata.is_dir() || !has_trusted_owner || is_writable_by_others {
+        return Err(failed!(
+            "{} must be a directory that only root can write to; remove it and start the agent \
+             again",
+            directory.display()
+        ));
+    }
+    Ok(())
+}
+
+fn cannot_lock(directory: &Path) -> impl Fn(io::Error) -> Failure {
+    move |error| {
+        failed!(
+            "cannot take the agent's lock in {}: {error}; run onemac as root",
+            directory.display()
+        )
     }
 }
 

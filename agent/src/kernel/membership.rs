@@ -34,39 +34,54 @@ impl Membership {
             self.0 = None;
             return;
         }
-        let is_recent =
-            |(index, at): &(u32, Instant)| *index == service.index && at.elapsed() < INTERVAL;
-        if self.0.as_ref().is_some_and(is_recent) {
+
+        if let Some((index, sent_at)) = self.0
+            && index == service.index
+            && sent_at.elapsed() < INTERVAL
+        {
             return;
         }
         self.0 = Some((service.index, Instant::now()));
-        let source = wanted.vips.iter().find_map(|vip| match vip {
-            IpAddr::V4(vip) => Some(*vip),
-            IpAddr::V6(_) => None,
-        });
-        // RFC 3376, 4.2.13 lets any number of hosts without an address use the unspecified source.
-        let source = source.unwrap_or(Ipv4Addr::UNSPECIFIED);
-        let group = joined_group(wanted.cluster_mac);
-        let of_igmp = group.map(|group| frame(wanted.cluster_mac.0, service.mac.0, source, group));
-        let solicited = solicited_node_groups(&wanted.vips);
-        let of_mld = (!solicited.is_empty()).then(|| listener_frame(service.mac.0, &solicited));
-        for frame in of_igmp.into_iter().chain(of_mld) {
-            if let Err(error) =
-                PacketSocket::open(service.index, 0).and_then(|wire| wire.send(&frame))
-            {
-                tracing::debug!("cannot send this host's multicast membership reports: {error}");
-            }
+
+        if let Some(group) = joined_group(wanted.cluster_mac) {
+            let source = igmp_source(&wanted.vips);
+            let report = frame(wanted.cluster_mac.0, service.mac.0, source, group);
+            send(service.index, &report);
+        }
+
+        let groups = solicited_node_groups(&wanted.vips);
+        if !groups.is_empty() {
+            send(service.index, &listener_frame(service.mac.0, &groups));
         }
     }
 }
 
+fn send(interface: u32, frame: &[u8]) {
+    let outcome = PacketSocket::open(interface, 0).and_then(|socket| socket.send(frame));
+    if let Err(error) = outcome {
+        tracing::debug!("cannot send this host's multicast membership reports: {error}");
+    }
+}
+
+fn igmp_source(vips: &[IpAddr]) -> Ipv4Addr {
+    for vip in vips {
+        if let IpAddr::V4(vip) = vip {
+            return *vip;
+        }
+    }
+
+    // RFC 3376, 4.2.13 lets any number of hosts without an address use the unspecified source.
+    Ipv4Addr::UNSPECIFIED
+}
+
 /// Returns the solicited-node multicast groups of the IPv6 VIPs (RFC 4291, 2.7.1).
 fn solicited_node_groups(vips: &[IpAddr]) -> BTreeSet<Ipv6Addr> {
-    let group = |vip: &IpAddr| match vip {
-        IpAddr::V6(vip) => Some(super::discovery::solicited_node(*vip)),
-        IpAddr::V4(_) => None,
-    };
-    vips.iter().filter_map(group).collect()
+    vips.iter()
+        .filter_map(|vip| match vip {
+            IpAddr::V6(vip) => Some(super::discovery::solicited_node(*vip)),
+            IpAddr::V4(_) => None,
+        })
+        .collect()
 }
 
 /// Builds an IGMPv2 membership report (RFC 2236, 2) with the Router Alert option (RFC 2113). IGMPv3
@@ -76,11 +91,14 @@ fn frame(to: [u8; 6], from: [u8; 6], source: Ipv4Addr, group: Ipv4Addr) -> Vec<u
     ip.extend(source.octets());
     ip.extend(group.octets());
     ip.extend([0x94, 4, 0, 0]);
+    let ip_checksum = checksum(&ip, 5);
+    ip[10..12].copy_from_slice(&ip_checksum.to_be_bytes());
+
     let mut igmp = vec![0x16, 0, 0, 0];
     igmp.extend(group.octets());
-    let [of_ip, of_igmp] = [checksum(&ip, 5), checksum(&igmp, 1)].map(u16::to_be_bytes);
-    ip[10..12].copy_from_slice(&of_ip);
-    igmp[2..4].copy_from_slice(&of_igmp);
+    let igmp_checksum = checksum(&igmp, 1);
+    igmp[2..4].copy_from_slice(&igmp_checksum.to_be_bytes());
+
     [&to[..], &from, &[8, 0], &ip, &igmp].concat()
 }
 
@@ -91,27 +109,23 @@ fn listener_frame(from: [u8; 6], groups: &BTreeSet<Ipv6Addr>) -> Vec<u8> {
     const EXCLUDE_NO_SOURCES: [u8; 4] = [2, 0, 0, 0];
     // Hop-by-hop header with the Router Alert option and padding.
     const HOP_BY_HOP: [u8; 8] = [58, 0, 5, 2, 0, 0, 1, 0];
+
     let mut mld = vec![143, 0, 0, 0, 0, 0, 0, groups.len() as u8];
-    groups
-        .iter()
-        .for_each(|group| mld.extend([&EXCLUDE_NO_SOURCES[..], &group.octets()].concat()));
+    for group in groups {
+        mld.extend(EXCLUDE_NO_SOURCES);
+        mld.extend(group.octets());
+    }
     let sum = ipv6_checksum(&mld, 1, &[], &Ipv6Addr::UNSPECIFIED, &MLD_ROUTERS, Icmpv6);
     mld[2..4].copy_from_slice(&sum.to_be_bytes());
+
     let [high, low] = ((HOP_BY_HOP.len() + mld.len()) as u16).to_be_bytes();
-    let ip = [0x60, 0, 0, 0, high, low, 0, 1];
-    let ends = [Ipv6Addr::UNSPECIFIED, MLD_ROUTERS]
-        .map(|address| address.octets())
-        .concat();
-    [
-        &[0x33, 0x33, 0, 0, 0, 0x16][..],
-        &from,
-        &[0x86, 0xdd],
-        &ip,
-        &ends,
-        &HOP_BY_HOP,
-        &mld,
-    ]
-    .concat()
+    let mut ip = vec![0x60, 0, 0, 0, high, low, 0, 1];
+    ip.extend(Ipv6Addr::UNSPECIFIED.octets());
+    ip.extend(MLD_ROUTERS.octets());
+    ip.extend(HOP_BY_HOP);
+
+    let ethernet = [&[0x33, 0x33, 0, 0, 0, 0x16][..], &from, &[0x86, 0xdd]].concat();
+    [ethernet, ip, mld].concat()
 }
 
 #[cfg(test)]

@@ -54,13 +54,13 @@ use onemac_rules::{DesiredState, Gateway, macvlan_mac};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
-use self::fence::Fence;
+use self::fence::{Existing, Fence};
 use self::gate::Gate;
 use self::link::{Interface, Links, ServiceInterface};
 pub use self::netfilter::Leftover;
 use self::netfilter::{Committed, Netfilter, Shared};
-use self::packet_path::PacketPath;
 pub use self::packet_path::PathState;
+use self::packet_path::{GatewayInterface, PacketPath};
 use self::return_path::ReturnPath;
 use self::reverse_path::ReversePath;
 pub use self::rtnl::host_prefix;
@@ -78,7 +78,7 @@ pub struct Kernel {
     pub xdp: xdp::XdpProgram,
     path: tokio::sync::Mutex<PacketPath>,
     /// The interfaces and addresses that an internal interface must not be connected to.
-    outside: watch::Sender<internal_interfaces::ExternalNetwork>,
+    external: watch::Sender<internal_interfaces::ExternalNetwork>,
     reverse_path: ReversePath,
     pub return_path: ReturnPath,
     /// Whether there is an IPv6 VIP but the service interface cannot use IPv6.
@@ -118,16 +118,14 @@ async fn for_gateway(
     wanted: &DesiredState,
     gateway: &Gateway,
 ) -> Result<DesiredState> {
-    let on = packet_path::real_server_interface(links, gateway).await?;
-    let (vips, cluster_mac) = (gateway.addresses.clone(), gateway.mac);
-    // Without services the state is never in relay mode, which does not apply to that network.
-    let services = Vec::new();
+    let parent = packet_path::real_server_interface(links, gateway).await?;
     Ok(DesiredState {
-        interface: on.name,
-        interface_mac: on.mac,
-        vips,
-        cluster_mac,
-        services,
+        interface: parent.name,
+        interface_mac: parent.mac,
+        vips: gateway.addresses.clone(),
+        cluster_mac: gateway.mac,
+        // Without services the state is never in relay mode, which does not apply to that network.
+        services: Vec::new(),
         ..wanted.clone()
     })
 }
@@ -140,7 +138,7 @@ impl Kernel {
     /// `hosts` lists the hosts' own addresses. The returned channel reports the results of later
     /// changes. On error, everything that was created is removed.
     pub async fn bring_up(
-        wanted: DesiredState,
+        mut wanted: DesiredState,
         xdp: xdp::Mode,
         run_dir: &Path,
         take_over: bool,
@@ -148,164 +146,91 @@ impl Kernel {
         warnings: Warnings,
     ) -> Result<(Self, Leftover, mpsc::UnboundedReceiver<Committed>)> {
         let links = Links::open()?;
-        let named = wanted.interface.clone();
-        let service = links.service_interface(&named).await;
-        // If the service interface was renamed during a previous run, the macvlan's parent is still
-        // the right one. Do not fall back to it if the configured interface exists but is down.
-        let service = match (service, links.macvlan_parent(&names().vip_interface).await?) {
-            (Err(_), Some(device)) if !links.exists(&named).await? => {
-                device.into_service_interface()
-            }
-            (service, _) => service,
-        }?;
-        let wanted = DesiredState {
-            interface: service.name.clone(),
-            interface_mac: service.mac,
-            ..wanted
-        };
-        links
-            .ensure_no_name_conflict(&names().vip_interface)
-            .await?;
-        links.ensure_no_other_instance(&service).await?;
-        // A host that already has the VIPs checked for conflicts before adding them, and exiting
-        // now would break its connections. A conflict that has appeared since then is reported in
-        // the status.
-        let mut held_by = None;
-        if !take_over || !links.exists(&names().vip_interface).await? {
-            links.ensure_no_local_conflict(&wanted.vips).await?;
-            held_by = conflict::ensure_no_address_conflict(&wanted)
-                .await?
-                .map(|mac| mac.0);
-            service_addresses::conflicts::ensure_none_on_this_host(&wanted.addresses).await?;
-            if held_by.is_none()
-                && service.carrier
-                && let Some(conflict) = service_addresses::conflicts::before_start(&wanted)
-                    .await?
-                    .pop()
-            {
-                return Err(Failure::failed(conflict));
-            }
-        }
+        let configured_name = wanted.interface.clone();
+        let service = initial_service_interface(&links, &configured_name).await?;
+        wanted.interface = service.name.clone();
+        wanted.interface_mac = service.mac;
 
-        if let Some(gateway) = &wanted.gateway
-            && !links.exists(&names().gateway).await?
-        {
-            // Run the same checks on the real servers' network.
-            links.ensure_no_local_conflict(&gateway.addresses).await?;
-            conflict::ensure_no_address_conflict(&for_gateway(&links, &wanted, gateway).await?)
-                .await?;
-        }
-
+        let held_by = ensure_no_conflicts(&links, &wanted, &service, take_over).await?;
         let sysctls = sysctl::SavedSysctls::load(run_dir, &warnings)?;
-        let (vips, hosts) = (wanted.vips.clone(), hosts.to_vec());
-        let outside = internal_interfaces::ExternalNetwork {
+
+        let external = internal_interfaces::ExternalNetwork {
             service: service.index,
             name: wanted.interface.clone(),
-            vips,
-            hosts,
+            vips: wanted.vips.clone(),
+            hosts: hosts.to_vec(),
         };
-        let mut wanted = DesiredState {
-            internal_interfaces: internal_interfaces::detect(&outside).await?,
-            ..wanted
-        };
+        let internal = internal_interfaces::detect(&external).await?;
+        wanted.internal_interfaces = internal.clone();
 
-        // The rules refer to the agent's interfaces, so create those first and leave them down. The
-        // lock ensures that if two instances start on the same interface at once, the second sees
-        // the first.
-        let common = lock::Lock::acquire_common();
-        let gateway = reconcile_gateway(&links, &mut wanted).await?;
-        let mac = macvlan_mac(wanted.cluster_mac);
-        let (vips, new) = match links
-            .ensure_macvlan(&names().vip_interface, &service, mac.0)
-            .await
-        {
-            Ok(made) => made,
-            Err(error) => {
-                let _ = links.remove(&names().gateway).await;
-                return Err(error);
-            }
-        };
-        drop(common);
-        wanted.indexes = packet_path::indexes(&links, &service, &vips).await?;
-        // Releases up to 0.2.0 did not install the secondary fence.
-        let follows_old_release =
-            !new && links.ensure_fence(vips.index, mac, false).await == Ok(Fence::Missing);
+        // The rules refer to the agent's interfaces, so create those first and leave them down.
+        let interfaces = StartupInterfaces::create(&links, &mut wanted, &service).await?;
         links.hold_legacy_routes(&wanted.vips).await?;
-        let gate = Gate::default();
-        gate.set_interfaces(packet_path::indices(&vips, &gateway));
-        let part = Shared {
+        let gate = interfaces.gate();
+
+        let shared = Shared {
             gate: gate.clone(),
             warnings: warnings.clone(),
             ..Shared::default()
         };
-        let (xdp, sieve) = xdp::XdpProgram::load(xdp, warnings.clone());
-        let installed = Netfilter::install(wanted.clone(), take_over, part, sieve).await;
-        let (netfilter, leftover, commits) = match installed {
-            Ok(installed) => installed,
-            Err(error) => {
-                let _ = links.remove_legacy_routing(follows_old_release).await;
-                // Remove the rules that failed verification. If an interface from a previous run
-                // still needs them to mask the cluster MAC, take that interface down instead.
-                if new {
-                    let _ = links.remove(&names().gateway).await;
-                    let _ = links.remove(&names().vip_interface).await;
-                    let _ = netfilter::remove_stale_rules().await;
-                } else if let Err(error) = gate.close(&wanted.vips) {
-                    tracing::error!("cannot take {} down: {error}", names().vip_interface);
-                }
-                return Err(error);
-            }
-        };
-        let outside = watch::Sender::new(outside);
-        let inside = wanted.internal_interfaces.clone();
-        let checked_vips = Mutex::new(wanted.vips.clone());
-        let path = tokio::sync::Mutex::new(PacketPath::new(wanted, named, service));
-        let sysctls = Mutex::new(sysctls);
-        let (reverse_path, return_path) = (ReversePath::default(), ReturnPath::default());
-        #[rustfmt::skip]
+        let (xdp, xdp_filter) = xdp::XdpProgram::load(xdp, warnings.clone());
+        let installed = Netfilter::install(wanted.clone(), take_over, shared, xdp_filter).await;
+        if installed.is_err() {
+            interfaces.roll_back(&links, &gate, &wanted.vips).await;
+        }
+        let (netfilter, leftover, commits) = installed?;
+
         let kernel = Kernel {
-            links, netfilter, sysctls, gate, xdp, path, outside, reverse_path, return_path, warnings, held_by,
-            checked_vips, lacks_ipv6: AtomicBool::new(false),
+            links,
+            netfilter,
+            sysctls: Mutex::new(sysctls),
+            gate,
+            xdp,
+            checked_vips: Mutex::new(wanted.vips.clone()),
+            path: tokio::sync::Mutex::new(PacketPath::new(wanted, configured_name, service)),
+            external: watch::Sender::new(external),
+            reverse_path: ReversePath::default(),
+            return_path: ReturnPath::default(),
+            lacks_ipv6: AtomicBool::new(false),
+            warnings,
+            held_by,
         };
-        let made = kernel.ensure(&mut *kernel.path.lock().await).await;
-        if let Err(error) = kernel
-            .links
-            .remove_legacy_routing(follows_old_release)
-            .await
-        {
+        kernel
+            .complete_setup(interfaces.follows_old_release)
+            .await?;
+        kernel.monitor_internal_interfaces(internal);
+        Ok((kernel, leftover, commits))
+    }
+
+    /// Sets up the rest of the packet path, and removes everything if that fails.
+    async fn complete_setup(&self, follows_old_release: bool) -> Result<()> {
+        let outcome = self.ensure(&mut *self.path.lock().await).await;
+        if let Err(error) = self.links.remove_legacy_routing(follows_old_release).await {
             tracing::error!("{error}");
         }
-        match made {
-            Ok(_) => {
-                let _inside = kernel.links.runtime.enter();
-                let outside = kernel.outside.subscribe();
-                let routes = (kernel.reverse_path.clone(), kernel.return_path.clone());
-                let warnings = kernel.warnings.clone();
-                let followed = internal_interfaces::spawn_monitor(
-                    outside,
-                    inside,
-                    &kernel.netfilter,
-                    routes,
-                    warnings,
-                );
-                if let Err(error) = followed {
-                    tracing::warn!("{error}; containers that start later cannot use the VIPs");
-                }
-                Ok((kernel, leftover, commits))
+
+        if let Err(error) = outcome {
+            for failure in self.tear_down().await {
+                tracing::error!("while cleaning up: {failure}");
             }
-            Err(error) => {
-                for undone in kernel.tear_down().await {
-                    tracing::error!("while cleaning up: {undone}");
-                }
-                Err(error)
-            }
+            return Err(error);
+        }
+        Ok(())
+    }
+
+    fn monitor_internal_interfaces(&self, known: BTreeSet<u32>) {
+        let _runtime = self.links.runtime.enter();
+        if let Err(error) = internal_interfaces::spawn_monitor(self, known) {
+            tracing::warn!("{error}; containers that start later cannot use the VIPs");
         }
     }
 
     /// Updates the VIPs and host addresses that an internal interface must not lead to.
-    pub fn set_external_addresses(&self, shared: Vec<IpAddr>, hosts: Vec<IpAddr>) {
-        self.outside
-            .send_modify(|outside| (outside.vips, outside.hosts) = (shared, hosts));
+    pub fn set_external_addresses(&self, vips: Vec<IpAddr>, hosts: Vec<IpAddr>) {
+        self.external.send_modify(|external| {
+            external.vips = vips;
+            external.hosts = hosts;
+        });
     }
 
     /// Changes the VIPs and services without interrupting traffic. The rules cover each address for
@@ -313,48 +238,40 @@ impl Kernel {
     pub async fn change(
         &self,
         before: &[IpAddr],
-        wanted: DesiredState,
+        mut wanted: DesiredState,
         sources: &Sources,
     ) -> Result<()> {
         let mut path = self.path.lock().await;
         path.configured_name = wanted.interface.clone();
-        let DesiredState {
-            interface,
-            interface_mac,
-            indexes,
-            ..
-        } = &path.wanted;
-        let mut wanted = DesiredState {
-            interface: interface.clone(),
-            interface_mac: *interface_mac,
-            indexes: *indexes,
-            ..wanted
-        };
+        wanted.interface = path.wanted.interface.clone();
+        wanted.interface_mac = path.wanted.interface_mac;
+        wanted.indexes = path.wanted.indexes;
+
         // If a step fails, the next check retries with these rules.
         path.wanted = wanted.clone();
-        let based = path.based.take();
+        let base = path.base.take();
         let gateway = reconcile_gateway(&self.links, &mut wanted).await?;
         path.wanted = wanted.clone();
+
         // The rules must cover an address until it has been removed, which then takes a second
         // update.
-        let gone: Vec<IpAddr> = before
-            .iter()
-            .copied()
-            .filter(|vip| !wanted.vips.contains(vip))
-            .collect();
-        let mut both = wanted.clone();
-        both.vips.extend(&gone);
-        self.netfilter.rebase(both, sources.clone()).await?;
-        path.based = based.map(|based| packet_path::Base {
+        let mut removed_vips = before.to_vec();
+        removed_vips.retain(|vip| !wanted.vips.contains(vip));
+        let mut transitional = wanted.clone();
+        transitional.vips.extend(&removed_vips);
+        self.netfilter.rebase(transitional, sources.clone()).await?;
+
+        path.base = base.map(|base| packet_path::Base {
             gateway: packet_path::gateway_identity(&gateway),
-            ..based
+            ..base
         });
-        path.replaced = true;
+        path.rules_replaced = true;
         self.ensure_with_retry(&mut path).await?;
-        if !gone.is_empty() {
-            let based = path.based.take();
+
+        if !removed_vips.is_empty() {
+            let base = path.base.take();
             self.netfilter.rebase(wanted, Sources::new()).await?;
-            path.based = based;
+            path.base = base;
         }
         Ok(())
     }
@@ -386,21 +303,22 @@ impl Kernel {
     /// its clients.
     pub async fn announce(&self, scope: Announce, is_repeat: bool) -> Result<()> {
         let mut wanted = self.path.lock().await.wanted.clone();
-        if self
-            .links
-            .find_local_conflict(&wanted.vips)
-            .await?
-            .is_some()
-        {
+
+        let local_conflict = self.links.find_local_conflict(&wanted.vips).await?;
+        if local_conflict.is_some() {
             return Ok(());
         }
+
         let gateway = match &wanted.gateway {
             Some(gateway) => Some(for_gateway(&self.links, &wanted, gateway).await?),
             None => None,
         };
-        wanted
-            .vips
-            .retain(|vip| scope == Announce::All || self.checked_vips.lock().contains(vip));
+
+        if scope != Announce::All {
+            wanted
+                .vips
+                .retain(|vip| self.checked_vips.lock().contains(vip));
+        }
         // In relay mode, each VIP is announced by the host that receives it.
         if !wanted.is_relay_mode()
             && scope != Announce::Nothing
@@ -408,6 +326,7 @@ impl Kernel {
         {
             conflict::announce(wanted, is_repeat).await?;
         }
+
         if let Some(gateway) = gateway
             && conflict::describe_conflict(&gateway).await?.is_none()
         {
@@ -423,6 +342,7 @@ impl Kernel {
         added
             .vips
             .retain(|vip| !self.checked_vips.lock().contains(vip));
+
         let are_free =
             added.vips.is_empty() || conflict::describe_conflict(&added).await?.is_none();
         if are_free {
@@ -438,30 +358,158 @@ impl Kernel {
             path.torn_down = true;
             path.service.clone()
         };
+
         let addresses = service_addresses::remove_all().await.map(drop);
         // The XDP program may have changed since the interface was last checked.
         if let Ok(Some(device)) = self.links.by_index(service.index).await {
             xdp::detach(&self.links, &device).await;
         }
+
         // Remove the routes before the interface and its rules, because a local route alone would
         // make the host accept packets for the VIP.
         let routes = self.links.set_routes(&BTreeSet::new()).await;
         self.links.remove_vip_neighbours().await;
         let gateway = self.links.remove(&names().gateway).await;
-        let device = gateway
-            .and(self.links.remove(&names().vip_interface).await)
-            .map(drop);
+        let macvlan = self.links.remove(&names().vip_interface).await;
+        let interfaces = gateway.and(macvlan).map(drop);
+
         // The rules that mask the cluster MAC must remain for as long as the interface exists, and
         // the fence for as long as the addresses do.
-        let rules = match device.as_ref().and(addresses.as_ref()) {
-            Ok(()) => self.netfilter.remove().await,
-            Err(_) => Ok(()),
+        let rules = if interfaces.is_ok() && addresses.is_ok() {
+            self.netfilter.remove().await
+        } else {
+            Ok(())
         };
+
         let sysctls = self.sysctls.lock().restore();
-        [addresses, routes, device, rules, sysctls]
+        [addresses, routes, interfaces, rules, sysctls]
             .into_iter()
             .filter_map(std::result::Result::err)
             .collect()
+    }
+}
+
+async fn initial_service_interface(links: &Links, name: &str) -> Result<ServiceInterface> {
+    let configured = links.service_interface(name).await;
+    let parent = links.macvlan_parent(&names().vip_interface).await?;
+
+    // If the service interface was renamed during a previous run, the macvlan's parent is still the
+    // right one. Do not fall back to it if the configured interface exists but is down.
+    if configured.is_err()
+        && let Some(parent) = parent
+        && !links.exists(name).await?
+    {
+        return parent.into_service_interface();
+    }
+    configured
+}
+
+/// Fails if something else uses the agent's interfaces or addresses. Otherwise returns the value
+/// for [`Kernel::held_by`].
+async fn ensure_no_conflicts(
+    links: &Links,
+    wanted: &DesiredState,
+    service: &ServiceInterface,
+    take_over: bool,
+) -> Result<Option<[u8; 6]>> {
+    links
+        .ensure_no_name_conflict(&names().vip_interface)
+        .await?;
+    links.ensure_no_other_instance(service).await?;
+
+    // A host that already has the VIPs checked for conflicts before adding them, and exiting now
+    // would break its connections. A conflict that has appeared since then is reported in the
+    // status.
+    let has_vips = take_over && links.exists(&names().vip_interface).await?;
+    let mut held_by = None;
+    if !has_vips {
+        links.ensure_no_local_conflict(&wanted.vips).await?;
+        held_by = conflict::ensure_no_address_conflict(wanted).await?;
+
+        service_addresses::conflicts::ensure_none_on_this_host(&wanted.addresses).await?;
+        if held_by.is_none() && service.carrier {
+            let mut conflicts = service_addresses::conflicts::before_start(wanted).await?;
+            if let Some(conflict) = conflicts.pop() {
+                return Err(Failure::failed(conflict));
+            }
+        }
+    }
+
+    // Run the same checks on the real servers' network.
+    if let Some(gateway) = &wanted.gateway
+        && !links.exists(&names().gateway).await?
+    {
+        links.ensure_no_local_conflict(&gateway.addresses).await?;
+        let network = for_gateway(links, wanted, gateway).await?;
+        conflict::ensure_no_address_conflict(&network).await?;
+    }
+
+    Ok(held_by.map(|mac| mac.0))
+}
+
+/// The agent's interfaces before the rules are installed.
+struct StartupInterfaces {
+    macvlan: Interface,
+    gateway: Option<GatewayInterface>,
+    /// Whether this run has created the macvlan.
+    is_new: bool,
+    /// Whether release 0.2.0 or an earlier one has left the macvlan.
+    follows_old_release: bool,
+}
+
+impl StartupInterfaces {
+    /// Creates or reuses the interfaces, and records in `wanted` what the rules need to know.
+    async fn create(
+        links: &Links,
+        wanted: &mut DesiredState,
+        service: &ServiceInterface,
+    ) -> Result<Self> {
+        // The lock ensures that if two instances start on the same interface at once, the second
+        // sees the first.
+        let common_lock = lock::Lock::acquire_common();
+        let gateway = reconcile_gateway(links, wanted).await?;
+        let mac = macvlan_mac(wanted.cluster_mac);
+        let created = links
+            .ensure_macvlan(&names().vip_interface, service, mac.0)
+            .await;
+        if created.is_err() {
+            let _ = links.remove(&names().gateway).await;
+        }
+        let (macvlan, is_new) = created?;
+        drop(common_lock);
+
+        wanted.indexes = packet_path::indexes(links, service, &macvlan).await?;
+
+        // Releases up to 0.2.0 did not install the secondary fence.
+        let follows_old_release = !is_new
+            && links.ensure_fence(macvlan.index, mac, Existing::Keep).await == Ok(Fence::Missing);
+        Ok(Self {
+            macvlan,
+            gateway,
+            is_new,
+            follows_old_release,
+        })
+    }
+
+    fn gate(&self) -> Gate {
+        let gate = Gate::default();
+        gate.set_interfaces(packet_path::managed_indexes(&self.macvlan, &self.gateway));
+        gate
+    }
+
+    /// Cleans up after the rules could not be installed.
+    async fn roll_back(&self, links: &Links, gate: &Gate, vips: &[IpAddr]) {
+        let _ = links.remove_legacy_routing(self.follows_old_release).await;
+
+        // Remove the rules that failed verification. If an interface from a previous run still
+        // needs them to mask the cluster MAC, take that interface down instead.
+        if self.is_new {
+            let _ = links.remove(&names().gateway).await;
+            let _ = links.remove(&names().vip_interface).await;
+            let _ = netfilter::remove_stale_rules().await;
+        } else if let Err(error) = gate.close(vips) {
+            tracing::error!("cannot take {} down: {error}", names().vip_interface);
+        }
     }
 }
 
@@ -470,11 +518,13 @@ impl Kernel {
 async fn reconcile_gateway(
     links: &Links,
     wanted: &mut DesiredState,
-) -> Result<Option<(ServiceInterface, Interface)>> {
-    match wanted.gateway {
-        Some(_) => links.ensure_no_name_conflict(&names().gateway).await?,
-        None => drop(links.remove(&names().gateway).await?),
+) -> Result<Option<GatewayInterface>> {
+    if wanted.gateway.is_some() {
+        links.ensure_no_name_conflict(&names().gateway).await?;
+    } else {
+        links.remove(&names().gateway).await?;
     }
+
     packet_path::ensure_gateway_interface(links, wanted).await
 }
 
@@ -494,11 +544,13 @@ pub struct Cleaned {
 pub async fn clean(run_dir: &Path, warnings: &Warnings) -> Result<Cleaned> {
     let mut sysctls = sysctl::SavedSysctls::load(run_dir, warnings)?;
     let links = Links::open()?;
+
     for device in links.with_xdp().await? {
         if links.other_instance(device.index).await?.is_none() {
             xdp::detach(&links, &device).await;
         }
     }
+
     links.set_routes(&BTreeSet::new()).await?;
     links.remove_vip_neighbours().await;
     links.remove(&names().gateway).await?;
@@ -506,12 +558,14 @@ pub async fn clean(run_dir: &Path, warnings: &Warnings) -> Result<Cleaned> {
     links.remove_legacy_routing(false).await?;
     let addresses = service_addresses::remove_all().await?;
     let rules = netfilter::remove_stale_rules().await?;
+
     let settings = if other_instances_exist() {
         Vec::new()
     } else {
         sysctls.paths()
     };
     sysctls.restore()?;
+
     Ok(Cleaned {
         device,
         rules,

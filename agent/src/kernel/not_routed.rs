@@ -15,18 +15,18 @@ pub(super) fn update_warning(
     service: u32,
     warnings: &Warnings,
 ) {
+    let is_used_as_router = destinations
+        .iter()
+        .any(|destination| needs_router(destination, own, service));
+    let fault = is_used_as_router.then_some(KernelFault::RoutingDisabled);
+    warnings.set(&ROUTING_DISABLED, fault);
+}
+
+fn needs_router(destination: &IpAddr, own: &[HostAddress], service: u32) -> bool {
     // A packet for a neighbour comes from a stale ARP entry, for example that of a former VIP.
-    let is_neighbour = |to: &IpAddr| {
-        own.iter()
-            .any(|it| it.interface == service && it.address.contains(to))
-    };
-    let is_link_local = |to: &IpAddr| matches!(to, IpAddr::V6(to) if to.is_unicast_link_local());
-    let is_routed = |to: &IpAddr| !to.is_multicast() && !is_link_local(to) && !is_neighbour(to);
-    warnings.set(
-        &ROUTING_DISABLED,
-        destinations
-            .iter()
-            .any(is_routed)
-            .then_some(KernelFault::RoutingDisabled),
-    );
+    let is_neighbour = own
+        .iter()
+        .any(|own| own.interface == service && own.address.contains(destination));
+    let is_link_local = matches!(destination, IpAddr::V6(v6) if v6.is_unicast_link_local());
+    !destination.is_multicast() && !is_link_local && !is_neighbour
 }

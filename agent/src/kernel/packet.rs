@@ -40,6 +40,7 @@ impl PacketSocket {
         if !program.is_empty() {
             socket.attach_filter(program)?;
         }
+
         nix::sys::socket::bind(socket.as_raw_fd(), &link_address(index, ethertype.to_be()))?;
         Ok(PacketSocket {
             socket: BackgroundClose(Some(socket)),
@@ -65,16 +66,14 @@ impl PacketSocket {
         let to = link_address(self.index, 0);
         let sent = sendto(self.socket.as_raw_fd(), frame, &to, MsgFlags::MSG_DONTWAIT);
         self.record_error(sent.err());
-        Ok(sent.map(drop)?)
+        sent?;
+        Ok(())
     }
 
     /// Reads a pending frame without blocking and returns its length.
     pub fn try_receive(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
-        self.length(recv(
-            self.socket.as_raw_fd(),
-            buffer,
-            MsgFlags::MSG_DONTWAIT,
-        ))
+        let received = recv(self.socket.as_raw_fd(), buffer, MsgFlags::MSG_DONTWAIT);
+        self.length(received)
     }
 
     /// Waits for a frame and returns its length, or `None` on timeout. `wait` must not be zero.
@@ -139,18 +138,15 @@ impl Drop for BackgroundClose {
 /// Stops the kernel from copying every outgoing frame to the socket, which it does even if the
 /// filter rejects them all. Has no effect before Linux 4.20.
 fn ignore_outgoing(socket: &Socket) {
-    let (level, option, on) = (
-        nix::libc::SOL_PACKET,
-        nix::libc::PACKET_IGNORE_OUTGOING,
-        1i32,
-    );
+    let on = 1i32;
     let size = size_of_val(&on) as u32;
+
     // SAFETY: `on` is an initialised integer that outlives the call, and `size` is its size.
     unsafe {
         nix::libc::setsockopt(
             socket.as_raw_fd(),
-            level,
-            option,
+            nix::libc::SOL_PACKET,
+            nix::libc::PACKET_IGNORE_OUTGOING,
             (&raw const on).cast(),
             size,
         )
@@ -169,6 +165,7 @@ fn link_address(index: u32, protocol: u16) -> LinkAddr {
         sll_addr: [0xff; 8],
     };
     let len = size_of_val(&raw) as u32;
+
     // SAFETY: `raw` is an initialised `sockaddr_ll` that outlives the call, and `len` is its size.
     let address = unsafe { LinkAddr::from_raw((&raw const raw).cast(), Some(len)) };
     // The conversion cannot fail, because the input is the `sockaddr_ll` built above.

@@ -15,13 +15,20 @@ pub const ADVERTISEMENT: u32 = 136;
 /// Builds a filter that captures the first `bytes` bytes of ARP frames with the given operation
 /// (any if `None`) and of ICMPv6 messages of the given type.
 pub fn arp_or_icmpv6(operation: Option<u32>, kind: u32, bytes: u32) -> [SockFilter; 11] {
+    let match_operation = match operation {
+        Some(operation) => jump_if_equal(operation, 5, 6),
+        // Both branches lead to the capture.
+        None => jump_if_equal(0, 5, 5),
+    };
+
     [
+        // The ethertype.
         load(2, 12),
         jump_if_equal(libc::ETH_P_ARP as u32, 0, 2),
+        // ARP: the operation.
         load(2, 20),
-        operation.map_or(jump_if_equal(0, 5, 5), |operation| {
-            jump_if_equal(operation, 5, 6)
-        }),
+        match_operation,
+        // IPv6: the next header, then the ICMPv6 type.
         jump_if_equal(libc::ETH_P_IPV6 as u32, 0, 5),
         load(1, 20),
         jump_if_equal(ICMPV6, 0, 3),

@@ -17,10 +17,10 @@ use std::time::Duration;
 use onemac_core::node::Sources;
 use onemac_rules::sysctl::Sysctl;
 use onemac_rules::{
-    DesiredState, Gateway, Indexes, MacAddr, RealServer, ServerLocation, joined_group, macvlan_mac,
+    DesiredState, Gateway, Indexes, MacAddr, ServerLocation, joined_group, macvlan_mac,
 };
 use tokio::sync::watch;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Interval, MissedTickBehavior};
 
 use super::guest_forwarding::GuestForwarding;
 use super::host_addresses::{self, HostAddress};
@@ -54,12 +54,12 @@ pub(super) struct PacketPath {
     /// The service interface as of the last check.
     pub service: ServiceInterface,
     /// The interfaces for which the rules were last generated.
-    pub based: Option<Base>,
+    pub base: Option<Base>,
     /// Whether the rules have been regenerated since the interface's XDP program was last checked.
-    remade: bool,
+    needs_xdp_check: bool,
     /// Whether the rules were just replaced, in which case the netfilter thread verifies them on
     /// its own.
-    pub replaced: bool,
+    pub rules_replaced: bool,
     /// Whether the path has been torn down and must not be set up again.
     pub torn_down: bool,
     /// Total number of ruleset repairs as of the last check.
@@ -77,13 +77,31 @@ pub(super) struct PacketPath {
 /// The interface properties that the rules depend on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Base {
-    /// Index, name and MAC address of the service interface.
-    pub service: (u32, String, MacAddr),
-    /// Index of the macvlan interface.
-    pub shared: u32,
+    pub service_index: u32,
+    pub service_name: String,
+    pub service_mac: MacAddr,
+    pub macvlan_index: u32,
     /// MAC address of the interface facing the real servers, and the index of the gateway macvlan
     /// on top of it.
     pub gateway: Option<(MacAddr, u32)>,
+}
+
+/// The macvlan that has the real servers' gateway addresses, and the interface below it.
+pub(super) struct GatewayInterface {
+    parent: ServiceInterface,
+    macvlan: Interface,
+}
+
+/// The interfaces whose changes trigger a check.
+struct WatchedInterfaces {
+    indexes: [u32; 2],
+    configured_name: String,
+}
+
+/// What ends the monitor's wait.
+enum Wakeup {
+    CheckDue,
+    SubscriptionFailed,
 }
 
 /// An interface created by the agent, with its desired settings.
@@ -115,9 +133,9 @@ impl PacketPath {
             wanted,
             configured_name,
             service,
-            based: None,
-            remade: false,
-            replaced: false,
+            base: None,
+            needs_xdp_check: false,
+            rules_replaced: false,
             torn_down: false,
             rule_repairs: 0,
             interference: Interference::default(),
@@ -128,20 +146,26 @@ impl PacketPath {
         }
     }
 
+    /// Returns `None` during interference, when notifications are ignored.
+    fn watched_interfaces(&self) -> Option<WatchedInterfaces> {
+        if self.interference.on {
+            return None;
+        }
+
+        let macvlan_index = self.base.as_ref().map_or(0, |base| base.macvlan_index);
+        Some(WatchedInterfaces {
+            indexes: [self.service.index, macvlan_index],
+            configured_name: self.configured_name.clone(),
+        })
+    }
+
     fn state(&self, up: bool) -> PathState {
-        let ServiceInterface {
-            index,
-            mac,
-            name,
-            carrier,
-            ..
-        } = &self.service;
         PathState {
             up,
-            carrier: *carrier,
-            index: *index,
-            mac: mac.0,
-            name: name.clone(),
+            carrier: self.service.carrier,
+            index: self.service.index,
+            mac: self.service.mac.0,
+            name: self.service.name.clone(),
         }
     }
 }
@@ -149,180 +173,273 @@ impl PacketPath {
 impl Kernel {
     /// Brings everything into the desired state and returns a description of each repair.
     pub(super) async fn ensure(&self, path: &mut PacketPath) -> Result<Vec<String>> {
-        let mut repairs = Vec::new();
         let service = self.find_service_interface(path).await?;
-        let takes_v6 = self.check_ipv6(&path.wanted.vips, &service)?;
-        if path.wanted.router {
-            sysctl::require_forwarding(&service.name, &path.wanted.vips)?;
-        }
-        if path.wanted.is_relay_mode() && self.links.is_bridged(service.index).await? {
-            sysctl::require_no_bridge_netfilter(&service.name, &path.wanted.vips)?;
-        }
-        let shared = self.ensure_macvlan(path, &service, &mut repairs).await?;
+        let has_ipv6 = self.check_ipv6(&path.wanted.vips, &service)?;
+        self.check_host_settings(&path.wanted, &service).await?;
+
+        let mut repairs = Vec::new();
+        let macvlan = self.ensure_macvlan(path, &service, &mut repairs).await?;
         let gateway = ensure_gateway_interface(&self.links, &mut path.wanted).await?;
-        let made = indices(&shared, &gateway);
-        self.gate.set_interfaces(made.clone());
-        let own = self.links.host_addresses(&made).await?;
-        let macs = [
-            shared.mac,
-            gateway.as_ref().and_then(|(_, device)| device.mac),
-        ];
-        self.ensure_fences(
-            &mut path.fenced,
-            made.into_iter().zip(macs.into_iter().flatten()).collect(),
-            &mut repairs,
-        )
-        .await;
-        let base = Base {
-            service: (service.index, service.name.clone(), service.mac),
-            shared: shared.index,
-            gateway: gateway_identity(&gateway),
-        };
-        if path.based.as_ref() != Some(&base) {
-            self.sysctls
-                .lock()
-                .rename(&path.wanted.interface, &service.name)?;
-            (path.wanted.interface, path.wanted.interface_mac) =
-                (service.name.clone(), service.mac);
-            path.wanted.indexes = indexes(&self.links, &service, &shared).await?;
-            // The base is unknown until the rules have been reinstalled.
-            path.based = None;
-            path.service = service.clone();
-            self.outside.send_if_modified(|outside| {
-                let before = (outside.service, outside.name.clone());
-                (outside.service, outside.name) = (service.index, service.name.clone());
-                before != (outside.service, outside.name.clone())
-            });
-            self.netfilter
-                .rebase(path.wanted.clone(), Sources::new())
-                .await?;
-            path.based = Some(base);
-            path.remade = true;
-        } else if !std::mem::take(&mut path.replaced) {
-            let rules = self.netfilter.check().await?;
-            path.rule_repairs = rules.repairs;
-            path.guests.has_guests = rules.has_guests;
-            not_routed::update_warning(&rules.not_routed, &own, service.index, &self.warnings);
-            if let Some(why) = rules.refused {
-                return Err(failed!("the nftables rules are not installed: {why}"));
-            }
+
+        let managed_indexes = managed_indexes(&macvlan, &gateway);
+        self.gate.set_interfaces(managed_indexes.clone());
+        let host_addresses = self.links.host_addresses(&managed_indexes).await?;
+
+        let to_fence = interfaces_to_fence(&macvlan, &gateway);
+        repairs.extend(self.ensure_fences(&mut path.fenced, to_fence).await);
+        self.ensure_rules(path, service, &macvlan, &gateway, &host_addresses)
+            .await?;
+        self.ensure_xdp(path).await?;
+
+        let interfaces = managed_interfaces(path, macvlan, gateway, has_ipv6);
+        let vip_interface = &interfaces[0];
+
+        // An interface whose MTU is too small for IPv6 has no IPv6 sysctls, so the MTU comes first.
+        repairs.extend(self.ensure_mtu_and_arp(&interfaces).await?);
+        repairs.extend(self.ensure_sysctls(path, &interfaces, has_ipv6).await?);
+        if path.wanted.is_relay_mode() {
+            repairs.extend(self.ensure_lro_off(&path.service.name));
         }
+        self.protect_other_interfaces(&host_addresses, path)?;
+
+        repairs.extend(self.ensure_up(&interfaces).await?);
+        repairs.extend(self.ensure_multicast_mac(path, vip_interface).await?);
+        repairs.extend(self.ensure_addresses(&interfaces).await?);
+
+        path.membership.report(&path.wanted, &path.service);
+        self.ensure_routing(path, vip_interface, &host_addresses)
+            .await;
+        Ok(repairs)
+    }
+
+    /// Fails if a setting that the agent leaves to the operator is wrong.
+    async fn check_host_settings(
+        &self,
+        wanted: &DesiredState,
+        service: &ServiceInterface,
+    ) -> Result<()> {
+        if wanted.router {
+            sysctl::require_forwarding(&service.name, &wanted.vips)?;
+        }
+        if wanted.is_relay_mode() && self.links.is_bridged(service.index).await? {
+            sysctl::require_no_bridge_netfilter(&service.name, &wanted.vips)?;
+        }
+        Ok(())
+    }
+
+    /// Regenerates the rules if an interface that they refer to has changed, and otherwise verifies
+    /// them. Records `service` as the path's service interface.
+    async fn ensure_rules(
+        &self,
+        path: &mut PacketPath,
+        service: ServiceInterface,
+        macvlan: &Interface,
+        gateway: &Option<GatewayInterface>,
+        host_addresses: &[HostAddress],
+    ) -> Result<()> {
+        let base = Base {
+            service_index: service.index,
+            service_name: service.name.clone(),
+            service_mac: service.mac,
+            macvlan_index: macvlan.index,
+            gateway: gateway_identity(gateway),
+        };
+
+        if path.base.as_ref() != Some(&base) {
+            self.regenerate_rules(path, &service, macvlan).await?;
+            path.base = Some(base);
+            path.needs_xdp_check = true;
+        } else if path.rules_replaced {
+            path.rules_replaced = false;
+        } else {
+            self.verify_rules(path, &service, host_addresses).await?;
+        }
+
         path.service = service;
+        Ok(())
+    }
+
+    async fn regenerate_rules(
+        &self,
+        path: &mut PacketPath,
+        service: &ServiceInterface,
+        macvlan: &Interface,
+    ) -> Result<()> {
+        self.sysctls
+            .lock()
+            .rename(&path.wanted.interface, &service.name)?;
+        path.wanted.interface = service.name.clone();
+        path.wanted.interface_mac = service.mac;
+        path.wanted.indexes = indexes(&self.links, service, macvlan).await?;
+
+        // The base is unknown until the rules have been reinstalled.
+        path.base = None;
+        path.service = service.clone();
+
+        self.external.send_if_modified(|external| {
+            let has_changed = external.service != service.index || external.name != service.name;
+            external.service = service.index;
+            external.name = service.name.clone();
+            has_changed
+        });
+
+        self.netfilter
+            .rebase(path.wanted.clone(), Sources::new())
+            .await
+    }
+
+    async fn verify_rules(
+        &self,
+        path: &mut PacketPath,
+        service: &ServiceInterface,
+        host_addresses: &[HostAddress],
+    ) -> Result<()> {
+        let rules = self.netfilter.check().await?;
+        path.rule_repairs = rules.repairs;
+        path.guests.has_guests = rules.has_guests;
+        not_routed::update_warning(
+            &rules.not_routed,
+            host_addresses,
+            service.index,
+            &self.warnings,
+        );
+
+        match rules.refused {
+            Some(why) => Err(failed!("the nftables rules are not installed: {why}")),
+            None => Ok(()),
+        }
+    }
+
+    async fn ensure_xdp(&self, path: &mut PacketPath) -> Result<()> {
         // Even with no XDP program to attach, check once for one left by a previous agent.
-        if (self.xdp.is_wanted() || path.remade)
+        if (self.xdp.is_wanted() || path.needs_xdp_check)
             && let Some(device) = self.links.by_index(path.service.index).await?
         {
             self.xdp.ensure(&self.links, &device).await;
-            path.remade = false;
+            path.needs_xdp_check = false;
         }
-        let index = shared.index;
-        let (mtu, mut held) = (path.service.mtu, addresses(&path.wanted));
-        held.retain(|address| takes_v6 || address.is_ipv4());
-        let mut all = vec![ManagedInterface {
-            name: &names().vip_interface,
-            device: shared,
-            mtu,
-            addresses: held,
-        }];
-        if let Some(((on, device), wanted)) = gateway.zip(path.wanted.gateway.as_ref()) {
-            all.push(ManagedInterface {
-                name: &names().gateway,
-                device,
-                mtu: on.mtu,
-                addresses: wanted.addresses.clone(),
-            });
-        }
-        for ManagedInterface {
-            name, device, mtu, ..
-        } in &all
-        {
-            if !device.arp || device.mtu != *mtu {
-                let arp = if device.arp { "on" } else { "off" };
-                repairs.push(format!("{name} had MTU {} and ARP {arp}", device.mtu));
-                // Set the MTU first, because an interface whose MTU is too small for IPv6 has no
-                // IPv6 sysctls.
-                self.links
-                    .set_mtu_and_enable_arp(name, device.index, *mtu)
-                    .await?;
+        Ok(())
+    }
+
+    async fn ensure_mtu_and_arp(&self, interfaces: &[ManagedInterface]) -> Result<Vec<String>> {
+        let mut repairs = Vec::new();
+        for interface in interfaces {
+            let ManagedInterface { name, device, .. } = interface;
+            if device.arp && device.mtu == interface.mtu {
+                continue;
             }
+
+            let arp = if device.arp { "on" } else { "off" };
+            repairs.push(format!("{name} had MTU {} and ARP {arp}", device.mtu));
+            self.links
+                .set_mtu_and_enable_arp(name, device.index, interface.mtu)
+                .await?;
         }
-        let (mut of_shared, mut of_service) = settings(&path.wanted, takes_v6);
+        Ok(repairs)
+    }
+
+    async fn ensure_sysctls(
+        &self,
+        path: &mut PacketPath,
+        interfaces: &[ManagedInterface],
+        has_ipv6: bool,
+    ) -> Result<Vec<String>> {
+        let (mut macvlan_settings, mut host_settings) = required_sysctls(&path.wanted, has_ipv6);
         path.guests
-            .adjust_sysctls(&mut of_shared, &path.wanted, self.gate.is_fenced())?;
-        of_service.extend(forwarding(&path.wanted).await?);
+            .adjust_sysctls(&mut macvlan_settings, &path.wanted, self.gate.is_fenced())?;
+        host_settings.extend(forwarding_sysctls(&path.wanted).await?);
+
         // Reading `addr_gen_mode` can busy-wait for a lock, so its value is taken from the
         // interface's attributes.
-        let (modes, others): (Vec<_>, Vec<_>) = of_shared
+        let (modes, others): (Vec<_>, Vec<_>) = macvlan_settings
             .iter()
-            .chain(&of_service)
-            .partition(|it| sysctl::is_addr_gen_mode(&it.path));
-        let has_wrong_mode = |it: &ManagedInterface| {
-            it.device.generates_link_local
-                && modes
-                    .iter()
-                    .any(|mode| mode.path.split('/').any(|part| part == it.name))
+            .chain(&host_settings)
+            .partition(|setting| sysctl::is_addr_gen_mode(&setting.path));
+        let has_wrong_mode = interfaces
+            .iter()
+            .any(|interface| has_wrong_addr_gen_mode(interface, &modes));
+        if !has_wrong_mode && path.settings.all_satisfied(others) {
+            return Ok(Vec::new());
+        }
+
+        let mut sysctls = self.sysctls.lock();
+        let mut repairs = sysctls.clear_global_overrides(&macvlan_settings)?;
+        repairs.extend(sysctls.apply(&host_settings)?);
+        // The macvlan's sysctls are removed with it, so they do not need to be restored.
+        repairs.extend(sysctl::apply_without_saving(&macvlan_settings)?);
+        Ok(repairs)
+    }
+
+    fn ensure_lro_off(&self, interface: &str) -> Vec<String> {
+        let (repairs, fault) = self.sysctls.lock().disable_lro(interface);
+        self.warnings.set(&LRO_ENABLED, fault);
+        repairs
+    }
+
+    async fn ensure_up(&self, interfaces: &[ManagedInterface]) -> Result<Option<String>> {
+        let Some(down) = interfaces.iter().find(|interface| !interface.device.up) else {
+            return Ok(None);
         };
-        if all.iter().any(has_wrong_mode) || !path.settings.all_satisfied(others) {
-            let mut sysctls = self.sysctls.lock();
-            repairs.extend(sysctls.clear_global_overrides(&of_shared)?);
-            repairs.extend(sysctls.apply(&of_service)?);
-            // The macvlan's sysctls are removed with it, so they do not need to be restored.
-            repairs.extend(sysctl::apply_without_saving(&of_shared)?);
-        }
-        if path.wanted.is_relay_mode() {
-            let (changes, fault) = self.sysctls.lock().disable_lro(&path.service.name);
-            repairs.extend(changes);
-            self.warnings.set(&LRO_ENABLED, fault);
-        }
-        self.protect_other_interfaces(&own, path)?;
-        if let Some(made) = all.iter().find(|made| !made.device.up) {
-            // This does not count as a repair if the agent itself took the interfaces down because
-            // the rules were missing.
-            if !self.gate.is_down() {
-                repairs.push(format!("{} was down", made.name));
-            }
-            self.netfilter.open().await?;
-        }
+
+        // This does not count as a repair if the agent itself took the interfaces down because the
+        // rules were missing.
+        let is_repair = !self.gate.is_down();
+        self.netfilter.open().await?;
+        Ok(is_repair.then(|| format!("{} was down", down.name)))
+    }
+
+    async fn ensure_multicast_mac(
+        &self,
+        path: &PacketPath,
+        vip_interface: &ManagedInterface,
+    ) -> Result<Option<String>> {
         let cluster_mac = path.wanted.cluster_mac;
-        if cluster_mac.is_multicast()
-            && self
+        if !cluster_mac.is_multicast() {
+            return Ok(None);
+        }
+
+        let ManagedInterface { name, device, .. } = vip_interface;
+        let was_missing = self
+            .links
+            .add_multicast_mac(name, device.index, cluster_mac)
+            .await?;
+        Ok(was_missing.then(|| format!("{name} lacked the multicast address {cluster_mac}")))
+    }
+
+    async fn ensure_addresses(&self, interfaces: &[ManagedInterface]) -> Result<Vec<String>> {
+        let mut repairs = Vec::new();
+        for interface in interfaces {
+            let changes = self
                 .links
-                .add_multicast_mac(&names().vip_interface, index, cluster_mac)
-                .await?
-        {
-            repairs.push(format!(
-                "{} lacked the multicast address {cluster_mac}",
-                names().vip_interface
-            ));
+                .set_addresses(interface.name, interface.device.index, &interface.addresses)
+                .await?;
+            repairs.extend(changes);
         }
-        for ManagedInterface {
-            name,
-            device,
-            addresses,
-            ..
-        } in &all
-        {
-            repairs.extend(
-                self.links
-                    .set_addresses(name, device.index, addresses)
-                    .await?,
-            );
-        }
-        path.membership.report(&path.wanted, &path.service);
-        let sources = host_addresses::sources(&own, path.service.index);
+        Ok(repairs)
+    }
+
+    /// Installs the routes of the VIPs, and the route and neighbour entries that guests need.
+    async fn ensure_routing(
+        &self,
+        path: &mut PacketPath,
+        vip_interface: &ManagedInterface,
+        host_addresses: &[HostAddress],
+    ) {
+        let sources = host_addresses::sources(host_addresses, path.service.index);
         let mut wanted = routes::desired_routes(
-            &all[0].addresses,
+            &vip_interface.addresses,
             &path.wanted.prefixes,
             &sources,
             &path.service,
-            index,
+            vip_interface.device.index,
         );
+
         if path.guests.is_needed(&path.wanted) {
             self.links.refresh_vip_neighbours(&path.wanted).await;
             wanted.insert(routes::for_guests(path.service.index));
         }
+
         self.ensure_routes(&mut path.routes, wanted).await;
-        Ok(repairs)
     }
 
     /// Applies the sysctls that depend on other interfaces' addresses. Those addresses can change
@@ -332,29 +449,29 @@ impl Kernel {
         let mut sysctls = self.sysctls.lock();
         sysctls.release("use_oif_addrs_only", &sources)?;
         sysctls.apply(&sources)?;
-        sysctls
-            .apply(&host_addresses::arp_settings(
-                own,
-                &path.wanted.vips,
-                path.service.index,
-            ))
-            .map(drop)
+
+        let arp_settings = host_addresses::arp_settings(own, &path.wanted.vips, path.service.index);
+        sysctls.apply(&arp_settings)?;
+        Ok(())
     }
 
     /// Returns `false` if there is an IPv6 VIP but the service interface cannot use IPv6. Such a
     /// host continues with IPv4 only, and other hosts take over its slices if IPv6 clients can
     /// reach them.
     fn check_ipv6(&self, vips: &[IpAddr], service: &ServiceInterface) -> Result<bool> {
-        let refused = ipv6_problem(service).filter(|_| vips.iter().any(IpAddr::is_ipv6));
-        self.lacks_ipv6.store(refused.is_some(), Ordering::Relaxed);
-        match refused {
-            None => self.warnings.clear(&IPV6_UNAVAILABLE),
-            Some(fault) if vips.iter().any(IpAddr::is_ipv4) => {
-                self.warnings.raise(ClientFault::Ipv6Unavailable(fault));
-                return Ok(false);
+        let fault = ipv6_problem(service);
+        let lacks_ipv6 = fault.is_some() && vips.iter().any(IpAddr::is_ipv6);
+        self.lacks_ipv6.store(lacks_ipv6, Ordering::Relaxed);
+
+        if lacks_ipv6 && let Some(fault) = fault {
+            if !vips.iter().any(IpAddr::is_ipv4) {
+                return Err(failed!("{fault}"));
             }
-            Some(fault) => return Err(failed!("{fault}")),
+            self.warnings.raise(ClientFault::Ipv6Unavailable(fault));
+            return Ok(false);
         }
+
+        self.warnings.clear(&IPV6_UNAVAILABLE);
         Ok(true)
     }
 
@@ -375,12 +492,14 @@ impl Kernel {
                 before.name
             ));
         };
-        let (named, name) = (&path.configured_name, &device.name);
-        let fault = (name != named).then(|| KernelFault::InterfaceRenamed {
-            configured: named.clone(),
-            name: name.clone(),
+
+        let is_renamed = device.name != path.configured_name;
+        let fault = is_renamed.then(|| KernelFault::InterfaceRenamed {
+            configured: path.configured_name.clone(),
+            name: device.name.clone(),
         });
         self.warnings.set(&INTERFACE_MISSING, fault);
+
         device.into_service_interface()
     }
 
@@ -391,8 +510,10 @@ impl Kernel {
         repairs: &mut Vec<String>,
     ) -> Result<Interface> {
         let mac = macvlan_mac(path.wanted.cluster_mac);
-        if let Some(Base { shared, .. }) = path.based
-            && let Some(found) = self.links.by_index(shared).await?
+
+        // Look for the known macvlan by its index, so that it is replaced if it has been renamed.
+        if let Some(base) = &path.base
+            && let Some(found) = self.links.by_index(base.macvlan_index).await?
             && found.macvlan_on.is_some()
             && found.mac == Some(mac)
         {
@@ -401,11 +522,12 @@ impl Kernel {
             }
             self.links.remove(&found.name).await?;
         }
-        let (device, new) = self
+
+        let (device, is_new) = self
             .links
             .ensure_macvlan(&names().vip_interface, service, mac.0)
             .await?;
-        if new {
+        if is_new {
             repairs.push(format!("{} was missing", names().vip_interface));
         }
         Ok(device)
@@ -415,47 +537,59 @@ impl Kernel {
     /// dropped.
     pub fn spawn_monitor(self: &Arc<Self>, first: PathState) -> watch::Receiver<PathState> {
         let (state_sender, state) = watch::channel(first);
-        let kernel = Arc::clone(self);
-        self.links.runtime.spawn(async move {
-            let mut events = None;
-            let mut tick = tokio::time::interval(INTERVAL);
-            tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            loop {
-                let interest = {
-                    let path = kernel.path.lock().await;
-                    let shared = path.based.as_ref().map_or(0, |base| base.shared);
-                    (!path.interference.on)
-                        .then(|| ([path.service.index, shared], path.configured_name.clone()))
-                };
-                if interest.is_none() {
-                    // Unsubscribe, because an unread queue would grow without bound.
-                    events = None;
-                }
-                let (of, named) = interest.clone().unwrap_or_default();
-                let watched = [named.as_str(), &names().vip_interface];
-                tokio::select! {
-                    _ = tick.tick() => {}
-                    goes_on = wait_for_change(&mut events, &of, &watched), if interest.is_some() => {
-                        if !goes_on {
-                            // The socket has failed and notifications may have been lost. The next
-                            // check opens a new one.
-                            events = None;
-                            tick.tick().await;
-                        }
-                    }
-                    () = kernel.netfilter.state_changed() => {}
-                }
-                if events.is_none() && interest.is_some() {
-                    events = Events::open().inspect_err(|error| tracing::warn!("{error}")).ok();
-                }
-                let Some(now) = kernel.maintain().await else { return };
-                state_sender.send_if_modified(|before| std::mem::replace(before, now.clone()) != now);
-                if state_sender.is_closed() {
-                    return;
-                }
-            }
-        });
+        let monitor = Arc::clone(self).monitor(state_sender);
+        self.links.runtime.spawn(monitor);
         state
+    }
+
+    async fn monitor(self: Arc<Self>, state_sender: watch::Sender<PathState>) {
+        let mut events = None;
+        let mut tick = tokio::time::interval(INTERVAL);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+        loop {
+            self.wait_until_check_is_due(&mut events, &mut tick).await;
+            let Some(state) = self.maintain().await else {
+                return;
+            };
+
+            state_sender.send_if_modified(|published| {
+                let has_changed = *published != state;
+                *published = state;
+                has_changed
+            });
+            if state_sender.is_closed() {
+                return;
+            }
+        }
+    }
+
+    /// Waits for the timer or for a change to an interface or the rules. Opens and closes the
+    /// subscription in `events` as needed.
+    async fn wait_until_check_is_due(&self, events: &mut Option<Events>, tick: &mut Interval) {
+        let watched = self.path.lock().await.watched_interfaces();
+        if watched.is_none() {
+            // Unsubscribe, because an unread queue would grow without bound.
+            *events = None;
+        }
+
+        let wakeup = tokio::select! {
+            _ = tick.tick() => Wakeup::CheckDue,
+            wakeup = wait_for_change(events.as_mut(), watched.as_ref()) => wakeup,
+            () = self.netfilter.state_changed() => Wakeup::CheckDue,
+        };
+        if matches!(wakeup, Wakeup::SubscriptionFailed) {
+            // Notifications may have been lost. The next check opens a new socket.
+            *events = None;
+            tick.tick().await;
+        }
+
+        if events.is_none() && watched.is_some() {
+            match Events::open() {
+                Ok(opened) => *events = Some(opened),
+                Err(error) => tracing::warn!("{error}"),
+            }
+        }
     }
 
     /// Checks everything once and repairs what it can. Returns `None` if the path has been torn
@@ -465,6 +599,7 @@ impl Kernel {
         if path.torn_down {
             return None;
         }
+
         let mut outcome = self.ensure_with_retry(&mut path).await;
         if outcome.is_err() {
             // A concurrent change by another process may have made the kernel's reply inconsistent,
@@ -472,35 +607,36 @@ impl Kernel {
             self.reconnect();
             outcome = self.ensure_with_retry(&mut path).await;
         }
+
         self.reverse_path.check(&self.warnings);
         conntrack::check_usage(conntrack::table(), &self.warnings);
-        let had_interference = path.interference.on;
+
         match &outcome {
             Ok(repairs) => {
                 self.warnings.clear(&DATA_PATH_DOWN);
-                if !repairs.is_empty() && !had_interference {
-                    let what = format!(
-                        "the agent restored what another program had changed: {}",
-                        repairs.join(", ")
-                    );
-                    self.warnings
-                        .events()
-                        .emit(NewEvent::warning(Kind::Repaired, what));
-                }
-                let rules = path.rule_repairs;
-                self.track_interference(
-                    &mut path.interference,
-                    !repairs.is_empty(),
-                    rules,
-                    repairs.first(),
-                );
+                self.report_repairs(&mut path, repairs);
             }
             Err(error) => self.warnings.raise(KernelFault::PacketPathFailed {
                 error: error.to_string(),
             }),
         }
+
         let up = outcome.is_ok() && path.service.carrier && !path.interference.on;
         Some(path.state(up))
+    }
+
+    fn report_repairs(&self, path: &mut PacketPath, repairs: &[String]) {
+        if !repairs.is_empty() && !path.interference.on {
+            let message = format!(
+                "the agent restored what another program had changed: {}",
+                repairs.join(", ")
+            );
+            self.warnings
+                .events()
+                .emit(NewEvent::warning(Kind::Repaired, message));
+        }
+
+        self.track_interference(&mut path.interference, repairs, path.rule_repairs);
     }
 
     /// Calls [`Self::ensure`] and retries whenever the kernel does not reply in time. That happens
@@ -511,6 +647,7 @@ impl Kernel {
             if let Ok(outcome) = tokio::time::timeout(CHECK_TIMEOUT, self.ensure(path)).await {
                 return outcome;
             }
+
             tracing::warn!(
                 "the kernel has not replied to a netlink request for {} s; retrying",
                 CHECK_TIMEOUT.as_secs()
@@ -536,29 +673,75 @@ impl Kernel {
 /// Returns the reason why the service interface cannot use IPv6, if any. Its settings matter
 /// because VIP packets arrive through it.
 fn ipv6_problem(ServiceInterface { name, mtu, .. }: &ServiceInterface) -> Option<Ipv6Fault> {
-    let setting = format!("net/ipv6/conf/{name}/disable_ipv6");
-    match sysctl::read(&setting) {
-        // The kernel disables IPv6 on an interface with a smaller MTU (RFC 8200, 5).
-        _ if *mtu < IPV6_MTU => Some(Ipv6Fault::SmallMtu {
-            interface: name.clone(),
+    let disable_ipv6 = sysctl::read(&format!("net/ipv6/conf/{name}/disable_ipv6"));
+    let interface = name.clone();
+
+    // The kernel disables IPv6 on an interface with a smaller MTU (RFC 8200, 5).
+    if *mtu < IPV6_MTU {
+        return Some(Ipv6Fault::SmallMtu {
+            interface,
             mtu: *mtu,
-        }),
-        Ok(1) => Some(Ipv6Fault::Disabled {
-            interface: name.clone(),
-        }),
-        // The kernel was started with `ipv6.disable=1`.
-        Err(_) if !Path::new("/proc/sys/net/ipv6").exists() => Some(Ipv6Fault::Disabled {
-            interface: name.clone(),
-        }),
-        _ => None,
+        });
+    }
+
+    let is_disabled = match disable_ipv6 {
+        Ok(value) => value == 1,
+        // The directory is missing if the kernel was started with `ipv6.disable=1`.
+        Err(_) => !Path::new("/proc/sys/net/ipv6").exists(),
+    };
+    is_disabled.then_some(Ipv6Fault::Disabled { interface })
+}
+
+/// Waits for a change to a watched interface. Never returns if there is no subscription.
+async fn wait_for_change(
+    events: Option<&mut Events>,
+    watched: Option<&WatchedInterfaces>,
+) -> Wakeup {
+    let Some((events, watched)) = events.zip(watched) else {
+        return std::future::pending().await;
+    };
+
+    let names = [watched.configured_name.as_str(), &names().vip_interface];
+    if events.wait_for_change(&watched.indexes, &names).await {
+        Wakeup::CheckDue
+    } else {
+        Wakeup::SubscriptionFailed
     }
 }
 
-async fn wait_for_change(events: &mut Option<Events>, of: &[u32], named: &[&str]) -> bool {
-    match events {
-        Some(events) => events.wait_for_change(of, named).await,
-        None => std::future::pending().await,
+/// Returns the agent's interfaces with their desired settings. The one with the VIPs comes first.
+fn managed_interfaces(
+    path: &PacketPath,
+    macvlan: Interface,
+    gateway: Option<GatewayInterface>,
+    has_ipv6: bool,
+) -> Vec<ManagedInterface> {
+    let mut addresses = addresses(&path.wanted);
+    addresses.retain(|address| has_ipv6 || address.is_ipv4());
+    let mut interfaces = vec![ManagedInterface {
+        name: &names().vip_interface,
+        device: macvlan,
+        mtu: path.service.mtu,
+        addresses,
+    }];
+
+    if let Some(gateway) = gateway
+        && let Some(wanted) = &path.wanted.gateway
+    {
+        interfaces.push(ManagedInterface {
+            name: &names().gateway,
+            device: gateway.macvlan,
+            mtu: gateway.parent.mtu,
+            addresses: wanted.addresses.clone(),
+        });
     }
+    interfaces
+}
+
+/// Whether the interface generates a link-local address although one of `modes` turns that off.
+fn has_wrong_addr_gen_mode(interface: &ManagedInterface, modes: &[&Sysctl]) -> bool {
+    let mut path_parts = modes.iter().flat_map(|mode| mode.path.split('/'));
+    interface.device.generates_link_local && path_parts.any(|part| part == interface.name)
 }
 
 /// Creates the real servers' gateway macvlan in the down state, or reuses the existing one. Returns
@@ -566,16 +749,18 @@ async fn wait_for_change(events: &mut Option<Events>, of: &[u32], named: &[&str]
 pub(super) async fn ensure_gateway_interface(
     links: &Links,
     wanted: &mut DesiredState,
-) -> Result<Option<(ServiceInterface, Interface)>> {
+) -> Result<Option<GatewayInterface>> {
     let Some(gateway) = &mut wanted.gateway else {
         return Ok(None);
     };
-    let on = real_server_interface(links, gateway).await?;
-    gateway.interface_mac = on.mac;
-    let (device, _) = links
-        .ensure_macvlan(&names().gateway, &on, gateway.mac.0)
+
+    let parent = real_server_interface(links, gateway).await?;
+    gateway.interface_mac = parent.mac;
+
+    let (macvlan, _) = links
+        .ensure_macvlan(&names().gateway, &parent, gateway.mac.0)
         .await?;
-    Ok(Some((on, device)))
+    Ok(Some(GatewayInterface { parent, macvlan }))
 }
 
 /// Returns the interface that faces this gateway's real servers.
@@ -597,36 +782,40 @@ pub(super) async fn real_server_interface(
 pub(super) async fn indexes(
     links: &Links,
     service: &ServiceInterface,
-    shared: &Interface,
+    macvlan: &Interface,
 ) -> Result<Indexes> {
-    let macvlan_on_bridge = links
-        .is_bridged(service.index)
-        .await?
-        .then_some(shared.index);
+    let is_bridged = links.is_bridged(service.index).await?;
     Ok(Indexes {
         interface: service.index,
-        macvlan_on_bridge,
-        macvlan: shared.index,
+        macvlan_on_bridge: is_bridged.then_some(macvlan.index),
+        macvlan: macvlan.index,
     })
 }
 
 /// Returns the gateway properties that the rules depend on.
-pub(super) fn gateway_identity(
-    gateway: &Option<(ServiceInterface, Interface)>,
-) -> Option<(MacAddr, u32)> {
-    gateway.as_ref().map(|(on, device)| (on.mac, device.index))
+pub(super) fn gateway_identity(gateway: &Option<GatewayInterface>) -> Option<(MacAddr, u32)> {
+    let gateway = gateway.as_ref()?;
+    Some((gateway.parent.mac, gateway.macvlan.index))
 }
 
-/// Returns the indices of the interfaces that the agent created.
-pub(super) fn indices(
-    shared: &Interface,
-    gateway: &Option<(ServiceInterface, Interface)>,
-) -> Vec<u32> {
-    [shared]
-        .into_iter()
-        .chain(gateway.iter().map(|(_, device)| device))
-        .map(|device| device.index)
-        .collect()
+/// Returns the indexes of the interfaces that the agent created.
+pub(super) fn managed_indexes(macvlan: &Interface, gateway: &Option<GatewayInterface>) -> Vec<u32> {
+    let mut indexes = vec![macvlan.index];
+    if let Some(gateway) = gateway {
+        indexes.push(gateway.macvlan.index);
+    }
+    indexes
+}
+
+/// Returns the index and MAC address of each interface that the agent created.
+fn interfaces_to_fence(
+    macvlan: &Interface,
+    gateway: &Option<GatewayInterface>,
+) -> Vec<(u32, MacAddr)> {
+    let indexes = managed_indexes(macvlan, gateway);
+    let gateway_mac = gateway.as_ref().and_then(|gateway| gateway.macvlan.mac);
+    let macs = macvlan.mac.into_iter().chain(gateway_mac);
+    indexes.into_iter().zip(macs).collect()
 }
 
 /// Returns the macvlan's addresses, which are the VIPs plus the cluster's multicast group, if any.
@@ -640,20 +829,22 @@ pub(super) fn addresses(wanted: &DesiredState) -> Vec<IpAddr> {
 }
 
 /// Returns the sysctls that the host needs to DNAT traffic to real servers, if it does so.
-async fn forwarding(wanted: &DesiredState) -> Result<Vec<Sysctl>> {
-    let servers = wanted.forwards.iter().flat_map(|forward| &forward.servers);
-    let address = |server: &RealServer| match server.at {
-        ServerLocation::Address { address, .. } => Some(address),
-        _ => None,
-    };
-    let servers: BTreeSet<IpAddr> = servers.filter_map(address).collect();
+async fn forwarding_sysctls(wanted: &DesiredState) -> Result<Vec<Sysctl>> {
+    let mut servers = BTreeSet::new();
+    for server in wanted.forwards.iter().flat_map(|forward| &forward.servers) {
+        if let ServerLocation::Address { address, .. } = server.at {
+            servers.insert(address);
+        }
+    }
     if servers.is_empty() {
         return Ok(Vec::new());
     }
-    let has = |v4: bool| servers.iter().any(|server| server.is_ipv4() == v4);
-    let (has_v4, has_v6) = (has(true), has(false));
+
+    let has_v4 = servers.iter().any(IpAddr::is_ipv4);
+    let has_v6 = servers.iter().any(IpAddr::is_ipv6);
     let mut devices = super::route_lookup::egress_interfaces(servers).await?;
     devices.insert(wanted.interface.clone());
+
     Ok(onemac_rules::sysctl::forwarding(
         devices.iter().map(String::as_str),
         has_v4,
@@ -663,13 +854,13 @@ async fn forwarding(wanted: &DesiredState) -> Result<Vec<Sysctl>> {
 
 /// Returns two lists of sysctls: those of the interfaces that the agent created, and those of their
 /// parent interfaces and the host.
-fn settings(wanted: &DesiredState, takes_v6: bool) -> (Vec<Sysctl>, Vec<Sysctl>) {
-    let of_made = |path: &str| {
-        [&names().vip_interface, &names().gateway]
-            .iter()
-            .any(|device| path.contains(&format!("/{device}/")))
-    };
-    onemac_rules::sysctl::required_for(wanted, takes_v6)
-        .into_iter()
-        .partition(|s| of_made(&s.path))
+fn required_sysctls(wanted: &DesiredState, has_ipv6: bool) -> (Vec<Sysctl>, Vec<Sysctl>) {
+    let settings = onemac_rules::sysctl::required_for(wanted, has_ipv6);
+    settings.into_iter().partition(is_on_managed_interface)
+}
+
+fn is_on_managed_interface(setting: &Sysctl) -> bool {
+    [&names().vip_interface, &names().gateway]
+        .iter()
+        .any(|name| setting.path.contains(&format!("/{name}/")))
 }

@@ -48,12 +48,10 @@ pub struct Responder {
 impl Responder {
     /// Starts listening on the interface with this index. Nothing is answered yet.
     pub fn start(index: u32) -> Result<Self> {
-        let open = |ethertype| {
-            open(index, ethertype)
-                .map(Arc::new)
-                .map_err(cannot!("open a packet socket"))
-        };
-        let sockets = [open(libc::ETH_P_ARP)?, open(libc::ETH_P_IPV6)?];
+        let arp = open(index, libc::ETH_P_ARP).map_err(cannot!("open a packet socket"))?;
+        let ipv6 = open(index, libc::ETH_P_IPV6).map_err(cannot!("open a packet socket"))?;
+        let sockets = [Arc::new(arp), Arc::new(ipv6)];
+
         let answers = Arc::default();
         for socket in sockets.clone() {
             let answers = Arc::downgrade(&answers);
@@ -75,10 +73,14 @@ impl Responder {
     /// VIP. Errors are ignored, because the caller repeats it.
     pub fn announce(&self, vip: IpAddr) {
         let answers = self.answers.lock().clone();
+        if !answers.current(clock::now()).contains(&vip) {
+            return;
+        }
+
         let mac = MacAddr(answers.mac);
-        let frame =
-            announcement(mac, vip, mac).filter(|_| answers.current(clock::now()).contains(&vip));
-        if let Some(frame) = frame.and_then(|frame| with_router_flag(frame, answers.is_router)) {
+        if let Some(frame) = announcement(mac, vip, mac)
+            && let Some(frame) = with_router_flag(frame, answers.is_router)
+        {
             let _ = self.sockets[0].send(&frame);
         }
     }
@@ -95,17 +97,16 @@ impl Answers {
 
     fn reply_to(&self, now: Time, frame: &[u8]) -> Option<Vec<u8>> {
         let (requester, vip) = parse_request(frame)?;
-        let (is_announcement, is_on_link) = (
-            requester.1 == vip,
-            vip.is_ipv4() || frame.get(HOP_LIMIT) == Some(&255),
-        );
+        let (_, requester_ip) = requester;
+        let is_announcement = requester_ip == vip;
+        let is_on_link = vip.is_ipv4() || frame.get(HOP_LIMIT) == Some(&255);
         if is_announcement || !is_on_link || !self.current(now).contains(&vip) {
             return None;
         }
-        with_router_flag(
-            reply(MacAddr(self.mac), (vip, MacAddr(self.mac)), requester)?,
-            self.is_router,
-        )
+
+        let mac = MacAddr(self.mac);
+        let reply = reply(mac, (vip, mac), requester)?;
+        with_router_flag(reply, self.is_router)
     }
 }
 
@@ -120,6 +121,7 @@ fn open(index: u32, ethertype: libc::c_int) -> io::Result<PacketSocket> {
         capture(0),
     ];
     let requests = arp_or_icmpv6(Some(REQUEST), SOLICITATION, LENGTH as u32);
+
     let program: Vec<_> = on_this_network.into_iter().chain(requests).collect();
     PacketSocket::open_with_filter(index, ethertype as u16, &program)
 }
@@ -127,17 +129,22 @@ fn open(index: u32, ethertype: libc::c_int) -> io::Result<PacketSocket> {
 fn serve(socket: &PacketSocket, answers: &Weak<Mutex<Answers>>) {
     let _ = onemac_checks::drop_realtime_priority();
     let mut buffer = [0; LENGTH];
+
     loop {
         let received = socket.receive(&mut buffer, IDLE);
+
         // Copy the state, so that the event loop does not wait for this thread while it builds the
         // reply.
         let Some(answers) = answers.upgrade().map(|answers| answers.lock().clone()) else {
             return;
         };
+
         match received {
             Ok(Some(length)) => {
-                let frame = answers.reply_to(clock::now(), &buffer[..length.min(LENGTH)]);
-                let _ = frame.map(|frame| socket.send(&frame));
+                let request = &buffer[..length.min(LENGTH)];
+                if let Some(reply) = answers.reply_to(clock::now(), request) {
+                    let _ = socket.send(&reply);
+                }
             }
             Ok(None) => {}
             Err(_) => std::thread::sleep(IDLE),

@@ -35,23 +35,27 @@ impl ReturnPath {
         vips: &[IpAddr],
         warnings: &Warnings,
     ) {
-        for (version, is_ipv6) in [(IpVersion::V4, false), (IpVersion::V6, true)] {
+        for version in IpVersion::BOTH {
             let missing = baseline.check(
                 clock::now(),
                 version,
                 *current.get(version),
                 &self.next_hops(),
             );
+
             let is_ignored = missing == Some(Missing::DefaultRoute)
                 && self.ignores_default_route.load(Ordering::Relaxed);
-            let lost = missing.filter(|_| !is_ignored && versions(vips).contains(&version));
-            self.lost[place(version)].store(lost.is_some(), Ordering::Relaxed);
-            let fault = |missing| ClientFault::ReturnPathLost {
+            let is_needed = !is_ignored && versions(vips).contains(&version);
+            let lost = if is_needed { missing } else { None };
+            self.lost[version_index(version)].store(lost.is_some(), Ordering::Relaxed);
+
+            let is_ipv6 = version == IpVersion::V6;
+            let fault = lost.map(|missing| ClientFault::ReturnPathLost {
                 is_ipv6,
                 interface: device.into(),
                 missing,
-            };
-            warnings.set(Slot::return_path(is_ipv6), lost.map(fault));
+            });
+            warnings.set(Slot::return_path(is_ipv6), fault);
         }
     }
 
@@ -74,11 +78,11 @@ impl ReturnPath {
 
     /// Returns whether this host is unable to reply to clients of the given IP version.
     pub fn is_broken(&self, version: IpVersion) -> bool {
-        self.lost[place(version)].load(Ordering::Relaxed)
+        self.lost[version_index(version)].load(Ordering::Relaxed)
     }
 }
 
-fn place(version: IpVersion) -> usize {
+fn version_index(version: IpVersion) -> usize {
     usize::from(version == IpVersion::V6)
 }
 

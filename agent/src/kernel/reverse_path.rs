@@ -39,15 +39,12 @@ pub(super) async fn interfaces_to_clients(handle: &Handle, sources: Vec<IpAddr>)
         let Ok(mut query) = rtnl::route_to(DISTANT_CLIENT.into()) else {
             break;
         };
-        (query.header.flags, query.header.source_prefix_length) = (RouteFlags::FibMatch, 32);
+        query.header.flags = RouteFlags::FibMatch;
+        query.header.source_prefix_length = 32;
         query.attributes.push(RouteAttribute::Source(source.into()));
-        let found: Vec<RouteMessage> = handle
-            .route()
-            .get(query)
-            .execute()
-            .try_collect()
-            .await
-            .unwrap_or_default();
+
+        let replies = handle.route().get(query).execute();
+        let found: Vec<RouteMessage> = replies.try_collect().await.unwrap_or_default();
         if let Some(route) = found.first() {
             let hops = attribute!(route.attributes, RouteAttribute::MultiPath)
                 .into_iter()
@@ -84,19 +81,27 @@ impl ReversePath {
     /// notification when they change.
     pub(super) fn check(&self, warnings: &Warnings) {
         let (service, route) = self.routes.lock().clone();
-        let value =
-            |device: &str| sysctl::read(&format!("net/ipv4/conf/{device}/rp_filter")).unwrap_or(0);
-        // The kernel uses the larger of the two values.
-        let route = route.filter(|_| value("all").max(value(&service)) == 1);
-        let dropped = route
-            .as_ref()
-            .and_then(|_| dropped(&fs::read_to_string("/proc/net/netstat").ok()?));
+        let filtered_route = match route {
+            Some(route) if is_strict(&service) => Some(route),
+            _ => None,
+        };
+
+        let dropped = if filtered_route.is_some() {
+            read_drop_counter()
+        } else {
+            None
+        };
         self.drops.lock().record(crate::util::clock::now(), dropped);
-        let route = route.filter(|route| !route.has_routed_clients || self.drops_clients());
-        let fault = route.map(|route| ClientFault::ReversePathFilter {
-            interface: service,
-            reply_interface: route.interface,
-        });
+
+        let fault = match filtered_route {
+            Some(route) if !route.has_routed_clients || self.drops_clients() => {
+                Some(ClientFault::ReversePathFilter {
+                    interface: service,
+                    reply_interface: route.interface,
+                })
+            }
+            _ => None,
+        };
         warnings.set(&REVERSE_PATH_FILTER, fault);
     }
 
@@ -107,17 +112,30 @@ impl ReversePath {
     }
 }
 
+fn is_strict(interface: &str) -> bool {
+    const STRICT: u32 = 1;
+
+    // The kernel uses the larger of the two values.
+    let global = sysctl::read("net/ipv4/conf/all/rp_filter").unwrap_or(0);
+    let own = sysctl::read(&format!("net/ipv4/conf/{interface}/rp_filter")).unwrap_or(0);
+    global.max(own) == STRICT
+}
+
+fn read_drop_counter() -> Option<u64> {
+    dropped(&fs::read_to_string("/proc/net/netstat").ok()?)
+}
+
 /// Parses the number of packets dropped since boot from `/proc/net/netstat`, which has a line of
 /// names followed by a line of values.
 fn dropped(netstat: &str) -> Option<u64> {
     let mut lines = netstat.lines().filter(|line| line.starts_with("TcpExt:"));
-    let [names, numbers] = [lines.next()?, lines.next()?].map(str::split_whitespace);
-    names
-        .zip(numbers)
-        .find(|(name, _)| *name == "IPReversePathFilter")?
-        .1
-        .parse()
-        .ok()
+    let names = lines.next()?.split_whitespace();
+    let values = lines.next()?.split_whitespace();
+
+    let (_, value) = names
+        .zip(values)
+        .find(|(name, _)| *name == "IPReversePathFilter")?;
+    value.parse().ok()
 }
 
 #[cfg(test)]

@@ -17,10 +17,10 @@ pub struct Route {
 }
 
 pub async fn lookup_route(handle: &Handle, to: IpAddr) -> Option<Route> {
-    let found = std::pin::pin!(handle.route().get(rtnl::route_to(to).ok()?).execute())
-        .try_next()
-        .await
-        .ok()??;
+    let query = rtnl::route_to(to).ok()?;
+    let mut replies = std::pin::pin!(handle.route().get(query).execute());
+    let found = replies.try_next().await.ok()??;
+
     let device = *attribute!(found.attributes, RouteAttribute::Oif)?;
     Some(Route {
         device,
@@ -33,6 +33,7 @@ pub async fn egress_interfaces(servers: BTreeSet<IpAddr>) -> Result<BTreeSet<Str
     if servers.is_empty() {
         return Ok(BTreeSet::new());
     }
+
     let handle = rtnl::connect()?;
     let mut devices = BTreeSet::new();
     for server in servers {
@@ -42,6 +43,7 @@ pub async fn egress_interfaces(servers: BTreeSet<IpAddr>) -> Result<BTreeSet<Str
             devices.insert(name.to_string_lossy().into_owned());
         }
     }
+
     devices.remove("lo");
     Ok(devices)
 }

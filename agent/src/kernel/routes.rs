@@ -72,28 +72,30 @@ pub(super) fn desired_routes(
             source: None,
             mtu: None,
         };
+
         // No IPv6 route can take precedence over the kernel's, which has metric 0. This one
         // replaces it and is removed with the interface.
-        routes.extend(vip.is_ipv6().then_some(local));
+        if vip.is_ipv6() {
+            routes.insert(local);
+        }
+
         if let Some(own) = own.iter().find(|own| own.is_ipv4() == vip.is_ipv4()) {
-            let (interface, metric) = (service.index, u32::from(vip.is_ipv6()));
             routes.insert(Route {
-                interface,
-                metric,
+                interface: service.index,
+                metric: u32::from(vip.is_ipv6()),
                 source: Some(*own),
                 mtu: Some(service.mtu),
                 ..local
             });
         }
-        if let Some(subnet) = prefixes
-            .get(vip)
-            .and_then(|length| IpNet::new(*vip, *length).ok())
+
+        if let Some(&length) = prefixes.get(vip)
+            && let Ok(subnet) = IpNet::new(*vip, length)
         {
-            let (to, interface) = (subnet.trunc(), service.index);
             routes.insert(Route {
                 is_local: false,
-                to,
-                interface,
+                to: subnet.trunc(),
+                interface: service.index,
                 metric: SUBNET_METRIC,
                 ..local
             });
@@ -145,8 +147,10 @@ impl Kernel {
         if installed.as_ref() == Some(&wanted) && self.links.has_routes(&wanted).await {
             return;
         }
+
         let failure = self.links.set_routes(&wanted).await.err();
         *installed = failure.is_none().then_some(wanted);
+
         let fault = failure.map(|error| KernelFault::RoutesNotInstalled {
             error: error.to_string(),
         });
@@ -159,24 +163,27 @@ impl Links {
     /// which a router has a million.
     pub(super) async fn has_routes(&self, routes: &BTreeSet<Route>) -> bool {
         for route in routes {
-            let is_there = match route.is_local {
-                true if route.source.is_none() => self
-                    .route_used_for(route.to.addr())
-                    .await
-                    .is_some_and(|used| used.is_local),
-                true => self.route_used_for(route.to.addr()).await == Some(*route),
-                // Try to add the route instead of looking it up, because a lookup could match a
-                // better route on the host.
-                false => {
-                    self.request(NewRoute(route.message()), NLM_F_CREATE).await
-                        == Err(Errno::EEXIST)
-                }
-            };
-            if !is_there {
+            if !self.has_route(route).await {
                 return false;
             }
         }
         true
+    }
+
+    async fn has_route(&self, route: &Route) -> bool {
+        if !route.is_local {
+            // Try to add the route instead of looking it up, because a lookup could match a better
+            // route on the host.
+            let outcome = self.request(NewRoute(route.message()), NLM_F_CREATE).await;
+            return outcome == Err(Errno::EEXIST);
+        }
+
+        let used = self.route_used_for(route.to.addr()).await;
+        if route.replaces_kernel_route() {
+            used.is_some_and(|used| used.is_local)
+        } else {
+            used == Some(*route)
+        }
     }
 
     /// Replaces this instance's routes with `wanted`.
@@ -186,41 +193,43 @@ impl Links {
             self.delete_route(stale).await?;
         }
         for route in wanted.difference(&found) {
-            // Without `NLM_F_APPEND`, an IPv4 route is inserted before others with the same metric.
-            match self.request(NewRoute(route.message()), NLM_F_CREATE).await {
-                Ok(()) | Err(Errno::EEXIST) => {}
-                Err(errno) => {
-                    return Err(failed!(
-                        "cannot add the route to {}: {}",
-                        route.to,
-                        errno.desc()
-                    ));
-                }
-            }
+            self.add_route(route).await?;
         }
-        for replacement in wanted
-            .iter()
-            .filter(|route| route.is_local && route.source.is_none())
-        {
-            let mut kernels = Route {
+
+        for replacement in wanted.iter().filter(|route| route.replaces_kernel_route()) {
+            let kernel_route = Route {
                 metric: 0,
                 ..*replacement
-            }
-            .message();
-            kernels.header.protocol = RouteProtocol::Kernel;
+            };
+            let mut message = kernel_route.message();
+            message.header.protocol = RouteProtocol::Kernel;
+
             // Ignore errors, since the route has usually been removed already.
-            let _ = self.request(DelRoute(kernels), 0).await;
+            let _ = self.request(DelRoute(message), 0).await;
         }
         Ok(())
+    }
+
+    async fn add_route(&self, route: &Route) -> Result<()> {
+        // Without `NLM_F_APPEND`, an IPv4 route is inserted before others with the same metric.
+        match self.request(NewRoute(route.message()), NLM_F_CREATE).await {
+            Ok(()) | Err(Errno::EEXIST) => Ok(()),
+            Err(errno) => Err(failed!(
+                "cannot add the route to {}: {}",
+                route.to,
+                errno.desc()
+            )),
+        }
     }
 
     /// Removes the local routes that would outlive the macvlan interface. Call this before another
     /// release takes over, because 0.2.0 would never remove them and the host would keep the VIPs
     /// after that agent stopped.
     pub async fn remove_persistent_routes(&self, keep: &[IpAddr]) -> Result<()> {
-        let goes = |route: &&Route| route.source.is_some() && !keep.contains(&route.to.addr());
-        for route in self.routes_of_instance().await?.iter().filter(goes) {
-            self.delete_route(route).await?;
+        for route in self.routes_of_instance().await? {
+            if route.source.is_some() && !keep.contains(&route.to.addr()) {
+                self.delete_route(&route).await?;
+            }
         }
         Ok(())
     }
@@ -231,18 +240,17 @@ impl Links {
         is_ipv4: bool,
         keep: impl Fn(&RouteMessage) -> bool,
     ) -> Result<Vec<RouteMessage>> {
-        let mut all = RouteMessage::default();
-        all.header.address_family = family(is_ipv4);
+        let family = family(is_ipv4);
+        let mut query = RouteMessage::default();
+        query.header.address_family = family;
+
+        let _dump_lock = self.lock_for_dump().await;
+        let dump = self.handle().route().get(query).execute();
+
         // A kernel without IPv6 returns the routes of all other families instead.
-        let keep =
-            |route: &RouteMessage| route.header.address_family == family(is_ipv4) && keep(route);
-        let _alone = self.lock_for_dump().await;
-        let routes = self
-            .handle()
-            .route()
-            .get(all)
-            .execute()
-            .try_filter(|route| std::future::ready(keep(route)));
+        let routes = dump.try_filter(|route| {
+            std::future::ready(route.header.address_family == family && keep(route))
+        });
         routes
             .try_collect()
             .await
@@ -250,60 +258,44 @@ impl Links {
     }
 
     async fn routes_of_instance(&self) -> Result<BTreeSet<Route>> {
-        let others = self
-            .all()
-            .await?
-            .into_iter()
-            .filter(|link| names().belongs_to_other_instance(&link.name));
-        let others: Vec<u32> = others
-            .flat_map(|link| [Some(link.index), link.macvlan_on])
-            .flatten()
-            .collect();
+        let mut interfaces_of_others = Vec::new();
+        for link in self.all().await? {
+            if names().belongs_to_other_instance(&link.name) {
+                interfaces_of_others.push(link.index);
+                interfaces_of_others.extend(link.macvlan_on);
+            }
+        }
+
         let mut found = BTreeSet::new();
         for is_ipv4 in [true, false] {
             let routes = self
                 .list_routes(is_ipv4, |route| route.header.protocol == PROTOCOL)
                 .await?;
-            found.extend(
-                routes
-                    .iter()
-                    .filter_map(Route::parse)
-                    .filter(|route| !others.contains(&route.interface)),
-            );
+            found.extend(routes.iter().filter_map(Route::parse));
         }
+
+        found.retain(|route| !interfaces_of_others.contains(&route.interface));
         Ok(found)
     }
 
     async fn route_used_for(&self, address: IpAddr) -> Option<Route> {
         let mut query = rtnl::route_to(address).ok()?;
         query.header.flags = RouteFlags::FibMatch;
-        let found: Vec<RouteMessage> = self
-            .handle()
-            .route()
-            .get(query)
-            .execute()
-            .try_collect()
-            .await
-            .ok()?;
+
+        let replies = self.handle().route().get(query).execute();
+        let found: Vec<RouteMessage> = replies.try_collect().await.ok()?;
         Route::parse(found.first()?)
     }
 
     async fn delete_route(&self, route: &Route) -> Result<()> {
         // Omit the MTU. The kernel reports metrics that were never set, and rejects a deletion
         // whose metrics do not match.
-        match self
-            .request(
-                DelRoute(
-                    Route {
-                        mtu: None,
-                        ..*route
-                    }
-                    .message(),
-                ),
-                0,
-            )
-            .await
-        {
+        let without_mtu = Route {
+            mtu: None,
+            ..*route
+        };
+
+        match self.request(DelRoute(without_mtu.message()), 0).await {
             Ok(()) | Err(Errno::ESRCH | Errno::ENODEV) => Ok(()),
             Err(errno) => Err(failed!(
                 "cannot delete the route to {}: {}",
@@ -315,46 +307,50 @@ impl Links {
 }
 
 impl Route {
+    /// Whether this route takes the place of the kernel's local route to an IPv6 VIP.
+    fn replaces_kernel_route(&self) -> bool {
+        self.is_local && self.source.is_none()
+    }
+
     fn message(&self) -> RouteMessage {
         let mut route = RouteMessage::default();
         let header = &mut route.header;
         header.address_family = family(self.to.addr().is_ipv4());
         header.destination_prefix_length = self.to.prefix_len();
         header.protocol = PROTOCOL;
-        (header.table, header.kind, header.scope) = match self.is_local {
-            true => (LOCAL_TABLE, RouteType::Local, RouteScope::Host),
-            false => (
-                RouteHeader::RT_TABLE_MAIN,
-                RouteType::Unicast,
-                RouteScope::Link,
-            ),
-        };
-        route.attributes.extend([
+        if self.is_local {
+            header.table = LOCAL_TABLE;
+            header.kind = RouteType::Local;
+            header.scope = RouteScope::Host;
+        } else {
+            header.table = RouteHeader::RT_TABLE_MAIN;
+            header.kind = RouteType::Unicast;
+            header.scope = RouteScope::Link;
+        }
+
+        let attributes = &mut route.attributes;
+        attributes.extend([
             RouteAttribute::Destination(self.to.addr().into()),
             RouteAttribute::Oif(self.interface),
             RouteAttribute::Priority(self.metric),
         ]);
-        route.attributes.extend(
-            self.source
-                .map(|source| RouteAttribute::PrefSource(source.into())),
-        );
-        route.attributes.extend(
-            self.mtu
-                .map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])),
-        );
+        if let Some(source) = self.source {
+            attributes.push(RouteAttribute::PrefSource(source.into()));
+        }
+        if let Some(mtu) = self.mtu {
+            attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)]));
+        }
         route
     }
 
     fn parse(route: &RouteMessage) -> Option<Self> {
         let attributes = &route.attributes;
         let metrics = attribute!(attributes, RouteAttribute::Metrics);
+        let destination = rtnl::destination(route)?;
+
         Some(Route {
             is_local: route.header.kind == RouteType::Local,
-            to: IpNet::new(
-                rtnl::destination(route)?,
-                route.header.destination_prefix_length,
-            )
-            .ok()?,
+            to: IpNet::new(destination, route.header.destination_prefix_length).ok()?,
             interface: *attribute!(attributes, RouteAttribute::Oif)?,
             metric: attribute!(attributes, RouteAttribute::Priority)
                 .copied()

@@ -78,10 +78,8 @@ pub fn has_gateway(attributes: &[RouteAttribute]) -> bool {
 }
 
 pub fn mac(neighbour: &NeighbourMessage) -> Option<MacAddr> {
-    attribute!(neighbour.attributes, NeighbourAttribute::LinkLayerAddress)?[..]
-        .try_into()
-        .ok()
-        .map(MacAddr)
+    let bytes = attribute!(neighbour.attributes, NeighbourAttribute::LinkLayerAddress)?;
+    bytes[..].try_into().ok().map(MacAddr)
 }
 
 pub fn errno(error: &rtnetlink::Error) -> Errno {

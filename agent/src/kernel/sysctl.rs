@@ -60,7 +60,10 @@ impl SavedSysctls {
     fn from_file(file: PathBuf, warnings: &Warnings) -> Result<Self> {
         let former = match fs::read(&file).map(|text| serde_json::from_slice::<Record>(&text)) {
             Ok(Ok(record)) if record.origin.is_valid(&file)? => record.former,
-            Ok(Err(error)) => rename_corrupt_file(&file, &error, warnings).map(|()| Vec::new())?,
+            Ok(Err(error)) => {
+                rename_corrupt_file(&file, &error, warnings)?;
+                Vec::new()
+            }
             _ => Vec::new(),
         };
         Ok(SavedSysctls { file, former })
@@ -87,19 +90,17 @@ impl SavedSysctls {
     /// Packets that the NIC has merged cannot be sent on. Returns a description of each change, and
     /// the first failure.
     pub fn disable_lro(&mut self, interface: &str) -> (Vec<String>, Option<KernelFault>) {
-        let (mut changed, mut fault) = (Vec::new(), None);
+        let mut changed = Vec::new();
+        let mut fault = None;
+
         // Turning it off on a bond also changes its members, so they come first here, and last when
         // it is restored.
         for device in interface_modes::stack(interface).into_iter().rev() {
             if !ethtool::lro(&device).unwrap_or(false) {
                 continue;
             }
-            let saved = self
-                .remember(&lro_path(&device), 1, 0)
-                .map_err(|error| error.to_string());
-            match saved
-                .and_then(|()| ethtool::set_lro(&device, false).map_err(|error| error.to_string()))
-            {
+
+            match self.save_and_disable_lro(&device) {
                 Ok(()) => {
                     tracing::info!(
                         "turned off large receive offload (LRO) on {device}, so that packets can \
@@ -108,49 +109,58 @@ impl SavedSysctls {
                     changed.push(format!("{device} had LRO on"));
                 }
                 Err(error) => {
-                    fault = fault.or(Some(KernelFault::LroEnabled {
+                    fault.get_or_insert(KernelFault::LroEnabled {
                         interface: device,
                         error,
-                    }))
+                    });
                 }
             }
         }
         (changed, fault)
     }
 
+    fn save_and_disable_lro(&mut self, device: &str) -> std::result::Result<(), String> {
+        self.remember(&lro_path(device), 1, 0)
+            .map_err(|error| error.to_string())?;
+        ethtool::set_lro(device, false).map_err(|error| error.to_string())
+    }
+
     /// Restores the sysctls with this name that are no longer needed, meaning those not in
     /// `wanted`.
     pub fn release(&mut self, name: &str, wanted: &[Sysctl]) -> Result<()> {
-        let goes = |former: &mut SavedValue| {
-            former.path.rsplit('/').next() == Some(name)
-                && !wanted.iter().any(|setting| setting.path == former.path)
-        };
-        let released: Vec<SavedValue> = self.former.extract_if(.., goes).collect();
-        for former in released
-            .iter()
-            .filter(|former| read(&former.path).is_ok_and(|value| value == former.now))
-        {
-            write(&former.path, former.was)?;
-        }
+        let unneeded = self.former.extract_if(.., |former| {
+            let has_name = former.path.rsplit('/').next() == Some(name);
+            has_name && !wanted.iter().any(|setting| setting.path == former.path)
+        });
+        let released: Vec<SavedValue> = unneeded.collect();
         if released.is_empty() {
-            Ok(())
-        } else {
-            self.save()
+            return Ok(());
         }
+
+        for former in released {
+            let is_untouched = read(&former.path).is_ok_and(|value| value == former.now);
+            if is_untouched {
+                write(&former.path, former.was)?;
+            }
+        }
+        self.save()
     }
 
     /// Updates the saved sysctl paths after an interface is renamed.
     pub fn rename(&mut self, from: &str, to: &str) -> Result<()> {
         let mut is_changed = false;
         for former in &mut self.former {
-            let path = match former.path == lro_path(from) {
-                true => lro_path(to),
-                false => former
+            let path = if former.path == lro_path(from) {
+                lro_path(to)
+            } else {
+                former
                     .path
-                    .replace(&format!("/conf/{from}/"), &format!("/conf/{to}/")),
+                    .replace(&format!("/conf/{from}/"), &format!("/conf/{to}/"))
             };
-            is_changed |= std::mem::replace(&mut former.path, path) != former.path;
+            is_changed |= former.path != path;
+            former.path = path;
         }
+
         if !is_changed {
             return Ok(());
         }
@@ -170,25 +180,38 @@ impl SavedSysctls {
             if setting.is_met(setting.value, Some(value)) {
                 continue;
             }
-            let dotted = |path: &str| path.replace('/', ".");
+
             tracing::info!(
                 "{} is {value}, which would also apply to onemac's interface; setting it on each \
                  of the other interfaces instead",
                 dotted(all)
             );
-            for path in per_interface_paths(all)? {
-                // An interface and its sysctls can disappear at any time.
-                let Ok(own) = read(&path) else { continue };
-                if path != setting.path && own < value {
-                    self.remember(&path, own, value)?;
-                    write(&path, value).or_else(|e| read(&path).map_or(Ok(()), |_| Err(e)))?;
-                }
-            }
+            self.copy_to_interfaces(all, value, &setting.path)?;
+
             self.remember(all, value, 0)?;
             write(all, 0)?;
             changed.push(format!("{} was {value}", dotted(all)));
         }
         Ok(changed)
+    }
+
+    /// Raises each interface's counterpart of the `all` sysctl to `value`, except for one path.
+    fn copy_to_interfaces(&mut self, all: &str, value: u32, except: &str) -> Result<()> {
+        for path in per_interface_paths(all)? {
+            // An interface and its sysctls can disappear at any time.
+            let Ok(own) = read(&path) else { continue };
+            if path == except || own >= value {
+                continue;
+            }
+
+            self.remember(&path, own, value)?;
+            if let Err(error) = write(&path, value)
+                && read(&path).is_ok()
+            {
+                return Err(error);
+            }
+        }
+        Ok(())
     }
 
     fn remember(&mut self, path: &str, was: u32, now: u32) -> Result<()> {
@@ -197,6 +220,7 @@ impl SavedSysctls {
             // setting it again.
             return Ok(());
         }
+
         let before = self.former.clone();
         // If an earlier run saved a value, keep it, since that is the original.
         match self.former.iter_mut().find(|f| f.path == path) {
@@ -211,7 +235,12 @@ impl SavedSysctls {
                 });
             }
         }
-        self.save().inspect_err(|_| self.former = before)
+
+        let outcome = self.save();
+        if outcome.is_err() {
+            self.former = before;
+        }
+        outcome
     }
 
     /// Restores the original values, except those that another process has changed since. Other
@@ -221,16 +250,19 @@ impl SavedSysctls {
         // Two instances may stop at the same time. Restore the values even if the lock cannot be
         // acquired.
         let _common = Lock::acquire_common();
-        let mut left = Self::from_file(common_file("sysctls")?, &Warnings::default())?;
+        let mut shared = Self::from_file(common_file("sysctls")?, &Warnings::default())?;
+
         if instance::other_instances_exist() {
-            left.take_from(self);
-            left.save()?;
+            shared.take_from(self);
+            shared.save()?;
         } else if instance::agent_interfaces().is_empty() {
-            self.take_from(&mut left);
-            return self
-                .write_original_values()
-                .and(left.write_original_values());
+            self.take_from(&mut shared);
+            let restored = self.write_original_values();
+            // The shared list is empty now, so this only removes its file.
+            let removed = shared.write_original_values();
+            return restored.and(removed);
         }
+
         self.write_original_values()
     }
 
@@ -249,33 +281,12 @@ impl SavedSysctls {
 
     /// Writes the original values back and removes the state file.
     fn write_original_values(&mut self) -> Result<()> {
-        let mut failure = Ok(());
+        let mut outcome = Ok(());
         for former in std::mem::take(&mut self.former).into_iter().rev() {
-            match read(&former.path) {
-                // Enabling forwarding globally overwrote the value on every interface, so it is no
-                // longer ours to restore.
-                Ok(_) if !former.forwarded && forwards_on_all(&former.path) => {
-                    tracing::info!(
-                        "forwarding is now enabled on all interfaces, so {} is not restored",
-                        former.path
-                    );
-                }
-                Ok(value) if value == former.now => {
-                    failure = failure.and(write(&former.path, former.was))
-                }
-                // The change was never made, or has been undone.
-                Ok(value) if value == former.was => {}
-                Ok(value) => {
-                    tracing::info!(
-                        "another program has set {} to {value}, so it is not restored",
-                        former.path
-                    );
-                }
-                // The interface and its sysctls no longer exist.
-                Err(_) => {}
-            }
+            outcome = outcome.and(former.restore());
         }
-        failure?;
+        outcome?;
+
         match fs::remove_file(&self.file) {
             Err(e) if e.kind() != ErrorKind::NotFound => {
                 Err(failed!("cannot remove {}: {e}", self.file.display()))
@@ -290,6 +301,36 @@ impl SavedSysctls {
             former: self.former.clone(),
         };
         files::write(&self.file, &record).map_err(cannot!("write {}", self.file.display()))
+    }
+}
+
+impl SavedValue {
+    /// Writes the original value back, unless something else has changed the setting since.
+    fn restore(&self) -> Result<()> {
+        let path = &self.path;
+        let Ok(value) = read(path) else {
+            // The interface and its sysctls no longer exist.
+            return Ok(());
+        };
+
+        // Enabling forwarding globally overwrote the value on every interface, so it is no longer
+        // ours to restore.
+        if !self.forwarded && forwards_on_all(path) {
+            tracing::info!(
+                "forwarding is now enabled on all interfaces, so {path} is not restored"
+            );
+            return Ok(());
+        }
+
+        if value == self.now {
+            return write(path, self.was);
+        }
+
+        // With the original value, the change was never made or has been undone.
+        if value != self.was {
+            tracing::info!("another program has set {path} to {value}, so it is not restored");
+        }
+        Ok(())
     }
 }
 
@@ -333,12 +374,11 @@ pub fn forward_all() -> Result<()> {
 /// Returns whether this path is a per-interface forwarding sysctl and forwarding is enabled
 /// globally.
 fn forwards_on_all(path: &str) -> bool {
-    let one = path
-        .split_once("/conf/")
-        .filter(|(_, rest)| rest.ends_with("/forwarding"));
-    one.is_some_and(|(version, _)| {
-        read(&format!("{version}/conf/all/forwarding")).is_ok_and(|all| all == 1)
-    })
+    let Some((version, rest)) = path.split_once("/conf/") else {
+        return false;
+    };
+    rest.ends_with("/forwarding")
+        && matches!(read(&format!("{version}/conf/all/forwarding")), Ok(1))
 }
 
 /// Returns the path of this sysctl for every interface, starting with the default for new
@@ -349,15 +389,15 @@ fn per_interface_paths(all: &str) -> Result<Vec<String>> {
     };
     let listed = fs::read_dir(Path::new("/proc/sys").join(conf))
         .map_err(cannot!("list /proc/sys/{conf}"))?;
-    let devices = listed
-        .flatten()
-        .map(|entry| entry.file_name().to_string_lossy().into_owned());
-    let devices = devices.filter(|device| device != "all" && device != "default");
-    Ok(["default".into()]
-        .into_iter()
-        .chain(devices)
-        .map(|d: String| format!("{conf}/{d}/{name}"))
-        .collect())
+
+    let mut paths = vec![format!("{conf}/default/{name}")];
+    for entry in listed.flatten() {
+        let device = entry.file_name().to_string_lossy().into_owned();
+        if device != "all" && device != "default" {
+            paths.push(format!("{conf}/{device}/{name}"));
+        }
+    }
+    Ok(paths)
 }
 
 /// Sets sysctls that are removed with their interface and therefore need no restoring. Returns a
@@ -375,7 +415,12 @@ pub fn apply_without_saving(settings: &[Sysctl]) -> Result<Vec<String>> {
 
 /// Describes the previous value of a sysctl.
 fn describe_change(setting: &Sysctl, own: u32) -> String {
-    format!("{} was {own}", setting.path.replace('/', "."))
+    format!("{} was {own}", dotted(&setting.path))
+}
+
+/// Converts a path to the notation of sysctl(8).
+fn dotted(path: &str) -> String {
+    path.replace('/', ".")
 }
 
 /// Returns the current value if the desired setting is not in effect.
@@ -384,27 +429,28 @@ fn unmet(setting: &Sysctl) -> Result<Option<u32>> {
         tracing::debug!("{} does not exist; skipping it", setting.path);
         return Ok(None);
     }
+
     let own = read(&setting.path)?;
-    Ok((!setting.is_met(own, all(setting)?)).then_some(own))
+    if setting.is_met(own, global_value(setting)?) {
+        return Ok(None);
+    }
+    Ok(Some(own))
 }
 
-fn all(setting: &Sysctl) -> Result<Option<u32>> {
+fn global_value(setting: &Sysctl) -> Result<Option<u32>> {
     setting.combined_with.as_deref().map(read).transpose()
 }
 
 fn write_checked(setting: &Sysctl) -> Result<()> {
     write(&setting.path, setting.value)?;
-    if setting.is_met(read(&setting.path)?, all(setting)?) {
+    if setting.is_met(read(&setting.path)?, global_value(setting)?) {
         return Ok(());
     }
-    let in_the_way = setting
-        .combined_with
-        .as_deref()
-        .unwrap_or(&setting.path)
-        .replace('/', ".");
+
+    let overriding = dotted(setting.combined_with.as_deref().unwrap_or(&setting.path));
     Err(failed!(
-        "{in_the_way} overrides {}, which must be {} ({}); change it with `sysctl -w`",
-        setting.path.replace('/', "."),
+        "{overriding} overrides {}, which must be {} ({}); change it with `sysctl -w`",
+        dotted(&setting.path),
         setting.value,
         setting.reason
     ))
@@ -426,14 +472,18 @@ pub fn read(path: &str) -> Result<u32> {
             .map(u32::from)
             .map_err(cannot!("read the LRO setting of {device}"));
     }
+
     let full = Path::new("/proc/sys").join(path);
-    let read = || fs::File::open(&full).and_then(|file| read_value(&file));
     let value = if is_addr_gen_mode(path) {
-        without_realtime(read)
+        without_realtime(|| read_file(&full))
     } else {
-        read()
+        read_file(&full)
     };
     value.map_err(cannot!("read {}", full.display()))
+}
+
+fn read_file(path: &Path) -> io::Result<u32> {
+    read_value(&fs::File::open(path)?)
 }
 
 /// Returns whether this is the only one of our sysctls that needs the RTNL lock even for reading.
@@ -445,10 +495,8 @@ pub(super) fn is_addr_gen_mode(path: &str) -> bool {
 /// their slice. The rules recognise such frames by the cluster MAC, which relay mode does not use.
 pub fn require_no_bridge_netfilter(interface: &str, vips: &[std::net::IpAddr]) -> Result<()> {
     for vip in vips {
-        let setting = format!(
-            "net/bridge/bridge-nf-call-{}tables",
-            if vip.is_ipv4() { "ip" } else { "ip6" }
-        );
+        let family = if vip.is_ipv4() { "ip" } else { "ip6" };
+        let setting = format!("net/bridge/bridge-nf-call-{family}tables");
         if read(&setting).is_ok_and(|value| value != 0) {
             return Err(failed!(
                 "`link: relay` cannot be used on the bridge {interface} while {setting} is on; \
@@ -466,6 +514,7 @@ pub(super) fn read_value(file: &fs::File) -> io::Result<u32> {
     // read.
     let mut bytes = [0; 32];
     let length = file.read_at(&mut bytes, 0)?;
+
     let text = String::from_utf8_lossy(&bytes[..length]);
     text.trim()
         .parse()
@@ -481,8 +530,10 @@ pub(super) fn write(path: &str, value: u32) -> Result<()> {
         }
         return Ok(());
     }
+
     let full = Path::new("/proc/sys").join(path);
-    without_realtime(|| fs::write(&full, value.to_string())).map_err(|error| match error.kind() {
+    let outcome = without_realtime(|| fs::write(&full, value.to_string()));
+    outcome.map_err(|error| match error.kind() {
         ErrorKind::ReadOnlyFilesystem => {
             failed!(
                 "cannot write {}: {error}; {WRITABLE_SYSCTLS}",

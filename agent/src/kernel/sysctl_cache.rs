@@ -33,6 +33,7 @@ impl SysctlCache {
         let Some(own) = self.read(&setting.path) else {
             return Some(setting.optional && !Path::new("/proc/sys").join(&setting.path).exists());
         };
+
         let all = match &setting.combined_with {
             Some(all) => Some(self.read(all)?),
             None => None,
@@ -42,10 +43,8 @@ impl SysctlCache {
 
     fn read(&mut self, path: &str) -> Option<u32> {
         if !self.0.contains_key(path) {
-            self.0.insert(
-                path.into(),
-                File::open(Path::new("/proc/sys").join(path)).ok()?,
-            );
+            let file = File::open(Path::new("/proc/sys").join(path)).ok()?;
+            self.0.insert(path.into(), file);
         }
         read_value(self.0.get(path)?).ok()
     }

@@ -2,6 +2,7 @@
 //! namespace.
 
 use std::net::IpAddr;
+use std::path::Path;
 use std::thread;
 
 use nix::errno::Errno;
@@ -32,87 +33,73 @@ pub fn run(wanted: DesiredState, hosts: Vec<IpAddr>) -> Trial {
     if container::sysctls_are_read_only() {
         return Trial::Skipped("/proc/sys/net is read-only".into());
     }
+
     // Use a dedicated thread, because it never leaves the new namespace.
-    let tried = thread::spawn(move || match unshare(CloneFlags::CLONE_NEWNET) {
-        Ok(()) => within(wanted, &hosts),
+    let trial = thread::spawn(move || match unshare(CloneFlags::CLONE_NEWNET) {
+        Ok(()) => run_in_namespace(wanted, &hosts),
         Err(Errno::EPERM) => Trial::Skipped("the test needs root, with CAP_SYS_ADMIN".into()),
         Err(error) => Trial::Skipped(format!("cannot create a network namespace: {error}")),
     });
-    tried
+    trial
         .join()
         .unwrap_or_else(|_| Trial::Skipped("the test itself failed".into()))
 }
 
-fn within(wanted: DesiredState, hosts: &[IpAddr]) -> Trial {
+fn run_in_namespace(wanted: DesiredState, hosts: &[IpAddr]) -> Trial {
     let runtime = match crate::util::runtime::runtime() {
         Ok(runtime) => runtime,
         Err(error) => return Trial::Skipped(error.to_string()),
     };
+
     let run_dir = std::env::temp_dir().join(format!("onemac-trial-{}", std::process::id()));
     if let Err(error) = std::fs::create_dir(&run_dir) {
         return Trial::Skipped(format!("cannot create {}: {error}", run_dir.display()));
     }
-    if let Some(error) = wanted
-        .router
-        .then(sysctl::forward_all)
-        .and_then(Result::err)
+    if wanted.router
+        && let Err(error) = sysctl::forward_all()
     {
         return Trial::Skipped(error.to_string());
     }
-    let tried = runtime.block_on(async {
-        let below = wanted
-            .gateway
-            .as_ref()
-            .map(|gateway| gateway.interface.as_str());
-        for (n, device) in [wanted.interface.as_str()]
-            .into_iter()
-            .chain(below)
-            .enumerate()
-        {
-            if let Err(error) = create_veth(device, &format!("far-end{n}")).await {
-                return Trial::Skipped(format!(
-                    "cannot create a veth interface for the test: {error}"
-                ));
-            }
-        }
-        match Kernel::bring_up(
-            wanted,
-            Xdp::Off,
-            &run_dir,
-            false,
-            hosts,
-            Warnings::default(),
-        )
-        .await
-        {
-            Ok((kernel, ..)) => match kernel.tear_down().await.into_iter().next() {
-                None => Trial::Passed,
-                Some(failure) => Trial::Failed(failure),
-            },
-            Err(failure) => Trial::Failed(failure),
-        }
-    });
+
+    let outcome = runtime.block_on(set_up_and_tear_down(wanted, hosts, &run_dir));
     let _ = std::fs::remove_dir_all(&run_dir);
-    tried
+    outcome
+}
+
+async fn set_up_and_tear_down(wanted: DesiredState, hosts: &[IpAddr], run_dir: &Path) -> Trial {
+    let mut interfaces = vec![&wanted.interface];
+    if let Some(gateway) = &wanted.gateway {
+        interfaces.push(&gateway.interface);
+    }
+    for (number, name) in interfaces.into_iter().enumerate() {
+        if let Err(error) = create_veth(name, &format!("far-end{number}")).await {
+            return Trial::Skipped(format!(
+                "cannot create a veth interface for the test: {error}"
+            ));
+        }
+    }
+
+    let take_over = false;
+    let warnings = Warnings::default();
+    match Kernel::bring_up(wanted, Xdp::Off, run_dir, take_over, hosts, warnings).await {
+        Ok((kernel, ..)) => match kernel.tear_down().await.into_iter().next() {
+            None => Trial::Passed,
+            Some(failure) => Trial::Failed(failure),
+        },
+        Err(failure) => Trial::Failed(failure),
+    }
 }
 
 /// Creates an unconnected veth pair that stands in for the service interface.
 async fn create_veth(name: &str, far: &str) -> std::result::Result<(), String> {
     let handle = super::rtnl::connect().map_err(|e| e.to_string())?;
-    let made = handle
-        .link()
-        .add(LinkVeth::new(name, far).build())
-        .execute()
-        .await;
-    made.map_err(|e| e.to_string())?;
+    let request = handle.link().add(LinkVeth::new(name, far).build());
+    request.execute().await.map_err(|e| e.to_string())?;
+
     for end in [name, far] {
         let up = LinkUnspec::new_with_name(end).up().build();
-        handle
-            .link()
-            .set(up)
-            .execute()
-            .await
-            .map_err(|e| e.to_string())?;
+        let request = handle.link().set(up);
+        request.execute().await.map_err(|e| e.to_string())?;
     }
     Ok(())
 }

@@ -51,23 +51,28 @@ impl XdpProgram {
     /// Loads the program if the configuration enables it. The second return value is for the thread
     /// that updates the rules.
     pub fn load(mode: Mode, warnings: Warnings) -> (Self, XdpFilter) {
-        let warn = |error| warnings.raise(KernelFault::XdpNotLoaded { error });
-        let load = || {
-            onemac_xdp::XdpFilter::load()
-                .map_err(|error| warn(error.to_string()))
-                .ok()
+        let mut xdp = XdpProgram {
+            mode,
+            program: None,
+            attached_mode: OFF.into(),
+            refused_by: 0.into(),
+            warnings,
         };
-        let (reject, program) = (mode != Mode::Off).then(load).flatten().unzip();
-        (
-            XdpProgram {
-                mode,
-                program,
-                attached_mode: OFF.into(),
-                refused_by: 0.into(),
-                warnings,
-            },
-            XdpFilter(reject),
-        )
+        if mode == Mode::Off {
+            return (xdp, XdpFilter(None));
+        }
+
+        match onemac_xdp::XdpFilter::load() {
+            Ok((filter, program)) => {
+                xdp.program = Some(program);
+                (xdp, XdpFilter(Some(filter)))
+            }
+            Err(error) => {
+                let error = error.to_string();
+                xdp.warnings.raise(KernelFault::XdpNotLoaded { error });
+                (xdp, XdpFilter(None))
+            }
+        }
     }
 
     /// Whether there is a program to attach.
@@ -89,82 +94,83 @@ impl XdpProgram {
 
     /// Attaches the program to the service interface, or detaches one left by a previous agent.
     pub async fn ensure(&self, links: &Links, device: &Interface) {
-        let stands = self.attach(links, device).await;
-        *self.attached_mode.lock() = stands;
+        let mode = match &self.program {
+            Some(program) => self.attach(program, links, device).await,
+            None => {
+                detach(links, device).await;
+                OFF
+            }
+        };
+        *self.attached_mode.lock() = mode;
     }
 
-    async fn attach(&self, links: &Links, device: &Interface) -> &'static str {
-        let ours = device
-            .xdp
-            .is_some_and(|there| self.program.as_ref().is_some_and(|p| p.id == there.program));
-        let name = |native: bool| if native { Mode::Native } else { Mode::Generic }.as_str();
-        match device.xdp {
-            Some(there) if ours => return name(there.native),
-            None if self.program.is_none() || self.refused_by.load(Relaxed) == device.index => {
-                return OFF;
+    /// Returns the name of the mode in which the program is attached afterwards.
+    async fn attach(&self, program: &Program, links: &Links, device: &Interface) -> &'static str {
+        let is_native = self.mode != Mode::Generic;
+
+        if let Some(attached) = device.xdp {
+            if attached.program == program.id {
+                return mode_name(attached.native);
             }
-            _ => {}
-        }
-        if device.xdp.is_some_and(|there| !is_ours(there.program)) {
-            if self.program.is_some() {
+            if !is_ours(attached.program) {
                 self.warnings.raise(KernelFault::XdpInUse {
                     interface: device.name.clone(),
                 });
+                return OFF;
             }
+
+            // A program attached in the other mode must be detached first.
+            if attached.native != is_native {
+                detach(links, device).await;
+            }
+        } else if self.refused_by.load(Relaxed) == device.index {
             return OFF;
         }
-        let Some(program) = &self.program else {
-            detach(links, device).await;
+
+        let flags = if is_native { NATIVE } else { GENERIC };
+        let fd = program.fd.as_raw_fd();
+        if let Err(errno) = links.set_xdp(device.index, fd, flags).await {
+            self.record_refusal(device, errno.desc());
             return OFF;
-        };
-        let mode = if self.mode == Mode::Generic {
-            GENERIC
+        }
+
+        self.warnings.clear(&XDP_UNAVAILABLE);
+        mode_name(is_native)
+    }
+
+    fn record_refusal(&self, device: &Interface, error: &str) {
+        self.refused_by.store(device.index, Relaxed);
+
+        if self.mode == Mode::Auto {
+            tracing::info!(
+                "the driver of {} does not support XDP: {error}",
+                device.name
+            );
         } else {
-            NATIVE
-        };
-        // A program attached in the other mode must be detached first.
-        if device
-            .xdp
-            .is_some_and(|there| there.native != (mode == NATIVE))
-        {
-            detach(links, device).await;
+            self.warnings.raise(KernelFault::XdpNotAttached {
+                interface: device.name.clone(),
+                mode: self.mode,
+                error: error.into(),
+            });
         }
-        match links
-            .set_xdp(device.index, program.fd.as_raw_fd(), mode)
-            .await
-        {
-            Ok(()) => {
-                self.warnings.clear(&XDP_UNAVAILABLE);
-                name(mode == NATIVE)
-            }
-            Err(errno) => {
-                self.refused_by.store(device.index, Relaxed);
-                if self.mode == Mode::Auto {
-                    tracing::info!(
-                        "the driver of {} does not support XDP: {}",
-                        device.name,
-                        errno.desc()
-                    );
-                    return OFF;
-                }
-                let (interface, error) = (device.name.clone(), errno.desc().into());
-                self.warnings.raise(KernelFault::XdpNotAttached {
-                    interface,
-                    mode: self.mode,
-                    error,
-                });
-                OFF
-            }
-        }
+    }
+}
+
+fn mode_name(is_native: bool) -> &'static str {
+    if is_native {
+        Mode::Native.as_str()
+    } else {
+        Mode::Generic.as_str()
     }
 }
 
 /// Detaches our program from an interface. Programs attached by other software are left alone.
 pub async fn detach(links: &Links, device: &Interface) {
-    let Some(there) = device.xdp.filter(|there| is_ours(there.program)) else {
+    let Some(attached) = device.xdp.filter(|attached| is_ours(attached.program)) else {
         return;
     };
-    let mode = if there.native { NATIVE } else { GENERIC };
+
+    let mode = if attached.native { NATIVE } else { GENERIC };
     if let Err(errno) = links.set_xdp(device.index, -1, mode).await {
         tracing::warn!(
             "cannot detach the XDP program from {}: {}",
@@ -186,23 +192,23 @@ impl XdpFilter {
 
     /// Prepares the program before the rules are changed to `wanted`.
     pub fn prepare(&mut self, wanted: &DesiredState) {
-        self.attempt(|reject| reject.prepare(wanted));
+        self.attempt(|filter| filter.prepare(wanted));
     }
 
     /// Updates the program after the rules for `wanted` have been installed.
     pub fn sync(&mut self, wanted: &DesiredState) {
-        self.attempt(|reject| reject.commit(wanted));
+        self.attempt(|filter| filter.commit(wanted));
     }
 
     /// Keeps the program active for two more lease periods, so that it does not expire between
     /// renewals.
     pub fn renew(&mut self, lease: Duration) {
-        self.attempt(|reject| reject.renew(lease * 2));
+        self.attempt(|filter| filter.renew(lease * 2));
     }
 
     /// Disables the program because the rules are missing or about to be removed.
     pub fn stop(&mut self) {
-        self.attempt(|reject| reject.renew(Duration::ZERO));
+        self.attempt(|filter| filter.renew(Duration::ZERO));
     }
 
     /// Runs an update. After a failure the program receives no more updates, so it starts passing
@@ -211,8 +217,8 @@ impl XdpFilter {
         &mut self,
         act: impl FnOnce(&mut onemac_xdp::XdpFilter) -> Result<(), onemac_xdp::Error>,
     ) {
-        if let Some(reject) = &mut self.0
-            && let Err(error) = act(reject)
+        if let Some(filter) = &mut self.0
+            && let Err(error) = act(filter)
         {
             tracing::error!("{error}; XDP is now disabled");
             self.0 = None;

@@ -29,18 +29,17 @@ pub(super) struct Sender {
 
 impl Sender {
     pub(super) fn new(interface: &Interface, service: Option<&Interface>) -> Option<Self> {
-        let port = |it: &Interface| {
-            it.lower
-                .filter(|_| it.kind == Some(InfoKind::Vlan))
-                .unwrap_or(it.index)
-        };
-        let mac = interface.mac.filter(|_| interface.carrier)?;
-        let other_port = Some(port(interface)).filter(|it| Some(*it) != service.map(port));
+        if !interface.carrier {
+            return None;
+        }
+
+        let port = switch_port(interface);
+        let is_other_port = service.map(switch_port) != Some(port);
         Some(Sender {
             index: interface.index,
             name: interface.name.clone(),
-            mac,
-            other_port,
+            mac: interface.mac?,
+            other_port: is_other_port.then_some(port),
         })
     }
 
@@ -53,12 +52,22 @@ impl Sender {
             Entry::Occupied(open) => open.into_mut(),
             Entry::Vacant(missing) => missing.insert(PacketSocket::open(self.index, 0)?),
         };
+
         // The kernel's own advertisements follow the same setting.
-        let is_router = sysctl::read(&format!("net/ipv6/conf/{}/forwarding", self.name))
-            .is_ok_and(|it| it != 0);
+        let forwarding = sysctl::read(&format!("net/ipv6/conf/{}/forwarding", self.name));
+        let is_router = forwarding.is_ok_and(|value| value != 0);
+
         let frame = announcement(self.mac, address, self.mac)
-            .and_then(|it| with_router_flag(it, is_router));
+            .and_then(|frame| with_router_flag(frame, is_router));
         socket.send(&frame.unwrap_or_default())
+    }
+}
+
+/// Identifies the switch port of an interface. A VLAN shares the port of its parent.
+fn switch_port(interface: &Interface) -> u32 {
+    match interface.lower {
+        Some(parent) if interface.kind == Some(InfoKind::Vlan) => parent,
+        _ => interface.index,
     }
 }
 
@@ -78,9 +87,12 @@ impl Announcements {
     pub(super) fn set(&mut self, now: Time, held: BTreeMap<IpAddr, Sender>) {
         self.schedules
             .retain(|address, (sender, _)| held.get(address) == Some(sender));
+
         for (address, sender) in held {
             if let Entry::Vacant(new) = self.schedules.entry(address) {
-                new.insert((sender, Announcer::default())).1.restart(now);
+                let mut schedule = Announcer::default();
+                schedule.restart(now);
+                new.insert((sender, schedule));
             }
         }
     }
@@ -117,20 +129,22 @@ impl Announcements {
                 self.queue.push_back(*address);
             }
         }
+
         let mut due = Vec::new();
         for address in std::mem::take(&mut self.queue) {
             let Some((sender, _)) = self.schedules.get(&address) else {
                 continue;
             };
-            let may_send = match sender.other_port {
-                _ if address.is_ipv6() => true,
-                Some(port) => self
-                    .budgets
-                    .entry(port)
-                    .or_default()
-                    .spend(now, BACKGROUND + ROUTER_PROBES),
-                None => arp_budget::try_spend(SERIES),
+
+            let may_send = if address.is_ipv6() {
+                true
+            } else if let Some(port) = sender.other_port {
+                let budget = self.budgets.entry(port).or_default();
+                budget.spend(now, BACKGROUND + ROUTER_PROBES)
+            } else {
+                arp_budget::try_spend(SERIES)
             };
+
             if may_send {
                 due.push((address, sender.clone()));
             } else {

@@ -19,6 +19,7 @@ pub async fn on_this_host(addresses: &[ServiceAddress]) -> Result<Vec<AddressFau
     if addresses.is_empty() {
         return Ok(Vec::new());
     }
+
     let inventory = Inventory::read().await?;
     Ok(addresses
         .iter()
@@ -29,22 +30,26 @@ pub async fn on_this_host(addresses: &[ServiceAddress]) -> Result<Vec<AddressFau
 /// Fails if this host already has one of the addresses, because the rules of a standby would cut it
 /// off.
 pub async fn ensure_none_on_this_host(addresses: &[ServiceAddress]) -> Result<()> {
-    on_this_host(addresses)
-        .await?
-        .first()
-        .map_or(Ok(()), |fault| Err(Failure::failed(fault)))
+    match on_this_host(addresses).await?.first() {
+        Some(fault) => Err(Failure::failed(fault)),
+        None => Ok(()),
+    }
 }
 
 /// Returns the conflicts with other machines before this host's agent has started. There are none
 /// while the cluster is serving, because its active host may be the one that replies.
 pub async fn before_start(wanted: &DesiredState) -> Result<Vec<AddressFault>> {
-    let found = probe(wanted, &wanted.addresses).await?;
-    let is_foreign = !found.is_empty()
-        && !matches!(
-            conflict::ensure_no_address_conflict(wanted).await,
-            Ok(Some(_))
-        );
-    Ok(if is_foreign { found } else { Vec::new() })
+    let conflicts = probe(wanted, &wanted.addresses).await?;
+    if conflicts.is_empty() {
+        return Ok(conflicts);
+    }
+
+    let vip_holder = conflict::ensure_no_address_conflict(wanted).await;
+    let is_cluster_serving = matches!(vip_holder, Ok(Some(_)));
+    if is_cluster_serving {
+        return Ok(Vec::new());
+    }
+    Ok(conflicts)
 }
 
 /// Returns a conflict for each of these addresses that another machine replies for.
@@ -55,24 +60,46 @@ pub(super) async fn probe(
     if addresses.is_empty() {
         return Ok(Vec::new());
     }
+
     let inventory = Inventory::read().await?;
+    let networks = networks_to_probe(wanted, addresses, &inventory);
+    let replies = try_join_all(networks.iter().map(conflict::holders)).await?;
+
+    let mut conflicts = Vec::new();
+    for (network, holders) in networks.iter().zip(replies) {
+        for (address, mac) in holders.others {
+            // A second interface of this host on the same segment replies too.
+            if !inventory.is_own_mac(mac) {
+                conflicts.push(AddressFault::OnOtherMachine {
+                    address,
+                    mac: mac.0,
+                    interface: network.interface.clone(),
+                });
+            }
+        }
+    }
+    Ok(conflicts)
+}
+
+/// Returns a copy of `wanted` for each interface that has a carrier, with its addresses as VIPs.
+fn networks_to_probe(
+    wanted: &DesiredState,
+    addresses: &[ServiceAddress],
+    inventory: &Inventory,
+) -> Vec<DesiredState> {
+    let names: BTreeSet<_> = addresses.iter().map(|entry| &entry.interface).collect();
+
     let mut networks = Vec::new();
-    for name in addresses
-        .iter()
-        .map(|it| &it.interface)
-        .collect::<BTreeSet<_>>()
-    {
-        let Some(interface_mac) = inventory
-            .interface(name)
-            .filter(|it| it.carrier)
-            .and_then(|it| it.mac)
-        else {
+    for name in names {
+        let interface = inventory.interface(name).filter(|link| link.carrier);
+        let Some(interface_mac) = interface.and_then(|link| link.mac) else {
             continue;
         };
+
         let vips = addresses
             .iter()
-            .filter(|it| it.interface == *name)
-            .map(|it| it.address)
+            .filter(|entry| entry.interface == *name)
+            .map(|entry| entry.address)
             .collect();
         // Without services the state is never in relay mode, which does not apply to that network.
         networks.push(DesiredState {
@@ -83,21 +110,5 @@ pub(super) async fn probe(
             ..wanted.clone()
         });
     }
-    let replies = try_join_all(networks.iter().map(conflict::holders)).await?;
-    let mut found = Vec::new();
-    for (network, holders) in networks.iter().zip(replies) {
-        // A second interface of this host on the same segment replies too.
-        for (address, mac) in holders
-            .others
-            .into_iter()
-            .filter(|(_, mac)| !inventory.is_own_mac(*mac))
-        {
-            found.push(AddressFault::OnOtherMachine {
-                address,
-                mac: mac.0,
-                interface: network.interface.clone(),
-            });
-        }
-    }
-    Ok(found)
+    networks
 }

@@ -6,15 +6,13 @@
 
 use futures_util::TryStreamExt;
 use ipnet::IpNet;
-use netlink_packet_route::address::{
-    AddressAttribute, AddressFlags, AddressMessage, AddressScope, CacheInfo,
-};
+use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope};
 use nix::errno::Errno;
 use onemac_rules::{MacAddr, ServiceAddress};
 use rtnetlink::Handle;
 
 use crate::config::instance::names;
-use crate::kernel::link::{FOREVER, Interface, address_of, list_interfaces};
+use crate::kernel::link::{Interface, address_of, deprecated_lifetime, list_interfaces};
 use crate::kernel::rtnl::{self, errno, netlink_failure};
 use crate::kernel::sysctl;
 use crate::observe::conditions::AddressFault;
@@ -40,12 +38,23 @@ struct Assigned {
 }
 
 impl Assigned {
+    fn parse(message: AddressMessage, interfaces: &[Interface]) -> Option<Self> {
+        let header = &message.header;
+        let address = IpNet::new(address_of(&message)?, header.prefix_len).ok()?;
+        let interface = interfaces.iter().find(|link| link.index == header.index)?;
+
+        Some(Assigned {
+            address,
+            interface: interface.name.clone(),
+            is_ours: message.attributes.contains(&mark()),
+            message,
+        })
+    }
+
     fn is(&self, entry: &ServiceAddress) -> bool {
-        (
-            self.address.addr(),
-            self.address.prefix_len(),
-            Some(self.message.header.index),
-        ) == (entry.address, entry.prefix_length, entry.index)
+        self.address.addr() == entry.address
+            && self.address.prefix_len() == entry.prefix_length
+            && Some(self.message.header.index) == entry.index
     }
 }
 
@@ -60,20 +69,11 @@ impl Inventory {
             .try_collect()
             .await
             .map_err(cannot!("list the addresses"))?;
-        let mark = mark();
-        let parse = |message: AddressMessage| {
-            Some(Assigned {
-                address: IpNet::new(address_of(&message)?, message.header.prefix_len).ok()?,
-                interface: interfaces
-                    .iter()
-                    .find(|it| it.index == message.header.index)?
-                    .name
-                    .clone(),
-                is_ours: message.attributes.contains(&mark),
-                message,
-            })
-        };
-        let addresses = messages.into_iter().filter_map(parse).collect();
+
+        let addresses = messages
+            .into_iter()
+            .filter_map(|message| Assigned::parse(message, &interfaces))
+            .collect();
         Ok(Inventory {
             handle,
             interfaces,
@@ -82,16 +82,18 @@ impl Inventory {
     }
 
     pub(super) fn interface(&self, name: &str) -> Option<&Interface> {
-        self.interfaces.iter().find(|it| it.name == name)
+        self.interfaces.iter().find(|link| link.name == name)
     }
 
     pub(super) fn is_own_mac(&self, mac: MacAddr) -> bool {
-        self.interfaces.iter().any(|it| it.mac == Some(mac))
+        self.interfaces.iter().any(|link| link.mac == Some(mac))
     }
 
     /// Whether the agent has added this address.
     pub(super) fn has(&self, entry: &ServiceAddress) -> bool {
-        self.addresses.iter().any(|it| it.is_ours && it.is(entry))
+        self.addresses
+            .iter()
+            .any(|assigned| assigned.is_ours && assigned.is(entry))
     }
 
     /// Returns the conflict if something else has added this address to any interface.
@@ -99,7 +101,7 @@ impl Inventory {
         let found = self
             .addresses
             .iter()
-            .find(|it| !it.is_ours && it.address.addr() == entry.address)?;
+            .find(|assigned| !assigned.is_ours && assigned.address.addr() == entry.address)?;
         Some(AddressFault::OnThisHost {
             address: entry.address,
             prefix: found.address.prefix_len(),
@@ -117,42 +119,48 @@ impl Inventory {
             .handle
             .address()
             .add(index, entry.address, entry.prefix_length);
+
         let attributes = &mut request.message_mut().attributes;
-        attributes.retain(|it| !matches!(it, AddressAttribute::Broadcast(_)));
+        attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
         attributes.push(mark());
         if entry.address.is_ipv6() {
-            let mut own = self
-                .others_on(index)
-                .filter(|it| it.address.addr().is_ipv6())
-                .peekable();
-            // The host's own connections should not depend on an address that moves.
-            if own.peek().is_some() {
-                let mut deprecated = CacheInfo::default();
-                (deprecated.ifa_preferred, deprecated.ifa_valid) = (0, FOREVER);
-                attributes.push(AddressAttribute::CacheInfo(deprecated));
-            }
-            // The kernel would leave a second route to the subnet behind when the address is
-            // removed.
-            let has_route = own.any(|it| {
-                it.address.prefix_len() == entry.prefix_length
-                    && it.address.contains(&entry.address)
-            });
-            let mut flags = AddressFlags::Nodad;
-            flags.set(AddressFlags::Noprefixroute, has_route);
-            attributes.push(AddressAttribute::Flags(flags));
+            attributes.extend(self.ipv6_attributes(entry, index));
         }
+
         request.execute().await.map_err(|error| errno(&error))
+    }
+
+    fn ipv6_attributes(&self, entry: &ServiceAddress, index: u32) -> Vec<AddressAttribute> {
+        let host_addresses: Vec<IpNet> = self
+            .others_on(index)
+            .map(|assigned| assigned.address)
+            .filter(|address| address.addr().is_ipv6())
+            .collect();
+        let mut attributes = Vec::new();
+
+        // The host's own connections should not depend on an address that moves.
+        if !host_addresses.is_empty() {
+            attributes.push(deprecated_lifetime());
+        }
+
+        // The kernel would leave a second route to the subnet behind when the address is removed.
+        let has_route = host_addresses.iter().any(|subnet| {
+            subnet.prefix_len() == entry.prefix_length && subnet.contains(&entry.address)
+        });
+        let mut flags = AddressFlags::Nodad;
+        flags.set(AddressFlags::Noprefixroute, has_route);
+        attributes.push(AddressAttribute::Flags(flags));
+
+        attributes
     }
 
     /// Removes the agent's addresses other than these, and returns their descriptions.
     pub(super) async fn remove_except(&self, kept: &[ServiceAddress]) -> Result<Vec<String>> {
         let mut results = Vec::new();
-        for found in self
-            .addresses
-            .iter()
-            .filter(|it| it.is_ours && !kept.iter().any(|entry| it.is(entry)))
-        {
-            results.push(self.remove(found).await);
+        for assigned in &self.addresses {
+            if assigned.is_ours && !kept.iter().any(|entry| assigned.is(entry)) {
+                results.push(self.remove(assigned).await);
+            }
         }
         results.into_iter().collect()
     }
@@ -161,7 +169,8 @@ impl Inventory {
         // Without this setting, the first IPv4 address of a subnet takes all later ones with it.
         let promotion = format!("net/ipv4/conf/{}/promote_secondaries", found.interface);
         let needs_promotion =
-            found.address.addr().is_ipv4() && sysctl::read(&promotion).is_ok_and(|it| it == 0);
+            found.address.addr().is_ipv4() && matches!(sysctl::read(&promotion), Ok(0));
+
         if needs_promotion {
             sysctl::write(&promotion, 1)?;
         }
@@ -174,6 +183,7 @@ impl Inventory {
         if needs_promotion {
             sysctl::write(&promotion, 0)?;
         }
+
         let what = format!("address {} on {}", found.address, found.interface);
         match removed {
             Err(error) if !matches!(errno(&error), Errno::EADDRNOTAVAIL | Errno::ENODEV) => {
@@ -189,9 +199,9 @@ impl Inventory {
 
     /// Returns the global addresses of an interface that the agent has not added.
     fn others_on(&self, index: u32) -> impl Iterator<Item = &Assigned> {
-        let wanted = (index, AddressScope::Universe);
-        self.addresses.iter().filter(move |it| {
-            !it.is_ours && (it.message.header.index, it.message.header.scope) == wanted
+        self.addresses.iter().filter(move |assigned| {
+            let header = &assigned.message.header;
+            !assigned.is_ours && header.index == index && header.scope == AddressScope::Universe
         })
     }
 }

@@ -11,7 +11,7 @@ use nix::errno::Errno;
 use onemac_rules::ServiceAddress;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Interval, MissedTickBehavior, interval, sleep, timeout};
 
 use super::announcements::{Announcements, Sender};
 use super::inventory::Inventory;
@@ -46,6 +46,16 @@ enum Request {
     Announce,
 }
 
+/// What ends the task's wait.
+enum Wakeup {
+    CheckDue,
+    SubscriptionEnded,
+    Probed(IpAddr, Vec<AddressFault>),
+    AnnouncementsDue,
+    Request(Request),
+    Shutdown,
+}
+
 impl AddressKeeper {
     /// Starts the task. Even if no address is configured, it removes those that a previous agent
     /// has left.
@@ -62,21 +72,23 @@ impl AddressKeeper {
             probe_count: 0,
             announcements: Announcements::default(),
         };
+
         kernel.links.runtime.spawn(task.run(inbox, fenced.clone()));
         AddressKeeper { requests, fenced }
     }
 
     /// Blocks until the addresses of a service have followed its slices.
     pub fn wait_until_settled(&self, service: &str) {
-        if !self
+        let has_addresses = self
             .fenced
             .borrow()
             .all
             .iter()
-            .any(|it| it.service == service)
-        {
+            .any(|entry| entry.service == service);
+        if !has_addresses {
             return;
         }
+
         let (done, settled) = std::sync::mpsc::channel();
         let _ = self.requests.send(Request::Settle(done));
         if settled.recv_timeout(TIMEOUT).is_err() {
@@ -124,55 +136,86 @@ impl Task {
     ) {
         let mut tick = interval(CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut events, mut is_idle) = (None, false);
+        let mut events = None;
+        // Without addresses or faults, the task needs neither the timer nor notifications.
+        let mut is_idle = false;
+
         loop {
-            events = if is_idle {
-                None
-            } else {
-                events.or_else(|| Events::open().ok())
-            };
-            let indexes: Vec<u32> = self.fenced.all.iter().filter_map(|it| it.index).collect();
-            let names: Vec<&str> = self
-                .fenced
-                .all
-                .iter()
-                .map(|it| it.interface.as_str())
-                .collect();
-            let mut waiting = None;
-            tokio::select! {
-                _ = tick.tick(), if !is_idle => {}
-                Ok(()) = rules.changed() => {}
-                Some(is_open) = OptionFuture::from(events.as_mut().map(|it| it.wait_for_change(&indexes, &names))) => {
-                    events.take_if(|_| !is_open);
-                }
-                Some(Ok((address, Ok(mut found)))) = self.probe.join_next() => self.record_probe(address, found.pop()),
-                () = sleep(ANNOUNCEMENT_POLL), if self.announcements.are_pending() => {
+            if is_idle {
+                events = None;
+            } else if events.is_none() {
+                events = Events::open().ok();
+            }
+
+            let wakeup = self
+                .wait(&mut inbox, &mut rules, events.as_mut(), &mut tick, is_idle)
+                .await;
+            let mut settle_reply = None;
+            match wakeup {
+                Wakeup::CheckDue => {}
+                Wakeup::SubscriptionEnded => events = None,
+                Wakeup::Probed(address, mut faults) => self.record_probe(address, faults.pop()),
+                Wakeup::AnnouncementsDue => {
                     self.announcements.send_due(clock::now());
                     continue;
                 }
-                request = inbox.recv() => match request {
-                    None => return,
-                    Some(Request::Announce) => self.announcements.restart(clock::now()),
-                    Some(Request::Settle(done)) => {
-                        self.kernel.netfilter.finish().await;
-                        waiting = Some(done);
-                    }
-                },
+                Wakeup::Request(Request::Announce) => self.announcements.restart(clock::now()),
+                Wakeup::Request(Request::Settle(done)) => {
+                    self.kernel.netfilter.finish().await;
+                    settle_reply = Some(done);
+                }
+                Wakeup::Shutdown => return,
             }
+
             self.follow(&mut rules).await;
-            is_idle = self.check().await && self.fenced.all.is_empty();
-            if let Some(done) = waiting {
+            let is_ok = self.check().await;
+            is_idle = is_ok && self.fenced.all.is_empty();
+
+            if let Some(done) = settle_reply {
                 let _ = done.send(());
             }
         }
     }
 
+    async fn wait(
+        &mut self,
+        inbox: &mut mpsc::UnboundedReceiver<Request>,
+        rules: &mut watch::Receiver<Fenced>,
+        events: Option<&mut Events>,
+        tick: &mut Interval,
+        is_idle: bool,
+    ) -> Wakeup {
+        let entries = &self.fenced.all;
+        let indexes: Vec<u32> = entries.iter().filter_map(|entry| entry.index).collect();
+        let names: Vec<&str> = entries
+            .iter()
+            .map(|entry| entry.interface.as_str())
+            .collect();
+        let interface_change = events.map(|events| events.wait_for_change(&indexes, &names));
+        let is_announcing = self.announcements.are_pending();
+
+        tokio::select! {
+            _ = tick.tick(), if !is_idle => Wakeup::CheckDue,
+            Ok(()) = rules.changed() => Wakeup::CheckDue,
+            Some(is_open) = OptionFuture::from(interface_change) => {
+                if is_open { Wakeup::CheckDue } else { Wakeup::SubscriptionEnded }
+            }
+            Some(Ok((address, Ok(faults)))) = self.probe.join_next() => {
+                Wakeup::Probed(address, faults)
+            }
+            () = sleep(ANNOUNCEMENT_POLL), if is_announcing => Wakeup::AnnouncementsDue,
+            request = inbox.recv() => request.map_or(Wakeup::Shutdown, Wakeup::Request),
+        }
+    }
+
     /// Adopts the current state of the rules.
     async fn follow(&mut self, rules: &mut watch::Receiver<Fenced>) {
-        if look_up_interfaces(&mut self.fenced.all.clone()) {
+        let has_interface_changed = look_up_interfaces(&mut self.fenced.all.clone());
+        if has_interface_changed {
             // This gives a new interface its chains. If it fails, no address is active.
             let _ = self.kernel.netfilter.check().await;
         }
+
         let fenced = rules.borrow_and_update().clone();
         self.kernel
             .return_path
@@ -180,26 +223,25 @@ impl Task {
         if fenced == self.fenced {
             return;
         }
+
         // The probe in progress may get its reply from the new active host.
         self.probe = JoinSet::new();
+
         // A takeover does not wait for a probe, which a switch with ARP suppression may answer for
         // the failed host.
-        let mut new = fenced.active.clone();
-        new.retain(|entry| {
-            !self
-                .fenced
-                .all
-                .iter()
-                .any(|known| known.address == entry.address)
-        });
-        for fault in probe(&self.kernel, &new).await.unwrap_or_default() {
+        let known = &self.fenced.all;
+        let mut newly_configured = fenced.active.clone();
+        newly_configured.retain(|entry| !known.iter().any(|old| old.address == entry.address));
+        let faults = probe(&self.kernel, &newly_configured).await;
+        for fault in faults.unwrap_or_default() {
             if let AddressFault::OnOtherMachine { address, .. } = fault {
                 self.withheld.insert(address);
                 self.conflicts.insert(address, fault);
             }
         }
+
         self.conflicts
-            .retain(|address, _| fenced.active.iter().any(|it| it.address == *address));
+            .retain(|address, _| fenced.active.iter().any(|entry| entry.address == *address));
         self.withheld
             .retain(|address| self.conflicts.contains_key(address));
         self.fenced = fenced;
@@ -213,19 +255,23 @@ impl Task {
         if path.torn_down {
             return true;
         }
+
         let result = timeout(TIMEOUT, self.reconcile(&path.service.name)).await;
         let result = result.unwrap_or_else(|_| Err(failed!("the kernel has not replied")));
-        let fault = result.unwrap_or_else(|error| {
-            Some(AddressFault::NotUpdated {
+        let fault = match result {
+            Ok(Some(fault)) => Some(fault),
+            Ok(None) => self.conflicts.values().next().cloned(),
+            Err(error) => Some(AddressFault::NotUpdated {
                 error: error.to_string(),
-            })
-        });
-        let fault = fault.or_else(|| self.conflicts.values().next().cloned());
+            }),
+        };
+
         let is_ok = fault.is_none();
         kernel.warnings.set(
             &SERVICE_ADDRESS_FAILED,
             fault.map(ClientFault::ServiceAddress),
         );
+
         self.announcements.send_due(clock::now());
         self.schedule_probe();
         is_ok
@@ -238,45 +284,52 @@ impl Task {
         for address in removed.iter().flatten() {
             tracing::info!("removed the {address}");
         }
+
         let mut fault = self
             .fenced
             .all
             .iter()
             .find_map(|entry| inventory.local_conflict(entry));
-        let (before, mut senders) = (std::mem::take(&mut self.held), BTreeMap::new());
+        let previously_held = std::mem::take(&mut self.held);
+        let mut senders = BTreeMap::new();
+
         for entry in &self.fenced.active {
             // A missing link makes the service unhealthy, which has its own warning.
-            let interface = inventory.interface(&entry.interface);
-            let Some(interface) = interface.filter(|it| it.up && Some(it.index) == entry.index)
-            else {
+            let Some(interface) = inventory.interface(&entry.interface) else {
                 continue;
             };
-            if self.withheld.contains(&entry.address) {
+            let is_usable = interface.up && Some(interface.index) == entry.index;
+            if !is_usable || self.withheld.contains(&entry.address) {
                 continue;
             }
+
             if !inventory.has(entry) && inventory.local_conflict(entry).is_none() {
                 if let Err(errno) = inventory.add(entry, interface.index).await {
                     fault = fault.or(Some(not_added(entry, errno)));
                     continue;
                 }
-                if before.contains(entry) {
-                    let what = format!(
-                        "another program removed the address {entry}; the agent has restored it"
-                    );
-                    self.kernel
-                        .warnings
-                        .events()
-                        .emit(NewEvent::warning(Kind::Repaired, what));
-                } else {
-                    tracing::info!("added the address {entry}");
-                }
+                self.report_added(entry, &previously_held);
             }
+
             self.held.push(entry.clone());
-            let sender = Sender::new(interface, inventory.interface(service_interface));
-            senders.extend(sender.map(|sender| (entry.address, sender)));
+            if let Some(sender) = Sender::new(interface, inventory.interface(service_interface)) {
+                senders.insert(entry.address, sender);
+            }
         }
+
         self.announcements.set(clock::now(), senders);
         removed.map(|_| fault)
+    }
+
+    fn report_added(&self, entry: &ServiceAddress, previously_held: &[ServiceAddress]) {
+        if previously_held.contains(entry) {
+            let message =
+                format!("another program removed the address {entry}; the agent has restored it");
+            let event = NewEvent::warning(Kind::Repaired, message);
+            self.kernel.warnings.events().emit(event);
+        } else {
+            tracing::info!("added the address {entry}");
+        }
     }
 
     fn schedule_probe(&mut self) {
@@ -284,11 +337,11 @@ impl Task {
         if active.is_empty() || !self.probe.is_empty() {
             return;
         }
-        let (kernel, entry) = (
-            Arc::clone(&self.kernel),
-            active[self.probe_count % active.len()].clone(),
-        );
+
+        let entry = active[self.probe_count % active.len()].clone();
         self.probe_count += 1;
+
+        let kernel = Arc::clone(&self.kernel);
         self.probe.spawn(async move {
             sleep(PROBE_PAUSE).await;
             (entry.address, probe(&kernel, &[entry]).await)

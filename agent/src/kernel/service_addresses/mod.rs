@@ -30,13 +30,11 @@ pub struct Fenced {
 impl Fenced {
     /// Without its rules, a host is active for no address.
     pub(super) fn new(wanted: &DesiredState, is_installed: bool) -> Self {
-        let active = wanted
-            .addresses
-            .iter()
-            .filter(|it| is_installed && wanted.is_active_for(it));
+        let mut active = wanted.addresses.clone();
+        active.retain(|entry| is_installed && wanted.is_active_for(entry));
         Fenced {
             all: wanted.addresses.clone(),
-            active: active.cloned().collect(),
+            active,
         }
     }
 }
@@ -44,20 +42,20 @@ impl Fenced {
 /// Updates the index of each address's interface, and returns whether one has changed.
 pub fn look_up_interfaces(addresses: &mut [ServiceAddress]) -> bool {
     let mut has_changed = false;
-    for ServiceAddress {
-        interface, index, ..
-    } in addresses
-    {
-        // The kernel runs modprobe whenever it is asked for the index of a missing interface.
-        let exists = Path::new("/proc/sys/net/ipv4/conf")
-            .join(interface.as_str())
-            .exists();
-        let found = exists
-            .then(|| if_nametoindex(interface.as_str()).ok())
-            .flatten();
-        has_changed |= std::mem::replace(index, found) != found;
+    for entry in addresses {
+        let index = interface_index(&entry.interface);
+        has_changed |= entry.index != index;
+        entry.index = index;
     }
     has_changed
+}
+
+fn interface_index(name: &str) -> Option<u32> {
+    // The kernel runs modprobe whenever it is asked for the index of a missing interface.
+    if !Path::new("/proc/sys/net/ipv4/conf").join(name).exists() {
+        return None;
+    }
+    if_nametoindex(name).ok()
 }
 
 /// Removes every address that an agent of this instance has added, and returns their descriptions.
