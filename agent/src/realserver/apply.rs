@@ -36,11 +36,12 @@ pub async fn own_addresses() -> Result<Vec<(IpAddr, String)>> {
 /// service that are not in this one are reverted. If the first plan for a service fails, it is
 /// rolled back completely.
 pub async fn apply(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<String>> {
-    let _turn = acquire_lock(run_dir)?;
-    let is_new = |record: Record| !record.value.contains_key(service);
-    let new = Record::load(&directory(run_dir), FILE).is_ok_and(is_new);
+    let _lock = acquire_lock(run_dir)?;
+    let is_first_plan = Record::load(&directory(run_dir), FILE)
+        .is_ok_and(|record| !record.value.contains_key(service));
+
     let applied = apply_plan(plan, service, run_dir).await;
-    if new && applied.is_err() {
+    if is_first_plan && applied.is_err() {
         revert(service, run_dir).await?;
     }
     applied
@@ -56,20 +57,16 @@ async fn apply_plan(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<St
         ));
     }
     ensure_no_vip_conflict(&links, plan).await?;
+
     let dir = directory(run_dir);
     let mut record = Record::load(&dir, FILE)?;
     let wanted: Vec<&Step> = plan.tunnels.iter().chain(&plan.steps).collect();
-    let mut changed = Vec::new();
-    let former = record.value.get(service).cloned().unwrap_or_default();
-    for old in former.iter().rev().filter(|old| !wanted.contains(old)) {
-        forget(&mut record, service, old)?;
-        if !record.has(old) && links.undo(old).await? {
-            changed.push(format!("undone: {old}"));
-        }
-    }
+    let mut changed = undo_steps_except(&links, &mut record, service, &wanted).await?;
+
     for step in &plan.tunnels {
         apply_step(&links, &mut record, service, step, &mut changed).await?;
     }
+
     if !plan.settings.is_empty() {
         // Record the service even if it needed no steps, because it still depends on its sysctls.
         record.value.entry(service.to_owned()).or_default();
@@ -77,6 +74,7 @@ async fn apply_plan(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<St
     }
     let mut sysctls = sysctl::SavedSysctls::load(&dir, &Warnings::default())?;
     changed.extend(sysctls.apply(&plan.settings)?);
+
     for step in &plan.steps {
         apply_step(&links, &mut record, service, step, &mut changed).await?;
     }
@@ -86,14 +84,15 @@ async fn apply_plan(plan: &Plan, service: &str, run_dir: &Path) -> Result<Vec<St
 /// Fails if a VIP is configured on another interface, where it would respond to ARP.
 async fn ensure_no_vip_conflict(links: &Links, plan: &Plan) -> Result<()> {
     for (address, device) in links.all_addresses().await? {
-        let is_wanted =
-            |step: &&Step| matches!(step, Step::Address { address: vip, .. } if *vip == address);
+        let is_vip = plan
+            .steps
+            .iter()
+            .any(|step| matches!(step, Step::Address { address: vip, .. } if *vip == address));
         // Allow both loopback and our own interfaces, since another service may need the address on
         // the other one.
-        if device != LOOPBACK
-            && !device.starts_with("onemac-")
-            && plan.steps.iter().any(|s| is_wanted(&s))
-        {
+        let is_allowed = device == LOOPBACK || device.starts_with("onemac-");
+
+        if is_vip && !is_allowed {
             return Err(failed!(
                 "VIP {address} is configured on {device}, so this machine would answer ARP for \
                  it; remove it with `ip address del {address} dev {device}`"
@@ -112,33 +111,64 @@ async fn apply_step(
     changed: &mut Vec<String>,
 ) -> Result<()> {
     if let Step::Tunnel { name, local, .. } = step {
-        let is_other = |made: &Step| matches!(made, Step::Tunnel { name: its, local: at, .. } if its == name && at != local);
-        if let Some((other, _)) = record
-            .value
-            .iter()
-            .find(|(_, steps)| steps.iter().any(is_other))
-        {
-            return Err(failed!(
-                "tunnel {name} already has a different local address for service {other}; apply \
-                 or clean that service first"
-            ));
-        }
+        ensure_no_tunnel_conflict(record, name, *local)?;
     }
-    let there = links.is_done(step).await?;
-    if there && !record.has(step) {
+
+    let is_in_effect = links.is_done(step).await?;
+    if is_in_effect && !record.has(step) {
         return Ok(());
     }
+
     // Record the step before applying it, so that an interrupted run leaves no unrecorded changes.
     let steps = record.value.entry(service.to_owned()).or_default();
     if !steps.contains(step) {
         steps.push(step.clone());
         record.save()?;
     }
-    if !there {
+
+    if !is_in_effect {
         links.apply_step(step).await?;
         changed.push(step.to_string());
     }
     Ok(())
+}
+
+/// Fails if a service has recorded this tunnel with another local address.
+fn ensure_no_tunnel_conflict(record: &Record, tunnel: &str, address: IpAddr) -> Result<()> {
+    for (service, steps) in &record.value {
+        for step in steps {
+            if let Step::Tunnel { name, local, .. } = step
+                && name == tunnel
+                && *local != address
+            {
+                return Err(failed!(
+                    "tunnel {name} already has a different local address for service {service}; \
+                     apply or clean that service first"
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Forgets a service's steps other than `kept`, last one first, and reverts those that no other
+/// service needs. Returns the changes.
+async fn undo_steps_except(
+    links: &Links,
+    record: &mut Record,
+    service: &str,
+    kept: &[&Step],
+) -> Result<Vec<String>> {
+    let recorded = record.value.get(service).cloned().unwrap_or_default();
+
+    let mut changed = Vec::new();
+    for step in recorded.iter().rev().filter(|step| !kept.contains(step)) {
+        forget(record, service, step)?;
+        if !record.has(step) && links.undo(step).await? {
+            changed.push(format!("undone: {step}"));
+        }
+    }
+    Ok(changed)
 }
 
 fn forget(record: &mut Record, service: &str, step: &Step) -> Result<()> {
@@ -151,7 +181,7 @@ fn forget(record: &mut Record, service: &str, step: &Step) -> Result<()> {
 /// Reverts the steps that `apply` made for a service, except those that another service needs, and
 /// returns the changes. Removing the last service also restores the original sysctls.
 pub async fn clean(service: &str, run_dir: &Path) -> Result<Vec<String>> {
-    let _turn = acquire_lock(run_dir)?;
+    let _lock = acquire_lock(run_dir)?;
     revert(service, run_dir).await
 }
 
@@ -159,6 +189,7 @@ pub async fn clean(service: &str, run_dir: &Path) -> Result<Vec<String>> {
 fn acquire_lock(run_dir: &Path) -> Result<File> {
     let dir = directory(run_dir);
     create_directory(&dir)?;
+
     let path = dir.join("lock");
     let locked = File::create(&path).and_then(|file| file.lock().map(|()| file));
     locked.map_err(cannot!("lock {}", path.display()))
@@ -168,30 +199,16 @@ async fn revert(service: &str, run_dir: &Path) -> Result<Vec<String>> {
     let links = Links::open()?;
     let dir = directory(run_dir);
     let mut record = Record::load(&dir, FILE)?;
-    let mut removed = Vec::new();
-    for step in record
-        .value
-        .get(service)
-        .cloned()
-        .unwrap_or_default()
-        .iter()
-        .rev()
-    {
-        forget(&mut record, service, step)?;
-        if !record.has(step) && links.undo(step).await? {
-            removed.push(format!("undone: {step}"));
-        }
-    }
+
+    let mut removed = undo_steps_except(&links, &mut record, service, &[]).await?;
     record.value.remove(service);
     record.save()?;
+
     if record.value.is_empty() {
         let mut sysctls = sysctl::SavedSysctls::load(&dir, &Warnings::default())?;
-        removed.extend(
-            sysctls
-                .paths()
-                .iter()
-                .map(|path| format!("restored {path}")),
-        );
+        for path in sysctls.paths() {
+            removed.push(format!("restored {path}"));
+        }
         sysctls.restore()?;
     }
     Ok(removed)

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::setup;
 use crate::kernel::host_prefix;
-use crate::util::error::Result;
+use crate::util::error::{Failure, Result};
 
 /// The routing table for replies that must pass through the director. The same number is the
 /// priority of the rules that select it, which puts them before the main table's rule at 32766.
@@ -85,6 +85,18 @@ pub enum Kind {
     Ip6gre,
 }
 
+impl Kind {
+    fn as_str(self) -> &'static str {
+        match self {
+            Kind::Ipip => "ipip",
+            Kind::Sit => "sit",
+            Kind::Ip6tnl => "ip6tnl",
+            Kind::Gre => "gre",
+            Kind::Ip6gre => "ip6gre",
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Transport {
@@ -100,82 +112,113 @@ pub fn plan(
     own: &[(IpAddr, String)],
     named: Option<IpAddr>,
 ) -> Result<Plan> {
-    let (names, name) = (setup::services(config), service);
+    let (service, backends) = find_forwarded_service(config, service)?;
+    let name = &service.name;
+    let vips = if service.vips.is_empty() {
+        &config.vips
+    } else {
+        &service.vips
+    };
+
+    let addresses: Vec<IpAddr> = match named {
+        Some(named) => vec![named],
+        None => own.iter().map(|(address, _)| *address).collect(),
+    };
+    let servers: Vec<(IpAddr, Option<u16>)> = machines(backends)
+        .filter(|(address, _)| addresses.contains(address))
+        .collect();
+    if servers.is_empty() {
+        return Err(not_a_real_server(name, backends, named));
+    }
+
+    let mut plan = match backends.method {
+        Method::Nat => return nat(service, backends, &servers),
+        Method::Direct => direct(name, vips),
+        Method::Tunnel => {
+            let endpoints = tunnel_endpoints(config, &addresses);
+            tunnel(name, backends.tunnel, vips, &servers, &endpoints)
+        }
+    };
+
+    if config.link != Link::Unicast {
+        let devices: BTreeSet<&str> = own
+            .iter()
+            .filter(|(address, _)| servers.iter().any(|(server, _)| server == address))
+            .map(|(_, device)| device.as_str())
+            .collect();
+        plan.settings.extend(drop_l2_multicast(vips, &devices));
+    }
+    Ok(plan)
+}
+
+fn find_forwarded_service<'a>(
+    config: &'a ClusterConfig,
+    name: &str,
+) -> Result<(&'a Service, &'a Backends)> {
+    let names = setup::services(config);
     if !names.iter().any(|known| known == name) {
         return Err(usage!(
             "unknown service `{name}`; the services in the configuration are {}",
             names.join(", ")
         ));
     }
-    let forwarded = config
-        .service(name)
-        .and_then(|service| Some((service, service.backends.as_ref()?)));
-    let Some((service, backends)) = forwarded else {
-        return Err(usage!(
-            "service `{name}` has no `backends`; the cluster hosts serve it directly"
-        ));
-    };
-    let vips = if service.vips.is_empty() {
-        &config.vips
-    } else {
-        &service.vips
-    };
-    let is_here = |address: &IpAddr| {
-        named.map_or(own.iter().any(|(own, _)| own == address), |named| {
-            named == *address
-        })
-    };
-    let here: Vec<(IpAddr, Option<u16>)> = machines(backends)
-        .filter(|(address, _)| is_here(address))
-        .collect();
-    if here.is_empty() {
-        let all = machines(backends).map(|(address, _)| address.to_string());
-        let who = named.map_or("none of this machine's addresses is".into(), |named| {
-            format!("{named} is not")
-        });
-        return Err(usage!(
-            "{who} among the real servers of `{name}`: {} (use `onemac realserver plan --server` \
-             to see the setup for one of them)",
-            all.collect::<Vec<_>>().join(", ")
-        ));
+
+    if let Some(service) = config.service(name)
+        && let Some(backends) = &service.backends
+    {
+        return Ok((service, backends));
     }
-    // Tunnel endpoints are shared between services.
+    Err(usage!(
+        "service `{name}` has no `backends`; the cluster hosts serve it directly"
+    ))
+}
+
+fn not_a_real_server(name: &str, backends: &Backends, named: Option<IpAddr>) -> Failure {
+    let servers: Vec<String> = machines(backends)
+        .map(|(address, _)| address.to_string())
+        .collect();
+    let subject = match named {
+        Some(named) => format!("{named} is not"),
+        None => "none of this machine's addresses is".into(),
+    };
+
+    usage!(
+        "{subject} among the real servers of `{name}`: {} (use `onemac realserver plan --server` \
+         to see the setup for one of them)",
+        servers.join(", ")
+    )
+}
+
+/// Returns those of `addresses` at which any service's tunnel ends, because tunnel endpoints are
+/// shared between services.
+fn tunnel_endpoints(config: &ClusterConfig, addresses: &[IpAddr]) -> BTreeSet<IpAddr> {
     let tunnelled = config
         .services
         .iter()
-        .filter_map(|service| service.backends.as_ref());
-    let tunnelled = tunnelled.filter(|backends| backends.method == Method::Tunnel);
-    let ends: BTreeSet<IpAddr> = tunnelled
+        .filter_map(|service| service.backends.as_ref())
+        .filter(|backends| backends.method == Method::Tunnel);
+    tunnelled
         .flat_map(machines)
         .map(|(address, _)| address)
-        .filter(is_here)
-        .collect();
-    match backends.method {
-        Method::Direct | Method::Tunnel => {
-            let mut plan = match backends.method {
-                Method::Direct => direct(name, vips),
-                _ => tunnel(name, backends.tunnel, vips, &here, &ends),
-            };
-            if config.link != Link::Unicast {
-                let devices = own
-                    .iter()
-                    .filter(|(address, _)| here.iter().any(|(here, _)| here == address));
-                let devices: BTreeSet<&str> = devices.map(|(_, device)| device.as_str()).collect();
-                plan.settings.extend(drop_l2_multicast(vips, &devices));
-            }
-            Ok(plan)
-        }
-        Method::Nat => match &backends.gateway {
-            _ if backends.snat => Ok(empty_plan(format!(
-                "{name}: nothing to do; with `snat`, replies return to the director without \
-                 special routing"
-            ))),
-            Some(gateway) => nat_return_path(service, gateway.address, &here),
-            None => Ok(empty_plan(format!(
-                "{name}: nothing to do on this machine, but replies must return through a \
-                 director; set `gateway` or `snat: true` in the configuration"
-            ))),
-        },
+        .filter(|address| addresses.contains(address))
+        .collect()
+}
+
+fn nat(service: &Service, backends: &Backends, servers: &[(IpAddr, Option<u16>)]) -> Result<Plan> {
+    let name = &service.name;
+    if backends.snat {
+        return Ok(empty_plan(format!(
+            "{name}: nothing to do; with `snat`, replies return to the director without special \
+             routing"
+        )));
+    }
+
+    match &backends.gateway {
+        Some(gateway) => nat_return_path(service, gateway.address, servers),
+        None => Ok(empty_plan(format!(
+            "{name}: nothing to do on this machine, but replies must return through a director; \
+             set `gateway` or `snat: true` in the configuration"
+        ))),
     }
 }
 
@@ -188,8 +231,12 @@ pub fn example_server(
 ) -> Option<IpAddr> {
     let backends = config.service(service)?.backends.as_ref()?;
     let addresses: Vec<IpAddr> = machines(backends).map(|(address, _)| address).collect();
-    let is_one = own.iter().any(|(own, _)| addresses.contains(own));
-    addresses.first().copied().filter(|_| !is_one)
+
+    let is_real_server = own.iter().any(|(own, _)| addresses.contains(own));
+    if is_real_server {
+        return None;
+    }
+    addresses.first().copied()
 }
 
 /// Returns the address and port of each machine that may receive clients, with the sorry server
@@ -203,6 +250,7 @@ fn machines(backends: &Backends) -> impl Iterator<Item = (IpAddr, Option<u16>)> 
         .sorry
         .iter()
         .map(|sorry| (sorry.address, sorry.port));
+
     servers
         .chain(sorry)
         .filter_map(|(address, port)| match address {
@@ -238,76 +286,37 @@ fn direct(name: &str, vips: &[IpAddr]) -> Plan {
 
 fn tunnel(
     name: &str,
-    wrapped: Tunnel,
+    encapsulation: Tunnel,
     vips: &[IpAddr],
-    here: &[(IpAddr, Option<u16>)],
-    ends: &BTreeSet<IpAddr>,
+    servers: &[(IpAddr, Option<u16>)],
+    endpoints: &BTreeSet<IpAddr>,
 ) -> Plan {
-    let mut tunnels: Vec<Step> = Vec::new();
-    let mut settings = arp_suppression(vips);
-    for (local, _) in here {
-        for vip in vips {
-            let (kind, device) = match (vip.is_ipv6(), local.is_ipv6()) {
-                (_, false) if wrapped == Tunnel::Gre => (Kind::Gre, "onemac-gre"),
-                (_, true) if wrapped == Tunnel::Gre => (Kind::Ip6gre, "onemac-ip6gre"),
-                (false, false) => (Kind::Ipip, "onemac-ipip"),
-                (true, false) => (Kind::Sit, "onemac-sit"),
-                (_, true) => (Kind::Ip6tnl, "onemac-ip6tnl"),
-            };
-            // Each tunnel interface has one local address, so additional addresses get numbered
-            // interfaces.
-            let mut alike = ends.iter().filter(|end| end.is_ipv4() == local.is_ipv4());
-            let device = match alike.position(|end| end == local) {
-                None | Some(0) => device.to_owned(),
-                Some(nth) => format!("{device}{}", nth + 1),
-            };
-            if !tunnels
-                .iter()
-                .any(|other| matches!(other, Step::Tunnel { name, .. } if *name == device))
-            {
-                tunnels.push(Step::Tunnel {
-                    name: device,
-                    kind,
-                    local: *local,
-                });
-            }
-        }
-    }
-    let for_ipv4 = tunnels.iter().filter_map(|tunnel| match tunnel {
-        Step::Tunnel { name, kind, .. } if *kind != Kind::Sit => Some(name.as_str()),
-        _ => None,
-    });
-    let for_ipv4: Vec<&str> = for_ipv4.collect();
-    if vips.iter().any(IpAddr::is_ipv4) {
-        settings.extend(for_ipv4.iter().map(|device| {
-            setting(
-                device,
-                "rp_filter",
-                2,
-                &[2],
-                "strict reverse path filtering would drop packets that arrive through the tunnel; \
-                 2 (loose) also overrides a strict `all` setting",
-            )
-        }));
-    }
-    // The kernel drops IPv4 packets from an interface that has no IPv4 address, unless reverse path
-    // filtering is disabled entirely.
-    let on = |vip: &IpAddr| {
-        if vip.is_ipv4() {
-            for_ipv4.clone()
-        } else {
-            vec![LOOPBACK]
-        }
-    };
-    let steps = vips
+    let tunnels = tunnel_interfaces(encapsulation, vips, servers, endpoints);
+    let ipv4_tunnels: Vec<&str> = tunnels
         .iter()
-        .flat_map(|vip| {
-            on(vip)
-                .into_iter()
-                .map(move |device| Step::address(*vip, device))
+        .filter_map(|tunnel| match tunnel {
+            Step::Tunnel { name, kind, .. } if *kind != Kind::Sit => Some(name.as_str()),
+            _ => None,
         })
         .collect();
-    let by_hand = match wrapped {
+
+    let mut settings = arp_suppression(vips);
+    if vips.iter().any(IpAddr::is_ipv4) {
+        settings.extend(ipv4_tunnels.iter().copied().map(loose_rp_filter));
+    }
+
+    // The kernel drops IPv4 packets from an interface that has no IPv4 address, unless reverse path
+    // filtering is disabled entirely.
+    let mut steps = Vec::new();
+    for &vip in vips {
+        if vip.is_ipv4() {
+            steps.extend(ipv4_tunnels.iter().map(|device| Step::address(vip, device)));
+        } else {
+            steps.push(Step::address(vip, LOOPBACK));
+        }
+    }
+
+    let by_hand = match encapsulation {
         // GUE packets are decapsulated into IP-in-IP.
         Tunnel::Gue { port } => {
             format!("; also run manually: modprobe fou && ip fou add port {port} gue")
@@ -325,12 +334,69 @@ fn tunnel(
     }
 }
 
+/// Returns the tunnel interfaces through which these servers receive packets for the VIPs.
+fn tunnel_interfaces(
+    encapsulation: Tunnel,
+    vips: &[IpAddr],
+    servers: &[(IpAddr, Option<u16>)],
+    endpoints: &BTreeSet<IpAddr>,
+) -> Vec<Step> {
+    let mut tunnels = Vec::new();
+    let mut names = BTreeSet::new();
+
+    for &(local, _) in servers {
+        for &vip in vips {
+            let kind = tunnel_kind(encapsulation, vip, local);
+            let name = tunnel_name(kind, local, endpoints);
+            if names.insert(name.clone()) {
+                tunnels.push(Step::Tunnel { name, kind, local });
+            }
+        }
+    }
+    tunnels
+}
+
+fn tunnel_kind(encapsulation: Tunnel, inner: IpAddr, outer: IpAddr) -> Kind {
+    match (encapsulation, outer) {
+        (Tunnel::Gre, IpAddr::V4(_)) => Kind::Gre,
+        (Tunnel::Gre, IpAddr::V6(_)) => Kind::Ip6gre,
+        (_, IpAddr::V4(_)) if inner.is_ipv4() => Kind::Ipip,
+        (_, IpAddr::V4(_)) => Kind::Sit,
+        (_, IpAddr::V6(_)) => Kind::Ip6tnl,
+    }
+}
+
+/// Each tunnel interface has one local address, so additional addresses get numbered interfaces.
+fn tunnel_name(kind: Kind, local: IpAddr, endpoints: &BTreeSet<IpAddr>) -> String {
+    let position = endpoints
+        .iter()
+        .filter(|endpoint| endpoint.is_ipv4() == local.is_ipv4())
+        .position(|endpoint| *endpoint == local);
+
+    match position {
+        None | Some(0) => format!("onemac-{}", kind.as_str()),
+        Some(index) => format!("onemac-{}{}", kind.as_str(), index + 1),
+    }
+}
+
+fn loose_rp_filter(device: &str) -> Sysctl {
+    setting(
+        device,
+        "rp_filter",
+        2,
+        &[2],
+        "strict reverse path filtering would drop packets that arrive through the tunnel; 2 \
+         (loose) also overrides a strict `all` setting",
+    )
+}
+
 /// Returns the sysctls that stop interfaces from responding to ARP for addresses on the loopback
 /// interface, which they all do by default. IPv6 does not have this behaviour.
 fn arp_suppression(vips: &[IpAddr]) -> Vec<Sysctl> {
     if !vips.iter().any(IpAddr::is_ipv4) {
         return Vec::new();
     }
+
     vec![
         setting(
             "all",
@@ -355,13 +421,17 @@ fn arp_suppression(vips: &[IpAddr]) -> Vec<Sysctl> {
 /// receive those frames too, and would otherwise respond to them in addition to the packets that a
 /// director forwards. IPv6 has no `all` setting for this, so it is set per interface.
 fn drop_l2_multicast(vips: &[IpAddr], devices: &BTreeSet<&str>) -> Vec<Sysctl> {
-    let v4 = vips
-        .iter()
-        .any(IpAddr::is_ipv4)
-        .then(|| "net/ipv4/conf/all".to_owned());
-    let v6 = devices.iter().filter(|_| vips.iter().any(IpAddr::is_ipv6));
-    let v6 = v6.map(|device| format!("net/ipv6/conf/{device}"));
-    let sysctl_for = |conf: String| Sysctl {
+    let mut directories = Vec::new();
+    if vips.iter().any(IpAddr::is_ipv4) {
+        directories.push("net/ipv4/conf/all".to_owned());
+    }
+    if vips.iter().any(IpAddr::is_ipv6) {
+        for device in devices {
+            directories.push(format!("net/ipv6/conf/{device}"));
+        }
+    }
+
+    let settings = directories.iter().map(|conf| Sysctl {
         path: format!("{conf}/drop_unicast_in_l2_multicast"),
         value: 1,
         accepted: &[1],
@@ -370,8 +440,8 @@ fn drop_l2_multicast(vips: &[IpAddr], devices: &BTreeSet<&str>) -> Vec<Sysctl> {
         optional: false,
         reason: "client traffic is sent to a multicast MAC and may also arrive here; accept only \
                  what a director forwards",
-    };
-    v4.into_iter().chain(v6).map(sysctl_for).collect()
+    });
+    settings.collect()
 }
 
 fn setting(
@@ -400,54 +470,22 @@ const PORT_MAX: u16 = 65534;
 fn nat_return_path(
     service: &Service,
     gateway: IpAddr,
-    here: &[(IpAddr, Option<u16>)],
+    servers: &[(IpAddr, Option<u16>)],
 ) -> Result<Plan> {
-    let mut steps = vec![Step::Network { of: gateway }, Step::Gateway(gateway)];
-    for (from, port) in here
+    let rules: Vec<Step> = servers
         .iter()
-        .filter(|(from, _)| from.is_ipv4() == gateway.is_ipv4())
-    {
-        let ranges = match port {
-            Some(port) => vec![PortRange::single(*port)],
-            None if service.ports.is_empty() => vec![PortRange {
-                first: 1,
-                last: PORT_MAX,
-            }],
-            None => service.ports.clone(),
-        };
-        let ranges: Vec<PortRange> = ranges
-            .into_iter()
-            .filter(|range| range.first <= PORT_MAX)
-            .map(|range| PortRange {
-                last: range.last.min(PORT_MAX),
-                ..range
-            })
-            .collect();
-        let protocols = if service.protocols.is_empty() {
-            vec![Protocol::Tcp, Protocol::Udp]
-        } else {
-            service.protocols.clone()
-        };
-        for protocol in protocols {
-            let protocol = match protocol {
-                Protocol::Tcp => Transport::Tcp,
-                Protocol::Udp => Transport::Udp,
-            };
-            let answers = |range: &PortRange| Step::ReplyRule {
-                from: *from,
-                protocol,
-                first: range.first,
-                last: range.last,
-            };
-            steps.extend(ranges.iter().map(answers));
-        }
-    }
-    if steps.len() == 2 {
+        .filter(|(address, _)| address.is_ipv4() == gateway.is_ipv4())
+        .flat_map(|&(address, port)| reply_rules(service, address, port))
+        .collect();
+    if rules.is_empty() {
         return Err(usage!(
             "gateway {gateway} of `{}` is of a different IP version from this machine's address",
             service.name
         ));
     }
+
+    let mut steps = vec![Step::Network { of: gateway }, Step::Gateway(gateway)];
+    steps.extend(rules);
     Ok(Plan {
         about: format!(
             "{}: replies are routed through the directors' shared gateway; other traffic is not \
@@ -460,6 +498,40 @@ fn nat_return_path(
     })
 }
 
+/// Returns the routing rules for the replies of one real server.
+fn reply_rules(service: &Service, from: IpAddr, port: Option<u16>) -> Vec<Step> {
+    let ranges = match port {
+        Some(port) => vec![PortRange::single(port)],
+        None if service.ports.is_empty() => vec![PortRange {
+            first: 1,
+            last: PORT_MAX,
+        }],
+        None => service.ports.clone(),
+    };
+    let protocols = if service.protocols.is_empty() {
+        vec![Protocol::Tcp, Protocol::Udp]
+    } else {
+        service.protocols.clone()
+    };
+
+    let mut rules = Vec::new();
+    for protocol in protocols {
+        let protocol = match protocol {
+            Protocol::Tcp => Transport::Tcp,
+            Protocol::Udp => Transport::Udp,
+        };
+        for range in ranges.iter().filter(|range| range.first <= PORT_MAX) {
+            rules.push(Step::ReplyRule {
+                from,
+                protocol,
+                first: range.first,
+                last: range.last.min(PORT_MAX),
+            });
+        }
+    }
+    rules
+}
+
 /// Formats the plan as equivalent shell commands, with comments that explain them.
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -467,6 +539,7 @@ impl fmt::Display for Plan {
         for step in &self.tunnels {
             writeln!(f, "{step}")?;
         }
+
         for setting in &self.settings {
             // Use slashes, which sysctl(8) accepts as is, so that interface names may contain dots.
             writeln!(
@@ -475,6 +548,7 @@ impl fmt::Display for Plan {
                 setting.reason, setting.path, setting.value
             )?;
         }
+
         for step in &self.steps {
             writeln!(f, "{step}")?;
         }
@@ -486,13 +560,12 @@ impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Step::Tunnel { name, kind, local } => {
-                let (kind, mode) = match kind {
-                    Kind::Ipip => ("ipip", ""),
-                    Kind::Sit => ("sit", ""),
-                    Kind::Ip6tnl => ("ip6tnl", " mode any"),
-                    Kind::Gre => ("gre", ""),
-                    Kind::Ip6gre => ("ip6gre", ""),
+                let mode = if *kind == Kind::Ip6tnl {
+                    " mode any"
+                } else {
+                    ""
                 };
+                let kind = kind.as_str();
                 write!(
                     f,
                     "ip link add {name} type {kind} local {local}{mode} && ip link set {name} up"
@@ -541,6 +614,7 @@ impl fmt::Display for Step {
                 } else {
                     format!("{first}-{last}")
                 };
+
                 write!(
                     f,
                     "ip {}rule add from {from} ipproto {protocol} sport {ports} lookup {TABLE} \

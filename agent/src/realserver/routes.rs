@@ -21,46 +21,40 @@ impl Links {
     pub(super) async fn is_done(&self, step: &Step) -> Result<bool> {
         match step {
             Step::Tunnel { name, .. } => self.exists(name).await,
-            Step::Address { address, device } => Ok(self
-                .all_addresses()
-                .await?
-                .iter()
-                .any(|(held, on)| held == address && on == device)),
+            Step::Address { address, device } => {
+                let assigned = self.all_addresses().await?;
+                Ok(assigned.contains(&(*address, device.clone())))
+            }
             Step::Gateway(gateway) => {
                 let routes = self.routes(step, *gateway).await?;
                 let via = RouteAttribute::Gateway((*gateway).into());
-                Ok(routes.iter().any(|r| {
-                    r.attributes.contains(&RouteAttribute::Table(TABLE))
-                        && r.attributes.contains(&via)
+                let table = RouteAttribute::Table(TABLE);
+                Ok(routes.iter().any(|route| {
+                    route.attributes.contains(&table) && route.attributes.contains(&via)
                 }))
             }
             Step::Network { of } => {
                 let routes = self.routes(step, *of).await?;
                 Ok(routes.iter().any(|route| is_network(route, *of, TABLE)))
             }
-            Step::ReplyRule { from, .. } => {
-                let ip = if from.is_ipv4() {
-                    rtnetlink::IpVersion::V4
-                } else {
-                    rtnetlink::IpVersion::V6
-                };
-                let rules = self
-                    .handle()
-                    .rule()
-                    .get(ip)
-                    .execute()
-                    .try_collect::<Vec<RuleMessage>>()
-                    .await;
-                let wanted = reply_rule(step);
-                let same = |rule: &RuleMessage| {
-                    wanted
-                        .attributes
-                        .iter()
-                        .all(|a| rule.attributes.contains(a))
-                };
-                Ok(rules.map_err(|e| failure(step, &e))?.iter().any(same))
-            }
+            Step::ReplyRule { from, .. } => self.has_reply_rule(step, *from).await,
         }
+    }
+
+    async fn has_reply_rule(&self, step: &Step, from: IpAddr) -> Result<bool> {
+        let version = match from {
+            IpAddr::V4(_) => rtnetlink::IpVersion::V4,
+            IpAddr::V6(_) => rtnetlink::IpVersion::V6,
+        };
+        let dump = self.handle().rule().get(version).execute();
+        let rules: Vec<RuleMessage> = dump.try_collect().await.map_err(|e| failure(step, &e))?;
+
+        let wanted = reply_rule(step).attributes;
+        Ok(rules.iter().any(|rule| {
+            wanted
+                .iter()
+                .all(|attribute| rule.attributes.contains(attribute))
+        }))
     }
 
     pub(super) async fn apply_step(&self, step: &Step) -> Result<()> {
@@ -75,39 +69,18 @@ impl Links {
                 self.handle().link().add(message).execute().await
             }
             Step::Address { address, device } => {
-                let there = self.by_name(device).await?;
-                let there =
-                    there.ok_or_else(|| failed!("this machine has no interface {device}"))?;
-                return self.add_address(device, there.index, *address).await;
+                let Some(interface) = self.by_name(device).await? else {
+                    return Err(failed!("this machine has no interface {device}"));
+                };
+                return self.add_address(device, interface.index, *address).await;
             }
             Step::Gateway(gateway) => {
-                self.handle()
-                    .route()
-                    .add(return_route(*gateway))
-                    .replace()
-                    .execute()
-                    .await
+                let route = return_route(*gateway);
+                self.handle().route().add(route).replace().execute().await
             }
             Step::Network { of } => {
-                let main = RouteHeader::RT_TABLE_MAIN.into();
-                let routes = self.routes(step, *of).await?;
-                // Use the most specific route, since a broader one may lead elsewhere.
-                let networks = routes
-                    .into_iter()
-                    .filter(|route| is_network(route, *of, main));
-                let Some(network) =
-                    networks.max_by_key(|route| route.header.destination_prefix_length)
-                else {
-                    return Err(failed!(
-                        "{of} is not on a directly connected network; check `ip route`"
-                    ));
-                };
-                self.handle()
-                    .route()
-                    .add(in_our_table(network))
-                    .replace()
-                    .execute()
-                    .await
+                let route = in_our_table(self.connected_route(step, *of).await?);
+                self.handle().route().add(route).replace().execute().await
             }
             Step::ReplyRule { .. } => {
                 let mut request = self.handle().rule().add();
@@ -115,7 +88,23 @@ impl Links {
                 request.execute().await
             }
         };
+
         done.map_err(|e| failure(step, &e))
+    }
+
+    /// Returns the main table's route to the directly connected network of an address.
+    async fn connected_route(&self, step: &Step, address: IpAddr) -> Result<RouteMessage> {
+        let main = RouteHeader::RT_TABLE_MAIN.into();
+        let routes = self.routes(step, address).await?;
+
+        // Use the most specific route, since a broader one may lead elsewhere.
+        let best = routes
+            .into_iter()
+            .filter(|route| is_network(route, address, main))
+            .max_by_key(|route| route.header.destination_prefix_length);
+        best.ok_or_else(|| {
+            failed!("{address} is not on a directly connected network; check `ip route`")
+        })
     }
 
     /// Reverts a step. Returns whether it was in effect.
@@ -123,6 +112,7 @@ impl Links {
         if !self.is_done(step).await? {
             return Ok(false);
         }
+
         let undone = match step {
             Step::Tunnel { name, .. } => match self.by_name(name).await? {
                 Some(device) => self.handle().link().del(device.index).execute().await,
@@ -132,11 +122,8 @@ impl Links {
                 return self.remove_address(device, *address).await;
             }
             Step::Gateway(gateway) => {
-                self.handle()
-                    .route()
-                    .del(return_route(*gateway))
-                    .execute()
-                    .await
+                let route = return_route(*gateway);
+                self.handle().route().del(route).execute().await
             }
             Step::Network { of } => {
                 let routes = self.routes(step, *of).await?;
@@ -150,7 +137,9 @@ impl Links {
             }
             Step::ReplyRule { .. } => self.handle().rule().del(reply_rule(step)).execute().await,
         };
-        undone.map(|()| true).map_err(|e| failure(step, &e))
+
+        undone.map_err(|e| failure(step, &e))?;
+        Ok(true)
     }
 
     /// Lists all routes in the address family of `of`.
@@ -176,6 +165,7 @@ fn is_network(route: &RouteMessage, address: IpAddr, table: u32) -> bool {
 fn in_our_table(mut route: RouteMessage) -> RouteMessage {
     route.header.table = RouteHeader::RT_TABLE_UNSPEC;
     route.header.protocol = ROUTE_PROTOCOL;
+
     route.attributes.retain(|a| {
         matches!(
             a,
@@ -188,15 +178,14 @@ fn in_our_table(mut route: RouteMessage) -> RouteMessage {
 
 /// Returns the netlink link type and parameters for a tunnel endpoint.
 fn tunnel(kind: Kind, local: IpAddr) -> (InfoKind, InfoData) {
-    let ip =
-        |more: &[InfoIpTunnel]| InfoData::IpTunnel([&[InfoIpTunnel::Local(local)], more].concat());
+    let endpoint = InfoIpTunnel::Local(local);
     match (kind, local) {
-        (Kind::Ipip, _) => (InfoKind::IpIp, ip(&[])),
-        (Kind::Sit, _) => (InfoKind::SitTun, ip(&[])),
+        (Kind::Ipip, _) => (InfoKind::IpIp, InfoData::IpTunnel(vec![endpoint])),
+        (Kind::Sit, _) => (InfoKind::SitTun, InfoData::IpTunnel(vec![endpoint])),
         // Protocol 0 allows both IPv4 and IPv6 as the inner protocol.
         (Kind::Ip6tnl, _) => (
             InfoKind::Ip6Tnl,
-            ip(&[InfoIpTunnel::Protocol(IpProtocol::from(0))]),
+            InfoData::IpTunnel(vec![endpoint, InfoIpTunnel::Protocol(IpProtocol::from(0))]),
         ),
         (Kind::Gre | Kind::Ip6gre, IpAddr::V4(local)) => (
             InfoKind::GreTun,
@@ -234,9 +223,11 @@ fn reply_rule(step: &Step) -> RuleMessage {
     else {
         return rule;
     };
+
     rule.header.family = family(from.is_ipv4());
     rule.header.src_len = host_prefix(from);
     rule.header.action = RuleAction::ToTable;
+
     let protocol = match protocol {
         Transport::Tcp => IpProtocol::Tcp,
         Transport::Udp => IpProtocol::Udp,
@@ -271,5 +262,6 @@ fn failure(step: &Step, error: &rtnetlink::Error) -> Failure {
         }
         _ => "check `ip address`, `ip rule` and `ip route`",
     };
+
     netlink_failure(&format!("run `{step}`"), error, advice)
 }
