@@ -1,6 +1,8 @@
 //! Notes about non-obvious effects of the configuration of a service with real servers.
 
-use onemac_config::{Affinity, Backends, ClusterConfig, Engine, Scheduler, Service};
+use std::net::IpAddr;
+
+use onemac_config::{Affinity, Backends, ClusterConfig, Engine, Service};
 use onemac_core::delivery::IpVersion;
 use onemac_decisions::health::check_applies_to_host;
 
@@ -21,33 +23,32 @@ fn service_notes(config: &ClusterConfig, service: &Service) -> Vec<String> {
     };
     let name = &service.name;
     let mut notes = Vec::new();
+
     let vips = if service.vips.is_empty() {
         &config.vips
     } else {
         &service.vips
     };
     for version in IpVersion::BOTH {
-        let of_version = |vip: &&std::net::IpAddr| vip.is_ipv4() == (version == IpVersion::V4);
+        let is_ipv4 = version == IpVersion::V4;
         let is_served = pool::addresses(backends)
             .any(|address| pool::serves(backends.method, address, version));
-        if let Some(vip) = vips.iter().find(of_version).filter(|_| !is_served) {
-            let which = if version == IpVersion::V4 {
-                "IPv4"
-            } else {
-                "IPv6"
-            };
+        if !is_served && let Some(vip) = vips.iter().find(|vip| vip.is_ipv4() == is_ipv4) {
+            let which = if is_ipv4 { "IPv4" } else { "IPv6" };
             notes.push(format!(
                 "service {name}: clients of {vip} will get no reply because no real server has an \
                  {which} address; add one, or leave that VIP out of the service's `vips`"
             ));
         }
     }
+
     if !service.check.is_empty() && backends.check.is_some() && !check_applies_to_host(service) {
         notes.push(format!(
             "service {name}: `check` is ignored because `backends.check` is set; only a `check` \
              of type `exec` can be combined with it, to test the director itself"
         ));
     }
+
     notes.extend(companion_note(config, service, backends));
     notes
 }
@@ -59,6 +60,7 @@ fn companion_note(
     backends: &Backends,
 ) -> Option<String> {
     service.follows.as_ref()?;
+
     slots::companions(&config.services, service).find_map(|other| {
         let why = selection_difference(backends, other.backends.as_ref()?)?;
         Some(format!(
@@ -70,32 +72,13 @@ fn companion_note(
 }
 
 fn selection_difference(ours: &Backends, theirs: &Backends) -> Option<&'static str> {
-    let weights = |backends: &Backends| {
-        let weight = |weight: u16| {
-            if backends.scheduler == Scheduler::Rr {
-                weight.min(1)
-            } else {
-                weight
-            }
-        };
-        let servers = backends.servers.iter();
-        let mut weights: Vec<_> = servers
-            .map(|it| (pool::ip(it.address), it.port, weight(it.weight)))
-            .collect();
-        weights.sort_unstable();
-        weights
-            .into_iter()
-            .map(|(address, _, weight)| (address, weight))
-            .collect::<Vec<_>>()
-    };
-    if [ours, theirs]
-        .iter()
-        .any(|backends| backends.effective_engine() == Engine::Ipvs)
-    {
+    let uses_ipvs =
+        ours.effective_engine() == Engine::Ipvs || theirs.effective_engine() == Engine::Ipvs;
+    let affinity = slots::affinity(ours);
+
+    if uses_ipvs {
         Some("IPVS schedules each service separately; use `engine: nft` for both")
-    } else if slots::affinity(ours) == Affinity::ClientPort
-        || slots::affinity(ours) != slots::affinity(theirs)
-    {
+    } else if affinity == Affinity::ClientPort || affinity != slots::affinity(theirs) {
         Some(
             "they do not both choose by client address; give both `scheduler: mh` without flags, \
              and the same `netmask`",
@@ -105,6 +88,21 @@ fn selection_difference(ours: &Backends, theirs: &Backends) -> Option<&'static s
     } else {
         None
     }
+}
+
+/// Returns each server's address and scheduled weight, ordered by address and port.
+fn weights(backends: &Backends) -> Vec<(Option<IpAddr>, u16)> {
+    let mut servers = Vec::new();
+    for server in &backends.servers {
+        let weight = slots::scheduled_weight(backends, server.weight);
+        servers.push((pool::ip(server.address), server.port, weight));
+    }
+    servers.sort_unstable();
+
+    servers
+        .into_iter()
+        .map(|(address, _, weight)| (address, weight))
+        .collect()
 }
 
 #[cfg(test)]

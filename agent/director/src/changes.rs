@@ -68,6 +68,33 @@ impl Entry {
         }
     }
 
+    /// Applies this change to the server with this address and port, adding it if necessary.
+    fn apply(&self, servers: &mut Vec<Server>, address: ServerAddress, port: Option<u16>) {
+        let removed = self.to == Change::Removed;
+        let weight = match self.to {
+            Change::Weight(weight) => weight,
+            Change::Removed => 0,
+        };
+
+        match servers
+            .iter_mut()
+            .find(|server| server.is_at(address, port))
+        {
+            Some(server) if Some(server.weight) == self.over => {
+                server.weight = weight;
+                server.removed = removed;
+            }
+            // The configuration has changed or added this server since the runtime change was made.
+            Some(_) => {}
+            None => servers.push(Server {
+                weight,
+                // A server that used to be in the configuration counts as removed.
+                removed: removed || self.over.is_some(),
+                ..Server::removed(address, port)
+            }),
+        }
+    }
+
     /// Describes for operators how this entry differs from the configuration. `defined` is the
     /// server's configured weight.
     fn deviation(&self, server: &str, defined: Option<u16>) -> Option<String> {
@@ -89,6 +116,7 @@ impl Entry {
                 format!("{server} was removed at runtime but is still in the config file")
             }
         };
+
         Some(format!("{description} (changed on {by})"))
     }
 }
@@ -96,24 +124,28 @@ impl Entry {
 /// Returns the configured weight of a server, looked up by the name that changes use for it.
 fn configured_weight(service: &Service, server: &str) -> Option<u16> {
     let (address, port) = parse(server)?;
-    let mut servers = service.backends.as_ref()?.servers.iter();
-    servers
-        .find(|s| (s.address, s.port) == (address, port))
-        .map(|s| s.weight)
+    let servers = &service.backends.as_ref()?.servers;
+    let configured = servers
+        .iter()
+        .find(|server| server.address == address && server.port == port)?;
+    Some(configured.weight)
 }
 
 impl Changes {
     /// Merges the changes known to another host, and returns whether any of them were new.
     pub fn merge(&mut self, others: Changes) -> bool {
-        let mut news = false;
+        let mut has_changed = false;
         for (key, entry) in others.0 {
-            let newer = self.0.get(&key).is_none_or(|known| *known < entry);
-            if newer && (self.0.len() < MAX || self.0.contains_key(&key)) {
+            let is_accepted = match self.0.get(&key) {
+                Some(known) => *known < entry,
+                None => self.0.len() < MAX,
+            };
+            if is_accepted {
                 self.0.insert(key, entry);
-                news = true;
+                has_changed = true;
             }
         }
-        news
+        has_changed
     }
 
     /// Returns whether no change has been recorded.
@@ -122,12 +154,8 @@ impl Changes {
     }
 
     fn next_version(&self) -> u64 {
-        self.0
-            .values()
-            .map(|entry| entry.version)
-            .max()
-            .unwrap_or(0)
-            + 1
+        let latest = self.0.values().map(|entry| entry.version).max();
+        latest.unwrap_or(0) + 1
     }
 
     /// Describes for operators how the servers differ from the configuration.
@@ -145,61 +173,60 @@ impl Changes {
     /// whether any change was cancelled.
     pub fn cancel_conflicting(&mut self, me: &str, services: &[Service]) -> bool {
         let version = self.next_version();
-        let mut ended = false;
+        let mut has_cancelled = false;
+
         for ((name, server), entry) in &mut self.0 {
             let service = services.iter().find(|service| service.name == *name);
-            let now = service.and_then(|service| configured_weight(service, server));
-            let is_null =
-                |entry: &Entry| *entry == Entry::matching_config(entry.version, &entry.by, now);
+            let weight = service.and_then(|service| configured_weight(service, server));
+            let matches_config = *entry == Entry::matching_config(entry.version, &entry.by, weight);
+
             // A server added at runtime causes no conflict as long as it has never appeared in a
             // configuration.
-            if entry.over != now && !is_null(entry) {
-                *entry = Entry::matching_config(version, me, now);
-                ended = true;
+            if entry.over != weight && !matches_config {
+                *entry = Entry::matching_config(version, me, weight);
+                has_cancelled = true;
             }
         }
-        ended
+        has_cancelled
     }
 
     /// Undoes all changes to a service, and returns a message describing them.
     pub(super) fn reset(&mut self, me: &str, service: &Service) -> String {
-        let (version, ended) = (self.next_version(), self.deviations(service));
-        for ((_, server), entry) in self
-            .0
-            .iter_mut()
-            .filter(|((name, _), _)| *name == service.name)
-        {
+        let version = self.next_version();
+        let undone = self.deviations(service);
+
+        for ((name, server), entry) in &mut self.0 {
+            if *name != service.name {
+                continue;
+            }
             let weight = configured_weight(service, server);
             if entry.deviation(server, weight).is_some() {
                 *entry = Entry::matching_config(version, me, weight);
             }
         }
-        match ended.is_empty() {
-            true => format!(
-                "the real servers of {} already match the configuration",
-                service.name
-            ),
-            false => format!(
-                "the real servers of {} match the configuration again; undone: {}",
-                service.name,
-                ended.join("; ")
-            ),
+
+        let name = &service.name;
+        if undone.is_empty() {
+            return format!("the real servers of {name} already match the configuration");
         }
+        format!(
+            "the real servers of {name} match the configuration again; undone: {}",
+            undone.join("; ")
+        )
     }
 
     /// If the table is full, evicts the oldest change that matches the configuration.
     fn make_room(&mut self) {
-        let is_null =
-            |entry: &Entry| matches!(entry.to, Change::Weight(to) if Some(to) == entry.over);
+        if self.0.len() < MAX {
+            return;
+        }
+
         let oldest = self
             .0
             .iter()
-            .filter(|(_, entry)| is_null(entry))
+            .filter(|(_, entry)| matches!(entry.to, Change::Weight(to) if Some(to) == entry.over))
             .min_by_key(|(_, entry)| entry.version);
-        if let Some(key) = oldest
-            .map(|(key, _)| key.clone())
-            .filter(|_| self.0.len() >= MAX)
-        {
+        if let Some(key) = oldest.map(|(key, _)| key.clone()) {
             self.0.remove(&key);
         }
     }
@@ -214,6 +241,7 @@ impl Changes {
     ) -> Result<(), Refusal> {
         let over = configured_weight(service, &server);
         let key = (service.name.clone(), server);
+
         if !self.0.contains_key(&key) {
             self.make_room();
         }
@@ -223,16 +251,14 @@ impl Changes {
                  changes to the config file and reload it"
             )));
         }
-        let version = self.next_version();
-        self.0.insert(
-            key,
-            Entry {
-                version,
-                by: me.into(),
-                to,
-                over,
-            },
-        );
+
+        let entry = Entry {
+            version: self.next_version(),
+            by: me.into(),
+            to,
+            over,
+        };
+        self.0.insert(key, entry);
         Ok(())
     }
 
@@ -242,38 +268,20 @@ impl Changes {
         let Some(backends) = &service.backends else {
             return Vec::new();
         };
+
         let mut servers = pool::configured(backends);
         let of_service = self.0.iter().filter(|((name, _), _)| *name == service.name);
         for ((_, server), entry) in of_service {
-            let Some((address, port)) = parse(server) else {
-                continue;
-            };
-            let (weight, removed) = match entry.to {
-                Change::Weight(weight) => (weight, false),
-                Change::Removed => (0, true),
-            };
-            let defined = servers
-                .iter_mut()
-                .find(|s| (s.address, s.port) == (address, port));
-            match defined {
-                Some(server) if Some(server.weight) == entry.over => {
-                    (server.weight, server.removed) = (weight, removed)
-                }
-                // The configuration has changed or added this server since the runtime change was
-                // made.
-                Some(_) => {}
-                None => servers.push(Server {
-                    weight,
-                    // A server that used to be in the configuration counts as removed.
-                    removed: removed || entry.over.is_some(),
-                    ..Server::removed(address, port)
-                }),
+            if let Some((address, port)) = parse(server) {
+                entry.apply(&mut servers, address, port);
             }
         }
-        servers
-            .iter_mut()
-            .filter(|s| s.removed)
-            .for_each(|s| s.weight = 0);
+
+        for server in &mut servers {
+            if server.removed {
+                server.weight = 0;
+            }
+        }
         servers
     }
 
@@ -282,10 +290,7 @@ impl Changes {
         let mut servers = self.servers(service);
         let of_service = former.iter().filter(|(name, _)| *name == service.name);
         for (address, port) in of_service.filter_map(|(_, server)| parse(server)) {
-            if !servers
-                .iter()
-                .any(|s| (s.address, s.port) == (address, port))
-            {
+            if !servers.iter().any(|server| server.is_at(address, port)) {
                 servers.push(Server::removed(address, port));
             }
         }
@@ -299,11 +304,10 @@ pub fn parse(server: &str) -> Option<(ServerAddress, Option<u16>)> {
         return Some((ServerAddress::Local, None));
     }
     if let Some(port) = server.strip_prefix("local:") {
-        return Some((
-            ServerAddress::Local,
-            Some(port.parse().ok().filter(|port| *port > 0)?),
-        ));
+        let port = port.parse().ok().filter(|port| *port > 0)?;
+        return Some((ServerAddress::Local, Some(port)));
     }
+
     if let Ok(address) = server.parse::<IpAddr>() {
         return Some((ServerAddress::Ip(address), None));
     }

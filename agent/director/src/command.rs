@@ -45,92 +45,98 @@ impl Changes {
         if command == BackendCommand::Reset {
             return Ok(with_table_warning(self.reset(me, service), reported));
         }
+
         let (address, port) = parse(server).ok_or_else(|| {
             Refusal::Usage(format!(
                 "`{server}` is not a valid server; specify an address, an address with a port, or \
                  `local`"
             ))
         })?;
+
+        let service_port = service.ports.first().map(|range| range.first);
         let mut servers = self.servers(service);
-        let usual = service.ports.first().map(|range| range.first);
-        servers
-            .iter_mut()
-            .for_each(|server| server.healthy = !reported.is_unhealthy(server, usual));
-        let named = |s: &&Server, port| !s.removed && (s.address, s.port) == (address, port);
-        // `onemac backend list` shows the service's port for a server that has no port of its own,
-        // so accept both forms.
-        let known = servers
-            .iter()
-            .find(|s| named(s, port))
-            .or_else(|| {
-                servers
-                    .iter()
-                    .find(|s| port.is_some() && port == usual && named(s, None))
-            })
-            .or_else(|| servers.iter().find(|s| port.is_none() && named(s, usual)));
+        for server in &mut servers {
+            server.healthy = !reported.is_unhealthy(server, service_port);
+        }
+
+        let known = find_server(&servers, address, port, service_port);
         let port = known.map_or(port, |server| server.port);
         let server = pool::format_server(address, port);
-        let missing = || {
-            let names: Vec<String> = servers
-                .iter()
-                .filter(|s| !s.removed)
-                .map(|s| pool::format_server(s.address, s.port))
-                .collect();
-            Refusal::Usage(format!(
-                "service {name} has no real server {server}; its servers are {}",
-                names.join(", ")
-            ))
-        };
-        let (to, reply) = match command {
-            BackendCommand::Add(_) if known.is_some() => {
+
+        let change = match (command, known) {
+            // Handled above.
+            (BackendCommand::Reset, _) => return Ok(String::new()),
+            (BackendCommand::Add(_), Some(_)) => {
                 return Err(Refusal::Usage(format!(
                     "{server} is already a real server of {name}; use `onemac backend weight` to \
                      change its weight"
                 )));
             }
-            BackendCommand::Add(weight) => {
+            (BackendCommand::Add(weight), None) => {
                 ensure_addable(backends, address, port).map_err(Refusal::Usage)?;
-                (
-                    Change::Weight(weight),
-                    format!("added {server} to {name} with weight {weight}"),
-                )
+                Change::Weight(weight)
             }
-            BackendCommand::Weight(0) | BackendCommand::Drain => {
-                let known = known.ok_or_else(missing)?;
-                ensure_removable(name, backends, &servers, known)?;
-                ensure_connections_survive(name, reported, known)?;
-                (
-                    Change::Weight(0),
-                    format!(
-                        "drained {server} in {name}: it gets no new connections and keeps its \
-                         existing ones"
-                    ),
-                )
-            }
-            BackendCommand::Weight(weight) => {
-                known.ok_or_else(missing)?;
-                (
-                    Change::Weight(weight),
-                    format!("set the weight of {server} in {name} to {weight}"),
-                )
-            }
-            // Handled above.
-            BackendCommand::Reset => return Ok(String::new()),
-            BackendCommand::Remove => {
-                let known = known.ok_or_else(missing)?;
-                ensure_removable(name, backends, &servers, known)?;
-                ensure_connections_survive(name, reported, known)?;
-                (
-                    Change::Removed,
-                    format!(
-                        "removed {server} from {name}; its existing connections are kept until \
-                         they close"
-                    ),
-                )
-            }
+            (_, None) => return Err(unknown_server(name, &server, &servers)),
+            (BackendCommand::Weight(weight), Some(_)) => Change::Weight(weight),
+            (BackendCommand::Drain, Some(_)) => Change::Weight(0),
+            (BackendCommand::Remove, Some(_)) => Change::Removed,
         };
-        self.set(me, service, server, to)?;
+
+        if let Some(known) = known
+            && matches!(change, Change::Weight(0) | Change::Removed)
+        {
+            ensure_removable(name, backends, &servers, known)?;
+            ensure_connections_survive(name, reported, known)?;
+        }
+
+        let reply = confirmation(command, change, name, &server);
+        self.set(me, service, server, change)?;
         Ok(with_table_warning(reply, reported))
+    }
+}
+
+/// Finds the server that an operator has named, unless it has been removed.
+fn find_server(
+    servers: &[Server],
+    address: ServerAddress,
+    port: Option<u16>,
+    service_port: Option<u16>,
+) -> Option<&Server> {
+    let mut listed = servers.iter().filter(|server| !server.removed);
+    let exact = listed.clone().find(|server| server.is_at(address, port));
+
+    // `onemac backend list` shows the service's port for a server that has no port of its own, so
+    // accept both forms.
+    exact.or_else(|| {
+        listed.find(|server| {
+            server.address == address && server.port.or(service_port) == port.or(service_port)
+        })
+    })
+}
+
+fn unknown_server(service: &str, server: &str, servers: &[Server]) -> Refusal {
+    let listed = servers.iter().filter(|server| !server.removed);
+    let names: Vec<String> = listed.map(Server::text).collect();
+    Refusal::Usage(format!(
+        "service {service} has no real server {server}; its servers are {}",
+        names.join(", ")
+    ))
+}
+
+/// Describes what a command has done.
+fn confirmation(command: BackendCommand, change: Change, service: &str, server: &str) -> String {
+    if let BackendCommand::Add(weight) = command {
+        return format!("added {server} to {service} with weight {weight}");
+    }
+
+    match change {
+        Change::Weight(0) => format!(
+            "drained {server} in {service}: it gets no new connections and keeps its existing ones"
+        ),
+        Change::Weight(weight) => format!("set the weight of {server} in {service} to {weight}"),
+        Change::Removed => format!(
+            "removed {server} from {service}; its existing connections are kept until they close"
+        ),
     }
 }
 
@@ -144,6 +150,7 @@ fn ensure_connections_survive(
     if !(reported.table_full && server.healthy && server.weight > 0) {
         return Ok(());
     }
+
     Err(Refusal::Failed(format!(
         "this director's connection table is full, so taking {} out of {service} would break its \
          connections that did not fit; nothing was changed. Wait until the load drops or add a \
@@ -153,13 +160,14 @@ fn ensure_connections_survive(
 }
 
 fn with_table_warning(message: String, reported: &Servers) -> String {
-    match reported.table_full {
-        true => format!(
-            "{message}\nwarning: this director's connection table is full, so some connections \
-             that did not fit may break"
-        ),
-        false => message,
+    if !reported.table_full {
+        return message;
     }
+
+    format!(
+        "{message}\nwarning: this director's connection table is full, so some connections that \
+         did not fit may break"
+    )
 }
 
 /// Rejects draining or removing a server unless another server, other than the sorry server, can
@@ -170,35 +178,26 @@ fn ensure_removable(
     servers: &[Server],
     target: &Server,
 ) -> Result<(), Refusal> {
-    let others = || {
-        servers
-            .iter()
-            .filter(|s| *s != target && !s.removed && s.weight > 0)
-    };
     let server = target.text();
-    // An IPv4 client cannot be forwarded to an IPv6-only server, except through a tunnel.
-    let of = |version| move |s: &&Server| pool::serves(backends.method, s.address, version);
-    let served = || {
-        IpVersion::BOTH
-            .into_iter()
-            .filter(|version| of(*version)(&target))
-    };
-    if !served().any(|version| others().any(|s| of(version)(&s))) {
+    let mut others = servers.to_vec();
+    others.retain(|other| other != target && !other.removed && other.weight > 0);
+
+    let substitutes = substitutes_per_version(backends.method, target, &others);
+    if substitutes.iter().all(Vec::is_empty) {
         return Err(Refusal::Failed(format!(
             "{server} is the last server of {service} that accepts new connections; add another \
              server or give one a non-zero weight first"
         )));
     }
+
+    // The remaining checks only concern a server that gets clients.
     if !target.healthy || target.weight == 0 {
         return Ok(());
     }
-    for version in served() {
-        let unhealthy: Vec<String> = others()
-            .filter(of(version))
-            .filter(|s| !s.healthy)
-            .map(Server::text)
-            .collect();
-        if !unhealthy.is_empty() && unhealthy.len() == others().filter(of(version)).count() {
+
+    for group in substitutes {
+        if !group.is_empty() && group.iter().all(|other| !other.healthy) {
+            let unhealthy: Vec<String> = group.into_iter().map(Server::text).collect();
             return Err(Refusal::Failed(format!(
                 "{server} is the last healthy server of {service} (the health check is failing on \
                  {}); fix that or add another server first",
@@ -206,30 +205,51 @@ fn ensure_removable(
             )));
         }
     }
+
     // Below the quorum, the sorry server would also take the clients of the remaining servers.
-    let left: Vec<Server> = others().cloned().collect();
     if backends.sorry.is_some()
         && pool::has_quorum(backends, servers)
-        && !pool::has_quorum(backends, &left)
+        && !pool::has_quorum(backends, &others)
     {
-        let left = left.iter().filter(|s| s.healthy);
-        let (quorum, left) = match backends.quorum {
-            Quorum::Servers(least) => (least.to_string(), format!("{} would remain", left.count())),
-            Quorum::Weight { weight, .. } => {
-                let sum: u32 = left.map(|s| u32::from(s.weight)).sum();
-                (
-                    format!("{{ weight: {weight} }}"),
-                    format!("a total weight of {sum} would remain"),
-                )
-            }
-        };
-        return Err(Refusal::Failed(format!(
-            "without {server}, {service} would fall below its `quorum: {quorum}` ({left}) and all \
-             new connections would go to the sorry server; fix or add another server first, or \
-             lower the quorum"
-        )));
+        return Err(quorum_refusal(service, &server, backends.quorum, &others));
     }
     Ok(())
+}
+
+/// Returns, for each IP version that `target` serves, those of `others` that serve it too. An IPv4
+/// client cannot be forwarded to an IPv6-only server, except through a tunnel.
+fn substitutes_per_version<'a>(
+    method: Method,
+    target: &Server,
+    others: &'a [Server],
+) -> Vec<Vec<&'a Server>> {
+    IpVersion::BOTH
+        .into_iter()
+        .filter(|&version| pool::serves(method, target.address, version))
+        .map(|version| pool::serving(method, others, version).collect())
+        .collect()
+}
+
+fn quorum_refusal(service: &str, server: &str, quorum: Quorum, others: &[Server]) -> Refusal {
+    let setting = match quorum {
+        Quorum::Servers(least) => least.to_string(),
+        Quorum::Weight { weight, .. } => format!("{{ weight: {weight} }}"),
+    };
+
+    let healthy = others.iter().filter(|other| other.healthy);
+    let remainder = match quorum {
+        Quorum::Servers(_) => format!("{} would remain", healthy.count()),
+        Quorum::Weight { .. } => {
+            let sum: u32 = healthy.map(|other| u32::from(other.weight)).sum();
+            format!("a total weight of {sum} would remain")
+        }
+    };
+
+    Refusal::Failed(format!(
+        "without {server}, {service} would fall below its `quorum: {setting}` ({remainder}) and \
+         all new connections would go to the sorry server; fix or add another server first, or \
+         lower the quorum"
+    ))
 }
 
 fn ensure_addable(
@@ -243,25 +263,30 @@ fn ensure_addable(
             backends.method
         ));
     }
-    let defined = || {
-        backends
-            .servers
-            .iter()
-            .filter_map(|server| pool::ip(server.address))
+
+    let Some(ip) = pool::ip(address) else {
+        return Ok(());
     };
-    match pool::ip(address) {
-        Some(ip) if ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() => Err(format!(
+    if ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() {
+        return Err(format!(
             "{ip} is not a valid real server address; use `local` for the directors themselves"
-        )),
-        Some(ip)
-            if defined().count() > 0 && defined().all(|other| other.is_ipv4() != ip.is_ipv4()) =>
-        {
-            Err(format!(
-                "{ip} is of a different IP version from all configured real servers"
-            ))
-        }
-        _ => Ok(()),
+        ));
     }
+
+    let configured: Vec<_> = backends
+        .servers
+        .iter()
+        .filter_map(|server| pool::ip(server.address))
+        .collect();
+    let has_same_version = configured
+        .iter()
+        .any(|other| other.is_ipv4() == ip.is_ipv4());
+    if !configured.is_empty() && !has_same_version {
+        return Err(format!(
+            "{ip} is of a different IP version from all configured real servers"
+        ));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -15,14 +15,16 @@ pub fn slots(servers: &[(String, u16)], slots: u32) -> Vec<u16> {
     if heaviest == 0 || slots < 2 {
         return Vec::new();
     }
+
     let mut permutations: Vec<Permutation> = (0..)
         .zip(servers)
         .filter(|(_, (_, weight))| *weight > 0)
-        .map(|(place, (name, weight))| Permutation::new(place, name, u32::from(*weight), slots))
+        .map(|(index, (name, weight))| Permutation::new(index, name, u32::from(*weight), slots))
         .collect();
     // The order decides which server wins a contested slot, so it must not depend on the order in
     // the configuration.
     permutations.sort_by_key(|server| server.digest);
+
     let mut taken: Vec<Option<u16>> = vec![None; slots as usize];
     let mut free = slots;
     loop {
@@ -34,14 +36,9 @@ pub fn slots(servers: &[(String, u16)], slots: u32) -> Vec<u16> {
                 continue;
             }
             server.credit -= heaviest;
-            let slot = loop {
-                let slot = server.next as usize;
-                server.next = (server.next + server.skip) % slots;
-                if taken[slot].is_none() {
-                    break slot;
-                }
-            };
-            taken[slot] = Some(server.place);
+
+            let slot = server.next_free_slot(&taken, slots);
+            taken[slot] = Some(server.index);
             free -= 1;
             if free == 0 {
                 return taken.into_iter().flatten().collect();
@@ -53,22 +50,26 @@ pub fn slots(servers: &[(String, u16)], slots: u32) -> Vec<u16> {
 /// Assigns slots while some servers that have a weight in `usual` have none in `now`. The remaining
 /// servers take over those servers' slots and keep all of their own.
 pub fn slots_with_failover(usual: &[(String, u16)], now: &[(String, u16)], slots: u32) -> Vec<u16> {
-    let others = self::slots(now, slots);
-    if others.is_empty() || usual == now {
-        return others;
+    let fallback = self::slots(now, slots);
+    if fallback.is_empty() || usual == now {
+        return fallback;
     }
-    let is_here = |place: u16| {
-        now.get(usize::from(place))
-            .is_some_and(|(_, weight)| *weight > 0)
-    };
-    let all = self::slots(usual, slots).into_iter().zip(others);
-    all.map(|(usual, other)| if is_here(usual) { usual } else { other })
-        .collect()
+
+    let mut assignment = self::slots(usual, slots);
+    for (server, substitute) in assignment.iter_mut().zip(fallback) {
+        let is_available = now
+            .get(usize::from(*server))
+            .is_some_and(|(_, weight)| *weight > 0);
+        if !is_available {
+            *server = substitute;
+        }
+    }
+    assignment
 }
 
 /// The order in which one server visits the slots.
 struct Permutation {
-    place: u16,
+    index: u16,
     weight: u32,
     credit: u32,
     next: u32,
@@ -77,18 +78,29 @@ struct Permutation {
 }
 
 impl Permutation {
-    fn new(place: u16, name: &str, weight: u32, slots: u32) -> Self {
+    fn new(index: u16, name: &str, weight: u32, slots: u32) -> Self {
         let digest = *blake3::hash(name.as_bytes()).as_bytes();
-        let number = |at: usize| {
-            u32::from_le_bytes([digest[at], digest[at + 1], digest[at + 2], digest[at + 3]])
-        };
+        let offset = u32::from_le_bytes([digest[0], digest[1], digest[2], digest[3]]);
+        let skip = u32::from_le_bytes([digest[4], digest[5], digest[6], digest[7]]);
+
         Permutation {
-            place,
+            index,
             weight,
             credit: 0,
-            next: number(0) % slots,
-            skip: number(4) % (slots - 1) + 1,
+            next: offset % slots,
+            skip: skip % (slots - 1) + 1,
             digest,
+        }
+    }
+
+    /// Advances to this server's next slot that is not taken. There must be one.
+    fn next_free_slot(&mut self, taken: &[Option<u16>], slots: u32) -> usize {
+        loop {
+            let slot = self.next as usize;
+            self.next = (self.next + self.skip) % slots;
+            if taken[slot].is_none() {
+                return slot;
+            }
         }
     }
 }

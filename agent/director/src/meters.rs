@@ -24,7 +24,7 @@ pub struct Meter {
 /// The meters of all servers and services.
 #[derive(Debug, Default)]
 pub struct Meters {
-    read: Option<Time>,
+    read_at: Option<Time>,
     servers: BTreeMap<Key, Meter>,
     services: BTreeMap<String, Meter>,
 }
@@ -32,30 +32,27 @@ pub struct Meters {
 impl Meters {
     /// Updates the meters from the kernel's counters as read at `now`.
     pub fn update(&mut self, now: Time, counted: &BTreeMap<Key, Traffic>) {
-        let passed = self
-            .read
-            .replace(now)
-            .map(|before| now.since(before).as_millis().max(1) as u64);
-        let mut of_services: BTreeMap<&str, Traffic> = BTreeMap::new();
+        let previous = self.read_at.replace(now);
+        let elapsed_ms = previous.map(|previous| now.since(previous).as_millis().max(1) as u64);
+
+        let mut service_increases: BTreeMap<&str, Traffic> = BTreeMap::new();
         self.servers.retain(|key, _| counted.contains_key(key));
-        for (key, now) in counted {
+        for (key, counters) in counted {
             let meter = self.servers.entry(key.clone()).or_default();
-            let more = now.combine_with(
-                meter.last,
-                |now, last| if now < last { now } else { now - last },
-            );
-            meter.last = *now;
-            meter.add(more, passed);
-            let sum = of_services.entry(&key.0).or_default();
-            *sum = sum.plus(more);
+            let increase = counters.combine_with(meter.last, counter_increase);
+            meter.last = *counters;
+            meter.add(increase, elapsed_ms);
+
+            let (service, _) = key;
+            let sum = service_increases.entry(service).or_default();
+            *sum = sum.plus(increase);
         }
+
         self.services
-            .retain(|service, _| of_services.contains_key(service.as_str()));
-        for (service, more) in of_services {
-            self.services
-                .entry(service.to_owned())
-                .or_default()
-                .add(more, passed);
+            .retain(|service, _| service_increases.contains_key(service.as_str()));
+        for (service, increase) in service_increases {
+            let meter = self.services.entry(service.to_owned()).or_default();
+            meter.add(increase, elapsed_ms);
         }
     }
 
@@ -71,17 +68,22 @@ impl Meters {
 }
 
 impl Meter {
-    /// Adds new traffic. `passed` is the time since the last reading in milliseconds, or `None` for
-    /// the first reading, which yields no rate.
-    fn add(&mut self, more: Traffic, passed: Option<u64>) {
-        self.total = more.combine_with(self.total, u64::saturating_add);
-        self.per_second = match passed {
-            Some(passed) => more.combine_with(more, |more, _| {
-                (more.saturating_mul(1000) + passed / 2) / passed
+    /// Adds new traffic. `elapsed_ms` is the time since the last reading, or `None` for the first
+    /// reading, which yields no rate.
+    fn add(&mut self, increase: Traffic, elapsed_ms: Option<u64>) {
+        self.total = increase.combine_with(self.total, u64::saturating_add);
+        self.per_second = match elapsed_ms {
+            Some(elapsed_ms) => increase.combine_with(increase, |count, _| {
+                (count.saturating_mul(1000) + elapsed_ms / 2) / elapsed_ms
             }),
             None => Traffic::default(),
         };
     }
+}
+
+/// A counter that has decreased was reset, so its whole value is new.
+fn counter_increase(current: u64, last: u64) -> u64 {
+    current.checked_sub(last).unwrap_or(current)
 }
 
 #[cfg(test)]

@@ -23,11 +23,8 @@ impl Overflow {
     /// Records a reading. The first one is only a baseline, because it includes packets from before
     /// the agent started.
     pub fn record(&mut self, now: Time, packets: u64) {
-        if self
-            .packets
-            .replace(packets)
-            .is_some_and(|before| packets > before)
-        {
+        let previous = self.packets.replace(packets);
+        if previous.is_some_and(|previous| packets > previous) {
             self.increased_at = Some(now);
         }
     }

@@ -38,7 +38,13 @@ pub struct PinnedConnections {
 
 /// How many times each connection has been reported, and when it was last reported.
 #[derive(Debug, Default)]
-pub struct ReportSchedule(BTreeMap<(String, Entry), (u8, Time)>);
+pub struct ReportSchedule(BTreeMap<(String, Entry), Reported>);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Reported {
+    count: u8,
+    last_at: Time,
+}
 
 impl ReportSchedule {
     /// Returns the reports that are now due, given all connections that the slots map to a
@@ -46,32 +52,30 @@ impl ReportSchedule {
     pub fn messages(&mut self, now: Time, all: Vec<(String, Entry)>) -> Vec<PinnedConnections> {
         let before = std::mem::take(&mut self.0);
         let mut due: BTreeMap<String, Vec<_>> = BTreeMap::new();
+
         for key in all.into_iter().take(MAX) {
-            let (times, last) = before.get(&key).copied().unwrap_or_default();
-            let is_due = times < IMMEDIATE_REPORTS || now.since(last) >= REPEAT_INTERVAL;
+            let mut reported = before.get(&key).copied().unwrap_or_default();
+            let is_due = reported.count < IMMEDIATE_REPORTS
+                || now.since(reported.last_at) >= REPEAT_INTERVAL;
             if is_due {
-                due.entry(key.0.clone()).or_default().push(key.1);
+                let (service, connection) = key.clone();
+                due.entry(service).or_default().push(connection);
+                reported.count = reported.count.saturating_add(1);
+                reported.last_at = now;
             }
-            self.0.insert(
-                key,
-                if is_due {
-                    (times.saturating_add(1), now)
-                } else {
-                    (times, last)
-                },
-            );
+            self.0.insert(key, reported);
         }
-        let of_service = |(service, connections): (String, Vec<_>)| {
-            let message = |chunk: &[_]| PinnedConnections {
-                service: service.clone(),
-                connections: chunk.to_vec(),
-            };
-            connections
-                .chunks(MAX_PER_MESSAGE)
-                .map(message)
-                .collect::<Vec<_>>()
-        };
-        due.into_iter().flat_map(of_service).collect()
+
+        let mut messages = Vec::new();
+        for (service, connections) in due {
+            for chunk in connections.chunks(MAX_PER_MESSAGE) {
+                messages.push(PinnedConnections {
+                    service: service.clone(),
+                    connections: chunk.to_vec(),
+                });
+            }
+        }
+        messages
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use onemac_config::{Backends, Check, Method, Quorum, ServerAddress, Service};
+use onemac_config::{Backends, Check, Method, Quorum, ServerAddress, Service, SorryServer};
 use onemac_core::delivery::{IpVersion, PerVersion};
 
 /// Value of [`Server::slow_start_progress`] for a server that has reached its full weight.
@@ -66,6 +66,15 @@ impl Server {
     /// Returns the key that identifies this server across services.
     pub fn key(&self, service: &Service) -> Key {
         (service.name.clone(), self.text())
+    }
+
+    pub(crate) fn is_at(&self, address: ServerAddress, port: Option<u16>) -> bool {
+        self.address == address && self.port == port
+    }
+
+    /// Whether the server is healthy and not drained.
+    pub(crate) fn is_available(&self) -> bool {
+        self.healthy && self.weight > 0
     }
 }
 
@@ -134,16 +143,33 @@ pub struct Target {
     pub down: bool,
 }
 
+impl Target {
+    /// Creates a target that gets no new clients yet.
+    fn without_share(server: &Server) -> Self {
+        Target {
+            address: server.address,
+            port: server.port,
+            weight: PerVersion::default(),
+            usual_weight: server.weight,
+            u_threshold: server.u_threshold,
+            l_threshold: server.l_threshold,
+            keeps_clients: server.healthy && !server.removed,
+            removed: server.removed,
+            down: server.down,
+        }
+    }
+}
+
 /// Returns the configured servers, all marked as healthy.
 pub fn configured(backends: &Backends) -> Vec<Server> {
-    let server = |s: &onemac_config::Server| Server {
-        weight: s.weight,
-        u_threshold: s.u_threshold,
-        l_threshold: s.l_threshold,
+    let servers = backends.servers.iter().map(|server| Server {
+        weight: server.weight,
+        u_threshold: server.u_threshold,
+        l_threshold: server.l_threshold,
         removed: false,
-        ..Server::removed(s.address, s.port)
-    };
-    backends.servers.iter().map(server).collect()
+        ..Server::removed(server.address, server.port)
+    });
+    servers.collect()
 }
 
 /// Returns whether enough servers are healthy to satisfy the configured `quorum`. Drained servers
@@ -151,8 +177,8 @@ pub fn configured(backends: &Backends) -> Vec<Server> {
 pub fn has_quorum(backends: &Backends, servers: &[Server]) -> bool {
     let weights = servers
         .iter()
-        .filter(|s| s.healthy && s.weight > 0)
-        .map(|s| u32::from(s.weight));
+        .filter(|server| server.is_available())
+        .map(|server| u32::from(server.weight));
     match backends.quorum {
         Quorum::Servers(least) => weights.count() >= usize::from(least),
         Quorum::Weight { weight, .. } => weights.sum::<u32>() >= weight,
@@ -178,27 +204,31 @@ pub fn effective_quorum(quorum: Quorum, lost: bool) -> Quorum {
 /// Describes which servers get the new clients of either IP version while too few are healthy.
 /// Returns `None` if enough are healthy.
 pub fn last_resort(backends: &Backends, servers: &[Server]) -> Option<String> {
-    let takes = |version| {
-        let of_version = || {
-            servers
-                .iter()
-                .filter(|s| serves(backends.method, s.address, version) && !s.removed)
-        };
-        let none_is_healthy =
-            of_version().next().is_some() && !of_version().any(|s| s.healthy && s.weight > 0);
-        let sorry = backends
-            .sorry
-            .filter(|sorry| serves(backends.method, sorry.address, version));
-        match sorry {
-            Some(sorry) if none_is_healthy || !has_quorum(backends, servers) => Some(format!(
-                "the sorry server {}",
-                format_server(sorry.address, sorry.port)
-            )),
-            None if none_is_healthy => Some("all servers, including unhealthy ones".to_owned()),
-            _ => None,
-        }
-    };
-    IpVersion::BOTH.into_iter().find_map(takes)
+    IpVersion::BOTH
+        .into_iter()
+        .find_map(|version| last_resort_for(backends, servers, version))
+}
+
+fn last_resort_for(backends: &Backends, servers: &[Server], version: IpVersion) -> Option<String> {
+    let mut listed = serving(backends.method, servers, version)
+        .filter(|server| !server.removed)
+        .peekable();
+    let none_is_healthy = listed.peek().is_some() && !listed.any(Server::is_available);
+
+    match sorry_server(backends, version) {
+        Some(sorry) if none_is_healthy || !has_quorum(backends, servers) => Some(format!(
+            "the sorry server {}",
+            format_server(sorry.address, sorry.port)
+        )),
+        None if none_is_healthy => Some("all servers, including unhealthy ones".to_owned()),
+        _ => None,
+    }
+}
+
+fn sorry_server(backends: &Backends, version: IpVersion) -> Option<SorryServer> {
+    backends
+        .sorry
+        .filter(|sorry| serves(backends.method, sorry.address, version))
 }
 
 /// Computes each server's share. The result lists all servers, plus the sorry server if it is
@@ -209,67 +239,70 @@ pub fn last_resort(backends: &Backends, servers: &[Server]) -> Option<String> {
 /// server takes the clients of that version. Without a sorry server, all servers are then treated
 /// as healthy, because the checks may be wrong and there is no other server to use.
 pub fn targets(backends: &Backends, servers: &[Server]) -> Vec<Target> {
-    let target = |address, port| Target {
-        address,
-        port,
-        weight: PerVersion::default(),
-        usual_weight: 0,
-        u_threshold: 0,
-        l_threshold: 0,
-        keeps_clients: false,
-        removed: true,
-        down: false,
-    };
-    let of = |s: &Server| Target {
-        usual_weight: s.weight,
-        u_threshold: s.u_threshold,
-        l_threshold: s.l_threshold,
-        keeps_clients: s.healthy && !s.removed,
-        removed: s.removed,
-        down: s.down,
-        ..target(s.address, s.port)
-    };
-    let mut targets: Vec<Target> = servers.iter().map(of).collect();
+    let mut targets: Vec<Target> = servers.iter().map(Target::without_share).collect();
+
     for version in IpVersion::BOTH {
-        let serves = |address| serves(backends.method, address, version);
-        let of_version = || servers.iter().filter(|s| serves(s.address));
-        let none_is_healthy = !of_version().any(|s| s.healthy && s.weight > 0);
-        let all_are_unhealthy = none_is_healthy && of_version().any(|s| !s.removed);
-        let sorry = backends.sorry.filter(|sorry| serves(sorry.address));
-        if let Some(sorry) = sorry.filter(|_| all_are_unhealthy || !has_quorum(backends, servers)) {
-            // The sorry server may also be one of the regular servers.
-            let is_sorry = |t: &Target| (t.address, t.port) == (sorry.address, sorry.port);
-            let at = targets.iter().position(is_sorry).unwrap_or_else(|| {
-                targets.push(target(sorry.address, sorry.port));
-                targets.len() - 1
-            });
-            (targets[at].u_threshold, targets[at].l_threshold) = (0, 0);
-            *targets[at].weight.get_mut(version) = 1;
-            // The sorry server also takes over the other servers' persistent clients.
-            targets
-                .iter_mut()
-                .for_each(|target| target.keeps_clients = false);
+        let candidates: Vec<&Server> = serving(backends.method, servers, version).collect();
+        let none_is_healthy = !candidates.iter().any(|server| server.is_available());
+        let all_are_unhealthy = none_is_healthy && candidates.iter().any(|server| !server.removed);
+
+        if let Some(sorry) = sorry_server(backends, version)
+            && (all_are_unhealthy || !has_quorum(backends, servers))
+        {
+            divert_to_sorry_server(&mut targets, sorry, version);
             continue;
         }
+
         // If all servers request 0 %, ignore the feedback and use their full weights.
-        let is_willing = |s: &Server| s.healthy && s.weight > 0 && s.feedback_percent > 0;
-        let none_is_willing = !of_version().any(is_willing);
-        for (server, target) in servers
+        let uses_feedback = candidates
             .iter()
-            .zip(&mut targets)
-            .filter(|(s, _)| serves(s.address))
-        {
-            *target.weight.get_mut(version) = match server.healthy || none_is_healthy {
-                true if none_is_willing => effective_weight(&Server {
-                    feedback_percent: 100,
-                    ..server.clone()
-                }),
-                true => effective_weight(server),
-                false => 0,
-            };
+            .any(|server| server.is_available() && server.feedback_percent > 0);
+
+        for (server, target) in servers.iter().zip(&mut targets) {
+            let is_eligible = server.healthy || none_is_healthy;
+            if is_eligible && serves(backends.method, server.address, version) {
+                let mut server = server.clone();
+                if !uses_feedback {
+                    server.feedback_percent = 100;
+                }
+                *target.weight.get_mut(version) = effective_weight(&server);
+            }
         }
     }
     targets
+}
+
+fn divert_to_sorry_server(targets: &mut Vec<Target>, sorry: SorryServer, version: IpVersion) {
+    // The sorry server may also be one of the regular servers.
+    let position = targets
+        .iter()
+        .position(|target| target.address == sorry.address && target.port == sorry.port);
+    let index = position.unwrap_or(targets.len());
+    if position.is_none() {
+        let server = Server::removed(sorry.address, sorry.port);
+        targets.push(Target::without_share(&server));
+    }
+
+    let target = &mut targets[index];
+    target.u_threshold = 0;
+    target.l_threshold = 0;
+    *target.weight.get_mut(version) = 1;
+
+    // The sorry server also takes over the other servers' persistent clients.
+    for target in targets {
+        target.keeps_clients = false;
+    }
+}
+
+/// Returns the servers to which clients of an IP version can be forwarded.
+pub(crate) fn serving(
+    method: Method,
+    servers: &[Server],
+    version: IpVersion,
+) -> impl Iterator<Item = &Server> {
+    servers
+        .iter()
+        .filter(move |server| serves(method, server.address, version))
 }
 
 /// Returns whether clients of an IP version can be forwarded to this address. A tunnel supports
@@ -282,12 +315,15 @@ pub fn serves(method: Method, address: ServerAddress, version: IpVersion) -> boo
 /// Returns a server's weight after applying slow start and feedback. It is at least 1, unless the
 /// server is drained or requests 0 %.
 fn effective_weight(server: &Server) -> u16 {
-    let part = u64::from(server.slow_start_progress.min(SLOW_START_COMPLETE))
-        * u64::from(server.feedback_percent.min(100));
-    let reached = u64::from(server.weight) * part / (u64::from(SLOW_START_COMPLETE) * 100);
-    u16::try_from(reached)
-        .unwrap_or(u16::MAX)
-        .max(server.weight.min(server.feedback_percent.into()).min(1))
+    if server.weight == 0 || server.feedback_percent == 0 {
+        return 0;
+    }
+
+    let progress = u64::from(server.slow_start_progress.min(SLOW_START_COMPLETE));
+    let percent = u64::from(server.feedback_percent.min(100));
+    let weight =
+        u64::from(server.weight) * progress * percent / (u64::from(SLOW_START_COMPLETE) * 100);
+    u16::try_from(weight).unwrap_or(u16::MAX).max(1)
 }
 
 #[cfg(test)]

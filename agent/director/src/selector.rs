@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use onemac_config::{AllFailed, Check, Engine, Method, ServerAddress, Service};
+use onemac_config::{AllFailed, Backends, Check, Engine, Method, ServerAddress, Service};
 use onemac_core::health::{Change, Health, Rules, State};
 use onemac_core::time::Time;
 use onemac_core::unhealthy::Unhealthy;
@@ -13,7 +13,7 @@ use onemac_core::unhealthy::Unhealthy;
 use super::changes::{self, Changes};
 use super::client_probe;
 use super::hosts::Hosts;
-use super::meters::{Meter, Meters};
+use super::meters::Meters;
 use super::overflow::Overflow;
 use super::pool::{self, Key, Server, Target, health_check_for};
 use super::server_health::{ServerHealth, round_to_tens, slow_start_progress};
@@ -38,7 +38,7 @@ pub struct Selector {
     /// Whether all other servers were healthy at that time.
     continued: bool,
     /// Services for which every server has had its first check result.
-    tried: BTreeSet<String>,
+    fully_checked: BTreeSet<String>,
     /// Services that have lost their quorum.
     below_quorum: BTreeSet<String>,
     /// Servers that have been removed from the configuration, by service. They keep their existing
@@ -113,13 +113,12 @@ impl Selector {
     pub fn reconfigure(&mut self, services: Vec<Service>, now: Time) {
         self.configured_at = now;
         for old in std::mem::replace(&mut self.services, services) {
-            let had = old
-                .backends
-                .as_ref()
-                .map(pool::configured)
-                .unwrap_or_default();
-            self.former
-                .extend(had.iter().map(|server| server.key(&old)));
+            let Some(backends) = &old.backends else {
+                continue;
+            };
+            for server in pool::configured(backends) {
+                self.former.insert(server.key(&old));
+            }
         }
     }
 
@@ -130,13 +129,9 @@ impl Selector {
 
     /// Forgets servers that a reload has removed, once they have no connections left.
     fn forget_former(&mut self, now: Time) {
-        let Selector {
-            former,
-            connections,
-            ..
-        } = self;
         if now.since(self.configured_at) >= REMOVED_SERVER_GRACE {
-            former.retain(|server| connections.get(server).is_some_and(|count| *count > 0));
+            self.former
+                .retain(|server| self.connections.get(server).is_some_and(|count| *count > 0));
         }
     }
 
@@ -145,63 +140,71 @@ impl Selector {
     pub fn checks(&mut self, now: Time) -> Vec<(&Service, Server, &Check)> {
         let mut before = std::mem::take(&mut self.known);
         let mut jobs = Vec::new();
+
         for service in &self.services {
             let Some(backends) = &service.backends else {
                 continue;
             };
-            for server in self
-                .servers(service)
-                .iter()
-                .filter(|server| !server.removed)
-            {
+            for server in self.servers(service) {
+                if server.removed {
+                    continue;
+                }
+
                 let key = server.key(service);
                 let check = health_check_for(service, (server.address, server.port));
-                let known = before.remove(&key);
                 let was_unhealthy = self.previously_unhealthy.remove(&key);
-                let health = check.map(|check| {
-                    let rules = Rules {
-                        interval: check.interval,
-                        timeout: check.timeout,
-                        fall: check.fall,
-                        rise: check.rise,
-                    };
-                    match known.as_ref().and_then(|known| known.health.clone()) {
-                        Some(health) => health.resume_with(rules, now),
-                        None if was_unhealthy || self.continued => {
-                            Health::with_state(rules, !was_unhealthy, now)
-                        }
-                        None => Health::new(rules, now),
-                    }
-                });
-                jobs.extend(check.map(|check| (service, server.clone(), check)));
-                let known = known.unwrap_or_default();
-                let rules = client_probe::rules(check);
-                let remote = server.address != ServerAddress::Local;
-                let client_probe =
-                    (remote && client_probe::is_probed(service, backends)).then(|| {
-                        match known.client_probe.clone() {
-                            Some(health) => health.resume_with(rules, now),
-                            // Most servers are configured correctly, so assume that this one is
-                            // healthy until a probe fails, unless it was unhealthy before.
-                            None => Health::with_state(rules, !was_unhealthy, now),
-                        }
-                    });
-                self.known.insert(
-                    key,
-                    ServerHealth {
-                        health,
-                        client_probe,
-                        ..known
-                    },
-                );
+                let mut known = before.remove(&key).unwrap_or_default();
+
+                known.health =
+                    check.map(|check| self.resume_health(known.health, check, was_unhealthy, now));
+
+                let is_probed = server.address != ServerAddress::Local
+                    && client_probe::is_probed(service, backends);
+                known.client_probe = is_probed
+                    .then(|| resume_client_probe(known.client_probe, check, was_unhealthy, now));
+
+                self.known.insert(key, known);
+                if let Some(check) = check {
+                    jobs.push((service, server, check));
+                }
             }
         }
+
         if std::mem::take(&mut self.continued) {
             // The previous agent was already serving these services.
-            self.tried
+            self.fully_checked
                 .extend(self.services.iter().map(|service| service.name.clone()));
         }
         jobs
+    }
+
+    /// Returns the state of a health check, continuing from what this or the previous agent knew.
+    fn resume_health(
+        &self,
+        previous: Option<Health>,
+        check: &Check,
+        was_unhealthy: bool,
+        now: Time,
+    ) -> Health {
+        let rules = Rules {
+            interval: check.interval,
+            timeout: check.timeout,
+            fall: check.fall,
+            rise: check.rise,
+        };
+
+        match previous {
+            Some(health) => health.resume_with(rules, now),
+            None if was_unhealthy || self.continued => {
+                Health::with_state(rules, !was_unhealthy, now)
+            }
+            None => Health::new(rules, now),
+        }
+    }
+
+    fn health_check(&self, (name, server): &Key) -> Option<&Check> {
+        let service = self.services.iter().find(|service| service.name == *name)?;
+        health_check_for(service, changes::parse(server)?)
     }
 
     /// Records the result of a health check that finished at `at`. `percentage` is the load
@@ -213,31 +216,31 @@ impl Selector {
         percentage: Option<u8>,
         at: Time,
     ) {
-        let (service, server) = key;
-        let of_service = self.services.iter().find(|known| known.name == *service);
-        let check =
-            of_service.and_then(|service| health_check_for(service, changes::parse(server)?));
-        let feedback = check.is_some_and(|check| check.feedback);
-        if feedback && result.is_ok() && percentage.is_none() {
+        let uses_feedback = self.health_check(key).is_some_and(|check| check.feedback);
+        if uses_feedback && result.is_ok() && percentage.is_none() {
             result = Err(
                 "the response does not begin with a percentage from 0 to 100, which `feedback` \
                  requires"
                     .into(),
             );
         }
+
         let Some(known) = self.known.get_mut(key) else {
             return;
         };
         let Some(health) = &mut known.health else {
             return;
         };
+
         // The first result is the initial state and does not count as a recovery.
-        let began = health.state() == State::Unknown;
+        let is_first = health.state() == State::Unknown;
         if health.record_check(at, result.is_ok()) == Some(Change::BecameHealthy) {
-            known.recovered_at = Some(at).filter(|_| !began);
+            known.recovered_at = if is_first { None } else { Some(at) };
         }
+
         match result {
-            Ok(()) => known.feedback_percent = percentage.filter(|_| feedback).map(round_to_tens),
+            Ok(()) if uses_feedback => known.feedback_percent = percentage.map(round_to_tens),
+            Ok(()) => known.feedback_percent = None,
             Err(why) => known.why = Some(why),
         }
     }
@@ -252,10 +255,8 @@ impl Selector {
     /// Records the results of client probes.
     pub fn record_probe_results(&mut self, answers: &[(Key, bool)], now: Time) {
         for (key, answered) in answers {
-            if let Some(health) = self
-                .known
-                .get_mut(key)
-                .and_then(|known| known.client_probe.as_mut())
+            if let Some(known) = self.known.get_mut(key)
+                && let Some(health) = &mut known.client_probe
             {
                 health.record_check(now, *answered);
             }
@@ -273,18 +274,17 @@ impl Selector {
 
     /// Returns the servers that are reached directly by MAC address.
     pub fn on_segment(&self) -> BTreeSet<IpAddr> {
-        let backends = self
-            .services
-            .iter()
-            .filter_map(|service| Some((service, service.backends.as_ref()?)));
-        let direct = backends.filter(|(_, backends)| backends.method == Method::Direct);
-        self.remote_addresses(direct.flat_map(|(service, backends)| {
-            let sorry = backends.sorry.map(|sorry| sorry.address);
-            self.servers(service)
-                .into_iter()
-                .map(|server| server.address)
-                .chain(sorry)
-        }))
+        let mut addresses = Vec::new();
+        for service in &self.services {
+            if let Some(backends) = &service.backends
+                && backends.method == Method::Direct
+            {
+                addresses.extend(self.servers(service).iter().map(|server| server.address));
+                addresses.extend(backends.sorry.map(|sorry| sorry.address));
+            }
+        }
+
+        self.remote_addresses(addresses.into_iter())
     }
 
     fn remote_addresses(&self, addresses: impl Iterator<Item = ServerAddress>) -> BTreeSet<IpAddr> {
@@ -294,163 +294,275 @@ impl Selector {
             .collect()
     }
 
-    /// Evaluates all servers. `heard` holds the neighbour state of their machines.
-    pub fn evaluate(&mut self, heard: Machines<'_>, now: Time) -> Selection {
+    /// Describes a server for operators. `why` is the reason if it is unhealthy.
+    fn listing(&self, service: &Service, server: &Server, why: Option<String>) -> Backend {
+        let key = server.key(service);
+        let meter = self.meters.for_server(&key);
+        let service_port = service.ports.first().map(|range| range.first);
+
+        Backend {
+            address: pool::format_server(server.address, None),
+            port: server.port.or(service_port),
+            weight: server.weight,
+            healthy: server.healthy,
+            why,
+            connections: self.connections.get(&key).copied(),
+            wants_percent: self
+                .known
+                .get(&key)
+                .and_then(|known| known.feedback_percent),
+            traffic: meter.total,
+            per_second: meter.per_second,
+            // The event loop adds the counts reported by the other hosts.
+            cluster: ClusterShare::default(),
+        }
+    }
+
+    /// Evaluates all servers. `machines` holds the neighbour state of their machines.
+    pub fn evaluate(&mut self, machines: Machines<'_>, now: Time) -> Selection {
         self.forget_former(now);
+
         for known in self.known.values_mut() {
             // The hold-down period of a flapping server has just ended.
-            if known.health.as_mut().and_then(|health| health.tick(now))
-                == Some(Change::BecameHealthy)
+            if let Some(health) = &mut known.health
+                && health.tick(now) == Some(Change::BecameHealthy)
             {
                 known.recovered_at = Some(now);
             }
         }
-        let mut all = Selection::default();
-        for service in &self.services {
+
+        // The services are set aside, so that each evaluation can update the rest of the state.
+        let services = std::mem::take(&mut self.services);
+        let mut selection = Selection::default();
+        for service in &services {
             let service = with_effective_quorum(service, &self.below_quorum);
             let Some(backends) = &service.backends else {
                 continue;
             };
-            let mut servers = self.changes.servers_and_former(&service, &self.former);
-            let mut changed: [Vec<(String, Option<String>)>; 2] = Default::default();
-            let (mut listed, mut untried) = (Vec::new(), false);
-            for server in &mut servers {
-                let key = server.key(&service);
-                let Some(known) = self.known.get_mut(&key) else {
-                    continue;
-                };
-                let reason = known.failure_reason(server, backends, (&self.hosts, heard), now);
-                let is_fault = reason.as_ref().is_some_and(Unhealthy::is_fault);
-                let why = reason.map(Unhealthy::encode);
-                server.healthy = why.is_none();
-                server.slow_start_progress =
-                    slow_start_progress(known.recovered_at, backends.slow_start, now);
-                server.feedback_percent = known.feedback_percent.unwrap_or(100);
-                let unhealthy = why.as_deref().filter(|_| is_fault);
-                // Do not report a server with weight 0 as unhealthy, and do not report it as
-                // recovered just because its weight is 0.
-                let is_reportable = server.weight > 0 || unhealthy.is_none();
-                if is_reportable
-                    && let Some(is_unhealthy) = known.change_to_report(now, unhealthy.is_some())
-                {
-                    changed[usize::from(is_unhealthy)]
-                        .push((server.text(), unhealthy.map(str::to_owned)));
+
+            let evaluation = Evaluation {
+                servers: self.servers(&service),
+                selector: self,
+                selection: &mut selection,
+                service: &service,
+                backends,
+                machines,
+                now,
+            };
+            evaluation.run();
+        }
+
+        self.services = services;
+        selection
+    }
+}
+
+/// The evaluation of one service, which adds its results to `selection`.
+struct Evaluation<'a> {
+    selector: &'a mut Selector,
+    selection: &'a mut Selection,
+    service: &'a Service,
+    backends: &'a Backends,
+    servers: Vec<Server>,
+    machines: Machines<'a>,
+    now: Time,
+}
+
+impl Evaluation<'_> {
+    fn run(mut self) {
+        let name = &self.service.name;
+        let listed = self.update_health();
+        self.mark_down_servers();
+
+        // Wait until every server has been checked. The other directors already know all of them,
+        // so with a partial set this host would send some connections to a different server than
+        // they do.
+        if !self.servers.iter().any(|server| self.is_pending(server)) {
+            self.selector.fully_checked.insert(name.clone());
+        }
+
+        let status = self.status(listed);
+        let fault = self.update_quorum(&status);
+        let targets = pool::targets(self.backends, &self.servers);
+
+        self.selection.unhealthy.insert(name.clone(), fault);
+        self.selection.servers.insert(name.clone(), status);
+        self.selection.targets.insert(name.clone(), targets);
+    }
+
+    /// Copies the known health into `servers`, reports its changes, and returns the servers as
+    /// they are listed for operators.
+    fn update_health(&mut self) -> Vec<Backend> {
+        let mut listed = Vec::new();
+        let mut recovered = Vec::new();
+        let mut failed = Vec::new();
+
+        for server in &mut self.servers {
+            let key = server.key(self.service);
+            let Some(known) = self.selector.known.get_mut(&key) else {
+                continue;
+            };
+
+            let hosts = &self.selector.hosts;
+            let reason =
+                known.failure_reason(server, self.backends, hosts, self.machines, self.now);
+            let is_fault = reason.as_ref().is_some_and(Unhealthy::is_fault);
+            let why = reason.map(Unhealthy::encode);
+
+            server.healthy = why.is_none();
+            server.slow_start_progress =
+                slow_start_progress(known.recovered_at, self.backends.slow_start, self.now);
+            server.feedback_percent = known.feedback_percent.unwrap_or(100);
+
+            // Do not report a server with weight 0 as unhealthy, and do not report it as recovered
+            // just because its weight is 0.
+            if !is_fault {
+                if known.record_recovery() {
+                    recovered.push((server.text(), None));
                 }
-                // The server's first check, or the resolution of its MAC address, may still be in
-                // progress.
-                let lasts = known
-                    .unhealthy_since
-                    .is_some_and(|(_, is_reported)| is_reported);
-                untried |= why.is_some() && !lasts && server.weight > 0;
-                if why.is_some() {
-                    all.unhealthy_servers.insert(key.clone());
-                }
-                listed.push(Backend {
-                    address: pool::format_server(server.address, None),
-                    port: server
-                        .port
-                        .or(service.ports.first().map(|range| range.first)),
-                    weight: server.weight,
-                    healthy: server.healthy,
-                    why,
-                    connections: self.connections.get(&key).copied(),
-                    wants_percent: known.feedback_percent,
-                    traffic: self.meters.for_server(&key).total,
-                    per_second: self.meters.for_server(&key).per_second,
-                    // The event loop adds the counts reported by the other hosts.
-                    cluster: ClusterShare::default(),
-                });
+            } else if server.weight > 0 && known.record_failure(self.now) {
+                failed.push((server.text(), why.clone()));
             }
-            for (unhealthy, servers) in [false, true]
-                .into_iter()
-                .zip(changed)
-                .filter(|(_, servers)| !servers.is_empty())
-            {
-                all.health_changes.push(HealthChange {
-                    service: service.name.clone(),
+
+            listed.push(self.selector.listing(self.service, server, why));
+            if !server.healthy {
+                self.selection.unhealthy_servers.insert(key);
+            }
+        }
+
+        for (unhealthy, servers) in [(false, recovered), (true, failed)] {
+            if !servers.is_empty() {
+                self.selection.health_changes.push(HealthChange {
+                    service: self.service.name.clone(),
                     unhealthy,
                     servers,
                 });
             }
-            let healthy = servers.iter().filter(|s| s.healthy && s.weight > 0).count();
-            // If no server is healthy, the fault may be on this host, so do not treat any as down.
-            for server in servers.iter_mut().filter(|_| healthy > 0) {
-                let key = server.key(&service);
-                let is_unhealthy = self
-                    .known
-                    .get(&key)
-                    .is_some_and(|known| known.unhealthy_since.is_some());
-                let is_silent =
-                    matches!(server.address, ServerAddress::Ip(ip) if heard.silent.contains(&ip));
-                server.down =
-                    is_silent || is_unhealthy && !server.healthy && !backends.inhibit_on_failure;
-                all.down.extend(server.down.then_some(key));
-            }
-            // Wait until every server has been checked. The other directors already know all of
-            // them, so with a partial set this host would send some connections to a different
-            // server than they do.
-            if !untried {
-                self.tried.insert(service.name.clone());
-            }
-            let begins = !self.tried.contains(&service.name);
-            let targets = pool::targets(backends, &servers);
-            let is_silent = service.all_failed == AllFailed::Silent && backends.sorry.is_none();
-            let last_resort = pool::last_resort(backends, &servers)
-                .filter(|_| !begins)
-                .map(|all| {
-                    if is_silent {
-                        "no server (`all_failed: silent`)".into()
-                    } else {
-                        all
-                    }
-                });
-            let answering = format!("{healthy} of {} real servers are healthy", listed.len());
-            let why = match &last_resort {
-                _ if begins => Unhealthy::Pending.encode(),
-                None => answering,
-                Some(who) => format!("{answering}; new connections go to {who}"),
-            };
-            let has_quorum = pool::has_quorum(backends, &servers);
-            match has_quorum || begins {
-                true => drop(self.below_quorum.remove(&service.name)),
-                false => drop(self.below_quorum.insert(service.name.clone())),
-            }
-            let is_unhealthy = begins || !has_quorum;
-            all.unhealthy
-                .insert(service.name.clone(), Some(why).filter(|_| is_unhealthy));
-            let Meter {
-                total, per_second, ..
-            } = self.meters.for_service(&service.name);
-            let deviations = self.changes.deviations(&service);
-            let uses_table =
-                backends.method == Method::Direct && backends.effective_engine() == Engine::Nft;
-            let table_full = uses_table && self.overflow.is_full(now);
-            let status = Servers {
-                listed,
-                deviations,
-                last_resort,
-                table_full,
-                traffic: total,
-                per_second,
-            };
-            all.servers.insert(service.name.clone(), status);
-            all.targets.insert(service.name.clone(), targets);
         }
-        all
+        listed
+    }
+
+    fn mark_down_servers(&mut self) {
+        // If no server is healthy, the fault may be on this host, so do not treat any as down.
+        if !self.servers.iter().any(Server::is_available) {
+            return;
+        }
+
+        for server in &mut self.servers {
+            let key = server.key(self.service);
+            let known = self.selector.known.get(&key);
+            let has_failed = !server.healthy && known.is_some_and(|known| known.outage.is_some());
+            let is_silent =
+                pool::ip(server.address).is_some_and(|ip| self.machines.silent.contains(&ip));
+
+            server.down = is_silent || (has_failed && !self.backends.inhibit_on_failure);
+            if server.down {
+                self.selection.down.insert(key);
+            }
+        }
+    }
+
+    /// Whether the server's first check, or the resolution of its MAC address, may still be in
+    /// progress.
+    fn is_pending(&self, server: &Server) -> bool {
+        if server.healthy || server.weight == 0 {
+            return false;
+        }
+
+        let known = self.selector.known.get(&server.key(self.service));
+        known.is_some_and(|known| known.outage.is_none_or(|outage| !outage.is_reported))
+    }
+
+    fn is_starting(&self) -> bool {
+        !self.selector.fully_checked.contains(&self.service.name)
+    }
+
+    fn status(&self, listed: Vec<Backend>) -> Servers {
+        let meter = self.selector.meters.for_service(&self.service.name);
+        let uses_table = self.backends.method == Method::Direct
+            && self.backends.effective_engine() == Engine::Nft;
+
+        Servers {
+            listed,
+            deviations: self.selector.changes.deviations(self.service),
+            last_resort: self.last_resort(),
+            table_full: uses_table && self.selector.overflow.is_full(self.now),
+            traffic: meter.total,
+            per_second: meter.per_second,
+        }
+    }
+
+    fn last_resort(&self) -> Option<String> {
+        if self.is_starting() {
+            return None;
+        }
+
+        let last_resort = pool::last_resort(self.backends, &self.servers)?;
+        if self.service.all_failed == AllFailed::Silent && self.backends.sorry.is_none() {
+            return Some("no server (`all_failed: silent`)".into());
+        }
+        Some(last_resort)
+    }
+
+    /// Records whether the service has lost its quorum. Returns why it is unhealthy, if it is.
+    fn update_quorum(&mut self, status: &Servers) -> Option<String> {
+        let name = &self.service.name;
+        if self.is_starting() {
+            self.selector.below_quorum.remove(name);
+            return Some(Unhealthy::Pending.encode());
+        }
+        if pool::has_quorum(self.backends, &self.servers) {
+            self.selector.below_quorum.remove(name);
+            return None;
+        }
+        self.selector.below_quorum.insert(name.clone());
+
+        let healthy = self
+            .servers
+            .iter()
+            .filter(|server| server.is_available())
+            .count();
+        let total = status.listed.len();
+        let mut reason = format!("{healthy} of {total} real servers are healthy");
+        if let Some(last_resort) = &status.last_resort {
+            reason += &format!("; new connections go to {last_resort}");
+        }
+        Some(reason)
+    }
+}
+
+fn resume_client_probe(
+    previous: Option<Health>,
+    check: Option<&Check>,
+    was_unhealthy: bool,
+    now: Time,
+) -> Health {
+    let rules = client_probe::rules(check);
+    match previous {
+        Some(health) => health.resume_with(rules, now),
+        // Most servers are configured correctly, so assume that this one is healthy until a probe
+        // fails, unless it was unhealthy before.
+        None => Health::with_state(rules, !was_unhealthy, now),
     }
 }
 
 /// Returns the service with the quorum that currently applies to it.
-fn with_effective_quorum<'a>(service: &'a Service, lacking: &BTreeSet<String>) -> Cow<'a, Service> {
-    let quorum = service.backends.as_ref().map(|backends| backends.quorum);
-    let now = quorum.map(|quorum| pool::effective_quorum(quorum, lacking.contains(&service.name)));
-    let mut service = Cow::Borrowed(service);
-    if now != quorum
-        && let (Some(now), Some(backends)) = (now, &mut service.to_mut().backends)
+fn with_effective_quorum<'a>(
+    service: &'a Service,
+    below_quorum: &BTreeSet<String>,
+) -> Cow<'a, Service> {
+    let mut adjusted = Cow::Borrowed(service);
+    let Some(configured) = &service.backends else {
+        return adjusted;
+    };
+
+    let quorum = pool::effective_quorum(configured.quorum, below_quorum.contains(&service.name));
+    if quorum != configured.quorum
+        && let Some(backends) = &mut adjusted.to_mut().backends
     {
-        backends.quorum = now;
+        backends.quorum = quorum;
     }
-    service
+    adjusted
 }
 
 #[cfg(test)]

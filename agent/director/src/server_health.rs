@@ -29,29 +29,36 @@ pub struct ServerHealth {
     pub recovered_at: Option<Time>,
     /// Percentage of its weight that the server requests, if its health check provides feedback.
     pub feedback_percent: Option<u8>,
-    /// When the server became unhealthy, and whether that has been reported.
-    pub unhealthy_since: Option<(Time, bool)>,
+    pub outage: Option<Outage>,
+}
+
+/// The current period in which a server is unhealthy.
+#[derive(Clone, Copy)]
+pub struct Outage {
+    since: Time,
+    pub is_reported: bool,
 }
 
 impl ServerHealth {
-    /// Returns the health change to report to operators now, if any: `true` for unhealthy and
-    /// `false` for healthy. Brief failures are not reported, because it takes a moment to resolve a
-    /// new server's MAC address.
-    pub fn change_to_report(&mut self, now: Time, is_unhealthy: bool) -> Option<bool> {
-        match (&mut self.unhealthy_since, is_unhealthy) {
-            (None, true) => self.unhealthy_since = Some((now, false)),
-            (Some((since, is_reported @ false)), true) if now.since(*since) >= REPORT_DELAY => {
-                *is_reported = true;
-                return Some(true);
-            }
-            (Some((_, is_reported)), false) => {
-                let is_reported = *is_reported;
-                self.unhealthy_since = None;
-                return is_reported.then_some(false);
-            }
-            _ => {}
+    /// Records that the server is unhealthy, and returns whether to report that to operators now.
+    /// Brief failures are not reported, because it takes a moment to resolve a new server's MAC
+    /// address.
+    pub fn record_failure(&mut self, now: Time) -> bool {
+        let outage = self.outage.get_or_insert(Outage {
+            since: now,
+            is_reported: false,
+        });
+        if outage.is_reported || now.since(outage.since) < REPORT_DELAY {
+            return false;
         }
-        None
+
+        outage.is_reported = true;
+        true
+    }
+
+    /// Ends any outage, and returns whether to report that to operators.
+    pub fn record_recovery(&mut self) -> bool {
+        self.outage.take().is_some_and(|outage| outage.is_reported)
     }
 
     /// Returns why the server gets no clients, or `None` if it is healthy.
@@ -59,40 +66,53 @@ impl ServerHealth {
         &self,
         server: &Server,
         backends: &Backends,
-        (hosts, heard): (&Hosts, Machines<'_>),
+        hosts: &Hosts,
+        machines: Machines<'_>,
         now: Time,
     ) -> Option<Unhealthy> {
         if let ServerAddress::Ip(address) = server.address
             && backends.method == Method::Direct
             && !hosts.is_local(address)
-            && !heard.responding.contains(&address)
+            && !machines.responding.contains(&address)
         {
             return Some(Unhealthy::Failed(
                 "the server does not respond to ARP or NDP on this segment".into(),
             ));
         }
+
         if let Some(health) = self.health.as_ref().filter(|health| !health.is_healthy()) {
+            if health.is_held_down(now) {
+                return Some(Unhealthy::Flapping);
+            }
             return Some(match &self.why {
-                _ if health.is_held_down(now) => Unhealthy::Flapping,
                 Some(error) => Unhealthy::Failed(error.clone()),
                 None => Unhealthy::Pending,
             });
         }
-        let unanswered = self
-            .client_probe
-            .as_ref()
-            .filter(|health| !health.is_healthy());
-        unanswered.map(|_| Unhealthy::Failed(client_probe::failure_reason(backends.method).into()))
+
+        if let Some(probe) = &self.client_probe
+            && !probe.is_healthy()
+        {
+            let reason = client_probe::failure_reason(backends.method);
+            return Some(Unhealthy::Failed(reason.into()));
+        }
+        None
     }
 }
 
 /// Returns the fraction of its weight that a server has reached during slow start. It rises in
 /// discrete steps because each one requires a rule update.
-pub fn slow_start_progress(rose: Option<Time>, slow_start: Option<Duration>, now: Time) -> u16 {
-    let (Some(rose), Some(whole)) = (rose, slow_start) else {
+pub fn slow_start_progress(
+    recovered_at: Option<Time>,
+    slow_start: Option<Duration>,
+    now: Time,
+) -> u16 {
+    let Some((recovered_at, duration)) = recovered_at.zip(slow_start) else {
         return SLOW_START_COMPLETE;
     };
-    let step = now.since(rose).as_millis() * u128::from(STEPS) / whole.as_millis().max(1);
+
+    let elapsed_ms = now.since(recovered_at).as_millis();
+    let step = elapsed_ms * u128::from(STEPS) / duration.as_millis().max(1);
     u16::try_from(step).unwrap_or(STEPS).min(STEPS) * (SLOW_START_COMPLETE / STEPS)
 }
 

@@ -29,13 +29,13 @@ pub struct Share {
 /// Connections, inbound packets and bytes, and outbound packets and bytes.
 type Numbers = [Option<u64>; 5];
 
-fn numbers(of: &Traffic) -> Numbers {
+fn numbers(traffic: &Traffic) -> Numbers {
     [
-        of.connections,
-        of.packets_in,
-        of.bytes_in,
-        of.packets_out,
-        of.bytes_out,
+        traffic.connections,
+        traffic.packets_in,
+        traffic.bytes_in,
+        traffic.packets_out,
+        traffic.bytes_out,
     ]
 }
 
@@ -51,23 +51,34 @@ fn traffic([connections, packets_in, bytes_in, packets_out, bytes_out]: Numbers)
 
 /// Returns this director's statistics for the other directors, split into message-sized chunks.
 pub fn local_shares(services: &BTreeMap<String, Servers>) -> Vec<Vec<Share>> {
-    let share = |(service, backend): (&String, &Backend)| Share {
-        service: service.clone(),
-        address: backend.address.clone(),
-        port: backend.port,
-        connections: backend.connections,
-        total: numbers(&backend.traffic),
-        per_second: numbers(&backend.per_second),
-    };
-    let servers = services
-        .iter()
-        .flat_map(|(service, of)| of.listed.iter().map(move |backend| (service, backend)));
-    let all: Vec<Share> = servers.map(share).collect();
-    all.chunks(MAX_PER_MESSAGE).map(<[Share]>::to_vec).collect()
+    let mut shares = Vec::new();
+    for (service, servers) in services {
+        for backend in &servers.listed {
+            shares.push(Share {
+                service: service.clone(),
+                address: backend.address.clone(),
+                port: backend.port,
+                connections: backend.connections,
+                total: numbers(&backend.traffic),
+                per_second: numbers(&backend.per_second),
+            });
+        }
+    }
+
+    shares
+        .chunks(MAX_PER_MESSAGE)
+        .map(<[Share]>::to_vec)
+        .collect()
 }
 
-/// Key consisting of a director, a service, and the address and port of a real server.
-type ShareKey = (String, String, String, Option<u16>);
+/// Identifies one director's report about one real server.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ShareKey {
+    director: String,
+    service: String,
+    address: String,
+    port: Option<u16>,
+}
 
 /// Statistics reported by the other directors.
 #[derive(Debug, Default)]
@@ -77,13 +88,14 @@ impl PeerShares {
     /// Records a report from another director, and discards expired ones.
     pub fn record(&mut self, now: Time, from: &str, shares: Vec<Share>) {
         self.0.retain(|_, (at, _)| now.since(*at) < REPORT_TTL);
+
         for share in shares {
-            let key = (
-                from.to_owned(),
-                share.service.clone(),
-                share.address.clone(),
-                share.port,
-            );
+            let key = ShareKey {
+                director: from.to_owned(),
+                service: share.service.clone(),
+                address: share.address.clone(),
+                port: share.port,
+            };
             self.0.insert(key, (now, share));
         }
     }
@@ -94,39 +106,41 @@ impl PeerShares {
         now: Time,
         hosts: impl Iterator<Item = &'a str>,
     ) -> Vec<String> {
-        let has_reported = |host: &str| {
-            self.0
-                .iter()
-                .any(|((from, ..), (at, _))| from == host && now.since(*at) < REPORT_TTL)
-        };
         hosts
-            .filter(|host| !has_reported(host))
+            .filter(|host| !self.recent(now).any(|(director, _)| director == *host))
             .map(str::to_owned)
             .collect()
     }
 
     /// Returns the sum of this director's statistics and those reported by `hosts`.
     pub fn sum(&self, now: Time, service: &str, own: &Backend, hosts: &[&str]) -> ClusterShare {
-        let is_it = |share: &&Share| {
-            (share.service.as_str(), &share.address, share.port)
-                == (service, &own.address, own.port)
-        };
-        let of_hosts = self.0.iter().filter(|((from, ..), (at, _))| {
-            hosts.contains(&from.as_str()) && now.since(*at) < REPORT_TTL
-        });
-        let others = of_hosts.map(|(_, (_, share))| share).filter(is_it);
         let mut sum = ClusterShare {
             connections: own.connections,
             traffic: own.traffic,
             per_second: own.per_second,
         };
-        for share in others {
+
+        for (director, share) in self.recent(now) {
+            let is_same_server =
+                share.service == service && share.address == own.address && share.port == own.port;
+            if !is_same_server || !hosts.contains(&director) {
+                continue;
+            }
+
             let both = sum.connections.into_iter().chain(share.connections);
             sum.connections = both.reduce(u32::saturating_add);
             sum.traffic = sum.traffic.plus(traffic(share.total));
             sum.per_second = sum.per_second.plus(traffic(share.per_second));
         }
         sum
+    }
+
+    /// Returns the reports that have not expired, each with its director.
+    fn recent(&self, now: Time) -> impl Iterator<Item = (&str, &Share)> {
+        self.0
+            .iter()
+            .filter(move |(_, (received_at, _))| now.since(*received_at) < REPORT_TTL)
+            .map(|(key, (_, share))| (key.director.as_str(), share))
     }
 }
 

@@ -27,34 +27,43 @@ pub fn assign(
     let Some(backends) = &service.backends else {
         return Vec::new();
     };
-    let scheduled = |weight: u16| {
-        if backends.scheduler == Scheduler::Rr {
-            weight.min(1)
-        } else {
-            weight
-        }
-    };
+
     let some_reachable = targets
         .iter()
         .any(|target| *target.weight.get(version) > 0 && reachable(target));
-    let current = |target: &Target| match some_reachable && !reachable(target) {
-        true => 0,
-        false => scheduled(*target.weight.get(version)),
-    };
-    let usual = |target: &Target| match current(target) {
-        0 if pool::serves(backends.method, target.address, version) => {
-            scheduled(target.usual_weight)
-        }
-        weight => weight,
-    };
     let names = match companions(all, service).next() {
         Some(_) => machine_names(targets),
         None => targets.iter().map(name).collect(),
     };
-    let names = || names.iter().cloned();
-    let current_weights: Vec<_> = names().zip(targets.iter().map(current)).collect();
-    let usual_weights: Vec<_> = names().zip(targets.iter().map(usual)).collect();
+
+    let mut current_weights = Vec::new();
+    let mut usual_weights = Vec::new();
+    for (name, target) in names.into_iter().zip(targets) {
+        let current = if some_reachable && !reachable(target) {
+            0
+        } else {
+            *target.weight.get(version)
+        };
+        let usual = if current == 0 && pool::serves(backends.method, target.address, version) {
+            target.usual_weight
+        } else {
+            current
+        };
+
+        current_weights.push((name.clone(), scheduled_weight(backends, current)));
+        usual_weights.push((name, scheduled_weight(backends, usual)));
+    }
+
     maglev::slots_with_failover(&usual_weights, &current_weights, SLOTS)
+}
+
+/// Returns the weight as the scheduler sees it. Round robin treats all non-zero weights alike.
+pub(crate) fn scheduled_weight(backends: &Backends, weight: u16) -> u16 {
+    if backends.scheduler == Scheduler::Rr {
+        weight.min(1)
+    } else {
+        weight
+    }
 }
 
 /// Returns the client properties that are hashed to select a server. Schedulers that ignore the
@@ -64,6 +73,7 @@ pub fn affinity(backends: &Backends) -> Affinity {
         .flags
         .iter()
         .any(|flag| matches!(flag, Flag::ShPort | Flag::MhPort | Flag::Flag2));
+
     match (backends.persistence, backends.netmask, backends.scheduler) {
         (Some(_), Some(Netmask::V4(24) | Netmask::V6(64)), _) => Affinity::Network,
         (Some(_), _, _) => Affinity::Client,
@@ -78,19 +88,23 @@ pub fn companions<'a>(
     all: &'a [Service],
     service: &'a Service,
 ) -> impl Iterator<Item = &'a Service> {
-    let leader = |service: &'a Service| service.follows.as_ref().unwrap_or(&service.name);
-    let machines = |service: &'a Service| {
-        service
-            .backends
-            .iter()
-            .flat_map(|backends| &backends.servers)
-            .map(|server| server.address)
-    };
     all.iter().filter(move |other| {
         other.name != service.name
             && leader(other) == leader(service)
             && machines(other).any(|machine| machines(service).any(|own| own == machine))
     })
+}
+
+fn leader(service: &Service) -> &str {
+    service.follows.as_ref().unwrap_or(&service.name)
+}
+
+fn machines(service: &Service) -> impl Iterator<Item = ServerAddress> {
+    service
+        .backends
+        .iter()
+        .flat_map(|backends| &backends.servers)
+        .map(|server| server.address)
 }
 
 /// Names the servers without their ports, so that companion services give each slot to the same
@@ -99,10 +113,9 @@ fn machine_names(targets: &[Target]) -> Vec<String> {
     let mut ordered: Vec<_> = targets.iter().enumerate().collect();
     // Removed servers come last, because directors forget them at different times.
     ordered.sort_by_key(|(_, target)| (target.removed, target.port));
-    let (mut names, mut counts) = (
-        vec![String::new(); targets.len()],
-        BTreeMap::<String, u32>::new(),
-    );
+
+    let mut names = vec![String::new(); targets.len()];
+    let mut counts = BTreeMap::<String, u32>::new();
     for (index, target) in ordered {
         let machine = address_name(target.address);
         let count = counts.entry(machine.clone()).or_default();

@@ -24,22 +24,16 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// Returns whether a server's health check is known to be failing on this host. `usual` is the
-    /// service's port.
-    pub fn is_unhealthy(&self, server: &Server, usual: Option<u16>) -> bool {
-        let (address, port) = (
-            pool::format_server(server.address, None),
-            server.port.or(usual),
-        );
-        let mut known = self
-            .listed
+    /// Returns whether a server's health check is known to be failing on this host.
+    pub fn is_unhealthy(&self, server: &Server, service_port: Option<u16>) -> bool {
+        let address = pool::format_server(server.address, None);
+        let port = server.port.or(service_port);
+
+        self.listed
             .iter()
-            .filter(|b| b.address == address && b.port == port);
-        known.any(|b| {
-            b.why
-                .as_deref()
-                .is_some_and(|why| Unhealthy::decode(why).is_fault())
-        })
+            .filter(|backend| backend.address == address && backend.port == port)
+            .filter_map(|backend| backend.why.as_deref())
+            .any(|why| Unhealthy::decode(why).is_fault())
     }
 }
 
@@ -138,13 +132,17 @@ impl Traffic {
         self.zip(other, |a, b| a.map(|a| combine(a, b.unwrap_or(0))))
     }
 
-    fn zip(self, other: Traffic, one: impl Fn(Option<u64>, Option<u64>) -> Option<u64>) -> Traffic {
+    fn zip(
+        self,
+        other: Traffic,
+        combine: impl Fn(Option<u64>, Option<u64>) -> Option<u64>,
+    ) -> Traffic {
         Traffic {
-            connections: one(self.connections, other.connections),
-            packets_in: one(self.packets_in, other.packets_in),
-            bytes_in: one(self.bytes_in, other.bytes_in),
-            packets_out: one(self.packets_out, other.packets_out),
-            bytes_out: one(self.bytes_out, other.bytes_out),
+            connections: combine(self.connections, other.connections),
+            packets_in: combine(self.packets_in, other.packets_in),
+            bytes_in: combine(self.bytes_in, other.bytes_in),
+            packets_out: combine(self.packets_out, other.packets_out),
+            bytes_out: combine(self.bytes_out, other.bytes_out),
         }
     }
 }
