@@ -58,11 +58,11 @@ impl<'a> Reader<'a> {
     pub(crate) fn all(self) -> impl Iterator<Item = (u16, &'a [u8])> {
         let mut rest = self.0;
         std::iter::from_fn(move || {
-            let (length, kind) = (word(rest)?, word(rest.get(2..)?)?);
-            let value = rest.get(HEADER..usize::from(length))?;
-            rest = rest
-                .get(usize::from(length).next_multiple_of(4)..)
-                .unwrap_or_default();
+            let length = usize::from(word(rest)?);
+            let kind = word(rest.get(2..)?)?;
+            let value = rest.get(HEADER..length)?;
+
+            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
             Some((kind & TYPE_MASK, value))
         })
     }

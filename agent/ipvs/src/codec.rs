@@ -73,6 +73,26 @@ mod daemon {
     pub(super) const ID: u16 = 3;
 }
 
+/// Forwarding methods, which are the low bits of a destination's connection flags.
+mod method {
+    pub(super) const MASK: u32 = 7;
+    pub(super) const MASQUERADE: u32 = 0;
+    pub(super) const LOCAL: u32 = 1;
+    pub(super) const TUNNEL: u32 = 2;
+    pub(super) const ROUTE: u32 = 3;
+}
+
+/// Tunnel types.
+mod tunnel {
+    pub(super) const IPIP: u8 = 0;
+    pub(super) const GUE: u8 = 1;
+    pub(super) const GRE: u8 = 2;
+}
+
+/// States of a synchronisation daemon.
+const STATE_MASTER: u32 = 1;
+const STATE_BACKUP: u32 = 2;
+
 const AF_INET: u16 = 2;
 const AF_INET6: u16 = 10;
 
@@ -96,46 +116,48 @@ impl Message {
 
 /// Builds the message that applies a change.
 pub(crate) fn change(change: &Change) -> Message {
-    let with = |command, key: &Key, destination: &Destination| {
-        Message::new(command, |w| {
-            w.nested(SERVICE, |w| write_key(w, key));
-            w.nested(DEST, |w| write_destination(w, destination));
-        })
-    };
     match change {
-        Change::AddService(service) => {
-            Message::new(command::NEW_SERVICE, |w| write_service(w, service))
-        }
-        Change::EditService(service) => {
-            Message::new(command::SET_SERVICE, |w| write_service(w, service))
-        }
-        Change::DeleteService(key) => Message::new(command::DEL_SERVICE, |w| {
-            w.nested(SERVICE, |w| write_key(w, key))
-        }),
-        Change::AddDestination(key, destination) => with(command::NEW_DEST, key, destination),
-        Change::EditDestination(key, destination) => with(command::SET_DEST, key, destination),
-        Change::DeleteDestination(key, destination) => with(command::DEL_DEST, key, destination),
+        Change::AddService(service) => service_message(command::NEW_SERVICE, service),
+        Change::EditService(service) => service_message(command::SET_SERVICE, service),
+        Change::DeleteService(key) => key_message(command::DEL_SERVICE, key),
+        Change::AddDestination(key, server) => server_message(command::NEW_DEST, key, server),
+        Change::EditDestination(key, server) => server_message(command::SET_DEST, key, server),
+        Change::DeleteDestination(key, server) => server_message(command::DEL_DEST, key, server),
     }
+}
+
+fn service_message(command: u8, service: &Service) -> Message {
+    Message::new(command, |w| write_service(w, service))
+}
+
+fn key_message(command: u8, key: &Key) -> Message {
+    Message::new(command, |w| w.nested(SERVICE, |w| write_key(w, key)))
+}
+
+fn server_message(command: u8, key: &Key, server: &Destination) -> Message {
+    Message::new(command, |w| {
+        w.nested(SERVICE, |w| write_key(w, key));
+        w.nested(DEST, |w| write_destination(w, server));
+    })
 }
 
 /// Builds a request for the destinations of a service.
 pub(crate) fn get_destinations(key: &Key) -> Message {
-    Message::new(command::GET_DEST, |w| {
-        w.nested(SERVICE, |w| write_key(w, key))
-    })
+    key_message(command::GET_DEST, key)
 }
 
 /// Builds a message that starts or stops a sync daemon.
-pub(crate) fn sync_daemon(command: u8, of: &SyncDaemon) -> Message {
-    let state = match of.role {
-        SyncRole::Master => 1,
-        SyncRole::Backup => 2,
+pub(crate) fn sync_daemon(command: u8, daemon: &SyncDaemon) -> Message {
+    let state = match daemon.role {
+        SyncRole::Master => STATE_MASTER,
+        SyncRole::Backup => STATE_BACKUP,
     };
+
     Message::new(command, |w| {
         w.nested(DAEMON, |w| {
             w.u32(daemon::STATE, state);
-            w.text(daemon::INTERFACE, &of.interface);
-            w.u32(daemon::ID, of.id.into());
+            w.text(daemon::INTERFACE, &daemon.interface);
+            w.u32(daemon::ID, daemon.id.into());
         });
     })
 }
@@ -181,26 +203,22 @@ fn write_key(w: &mut Writer, key: &Key) {
     }
 }
 
-fn write_service(w: &mut Writer, of: &Service) {
-    let persistent = if of.persistence_s.is_some() {
-        Flags::PERSISTENT
+fn write_service(w: &mut Writer, service: &Service) {
+    let flags = if service.persistence_s.is_some() {
+        service.flags.with(Flags::PERSISTENT)
     } else {
-        Flags::default()
+        service.flags.without(Flags::PERSISTENT)
     };
-    let flags = of.flags.without(Flags::PERSISTENT).with(persistent);
+    // The flags are followed by a mask, which here selects all of them.
+    let flags_and_mask = [flags.0.to_ne_bytes(), u32::MAX.to_ne_bytes()].concat();
+    let netmask = netmask_bytes(service.netmask_bits, service.key.is_ipv6());
+
     w.nested(SERVICE, |w| {
-        write_key(w, &of.key);
-        w.text(service::SCHEDULER, &of.scheduler);
-        // The flags are followed by a mask, which here selects all of them.
-        w.bytes(
-            service::FLAGS,
-            &[flags.0.to_ne_bytes(), u32::MAX.to_ne_bytes()].concat(),
-        );
-        w.u32(service::TIMEOUT, of.persistence_s.unwrap_or(0));
-        w.bytes(
-            service::NETMASK,
-            &netmask_bytes(of.netmask_bits, of.key.is_ipv6()),
-        );
+        write_key(w, &service.key);
+        w.text(service::SCHEDULER, &service.scheduler);
+        w.bytes(service::FLAGS, &flags_and_mask);
+        w.u32(service::TIMEOUT, service.persistence_s.unwrap_or(0));
+        w.bytes(service::NETMASK, &netmask);
     });
 }
 
@@ -209,30 +227,39 @@ fn netmask_bytes(bits: u8, ipv6: bool) -> [u8; 4] {
     if ipv6 {
         return u32::from(bits).to_ne_bytes();
     }
-    u32::MAX
-        .checked_shl(32 - u32::from(bits.min(32)))
-        .unwrap_or(0)
-        .to_be_bytes()
+    ipv4_netmask(bits).octets()
 }
 
-fn write_destination(w: &mut Writer, of: &Destination) {
-    w.u16(dest::FAMILY, family(of.address.is_ipv6()));
-    w.bytes(dest::ADDRESS, &address_bytes(of.address));
-    w.port(dest::PORT, of.port);
-    let (method, tunnel, port) = match of.method {
-        Method::Masquerade => (0, 0, 0),
-        Method::Local => (1, 0, 0),
-        Method::Tunnel(Tunnel::Ipip) => (2, 0, 0),
-        Method::Tunnel(Tunnel::Gue { port }) => (2, 1, port),
-        Method::Tunnel(Tunnel::Gre) => (2, 2, 0),
-        Method::Route => (3, 0, 0),
+pub(crate) fn ipv4_netmask(bits: u8) -> Ipv4Addr {
+    let host_bits = 32 - u32::from(bits.min(32));
+    Ipv4Addr::from_bits(u32::MAX.checked_shl(host_bits).unwrap_or(0))
+}
+
+fn write_destination(w: &mut Writer, server: &Destination) {
+    w.u16(dest::FAMILY, family(server.address.is_ipv6()));
+    w.bytes(dest::ADDRESS, &address_bytes(server.address));
+    w.port(dest::PORT, server.port);
+
+    let method = match server.method {
+        Method::Masquerade => method::MASQUERADE,
+        Method::Local => method::LOCAL,
+        Method::Tunnel(_) => method::TUNNEL,
+        Method::Route => method::ROUTE,
     };
     w.u32(dest::METHOD, method);
-    w.u32(dest::WEIGHT, of.weight);
-    w.u32(dest::U_THRESHOLD, of.u_threshold);
-    w.u32(dest::L_THRESHOLD, of.l_threshold);
-    w.u8(dest::TUNNEL_TYPE, tunnel);
-    w.port(dest::TUNNEL_PORT, port);
+    w.u32(dest::WEIGHT, server.weight);
+    w.u32(dest::U_THRESHOLD, server.u_threshold);
+    w.u32(dest::L_THRESHOLD, server.l_threshold);
+
+    let (tunnel_type, tunnel_port) = match server.method {
+        Method::Tunnel(Tunnel::Gue { port }) => (tunnel::GUE, port),
+        Method::Tunnel(Tunnel::Gre) => (tunnel::GRE, 0),
+        Method::Tunnel(Tunnel::Ipip) | Method::Masquerade | Method::Local | Method::Route => {
+            (tunnel::IPIP, 0)
+        }
+    };
+    w.u8(dest::TUNNEL_TYPE, tunnel_type);
+    w.port(dest::TUNNEL_PORT, tunnel_port);
 }
 
 fn number(protocol: Protocol) -> u16 {
@@ -245,98 +272,118 @@ fn number(protocol: Protocol) -> u16 {
 
 /// Reads a service from a dump, without its destinations.
 pub(crate) fn read_service(attributes: &[u8]) -> Option<(Service, Traffic)> {
-    let all = Reader(attributes).nested(SERVICE)?;
-    let ipv6 = all.u16(service::FAMILY)? == AF_INET6;
-    let key = match all.u32(service::FWMARK) {
-        Some(mark) if mark != 0 => Key::Mark { mark, ipv6 },
-        _ => Key::Address {
-            address: read_address(all.get(service::ADDRESS)?, ipv6)?,
-            protocol: match all.u16(service::PROTOCOL)? {
-                6 => Protocol::Tcp,
-                17 => Protocol::Udp,
-                _ => Protocol::Sctp,
-            },
-            port: all.port(service::PORT)?,
-        },
-    };
-    let flags = Flags(u32::from_ne_bytes(*all.get(service::FLAGS)?.first_chunk()?));
-    let netmask: [u8; 4] = *all.get(service::NETMASK)?.first_chunk()?;
+    let reader = Reader(attributes).nested(SERVICE)?;
+    let ipv6 = reader.u16(service::FAMILY)? == AF_INET6;
+    let key = read_key(reader, ipv6)?;
+    let flags = Flags(reader.u32(service::FLAGS)?);
+
+    let netmask: [u8; 4] = *reader.get(service::NETMASK)?.first_chunk()?;
     let bits = if ipv6 {
         u32::from_ne_bytes(netmask)
     } else {
         u32::from_be_bytes(netmask).leading_ones()
     };
+
     let found = Service {
         key,
-        scheduler: all.text(service::SCHEDULER)?,
+        scheduler: reader.text(service::SCHEDULER)?,
         flags: flags.without(Flags::HASHED).without(Flags::PERSISTENT),
         persistence_s: if flags.contains(Flags::PERSISTENT) {
-            all.u32(service::TIMEOUT)
+            reader.u32(service::TIMEOUT)
         } else {
             None
         },
         netmask_bits: u8::try_from(bits).ok()?,
         destinations: Vec::new(),
     };
-    Some((found, traffic(all.nested(service::STATS64))))
+    Some((found, traffic(reader.nested(service::STATS64))))
+}
+
+fn read_key(reader: Reader<'_>, ipv6: bool) -> Option<Key> {
+    if let Some(mark) = reader.u32(service::FWMARK)
+        && mark != 0
+    {
+        return Some(Key::Mark { mark, ipv6 });
+    }
+
+    let protocol = match reader.u16(service::PROTOCOL)? {
+        6 => Protocol::Tcp,
+        17 => Protocol::Udp,
+        _ => Protocol::Sctp,
+    };
+    Some(Key::Address {
+        address: read_address(reader.get(service::ADDRESS)?, ipv6)?,
+        protocol,
+        port: reader.port(service::PORT)?,
+    })
 }
 
 /// Reads a destination from a dump. `ipv6` is the family of its service: older kernels do not
 /// report the destination's.
 pub(crate) fn read_destination(attributes: &[u8], ipv6: bool) -> Option<(Destination, Usage)> {
-    let all = Reader(attributes).nested(DEST)?;
-    let ipv6 = all
+    let reader = Reader(attributes).nested(DEST)?;
+    let ipv6 = reader
         .u16(dest::FAMILY)
         .map_or(ipv6, |family| family == AF_INET6);
-    let method = match (all.u32(dest::METHOD)? & 7, all.u8(dest::TUNNEL_TYPE)) {
-        (0, _) => Method::Masquerade,
-        (1, _) => Method::Local,
-        (2, Some(1)) => Method::Tunnel(Tunnel::Gue {
-            port: all.port(dest::TUNNEL_PORT)?,
-        }),
-        (2, Some(2)) => Method::Tunnel(Tunnel::Gre),
-        (2, _) => Method::Tunnel(Tunnel::Ipip),
-        _ => Method::Route,
-    };
+
     let found = Destination {
-        address: read_address(all.get(dest::ADDRESS)?, ipv6)?,
-        port: all.port(dest::PORT)?,
-        method,
-        weight: all.u32(dest::WEIGHT)?,
-        u_threshold: all.u32(dest::U_THRESHOLD)?,
-        l_threshold: all.u32(dest::L_THRESHOLD)?,
+        address: read_address(reader.get(dest::ADDRESS)?, ipv6)?,
+        port: reader.port(dest::PORT)?,
+        method: read_method(reader)?,
+        weight: reader.u32(dest::WEIGHT)?,
+        u_threshold: reader.u32(dest::U_THRESHOLD)?,
+        l_threshold: reader.u32(dest::L_THRESHOLD)?,
     };
-    let count = |kind| all.u32(kind).unwrap_or(0);
+
     let usage = Usage {
-        active: count(dest::ACTIVE),
-        inactive: count(dest::INACTIVE),
-        persistent: count(dest::PERSISTENT),
-        traffic: traffic(all.nested(dest::STATS64)),
+        active: reader.u32(dest::ACTIVE).unwrap_or(0),
+        inactive: reader.u32(dest::INACTIVE).unwrap_or(0),
+        persistent: reader.u32(dest::PERSISTENT).unwrap_or(0),
+        traffic: traffic(reader.nested(dest::STATS64)),
     };
     Some((found, usage))
 }
 
+fn read_method(reader: Reader<'_>) -> Option<Method> {
+    Some(match reader.u32(dest::METHOD)? & method::MASK {
+        method::MASQUERADE => Method::Masquerade,
+        method::LOCAL => Method::Local,
+        method::TUNNEL => Method::Tunnel(read_tunnel(reader)?),
+        _ => Method::Route,
+    })
+}
+
+fn read_tunnel(reader: Reader<'_>) -> Option<Tunnel> {
+    Some(match reader.u8(dest::TUNNEL_TYPE) {
+        Some(tunnel::GUE) => Tunnel::Gue {
+            port: reader.port(dest::TUNNEL_PORT)?,
+        },
+        Some(tunnel::GRE) => Tunnel::Gre,
+        _ => Tunnel::Ipip,
+    })
+}
+
 /// Reads a sync daemon from a dump.
 pub(crate) fn read_daemon(attributes: &[u8]) -> Option<SyncDaemon> {
-    let all = Reader(attributes).nested(DAEMON)?;
+    let reader = Reader(attributes).nested(DAEMON)?;
     Some(SyncDaemon {
-        role: if all.u32(daemon::STATE)? == 1 {
+        role: if reader.u32(daemon::STATE)? == STATE_MASTER {
             SyncRole::Master
         } else {
             SyncRole::Backup
         },
-        interface: all.text(daemon::INTERFACE)?,
-        id: u8::try_from(all.u32(daemon::ID)?).ok()?,
+        interface: reader.text(daemon::INTERFACE)?,
+        id: u8::try_from(reader.u32(daemon::ID)?).ok()?,
     })
 }
 
 /// Reads the timeouts from the reply to `GET_CONFIG`.
 pub(crate) fn read_timeouts(attributes: &[u8]) -> Timeouts {
-    let seconds = |kind| Reader(attributes).u32(kind).unwrap_or(0);
+    let reader = Reader(attributes);
     Timeouts {
-        tcp: seconds(TIMEOUT_TCP),
-        tcp_fin: seconds(TIMEOUT_TCP_FIN),
-        udp: seconds(TIMEOUT_UDP),
+        tcp: reader.u32(TIMEOUT_TCP).unwrap_or(0),
+        tcp_fin: reader.u32(TIMEOUT_TCP_FIN).unwrap_or(0),
+        udp: reader.u32(TIMEOUT_UDP).unwrap_or(0),
     }
 }
 
@@ -348,13 +395,16 @@ fn read_address(bytes: &[u8], ipv6: bool) -> Option<IpAddr> {
 }
 
 fn traffic(stats: Option<Reader<'_>>) -> Traffic {
-    let count = |kind| stats.and_then(|stats| stats.u64(kind)).unwrap_or(0);
+    let Some(stats) = stats else {
+        return Traffic::default();
+    };
+
     Traffic {
-        connections: count(1),
-        packets_in: count(2),
-        packets_out: count(3),
-        bytes_in: count(4),
-        bytes_out: count(5),
+        connections: stats.u64(1).unwrap_or(0),
+        packets_in: stats.u64(2).unwrap_or(0),
+        packets_out: stats.u64(3).unwrap_or(0),
+        bytes_in: stats.u64(4).unwrap_or(0),
+        bytes_out: stats.u64(5).unwrap_or(0),
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use crate::codec::ipv4_netmask;
 use crate::difference::Change;
 use crate::table::{
     Destination, Flags, Key, Method, Protocol, Service, SyncDaemon, SyncRole, Timeouts, Tunnel,
@@ -51,15 +52,17 @@ impl fmt::Display for Key {
 impl fmt::Display for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "-r {}", endpoint(self.address, self.port))?;
+
         match self.method {
             Method::Masquerade => f.write_str(" -m")?,
             Method::Route | Method::Local => f.write_str(" -g")?,
             Method::Tunnel(Tunnel::Ipip) => f.write_str(" -i")?,
             Method::Tunnel(Tunnel::Gue { port }) => {
-                write!(f, " -i --tun-type gue --tun-port {port}")?
+                write!(f, " -i --tun-type gue --tun-port {port}")?;
             }
             Method::Tunnel(Tunnel::Gre) => f.write_str(" -i --tun-type gre")?,
         }
+
         write!(f, " -w {}", self.weight)?;
         if self.u_threshold != 0 {
             write!(f, " -x {} -y {}", self.u_threshold, self.l_threshold)?;
@@ -104,23 +107,35 @@ fn endpoint(address: std::net::IpAddr, port: u16) -> String {
 
 fn options(service: &Service) -> String {
     let mut out = format!("{} -s {}", service.key, service.scheduler);
+
     if let Some(seconds) = service.persistence_s {
         out += &format!(" -p {seconds}");
-        let whole = if service.key.is_ipv6() { 128 } else { 32 };
-        if service.netmask_bits != whole {
-            out += &match service.key.is_ipv6() {
-                true => format!(" -M {}", service.netmask_bits),
-                false => {
-                    let shift = 32 - u32::from(service.netmask_bits.min(32));
-                    let mask = u32::MAX.checked_shl(shift).unwrap_or(0);
-                    format!(" -M {}", std::net::Ipv4Addr::from_bits(mask))
-                }
-            };
+        if let Some(netmask) = netmask(service) {
+            out += &format!(" -M {netmask}");
         }
     }
     if service.flags.contains(Flags::ONE_PACKET) {
         out += " -o";
     }
+
+    let flags = scheduler_flags(service);
+    if !flags.is_empty() {
+        out += &format!(" -b {}", flags.join(","));
+    }
+    out
+}
+
+/// Formats the persistence netmask, unless it covers the whole address.
+fn netmask(service: &Service) -> Option<String> {
+    let bits = service.netmask_bits;
+    if service.key.is_ipv6() {
+        (bits != 128).then(|| bits.to_string())
+    } else {
+        (bits != 32).then(|| ipv4_netmask(bits).to_string())
+    }
+}
+
+fn scheduler_flags(service: &Service) -> Vec<&'static str> {
     let [first, second] = match service.scheduler.as_str() {
         "sh" => ["sh-fallback", "sh-port"],
         "mh" => ["mh-fallback", "mh-port"],
@@ -131,13 +146,10 @@ fn options(service: &Service) -> String {
         (Flags::SCHEDULER_2, second),
         (Flags::SCHEDULER_3, "flag-3"),
     ];
-    let named: Vec<&str> = flags
+
+    flags
         .iter()
         .filter(|(flag, _)| service.flags.contains(*flag))
         .map(|(_, name)| *name)
-        .collect();
-    if !named.is_empty() {
-        out += &format!(" -b {}", named.join(","));
-    }
-    out
+        .collect()
 }

@@ -45,92 +45,94 @@ pub fn difference(
     wanted: &[Service],
     own: &BTreeSet<Key>,
 ) -> Result<Vec<Change>, ForeignServices> {
-    let found = |key: Key| present.iter().find(|present| present.service.key == key);
     let foreign: Vec<Key> = wanted
         .iter()
         .map(|service| service.key)
-        .filter(|key| !own.contains(key) && found(*key).is_some())
+        .filter(|key| !own.contains(key) && find(present, *key).is_some())
         .collect();
     if !foreign.is_empty() {
         return Err(ForeignServices(foreign));
     }
+
     let mut changes = Vec::new();
     for service in wanted {
-        match found(service.key) {
-            None => {
-                let bare = Service {
-                    destinations: Vec::new(),
-                    ..service.clone()
-                };
-                changes.push(Change::AddService(bare));
-                changes.extend(
-                    service
-                        .destinations
-                        .iter()
-                        .map(|d| Change::AddDestination(service.key, *d)),
-                );
-            }
-            Some(present) => edit(present, service, &mut changes),
+        match find(present, service.key) {
+            None => add(service, &mut changes),
+            Some(state) => edit(state, service, &mut changes),
         }
     }
-    let unwanted =
-        |key: &Key| own.contains(key) && !wanted.iter().any(|service| service.key == *key);
-    for present in present
-        .iter()
-        .filter(|present| unwanted(&present.service.key))
-    {
-        if present.usage.iter().any(Usage::is_used) {
-            edit(
-                present,
-                &Service {
-                    destinations: Vec::new(),
-                    ..present.service.clone()
-                },
-                &mut changes,
-            );
-        } else {
-            changes.push(Change::DeleteService(present.service.key));
+
+    for state in present {
+        let key = state.service.key;
+        if own.contains(&key) && !wanted.iter().any(|service| service.key == key) {
+            retire(state, &mut changes);
         }
     }
     Ok(changes)
 }
 
-fn edit(present: &ServiceState, wanted: &Service, changes: &mut Vec<Change>) {
-    let key = wanted.key;
-    let bare = |service: &Service| Service {
+fn find(table: &[ServiceState], key: Key) -> Option<&ServiceState> {
+    table.iter().find(|state| state.service.key == key)
+}
+
+fn without_destinations(service: &Service) -> Service {
+    Service {
         destinations: Vec::new(),
         ..service.clone()
-    };
-    if bare(&present.service) != bare(wanted) {
-        changes.push(Change::EditService(bare(wanted)));
     }
-    let there = &present.service.destinations;
+}
+
+fn add(service: &Service, changes: &mut Vec<Change>) {
+    changes.push(Change::AddService(without_destinations(service)));
+    for server in &service.destinations {
+        changes.push(Change::AddDestination(service.key, *server));
+    }
+}
+
+/// Deletes a service, or drains its servers while it still has connections.
+fn retire(present: &ServiceState, changes: &mut Vec<Change>) {
+    if present.usage.iter().any(Usage::is_used) {
+        edit(present, &without_destinations(&present.service), changes);
+    } else {
+        changes.push(Change::DeleteService(present.service.key));
+    }
+}
+
+fn edit(present: &ServiceState, wanted: &Service, changes: &mut Vec<Change>) {
+    let key = wanted.key;
+    let installed = &present.service.destinations;
+
+    let settings = without_destinations(wanted);
+    if without_destinations(&present.service) != settings {
+        changes.push(Change::EditService(settings));
+    }
+
     // Add new servers first, so that there is always one to accept clients.
     for server in &wanted.destinations {
-        match there.iter().find(|other| other.key() == server.key()) {
+        match installed.iter().find(|other| other.key() == server.key()) {
             None => changes.push(Change::AddDestination(key, *server)),
             Some(other) if other != server => changes.push(Change::EditDestination(key, *server)),
             Some(_) => {}
         }
     }
-    for (server, usage) in there.iter().zip(&present.usage) {
-        if wanted
+
+    for (server, usage) in installed.iter().zip(&present.usage) {
+        let is_wanted = wanted
             .destinations
             .iter()
-            .any(|other| other.key() == server.key())
-        {
+            .any(|other| other.key() == server.key());
+        if is_wanted {
             continue;
         }
+
         if !usage.is_used() {
             changes.push(Change::DeleteDestination(key, *server));
         } else if server.weight != 0 {
-            changes.push(Change::EditDestination(
-                key,
-                Destination {
-                    weight: 0,
-                    ..*server
-                },
-            ));
+            let drained = Destination {
+                weight: 0,
+                ..*server
+            };
+            changes.push(Change::EditDestination(key, drained));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The generic netlink socket to the kernel's IPVS.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io;
 
 use netlink_sys::protocols::NETLINK_GENERIC;
@@ -67,23 +67,21 @@ impl Ipvs {
     ///
     /// Returns [`Error::NoIpvs`] if the IPVS module is not loaded.
     pub fn open() -> Result<Self, Error> {
-        let failed = |e| Error::Socket("open a generic netlink socket", e);
-        let mut socket = Socket::new(NETLINK_GENERIC).map_err(failed)?;
-        socket.bind_auto().map_err(failed)?;
-        socket.connect(&SocketAddr::new(0, 0)).map_err(failed)?;
+        let socket = connect().map_err(|e| Error::Socket("open a generic netlink socket", e))?;
         let mut ipvs = Ipvs {
             socket,
             family: CONTROL,
             sequence: 0,
         };
+
         let family_request = Message::new(GET_FAMILY, |w: &mut Writer| w.text(FAMILY_NAME, "IPVS"));
-        let answers = match ipvs.request(&family_request, 0) {
+        let replies = match ipvs.request(&family_request, 0) {
             Err(Failure::Kernel(Errno::ENOENT)) => return Err(Error::NoIpvs),
-            other => {
-                other.map_err(|failure| failure.into_error("look up the IPVS netlink family"))?
-            }
+            Err(failure) => return Err(failure.into_error("look up the IPVS netlink family")),
+            Ok(replies) => replies,
         };
-        let family = answers
+
+        let family = replies
             .first()
             .and_then(|attributes| Reader(attributes).u16(FAMILY_ID));
         ipvs.family = family.ok_or(Error::NoIpvs)?;
@@ -92,24 +90,27 @@ impl Ipvs {
 
     /// Reads the whole table, including traffic counters.
     pub fn table(&mut self) -> Result<Vec<ServiceState>, Error> {
-        let failed = |failure: Failure| failure.into_error("list the virtual services");
-        let all = self
-            .request(&Message::new(command::GET_SERVICE, |_| {}), DUMP)
-            .map_err(failed)?;
+        self.dump_table()
+            .map_err(|failure| failure.into_error("list the virtual services"))
+    }
+
+    fn dump_table(&mut self) -> Result<Vec<ServiceState>, Failure> {
+        let services = self.request(&Message::new(command::GET_SERVICE, |_| {}), DUMP)?;
+
         let mut table = Vec::new();
-        for (mut service, traffic) in all
-            .iter()
-            .filter_map(|attributes| codec::read_service(attributes))
-        {
+        for attributes in services {
+            let Some((mut service, traffic)) = codec::read_service(&attributes) else {
+                continue;
+            };
+
             let key = service.key;
-            let servers = self
-                .request(&codec::get_destinations(&key), DUMP)
-                .map_err(failed)?;
+            let servers = self.request(&codec::get_destinations(&key), DUMP)?;
             let servers = servers
                 .iter()
                 .filter_map(|a| codec::read_destination(a, key.is_ipv6()));
             let (destinations, usage) = servers.unzip();
             service.destinations = destinations;
+
             table.push(ServiceState {
                 service,
                 traffic,
@@ -121,31 +122,35 @@ impl Ipvs {
 
     /// Applies a single change.
     pub fn apply(&mut self, change: &Change) -> Result<(), Error> {
-        match (self.request(&codec::change(change), ACK), change) {
-            (Ok(_), _) => Ok(()),
-            (
-                Err(Failure::Kernel(Errno::ENOENT)),
-                Change::AddService(s) | Change::EditService(s),
-            ) => Err(Error::NoScheduler(s.scheduler.clone())),
+        let outcome = self.execute(&codec::change(change), || change.to_string());
+        let Err(Error::Refused { errno, .. }) = outcome else {
+            return outcome;
+        };
+
+        match change {
+            Change::AddService(service) | Change::EditService(service)
+                if errno == Errno::ENOENT =>
+            {
+                Err(Error::NoScheduler(service.scheduler.clone()))
+            }
             // Another process has already removed the entry.
-            (
-                Err(Failure::Kernel(Errno::ESRCH | Errno::ENOENT)),
-                Change::DeleteService(_) | Change::DeleteDestination(..),
-            ) => Ok(()),
-            (Err(Failure::Kernel(errno)), _) => Err(Error::Refused {
-                what: change.to_string(),
-                errno,
-            }),
-            (Err(Failure::Socket(e)), _) => Err(Error::Socket("communicate with IPVS", e)),
+            Change::DeleteService(_) | Change::DeleteDestination(..)
+                if matches!(errno, Errno::ESRCH | Errno::ENOENT) =>
+            {
+                Ok(())
+            }
+            _ => outcome,
         }
     }
 
     /// Removes services and their destinations, even if they are in use. Returns the keys of those
     /// that existed.
     pub fn remove(&mut self, keys: impl IntoIterator<Item = Key>) -> Result<Vec<Key>, Error> {
-        let there: BTreeMap<Key, ()> = self.table()?.iter().map(|p| (p.service.key, ())).collect();
+        let table = self.table()?;
+        let present: BTreeSet<Key> = table.iter().map(|state| state.service.key).collect();
+
         let mut removed = Vec::new();
-        for key in keys.into_iter().filter(|key| there.contains_key(key)) {
+        for key in keys.into_iter().filter(|key| present.contains(key)) {
             self.apply(&Change::DeleteService(key))?;
             removed.push(key);
         }
@@ -154,9 +159,10 @@ impl Ipvs {
 
     /// Lists the running synchronisation daemons.
     pub fn sync_daemons(&mut self) -> Result<Vec<SyncDaemon>, Error> {
-        let all = self.request(&Message::new(command::GET_DAEMON, |_| {}), DUMP);
-        let all = all.map_err(|failure| failure.into_error("list the synchronisation daemons"))?;
-        Ok(all
+        let replies = self.request(&Message::new(command::GET_DAEMON, |_| {}), DUMP);
+        let replies =
+            replies.map_err(|failure| failure.into_error("list the synchronisation daemons"))?;
+        Ok(replies
             .iter()
             .filter_map(|attributes| codec::read_daemon(attributes))
             .collect())
@@ -164,22 +170,21 @@ impl Ipvs {
 
     /// Starts a synchronisation daemon.
     pub fn start_sync_daemon(&mut self, daemon: &SyncDaemon) -> Result<(), Error> {
-        self.execute(&codec::sync_daemon(command::NEW_DAEMON, daemon), || {
-            daemon.to_string()
-        })
+        let message = codec::sync_daemon(command::NEW_DAEMON, daemon);
+        self.execute(&message, || daemon.to_string())
     }
 
     /// Stops the daemon with this role.
     pub fn stop_sync_daemon(&mut self, daemon: &SyncDaemon) -> Result<(), Error> {
-        let what = || daemon.to_string().replace("start", "stop");
-        self.execute(&codec::sync_daemon(command::DEL_DAEMON, daemon), what)
+        let message = codec::sync_daemon(command::DEL_DAEMON, daemon);
+        self.execute(&message, || daemon.to_string().replace("start", "stop"))
     }
 
     /// Reads the connection timeouts.
     pub fn timeouts(&mut self) -> Result<Timeouts, Error> {
-        let answers = self.request(&Message::new(command::GET_CONFIG, |_| {}), 0);
-        let answers = answers.map_err(|failure| failure.into_error("read the timeouts"))?;
-        Ok(answers
+        let replies = self.request(&Message::new(command::GET_CONFIG, |_| {}), 0);
+        let replies = replies.map_err(|failure| failure.into_error("read the timeouts"))?;
+        Ok(replies
             .first()
             .map(|attributes| codec::read_timeouts(attributes))
             .unwrap_or_default())
@@ -204,17 +209,10 @@ impl Ipvs {
     /// Sends a message and returns the attributes of all replies.
     fn request(&mut self, message: &Message, flags: u16) -> Result<Vec<Vec<u8>>, Failure> {
         self.sequence = self.sequence.wrapping_add(1);
-        let length = u32::try_from(HEADERS + message.attributes.len()).unwrap_or(u32::MAX);
-        let mut bytes = Vec::with_capacity(HEADERS + message.attributes.len());
-        bytes.extend(length.to_ne_bytes());
-        bytes.extend(self.family.to_ne_bytes());
-        bytes.extend((REQUEST | flags).to_ne_bytes());
-        bytes.extend(self.sequence.to_ne_bytes());
-        bytes.extend([0; 4]);
-        bytes.extend([message.command, 1, 0, 0]);
-        bytes.extend(&message.attributes);
+        let bytes = self.encode(message, flags);
         self.socket.send(&bytes, 0).map_err(Failure::Socket)?;
-        let mut answers = Vec::new();
+
+        let mut replies = Vec::new();
         loop {
             let (datagram, _) = self.socket.recv_from_full().map_err(Failure::Socket)?;
             let mut rest = datagram.as_slice();
@@ -223,26 +221,52 @@ impl Ipvs {
                 if header.sequence != self.sequence {
                     continue;
                 }
-                match header.kind {
-                    ERROR | DONE => {
-                        let code = header
-                            .body
-                            .first_chunk()
-                            .map_or(0, |code| i32::from_ne_bytes(*code));
-                        return if code < 0 {
-                            Err(Failure::Kernel(Errno::from_raw(-code)))
-                        } else {
-                            Ok(answers)
-                        };
-                    }
-                    _ => answers.push(header.body.get(4..).unwrap_or_default().to_vec()),
+                if matches!(header.kind, ERROR | DONE) {
+                    check_status(header.body)?;
+                    return Ok(replies);
                 }
+
+                // The attributes follow the generic netlink header.
+                replies.push(header.body.get(4..).unwrap_or_default().to_vec());
+
                 // A request for a single object gets one reply and no terminating message.
                 if flags == 0 {
-                    return Ok(answers);
+                    return Ok(replies);
                 }
             }
         }
+    }
+
+    fn encode(&self, message: &Message, flags: u16) -> Vec<u8> {
+        let length = HEADERS + message.attributes.len();
+        let mut bytes = Vec::with_capacity(length);
+
+        // The netlink header, which ends with a port ID of 0.
+        bytes.extend(u32::try_from(length).unwrap_or(u32::MAX).to_ne_bytes());
+        bytes.extend(self.family.to_ne_bytes());
+        bytes.extend((REQUEST | flags).to_ne_bytes());
+        bytes.extend(self.sequence.to_ne_bytes());
+        bytes.extend([0; 4]);
+
+        // The generic netlink header: the command, version 1 and two reserved bytes.
+        bytes.extend([message.command, 1, 0, 0]);
+        bytes.extend(&message.attributes);
+        bytes
+    }
+}
+
+fn connect() -> io::Result<Socket> {
+    let mut socket = Socket::new(NETLINK_GENERIC)?;
+    socket.bind_auto()?;
+    socket.connect(&SocketAddr::new(0, 0))?;
+    Ok(socket)
+}
+
+/// Fails if the message that ends a reply has an error code.
+fn check_status(body: &[u8]) -> Result<(), Failure> {
+    match body.first_chunk().copied().map(i32::from_ne_bytes) {
+        Some(code) if code < 0 => Err(Failure::Kernel(Errno::from_raw(-code))),
+        _ => Ok(()),
     }
 }
 
@@ -272,12 +296,12 @@ pub(crate) fn split(bytes: &[u8]) -> Option<(Header<'_>, &[u8])> {
     let kind = u16::from_ne_bytes(*bytes.get(4..)?.first_chunk()?);
     let sequence = u32::from_ne_bytes(*bytes.get(8..)?.first_chunk()?);
     let body = bytes.get(16..length)?;
-    Some((
-        Header {
-            kind,
-            sequence,
-            body,
-        },
-        bytes.get(length.next_multiple_of(4)..).unwrap_or_default(),
-    ))
+    let header = Header {
+        kind,
+        sequence,
+        body,
+    };
+
+    let rest = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+    Some((header, rest))
 }
