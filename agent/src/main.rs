@@ -4,26 +4,26 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::FromArgMatches;
+use nix::sys::signal::{SIGPIPE, SigHandler, signal};
 use onemac::cli::{Cli, commands, complete, matches};
 
 fn main() -> ExitCode {
     complete::handle_request();
     let cli = Cli::from_arg_matches(&matches()).unwrap_or_else(|error| error.exit());
+
     // Exit quietly, as other tools do, if the reader closes the pipe early
     // (`onemac slices | head`).
     //
     // SAFETY: no other thread exists yet, and restoring the default action for SIGPIPE installs no
     // handler.
-    unsafe {
-        let _ = nix::sys::signal::signal(
-            nix::sys::signal::SIGPIPE,
-            nix::sys::signal::SigHandler::SigDfl,
-        );
-    }
+    let _ = unsafe { signal(SIGPIPE, SigHandler::SigDfl) };
+
     let Err(failure) = commands::execute(cli.command) else {
         return ExitCode::SUCCESS;
     };
-    failure.message().into_iter().for_each(print_error);
+    if let Some(message) = failure.message() {
+        print_error(message);
+    }
     ExitCode::from(failure.code())
 }
 

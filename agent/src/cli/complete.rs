@@ -39,64 +39,76 @@ pub(crate) fn script(shell: clap_complete::Shell) -> std::io::Result<String> {
 /// Adds completion candidates to every argument that takes a host name, service name or warning
 /// code.
 fn with_name_candidates(command: Command) -> Command {
-    let offer = |arg: Arg| match arg.get_id().as_str() {
-        "host" | "alive" => arg.add(ArgValueCandidates::new(|| names().0)),
-        "service" => arg.add(ArgValueCandidates::new(|| names().1)),
-        "code" => arg.add(ArgValueCandidates::new(|| {
-            Code::all()
-                .map(|code| CompletionCandidate::new(code.id).help(Some(code.title.into())))
-                .collect::<Vec<_>>()
-        })),
-        _ => arg,
-    };
     command
-        .mut_args(offer)
+        .mut_args(add_candidates)
         .mut_subcommands(with_name_candidates)
+}
+
+fn add_candidates(arg: Arg) -> Arg {
+    match arg.get_id().as_str() {
+        "host" | "alive" => arg.add(ArgValueCandidates::new(|| candidates(names().hosts))),
+        "service" => arg.add(ArgValueCandidates::new(|| candidates(names().services))),
+        "code" => arg.add(ArgValueCandidates::new(code_candidates)),
+        _ => arg,
+    }
+}
+
+fn candidates(names: Vec<String>) -> Vec<CompletionCandidate> {
+    names.into_iter().map(CompletionCandidate::new).collect()
+}
+
+fn code_candidates() -> Vec<CompletionCandidate> {
+    Code::all()
+        .map(|code| CompletionCandidate::new(code.id).help(Some(code.title.into())))
+        .collect()
+}
+
+#[derive(Default)]
+struct Names {
+    hosts: Vec<String>,
+    services: Vec<String>,
 }
 
 /// Returns the host and service names. They come from the config file on the command line if there
 /// is one, otherwise from the running agent, and otherwise from the default config file.
-fn names() -> (Vec<CompletionCandidate>, Vec<CompletionCandidate>) {
+fn names() -> Names {
     let words: Vec<PathBuf> = env::args_os().map(PathBuf::from).collect();
-    let of_file = |file: &Path| {
-        let config = read_config(file).ok()?;
-        let hosts = config.hosts.into_iter().map(|host| host.name).collect();
-        Some((
-            hosts,
-            config
-                .services
-                .into_iter()
-                .map(|service| service.name)
-                .collect(),
-        ))
-    };
-    let is_config =
-        |word: &&PathBuf| word.extension().is_some_and(|end| end == "yaml") && word.is_file();
+    let config_file = words
+        .iter()
+        .find(|word| word.extension().is_some_and(|end| end == "yaml") && word.is_file());
+    if let Some(file) = config_file {
+        return names_from_file(file).unwrap_or_default();
+    }
+
     let run_dir = words
         .iter()
         .skip_while(|word| word.as_os_str() != "--run-dir")
         .nth(1);
-    let of_agent = || {
-        let run_dir = run_dir.map_or(Path::new(DEFAULT_RUN_DIR), PathBuf::as_path);
-        let status: Status = runtime()
-            .ok()?
-            .block_on(client::get(run_dir, "/status"))
-            .ok()?;
-        let hosts = status.hosts.into_iter().map(|host| host.name).collect();
-        Some((
-            hosts,
-            status
-                .services
-                .into_iter()
-                .map(|service| service.name)
-                .collect(),
-        ))
-    };
-    let found: Option<(Vec<String>, Vec<String>)> = match words.iter().find(is_config) {
-        Some(file) => of_file(file),
-        None => of_agent().or_else(|| of_file(Path::new(DEFAULT_CONFIG))),
-    };
-    let (hosts, services) = found.unwrap_or_default();
-    let offered = |names: Vec<String>| names.into_iter().map(CompletionCandidate::new).collect();
-    (offered(hosts), offered(services))
+    let run_dir = run_dir.map_or(Path::new(DEFAULT_RUN_DIR), PathBuf::as_path);
+    names_from_agent(run_dir)
+        .or_else(|| names_from_file(Path::new(DEFAULT_CONFIG)))
+        .unwrap_or_default()
+}
+
+fn names_from_file(file: &Path) -> Option<Names> {
+    let config = read_config(file).ok()?;
+
+    let hosts = config.hosts.into_iter().map(|host| host.name);
+    let services = config.services.into_iter().map(|service| service.name);
+    Some(Names {
+        hosts: hosts.collect(),
+        services: services.collect(),
+    })
+}
+
+fn names_from_agent(run_dir: &Path) -> Option<Names> {
+    let runtime = runtime().ok()?;
+    let status: Status = runtime.block_on(client::get(run_dir, "/status")).ok()?;
+
+    let hosts = status.hosts.into_iter().map(|host| host.name);
+    let services = status.services.into_iter().map(|service| service.name);
+    Some(Names {
+        hosts: hosts.collect(),
+        services: services.collect(),
+    })
 }

@@ -355,19 +355,17 @@ pub(crate) fn for_command(command: &str) -> Option<String> {
 
 /// Returns the CLI definition with examples added to each command's help.
 pub fn command() -> Command {
-    let mut all = Cli::command();
+    let mut root = Cli::command();
     for (words, _) in EXAMPLES {
         let text = format!("Examples:\n{}", for_command(words).unwrap_or_default());
-        let mut words = words.split(' ');
-        all = match (words.next(), words.next()) {
-            (Some(first), Some(second)) => {
-                all.mut_subcommand(first, |c| c.mut_subcommand(second, |c| c.after_help(text)))
-            }
-            (Some(first), None) => all.mut_subcommand(first, |c| c.after_help(text)),
-            (None, _) => all,
+        root = match words.split_once(' ') {
+            Some((parent, name)) => root.mut_subcommand(parent, |parent| {
+                parent.mut_subcommand(name, |command| command.after_help(text))
+            }),
+            None => root.mut_subcommand(words, |command| command.after_help(text)),
         };
     }
-    all
+    root
 }
 
 #[cfg(test)]

@@ -33,31 +33,33 @@ const WIDTH: usize = 80;
 const INDENT: usize = 15;
 
 /// Replaces the list of commands in the help of `onemac` itself.
-pub fn with_grouped_help(all: Command) -> Command {
-    let (header, literal) = (
-        all.get_styles().get_header(),
-        all.get_styles().get_literal(),
-    );
+pub fn with_grouped_help(root: Command) -> Command {
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
+    let name_width = INDENT - 2;
+
     let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (task, names) in GROUPS {
         text += &format!("\n{header}{task} commands:{header:#}\n");
-        for command in names.iter().filter_map(|name| all.find_subcommand(name)) {
-            let about = command
-                .get_about()
-                .map(ToString::to_string)
-                .unwrap_or_default();
-            let about =
-                wrap_words(about.split(' '), WIDTH - INDENT, 0).join(&format!("\n{:INDENT$}", ""));
-            text += &format!(
-                "  {literal}{:1$}{literal:#}{about}\n",
-                command.get_name(),
-                INDENT - 2
-            );
+        for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
+            let name = command.get_name();
+            let about = wrapped_description(command);
+            text += &format!("  {literal}{name:name_width$}{literal:#}{about}\n");
         }
     }
+
     text += "\nRun `onemac help COMMAND` for a command's options and examples.\n";
     text += &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}");
-    all.help_template(text)
+    root.help_template(text)
+}
+
+fn wrapped_description(command: &Command) -> String {
+    let about = command
+        .get_about()
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    let lines = wrap_words(about.split(' '), WIDTH - INDENT, 0);
+    lines.join(&format!("\n{:INDENT$}", ""))
 }
 
 #[cfg(test)]

@@ -10,16 +10,15 @@ use crate::config::instance;
 /// Parses the command line and selects the instance for this process. `defaults` holds the config
 /// file and run directory of the unnamed instance.
 pub fn matches(command: Command, defaults: [&str; 2]) -> Result<ArgMatches, clap::Error> {
-    let name = command
-        .clone()
-        .try_get_matches()?
-        .get_one::<String>("instance")
-        .cloned();
+    // The defaults depend on the instance, so the command line is parsed twice.
+    let first_pass = command.clone().try_get_matches()?;
+    let name = first_pass.get_one::<String>("instance").cloned();
     let mut command = match &name {
         Some(name) => with_defaults(command, defaults, name),
         None => command,
     };
     let matches = command.try_get_matches_from_mut(std::env::args_os())?;
+
     let levels = std::iter::successors(Some(&matches), |matches| Some(matches.subcommand()?.1));
     let run_dir = levels
         .last()
@@ -31,16 +30,15 @@ pub fn matches(command: Command, defaults: [&str; 2]) -> Result<ArgMatches, clap
 }
 
 fn with_defaults(command: Command, [config, run_dir]: [&str; 2], name: &str) -> Command {
-    let replace = |arg: Arg| match arg.get_default_values() {
+    let command = command.mut_args(|arg: Arg| match arg.get_default_values() {
         [default] if default == config => {
             arg.default_value(&*format!("/etc/onemac/{name}.yaml").leak())
         }
         [default] if default == run_dir => arg.default_value(&*format!("{run_dir}@{name}").leak()),
         _ => arg,
-    };
-    command
-        .mut_args(replace)
-        .mut_subcommands(|below| with_defaults(below, [config, run_dir], name))
+    });
+
+    command.mut_subcommands(|subcommand| with_defaults(subcommand, [config, run_dir], name))
 }
 
 #[cfg(test)]

@@ -37,28 +37,29 @@ pub struct Cli {
     pub command: Command,
     /// Select one of several agents on this host; changes the default paths to
     /// /etc/onemac/NAME.yaml and /run/onemac@NAME.
-    #[arg(long, short, global = true, value_name = "NAME", value_parser = crate::config::instance::parse_name)]
+    #[arg(long, short, global = true, value_name = "NAME")]
+    #[arg(value_parser = crate::config::instance::parse_name)]
     pub instance: Option<String>,
 }
 
 /// Parses the command line, and exits the process if it is invalid.
 pub fn matches() -> clap::ArgMatches {
-    instance::matches(
-        groups::with_grouped_help(examples::command()),
-        [DEFAULT_CONFIG, DEFAULT_RUN_DIR],
-    )
-    .unwrap_or_else(|error| {
-        // A monitoring system would read the usual exit code as CRITICAL.
-        if error.use_stderr() && std::env::args_os().any(|argument| argument == "--nagios") {
-            let output = PluginOutput::error(
-                Level::Unknown,
-                error.to_string().lines().next().unwrap_or_default(),
-            );
-            println!("{output}");
-            std::process::exit(output.exit_code().into());
-        }
-        error.exit()
-    })
+    let command = groups::with_grouped_help(examples::command());
+    instance::matches(command, [DEFAULT_CONFIG, DEFAULT_RUN_DIR])
+        .unwrap_or_else(|error| exit_with(&error))
+}
+
+fn exit_with(error: &clap::Error) -> ! {
+    // A monitoring system would read the usual exit code as CRITICAL.
+    if error.use_stderr() && std::env::args_os().any(|argument| argument == "--nagios") {
+        let message = error.to_string();
+        let first_line = message.lines().next().unwrap_or_default();
+        let output = PluginOutput::error(Level::Unknown, first_line);
+        println!("{output}");
+        std::process::exit(output.exit_code().into());
+    }
+
+    error.exit()
 }
 
 /// Path of the config file used by the packaged systemd unit.

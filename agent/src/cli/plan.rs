@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use onemac_config::{ClusterConfig, Host};
 use onemac_decisions::core_config::table;
-use onemac_rules::model::{Chain, Ruleset};
+use onemac_rules::model::Ruleset;
 use onemac_rules::sysctl::{self, Sysctl};
 use onemac_rules::{DesiredState, Forwarding, joined_group, macvlan_mac, ruleset};
 use serde::Serialize;
@@ -92,187 +92,162 @@ pub struct Setting {
 /// Returns the plan for `host`. `wanted` is the part of the desired state that does not depend on
 /// which hosts are alive.
 pub fn plan(config: &ClusterConfig, host: &Host, alive: Vec<String>, wanted: DesiredState) -> Plan {
-    let owned_of = |service: &str| -> Vec<u32> {
-        match alive.contains(&host.name) {
-            true => table(config, service, &alive)
-                .slices_of(&host.name)
-                .collect(),
-            false => Vec::new(),
-        }
-    };
     let owned: BTreeMap<String, Vec<u32>> = wanted
         .services
         .iter()
-        .map(|s| (s.name.clone(), owned_of(&s.name)))
+        .map(|service| {
+            let slices = owned_slices(config, &service.name, host, &alive);
+            (service.name.clone(), slices)
+        })
         .collect();
+    let default_slices = owned.get(setup::DEFAULT_SERVICE).cloned();
+
     let services = wanted
         .services
         .iter()
-        .map(|s| s.owning(owned[&s.name].iter().copied()))
+        .map(|service| service.owning(owned[&service.name].iter().copied()))
         .collect();
-    let has = |v4: bool| config.vips.iter().any(|vip| vip.is_ipv4() == v4);
-    let mut settings = sysctl::required_for(&wanted, true);
-    if wanted
-        .forwards
-        .iter()
-        .any(|forward| forward.method == Forwarding::Nat)
-    {
-        // The agent also sets these on the interfaces that lead to its real servers.
-        settings.extend(sysctl::forwarding(
-            [host.interface.as_str()],
-            has(true),
-            has(false),
-        ));
-    }
-    let addresses = |of: &[IpAddr]| {
-        of.iter()
-            .map(|address| format!("{address}/{}", host_prefix(address)))
-            .collect()
-    };
     let rules = ruleset(&DesiredState {
         services,
         ..wanted.clone()
     });
+
+    let sync_daemons = config.sync.iter().flat_map(synchronisation::daemons);
+    let timeouts = config.ipvs_timeouts.as_ref().map(timeouts::from_config);
+
     Plan {
         cluster: config.cluster.clone(),
         host: host.name.clone(),
         alive,
-        link: Link {
-            name: wanted.macvlan.clone(),
-            kind: "macvlan",
-            on: host.interface.clone(),
-            mac: config.mac.to_string(),
-            own_mac: macvlan_mac(wanted.cluster_mac).to_string(),
-            group: joined_group(wanted.cluster_mac).map(|group| group.to_string()),
-            addresses: addresses(&config.vips),
-            relay: wanted.is_relay_mode(),
-        },
-        gateway: wanted.gateway.as_ref().map(|gateway| Link {
-            name: gateway.macvlan.clone(),
-            kind: "macvlan",
-            on: gateway.interface.clone(),
-            mac: gateway.mac.to_string(),
-            own_mac: gateway.mac.to_string(),
-            group: None,
-            addresses: addresses(&gateway.addresses),
-            relay: false,
-        }),
-        addresses: config
-            .services
-            .iter()
-            .filter(|it| !it.addresses.is_empty())
-            .map(|it| (it.name.clone(), ServiceAddress::list(it)))
-            .collect(),
-        sysctls: settings.iter().map(setting).collect(),
+        link: vip_link(config, host, &wanted),
+        gateway: gateway_link(&wanted),
+        addresses: service_addresses(config),
+        sysctls: sysctls(config, host, &wanted),
         slices: config.slices,
-        owned: owned
-            .get(setup::DEFAULT_SERVICE)
-            .cloned()
-            .unwrap_or_default(),
+        owned: default_slices.unwrap_or_default(),
         services: owned,
         hooks: hooks(&rules),
         nft: rules.to_nft(),
         forwarded_by: engine::describe_all(config),
         ipvs: virtual_services::from_config(config),
-        synchronisation: config
-            .sync
-            .iter()
-            .flat_map(synchronisation::daemons)
-            .map(|daemon| daemon.to_string())
-            .collect(),
-        timeouts: config
-            .ipvs_timeouts
-            .as_ref()
-            .map(|of| timeouts::from_config(of).to_string()),
+        synchronisation: sync_daemons.map(|daemon| daemon.to_string()).collect(),
+        timeouts: timeouts.map(|timeouts| timeouts.to_string()),
     }
 }
 
+fn owned_slices(config: &ClusterConfig, service: &str, host: &Host, alive: &[String]) -> Vec<u32> {
+    if !alive.contains(&host.name) {
+        return Vec::new();
+    }
+    table(config, service, alive)
+        .slices_of(&host.name)
+        .collect()
+}
+
+fn vip_link(config: &ClusterConfig, host: &Host, wanted: &DesiredState) -> Link {
+    Link {
+        name: wanted.macvlan.clone(),
+        kind: "macvlan",
+        on: host.interface.clone(),
+        mac: config.mac.to_string(),
+        own_mac: macvlan_mac(wanted.cluster_mac).to_string(),
+        group: joined_group(wanted.cluster_mac).map(|group| group.to_string()),
+        addresses: with_prefix_lengths(&config.vips),
+        relay: wanted.is_relay_mode(),
+    }
+}
+
+fn gateway_link(wanted: &DesiredState) -> Option<Link> {
+    let gateway = wanted.gateway.as_ref()?;
+    Some(Link {
+        name: gateway.macvlan.clone(),
+        kind: "macvlan",
+        on: gateway.interface.clone(),
+        mac: gateway.mac.to_string(),
+        own_mac: gateway.mac.to_string(),
+        group: None,
+        addresses: with_prefix_lengths(&gateway.addresses),
+        relay: false,
+    })
+}
+
+fn with_prefix_lengths(addresses: &[IpAddr]) -> Vec<String> {
+    addresses
+        .iter()
+        .map(|address| format!("{address}/{}", host_prefix(address)))
+        .collect()
+}
+
+fn service_addresses(config: &ClusterConfig) -> BTreeMap<String, Vec<ServiceAddress>> {
+    config
+        .services
+        .iter()
+        .filter(|service| !service.addresses.is_empty())
+        .map(|service| (service.name.clone(), ServiceAddress::list(service)))
+        .collect()
+}
+
+fn sysctls(config: &ClusterConfig, host: &Host, wanted: &DesiredState) -> Vec<Setting> {
+    let mut sysctls = sysctl::required_for(wanted, true);
+
+    let uses_nat = wanted
+        .forwards
+        .iter()
+        .any(|forward| forward.method == Forwarding::Nat);
+    if uses_nat {
+        let has_ipv4 = config.vips.iter().any(IpAddr::is_ipv4);
+        let has_ipv6 = config.vips.iter().any(IpAddr::is_ipv6);
+        // The agent also sets these on the interfaces that lead to its real servers.
+        let interfaces = [host.interface.as_str()];
+        sysctls.extend(sysctl::forwarding(interfaces, has_ipv4, has_ipv6));
+    }
+
+    sysctls.iter().map(setting).collect()
+}
+
 fn hooks(rules: &Ruleset) -> Vec<Hook> {
-    let of = |table: &onemac_rules::model::Table| {
-        let hook = |chain: &Chain| {
-            let place = chain
-                .hook
-                .as_ref()?
+    let mut hooks = Vec::new();
+    for table in &rules.tables {
+        for chain in &table.chains {
+            let Some(hook) = &chain.hook else {
+                continue;
+            };
+
+            let place = hook
                 .place
                 .to_nft()
                 .replace(" device ", " of ")
                 .replace('"', "");
-            Some(Hook {
+            hooks.push(Hook {
                 place: format!("{} {place}", table.family.name()),
                 purpose: chain.comment.clone(),
-            })
-        };
-        table.chains.iter().filter_map(hook).collect::<Vec<_>>()
-    };
-    rules.tables.iter().flat_map(of).collect()
+            });
+        }
+    }
+    hooks
 }
 
-fn setting(s: &Sysctl) -> Setting {
+fn setting(sysctl: &Sysctl) -> Setting {
     // sysctl(8) swaps the separators, so dots in an interface name become slashes.
-    let name = s.path.chars().map(|c| match c {
+    let name = sysctl.path.chars().map(|c| match c {
         '/' => '.',
         '.' => '/',
         other => other,
     });
     Setting {
         name: name.collect(),
-        value: s.value,
-        reason: s.reason,
+        value: sysctl.value,
+        reason: sysctl.reason,
     }
 }
 
 impl Plan {
     /// Returns the plan as a human-readable, commented script that can be loaded with `nft -f`.
     pub fn to_text(&self) -> String {
-        let mut text = format!(
-            "# cluster {}, host {}, assuming these hosts are up: {}; owns {} of {} slices\n#\n# link: {} ({} on {}), {}\n",
-            self.cluster,
-            self.host,
-            self.alive.join(", "),
-            self.services
-                .iter()
-                .map(|(name, owned)| match self.services.len() {
-                    1 => owned.len().to_string(),
-                    _ => format!("{name} {}", owned.len()),
-                })
-                .collect::<Vec<_>>()
-                .join(", "),
-            self.slices,
-            self.link.name,
-            self.link.kind,
-            self.link.on,
-            if self.link.relay {
-                "relay mode"
-            } else {
-                &self.link.mac
-            },
-        );
-        for address in &self.link.addresses {
-            text += &format!("#   {address}\n");
-        }
-        if self.link.own_mac != self.link.mac {
-            text += &format!(
-                "#   internal MAC address (never sent on the network): {}\n",
-                self.link.own_mac
-            );
-        }
-        if let Some(group) = &self.link.group {
-            text += &format!("#   joins multicast group {group} (IGMP)\n");
-        }
-        if let Some(gateway) = &self.gateway {
-            text += &format!(
-                "#\n# gateway for the real servers: {} on {}, {}\n",
-                gateway.name, gateway.on, gateway.mac
-            );
-            gateway
-                .addresses
-                .iter()
-                .for_each(|address| text += &format!("#   {address}\n"));
-        }
-        for (service, addresses) in &self.addresses {
-            text += &format!("#\n# addresses while this host is active for service {service}:\n");
-            text.extend(addresses.iter().map(|address| format!("#   {address}\n")));
-        }
+        let mut text = self.summary_comment();
+        text += &self.link_comment();
+        text += &self.other_addresses_comment();
+
         text += "#\n# sysctls:\n";
         for setting in &self.sysctls {
             text += &format!(
@@ -280,22 +255,90 @@ impl Plan {
                 setting.name, setting.value, setting.reason
             );
         }
-        if !self.forwarded_by.is_empty() {
-            text += "#\n# forwarding to real servers:\n";
-        }
-        for (service, by) in &self.forwarded_by {
-            text += &format!("#   {service}: {by}\n");
-        }
-        if !self.ipvs.is_empty() {
-            text += "#\n# IPVS table:\n";
-            let commands = virtual_services::commands(&self.ipvs);
-            let all = commands
-                .iter()
-                .chain(&self.synchronisation)
-                .chain(&self.timeouts);
-            all.for_each(|command| text += &format!("#   {command}\n"));
-        }
+
+        text += &self.forwarding_comment();
         text += "#\n# rules:\n";
         text + &self.nft
     }
+
+    fn summary_comment(&self) -> String {
+        let owned: Vec<String> = self
+            .services
+            .iter()
+            .map(|(name, owned)| match self.services.len() {
+                1 => owned.len().to_string(),
+                _ => format!("{name} {}", owned.len()),
+            })
+            .collect();
+
+        format!(
+            "# cluster {}, host {}, assuming these hosts are up: {}; owns {} of {} slices\n",
+            self.cluster,
+            self.host,
+            self.alive.join(", "),
+            owned.join(", "),
+            self.slices
+        )
+    }
+
+    fn link_comment(&self) -> String {
+        let link = &self.link;
+        let mac = if link.relay { "relay mode" } else { &link.mac };
+        let mut text = format!(
+            "#\n# link: {} ({} on {}), {mac}\n",
+            link.name, link.kind, link.on
+        );
+        text += &comment_list(&link.addresses);
+
+        if link.own_mac != link.mac {
+            text += &format!(
+                "#   internal MAC address (never sent on the network): {}\n",
+                link.own_mac
+            );
+        }
+        if let Some(group) = &link.group {
+            text += &format!("#   joins multicast group {group} (IGMP)\n");
+        }
+        text
+    }
+
+    fn other_addresses_comment(&self) -> String {
+        let mut text = String::new();
+        if let Some(gateway) = &self.gateway {
+            text += &format!(
+                "#\n# gateway for the real servers: {} on {}, {}\n",
+                gateway.name, gateway.on, gateway.mac
+            );
+            text += &comment_list(&gateway.addresses);
+        }
+
+        for (service, addresses) in &self.addresses {
+            text += &format!("#\n# addresses while this host is active for service {service}:\n");
+            text += &comment_list(addresses);
+        }
+        text
+    }
+
+    fn forwarding_comment(&self) -> String {
+        let mut text = String::new();
+        if !self.forwarded_by.is_empty() {
+            text += "#\n# forwarding to real servers:\n";
+        }
+        for (service, engine) in &self.forwarded_by {
+            text += &format!("#   {service}: {engine}\n");
+        }
+
+        if !self.ipvs.is_empty() {
+            text += "#\n# IPVS table:\n";
+            text += &comment_list(&virtual_services::commands(&self.ipvs));
+            text += &comment_list(&self.synchronisation);
+            text += &comment_list(self.timeouts.as_slice());
+        }
+        text
+    }
+}
+
+/// Formats each item as an indented comment line.
+fn comment_list(items: &[impl std::fmt::Display]) -> String {
+    items.iter().map(|item| format!("#   {item}\n")).collect()
 }

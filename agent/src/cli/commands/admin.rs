@@ -11,7 +11,9 @@ use onemac_core::compat::Capability;
 use super::inspect;
 use super::progress::Progress;
 use crate::control::client;
-use crate::control::messages::{AdminCommand, CommandRequest, CommandResponse, MovingSlice};
+use crate::control::messages::{
+    AdminCommand, CommandRequest, CommandResponse, Host, MovingSlice, Status,
+};
 use crate::util::error::{Failure, Result};
 use crate::util::names::{NAMED_CONNECTIONS, format_age, format_clients, pluralize};
 use crate::util::runtime::runtime;
@@ -51,58 +53,56 @@ pub fn drain(
     wait: bool,
     persist: bool,
 ) -> Result<()> {
-    let command = match persist {
-        true if !Capability::PersistentDrain
-            .is_in(inspect::status(run_dir)?.protocol.supported) =>
-        {
-            return Err(failed!(
-                "the running agent is too old for --persist; run `onemac restart` to upgrade it"
-            ));
+    let command = if persist {
+        require_persistent_drain(run_dir)?;
+        AdminCommand::PersistentDrain {
+            service: service.clone(),
         }
-        true => AdminCommand::PersistentDrain {
+    } else {
+        AdminCommand::Drain {
             service: service.clone(),
-        },
-        false => AdminCommand::Drain {
-            service: service.clone(),
-        },
+        }
     };
-    post(
-        run_dir,
-        "/order",
-        &CommandRequest {
-            host: host.clone(),
-            command,
-        },
-    )?;
-    match persist {
-        true => println!("the drain lasts until `onemac resume`, even across a reboot"),
-        false => {
-            println!("a drain ends when the host reboots, unless you use `onemac drain --persist`")
-        }
+    send_admin_command(run_dir, host.clone(), command)?;
+
+    if persist {
+        println!("the drain lasts until `onemac resume`, even across a reboot");
+    } else {
+        println!("a drain ends when the host reboots, unless you use `onemac drain --persist`");
     }
+
     if wait {
         wait_until_empty(run_dir, host, service.as_deref())?;
     }
     Ok(())
 }
 
+fn require_persistent_drain(run_dir: &Path) -> Result<()> {
+    let protocol = inspect::status(run_dir)?.protocol.supported;
+    if !Capability::PersistentDrain.is_in(protocol) {
+        return Err(failed!(
+            "the running agent is too old for --persist; run `onemac restart` to upgrade it"
+        ));
+    }
+    Ok(())
+}
+
 /// Implements `onemac reload`.
 pub fn reload(run_dir: &Path, force: bool, wait: bool) -> Result<()> {
-    post(
-        run_dir,
-        if force { "/reload/force" } else { "/reload" },
-        &(),
-    )?;
+    let url_path = if force { "/reload/force" } else { "/reload" };
+    post(run_dir, url_path, &())?;
+
     if wait {
-        wait_until_config_active(run_dir)
-    } else {
-        Ok(())
+        wait_until_config_active(run_dir)?;
     }
+    Ok(())
 }
 
 /// Waits until every live host has the configuration that this host has loaded.
 pub(super) fn wait_until_config_active(run_dir: &Path) -> Result<()> {
-    let (mut progress, began) = (Progress::new(), Instant::now());
+    let mut progress = Progress::new();
+    let started_at = Instant::now();
+
     loop {
         let status = inspect::status(run_dir)?;
         match &status.staged {
@@ -111,7 +111,7 @@ pub(super) fn wait_until_config_active(run_dir: &Path) -> Result<()> {
             }
             Some(staged) => progress.update(format!("waiting for {}", staged.waits_for.join(", "))),
             None if !status.view.agreed => {
-                progress.update("waiting for the hosts to agree on the new configuration".into())
+                progress.update("waiting for the hosts to agree on the new configuration".into());
             }
             None => {
                 drop(progress);
@@ -119,11 +119,9 @@ pub(super) fn wait_until_config_active(run_dir: &Path) -> Result<()> {
                 return Ok(());
             }
         }
-        sleep(if began.elapsed() < POLL * 2 {
-            ACTIVATION_POLL
-        } else {
-            POLL
-        });
+
+        let is_early = started_at.elapsed() < POLL * 2;
+        sleep(if is_early { ACTIVATION_POLL } else { POLL });
     }
 }
 
@@ -131,31 +129,35 @@ pub(super) fn wait_until_config_active(run_dir: &Path) -> Result<()> {
 pub fn restart(run_dir: &Path) -> Result<()> {
     let before = inspect::status(run_dir)?;
     post(run_dir, "/restart", &())?;
-    let began = Instant::now();
-    let until = began + RESTART_TIMEOUT;
+    let after = wait_for_restart(run_dir, &before)?;
+
+    if after.incarnation == before.incarnation {
+        println!("{} has restarted without interrupting traffic", after.host);
+    } else {
+        println!(
+            "{} has restarted, but its lease expired in the meantime, so it is rejoining the \
+             cluster",
+            after.host
+        );
+    }
+    Ok(())
+}
+
+/// Waits until a new agent process responds, and returns its status.
+fn wait_for_restart(run_dir: &Path, before: &Status) -> Result<Status> {
+    let started_at = Instant::now();
+    let deadline = started_at + RESTART_TIMEOUT;
     let mut progress = Progress::new();
+
     loop {
         sleep(Duration::from_millis(50));
-        progress.update_if_terminal(format!(
-            "restarting {} ({} s)",
-            before.host,
-            began.elapsed().as_secs()
-        ));
+        let elapsed_s = started_at.elapsed().as_secs();
+        progress.update_if_terminal(format!("restarting {} ({elapsed_s} s)", before.host));
+
         match inspect::status(run_dir) {
-            Ok(after) if after.run != before.run => {
-                drop(progress);
-                match after.incarnation == before.incarnation {
-                    true => println!("{} has restarted without interrupting traffic", after.host),
-                    false => println!(
-                        "{} has restarted, but its lease expired in the meantime, so it is \
-                         rejoining the cluster",
-                        after.host
-                    ),
-                }
-                return Ok(());
-            }
-            Err(error) if Instant::now() >= until => return Err(error),
-            Ok(_) if Instant::now() >= until => {
+            Ok(after) if after.run != before.run => return Ok(after),
+            Err(error) if Instant::now() >= deadline => return Err(error),
+            Ok(_) if Instant::now() >= deadline => {
                 return Err(Failure::failed(
                     "the agent did not restart; check its log for the reason",
                 ));
@@ -165,15 +167,15 @@ pub fn restart(run_dir: &Path) -> Result<()> {
     }
 }
 
-pub(super) fn post(run_dir: &Path, what: &str, body: &impl serde::Serialize) -> Result<()> {
-    println!("{}", send(run_dir, what, body)?);
+pub(super) fn post(run_dir: &Path, url_path: &str, body: &impl serde::Serialize) -> Result<()> {
+    println!("{}", send(run_dir, url_path, body)?);
     Ok(())
 }
 
 /// Sends a command to the agent and returns its response.
-pub fn send(run_dir: &Path, what: &str, body: &impl serde::Serialize) -> Result<String> {
-    let done: CommandResponse = runtime()?.block_on(client::post(run_dir, what, body))?;
-    Ok(done.message)
+pub fn send(run_dir: &Path, url_path: &str, body: &impl serde::Serialize) -> Result<String> {
+    let response: CommandResponse = runtime()?.block_on(client::post(run_dir, url_path, body))?;
+    Ok(response.message)
 }
 
 /// Waits until a host has handed over all slices of a service and has no connections to it left.
@@ -183,11 +185,12 @@ fn wait_until_empty(run_dir: &Path, host: Option<String>, service: Option<&str>)
         sleep(POLL);
         let status = inspect::status(run_dir)?;
         let name = host.as_deref().unwrap_or(&status.host);
-        let row = status
+
+        let drained_host = status
             .hosts
             .iter()
-            .find(|h| h.name.eq_ignore_ascii_case(name));
-        let Some(row) = row.filter(|h| h.alive) else {
+            .find(|host| host.name.eq_ignore_ascii_case(name));
+        let Some(drained_host) = drained_host.filter(|host| host.alive) else {
             // The host was removed from the configuration, and exits once its connections have
             // closed.
             if name == status.host && !status.moving.is_empty() {
@@ -198,73 +201,101 @@ fn wait_until_empty(run_dir: &Path, host: Option<String>, service: Option<&str>)
                 "{name} is down, so there are no connections to wait for"
             ));
         };
-        if !(service.is_none() || row.drained.iter().any(|s| Some(s.as_str()) == service))
-            || service.is_none() && row.drained.is_empty()
-        {
+        if !is_drained(drained_host, service) {
             return Err(failed!("stopped waiting because {name} was resumed"));
         }
-        let slices_of = row
-            .slices
-            .iter()
-            .filter(|(s, _)| service.is_none_or(|wanted| wanted == *s));
-        let owned: u32 = slices_of.map(|(_, n)| n).sum();
-        let of_service = |name| row.services.get(name).and_then(|standing| standing.moving);
-        let moving = service.and_then(of_service).unwrap_or(row.moving);
-        let is_wanted =
-            |moving: &&MovingSlice| service.is_none_or(|service| service == moving.service);
-        let found: Vec<MovingSlice> = status.moving.iter().filter(is_wanted).cloned().collect();
-        let text = match owned {
-            0 if moving == 0 && row.still_relaying => format!(
-                "waiting for VIP traffic to stop arriving at {name}; if it goes on, clear the \
-                 router's ARP and neighbour entries for the VIPs"
-            ),
-            0 if moving == 0 => {
-                drop(progress);
-                println!(
-                    "{name} has no connections{} left",
-                    service.map_or(String::new(), |of| format!(" to {of}"))
-                );
-                return Ok(());
-            }
-            0 if row.name == status.host && !found.is_empty() => describe_local_connections(&found),
-            0 if service.is_some() || row.connections == 0 => {
-                format!("waiting for the connections on {name} to close")
-            }
-            0 => describe_wait(row.connections, row.oldest_s.into(), &[], None),
-            _ => format!("waiting for other hosts to take over the clients of {name}"),
+
+        let Some(remaining) = describe_remaining(&status, drained_host, name, service) else {
+            drop(progress);
+            let to_service = service.map_or(String::new(), |service| format!(" to {service}"));
+            println!("{name} has no connections{to_service} left");
+            return Ok(());
         };
-        progress.update(text);
+        progress.update(remaining);
     }
+}
+
+/// Returns whether a host is drained for `service`, or for any service if that is `None`.
+fn is_drained(host: &Host, service: Option<&str>) -> bool {
+    match service {
+        Some(service) => host.drained.iter().any(|drained| drained == service),
+        None => !host.drained.is_empty(),
+    }
+}
+
+/// Describes what a drain is still waiting for, or returns `None` if it is complete. `name` is the
+/// host's name as the operator typed it.
+fn describe_remaining(
+    status: &Status,
+    host: &Host,
+    name: &str,
+    service: Option<&str>,
+) -> Option<String> {
+    let owns_slices = host
+        .slices
+        .iter()
+        .any(|(served, count)| *count > 0 && service.is_none_or(|wanted| wanted == served));
+    if owns_slices {
+        return Some(format!(
+            "waiting for other hosts to take over the clients of {name}"
+        ));
+    }
+
+    let moving_slices = service
+        .and_then(|service| host.services.get(service)?.moving)
+        .unwrap_or(host.moving);
+    if moving_slices == 0 && host.still_relaying {
+        return Some(format!(
+            "waiting for VIP traffic to stop arriving at {name}; if it goes on, clear the \
+             router's ARP and neighbour entries for the VIPs"
+        ));
+    }
+    if moving_slices == 0 {
+        return None;
+    }
+
+    // The status has details only about the local host's connections.
+    let local_slices: Vec<MovingSlice> = status
+        .moving
+        .iter()
+        .filter(|slice| service.is_none_or(|service| service == slice.service))
+        .cloned()
+        .collect();
+    let text = if host.name == status.host && !local_slices.is_empty() {
+        describe_local_connections(&local_slices)
+    } else if service.is_some() || host.connections == 0 {
+        format!("waiting for the connections on {name} to close")
+    } else {
+        describe_wait(host.connections, host.oldest_s.into(), &[], None)
+    };
+    Some(text)
 }
 
 /// Describes the connections that remain on this host.
 fn describe_local_connections(moving: &[MovingSlice]) -> String {
-    let open = || {
-        moving
-            .iter()
-            .filter(|slice| slice.connections.is_some_and(|count| count > 0))
-    };
-    match open().filter_map(|slice| slice.connections).sum() {
-        _ if moving.iter().any(|slice| slice.connections.is_none()) => {
-            "counting the open connections".into()
-        }
-        0 => "no connections left; finishing the handover".into(),
-        count => {
-            let oldest_s = open().filter_map(|slice| slice.oldest_s).max().unwrap_or(0);
-            let mut by_age: Vec<&MovingSlice> = open().collect();
-            by_age.sort_by_key(|slice| Reverse(slice.oldest_s));
-            let clients = by_age
-                .iter()
-                .flat_map(|slice| slice.clients.iter().copied());
-            let clients: Vec<SocketAddr> = clients.take(NAMED_CONNECTIONS).collect();
-            describe_wait(
-                count,
-                oldest_s,
-                &clients,
-                open().map(|slice| slice.closes_in_s).max(),
-            )
-        }
+    if moving.iter().any(|slice| slice.connections.is_none()) {
+        return "counting the open connections".into();
     }
+
+    let mut in_use: Vec<&MovingSlice> = moving
+        .iter()
+        .filter(|slice| slice.connections != Some(0))
+        .collect();
+    if in_use.is_empty() {
+        return "no connections left; finishing the handover".into();
+    }
+
+    in_use.sort_by_key(|slice| Reverse(slice.oldest_s));
+    let oldest_s = in_use[0].oldest_s.unwrap_or(0);
+    let oldest_clients: Vec<SocketAddr> = in_use
+        .iter()
+        .flat_map(|slice| slice.clients.iter().copied())
+        .take(NAMED_CONNECTIONS)
+        .collect();
+
+    let connections = in_use.iter().filter_map(|slice| slice.connections).sum();
+    let limit_s = in_use.iter().map(|slice| slice.closes_in_s).max();
+    describe_wait(connections, oldest_s, &oldest_clients, limit_s)
 }
 
 /// Formats a line such as `3 connections left, oldest 4 min; waiting up to 9 min`. An age of 0
@@ -280,10 +311,12 @@ fn describe_wait(
     } else {
         String::new()
     };
+
     // Whole minutes keep the line from changing every second, which would flood a log.
     let limit = limit_s.map_or("`drain_timeout`".into(), |seconds| {
         format!("{} min", seconds.div_ceil(60).max(1))
     });
+
     let clients = format_clients(clients, connections);
     format!(
         "{} left{clients}{oldest}; waiting up to {limit}",

@@ -35,70 +35,96 @@ pub fn apply(run_dir: &Path, file: &Path, force: bool) -> Result<()> {
             file.display()
         ));
     }
+
     let status: Status = query(run_dir, "/status")?;
-    let older = status.protocol.waits_for.join(", ");
-    if !older.is_empty() && !Capability::Apply.is_in(status.protocol.cluster) {
-        return Err(failed!(
-            "release 0.1.0 cannot receive a configuration, and is running on {}{older}; copy the \
-             file to every host and run `onemac reload` on each",
-            if status.protocol.waits_for.len() > 1 {
-                "at least one of "
-            } else {
-                ""
-            }
-        ));
-    }
-    for line in active_config::load(run_dir)
-        .iter()
-        .flat_map(|before| describe(before, &config))
-    {
-        println!("{line}");
-    }
-    let others = status
-        .hosts
-        .iter()
-        .filter(|host| host.alive && host.name != status.host);
-    // Include removed hosts that are still running, because the configuration takes effect only
-    // when every live host has it.
-    let others = others.map(|host| &host.name).chain(&status.leaving);
-    let hosts: Vec<&str> = others.chain([&status.host]).map(String::as_str).collect();
-    let send = |host: &str, command: AdminCommand| -> Result<()> {
-        let reply = admin::send(
-            run_dir,
-            "/order",
-            &CommandRequest {
-                host: Some(host.into()),
-                command,
-            },
-        )?;
-        println!(
-            "{host}: {}",
-            reply.split(RUN_RELOAD).next().unwrap_or_default()
-        );
-        Ok(())
-    };
-    let serves = status
-        .hosts
-        .iter()
-        .any(|own| own.name == status.host && own.slices.values().any(|n| *n > 0));
-    distribute(&hosts, &text, force, send).map_err(|why| match why {
-        Failure::Failed(why) if !serves => {
-            failed!(
-                "{why}. If this host is new to the cluster, run `onemac apply` on a host that is \
-                 already serving"
-            )
+    require_apply_support(&status)?;
+
+    if let Some(active) = active_config::load(run_dir) {
+        for change in describe(&active, &config) {
+            println!("{change}");
         }
-        why => why,
-    })?;
+    }
+
+    let hosts = recipients(&status);
+    distribute(&hosts, &text, force, |host, command| {
+        send_and_print(run_dir, host, command)
+    })
+    .map_err(|failure| with_new_host_hint(failure, &status))?;
+
+    let older = status.protocol.waits_for.join(", ");
     if !older.is_empty() && !Capability::DurableApply.is_in(status.protocol.cluster) {
         println!(
             "note: older releases do not sync the file to disk; run `sync` on {older} so that it \
              survives a power cut"
         );
     }
+
     admin::wait_until_config_active(run_dir)?;
     report_other_hosts(run_dir, &config, &status, &hosts);
     Ok(())
+}
+
+/// Fails if some host runs a release that cannot receive a configuration.
+fn require_apply_support(status: &Status) -> Result<()> {
+    let older = status.protocol.waits_for.join(", ");
+    if older.is_empty() || Capability::Apply.is_in(status.protocol.cluster) {
+        return Ok(());
+    }
+
+    let qualifier = if status.protocol.waits_for.len() > 1 {
+        "at least one of "
+    } else {
+        ""
+    };
+    Err(failed!(
+        "release 0.1.0 cannot receive a configuration, and is running on {qualifier}{older}; copy \
+         the file to every host and run `onemac reload` on each"
+    ))
+}
+
+/// Returns the hosts to send the configuration to, with this host last.
+fn recipients(status: &Status) -> Vec<&str> {
+    let others = status
+        .hosts
+        .iter()
+        .filter(|host| host.alive && host.name != status.host);
+    let mut hosts: Vec<&str> = others.map(|host| host.name.as_str()).collect();
+
+    // Include removed hosts that are still running, because the configuration takes effect only
+    // when every live host has it.
+    hosts.extend(status.leaving.iter().map(String::as_str));
+    hosts.push(&status.host);
+    hosts
+}
+
+fn send_and_print(run_dir: &Path, host: &str, command: AdminCommand) -> Result<()> {
+    let request = CommandRequest {
+        host: Some(host.into()),
+        command,
+    };
+    let reply = admin::send(run_dir, "/order", &request)?;
+
+    let without_reload_advice = reply.split(RUN_RELOAD).next().unwrap_or_default();
+    println!("{host}: {without_reload_advice}");
+    Ok(())
+}
+
+/// Adds advice to a failure if this host serves no clients, and so may be new to the cluster.
+fn with_new_host_hint(failure: Failure, status: &Status) -> Failure {
+    let is_serving = status
+        .hosts
+        .iter()
+        .any(|host| host.name == status.host && host.slices.values().any(|count| *count > 0));
+
+    match failure {
+        Failure::Failed(why) if !is_serving => {
+            failed!(
+                "{why}. If this host is new to the cluster, run `onemac apply` on a host that is \
+                 already serving"
+            )
+        }
+        failure => failure,
+    }
 }
 
 /// Stores the configuration on all hosts, or rolls it back. The error is [`Failure::Unconfirmed`]
@@ -110,52 +136,61 @@ fn distribute(
     send: impl Fn(&str, AdminCommand) -> Result<()>,
 ) -> Result<()> {
     for (index, host) in hosts.iter().enumerate() {
-        let Err(why) = confirm(|| {
-            send(
-                host,
-                AdminCommand::Apply {
-                    config: text.into(),
-                    force,
-                },
-            )
-        }) else {
+        let apply = AdminCommand::Apply {
+            config: text.into(),
+            force,
+        };
+        let Err(why) = confirm(|| send(host, apply.clone())) else {
             continue;
         };
-        let is_refusal = !matches!(why, Failure::Unconfirmed(_));
-        let stored = &hosts[..index + usize::from(!is_refusal)];
-        let roll_back = |host: &&str| {
-            let error = send(
-                host,
-                AdminCommand::Rollback {
-                    config: text.into(),
-                },
-            )
-            .err()?;
-            Some((
-                (*host).to_owned(),
-                format!("\ncannot roll back {host}: {error}"),
-            ))
+
+        // A host that did not reply may have stored the file, so it is rolled back too.
+        let (verb, may_have_stored) = match why {
+            Failure::Unconfirmed(_) => ("did not confirm", &hosts[..=index]),
+            _ => ("rejected", &hosts[..index]),
         };
-        let (in_doubt, errors): (Vec<String>, String) =
-            stored.iter().rev().filter_map(roll_back).unzip();
-        let what = if is_refusal {
-            "rejected"
-        } else {
-            "did not confirm"
-        };
+        let FailedRollbacks { in_doubt, errors } = roll_back(may_have_stored, text, &send);
+
         if in_doubt.is_empty() {
             return Err(failed!(
-                "{host} {what} the configuration, so it was not applied on any host: {why}"
+                "{host} {verb} the configuration, so it was not applied on any host: {why}"
             ));
         }
         return Err(Failure::Unconfirmed(format!(
-            "{host} {what} the configuration: {why}{errors}\nThe outcome is unknown: {} may have \
+            "{host} {verb} the configuration: {why}{errors}\nThe outcome is unknown: {} may have \
              stored the new file, and would use it after a restart. When all hosts respond, run \
              `onemac apply` again with the file that you want",
             in_doubt.join(", ")
         )));
     }
     Ok(())
+}
+
+#[derive(Default)]
+struct FailedRollbacks<'a> {
+    /// The hosts that may still have the new file.
+    in_doubt: Vec<&'a str>,
+    /// One line for each of them, starting with a newline.
+    errors: String,
+}
+
+/// Rolls the hosts back, in reverse order.
+fn roll_back<'a>(
+    hosts: &[&'a str],
+    text: &str,
+    send: impl Fn(&str, AdminCommand) -> Result<()>,
+) -> FailedRollbacks<'a> {
+    let mut failed = FailedRollbacks::default();
+    for host in hosts.iter().rev() {
+        let rollback = AdminCommand::Rollback {
+            config: text.into(),
+        };
+        if let Err(error) = send(host, rollback) {
+            failed.in_doubt.push(host);
+            failed.errors += &format!("\ncannot roll back {host}: {error}");
+        }
+    }
+    failed
 }
 
 /// Repeats a command until the host replies. A refusal does not tell what became of an earlier,
@@ -182,8 +217,9 @@ fn report_other_hosts(run_dir: &Path, config: &ClusterConfig, before: &Status, s
         .iter()
         .map(|host| host.name.as_str())
         .filter(|host| !sent.contains(host));
-    let (down, mut new): (Vec<&str>, Vec<&str>) =
+    let (down, added): (Vec<&str>, Vec<&str>) =
         others.partition(|name| before.hosts.iter().any(|host| host.name == *name));
+
     if !down.is_empty() {
         println!(
             "not applied on {} (down or unreachable); a host receives the new configuration when \
@@ -191,23 +227,31 @@ fn report_other_hosts(run_dir: &Path, config: &ClusterConfig, before: &Status, s
             down.join(", ")
         );
     }
+    report_added_hosts(run_dir, added);
+}
+
+/// Waits briefly for the hosts that the configuration adds, and reports on each.
+fn report_added_hosts(run_dir: &Path, mut unseen: Vec<&str>) {
     // An added host is not sent the file, and is listed in the status only now.
     let deadline = Instant::now() + NEW_HOST_TIMEOUT;
-    while !new.is_empty() && Instant::now() < deadline {
+    while !unseen.is_empty() && Instant::now() < deadline {
         let Ok(status) = query::<Status>(run_dir, "/status") else {
             break;
         };
-        let is_alive = |name: &mut &str| {
+
+        let alive = unseen.extract_if(.., |name| {
             status
                 .hosts
                 .iter()
                 .any(|host| host.name == *name && host.alive)
-        };
-        new.extract_if(.., is_alive)
-            .for_each(|host| println!("{host} was added, and its agent is running"));
+        });
+        for host in alive {
+            println!("{host} was added, and its agent is running");
+        }
         sleep(Duration::from_millis(50));
     }
-    for host in new {
+
+    for host in unseen {
         println!(
             "{host} was added, but has not been heard from yet; it needs a copy of the config \
              file and the secret, and a running agent"

@@ -13,8 +13,8 @@ use crate::director::command::BackendCommand;
 use crate::util::error::Result;
 use crate::util::stdout::print_json;
 
-pub fn execute(what: Backend) -> Result<()> {
-    let (server, command, of) = match what {
+pub fn execute(subcommand: Backend) -> Result<()> {
+    let (server, command, service_args) = match subcommand {
         Backend::List {
             service,
             json,
@@ -35,16 +35,14 @@ pub fn execute(what: Backend) -> Result<()> {
         Backend::Remove { server, of } => (server, BackendCommand::Remove, of),
         Backend::Reset { of } => (String::new(), BackendCommand::Reset, of),
     };
-    let BackendServiceArgs { service, run_dir } = of;
-    admin::post(
-        &run_dir,
-        "/backend",
-        &BackendRequest {
-            service,
-            server,
-            command,
-        },
-    )
+
+    let BackendServiceArgs { service, run_dir } = service_args;
+    let request = BackendRequest {
+        service,
+        server,
+        command,
+    };
+    admin::post(&run_dir, "/backend", &request)
 }
 
 /// Interval between polls of the agent, and how long after the command its connection counts may
@@ -52,21 +50,24 @@ pub fn execute(what: Backend) -> Result<()> {
 const POLL: Duration = Duration::from_secs(1);
 const COUNT_DELAY: Duration = Duration::from_secs(8);
 
-fn drain_and_wait(server: String, of: BackendServiceArgs) -> Result<()> {
-    let BackendServiceArgs { service, run_dir } = of;
+fn drain_and_wait(server: String, service_args: BackendServiceArgs) -> Result<()> {
+    let BackendServiceArgs { service, run_dir } = service_args;
     let request = BackendRequest {
         service: service.clone(),
         server: server.clone(),
         command: BackendCommand::Drain,
     };
     admin::post(&run_dir, "/backend", &request)?;
-    let (began, mut progress) = (Instant::now(), Progress::new());
+
+    let started_at = Instant::now();
+    let mut progress = Progress::new();
     loop {
         sleep(POLL);
         let status: Status = inspect::query(&run_dir, "/status")?;
         let (left, uncounted) = remaining_connections(&status, service.as_deref(), &server);
+
         match left {
-            Some(0) if began.elapsed() >= COUNT_DELAY => {
+            Some(0) if started_at.elapsed() >= COUNT_DELAY => {
                 drop(progress);
                 println!("{server} has no connections left");
                 if !uncounted.is_empty() {
@@ -90,49 +91,48 @@ fn remaining_connections(
     service: Option<&str>,
     server: &str,
 ) -> (Option<u32>, Vec<String>) {
-    let services = || {
-        status
-            .services
-            .iter()
-            .filter(|s| service.is_none_or(|name| s.name == name))
-    };
-    let is_it = |backend: &&messages::Backend| {
-        let port = backend
-            .port
-            .map(|port| match backend.address.contains(':') {
-                true => format!("[{}]:{port}", backend.address),
-                false => format!("{}:{port}", backend.address),
-            });
-        backend.address == server || port.as_deref() == Some(server)
-    };
-    let backends = services().flat_map(|s| &s.backends).filter(is_it);
-    let left = backends
+    let services = status
+        .services
+        .iter()
+        .filter(|candidate| service.is_none_or(|name| candidate.name == name));
+    let backends = services
+        .clone()
+        .flat_map(|service| &service.backends)
+        .filter(|backend| backend.address == server || backend_table::endpoint(backend) == server);
+
+    // The total is unknown if any count is, or if there is no such server.
+    let total = backends
         .map(|backend| backend.cluster.connections)
-        .reduce(|a, b| Some(a? + b?))
+        .reduce(|sum, count| Some(sum? + count?))
         .flatten();
-    (left, services().flat_map(|s| s.uncounted.clone()).collect())
+    let uncounted = services.flat_map(|service| service.uncounted.clone());
+    (total, uncounted.collect())
 }
 
 fn list(run_dir: &Path, service: Option<&str>, json: bool) -> Result<()> {
     let status: Status = inspect::query(run_dir, "/status")?;
     inspect::check_service_exists(&status, service)?;
+
     let services: Vec<&Service> = status
         .services
         .iter()
-        .filter(|s| !s.backends.is_empty() && service.is_none_or(|name| s.name == name))
+        .filter(|candidate| {
+            !candidate.backends.is_empty() && service.is_none_or(|name| candidate.name == name)
+        })
         .collect();
+
     if json {
         let backends: BTreeMap<&str, &Vec<messages::Backend>> = services
             .iter()
-            .map(|s| (s.name.as_str(), &s.backends))
+            .map(|service| (service.name.as_str(), &service.backends))
             .collect();
         return print_json(&backends);
     }
-    match services.is_empty() {
-        true => {
-            println!("no real servers are configured; the cluster hosts serve clients directly")
-        }
-        false => print!("{}", backend_table::table(&services)),
+
+    if services.is_empty() {
+        println!("no real servers are configured; the cluster hosts serve clients directly");
+    } else {
+        print!("{}", backend_table::table(&services));
     }
     Ok(())
 }

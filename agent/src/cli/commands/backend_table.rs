@@ -3,87 +3,89 @@
 use crate::control::messages::{self, Service};
 use crate::observe::conditions::Unhealthy;
 
+const COLUMNS: usize = 9;
+const HEADER: [&str; COLUMNS] = [
+    "SERVICE",
+    "SERVER",
+    "WEIGHT",
+    "HEALTH",
+    "CONNECTIONS",
+    "NEW/S",
+    "BYTES IN/S",
+    "OUT/S",
+    "",
+];
+
 /// Formats the real servers of these services as a human-readable table.
 pub fn table(services: &[&Service]) -> String {
-    let rows: Vec<[String; COLUMNS]> = services
-        .iter()
-        .flat_map(|service| {
-            service
-                .backends
-                .iter()
-                .map(|backend| row(&service.name, backend))
-        })
-        .collect();
-    let head = [
-        "SERVICE",
-        "SERVER",
-        "WEIGHT",
-        "HEALTH",
-        "CONNECTIONS",
-        "NEW/S",
-        "BYTES IN/S",
-        "OUT/S",
-        "",
-    ];
-    let head = head.map(str::to_owned);
-    let width = |column: usize| {
-        rows.iter()
-            .chain([&head])
-            .map(|row| row[column].len())
-            .max()
-            .unwrap_or(0)
-    };
-    let widths: Vec<usize> = (0..head.len()).map(width).collect();
-    let line = |row: &[String; COLUMNS]| {
+    let mut rows = vec![HEADER.map(str::to_owned)];
+    for service in services {
+        for backend in &service.backends {
+            rows.push(row(&service.name, backend));
+        }
+    }
+
+    let widths = column_widths(&rows);
+    let mut text = String::new();
+    for row in &rows {
         let cells: Vec<String> = row
             .iter()
             .zip(&widths)
             .map(|(cell, width)| format!("{cell:width$}"))
             .collect();
-        format!("  {}\n", cells.join("  ").trim_end())
-    };
-    let rows = [&head].into_iter().chain(&rows).map(line);
-    rows.chain(services.iter().flat_map(|service| remarks(service)))
-        .collect()
+        text += &format!("  {}\n", cells.join("  ").trim_end());
+    }
+
+    text.extend(services.iter().flat_map(|service| remarks(service)));
+    text
+}
+
+/// Returns the length of the longest cell in each column.
+pub fn column_widths<'a, const N: usize>(
+    rows: impl IntoIterator<Item = &'a [String; N]>,
+) -> [usize; N] {
+    let mut widths = [0; N];
+    for row in rows {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = cell.len().max(*width);
+        }
+    }
+    widths
 }
 
 /// Returns the notes shown below the table, about last-resort servers and changes made by
 /// operators.
 fn remarks(service: &Service) -> Vec<String> {
-    let resort = service.last_resort.as_ref();
-    let resort = resort.map(|who| {
-        format!(
-            "! too few real servers of {} are healthy: new connections go to {who}\n",
-            service.name
-        )
-    });
-    let by_command = service.deviations.iter().map(|deviation| {
-        format!(
-            "  {}: {deviation}; undo with `onemac backend reset`\n",
-            service.name
-        )
-    });
-    let uncounted = Some(service.uncounted.join(", ")).filter(|hosts| !hosts.is_empty());
-    let uncounted = uncounted.map(|hosts| {
-        format!(
-            "  {}: the totals exclude {hosts} (older release, or the agent has just started)\n",
-            service.name
-        )
-    });
-    resort
-        .into_iter()
-        .chain(uncounted)
-        .chain(by_command)
-        .collect()
-}
+    let name = &service.name;
+    let mut lines = Vec::new();
 
-const COLUMNS: usize = 9;
+    if let Some(fallback) = &service.last_resort {
+        lines.push(format!(
+            "! too few real servers of {name} are healthy: new connections go to {fallback}\n"
+        ));
+    }
+
+    let hosts = service.uncounted.join(", ");
+    if !hosts.is_empty() {
+        lines.push(format!(
+            "  {name}: the totals exclude {hosts} (older release, or the agent has just started)\n"
+        ));
+    }
+
+    for deviation in &service.deviations {
+        lines.push(format!(
+            "  {name}: {deviation}; undo with `onemac backend reset`\n"
+        ));
+    }
+    lines
+}
 
 /// Formats a number compactly, with a suffix such as `k`.
 fn short(number: Option<u64>) -> String {
     let Some(number) = number else {
         return "-".into();
     };
+
     let units = [(1_000_000_000, "G"), (1_000_000, "M"), (1_000, "k")];
     match units.into_iter().find(|(unit, _)| number >= *unit) {
         Some((unit, letter)) => format!("{}.{}{letter}", number / unit, number % unit * 10 / unit),
@@ -91,37 +93,39 @@ fn short(number: Option<u64>) -> String {
     }
 }
 
-fn row(service: &str, backend: &messages::Backend) -> [String; COLUMNS] {
-    let server = match backend.port {
+/// Returns a real server's address, with its port if it has one of its own.
+pub fn endpoint(backend: &messages::Backend) -> String {
+    match backend.port {
         Some(port) if backend.address.contains(':') => format!("[{}]:{port}", backend.address),
         Some(port) => format!("{}:{port}", backend.address),
         None => backend.address.clone(),
+    }
+}
+
+fn row(service: &str, backend: &messages::Backend) -> [String; COLUMNS] {
+    let weight = match backend.wants_percent {
+        Some(wants) => format!("{} ({wants} %)", backend.weight),
+        None => backend.weight.to_string(),
     };
-    let all = &backend.cluster;
     let health = match (backend.healthy, backend.weight) {
         (false, _) => "unhealthy",
         (true, 0) => "drained",
         (true, _) => "healthy",
     };
+    let reason = backend.why.as_deref().map(Unhealthy::decode);
+    let connections = backend.cluster.connections.or(backend.connections);
+    let rates = &backend.cluster.per_second;
+
     [
         service.to_owned(),
-        server,
-        match backend.wants_percent {
-            Some(wants) => format!("{} ({wants} %)", backend.weight),
-            None => backend.weight.to_string(),
-        },
+        endpoint(backend),
+        weight,
         health.to_owned(),
-        all.connections
-            .or(backend.connections)
-            .map_or("-".into(), |n| n.to_string()),
-        short(all.per_second.connections),
-        short(all.per_second.bytes_in),
-        short(all.per_second.bytes_out),
-        backend
-            .why
-            .as_deref()
-            .map(|why| Unhealthy::decode(why).to_string())
-            .unwrap_or_default(),
+        connections.map_or("-".into(), |count| count.to_string()),
+        short(rates.connections),
+        short(rates.bytes_in),
+        short(rates.bytes_out),
+        reason.map_or(String::new(), |reason| reason.to_string()),
     ]
 }
 

@@ -17,15 +17,18 @@ pub fn doctor(file: Option<&Path>, host: Option<&str>, run_dir: &Path, json: boo
             None => doctor::check_running_agent(run_dir).await,
         }
     })?;
+
     let report = &examination.report;
-    match json {
-        true => print_json(report)?,
-        false => print!("{}", text(report)),
+    if json {
+        print_json(report)?;
+    } else {
+        print!("{}", text(report));
     }
-    match examination.agent_missing {
-        true => Err(Failure::NoAgent("no agent is running on this host".into())),
-        false => verdict(report),
+
+    if examination.agent_missing {
+        return Err(Failure::NoAgent("no agent is running on this host".into()));
     }
+    verdict(report)
 }
 
 /// Checks this host before its first start, and prints only what needs attention.
@@ -38,6 +41,7 @@ pub fn summarise(file: &Path, host: &str) -> Result<()> {
         .iter()
         .filter(|finding| finding.is_ok())
         .count();
+
     println!(
         "{}ok  {passed} checks of `onemac doctor` passed",
         problems_and_notes(&report)
@@ -62,40 +66,42 @@ fn text(report: &Report) -> String {
 }
 
 fn problems_and_notes(report: &Report) -> String {
-    let of = |wanted: fn(&Finding) -> bool| {
-        report
-            .findings
-            .iter()
-            .filter(move |finding| wanted(finding))
-    };
+    let problems = report.findings.iter().filter(|finding| finding.bad);
+    let notes = report
+        .findings
+        .iter()
+        .filter(|finding| !finding.bad && !finding.is_ok());
+
     let mut text = String::new();
-    for Finding {
-        what, why, advice, ..
-    } in of(|finding| finding.bad)
-    {
-        text += &format!("! {what}\n  why: {why}\n  -> {advice}\n\n");
-    }
-    for Finding {
-        what, why, advice, ..
-    } in of(|finding| !finding.bad && !finding.is_ok())
-    {
-        text += &format!("note: {what}\n  why: {why}\n  -> {advice}\n\n");
-    }
+    text.extend(problems.map(|problem| format_finding("!", problem)));
+    text.extend(notes.map(|note| format_finding("note:", note)));
     text
+}
+
+fn format_finding(label: &str, finding: &Finding) -> String {
+    let Finding {
+        what, why, advice, ..
+    } = finding;
+    format!("{label} {what}\n  why: {why}\n  -> {advice}\n\n")
 }
 
 /// Describes which delivery probes arrive, for the IP versions that have a VIP.
 fn probes(ages: &Map<String, Value>, vips: &[IpAddr]) -> String {
-    let versions = [("IPv4", "v4_ms", false), ("IPv6", "v6_ms", true)];
-    let versions = versions
-        .iter()
-        .filter(|(.., is_ipv6)| vips.iter().any(|vip| vip.is_ipv6() == *is_ipv6));
+    let mut versions = Vec::new();
+    if vips.iter().any(IpAddr::is_ipv4) {
+        versions.push(("IPv4", "v4_ms"));
+    }
+    if vips.iter().any(IpAddr::is_ipv6) {
+        versions.push(("IPv6", "v6_ms"));
+    }
+
     let mut text = String::new();
-    for (receiver, seen) in ages {
-        for (version, key, _) in versions.clone() {
-            let is_missing =
-                |sender: &&String| *sender != receiver && !seen[sender.as_str()][*key].is_number();
-            let missing: Vec<&str> = ages.keys().filter(is_missing).map(String::as_str).collect();
+    for (receiver, by_sender) in ages {
+        for &(version, age_key) in &versions {
+            let senders = ages.keys().map(String::as_str);
+            let missing: Vec<&str> = senders
+                .filter(|&sender| sender != receiver && !by_sender[sender][age_key].is_number())
+                .collect();
             if !missing.is_empty() {
                 text += &format!(
                     "  {receiver} receives no {version} probes from {}\n",
@@ -104,6 +110,7 @@ fn probes(ages: &Map<String, Value>, vips: &[IpAddr]) -> String {
             }
         }
     }
+
     match ages.len() {
         0 | 1 => String::new(),
         _ if text.is_empty() => {

@@ -15,52 +15,50 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
 /// Prints past events and, if `follow` is set, keeps printing new ones.
 pub fn events(run_dir: &Path, follow: bool, json: bool) -> Result<()> {
     let runtime = runtime()?;
-    let mut heard = Instant::now();
-    let (mut after, mut answered) = (0, false);
+    let mut last_response: Option<Instant> = None;
+    let mut last_id = 0;
+
     loop {
-        let url_path = format!("/events?after={after}&wait={follow}");
+        let url_path = format!("/events?after={last_id}&wait={follow}");
         let events: Vec<Event> = match runtime.block_on(client::get(run_dir, &url_path)) {
             Ok(events) => events,
-            Err(_) if follow && answered && heard.elapsed() < RESTART_TIMEOUT => {
+            Err(_) if follow && last_response.is_some_and(|at| at.elapsed() < RESTART_TIMEOUT) => {
                 std::thread::sleep(Duration::from_millis(100));
                 continue;
             }
             Err(why) => return Err(why),
         };
-        (heard, answered) = (Instant::now(), true);
-        if !print(&events, json)? || !follow {
+        last_response = Some(Instant::now());
+
+        match print(&events, json) {
+            Ok(()) => {}
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
+            Err(error) => return Err(Failure::failed(error)),
+        }
+
+        if !follow {
             return Ok(());
         }
-        after = events.last().map_or(after, |event| event.id);
+        last_id = events.last().map_or(last_id, |event| event.id);
     }
 }
 
-/// Prints events. Returns false if the reader has closed the pipe.
-fn print(events: &[Event], json: bool) -> Result<bool> {
+fn print(events: &[Event], json: bool) -> std::io::Result<()> {
     let mut out = std::io::stdout().lock();
-    let mut write = || {
-        for event in events {
-            match json {
-                true => writeln!(out, "{}", serde_json::to_string(event)?)?,
-                false => writeln!(out, "{}", line(event))?,
-            }
+    for event in events {
+        if json {
+            writeln!(out, "{}", serde_json::to_string(event)?)?;
+        } else {
+            writeln!(out, "{}", line(event))?;
         }
-        out.flush()
-    };
-    match write() {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(Failure::failed(error)),
     }
+    out.flush()
 }
 
 /// Formats an event as one line: the time, `!` if it is a warning, the host and the text.
 fn line(event: &Event) -> String {
-    let time = event
-        .time
-        .get(..19)
-        .unwrap_or(&event.time)
-        .replace('T', " ");
+    let whole_seconds = event.time.get(..19).unwrap_or(&event.time);
+    let time = whole_seconds.replace('T', " ");
     let mark = if event.level == Level::Warning {
         '!'
     } else {

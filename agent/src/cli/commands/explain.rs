@@ -8,12 +8,14 @@ pub fn explain(code: Option<&str>) -> Result<()> {
         print!("{}", reference::list());
         return Ok(());
     };
+
     // The status prints codes in brackets, which get copied with them.
     let id = code.trim_matches(['[', ']']).to_lowercase();
     if let Some(code) = Code::find(&id) {
         print!("{}", reference::explain(code));
         return Ok(());
     }
+
     let similar: Vec<&str> = Code::all()
         .map(|code| code.id)
         .filter(|known| known.contains(&id))

@@ -12,7 +12,7 @@ use self::input::{Input, copied_directory};
 use crate::cli::Import;
 use crate::doctor::find_program;
 use crate::util::addresses;
-use crate::util::error::Result;
+use crate::util::error::{Failure, Result};
 
 /// Maximum number of notes that are printed with each label.
 const MAX_NOTES: usize = 200;
@@ -35,48 +35,30 @@ pub fn import(source: &Import) -> Result<()> {
             link,
         } => {
             let paths: Vec<&PathBuf> = std::iter::once(file).chain(peers).collect();
-            refuse_repeated(&paths)?;
-            let texts = paths
-                .iter()
-                .map(|path| input.read(path, true))
-                .collect::<Result<Vec<_>>>()?;
+            let texts = read_node_files(&mut input, &paths)?;
             let copies: Vec<Option<PathBuf>> = paths
                 .iter()
                 .map(|path| copied_directory(&std::path::absolute(path).ok()?))
                 .collect();
-            let files = paths
-                .iter()
-                .zip(&texts)
-                .zip(&copies)
-                .map(|((path, text), copy)| ConfigFile {
-                    name: host_name(path),
-                    text,
-                    directory: copy.as_deref().and_then(Path::to_str),
-                });
+            let files = config_files(&paths, &texts, &copies);
+
             let machine = Machine {
                 name: &super::init::hostname().unwrap_or_default(),
                 addresses: &addresses::list(None).collect::<Vec<_>>(),
             };
-            let router = (*router || *no_router).then_some(*router);
-            keepalived_cluster(
-                &files.collect::<Vec<_>>(),
-                Options {
-                    interface: interface.as_deref(),
-                    router,
-                    link: *link,
-                    machine,
-                    find_file: Some(find_program),
-                },
-            )
+            let is_router_specified = *router || *no_router;
+            let options = Options {
+                interface: interface.as_deref(),
+                router: is_router_specified.then_some(*router),
+                link: *link,
+                machine,
+                find_file: Some(find_program),
+            };
+            keepalived_cluster(&files, options)
         }
     };
-    let imported = imported.map_err(|ImportErrors(faults)| {
-        let begin = if faults.len() > 1 { "\n" } else { " " };
-        usage!(
-            "nothing was imported:{begin}{}",
-            format_notes(&input, &faults).join("\n")
-        )
-    })?;
+    let imported = imported.map_err(|ImportErrors(errors)| import_failure(&input, &errors))?;
+
     print!("{}", imported.yaml);
     for (label, notes) in imported.notes() {
         for note in format_notes(&input, notes) {
@@ -86,52 +68,85 @@ pub fn import(source: &Import) -> Result<()> {
     for note in &input.doubtful_includes {
         eprintln!("review: {note}");
     }
-    match imported.lost.len() + imported.unknown.len() {
-        0 => Ok(()),
-        count => Err(failed!(
-            "the imported config may not behave like the original: see the {} marked `differs` or \
-             `unknown` above",
-            if count == 1 {
-                "line".to_owned()
-            } else {
-                format!("{count} lines")
-            }
-        )),
-    }
+
+    verdict(imported.lost.len() + imported.unknown.len())
+}
+
+/// Reads each node's keepalived.conf, with the files that it includes.
+fn read_node_files(input: &mut Input, paths: &[&PathBuf]) -> Result<Vec<String>> {
+    refuse_repeated(paths)?;
+    paths.iter().map(|path| input.read(path, true)).collect()
+}
+
+/// Combines the path, the text and the copied config directory of each node.
+fn config_files<'a>(
+    paths: &[&'a PathBuf],
+    texts: &'a [String],
+    copies: &'a [Option<PathBuf>],
+) -> Vec<ConfigFile<'a>> {
+    paths
+        .iter()
+        .zip(texts)
+        .zip(copies)
+        .map(|((path, text), copy)| ConfigFile {
+            name: host_name(path),
+            text,
+            directory: copy.as_deref().and_then(Path::to_str),
+        })
+        .collect()
+}
+
+fn import_failure(input: &Input, errors: &[Note]) -> Failure {
+    let separator = if errors.len() > 1 { "\n" } else { " " };
+    let errors = format_notes(input, errors).join("\n");
+    usage!("nothing was imported:{separator}{errors}")
+}
+
+/// Fails if any notes say that the imported config may behave differently.
+fn verdict(differences: usize) -> Result<()> {
+    let lines = match differences {
+        0 => return Ok(()),
+        1 => "line".to_owned(),
+        count => format!("{count} lines"),
+    };
+    Err(failed!(
+        "the imported config may not behave like the original: see the {lines} marked `differs` \
+         or `unknown` above"
+    ))
 }
 
 /// Formats notes for printing, so that a file of the wrong kind does not flood the terminal.
 fn format_notes(input: &Input, notes: &[Note]) -> Vec<String> {
-    let format = |note: &Note| {
-        let text = input.format_note(note);
-        match text.char_indices().nth(MAX_NOTE_LENGTH) {
-            Some((end, _)) => format!("{}…", &text[..end]),
-            None => text,
+    let mut lines = Vec::new();
+    for note in notes.iter().take(MAX_NOTES) {
+        let mut text = input.format_note(note);
+        if let Some((end, _)) = text.char_indices().nth(MAX_NOTE_LENGTH) {
+            text.replace_range(end.., "…");
         }
-    };
-    let rest = (notes.len() > MAX_NOTES)
-        .then(|| format!("{} more notes are not shown", notes.len() - MAX_NOTES));
-    notes
-        .iter()
-        .take(MAX_NOTES)
-        .map(format)
-        .chain(rest)
-        .collect()
+        lines.push(text);
+    }
+
+    if notes.len() > MAX_NOTES {
+        let omitted = notes.len() - MAX_NOTES;
+        lines.push(format!("{omitted} more notes are not shown"));
+    }
+    lines
 }
 
 /// Rejects a file that is given twice, because it would look like two nodes with equal priorities.
 fn refuse_repeated(paths: &[&PathBuf]) -> Result<()> {
-    let real: Vec<PathBuf> = paths
-        .iter()
-        .map(|path| path.canonicalize().unwrap_or_else(|_| (*path).clone()))
-        .collect();
-    match (1..real.len()).find(|index| real[..*index].contains(&real[*index])) {
-        Some(index) => Err(usage!(
-            "{} is given twice. Pass each node's file once",
-            paths[index].display()
-        )),
-        None => Ok(()),
+    let mut seen = Vec::new();
+    for &path in paths {
+        let canonical = path.canonicalize().unwrap_or_else(|_| path.clone());
+        if seen.contains(&canonical) {
+            return Err(usage!(
+                "{} is given twice. Pass each node's file once",
+                path.display()
+            ));
+        }
+        seen.push(canonical);
     }
+    Ok(())
 }
 
 /// Derives a host name from a file's path. Both `lb1.conf` and `lb1/keepalived.conf` yield `lb1`.

@@ -28,7 +28,11 @@ pub fn status(run_dir: &Path) -> Result<Status> {
 
 /// Fails if the cluster has no service of that name.
 pub fn check_service_exists(status: &Status, name: Option<&str>) -> Result<()> {
-    let known: Vec<&str> = status.services.iter().map(|s| s.name.as_str()).collect();
+    let known: Vec<&str> = status
+        .services
+        .iter()
+        .map(|service| service.name.as_str())
+        .collect();
     match name.filter(|name| !known.contains(name)) {
         None => Ok(()),
         Some(name) => Err(usage!(
@@ -71,22 +75,20 @@ pub fn owner_from_agent(
     run_dir: &Path,
     json: bool,
 ) -> Result<()> {
-    let port = port.map(|port| format!("&port={port}")).unwrap_or_default();
-    // Percent-encode the name, so that any input reaches the agent and gets a proper "unknown
-    // service" error.
-    let encoded = |name: &str| {
-        name.bytes()
-            .map(|byte| format!("%{byte:02X}"))
-            .collect::<String>()
-    };
-    let service = service
-        .map(|name| format!("&service={}", encoded(name)))
-        .unwrap_or_default();
     // Colons are fine in a query (RFC 3986, 3.4).
-    print_owner(
-        &query::<Owner>(run_dir, &format!("/owner?client={client}{port}{service}"))?,
-        json,
-    )
+    let mut url_path = format!("/owner?client={client}");
+    if let Some(port) = port {
+        url_path += &format!("&port={port}");
+    }
+    if let Some(name) = service {
+        // Percent-encode the name, so that any input reaches the agent and gets a proper "unknown
+        // service" error.
+        url_path += "&service=";
+        url_path.extend(name.bytes().map(|byte| format!("%{byte:02X}")));
+    }
+
+    let owner: Owner = query(run_dir, &url_path)?;
+    print_owner(&owner, json)
 }
 
 /// Implements `onemac owner --config` by computing the owner from the config file.
@@ -101,32 +103,34 @@ pub fn owner_from_file(
     let config = setup::load_config(file)?;
     let secrets = Secrets::load(&setup::secret_path(file, &config))?;
     let alive = setup::alive_hosts(&config, alive)?;
+
     let known = setup::services(&config);
     let service = service.unwrap_or_else(|| known.first().cloned().unwrap_or_default());
     core_config::check_service(&config, &service).map_err(Failure::usage)?;
     setup::require_port(&config, &service, port).map_err(Failure::usage)?;
+
     let affinity = setup::affinity(&config, &service);
     let slice = affinity.slice_of(client, port, config.slices, secrets.hash_seed());
     let owner = core_config::table(&config, &service, &alive)
         .owner(slice)
         .map(String::from);
-    print_owner(
-        &Owner {
-            client,
-            service,
-            slice,
-            owner,
-            claimed_by: None,
-            not_serving: BTreeMap::new(),
-        },
-        json,
-    )
+
+    let ownership = Owner {
+        client,
+        service,
+        slice,
+        owner,
+        claimed_by: None,
+        not_serving: BTreeMap::new(),
+    };
+    print_owner(&ownership, json)
 }
 
 fn print_owner(owner: &Owner, json: bool) -> Result<()> {
     if json {
         return print_json(owner);
     }
+
     let place = format!(
         "{} is in slice {} of service {}",
         owner.client, owner.slice, owner.service
@@ -137,15 +141,16 @@ fn print_owner(owner: &Owner, json: bool) -> Result<()> {
         (None, Some(name)) => println!("{place}, currently served by {name}"),
         (None, None) => println!("{place}, which has no owner"),
     }
+
     for (host, why) in &owner.not_serving {
         println!("{host} is not serving {}: {why}", owner.service);
     }
-    if let Some(by) = owner
-        .claimed_by
-        .as_ref()
-        .filter(|by| owner.owner.as_ref().is_some_and(|owner| owner != *by))
+
+    if let Some(claimant) = &owner.claimed_by
+        && let Some(new_owner) = &owner.owner
+        && claimant != new_owner
     {
-        println!("the slice is being handed over and is still served by {by}");
+        println!("the slice is being handed over and is still served by {claimant}");
     }
     Ok(())
 }

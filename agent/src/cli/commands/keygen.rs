@@ -14,6 +14,7 @@ pub fn create(file: Option<&Path>) -> Result<()> {
         print!("{text}");
         return Ok(());
     };
+
     durable::create(file, text.as_bytes(), 0o600).map_err(|e| match e.kind() {
         std::io::ErrorKind::AlreadyExists => failed!(
             "{0} already exists and was not overwritten; to rotate a cluster's secret, run \
@@ -35,6 +36,7 @@ pub fn add(file: &Path) -> Result<()> {
         ));
     };
     save(&after, file)?;
+
     if let [new, old] = after.ids()[..] {
         println!(
             "{shown} now contains the new secret {new} and the old secret {old}.\nNext, copy it \
@@ -57,6 +59,7 @@ pub fn drop(file: &Path) -> Result<()> {
         ));
     };
     save(&after, file)?;
+
     if let [new, old] = before.ids()[..] {
         println!(
             "{shown} now contains only secret {new}; the old secret {old} was removed.\nNext, \

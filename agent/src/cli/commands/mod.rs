@@ -25,11 +25,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use onemac_config::{ClusterConfig, Method, Mode, Server, ServerAddress, Service};
+use onemac_config::{ClusterConfig, Method, Mode, ServerAddress, Service};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::plan;
 use crate::cli::{Command, complete};
+use crate::config::instance::{names, other_instances_exist};
 use crate::config::secret::Secrets;
 use crate::config::setup;
 use crate::control::messages::AdminCommand;
@@ -55,6 +56,7 @@ pub fn execute(command: Command) -> Result<()> {
             record,
             run_dir,
         } => run::run(&config, host.as_deref(), record.as_deref(), &run_dir),
+
         Command::Init { cluster, config } => init::init(cluster, &config),
         Command::Join { token, config } => init::join(token, &config),
         Command::Check { file } => check(&file),
@@ -70,13 +72,16 @@ pub fn execute(command: Command) -> Result<()> {
             json,
         } => {
             let plan = plan_of(&file, host.as_deref(), alive.as_deref())?;
-            match json {
-                true => return print_json(&plan),
-                false if short => print!("{}", plan.to_short_text()),
-                false => print!("{}", plan.to_text()),
+            if json {
+                print_json(&plan)?;
+            } else if short {
+                print!("{}", plan.to_short_text());
+            } else {
+                print!("{}", plan.to_text());
             }
             Ok(())
         }
+
         Command::Owner {
             client,
             port,
@@ -126,14 +131,8 @@ pub fn execute(command: Command) -> Result<()> {
             json,
             run_dir,
         } => events::events(&run_dir, follow, json),
-        Command::Metrics { run_dir } => {
-            let status = inspect::full_status(&run_dir)?;
-            print!(
-                "{}",
-                metrics::text(Arc::new(status)).map_err(Failure::failed)?
-            );
-            Ok(())
-        }
+        Command::Metrics { run_dir } => print_metrics(&run_dir),
+
         Command::Drain {
             name: Some(name), ..
         } => Err(admin::ambiguous_name_error("drain", &name)),
@@ -165,6 +164,7 @@ pub fn execute(command: Command) -> Result<()> {
             run_dir,
         } => admin::send_admin_command(&run_dir, Some(host), AdminCommand::Weight { weight }),
         Command::Backend { what } => backend::execute(what),
+
         Command::Reload {
             force,
             wait,
@@ -176,6 +176,7 @@ pub fn execute(command: Command) -> Result<()> {
             run_dir,
         } => apply::apply(&run_dir, &file, force),
         Command::Restart { run_dir } => admin::restart(&run_dir),
+
         Command::Replay { file, all } => replay::replay(&file, all),
         Command::Clean {
             left: true,
@@ -191,6 +192,7 @@ pub fn execute(command: Command) -> Result<()> {
         Command::Keygen { file, .. } => keygen::create(file.as_deref()),
         Command::Realserver { action } => realserver::execute(&action),
         Command::Import { source } => import::import(&source),
+
         Command::Completions { shell } => {
             print!("{}", complete::script(shell).map_err(Failure::failed)?);
             Ok(())
@@ -199,32 +201,37 @@ pub fn execute(command: Command) -> Result<()> {
     }
 }
 
+fn print_metrics(run_dir: &Path) -> Result<()> {
+    let status = inspect::full_status(run_dir)?;
+    let text = metrics::text(Arc::new(status)).map_err(Failure::failed)?;
+    print!("{text}");
+    Ok(())
+}
+
 fn check(file: &Path) -> Result<()> {
     let config = setup::read_config(file)?;
-    let ClusterConfig {
-        cluster,
-        hosts,
-        vips,
-        slices,
-        ..
-    } = &config;
-    let (hosts, vips) = (
-        pluralize(hosts.len() as u64, "host"),
-        pluralize(vips.len() as u64, "VIP"),
-    );
+
+    let cluster = &config.cluster;
+    let hosts = pluralize(config.hosts.len() as u64, "host");
+    let vips = pluralize(config.vips.len() as u64, "VIP");
+    let slices = config.slices;
     println!(
         "{} is valid: cluster {cluster}, {hosts}, {vips}, {slices} slices",
         file.display()
     );
-    for idle in config.ineffective_keys() {
-        eprintln!("note: `run` and `plan` will reject {idle}");
+
+    print_config_notes(&config);
+    print_secret_note(&setup::secret_path(file, &config));
+    Ok(())
+}
+
+fn print_config_notes(config: &ClusterConfig) {
+    for key in config.ineffective_keys() {
+        eprintln!("note: `run` and `plan` will reject {key}");
     }
-    if config.hosts.len() > 1 {
-        for service in config
-            .services
-            .iter()
-            .filter(|service| lacks_return_path(service))
-        {
+
+    for service in &config.services {
+        if config.hosts.len() > 1 && lacks_return_path(service) {
             eprintln!(
                 "note: service {}: with `method: nat`, each reply must return through the \
                  director that forwarded the request; set `gateway` to the real servers' default \
@@ -233,111 +240,144 @@ fn check(file: &Path) -> Result<()> {
             );
         }
     }
-    for note in crate::director::advice::notes(&config) {
+
+    for note in crate::director::advice::notes(config) {
         eprintln!("note: {note}");
     }
     for note in config.notes() {
         eprintln!("note: {note}");
     }
-    // A configuration may be checked on a machine that does not have the secret.
-    let secret = setup::secret_path(file, &config);
+}
+
+/// An unusable secret is not an error, because a configuration may be checked on a machine that
+/// does not have the secret.
+fn print_secret_note(secret: &Path) {
     if !secret.exists() {
         let secret = secret.display();
         eprintln!(
             "note: the secret file {secret} does not exist; create it with `onemac keygen \
              {secret}` and copy it to every host"
         );
-    } else if let Err(why) = Secrets::load(&secret) {
+    } else if let Err(why) = Secrets::load(secret) {
         eprintln!("note: {why}");
     }
-    Ok(())
 }
 
 /// Whether several directors NAT to real servers whose replies can return through at most one of
 /// them.
 fn lacks_return_path(service: &Service) -> bool {
-    let elsewhere = |server: &Server| server.address != ServerAddress::Local;
-    service.mode == Mode::Shared
-        && service.hosts.len() != 1
-        && service.backends.as_ref().is_some_and(|backends| {
-            let finds_back = backends.snat || backends.gateway.is_some();
-            backends.method == Method::Nat && !finds_back && backends.servers.iter().any(elsewhere)
-        })
+    let Some(backends) = &service.backends else {
+        return false;
+    };
+
+    let has_several_directors = service.mode == Mode::Shared && service.hosts.len() != 1;
+    let has_remote_server = backends
+        .servers
+        .iter()
+        .any(|server| server.address != ServerAddress::Local);
+    let has_return_path = backends.snat || backends.gateway.is_some();
+    backends.method == Method::Nat && has_several_directors && has_remote_server && !has_return_path
 }
 
 fn plan_of(file: &Path, host: Option<&str>, alive: Option<&[String]>) -> Result<plan::Plan> {
     let config = setup::load_config(file)?;
     let host = setup::pick_host(&config, host)?;
     let alive = setup::alive_hosts(&config, alive)?;
-    let secrets = Secrets::load(&setup::secret_path(file, &config));
-    let wanted = match secrets {
-        Ok(secrets) => initial_state(&config, host, &secrets),
+
+    let secrets = match Secrets::load(&setup::secret_path(file, &config)) {
+        Ok(secrets) => secrets,
         // A plan is only informational, so it must work without the secret. Only its hash seed
         // depends on the secret.
         Err(why) => {
             eprintln!("note: {why}; the plan shows a placeholder hash seed");
-            let zeros = Secrets::parse(&"0".repeat(64)).map_err(Failure::failed)?;
-            initial_state(&config, host, &zeros)
+            Secrets::parse(&"0".repeat(64)).map_err(Failure::failed)?
         }
     };
+
+    let wanted = initial_state(&config, host, &secrets);
     Ok(plan::plan(&config, host, alive, wanted))
 }
 
 /// Removes the rules and interfaces that the last host of a cluster left in the kernel when it was
 /// stopped, unless a new agent has started in the meantime. Changes made by the operator are kept.
 fn clean_leftovers(run_dir: &Path) -> Result<()> {
-    runtime()?.block_on(async {
-        let mut end = signal(SignalKind::terminate()).map_err(Failure::failed)?;
-        tokio::select! {
-            () = tokio::time::sleep(RESTART_GRACE) => {}
-            // systemd terminates any processes left behind by a stopped unit.
-            _ = end.recv() => {}
-        }
-        Ok::<_, Failure>(())
-    })?;
+    runtime()?.block_on(wait_for_restart_grace())?;
+
     let Ok(_lock) = Lock::acquire() else {
         return Ok(());
     };
     let Ok(_run_dir_lock) = Lock::acquire_run_dir(run_dir) else {
         return Ok(());
     };
+
     runtime()?.block_on(kernel::clean(run_dir, &Warnings::default()))?;
     crate::director::ipvs::clean(run_dir)?;
     daemon::run_files::remove(run_dir, false);
     Ok(())
 }
 
+async fn wait_for_restart_grace() -> Result<()> {
+    let mut terminate = signal(SignalKind::terminate()).map_err(Failure::failed)?;
+    tokio::select! {
+        () = tokio::time::sleep(RESTART_GRACE) => {}
+        // systemd terminates any processes left behind by a stopped unit.
+        _ = terminate.recv() => {}
+    }
+    Ok(())
+}
+
 fn clean(run_dir: &Path) -> Result<()> {
     let _lock = Lock::acquire()?;
-    let _run_dir_lock = run_dir
-        .exists()
-        .then(|| Lock::acquire_run_dir(run_dir))
-        .transpose()?;
+    let _run_dir_lock = if run_dir.exists() {
+        Some(Lock::acquire_run_dir(run_dir)?)
+    } else {
+        None
+    };
+
     let warnings = Warnings::default();
     let cleaned = runtime()?.block_on(kernel::clean(run_dir, &warnings))?;
     for warning in warnings.list() {
         eprintln!("onemac: {}; {}", warning.what, warning.advice);
     }
+
     let virtual_services = crate::director::ipvs::clean(run_dir)?;
     crate::control::remove_sockets(run_dir);
     daemon::run_files::remove(run_dir, true);
     crate::director::saved::remove(run_dir);
+
+    print_cleanup_notes(&cleaned, run_dir);
+
+    let mut removed = describe_removed(cleaned);
+    removed.extend(virtual_services);
+    if !removed.is_empty() {
+        println!("removed {}", removed.join(", "));
+    } else if other_instances_exist() {
+        println!("nothing to clean up for this instance; use --instance to select another one");
+    } else {
+        println!("nothing to clean up");
+    }
+    Ok(())
+}
+
+fn describe_removed(cleaned: kernel::Cleaned) -> Vec<String> {
     let mut removed = cleaned.addresses;
     if cleaned.device {
         removed.push(format!(
             "interface {} and its addresses",
-            crate::config::instance::names().vip_interface
+            names().vip_interface
         ));
     }
     if cleaned.rules {
-        removed.push(format!(
-            "nftables table {}",
-            crate::config::instance::names().table
-        ));
+        removed.push(format!("nftables table {}", names().table));
     }
     for path in &cleaned.settings {
         removed.push(format!("the change to {}", path.replace('/', ".")));
     }
+    removed
+}
+
+/// Points out what the cleanup may not have undone.
+fn print_cleanup_notes(cleaned: &kernel::Cleaned, run_dir: &Path) {
     if cleaned.device && !cleaned.rules {
         eprintln!(
             "note: the nftables rules had been flushed. If the agent was older than 0.3.0, the \
@@ -345,23 +385,13 @@ fn clean(run_dir: &Path) -> Result<()> {
              entry on the switch, or the VIP may be unreachable for several minutes"
         );
     }
-    if (cleaned.device || cleaned.rules)
-        && cleaned.settings.is_empty()
-        && !crate::config::instance::other_instances_exist()
-    {
+
+    let found_leftovers = cleaned.device || cleaned.rules;
+    if found_leftovers && cleaned.settings.is_empty() && !other_instances_exist() {
         eprintln!(
             "note: {} has no record of changed sysctls; if the agent used a different --run-dir, \
              run `onemac clean` with that directory too",
             run_dir.display()
         );
     }
-    removed.extend(virtual_services);
-    match removed.is_empty() {
-        true if crate::config::instance::other_instances_exist() => {
-            println!("nothing to clean up for this instance; use --instance to select another one");
-        }
-        true => println!("nothing to clean up"),
-        false => println!("removed {}", removed.join(", ")),
-    }
-    Ok(())
 }

@@ -22,16 +22,18 @@ impl Progress {
         if text == self.last_text {
             return;
         }
-        match self.in_place {
+
+        if self.in_place {
             // Return to the start of the line and clear it.
-            true => print!("\r\x1b[K{}", text.replace('\n', "; ")),
-            false => println!("{text}"),
+            print!("\r\x1b[K{}", text.replace('\n', "; "));
+        } else {
+            println!("{text}");
         }
         let _ = stdout().flush();
         self.last_text = text;
     }
 
-    /// Like `tell`, but prints only on a terminal, because a pipe's reader wants just the final
+    /// Like `update`, but prints only on a terminal, because a pipe's reader wants just the final
     /// result.
     pub fn update_if_terminal(&mut self, text: String) {
         if self.in_place {

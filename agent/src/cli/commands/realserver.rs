@@ -1,6 +1,9 @@
 //! `onemac realserver`, for machines that run no agent.
 
+use std::net::IpAddr;
+
 use onemac_config::ClusterConfig;
+use tokio::runtime::Runtime;
 
 use crate::cli::{Realserver, RealserverServiceArgs};
 use crate::config::setup;
@@ -13,56 +16,54 @@ use crate::util::runtime::runtime;
 pub fn execute(action: &Realserver) -> Result<()> {
     let runtime = runtime()?;
     match action {
-        Realserver::Plan {
-            of: RealserverServiceArgs { file, service, .. },
-            server,
-        } => {
-            let config = setup::load_config(file)?;
-            let own = runtime.block_on(own_addresses())?;
-            let other = example_server(&config, service, &own).filter(|_| server.is_none());
-            if let Some(other) = other {
-                eprintln!(
-                    "note: this machine is not a real server of `{service}`; showing the plan for \
-                     {other} (use --server to select another)"
-                );
-            }
-            print!("{}", plan(&config, service, &own, server.or(other))?);
-        }
-        Realserver::Apply {
-            of:
-                RealserverServiceArgs {
-                    file,
-                    service,
-                    run_dir,
-                },
-        } => {
-            let config = setup::load_config(file)?;
-            let own = runtime.block_on(own_addresses())?;
-            let plan = plan(&config, service, &own, None)?;
-            println!("{}", plan.about);
-            let name = full_name(&config, service);
-            print_changes(
-                runtime.block_on(apply(&plan, &name, run_dir))?,
-                "already configured; nothing was changed",
-            );
-        }
-        Realserver::Clean {
-            of:
-                RealserverServiceArgs {
-                    file,
-                    service,
-                    run_dir,
-                },
-        } => {
-            // Only the cluster name is needed, so accept a configuration that an agent would
-            // reject.
-            let name = full_name(&setup::read_config(file)?, service);
-            print_changes(
-                runtime.block_on(clean(&name, run_dir))?,
-                "nothing to clean up for this service",
-            );
-        }
+        Realserver::Plan { of, server } => print_plan(&runtime, of, *server),
+        Realserver::Apply { of } => apply_plan(&runtime, of),
+        Realserver::Clean { of } => undo_changes(&runtime, of),
     }
+}
+
+fn print_plan(
+    runtime: &Runtime,
+    args: &RealserverServiceArgs,
+    mut server: Option<IpAddr>,
+) -> Result<()> {
+    let RealserverServiceArgs { file, service, .. } = args;
+    let config = setup::load_config(file)?;
+    let own = runtime.block_on(own_addresses())?;
+
+    if server.is_none()
+        && let Some(other) = example_server(&config, service, &own)
+    {
+        eprintln!(
+            "note: this machine is not a real server of `{service}`; showing the plan for {other} \
+             (use --server to select another)"
+        );
+        server = Some(other);
+    }
+
+    print!("{}", plan(&config, service, &own, server)?);
+    Ok(())
+}
+
+fn apply_plan(runtime: &Runtime, args: &RealserverServiceArgs) -> Result<()> {
+    let RealserverServiceArgs { file, service, .. } = args;
+    let config = setup::load_config(file)?;
+    let own = runtime.block_on(own_addresses())?;
+    let plan = plan(&config, service, &own, None)?;
+    println!("{}", plan.about);
+
+    let name = full_name(&config, service);
+    let changes = runtime.block_on(apply(&plan, &name, &args.run_dir))?;
+    print_changes(changes, "already configured; nothing was changed");
+    Ok(())
+}
+
+fn undo_changes(runtime: &Runtime, args: &RealserverServiceArgs) -> Result<()> {
+    // Only the cluster name is needed, so accept a configuration that an agent would reject.
+    let name = full_name(&setup::read_config(&args.file)?, &args.service);
+
+    let changes = runtime.block_on(clean(&name, &args.run_dir))?;
+    print_changes(changes, "nothing to clean up for this service");
     Ok(())
 }
 
@@ -72,9 +73,11 @@ fn full_name(config: &ClusterConfig, service: &str) -> String {
     format!("{}/{service}", config.cluster)
 }
 
-fn print_changes(changes: Vec<String>, nothing: &str) {
-    match changes.is_empty() {
-        true => println!("{nothing}"),
-        false => changes.iter().for_each(|change| println!("{change}")),
+fn print_changes(changes: Vec<String>, if_unchanged: &str) {
+    if changes.is_empty() {
+        println!("{if_unchanged}");
+    }
+    for change in changes {
+        println!("{change}");
     }
 }

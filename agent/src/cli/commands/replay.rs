@@ -17,33 +17,47 @@ use crate::observe::conditions::event;
 use crate::storage::recording::{self, Entry, RunHeader};
 use crate::util::error::Result;
 
+/// The agent run that is being replayed. A recording has one for each start of the agent.
+struct Run {
+    header: RunHeader,
+    node: Node,
+    upgrade: Upgrade,
+}
+
 /// Replays a recording through the core, and prints each decision with the input that caused it. If
 /// `all` is set, prints every input.
 pub fn replay(path: &Path, all: bool) -> Result<()> {
-    let cannot = |e: std::io::Error| failed!("cannot replay {}: {e}", path.display());
-    let mut run: Option<(RunHeader, Node, Upgrade)> = None;
-    for entry in recording::read(path).map_err(cannot)? {
-        match entry.map_err(cannot)? {
+    let read_error = |e: std::io::Error| failed!("cannot replay {}: {e}", path.display());
+
+    let mut run = None;
+    for entry in recording::read(path).map_err(read_error)? {
+        match entry.map_err(read_error)? {
             Entry::Header(header) => {
                 print_start(&header.start);
                 let mut node = header.node();
                 print_decisions(&mut node, header.at);
-                run = Some((*header, node, Upgrade::default()));
+                run = Some(Run {
+                    header: *header,
+                    node,
+                    upgrade: Upgrade::default(),
+                });
             }
             Entry::Input(now, input) => {
-                let Some((header, node, upgrade)) = &mut run else {
+                let Some(run) = &mut run else {
                     return Err(failed!(
                         "{} is incomplete: it does not begin with an agent start record",
                         path.display()
                     ));
                 };
-                let input = upgrade.convert(&header.start.host, input);
-                let why = describe(&input);
-                node.handle(now, input);
-                print_step(node, header.at, now, &why, all);
+
+                let input = run.upgrade.convert(&run.header.start.host, input);
+                let cause = describe(&input);
+                run.node.handle(now, input);
+                print_step(&mut run.node, run.header.at, now, &cause, all);
             }
         }
     }
+
     match run {
         Some(_) => Ok(()),
         None => Err(failed!("{} is empty", path.display())),
@@ -52,9 +66,9 @@ pub fn replay(path: &Path, all: bool) -> Result<()> {
 
 fn print_step(node: &mut Node, origin: Time, now: Time, why: &str, all: bool) {
     let decisions = decisions(node);
-    if all || decisions.iter().any(|d| d.matters) {
+    if all || decisions.iter().any(|decision| decision.matters) {
         println!("{:>10.3} s  {why}", now.since(origin).as_secs_f64());
-        for decision in decisions.iter().filter(|d| all || d.matters) {
+        for decision in decisions.iter().filter(|decision| all || decision.matters) {
             println!("{:>14}-> {}", "", decision.text);
         }
     }
@@ -65,8 +79,9 @@ fn print_start(start: &StartParams) {
         .cluster
         .hosts
         .iter()
-        .map(|(h, w)| format!("{h}={w}"))
+        .map(|(host, weight)| format!("{host}={weight}"))
         .collect();
+
     println!(
         "host {} of cluster {}: {}; {} slices, heartbeat {:?}, lease {:?}, partition {:?}",
         start.host,
@@ -89,6 +104,22 @@ struct Decision {
     matters: bool,
 }
 
+impl Decision {
+    fn significant(text: impl Into<String>) -> Self {
+        Decision {
+            text: text.into(),
+            matters: true,
+        }
+    }
+
+    fn routine(text: impl Into<String>) -> Self {
+        Decision {
+            text: text.into(),
+            matters: false,
+        }
+    }
+}
+
 fn decisions(node: &mut Node) -> Vec<Decision> {
     std::iter::from_fn(|| node.poll_action())
         .map(decision)
@@ -96,77 +127,65 @@ fn decisions(node: &mut Node) -> Vec<Decision> {
 }
 
 fn decision(action: Action) -> Decision {
-    let (text, matters) = match action {
-        Action::EmitEvent(event) => (event::describe(&event).1, true),
+    match action {
+        Action::EmitEvent(event) => Decision::significant(event::describe(&event).1),
         Action::Apply(change) => {
-            let count =
-                |set: fn(&ServiceSlices) -> u32| change.slices.values().map(set).sum::<u32>();
+            let slices = describe_slices(change.slices.values().collect());
             let lease = if change.lease_until.is_some() {
                 "under the lease"
             } else {
                 "without a lease"
             };
-            let mut text = format!(
-                "kernel, change {}: accept {} slices",
-                change.id,
-                count(|h| h.accepted.len())
-            );
-            for (what, slices) in [
-                ("shared", count(|h| h.shared.len())),
-                ("inherited", count(|h| h.successor.len())),
-                ("taking over", count(|h| h.taking.len())),
-                ("relayed", count(|h| h.all_relaying().len())),
-                ("incoming", count(|h| h.incoming.len())),
-                ("connections only", count(|h| h.moving.len())),
-            ] {
-                if slices > 0 {
-                    text += &format!(", {slices} {what}");
-                }
-            }
-            (format!("{text}, {lease}"), true)
+            Decision::significant(format!("kernel, change {}: {slices}, {lease}", change.id))
         }
-        Action::Renew { .. } => ("kernel: renew the lease".into(), false),
+        Action::Renew { .. } => Decision::routine("kernel: renew the lease"),
         Action::Publish { report, to } => {
             let to = match to {
                 Recipients::All => "all hosts".into(),
                 Recipients::One(host) => host,
             };
-            (
-                format!("send to {to}: {}", summarize_report(&report, report.stamp)),
-                false,
-            )
+            let summary = summarize_report(&report, report.stamp);
+            Decision::routine(format!("send to {to}: {summary}"))
         }
-        Action::RequestConnections { host, slices, .. } => (
-            format!(
-                "request the connection list for {} slices from {host}",
-                total(&slices)
-            ),
-            true,
-        ),
-        Action::SaveCheckpoint(Some(_)) => ("write the checkpoint".into(), false),
-        Action::SaveCheckpoint(None) => ("remove the checkpoint".into(), false),
-        Action::ConfigApplied(_) => ("activate the new configuration".into(), true),
-        Action::Stop => ("exit".into(), true),
-    };
-    Decision { text, matters }
+        Action::RequestConnections { host, slices, .. } => Decision::significant(format!(
+            "request the connection list for {} slices from {host}",
+            total(&slices)
+        )),
+        Action::SaveCheckpoint(Some(_)) => Decision::routine("write the checkpoint"),
+        Action::SaveCheckpoint(None) => Decision::routine("remove the checkpoint"),
+        Action::ConfigApplied(_) => Decision::significant("activate the new configuration"),
+        Action::Stop => Decision::significant("exit"),
+    }
+}
+
+/// Says how many slices are in each state, across all services.
+fn describe_slices(services: Vec<&ServiceSlices>) -> String {
+    let sum = |count: fn(&ServiceSlices) -> u32| services.iter().copied().map(count).sum::<u32>();
+    let accepted = sum(|slices| slices.accepted.len());
+    let other_states = [
+        ("shared", sum(|slices| slices.shared.len())),
+        ("inherited", sum(|slices| slices.successor.len())),
+        ("taking over", sum(|slices| slices.taking.len())),
+        ("relayed", sum(|slices| slices.all_relaying().len())),
+        ("incoming", sum(|slices| slices.incoming.len())),
+        ("connections only", sum(|slices| slices.moving.len())),
+    ];
+
+    let mut text = format!("accept {accepted} slices");
+    for (state, count) in other_states {
+        if count > 0 {
+            text += &format!(", {count} {state}");
+        }
+    }
+    text
 }
 
 fn describe(input: &Input) -> String {
     match input {
         Input::Tick => "timer".into(),
         Input::ReportsReceived(reports) => {
-            let describe_report = |heard: &ReceivedReport| {
-                format!(
-                    "report from {}: {}",
-                    heard.report.host,
-                    summarize_report(&heard.report, heard.stamp)
-                )
-            };
-            reports
-                .iter()
-                .map(describe_report)
-                .collect::<Vec<_>>()
-                .join("; ")
+            let reports: Vec<String> = reports.iter().map(describe_report).collect();
+            reports.join("; ")
         }
         Input::Sent { .. } => "heartbeat sent".into(),
         Input::Committed { change, ok: true } => format!("the kernel applied change {change}"),
@@ -197,6 +216,7 @@ fn describe(input: &Input) -> String {
             };
             format!("{host} uses {which} protocol version and {what}")
         }
+
         Input::Leave => "shutdown requested".into(),
         Input::Drain { service } => format!("operator command: drain {}", service_label(service)),
         Input::Resume { service } => format!("operator command: resume {}", service_label(service)),
@@ -223,6 +243,7 @@ fn describe(input: &Input) -> String {
                 sight.arrival
             )
         }
+
         Input::Weight(weight) => format!("operator command: set the weight to {weight}"),
         Input::ConfigInstalled => "the kernel has the new configuration".into(),
         Input::Stage(_) => "new configuration loaded".into(),
@@ -238,6 +259,7 @@ fn describe(input: &Input) -> String {
                 total(slices)
             )
         }
+
         Input::Link { up: true } => {
             "the VIP interface has carrier and the rules are in place".into()
         }
@@ -272,6 +294,7 @@ fn describe(input: &Input) -> String {
         Input::VipProbeReply { by: Some(mac) } => {
             format!("{} answers ARP or NDP for a VIP", MacAddr(*mac))
         }
+
         Input::Generation(generation) => {
             format!("this host runs {}", describe_generation(*generation))
         }
@@ -289,6 +312,11 @@ fn describe(input: &Input) -> String {
     }
 }
 
+fn describe_report(received: &ReceivedReport) -> String {
+    let summary = summarize_report(&received.report, received.stamp);
+    format!("report from {}: {summary}", received.report.host)
+}
+
 fn describe_generation(generation: Option<Generation>) -> String {
     match generation {
         Some(generation) => format!("generation {} of the configuration", generation.number),
@@ -297,13 +325,12 @@ fn describe_generation(generation: Option<Generation>) -> String {
 }
 
 fn describe_probes(answered: Answered) -> String {
-    let word = |result: Option<bool>| {
-        result.map_or(
-            "unknown",
-            |is_answered| if is_answered { "answered" } else { "failing" },
-        )
-    };
-    format!("IPv4 {}, IPv6 {}", word(answered.v4), word(answered.v6))
+    let [v4, v6] = [answered.v4, answered.v6].map(|result| match result {
+        Some(true) => "answered",
+        Some(false) => "failing",
+        None => "unknown",
+    });
+    format!("IPv4 {v4}, IPv6 {v6}")
 }
 
 fn service_label(service: &Option<String>) -> &str {
@@ -325,6 +352,7 @@ fn summarize_report(report: &Report, stamp: Stamp) -> String {
     } else {
         ""
     };
+
     format!(
         "{:?}, {view}, {slices} slices{promise} (sequence {})",
         report.state, stamp.seq

@@ -29,26 +29,31 @@ pub fn run(config: &Path, host: Option<&str>, record: Option<&Path>, run_dir: &P
     // SAFETY: no other threads exist yet, and ignoring SIGPIPE does not install a handler.
     let _ = unsafe { signal(Signal::SIGPIPE, SigHandler::SigIgn) };
     close_inherited();
+
     // Raise the priority before spawning any threads, so that they all inherit it. A starved thread
     // would delay every thread that shares a lock with it.
     let raised = priority::raise();
-    let (log, journal) = open_log().map_err(cannot!("start the log"))?;
-    let _last_lines = LogFlushGuard(log.clone());
-    start_log(&log, journal);
+
+    let to_journal = journal::is_stderr_connected();
+    let log = open_log(to_journal).map_err(cannot!("start the log"))?;
+    let _flush_guard = LogFlushGuard(log.clone());
+    start_log(&log, to_journal);
+    log_panics();
     if let Err(error) = raised {
         tracing::info!(
             "cannot get real-time priority ({error}); under heavy CPU load the agent may lose its \
              lease"
         );
     }
+
     runtime()?.block_on(daemon::run(config, host, record, run_dir, log))
 }
 
-/// Opens the journal if systemd has connected standard error to it, and standard error otherwise.
-fn open_log() -> io::Result<(Log, bool)> {
-    match journal::is_stderr_connected() {
-        true => Ok((Log::to_writer(Journal::open()?)?, true)),
-        false => Ok((Log::to_stderr()?, false)),
+fn open_log(to_journal: bool) -> io::Result<Log> {
+    if to_journal {
+        Log::to_writer(Journal::open()?)
+    } else {
+        Log::to_stderr()
     }
 }
 
@@ -60,7 +65,12 @@ fn filter(requested: &str) -> Targets {
         .map(str::trim)
         .filter(|part| !part.is_empty())
         .collect();
-    let requested = parts.join(",").parse().ok().filter(|_| !parts.is_empty());
+    if !parts.is_empty()
+        && let Ok(filter) = parts.join(",").parse()
+    {
+        return filter;
+    }
+
     // chitchat warns about every dead seed in every round, although the core already reports which
     // hosts are alive. netlink_proto logs an error for every settings notification that it cannot
     // decode.
@@ -68,22 +78,21 @@ fn filter(requested: &str) -> Targets {
         ("chitchat", LevelFilter::ERROR),
         ("netlink_proto", LevelFilter::OFF),
     ];
-    requested.unwrap_or_else(|| {
-        Targets::new()
-            .with_default(LevelFilter::INFO)
-            .with_targets(quiet)
-    })
+    Targets::new()
+        .with_default(LevelFilter::INFO)
+        .with_targets(quiet)
 }
 
-fn start_log(log: &Log, journal: bool) {
-    let fields = if journal {
+fn start_log(log: &Log, to_journal: bool) {
+    let event_fields_level = if to_journal {
         LevelFilter::INFO
     } else {
         LevelFilter::OFF
     };
-    let filter = filter(&std::env::var("ONEMAC_LOG").unwrap_or_default())
-        .with_target(events::JOURNAL, fields);
-    if journal {
+    let requested = std::env::var("ONEMAC_LOG").unwrap_or_default();
+    let filter = filter(&requested).with_target(events::JOURNAL, event_fields_level);
+
+    if to_journal {
         tracing_subscriber::registry()
             .with(filter)
             .with(JournalLayer(log.clone()))
@@ -99,8 +108,11 @@ fn start_log(log: &Log, journal: bool) {
             .with(lines)
             .init();
     }
-    // The default panic hook writes directly to standard error, which would block the exit until
-    // that output is read.
+}
+
+/// Sends panic messages to the log. The default panic hook writes directly to standard error, which
+/// would block the exit until that output is read.
+fn log_panics() {
     panic::set_hook(Box::new(|panic| {
         let trace = Backtrace::capture();
         match trace.status() {

@@ -24,6 +24,7 @@ pub fn slices(run_dir: &Path, json: bool) -> Result<()> {
     if json {
         return print_json(&slices);
     }
+
     let texts: Vec<String> = slices
         .iter()
         .map(|(service, slices)| text(service, slices))
@@ -32,58 +33,82 @@ pub fn slices(run_dir: &Path, json: bool) -> Result<()> {
     Ok(())
 }
 
+/// A host that owns slices.
+struct Owner {
+    symbol: char,
+    slices: Vec<u32>,
+}
+
 fn text(service: &str, slices: &[Slice]) -> String {
-    let mut of: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
-    for slice in slices {
-        if let Some(owner) = &slice.owner {
-            of.entry(owner).or_default().push(slice.slice);
-        }
-    }
-    let last = SYMBOLS.chars().last().unwrap_or(UNOWNED);
-    let signs: BTreeMap<&str, char> = of
-        .keys()
-        .copied()
-        .zip(SYMBOLS.chars().chain(std::iter::repeat(last)))
-        .collect();
-    let width = of.keys().map(|host| host.len()).max().unwrap_or(0);
+    let owners = owners(slices);
+    let width = owners.keys().map(|host| host.len()).max().unwrap_or(0);
 
     let mut text = format!("service {service}, {} slices\n\n", slices.len());
-    for (host, mine) in &of {
-        let share = mine.len() as f64 * 100.0 / slices.len() as f64;
-        text += &format!(
-            "  {}  {host:width$}  {:>5}  {share:5.1} %\n",
-            signs[host],
-            mine.len()
-        );
+    text += &legend(slices, &owners, width);
+    text += "\n";
+    text += &map(slices, &owners);
+    text += "\n";
+
+    for (host, owner) in &owners {
+        text += &wrap_with_label(&format!("{host:width$}  "), &ranges(&owner.slices));
     }
-    let moving: Vec<&Slice> = slices.iter().filter(|slice| is_moving(slice)).collect();
-    let unowned = slices.iter().filter(|slice| slice.owner.is_none()).count();
-    for (sign, count, what) in [
-        (MOVING, moving.len(), "moving"),
-        (UNOWNED, unowned, "no owner"),
-    ] {
-        if count > 0 {
-            text += &format!("  {sign}  {what:width$}  {count:>5}\n");
+    text + &handovers(slices)
+}
+
+fn owners(slices: &[Slice]) -> BTreeMap<&str, Owner> {
+    let mut by_host: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
+    for slice in slices {
+        if let Some(owner) = &slice.owner {
+            by_host.entry(owner).or_default().push(slice.slice);
         }
     }
-    text += "\n";
-    let sign = |slice: &Slice| match &slice.owner {
-        _ if is_moving(slice) => MOVING,
-        Some(owner) => signs[owner.as_str()],
-        None => UNOWNED,
-    };
+
+    let last_symbol = SYMBOLS.chars().last().unwrap_or(UNOWNED);
+    let symbols = SYMBOLS.chars().chain(std::iter::repeat(last_symbol));
+    by_host
+        .into_iter()
+        .zip(symbols)
+        .map(|((host, slices), symbol)| (host, Owner { symbol, slices }))
+        .collect()
+}
+
+/// Explains the symbols of the map, and counts their slices. Names are padded to `width`.
+fn legend(slices: &[Slice], owners: &BTreeMap<&str, Owner>, width: usize) -> String {
+    let mut text = String::new();
+    for (host, owner) in owners {
+        let symbol = owner.symbol;
+        let count = owner.slices.len();
+        let share = count as f64 * 100.0 / slices.len() as f64;
+        text += &format!("  {symbol}  {host:width$}  {count:>5}  {share:5.1} %\n");
+    }
+
+    let moving = slices.iter().filter(|slice| is_moving(slice)).count();
+    let unowned = slices.iter().filter(|slice| slice.owner.is_none()).count();
+    for (symbol, count, label) in [(MOVING, moving, "moving"), (UNOWNED, unowned, "no owner")] {
+        if count > 0 {
+            text += &format!("  {symbol}  {label:width$}  {count:>5}\n");
+        }
+    }
+    text
+}
+
+/// Draws one symbol for each slice.
+fn map(slices: &[Slice], owners: &BTreeMap<&str, Owner>) -> String {
+    let mut text = String::new();
     for row in slices.chunks(ROW) {
-        text += &format!(
-            "{:>6}  {}\n",
-            row[0].slice,
-            row.iter().map(sign).collect::<String>()
-        );
+        let symbols = row.iter().map(|slice| match &slice.owner {
+            Some(_) if is_moving(slice) => MOVING,
+            Some(owner) => owners[owner.as_str()].symbol,
+            None => UNOWNED,
+        });
+        text += &format!("{:>6}  {}\n", row[0].slice, String::from_iter(symbols));
     }
-    text += "\n";
-    for (host, mine) in &of {
-        text += &wrap_with_label(&format!("{host:width$}  "), &ranges(mine));
-    }
-    for slice in moving {
+    text
+}
+
+fn handovers(slices: &[Slice]) -> String {
+    let mut text = String::new();
+    for slice in slices.iter().filter(|slice| is_moving(slice)) {
         let by = match slice.claimed_by.as_slice() {
             [] => "no host".into(),
             hosts => hosts.join(", "),
@@ -106,21 +131,12 @@ fn is_moving(slice: &Slice) -> bool {
 
 /// Collapses consecutive numbers into ranges, so that `1 2 3 7` becomes `1-3`, `7`.
 fn ranges(numbers: &[u32]) -> Vec<String> {
-    let mut parts: Vec<(u32, u32)> = Vec::new();
-    for &n in numbers {
-        match parts.last_mut() {
-            Some((_, last)) if *last + 1 == n => *last = n,
-            _ => parts.push((n, n)),
-        }
-    }
-    let part = |(a, b): &(u32, u32)| {
-        if a == b {
-            a.to_string()
-        } else {
-            format!("{a}-{b}")
-        }
-    };
-    parts.iter().map(part).collect()
+    let runs = numbers.chunk_by(|previous, next| previous + 1 == *next);
+    runs.map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        single => single[0].to_string(),
+    })
+    .collect()
 }
 
 /// Wraps `words` after `label`, aligning continuation lines with the first word.

@@ -30,6 +30,7 @@ pub fn status(run_dir: &Path, json: bool, verbose: bool) -> Result<()> {
     if json {
         return print_json(&annotated_status(run_dir)?);
     }
+
     let mut status = sorted_status(run_dir)?;
     let notes = local_server_warnings(&status);
     status.notes.extend(notes);
@@ -40,59 +41,61 @@ pub fn status(run_dir: &Path, json: bool, verbose: bool) -> Result<()> {
 /// Returns warnings about server processes on this host, which the CLI can inspect but the agent
 /// may not be able to.
 fn local_server_warnings(status: &Status) -> Vec<Warning> {
-    let config = setup::load_config(&status.process.config).ok();
-    let host = config
-        .as_ref()
-        .and_then(|config| Some((config, config.host(&status.host)?)));
-    host.map_or(Vec::new(), |(config, host)| {
-        doctor::check_servers(config, host, Some(status.process.pid))
-    })
+    let Ok(config) = setup::load_config(&status.process.config) else {
+        return Vec::new();
+    };
+    let Some(host) = config.host(&status.host) else {
+        return Vec::new();
+    };
+    doctor::check_servers(&config, host, Some(status.process.pid))
 }
 
 /// Renders the status. On a terminal it is wrapped, and unless it is `verbose`, cut to one screen.
 fn text(status: &Status, screen: Option<Screen>, verbose: bool) -> String {
-    let layout = |lines: Vec<String>| -> Vec<String> {
-        let lines = lines.iter().map(|line| line.replace(char::is_control, " "));
-        lines
-            .flat_map(|line| screen.map_or_else(|| vec![line.clone()], |screen| screen.wrap(&line)))
-            .collect()
-    };
-    let head = layout(
-        [Verdict::of(status).to_string(), String::new()]
-            .into_iter()
-            .chain(identity(status))
-            .collect(),
-    );
-    let mut services = layout(services::lines(status, verbose));
-    let mut advice = layout([warning_lines(status), note_lines(status)].concat());
+    let mut head = vec![Verdict::of(status).to_string(), String::new()];
+    head.extend(identity(status));
+    let head = lay_out(head, screen);
+
+    let mut services = lay_out(services::lines(status, verbose), screen);
+    let mut advice = lay_out([warning_lines(status), note_lines(status)].concat(), screen);
     if advice.is_empty() && is_normal(status) {
         advice.push("No action is needed.".into());
     }
+
     // Never cut off the line that starts with `host `.
     let limit = screen.filter(|screen| !verbose && screen.rows(&head) < screen.room());
     if let Some(screen) = limit {
         // The advice matters more than the end of a long list of services.
-        let room = screen
-            .room()
-            .saturating_sub(screen.rows(&head) + screen.rows(&advice) + 2);
+        let other_rows = screen.rows(&head) + screen.rows(&advice) + 2;
+        let room = screen.room().saturating_sub(other_rows);
         services = screen.truncate(services, room.max(screen.room() / 3));
     }
-    let mut parts = vec![
-        head,
-        services,
-        advice,
-        if verbose {
-            layout(details::lines(status))
-        } else {
-            Vec::new()
-        },
-    ];
-    parts.retain(|lines| !lines.is_empty());
-    let mut lines = parts.join(&String::new());
+
+    let mut sections = vec![head, services, advice];
+    if verbose {
+        sections.push(lay_out(details::lines(status), screen));
+    }
+
+    let mut lines = join_sections(sections);
     if let Some(screen) = limit {
         lines = screen.truncate(lines, screen.room());
     }
     lines.into_iter().map(|line| line + "\n").collect()
+}
+
+/// Replaces control characters, and wraps the lines if they go to a terminal.
+fn lay_out(lines: Vec<String>, screen: Option<Screen>) -> Vec<String> {
+    let lines = lines.iter().map(|line| line.replace(char::is_control, " "));
+    match screen {
+        Some(screen) => lines.flat_map(|line| screen.wrap(&line)).collect(),
+        None => lines.collect(),
+    }
+}
+
+/// Joins the sections that are not empty, with a blank line between them.
+fn join_sections(mut sections: Vec<Vec<String>>) -> Vec<String> {
+    sections.retain(|lines| !lines.is_empty());
+    sections.join(&String::new())
 }
 
 /// Returns the lines that name the cluster and this host.
@@ -113,17 +116,13 @@ pub fn identity(status: &Status) -> [String; 2] {
 
 /// Returns whether every host is doing what the configuration says.
 fn is_normal(status: &Status) -> bool {
-    let is_usual = |role| {
+    let has_usual_roles = status.hosts.iter().all(|host| {
         matches!(
-            role,
+            overview::host_role(status, host),
             Role::Active | Role::Standby | Role::WeightZero | Role::Unused
         )
-    };
-    Verdict::of(status).level == Level::Ok
-        && status
-            .hosts
-            .iter()
-            .all(|host| is_usual(overview::host_role(status, host)))
+    });
+    has_usual_roles && Verdict::of(status).level == Level::Ok
 }
 
 fn warning_lines(status: &Status) -> Vec<String> {
@@ -133,11 +132,12 @@ fn warning_lines(status: &Status) -> Vec<String> {
         lines.extend(group.lines().map(|what| format!("! {what}")));
         lines.push(format!("  -> {}", group.remedy));
     }
-    let code = groups
-        .first()
-        .map(|group| &group.code)
-        .filter(|code| !code.is_empty());
-    lines.extend(code.map(|code| format!("For details, run: onemac explain {code}")));
+
+    if let Some(first) = groups.first()
+        && !first.code.is_empty()
+    {
+        lines.push(format!("For details, run: onemac explain {}", first.code));
+    }
     lines
 }
 
@@ -148,6 +148,7 @@ pub fn note_lines(status: &Status) -> Vec<String> {
         lines.push(format!("info: {}", info.what));
         lines.extend(info.advice.map(|advice| format!("  -> {advice}")));
     }
+
     for note in &status.notes {
         lines.extend([
             format!("note: {}", with_code(&note.what, &note.code)),

@@ -26,17 +26,18 @@ pub fn switchover(run_dir: &Path, host: &str, service: Option<&str>) -> Result<(
     let Plan {
         service, target, ..
     } = &plan;
+
     let mut drained = Vec::new();
     let moved = move_service(run_dir, &plan, status.slices, &mut drained);
+
     // After a failure, undo every drain.
-    let stays = |host: &&str| moved.is_ok() && plan.stay_drained.iter().any(|other| other == host);
-    let (kept, undone): (Vec<&str>, Vec<&str>) = drained.into_iter().partition(stays);
-    let resumed: Vec<Result<()>> = undone
-        .iter()
-        .map(|host| resume(run_dir, host, service))
-        .collect();
+    let (kept, to_resume): (Vec<&str>, Vec<&str>) = drained
+        .into_iter()
+        .partition(|host| moved.is_ok() && plan.stay_drained.iter().any(|other| other == host));
+    let resumed = resume_all(run_dir, &to_resume, service);
     moved?;
-    resumed.into_iter().collect::<Result<()>>()?;
+    resumed?;
+
     wait_until_active(run_dir, &plan, status.slices)?;
     println!("{target} is active for {service}");
     for host in kept {
@@ -65,56 +66,48 @@ fn move_service<'a>(
             !host.drained.contains(service)
         })?;
     }
+
     for host in &plan.drain {
         println!("draining {service} on {host}");
         drained.push(host);
-        send(
-            run_dir,
-            host,
-            AdminCommand::Drain {
-                service: Some(service.clone()),
-            },
-        )?;
+        let drain = AdminCommand::Drain {
+            service: Some(service.clone()),
+        };
+        send(run_dir, host, drain)?;
         wait_for(run_dir, host, "drained", |host| {
             !host.alive || host.drained.contains(service)
         })?;
     }
+
     wait_until_active(run_dir, plan, slices)
 }
 
-fn wait_until_active(
-    run_dir: &Path,
-    Plan {
-        service, target, ..
-    }: &Plan,
-    slices: u32,
-) -> Result<()> {
-    wait_for(run_dir, target, "active", |host| {
-        host.slices.get(service) == Some(&slices)
+fn wait_until_active(run_dir: &Path, plan: &Plan, slices: u32) -> Result<()> {
+    wait_for(run_dir, &plan.target, "active", |host| {
+        host.slices.get(&plan.service) == Some(&slices)
     })
+}
+
+/// Resumes the service on every host, even after an error. Returns the first error.
+fn resume_all(run_dir: &Path, hosts: &[&str], service: &str) -> Result<()> {
+    let mut result = Ok(());
+    for host in hosts {
+        let resumed = resume(run_dir, host, service);
+        result = result.and(resumed);
+    }
+    result
 }
 
 fn resume(run_dir: &Path, host: &str, service: &str) -> Result<()> {
     println!("resuming {service} on {host}");
-    send(
-        run_dir,
-        host,
-        AdminCommand::Resume {
-            service: Some(service.into()),
-        },
-    )
+    let service = Some(service.into());
+    send(run_dir, host, AdminCommand::Resume { service })
 }
 
 fn send(run_dir: &Path, host: &str, command: AdminCommand) -> Result<()> {
-    admin::send(
-        run_dir,
-        "/order",
-        &CommandRequest {
-            host: Some(host.into()),
-            command,
-        },
-    )
-    .map(drop)
+    let host = Some(host.into());
+    admin::send(run_dir, "/order", &CommandRequest { host, command })?;
+    Ok(())
 }
 
 /// Waits until a host is in some state and the cluster agrees on it. This must hold for two polls
@@ -123,24 +116,28 @@ fn wait_for(
     run_dir: &Path,
     name: &str,
     state: &str,
-    is_reached: impl Fn(&Host) -> bool,
+    is_in_state: impl Fn(&Host) -> bool,
 ) -> Result<()> {
-    let (deadline, mut progress, mut was_reached) =
-        (Instant::now() + TIMEOUT, Progress::new(), false);
+    let deadline = Instant::now() + TIMEOUT;
+    let mut progress = Progress::new();
+    let mut was_reached = false;
+
     while Instant::now() < deadline {
         let status = inspect::status(run_dir)?;
         let is_reached = status.view.agreed
             && status
                 .hosts
                 .iter()
-                .any(|host| host.name == name && is_reached(host));
+                .any(|host| host.name == name && is_in_state(host));
         if is_reached && was_reached {
             return Ok(());
         }
         was_reached = is_reached;
+
         progress.update_if_terminal(format!("waiting for {name} to become {state}"));
         sleep(POLL);
     }
+
     Err(failed!(
         "{name} did not become {state} within {} s; see `onemac status`",
         TIMEOUT.as_secs()

@@ -10,45 +10,64 @@ impl Plan {
     /// Returns a summary of the interfaces, addresses and sysctls, and of what the rules do at each
     /// hook.
     pub fn to_short_text(&self) -> String {
+        let mut text = String::new();
+        self.write_ownership(&mut text);
+        self.write_interfaces(&mut text);
+        self.write_forwarding(&mut text);
+        self.write_hooks(&mut text);
+        self.write_sysctls(&mut text);
+        text
+    }
+
+    fn write_ownership(&self, text: &mut String) {
+        let Plan { cluster, host, .. } = self;
+        let alive = join_abbreviated(&self.alive);
+        let identity = format!("{cluster}, host {host}, assuming these hosts are up: {alive}");
+        write_row(text, "cluster", &identity);
+
         let slices = self
             .services
             .iter()
             .map(|(name, owned)| format!("{name} {}", owned.len()));
         let slices = join_abbreviated(&slices.collect::<Vec<_>>());
-        let (cluster, host, alive) = (&self.cluster, &self.host, join_abbreviated(&self.alive));
-        let mut text =
-            format!("cluster    {cluster}, host {host}, assuming these hosts are up: {alive}\n");
-        let mut row = |head: &str, what: &str| {
-            let _ = writeln!(text, "{head:9}  {what}");
-        };
-        row("slices", &format!("{slices} (out of {})", self.slices));
-        row("interface", &describe_interface(&self.link));
-        row("", &join_abbreviated(&self.link.addresses));
+        write_row(
+            text,
+            "slices",
+            &format!("{slices} (out of {})", self.slices),
+        );
+    }
+
+    fn write_interfaces(&self, text: &mut String) {
+        write_row(text, "interface", &describe_interface(&self.link));
+        write_row(text, "", &join_abbreviated(&self.link.addresses));
+
         if let Some(gateway) = &self.gateway {
-            row("gateway", &describe_interface(gateway));
-            row("", &join_abbreviated(&gateway.addresses));
+            write_row(text, "gateway", &describe_interface(gateway));
+            write_row(text, "", &join_abbreviated(&gateway.addresses));
         }
+
         for (service, addresses) in &self.addresses {
             let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-            row(
-                "addresses",
-                &format!(
-                    "{} (while active for {service})",
-                    join_abbreviated(&addresses)
-                ),
-            );
+            let addresses = join_abbreviated(&addresses);
+            let value = format!("{addresses} (while active for {service})");
+            write_row(text, "addresses", &value);
         }
-        for (number, (service, by)) in self.forwarded_by.iter().enumerate() {
-            row(
-                if number == 0 { "forwarded" } else { "" },
-                &format!("{service}: {by}"),
-            );
+    }
+
+    fn write_forwarding(&self, text: &mut String) {
+        for (index, (service, engine)) in self.forwarded_by.iter().enumerate() {
+            let label = if index == 0 { "forwarded" } else { "" };
+            write_row(text, label, &format!("{service}: {engine}"));
         }
+    }
+
+    fn write_hooks(&self, text: &mut String) {
         let _ = writeln!(
             text,
             "\nrules      in nftables tables named {}; other tables are not changed",
             names().table
         );
+
         let width = self
             .hooks
             .iter()
@@ -58,16 +77,16 @@ impl Plan {
         for hook in &self.hooks {
             let _ = writeln!(text, "  {:width$}  {}", hook.place, hook.purpose);
         }
+    }
+
+    fn write_sysctls(&self, text: &mut String) {
         // Sysctls on interfaces that the agent creates do not affect anything else, so only count
         // them.
-        let made = |name: &str| {
-            [Some(&self.link), self.gateway.as_ref()]
-                .into_iter()
-                .flatten()
-                .any(|it| name.contains(&format!(".{}.", it.name)))
-        };
-        let (own, others): (Vec<_>, Vec<_>) =
-            self.sysctls.iter().partition(|setting| made(&setting.name));
+        let (own, others): (Vec<_>, Vec<_>) = self
+            .sysctls
+            .iter()
+            .partition(|setting| self.is_on_own_interface(&setting.name));
+
         let _ = writeln!(
             text,
             "\nsysctls    {} on onemac's own interfaces, plus:",
@@ -76,8 +95,16 @@ impl Plan {
         for setting in others {
             let _ = writeln!(text, "  {} = {}", setting.name, setting.value);
         }
-        text
     }
+
+    fn is_on_own_interface(&self, sysctl: &str) -> bool {
+        let mut links = [&self.link].into_iter().chain(&self.gateway);
+        links.any(|link| sysctl.contains(&format!(".{}.", link.name)))
+    }
+}
+
+fn write_row(text: &mut String, label: &str, value: &str) {
+    let _ = writeln!(text, "{label:9}  {value}");
 }
 
 fn describe_interface(link: &Link) -> String {

@@ -10,7 +10,7 @@ use nix::libc;
 use onemac_import::Note;
 use onemac_import::limits::{MAX_INCLUDE_DEPTH, MAX_INCLUDED_FILES, MAX_INPUT_BYTES};
 
-use crate::util::error::Result;
+use crate::util::error::{Failure, Result};
 
 const CONFIG_DIRECTORY: &str = "/etc/keepalived/";
 
@@ -19,9 +19,7 @@ const CONFIG_DIRECTORY: &str = "/etc/keepalived/";
 pub struct Input {
     text: String,
     lines: usize,
-    /// Where each file fragment starts: the line in the expanded text, the file, and the line in
-    /// that file. Lines are zero-based.
-    parts: Vec<(usize, PathBuf, usize)>,
+    fragments: Vec<Fragment>,
     bytes_read: usize,
     /// The number of patterns and files that `include` lines have led to.
     included: usize,
@@ -34,6 +32,45 @@ pub struct Input {
     is_peer: bool,
 }
 
+/// The start of a run of lines that come from one file. Lines are zero-based.
+struct Fragment {
+    expanded_line: usize,
+    file: PathBuf,
+    file_line: usize,
+}
+
+/// The parts of an `include` line.
+struct Include<'a> {
+    /// The `@HOST ` prefix, which may be empty.
+    condition: &'a str,
+    keyword: &'a str,
+    pattern: &'a str,
+}
+
+/// Where an `include` line is. The line is zero-based.
+#[derive(Clone, Copy)]
+struct Location<'a> {
+    file: &'a Path,
+    line: usize,
+}
+
+impl Location<'_> {
+    fn error(self, reason: String) -> Failure {
+        usage!(
+            "nothing was imported: {}:{}: {reason}",
+            self.file.display(),
+            self.line + 1
+        )
+    }
+
+    fn too_many_files(self) -> Failure {
+        self.error(format!(
+            "more than {MAX_INCLUDED_FILES} files are included, which is the limit. Narrow the \
+             pattern"
+        ))
+    }
+}
+
 impl Input {
     /// Appends a file given on the command line, and returns its text with the included files
     /// inserted.
@@ -44,8 +81,9 @@ impl Input {
             file
         };
         let opened = File::open(path).map_err(|e| usage!("cannot read {}: {e}", file.display()))?;
+
         let start = self.text.len();
-        self.is_peer = !self.parts.is_empty();
+        self.is_peer = !self.fragments.is_empty();
         self.copy = copied_directory(file);
         self.add(file, opened, includes.then_some(""))?;
         Ok(self.text[start..].to_owned())
@@ -54,25 +92,45 @@ impl Input {
     /// Appends a file. `conditions` goes in front of every line, and is `None` if the format has no
     /// `include`.
     fn add(&mut self, file: &Path, opened: File, conditions: Option<&str>) -> Result<()> {
+        let text = self.read_within_limit(file, opened)?;
+        let canonical = file.canonicalize().unwrap_or_else(|_| file.to_owned());
+        self.open.push(canonical);
+        self.start_fragment(file, 0);
+
+        for (index, line) in text.lines().enumerate() {
+            if let Some(outer) = conditions
+                && let Some(include) = parse_include(line)
+            {
+                // The condition of `@HOST include FILE` applies to every included line.
+                let conditions = format!("{outer}{}", include.condition);
+                self.include(Location { file, line: index }, &include, &conditions)?;
+                self.start_fragment(file, index + 1);
+            } else {
+                self.push_line(file, &[conditions.unwrap_or_default(), line])?;
+            }
+        }
+
+        self.open.pop();
+        Ok(())
+    }
+
+    fn read_within_limit(&mut self, file: &Path, opened: File) -> Result<String> {
         let mut bytes = Vec::new();
         let room = MAX_INPUT_BYTES - self.bytes_read;
         let read = opened.take(room as u64 + 1).read_to_end(&mut bytes);
         self.bytes_read += read.map_err(|e| usage!("cannot read {}: {e}", file.display()))?;
+
         ensure_size(file, self.bytes_read)?;
-        self.open
-            .push(file.canonicalize().unwrap_or_else(|_| file.to_owned()));
-        self.parts.push((self.lines, file.to_owned(), 0));
-        for (index, line) in decode(bytes).lines().enumerate() {
-            let Some(((own, keyword, pattern), outer)) = parse_include(line).zip(conditions) else {
-                self.push_line(file, &[conditions.unwrap_or_default(), line])?;
-                continue;
-            };
-            // The condition of `@HOST include FILE` applies to every included line.
-            self.include((file, index), keyword, pattern, &format!("{outer}{own}"))?;
-            self.parts.push((self.lines, file.to_owned(), index + 1));
-        }
-        self.open.pop();
-        Ok(())
+        Ok(decode(bytes))
+    }
+
+    /// Records that the next lines come from `file`, starting at `file_line`.
+    fn start_fragment(&mut self, file: &Path, file_line: usize) {
+        self.fragments.push(Fragment {
+            expanded_line: self.lines,
+            file: file.to_owned(),
+            file_line,
+        });
     }
 
     fn push_line(&mut self, file: &Path, pieces: &[&str]) -> Result<()> {
@@ -83,87 +141,81 @@ impl Input {
 
     /// Inserts the files that a pattern matches. What cannot be read stays an `include` line, which
     /// the importer reports.
-    fn include(
-        &mut self,
-        (file, index): (&Path, usize),
-        keyword: &str,
-        pattern: &str,
-        conditions: &str,
-    ) -> Result<()> {
-        let refuse = |what: String| {
-            usage!(
-                "nothing was imported: {}:{}: {what}",
-                file.display(),
-                index + 1
-            )
-        };
-        let too_many = || {
-            refuse(format!(
-                "more than {MAX_INCLUDED_FILES} files are included, which is the limit. Narrow \
-                 the pattern"
-            ))
-        };
-        let in_copy = (self
-            .copy
-            .clone()
-            .zip(pattern.strip_prefix(CONFIG_DIRECTORY)))
-        .filter(|(copy, pattern)| !is_left_behind(Path::new(CONFIG_DIRECTORY), copy, pattern));
-        let (directory, pattern) =
-            in_copy.unwrap_or((file.parent().unwrap_or(Path::new("")).to_owned(), pattern));
+    fn include(&mut self, at: Location<'_>, include: &Include<'_>, conditions: &str) -> Result<()> {
+        let (directory, pattern) = self.resolve_pattern(at.file, include.pattern);
         if self.is_peer && pattern.starts_with('/') {
-            let what = format!(
-                "{pattern} was read from this machine, although this is another node's file. If \
-                 the nodes' copies differ, copy each node's {CONFIG_DIRECTORY} to a directory of \
-                 its own, and import the keepalived.conf in it"
-            );
-            self.doubtful_includes.push(
-                Note {
-                    line: Some(index + 1),
-                    what,
-                }
-                .at(&file.display().to_string()),
-            );
+            self.note_doubtful_include(at, pattern);
         }
-        for pattern in expand_braces(pattern).ok_or_else(too_many)? {
-            let mut paths = glob(&directory, &pattern);
-            let literal = directory.join(&pattern);
-            // A wildcard may match nothing, but a missing file or directory was probably not copied
-            // from the node.
-            let has_directory = literal
-                .parent()
-                .is_some_and(|parent| Path::new(".").join(parent).is_dir());
-            if paths.is_empty() && !(has_directory && pattern.contains(['*', '?', '['])) {
-                paths.push(literal);
-            }
+
+        let patterns = expand_braces(pattern).ok_or_else(|| at.too_many_files())?;
+        for pattern in patterns {
+            let paths = paths_to_include(&directory, &pattern);
             self.included += paths.len().max(1);
             if self.included > MAX_INCLUDED_FILES {
-                return Err(too_many());
+                return Err(at.too_many_files());
             }
+
             for path in paths.iter().filter(|path| !path.is_dir()) {
-                if path
-                    .canonicalize()
-                    .is_ok_and(|path| self.open.contains(&path))
-                {
-                    return Err(refuse(format!(
-                        "{} includes itself, directly or through other files. Narrow the pattern",
-                        path.display()
-                    )));
-                }
-                if self.open.len() > MAX_INCLUDE_DEPTH {
-                    return Err(refuse(format!(
-                        "includes are nested more than {MAX_INCLUDE_DEPTH} levels deep, which is \
-                         the limit"
-                    )));
-                }
+                self.check_nesting(at, path)?;
+
                 // Opening a FIFO would block.
-                match path.is_file().then(|| File::open(path).ok()).flatten() {
-                    Some(opened) => self.add(path, opened, Some(conditions))?,
-                    None => {
-                        self.parts.push((self.lines, file.to_owned(), index));
-                        self.push_line(file, &[conditions, keyword, " ", &path.to_string_lossy()])?;
-                    }
+                if path.is_file()
+                    && let Ok(opened) = File::open(path)
+                {
+                    self.add(path, opened, Some(conditions))?;
+                } else {
+                    let path = path.to_string_lossy();
+                    self.start_fragment(at.file, at.line);
+                    self.push_line(at.file, &[conditions, include.keyword, " ", &path])?;
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Returns the directory to search for a pattern in `file`, and the pattern to use there.
+    fn resolve_pattern<'a>(&self, file: &Path, pattern: &'a str) -> (PathBuf, &'a str) {
+        if let Some(copy) = &self.copy
+            && let Some(relative) = pattern.strip_prefix(CONFIG_DIRECTORY)
+            && !is_left_behind(Path::new(CONFIG_DIRECTORY), copy, relative)
+        {
+            return (copy.clone(), relative);
+        }
+
+        let directory = file.parent().unwrap_or(Path::new(""));
+        (directory.to_owned(), pattern)
+    }
+
+    fn note_doubtful_include(&mut self, at: Location<'_>, pattern: &str) {
+        let what = format!(
+            "{pattern} was read from this machine, although this is another node's file. If the \
+             nodes' copies differ, copy each node's {CONFIG_DIRECTORY} to a directory of its own, \
+             and import the keepalived.conf in it"
+        );
+        let note = Note {
+            line: Some(at.line + 1),
+            what,
+        };
+
+        let file = at.file.display().to_string();
+        self.doubtful_includes.push(note.at(&file));
+    }
+
+    /// Fails if including `path` would form a cycle or nest too deeply.
+    fn check_nesting(&self, at: Location<'_>, path: &Path) -> Result<()> {
+        if let Ok(canonical) = path.canonicalize()
+            && self.open.contains(&canonical)
+        {
+            return Err(at.error(format!(
+                "{} includes itself, directly or through other files. Narrow the pattern",
+                path.display()
+            )));
+        }
+
+        if self.open.len() > MAX_INCLUDE_DEPTH {
+            return Err(at.error(format!(
+                "includes are nested more than {MAX_INCLUDE_DEPTH} levels deep, which is the limit"
+            )));
         }
         Ok(())
     }
@@ -171,44 +223,64 @@ impl Input {
     /// Formats a note in compiler style, with the original file and line that it refers to.
     pub fn format_note(&self, note: &Note) -> String {
         let Some(line) = note.line else {
-            return note.at(&self
-                .parts
+            let main_file = self
+                .fragments
                 .first()
-                .map(|(_, file, _)| file.display().to_string())
-                .unwrap_or_default());
+                .map(|first| first.file.display().to_string());
+            return note.at(&main_file.unwrap_or_default());
         };
-        let part = self
-            .parts
-            .partition_point(|(first, ..)| *first < line)
-            .saturating_sub(1);
-        let Some((first, file, own)) = self.parts.get(part) else {
+
+        let started = self
+            .fragments
+            .partition_point(|fragment| fragment.expanded_line < line);
+        let Some(fragment) = self.fragments.get(started.saturating_sub(1)) else {
             return note.at("");
         };
-        Note {
-            line: Some(line - first + own),
+
+        let in_file = Note {
+            line: Some(line - fragment.expanded_line + fragment.file_line),
             what: note.what.clone(),
-        }
-        .at(&file.display().to_string())
+        };
+        in_file.at(&fragment.file.display().to_string())
     }
+}
+
+/// Returns the paths that a pattern matches, or the pattern itself if its files seem to be missing.
+fn paths_to_include(directory: &Path, pattern: &str) -> Vec<PathBuf> {
+    let mut paths = glob(directory, pattern);
+
+    // A wildcard may match nothing, but a missing file or directory was probably not copied
+    // from the node.
+    let literal = directory.join(pattern);
+    let has_directory = literal
+        .parent()
+        .is_some_and(|parent| Path::new(".").join(parent).is_dir());
+    let may_match_nothing = has_directory && pattern.contains(['*', '?', '[']);
+    if paths.is_empty() && !may_match_nothing {
+        paths.push(literal);
+    }
+    paths
 }
 
 /// Returns the directory of a file, if it seems to be a copy of a node's `/etc/keepalived`.
 pub fn copied_directory(file: &Path) -> Option<PathBuf> {
-    file.parent()
-        .filter(|_| file.ends_with("keepalived.conf"))
-        .map(Path::to_owned)
+    if !file.ends_with("keepalived.conf") {
+        return None;
+    }
+    file.parent().map(Path::to_owned)
 }
 
 /// Returns whether a pattern matches files only in the original directory, because just the main
 /// file was copied.
 fn is_left_behind(original: &Path, copy: &Path, pattern: &str) -> bool {
-    let has_match = |directory| {
-        expand_braces(pattern)
-            .into_iter()
-            .flatten()
-            .any(|it| !glob(directory, &it).is_empty())
-    };
-    !has_match(copy) && has_match(original)
+    !has_match(copy, pattern) && has_match(original, pattern)
+}
+
+fn has_match(directory: &Path, pattern: &str) -> bool {
+    let patterns = expand_braces(pattern).unwrap_or_default();
+    patterns
+        .iter()
+        .any(|pattern| !glob(directory, pattern).is_empty())
 }
 
 fn ensure_size(file: &Path, bytes: usize) -> Result<()> {
@@ -232,53 +304,53 @@ fn decode(bytes: Vec<u8>) -> String {
     text.trim_start_matches('\u{feff}').to_owned()
 }
 
-/// Splits an `include` line into its `@HOST ` condition, which may be empty, its keyword and its
-/// pattern.
-fn parse_include(line: &str) -> Option<(&str, &str, &str)> {
+fn parse_include(line: &str) -> Option<Include<'_>> {
     let line = line.trim();
     let statement = if line.starts_with('@') {
         line.split_once(char::is_whitespace)?.1.trim_start()
     } else {
         line
     };
+    let condition = &line[..line.len() - statement.len()];
+
     let (keyword, pattern) = statement.split_once(char::is_whitespace)?;
-    matches!(
-        keyword.strip_prefix("include")?,
-        "" | "r" | "m" | "w" | "b" | "a"
-    )
-    .then_some(())?;
+    let variant = keyword.strip_prefix("include")?;
+    if !matches!(variant, "" | "r" | "m" | "w" | "b" | "a") {
+        return None;
+    }
+
     let pattern = pattern.trim_start();
     let pattern = match pattern.strip_prefix('"') {
         Some(quoted) => quoted.split('"').next()?,
         None => pattern.split(['#', '!']).next()?.trim_end(),
     };
-    Some((&line[..line.len() - statement.len()], keyword, pattern))
+    Some(Include {
+        condition,
+        keyword,
+        pattern,
+    })
 }
 
 /// Expands `{a,b}` as a shell does. Returns `None` if there are more alternatives than files may be
 /// included.
 fn expand_braces(pattern: &str) -> Option<Vec<String>> {
-    let (mut waiting, mut done) = (vec![pattern.to_owned()], Vec::new());
+    let mut pending = vec![pattern.to_owned()];
+    let mut expanded = Vec::new();
+
     for _ in 0..2 * MAX_INCLUDED_FILES {
-        let Some(pattern) = waiting.pop() else {
-            return Some(done);
+        let Some(pattern) = pending.pop() else {
+            return Some(expanded);
         };
-        match split_braces(&pattern) {
-            Some(_)
-                if pattern.len() > libc::PATH_MAX as usize
-                    || waiting.len() > MAX_INCLUDED_FILES =>
-            {
-                return None;
-            }
-            Some((before, choices, after)) => {
-                waiting.extend(
-                    choices
-                        .iter()
-                        .rev()
-                        .map(|choice| format!("{before}{choice}{after}")),
-                );
-            }
-            None => done.push(pattern),
+        let Some((before, choices, after)) = split_braces(&pattern) else {
+            expanded.push(pattern);
+            continue;
+        };
+
+        if pattern.len() > libc::PATH_MAX as usize || pending.len() > MAX_INCLUDED_FILES {
+            return None;
+        }
+        for choice in choices.iter().rev() {
+            pending.push(format!("{before}{choice}{after}"));
         }
     }
     None
@@ -287,7 +359,10 @@ fn expand_braces(pattern: &str) -> Option<Vec<String>> {
 /// Returns the text before the first pair of braces, the alternatives in it, and the text after it.
 fn split_braces(pattern: &str) -> Option<(&str, Vec<&str>, &str)> {
     let (before, rest) = pattern.split_once('{')?;
-    let (mut choices, mut start, mut depth) = (Vec::new(), 0, 0);
+    let mut choices = Vec::new();
+    let mut start = 0;
+    let mut depth = 0;
+
     for (at, c) in rest.char_indices() {
         match c {
             '{' => depth += 1,
@@ -305,33 +380,37 @@ fn split_braces(pattern: &str) -> Option<(&str, Vec<&str>, &str)> {
     None
 }
 
+fn escape_wildcards(path: &Path) -> Vec<u8> {
+    let mut escaped = Vec::new();
+    for byte in path.as_os_str().as_bytes() {
+        if br"*?[\".contains(byte) {
+            escaped.push(b'\\');
+        }
+        escaped.push(*byte);
+    }
+    escaped
+}
+
 /// Returns the paths that match a pattern, sorted by name. Like keepalived, this uses glob(3).
 fn glob(directory: &Path, pattern: &str) -> Vec<PathBuf> {
-    let escape = |byte: &u8| {
-        br"*?[\"
-            .contains(byte)
-            .then_some(b'\\')
-            .into_iter()
-            .chain([*byte])
-    };
-    let directory: Vec<u8> = directory
-        .as_os_str()
-        .as_bytes()
-        .iter()
-        .flat_map(escape)
-        .collect();
+    let directory = escape_wildcards(directory);
     let pattern = Path::new(OsStr::from_bytes(&directory)).join(pattern);
     let Ok(pattern) = CString::new(pattern.as_os_str().as_bytes()) else {
         return Vec::new();
     };
+
     // SAFETY: all zeros is an empty `glob_t`. `glob` fills it with `gl_pathc` valid strings, which
     // are copied before `globfree` releases them.
     unsafe {
         let mut found: libc::glob_t = std::mem::zeroed();
         libc::glob(pattern.as_ptr(), 0, None, &raw mut found);
-        let path =
-            |index| OsStr::from_bytes(CStr::from_ptr(*found.gl_pathv.add(index)).to_bytes()).into();
-        let paths = (0..found.gl_pathc).map(path).collect();
+
+        let mut paths = Vec::new();
+        for index in 0..found.gl_pathc {
+            let path = CStr::from_ptr(*found.gl_pathv.add(index));
+            paths.push(OsStr::from_bytes(path.to_bytes()).into());
+        }
+
         libc::globfree(&raw mut found);
         paths
     }

@@ -7,12 +7,29 @@ use crate::doctor::platform::{Network, Platform};
 /// Returns the link mode, and a paragraph that tells the operator why it was chosen and what it
 /// needs.
 pub fn choose(requested: Option<Link>, platform: Option<&Platform>) -> (Link, String) {
-    let link = requested.unwrap_or(if platform.is_some() {
-        Link::Relay
-    } else {
-        Link::Unicast
-    });
-    let reason = match (requested, platform) {
+    let link = match requested {
+        Some(link) => link,
+        None if platform.is_some() => Link::Relay,
+        None => Link::Unicast,
+    };
+
+    let reason = reason_for_choice(requested, platform);
+    let untested = match link {
+        Link::Relay => "",
+        _ => {
+            " Whether your network delivers the VIP's traffic is untested until a second host \
+             runs. If clients get no reply, you probably need `--link relay`; once the agent runs, \
+             `onemac doctor` prints the commands that switch to it."
+        }
+    };
+    let limits = platform_limits(platform);
+
+    let explanation = format!("The link mode is `{link}`, {reason}{untested}{limits}");
+    (link, explanation)
+}
+
+fn reason_for_choice(requested: Option<Link>, platform: Option<&Platform>) -> String {
+    match (requested, platform) {
         (Some(Link::Relay), _) | (Some(_), None) => "as requested.".into(),
         (Some(_), Some(Platform { name, .. })) => format!(
             "as requested. This machine runs on {name}, which by default does not deliver the \
@@ -27,16 +44,11 @@ pub fn choose(requested: Option<Link>, platform: Option<&Platform>) -> (Link, St
         (None, None) => "which needs a switch that floods unknown unicast, as ordinary switches \
                          and Linux bridges do."
             .into(),
-    };
-    let untested = match link {
-        Link::Relay => "",
-        _ => {
-            " Whether your network delivers the VIP's traffic is untested until a second host \
-             runs. If clients get no reply, you probably need `--link relay`; once the agent runs, \
-             `onemac doctor` prints the commands that switch to it."
-        }
-    };
-    let limits = match platform.map(|platform| &platform.network) {
+    }
+}
+
+fn platform_limits(platform: Option<&Platform>) -> &'static str {
+    match platform.map(|platform| &platform.network) {
         Some(Network::Filtered) => {
             " Port security drops relayed packets, so either allow any source address on the \
              hosts' ports, or give every service `mode: single` (see \
@@ -48,11 +60,7 @@ pub fn choose(requested: Option<Link>, platform: Option<&Platform>) -> (Link, St
              docs/getting-started/switches.md)."
         }
         Some(Network::Switched) | None => "",
-    };
-    (
-        link,
-        format!("The link mode is `{link}`, {reason}{untested}{limits}"),
-    )
+    }
 }
 
 #[cfg(test)]

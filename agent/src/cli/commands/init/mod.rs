@@ -23,7 +23,7 @@ use crate::config::setup;
 use crate::doctor::platform;
 use crate::util::container;
 use crate::util::durable;
-use crate::util::error::Result;
+use crate::util::error::{Failure, Result};
 use crate::util::names::wrap_words;
 
 /// Limits how much `join` reads from standard input. A token for the largest cluster is shorter.
@@ -66,7 +66,8 @@ pub struct InitArgs {
     #[arg(long, value_name = "NAME")]
     interface: Option<String>,
     /// The UDP port on which the hosts exchange heartbeats.
-    #[arg(long, value_name = "PORT", default_value_t = GOSSIP_PORT, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "PORT", default_value_t = GOSSIP_PORT)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     gossip_port: u16,
 }
 
@@ -83,62 +84,62 @@ pub fn link_parser() -> impl TypedValueParser<Value = Link> {
 
 /// Sets up the first host of a cluster, and prints the command that sets up the others.
 pub fn init(args: InitArgs, file: &Path) -> Result<()> {
-    let InitArgs {
-        vip: vips,
-        peer: peers,
-        service,
-        link,
-        cluster,
-        host,
-        interface,
-        gossip_port,
-    } = args;
-    let addresses: Vec<IpAddr> = peers.iter().map(|peer| peer.address).collect();
-    let vip_addresses: Vec<IpAddr> = vips.iter().map(|vip| vip.address).collect();
-    let (interface, address) =
-        network::detect(&network::local(), &vip_addresses, &addresses, interface)?;
-    let (link, link_reason) = link::choose(link, platform::detect(&interface));
+    let (settings, link_reason) = detect_settings(args)?;
+    let secret = Secret::random()?;
+    let token = token::encode(&settings, &secret)?;
+
+    let me = &settings.hosts[0];
+    let verdict = write_and_check(&settings, secret, me, file, Some(&link_reason))?;
+
+    print_join_instructions(&settings, &token);
+    verdict
+}
+
+/// Completes the options with what can be detected on this machine, which becomes the first host.
+/// Also returns the explanation of the link mode.
+fn detect_settings(args: InitArgs) -> Result<(Settings, String)> {
+    let peers: Vec<IpAddr> = args.peer.iter().map(|peer| peer.address).collect();
+    let vips: Vec<IpAddr> = args.vip.iter().map(|vip| vip.address).collect();
+    let (interface, address) = network::detect(&network::local(), &vips, &peers, args.interface)?;
+    let (link, link_reason) = link::choose(args.link, platform::detect(&interface));
+
     let me = Peer {
-        name: host.or_else(hostname),
+        name: args.host.or_else(hostname),
         address,
         interface: None,
     };
     let hosts = [me]
         .into_iter()
-        .chain(peers)
+        .chain(args.peer)
         .map(|peer| peer.into_member(&interface))
         .collect();
-    let (services, link) = (Preset::without_overlap(&service), Some(link.to_string()));
-    let settings = Settings {
-        cluster,
-        vips,
-        gossip_port,
-        hosts,
-        services,
-        link,
-    };
-    let secret = Secret::random()?;
-    let token = token::encode(&settings, &secret)?;
-    let checked = write_and_check(
-        &settings,
-        secret,
-        &settings.hosts[0],
-        file,
-        Some(&link_reason),
-    )?;
 
+    let settings = Settings {
+        cluster: args.cluster,
+        vips: args.vip,
+        gossip_port: args.gossip_port,
+        hosts,
+        services: Preset::without_overlap(&args.service),
+        link: Some(link.to_string()),
+    };
+    Ok((settings, link_reason))
+}
+
+fn print_join_instructions(settings: &Settings, token: &str) {
     let others: Vec<&str> = settings.hosts[1..]
         .iter()
         .map(|host| host.name.as_str())
         .collect();
     let instance = names().suffix.replacen('-', " --instance ", 1);
+    let gossip_port = settings.gossip_port;
+
     println!(
-        "\nThen run these commands on {}. The token contains the cluster's secret, so keep it private.\n\n    \
-         onemac join{instance} {token}\n    {}\n\nIf the hosts have a firewall, allow UDP port {gossip_port} between them.",
+        "\nThen run these commands on {}. The token contains the cluster's secret, so keep it \
+         private.\n\n    onemac join{instance} {token}\n    {}\n\nIf the hosts have a firewall, \
+         allow UDP port {gossip_port} between them.",
         others.join(", "),
         start_command()
     );
-    checked
 }
 
 /// Sets up another host of a cluster from the token that `init` printed.
@@ -153,6 +154,7 @@ fn read_token() -> Result<String> {
     if io::stdin().is_terminal() {
         eprintln!("Paste the token that `onemac init` printed, and press Enter:");
     }
+
     let mut token = String::new();
     let mut input = io::BufReader::new(io::stdin().take(MAX_TOKEN_BYTES));
     io::BufRead::read_line(&mut input, &mut token).map_err(cannot!("read the token"))?;
@@ -166,11 +168,12 @@ pub(super) fn hostname() -> Option<String> {
 }
 
 fn start_command() -> String {
-    match container::is_application_container() {
-        true => "onemac run    # or start the agent's container, for example with `docker compose \
-                 up --detach`"
-            .into(),
-        false => format!("systemctl enable --now {}", names().unit),
+    if container::is_application_container() {
+        "onemac run    # or start the agent's container, for example with `docker compose up \
+         --detach`"
+            .into()
+    } else {
+        format!("systemctl enable --now {}", names().unit)
     }
 }
 
@@ -187,22 +190,19 @@ fn write_and_check(
         usage!("these options do not make a valid config, so nothing was written:\n{why}")
     })?;
     ensure_agent_picks(&config, me)?;
+
     let secret_file = setup::secret_path(file, &config);
+    let secret_text = Secrets::from_secret(secret).to_text();
     let is_new = write_files(&[
-        (
-            secret_file.clone(),
-            Secrets::from_secret(secret).to_text(),
-            0o600,
-        ),
+        (secret_file.clone(), secret_text, 0o600),
         (file.into(), text, 0o644),
     ])?;
-    match is_new {
-        true => println!("Wrote {} and {}.", file.display(), secret_file.display()),
-        false => println!(
-            "{} and {} are already set up.",
-            file.display(),
-            secret_file.display()
-        ),
+
+    let files = format!("{} and {}", file.display(), secret_file.display());
+    if is_new {
+        println!("Wrote {files}.");
+    } else {
+        println!("{files} are already set up.");
     }
     println!(
         "This host is {}, with the address {} and the interface {}.\n",
@@ -212,8 +212,13 @@ fn write_and_check(
         println!("{}\n", wrap_words(reason.split(' '), WIDTH, 0).join("\n"));
     }
 
-    let checked = doctor::summarise(file, &me.name);
-    let first = match checked {
+    let verdict = doctor::summarise(file, &me.name);
+    print_start_instructions(&verdict, file);
+    Ok(verdict)
+}
+
+fn print_start_instructions(verdict: &Result<()>, file: &Path) {
+    let action = match verdict {
         Ok(()) => "Start".into(),
         Err(_) => format!(
             "Fix the problems, check again with `onemac doctor {}`, and start",
@@ -221,10 +226,9 @@ fn write_and_check(
         ),
     };
     println!(
-        "\n{first} the agent on this host:\n\n    {}",
+        "\n{action} the agent on this host:\n\n    {}",
         start_command()
     );
-    Ok(checked)
 }
 
 /// The agent finds its entry by hostname first, so a cloned machine with a peer's hostname would
@@ -247,34 +251,47 @@ fn ensure_agent_picks(config: &ClusterConfig, me: &Member) -> Result<()> {
 fn write_files(files: &[(PathBuf, String, u32)]) -> Result<bool> {
     let mut created = Vec::new();
     for (file, text, mode) in files {
-        if fs::read(file).is_ok_and(|there| there == text.as_bytes()) {
+        if fs::read(file).is_ok_and(|existing| existing == text.as_bytes()) {
             continue;
         }
-        let directory = file.parent().map_or(Ok(()), durable::create_directory);
-        let Err(error) = directory.and_then(|()| durable::create(file, text.as_bytes(), *mode))
-        else {
-            created.push(file);
-            continue;
-        };
-        created.iter().for_each(|file| drop(fs::remove_file(file)));
-        let all: Vec<String> = files
-            .iter()
-            .map(|(file, ..)| file.display().to_string())
-            .collect();
-        let file = file.display();
-        return Err(match error.kind() {
-            io::ErrorKind::AlreadyExists => failed!(
-                "{file} already exists, so nothing was written; to start again, stop the agent \
-                 and delete {}",
-                all.join(" and ")
-            ),
-            io::ErrorKind::PermissionDenied => {
-                failed!("cannot write {file}: {error}; run this command as root")
+
+        if let Err(error) = create_with_directory(file, text, *mode) {
+            for file in created {
+                let _ = fs::remove_file(file);
             }
-            _ => failed!("cannot write {file}: {error}"),
-        });
+            return Err(write_failure(&error, file, files));
+        }
+        created.push(file);
     }
     Ok(!created.is_empty())
+}
+
+fn create_with_directory(file: &Path, text: &str, mode: u32) -> io::Result<()> {
+    if let Some(directory) = file.parent() {
+        durable::create_directory(directory)?;
+    }
+    durable::create(file, text.as_bytes(), mode)
+}
+
+/// Explains why `file`, which is one of `files`, could not be created.
+fn write_failure(error: &io::Error, file: &Path, files: &[(PathBuf, String, u32)]) -> Failure {
+    let all: Vec<String> = files
+        .iter()
+        .map(|(file, ..)| file.display().to_string())
+        .collect();
+    let file = file.display();
+
+    match error.kind() {
+        io::ErrorKind::AlreadyExists => failed!(
+            "{file} already exists, so nothing was written; to start again, stop the agent and \
+             delete {}",
+            all.join(" and ")
+        ),
+        io::ErrorKind::PermissionDenied => {
+            failed!("cannot write {file}: {error}; run this command as root")
+        }
+        _ => failed!("cannot write {file}: {error}"),
+    }
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use onemac_config::is_agent_interface;
 
 use super::settings::Member;
@@ -16,26 +17,35 @@ pub struct Local {
     net: IpNet,
 }
 
+impl Local {
+    fn from_entry(entry: InterfaceAddress) -> Option<Self> {
+        let address = addresses::ip(&entry.address?)?;
+        let netmask = addresses::ip(&entry.netmask?)?;
+        let net = IpNet::with_netmask(address, netmask).ok()?;
+
+        // An address with a label is listed as `eth0:label`.
+        let interface = entry.interface_name.split(':').next()?.into();
+        Some(Local { interface, net })
+    }
+
+    fn can_receive_heartbeats(&self) -> bool {
+        let is_link_local = matches!(self.net.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local());
+        self.interface != "lo" && !is_agent_interface(&self.interface) && !is_link_local
+    }
+
+    /// Returns whether any of the addresses is in this address's subnet.
+    fn reaches(&self, addresses: &[IpAddr]) -> bool {
+        addresses.iter().any(|address| self.net.contains(address))
+    }
+}
+
 /// Lists the addresses that other hosts could send heartbeats to.
 pub fn local() -> Vec<Local> {
-    let all = nix::ifaddrs::getifaddrs()
-        .into_iter()
-        .flatten()
-        .filter_map(|it| {
-            let net =
-                IpNet::with_netmask(addresses::ip(&it.address?)?, addresses::ip(&it.netmask?)?)
-                    .ok()?;
-            // An address with a label is listed as `eth0:label`.
-            Some(Local {
-                interface: it.interface_name.split(':').next()?.into(),
-                net,
-            })
-        });
-    let is_link_local = |ip| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-    all.filter(|it| {
-        it.interface != "lo" && !is_agent_interface(&it.interface) && !is_link_local(it.net.addr())
-    })
-    .collect()
+    let entries = getifaddrs().into_iter().flatten();
+    entries
+        .filter_map(Local::from_entry)
+        .filter(Local::can_receive_heartbeats)
+        .collect()
 }
 
 /// Returns the first host's service interface and gossip address. `chosen` is the value of
@@ -56,52 +66,62 @@ pub fn detect(
             "{vip} is given as both --vip and --peer; give --vip an address that no host uses"
         ));
     }
+
     let local: Vec<&Local> = local
         .iter()
-        .filter(|it| !vips.contains(&it.net.addr()))
+        .filter(|own| !vips.contains(&own.net.addr()))
         .collect();
-    if let Some(own) = local.iter().find(|it| peers.contains(&it.net.addr())) {
+    if let Some(own) = local.iter().find(|own| peers.contains(&own.net.addr())) {
         return Err(usage!(
             "{} is this host's own address; use --peer only for the other hosts",
             own.net.addr()
         ));
     }
-    let reaches = |it: &Local, addresses: &[IpAddr]| addresses.iter().any(|ip| it.net.contains(ip));
+
+    let interface = match chosen {
+        Some(chosen) => chosen,
+        None => interface_in_vip_subnet(&local, vips)?,
+    };
+    let address = gossip_address(&local, peers, &interface)?;
+    Ok((interface, address))
+}
+
+/// Returns the only interface that is in a VIP's subnet.
+fn interface_in_vip_subnet(local: &[&Local], vips: &[IpAddr]) -> Result<String> {
     let candidates: BTreeSet<&str> = local
         .iter()
-        .filter(|it| reaches(it, vips))
-        .map(|it| &*it.interface)
+        .filter(|own| own.reaches(vips))
+        .map(|own| own.interface.as_str())
         .collect();
-    let interface = match (chosen, &Vec::from_iter(candidates)[..]) {
-        (Some(chosen), _) => chosen,
-        (None, [only]) => (*only).to_owned(),
-        (None, []) => {
-            return Err(usage!(
-                "no interface is in the VIP's subnet (this host has {}); correct --vip, or name \
-                 the interface with --interface",
-                describe(local)
-            ));
-        }
-        (None, several) => {
-            return Err(usage!(
-                "{} are in the VIP's subnet; choose one with --interface",
-                several.join(" and ")
-            ));
-        }
-    };
-    // Prefer an address in the peers' subnet, which may be a separate heartbeat network.
-    let usable = local.iter().filter(|it| {
-        peers
-            .iter()
-            .any(|peer| peer.is_ipv4() == it.net.addr().is_ipv4())
+
+    match &Vec::from_iter(candidates)[..] {
+        [only] => Ok((*only).to_owned()),
+        [] => Err(usage!(
+            "no interface is in the VIP's subnet (this host has {}); correct --vip, or name the \
+             interface with --interface",
+            describe(local.iter().copied())
+        )),
+        several => Err(usage!(
+            "{} are in the VIP's subnet; choose one with --interface",
+            several.join(" and ")
+        )),
+    }
+}
+
+fn gossip_address(local: &[&Local], peers: &[IpAddr], interface: &str) -> Result<IpAddr> {
+    let same_version = local.iter().filter(|own| {
+        let is_ipv4 = own.net.addr().is_ipv4();
+        peers.iter().any(|peer| peer.is_ipv4() == is_ipv4)
     });
-    let usable = usable.filter(|it| reaches(it, peers) || it.interface == interface);
-    match usable.min_by_key(|it| (!reaches(it, peers), it.interface != interface)) {
-        Some(found) => Ok((interface, found.net.addr())),
+    let usable = same_version.filter(|own| own.reaches(peers) || own.interface == interface);
+
+    // Prefer an address in the peers' subnet, which may be a separate heartbeat network.
+    match usable.min_by_key(|own| (!own.reaches(peers), own.interface != interface)) {
+        Some(best) => Ok(best.net.addr()),
         None => Err(usage!(
             "neither {interface} nor another interface has an address from which to reach the \
              peers (this host has {}); correct --peer or --interface",
-            describe(local)
+            describe(local.iter().copied())
         )),
     }
 }
@@ -109,29 +129,34 @@ pub fn detect(
 /// Returns why an address cannot be a VIP. A second address of an interface can, because during a
 /// migration keepalived still holds it. The doctor reports that.
 fn unusable_reason(local: &[Local], vip: IpAddr) -> Option<String> {
-    local.iter().find_map(|Local { interface, net }| {
+    for Local { interface, net } in local {
         let has_other = local
             .iter()
-            .any(|it| it.interface == *interface && it.net.addr() != vip);
+            .any(|own| own.interface == *interface && own.net.addr() != vip);
         if net.addr() == vip && !has_other {
             return Some(format!("{vip} is this host's own address on {interface}"));
         }
+
         let is_reserved = vip.is_ipv4()
             && net.prefix_len() < 31
             && [net.network(), net.broadcast()].contains(&vip);
-        is_reserved.then(|| {
-            format!(
-                "{vip} is the network or broadcast address of {}",
-                net.trunc()
-            )
-        })
-    })
+        if is_reserved {
+            let subnet = net.trunc();
+            return Some(format!(
+                "{vip} is the network or broadcast address of {subnet}"
+            ));
+        }
+    }
+    None
 }
 
 /// Returns the host of the cluster that this machine is.
 pub fn find_member<'a>(local: &[Local], hosts: &'a [Member]) -> Result<&'a Member> {
-    let holder = |host: &Member| local.iter().find(|it| it.net.addr() == host.address);
-    let Some((me, held)) = hosts.iter().find_map(|host| Some((host, holder(host)?))) else {
+    let found = hosts.iter().find_map(|host| {
+        let own_address = local.iter().find(|own| own.net.addr() == host.address)?;
+        Some((host, own_address))
+    });
+    let Some((me, own_address)) = found else {
         let hosts: Vec<String> = hosts
             .iter()
             .map(|host| format!("{} ({})", host.name, host.address))
@@ -142,17 +167,18 @@ pub fn find_member<'a>(local: &[Local], hosts: &'a [Member]) -> Result<&'a Membe
             describe(local)
         ));
     };
+
     // With a separate heartbeat network, the service interface may have no address, and the doctor
     // checks it.
-    let is_used = |name: &str| local.iter().any(|it| it.interface == name);
-    if !is_used(&me.interface) && nix::net::if_::if_nametoindex(me.interface.as_str()).is_err() {
+    let has_address = local.iter().any(|own| own.interface == me.interface);
+    if !has_address && nix::net::if_::if_nametoindex(me.interface.as_str()).is_err() {
         return Err(usage!(
             "the token expects the interface {}, but this host has {} on {2}; on the first host, \
              delete the two files that `onemac init` wrote, and run it again with `--peer \
              {3}={1}%{2}`",
             me.interface,
             me.address,
-            held.interface,
+            own_address.interface,
             me.name
         ));
     }
@@ -162,7 +188,7 @@ pub fn find_member<'a>(local: &[Local], hosts: &'a [Member]) -> Result<&'a Membe
 fn describe<'a>(local: impl IntoIterator<Item = &'a Local>) -> String {
     let all: Vec<String> = local
         .into_iter()
-        .map(|it| format!("{} on {}", it.net, it.interface))
+        .map(|own| format!("{} on {}", own.net, own.interface))
         .collect();
     if all.is_empty() {
         "no address".into()

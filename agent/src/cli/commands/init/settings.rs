@@ -64,16 +64,21 @@ pub enum Preset {
 
 /// The check of a web server. certbot, for example, makes nginx return 404 unless the request names
 /// a site.
-const HTTP_CHECK: &str = "    # The request names no site, so a 404 counts as healthy. To test one site, replace `status` with `host: NAME`.
-    check: { type: http, status: 200-499 }
-";
+const HTTP_CHECK: &str = concat!(
+    "    # The request names no site, so a 404 counts as healthy. ",
+    "To test one site, replace `status` with `host: NAME`.\n",
+    "    check: { type: http, status: 200-499 }\n",
+);
 
 /// The check of any DNS server. Resolvers answer this query themselves (RFC 6303), whereas BIND
 /// sends one for `localhost` to the root servers unless it has that zone. Authoritative servers
 /// refuse it.
-const DNS_CHECK: &str = "    # This tests that the server replies. To test its data too, use: { type: dns, query: example.org }
-    check: { type: dns, query: 1.0.0.127.in-addr.arpa, record: PTR, rcode: [NOERROR, NXDOMAIN, REFUSED] }
-";
+const DNS_CHECK: &str = concat!(
+    "    # This tests that the server replies. ",
+    "To test its data too, use: { type: dns, query: example.org }\n",
+    "    check: { type: dns, query: 1.0.0.127.in-addr.arpa, record: PTR, ",
+    "rcode: [NOERROR, NXDOMAIN, REFUSED] }\n",
+);
 
 impl Settings {
     /// Returns the config file. It may be invalid, since names are not checked here.
@@ -85,51 +90,55 @@ impl Settings {
             .collect();
         let link = self.link.as_deref().map_or(String::new(), |link| {
             format!(
-                "# `unicast` needs a switch that floods the VIPs' traffic to every host. `relay` works without that.\n\
-                 link: {}\n\n",
+                "# `unicast` needs a switch that floods the VIPs' traffic to every host. `relay` \
+                 works without that.\nlink: {}\n\n",
                 scalar(link)
             )
         });
+
         let mut text = format!(
-            "# Every host has the same copy of this file. After editing it, run `onemac apply` to send it to the others.\n\
+            "# Every host has the same copy of this file. \
+               After editing it, run `onemac apply` to send it to the others.\n\
              # `man onemac.yaml` describes all keys.\n\n\
              cluster: {}\n\n\
              # Relative to this file. Anyone who knows the secret can join the cluster.\n\
              secret_file: {secret_file}\n\n\
-             # The virtual IPs. The agent configures them, so do not assign them to an interface yourself.\n\
+             # The virtual IPs. \
+               The agent configures them, so do not assign them to an interface yourself.\n\
              vips: [{}]\n\n{link}\
-             # A machine finds its entry by its hostname, or else by its address. `gossip` is where the other hosts send\n\
+             # A machine finds its entry by its hostname, or else by its address. \
+               `gossip` is where the other hosts send\n\
              # their heartbeats (UDP), and `interface` is where client traffic arrives.\n\
              hosts:\n",
             scalar(&self.cluster),
             vips.join(", ")
         );
-        for Member {
-            name,
-            address,
-            interface,
-        } in &self.hosts
-        {
-            let (name, gossip) = (scalar(name), SocketAddr::new(*address, self.gossip_port));
-            text += &format!(
-                "  - {{ name: {name}, gossip: \"{gossip}\", interface: {} }}\n",
-                scalar(interface)
-            );
+        for host in &self.hosts {
+            let name = scalar(&host.name);
+            let gossip = SocketAddr::new(host.address, self.gossip_port);
+            let interface = scalar(&host.interface);
+            text +=
+                &format!("  - {{ name: {name}, gossip: \"{gossip}\", interface: {interface} }}\n");
         }
+
         text += "\n# A host gets a service's clients only while its check passes. Other ports are \
                  shared without a check.\n";
+        text + &self.services_yaml()
+    }
+
+    /// Returns the `services` section, or a commented-out example if there are no services.
+    fn services_yaml(&self) -> String {
         let (prefix, services) = match &self.services[..] {
             [] if self.link.is_none() => ("# ", &[Preset::StrictHttp][..]),
             [] => ("# ", &[Preset::StrictWeb][..]),
             services => ("", services),
         };
+
         let services: String = services.iter().map(|service| service.to_yaml()).collect();
-        text.extend(
-            format!("services:\n{services}")
-                .lines()
-                .map(|line| format!("{prefix}{line}\n")),
-        );
-        text
+        format!("services:\n{services}")
+            .lines()
+            .map(|line| format!("{prefix}{line}\n"))
+            .collect()
     }
 }
 
@@ -137,9 +146,9 @@ impl Peer {
     /// Fills in what was left out. The name need not be the hostname, because the agent also
     /// recognises its address.
     pub fn into_member(self, usual_interface: &str) -> Member {
-        let from_address = || format!("host-{}", self.address).replace(['.', ':'], "-");
+        let default_name = format!("host-{}", self.address).replace(['.', ':'], "-");
         Member {
-            name: self.name.unwrap_or_else(from_address),
+            name: self.name.unwrap_or(default_name),
             address: self.address,
             interface: self.interface.unwrap_or_else(|| usual_interface.into()),
         }
@@ -150,12 +159,15 @@ impl FromStr for Peer {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (name, rest) = text
-            .split_once('=')
-            .map_or((None, text), |(name, rest)| (Some(name.into()), rest));
-        let (address, interface) = rest
-            .split_once('%')
-            .map_or((rest, None), |(ip, name)| (ip, Some(name.into())));
+        let (name, rest) = match text.split_once('=') {
+            Some((name, rest)) => (Some(name.into()), rest),
+            None => (None, text),
+        };
+        let (address, interface) = match rest.split_once('%') {
+            Some((address, interface)) => (address, Some(interface.into())),
+            None => (rest, None),
+        };
+
         let expected = "expected an IP address without a port, as in 192.0.2.12, web2=192.0.2.12 \
                         or web2=192.0.2.12%eth1";
         // Accept the address as `ip address` prints it. A peer's prefix length is not needed.
@@ -188,8 +200,10 @@ impl FromStr for Vip {
 impl fmt::Display for Vip {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.address)?;
-        self.prefix_length
-            .map_or(Ok(()), |length| write!(f, "/{length}"))
+        if let Some(length) = self.prefix_length {
+            write!(f, "/{length}")?;
+        }
+        Ok(())
     }
 }
 
@@ -214,9 +228,10 @@ impl Preset {
 
     fn to_yaml(self) -> String {
         let http = "  - name: web\n    ports: [80]\n";
-        let web = "  - name: web\n    ports: [80, 443]\n    \
-                   # The check requests / on port 80. If it fails, the clients of both ports move.\n";
+        let web = "  - name: web\n    ports: [80, 443]\n    # The check requests / on port 80. If \
+                   it fails, the clients of both ports move.\n";
         let dns = "  - name: dns\n    ports: [53]\n    protocols: [udp, tcp]\n";
+
         match self {
             Preset::Http => format!("{http}{HTTP_CHECK}"),
             Preset::Web => format!("{web}{HTTP_CHECK}"),
@@ -257,6 +272,7 @@ fn scalar(text: &str) -> String {
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_'))
         && !text.eq_ignore_ascii_case("null");
+
     if is_plain {
         text.into()
     } else {

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::settings::{Member, Preset, Settings, Vip};
@@ -35,47 +36,51 @@ pub fn decode(token: &str) -> Result<(Settings, Secret)> {
              and use the same release on both hosts"
         ));
     };
-    decoded
-        .map(|(settings, secret)| (settings, Secret::from_bytes(secret)))
-        .ok_or_else(|| {
-            usage!(
-                "the join token is incomplete or damaged, or comes from a newer release; copy it \
-                 again, or copy the config file and the secret from the first host with `scp -p`"
-            )
-        })
+
+    let Some((settings, secret)) = decoded else {
+        return Err(usage!(
+            "the join token is incomplete or damaged, or comes from a newer release; copy it \
+             again, or copy the config file and the secret from the first host with `scp -p`"
+        ));
+    };
+    Ok((settings, Secret::from_bytes(secret)))
 }
 
 fn unpack<T: DeserializeOwned>(encoded: &str) -> Option<(T, [u8; 32])> {
     let bytes = BASE64_URL_SAFE_NO_PAD.decode(encoded).ok()?;
     let (body, sum) = bytes.split_last_chunk()?;
-    postcard::from_bytes(body)
-        .ok()
-        .filter(|_| *sum == checksum(body))
+    if *sum != checksum(body) {
+        return None;
+    }
+    postcard::from_bytes(body).ok()
 }
 
-/// Converts the settings of a token with [`FIRST_PREFIX`].
-fn upgrade(
-    (cluster, vips, gossip_port, hosts, services): (
-        String,
-        Vec<IpAddr>,
-        u16,
-        Vec<Member>,
-        Vec<Preset>,
-    ),
-) -> Settings {
-    let vips = vips
+/// The settings in a token with [`FIRST_PREFIX`], in the order of their encoding.
+#[derive(Deserialize)]
+struct FirstSettings {
+    cluster: String,
+    vips: Vec<IpAddr>,
+    gossip_port: u16,
+    hosts: Vec<Member>,
+    services: Vec<Preset>,
+}
+
+fn upgrade(old: FirstSettings) -> Settings {
+    let vips = old
+        .vips
         .into_iter()
         .map(|address| Vip {
             address,
             prefix_length: None,
         })
         .collect();
+
     Settings {
-        cluster,
+        cluster: old.cluster,
         vips,
-        gossip_port,
-        hosts,
-        services,
+        gossip_port: old.gossip_port,
+        hosts: old.hosts,
+        services: old.services,
         link: None,
     }
 }

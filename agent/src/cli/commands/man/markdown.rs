@@ -8,14 +8,15 @@ pub(super) fn page(markdown: &str) -> String {
     let mut roff = String::new();
     let mut lines = markdown.lines().skip(1).peekable();
     let mut paragraph = String::new();
+
     while let Some(line) = lines.next() {
-        let ends = line.is_empty()
-            || ["#", "|", "```", "- "]
-                .iter()
-                .any(|begin| line.starts_with(begin));
-        if ends && !paragraph.is_empty() {
-            let _ = writeln!(roff, ".PP\n{}", inline(&std::mem::take(&mut paragraph)));
+        let starts_block = ["#", "|", "```", "- "]
+            .iter()
+            .any(|marker| line.starts_with(marker));
+        if line.is_empty() || starts_block {
+            flush_paragraph(&mut paragraph, &mut roff);
         }
+
         if line.starts_with("```") {
             let block: String = lines
                 .by_ref()
@@ -40,29 +41,32 @@ pub(super) fn page(markdown: &str) -> String {
             }
             let _ = writeln!(roff, ".IP \\(bu 2\n{}", inline(&item));
         } else if !line.is_empty() {
-            paragraph = if paragraph.is_empty() {
-                line.to_owned()
-            } else {
-                format!("{paragraph} {line}")
-            };
+            if !paragraph.is_empty() {
+                paragraph.push(' ');
+            }
+            paragraph += line;
         }
     }
-    if !paragraph.is_empty() {
-        let _ = writeln!(roff, ".PP\n{}", inline(&paragraph));
-    }
+
+    flush_paragraph(&mut paragraph, &mut roff);
     roff
+}
+
+fn flush_paragraph(paragraph: &mut String, roff: &mut String) {
+    if !paragraph.is_empty() {
+        let _ = writeln!(roff, ".PP\n{}", inline(paragraph));
+        paragraph.clear();
+    }
 }
 
 /// Converts the table whose header row starts with `header`.
 pub(super) fn table(markdown: &str, header: &str) -> String {
-    let rows = markdown
+    let rows: Vec<&str> = markdown
         .lines()
-        .skip_while(|line| !line.starts_with(header));
-    items(
-        &rows
-            .take_while(|line| line.starts_with('|'))
-            .collect::<Vec<_>>(),
-    )
+        .skip_while(|line| !line.starts_with(header))
+        .take_while(|line| line.starts_with('|'))
+        .collect();
+    items(&rows)
 }
 
 /// Converts the table row that describes `file`.
@@ -76,68 +80,59 @@ pub(super) fn row(markdown: &str, file: &str) -> String {
 
 /// Formats text as a literal example block.
 pub(super) fn verbatim(text: &str) -> String {
-    format!(
-        ".PP\n.EX\n{}.EE\n",
-        text.lines()
-            .map(|line| escape_begin(escape(line)) + "\n")
-            .collect::<String>()
-    )
+    let lines: String = text
+        .lines()
+        .map(|line| escape_begin(escape(line)) + "\n")
+        .collect();
+    format!(".PP\n.EX\n{lines}.EE\n")
 }
 
 /// Converts a table to a tagged list. The first cell of a row is the tag. The "Value" column
 /// follows without a label, and the other columns are labelled with their headers.
 fn items(rows: &[&str]) -> String {
-    let cells = |row: &str| -> Vec<String> {
-        row.trim_matches('|')
-            .split('|')
-            .map(|cell| cell.trim().to_owned())
-            .collect()
-    };
-    let Some((header, rows)) = rows.split_first() else {
+    let [header, _separator, rows @ ..] = rows else {
         return String::new();
     };
     let header = cells(header);
+
     let mut roff = String::new();
-    for row in rows.iter().skip(1) {
+    for row in rows {
         let row = cells(row);
-        let named: Vec<(&str, &str)> = header
-            .iter()
-            .map(String::as_str)
-            .zip(row.iter().map(String::as_str))
-            .skip(1)
-            .collect();
-        let value = named
-            .iter()
-            .filter(|(name, _)| *name == "Value" || named.len() == 1);
-        let others = named
-            .iter()
-            .filter(|(name, _)| *name != "Value" && named.len() > 1);
-        let output: Vec<String> =
-            value
-                .map(|(_, cell)| (*cell).to_owned())
-                .chain(others.filter(|(_, cell)| !cell.is_empty()).map(
-                    |(name, cell)| match *cell {
-                        "required" => "Required".into(),
-                        _ => format!("{name}: {cell}"),
-                    },
-                ))
-                .filter(|cell| !cell.is_empty())
-                .map(|cell| {
-                    if cell.ends_with('.') {
-                        cell
-                    } else {
-                        cell + "."
-                    }
-                })
-                .collect();
-        let _ = writeln!(
-            roff,
-            ".TP\n{}\n{}",
-            inline(&row[0]),
-            inline(&output.join(" "))
-        );
+        let description = describe_row(&header[1..], &row[1..]);
+        let _ = writeln!(roff, ".TP\n{}\n{}", inline(row[0]), inline(&description));
     }
     roff
+}
+
+fn cells(row: &str) -> Vec<&str> {
+    row.trim_matches('|').split('|').map(str::trim).collect()
+}
+
+/// Turns each cell into a sentence. The value comes first.
+fn describe_row(headers: &[&str], cells: &[&str]) -> String {
+    let is_only_column = headers.len().min(cells.len()) == 1;
+    let mut values = Vec::new();
+    let mut labelled = Vec::new();
+    for (&header, &cell) in headers.iter().zip(cells) {
+        if cell.is_empty() {
+            continue;
+        }
+        if header == "Value" || is_only_column {
+            values.push(cell.to_owned());
+        } else if cell == "required" {
+            labelled.push("Required".into());
+        } else {
+            labelled.push(format!("{header}: {cell}"));
+        }
+    }
+
+    let mut sentences = [values, labelled].concat();
+    for sentence in &mut sentences {
+        if !sentence.ends_with('.') {
+            sentence.push('.');
+        }
+    }
+    sentences.join(" ")
 }
 
 /// Strips code, emphasis and link markup.
@@ -149,19 +144,22 @@ fn plain(text: &str) -> String {
 fn inline(text: &str) -> String {
     let mut roff = String::new();
     for (index, part) in text.split('`').enumerate() {
-        if index % 2 == 1 {
+        let is_code = index % 2 == 1;
+        if is_code {
             let _ = write!(roff, "\\fB{}\\fR", escape(part));
             continue;
         }
+
         for (index, part) in part.split("**").enumerate() {
-            let part = escape(part);
-            let _ = if index % 2 == 1 {
-                write!(roff, "\\fB{part}\\fR")
+            let is_strong = index % 2 == 1;
+            if is_strong {
+                let _ = write!(roff, "\\fB{}\\fR", escape(part));
             } else {
-                write!(roff, "{part}")
-            };
+                roff += &escape(part);
+            }
         }
     }
+
     escape_begin(links(&roff))
 }
 
@@ -176,6 +174,7 @@ fn links(text: &str) -> String {
             rest = after;
             continue;
         };
+
         output += kept;
         output += name;
         rest = after.split_once(')').map_or("", |(_, rest)| rest);

@@ -32,22 +32,14 @@ struct Page {
 pub fn man(words: &[String], to: Option<&Path>) -> Result<()> {
     let pages = pages().map_err(Failure::failed)?;
     if let Some(directory) = to {
-        let cannot = |e| failed!("cannot write to {}: {e}", directory.display());
-        fs::create_dir_all(directory).map_err(cannot)?;
-        for page in &pages {
-            fs::write(directory.join(&page.file), &page.text).map_err(cannot)?;
-        }
-        return Ok(());
+        return write_pages(&pages, directory)
+            .map_err(|e| failed!("cannot write to {}: {e}", directory.display()));
     }
+
     let file = match words {
         [name] if name == CONFIG_PAGE => format!("{CONFIG_PAGE}.5"),
-        _ => {
-            let words: Vec<&str> = ["onemac"]
-                .into_iter()
-                .chain(words.iter().map(String::as_str))
-                .collect();
-            format!("{}.8", words.join("-"))
-        }
+        [] => "onemac.8".into(),
+        _ => format!("onemac-{}.8", words.join("-")),
     };
     let page = pages.iter().find(|page| page.file == file).ok_or_else(|| {
         usage!(
@@ -55,20 +47,30 @@ pub fn man(words: &[String], to: Option<&Path>) -> Result<()> {
             words.join(" ")
         )
     })?;
+
     stdout().write_all(&page.text).map_err(Failure::failed)
+}
+
+fn write_pages(pages: &[Page], directory: &Path) -> std::io::Result<()> {
+    fs::create_dir_all(directory)?;
+    for page in pages {
+        fs::write(directory.join(&page.file), &page.text)?;
+    }
+    Ok(())
 }
 
 /// Returns the pages for the config file, for `onemac` itself, and for every command and
 /// subcommand.
 fn pages() -> std::io::Result<Vec<Page>> {
-    let mut all = Cli::command().disable_help_subcommand(true);
-    all.build();
-    let commands = all
-        .get_subcommands()
-        .flat_map(|command| [command].into_iter().chain(command.get_subcommands()));
-    let mut pages = vec![config_page()];
-    for command in [&all].into_iter().chain(commands) {
+    let mut root = Cli::command().disable_help_subcommand(true);
+    root.build();
+
+    let mut pages = vec![config_page(), page(&root)?];
+    for command in root.get_subcommands() {
         pages.push(page(command)?);
+        for subcommand in command.get_subcommands() {
+            pages.push(page(subcommand)?);
+        }
     }
     Ok(pages)
 }
@@ -79,6 +81,7 @@ fn source() -> String {
 
 fn page(command: &Command) -> std::io::Result<Page> {
     let man = Man::new(command.clone()).section("8").source(source());
+
     let mut text = Vec::new();
     man.render_title(&mut text)?;
     man.render_name_section(&mut text)?;
@@ -89,6 +92,7 @@ fn page(command: &Command) -> std::io::Result<Page> {
         man.render_subcommands_section(&mut text)?;
     }
     text.extend(trailing_sections(command).into_bytes());
+
     Ok(Page {
         file: man.get_filename(),
         text,
@@ -103,70 +107,86 @@ fn trailing_sections(command: &Command) -> String {
         .strip_prefix("onemac")
         .unwrap_or_default()
         .replace('-', " ");
+    let words = words.trim();
+
     let mut text = String::new();
-    if let Some(examples) = examples::for_command(words.trim()) {
+    if let Some(examples) = examples::for_command(words) {
         let _ = write!(text, ".SH EXAMPLES\n{}", markdown::verbatim(&examples));
     }
+
     if name == "onemac" {
-        for (heading, header) in [
-            ("FILES", "| File |"),
-            ("RUN DIRECTORY", "| Entry |"),
-            ("ENVIRONMENT", "| Variable |"),
-            ("EXIT STATUS", "| Exit code |"),
-        ] {
-            let _ = write!(
-                text,
-                ".SH \"{heading}\"\n{}",
-                markdown::table(FILES, header)
-            );
-        }
+        text += &main_page_sections();
+        text += &see_also_section(words, &["onemac.yaml(5)", "nft(8)", "systemctl(1)"]);
     } else {
-        let has = |id: &str| {
-            command
-                .get_arguments()
-                .any(|argument| argument.get_id() == id)
-        };
-        let mut files = Vec::new();
-        if has("file") || has("config") {
-            files.push("/etc/onemac/cluster.yaml");
-        }
-        if words.trim() == "keygen" {
-            files = vec!["/etc/onemac/secret.key"];
-        }
-        if has("run_dir") {
-            files.push(SOCKET);
-        }
-        if !files.is_empty() {
-            text += ".SH FILES\n";
-        }
-        for file in files {
-            text += &markdown::row(FILES, file).replace(SOCKET, "/run/onemac/control.sock");
-        }
+        text += &files_section(command, words);
+        text += &see_also_section(words, &["onemac(8)", "onemac.yaml(5)"]);
     }
-    let mut others: Vec<String> = examples::RELATED
+    text + ".PP\nThe full manual starts at /usr/share/doc/onemac/docs/README.md.\n"
+}
+
+/// Returns the sections that only onemac(8) has.
+fn main_page_sections() -> String {
+    let sections = [
+        ("FILES", "| File |"),
+        ("RUN DIRECTORY", "| Entry |"),
+        ("ENVIRONMENT", "| Variable |"),
+        ("EXIT STATUS", "| Exit code |"),
+    ];
+
+    let mut text = String::new();
+    for (heading, table_header) in sections {
+        let table = markdown::table(FILES, table_header);
+        let _ = write!(text, ".SH \"{heading}\"\n{table}");
+    }
+    text
+}
+
+/// Lists the files that a command uses, if there are any.
+fn files_section(command: &Command, words: &str) -> String {
+    let mut files = Vec::new();
+    if words == "keygen" {
+        files.push("/etc/onemac/secret.key");
+    } else if has_argument(command, "file") || has_argument(command, "config") {
+        files.push("/etc/onemac/cluster.yaml");
+    }
+    if has_argument(command, "run_dir") {
+        files.push(SOCKET);
+    }
+
+    let mut text = String::new();
+    if !files.is_empty() {
+        text += ".SH FILES\n";
+    }
+    for file in files {
+        text += &markdown::row(FILES, file).replace(SOCKET, "/run/onemac/control.sock");
+    }
+    text
+}
+
+fn has_argument(command: &Command, id: &str) -> bool {
+    command
+        .get_arguments()
+        .any(|argument| argument.get_id() == id)
+}
+
+/// Lists the pages of the related commands, followed by `general_pages`.
+fn see_also_section(words: &str, general_pages: &[&str]) -> String {
+    let mut pages: Vec<String> = examples::RELATED
         .iter()
-        .filter(|(of, _)| *of == words.trim())
+        .filter(|(command, _)| *command == words)
         .flat_map(|(_, others)| others.iter().map(|other| format!("onemac-{other}(8)")))
         .collect();
-    if name != "onemac" {
-        others.push("onemac(8)".into());
-    }
-    others.push("onemac.yaml(5)".into());
-    if name == "onemac" {
-        others.extend(["nft(8)", "systemctl(1)"].map(String::from));
-    }
-    let _ = write!(
-        text,
-        ".SH \"SEE ALSO\"\n{}\n",
-        others.join(", ").replace('-', "\\-")
-    );
-    text + ".PP\nThe full manual starts at /usr/share/doc/onemac/docs/README.md.\n"
+    pages.extend(general_pages.iter().map(ToString::to_string));
+
+    let pages = pages.join(", ").replace('-', "\\-");
+    format!(".SH \"SEE ALSO\"\n{pages}\n")
 }
 
 fn config_page() -> Page {
     let text = format!(
-        ".TH onemac.yaml 5 \"\" \"{}\"\n.SH NAME\nonemac.yaml \\- configuration file for a onemac cluster\n.SH DESCRIPTION\n{}\
-         .SH FILES\n{}{}.SH \"SEE ALSO\"\nonemac(8), onemac\\-check(8), onemac\\-reload(8)\n",
+        ".TH onemac.yaml 5 \"\" \"{}\"\n.SH NAME\nonemac.yaml \\- configuration file for a onemac \
+         cluster\n.SH DESCRIPTION\n{}.SH FILES\n{}{}.SH \"SEE ALSO\"\nonemac(8), \
+         onemac\\-check(8), onemac\\-reload(8)\n",
         source(),
         markdown::page(CONFIGURATION),
         markdown::row(FILES, "/etc/onemac/cluster.yaml"),

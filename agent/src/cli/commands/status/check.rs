@@ -17,6 +17,7 @@ pub fn check(run_dir: &Path, service: Option<&str>) -> Result<()> {
     // Monitoring systems read standard output, so print errors there too.
     let results = read(run_dir).inspect_err(|why| println!("{why}"))?;
     let result = results.get(service)?;
+
     println!("{}", result.line);
     if result.is_serving {
         Ok(())
@@ -27,7 +28,8 @@ pub fn check(run_dir: &Path, service: Option<&str>) -> Result<()> {
 
 /// Prints the verdict on `service` (or on all services, if `None`) as a monitoring plugin does.
 pub fn nagios(run_dir: &Path, service: Option<&str>) -> Result<()> {
-    let output = match read(run_dir).and_then(|results| Ok(results.get(service)?.plugin.clone())) {
+    let reported = read(run_dir).and_then(|results| Ok(results.get(service)?.plugin.clone()));
+    let output = match reported {
         Ok(Some(output)) => output,
         Ok(None) => PluginOutput::error(
             Level::Unknown,
@@ -39,6 +41,7 @@ pub fn nagios(run_dir: &Path, service: Option<&str>) -> Result<()> {
         }
         Err(why) => PluginOutput::error(Level::Unknown, why),
     };
+
     println!("{output}");
     match output.exit_code() {
         0 => Ok(()),

@@ -9,6 +9,7 @@ pub fn lines(status: &Status) -> Vec<String> {
         (Some(id), true) => format!("agreed (view {id})"),
         (Some(id), false) => format!("NOT agreed (view {id})"),
     };
+
     let mut lines = host_table(status);
     lines.extend([
         String::new(),
@@ -21,63 +22,54 @@ pub fn lines(status: &Status) -> Vec<String> {
         format!("membership: {membership}"),
         format!("lease: valid for another {} ms", status.lease_ms),
     ]);
-    let moving = status
-        .services
-        .iter()
-        .filter(|service| service.unsettled > 0 && status.state != State::Joining);
-    lines.extend(moving.map(|it| {
-        format!(
-            "handover: {} of {}",
-            format_slice_count(it.unsettled),
-            it.name
-        )
-    }));
-    lines.extend(status.conntrack.map(|table| {
-        format!(
+
+    for service in &status.services {
+        if service.unsettled > 0 && status.state != State::Joining {
+            let slices = format_slice_count(service.unsettled);
+            lines.push(format!("handover: {slices} of {}", service.name));
+        }
+    }
+
+    if let Some(table) = status.conntrack {
+        lines.push(format!(
             "conntrack: {} of {} entries in use on this host",
             table.count, table.max
-        )
-    }));
-    lines.extend(status.xdp_dropped.map(|n| {
-        format!(
-            "XDP {}: dropped {n} packets that belong to other hosts",
+        ));
+    }
+    if let Some(dropped) = status.xdp_dropped {
+        lines.push(format!(
+            "XDP {}: dropped {dropped} packets that belong to other hosts",
             status.xdp
-        )
-    }));
+        ));
+    }
     lines
 }
 
 fn host_table(status: &Status) -> Vec<String> {
-    let width = status
-        .hosts
-        .iter()
-        .map(|host| host.name.len())
-        .max()
-        .unwrap_or(0)
-        .max(4);
-    let row = |host: &Host| {
+    let longest_name = status.hosts.iter().map(|host| host.name.len()).max();
+    let width = longest_name.unwrap_or(0).max("HOST".len());
+    let header = format!(
+        "  {:width$}  STATE     WEIGHT  LAST SEEN  SLICES (of {})",
+        "HOST", status.slices
+    );
+
+    let mut lines = vec![header];
+    for host in &status.hosts {
         let slices: Vec<String> = host
             .slices
             .iter()
             .map(|(service, count)| format!("{service} {count}"))
             .collect();
-        format!(
+        lines.push(format!(
             "  {:width$}  {:8}  {:>6}  {:>9}  {}",
             host.name,
             host.state,
             host.weight,
             format_last_seen(host, &status.host),
             slices.join(", ")
-        )
-    };
-    let header = format!(
-        "  {:width$}  STATE     WEIGHT  LAST SEEN  SLICES (of {})",
-        "HOST", status.slices
-    );
-    [header]
-        .into_iter()
-        .chain(status.hosts.iter().map(row))
-        .collect()
+        ));
+    }
+    lines
 }
 
 /// Formats the time since the last heartbeat from a host.

@@ -8,7 +8,8 @@ use crate::util::names::wrap_words;
 
 /// Size of the smallest terminal for which the output is wrapped or truncated. A serial console
 /// reports 0 by 0.
-const MIN_SIZE: (u16, u16) = (20, 8);
+const MIN_WIDTH: u16 = 20;
+const MIN_HEIGHT: u16 = 8;
 
 /// Size of a terminal, in characters.
 #[derive(Clone, Copy)]
@@ -20,15 +21,18 @@ pub struct Screen {
 impl Screen {
     /// Returns the terminal of the standard output, if it has one with a usable size.
     pub fn of_stdout() -> Option<Self> {
-        let (width, height) = io::stdout()
-            .is_terminal()
-            .then(termion::terminal_size)?
-            .ok()?;
+        if !io::stdout().is_terminal() {
+            return None;
+        }
+        let (width, height) = termion::terminal_size().ok()?;
         Self::new(width, height)
     }
 
     pub fn new(width: u16, height: u16) -> Option<Self> {
-        (width >= MIN_SIZE.0 && height >= MIN_SIZE.1).then(|| Screen {
+        if width < MIN_WIDTH || height < MIN_HEIGHT {
+            return None;
+        }
+        Some(Screen {
             width: width.into(),
             height: height.into(),
         })
@@ -61,6 +65,7 @@ impl Screen {
         if self.rows(&lines) <= room {
             return lines;
         }
+
         let shown = (0..lines.len())
             .take_while(|last| self.rows(&lines[..=*last]) < room)
             .count();

@@ -1,6 +1,7 @@
 //! Renders each service with its ports, and each host's role, share, traffic and health.
 
-use crate::cli::commands::backend_table;
+use super::join_sections;
+use crate::cli::commands::backend_table::{self, column_widths};
 use crate::config::setup::DEFAULT_SERVICE;
 use crate::control::messages::{Host, Service, ServiceMode, Status};
 use crate::observe::overview::{Standing, active_hosts, group_by, main_services, packet_rate};
@@ -16,57 +17,59 @@ const MAX_LISTED_SERVICES: usize = 8;
 /// Hosts that share a row, and their state.
 type Row<'a> = (Standing, Vec<&'a Host>);
 
+/// The state of one or more services on each host, as text.
+struct Table {
+    heading: String,
+    rows: Vec<[String; 5]>,
+}
+
 /// Returns the lines that say which host serves what. `verbose` turns all grouping off.
 pub fn lines(status: &Status, verbose: bool) -> Vec<String> {
-    let services: Vec<&Service> = main_services(status).collect();
-    let is_grouped = !verbose && services.len() > MAX_SEPARATE_SERVICES;
-    let tables = services.iter().map(|service| {
-        let identity = (!is_grouped).then_some(&service.name);
-        (
-            (identity, &service.mode, rows(status, service, verbose)),
-            *service,
-        )
-    });
-    let render = |((.., rows), services): ((_, _, Vec<Row<'_>>), Vec<&Service>)| {
-        (
-            heading(status, &services),
-            rows.iter()
-                .map(|row| cells(status, row, &services))
-                .collect(),
-        )
-    };
-    let tables: Vec<(String, Vec<_>)> = group_by(tables).into_iter().map(render).collect();
+    let tables = tables(status, verbose);
     let header = ["HOST", "ROLE", "CLIENTS", "PACKETS/S", "HEALTH"].map(String::from);
-    let all_rows = || tables.iter().flat_map(|(_, rows)| rows).chain([&header]);
-    let [host, role] =
-        [0, 1].map(|column| all_rows().map(|row| row[column].len()).max().unwrap_or(0));
-    let line = |row: &[String; 5]| {
-        format!(
-            "  {:host$}  {:role$}  {:>7}  {:>9}  {}",
-            row[0], row[1], row[2], row[3], row[4]
-        )
-    };
+    let all_rows = tables.iter().flat_map(|table| &table.rows);
+    let widths = column_widths(all_rows.chain([&header]));
 
-    let mut parts: Vec<Vec<String>> = Vec::new();
-    for (heading, rows) in &tables {
-        let header = parts.is_empty().then_some(&header);
-        parts.push(
-            [heading.clone()]
-                .into_iter()
-                .chain(header.into_iter().chain(rows).map(line))
-                .collect(),
-        );
+    let mut sections = Vec::new();
+    for table in tables {
+        let mut lines = vec![table.heading];
+        if sections.is_empty() {
+            lines.push(format_row(&header, widths));
+        }
+        lines.extend(table.rows.iter().map(|row| format_row(row, widths)));
+        sections.push(lines);
     }
-    parts.extend(
-        [
-            addresses(status),
-            remaining_traffic(status),
-            real_servers(status),
-        ]
-        .into_iter()
-        .filter(|lines| !lines.is_empty()),
-    );
-    parts.join(&String::new())
+
+    sections.push(addresses(status));
+    sections.push(remaining_traffic(status));
+    sections.push(real_servers(status));
+    join_sections(sections)
+}
+
+fn tables(status: &Status, verbose: bool) -> Vec<Table> {
+    let is_grouped = !verbose && main_services(status).count() > MAX_SEPARATE_SERVICES;
+    let keyed_services = main_services(status).map(|service| {
+        // With its name in the key, a service gets a table of its own.
+        let name = (!is_grouped).then_some(&service.name);
+        let key = (name, service.mode, rows(status, service, verbose));
+        (key, service)
+    });
+
+    let mut tables = Vec::new();
+    for ((_, _, rows), services) in group_by(keyed_services) {
+        let rows = rows.iter().map(|row| cells(status, row, &services));
+        tables.push(Table {
+            heading: heading(status, &services),
+            rows: rows.collect(),
+        });
+    }
+    tables
+}
+
+fn format_row(row: &[String; 5], widths: [usize; 5]) -> String {
+    let [host, role, share, rate, health] = row;
+    let [host_width, role_width, ..] = widths;
+    format!("  {host:host_width$}  {role:role_width$}  {share:>7}  {rate:>9}  {health}")
 }
 
 /// Describes the ports and the mode of services that share a table.
@@ -76,60 +79,69 @@ pub fn heading(status: &Status, services: &[&Service]) -> String {
     } else {
         "active/active"
     };
-    let describe = |service: &&Service| {
-        let vips: Vec<String> = service.vips.iter().map(ToString::to_string).collect();
-        let vips = if vips.is_empty() {
-            String::new()
-        } else {
-            format!(" on {}", join_abbreviated(&vips))
-        };
-        let checked: Vec<String> = service
-            .checked_ports
-            .iter()
-            .map(ToString::to_string)
-            .collect();
-        let checked = match &checked[..] {
-            [] => String::new(),
-            [port] => format!("; only port {port} is checked"),
-            ports => format!("; only ports {} are checked", join_with_and(ports)),
-        };
-        match &service.ports[..] {
-            [] if service.name == DEFAULT_SERVICE => {
-                format!("{} (all other traffic)", service.name)
-            }
-            // An older agent does not list the ports.
-            [] => service.name.clone(),
-            ports => format!(
-                "{} ({}{vips}{checked})",
-                service.name,
-                join_abbreviated(ports)
-            ),
-        }
-    };
+    if status.services.len() == 1 && services[0].name == DEFAULT_SERVICE {
+        return format!("all ports: {mode}");
+    }
+
     let mut listed: Vec<String> = services
         .iter()
         .take(MAX_LISTED_SERVICES)
-        .map(describe)
+        .map(|service| name_with_ports(service))
         .collect();
     if services.len() > MAX_LISTED_SERVICES {
         listed.truncate(MAX_SEPARATE_SERVICES);
         listed.push(format!("and {} others", services.len() - listed.len()));
     }
+
     match services {
-        _ if status.services.len() == 1 && services[0].name == DEFAULT_SERVICE => {
-            format!("all ports: {mode}")
-        }
         [_] => format!("service {}: {mode}", listed[0]),
         _ => format!("services {}: {mode}", listed.join(", ")),
+    }
+}
+
+fn name_with_ports(service: &Service) -> String {
+    let vips: Vec<String> = service.vips.iter().map(ToString::to_string).collect();
+    let vips = if vips.is_empty() {
+        String::new()
+    } else {
+        format!(" on {}", join_abbreviated(&vips))
+    };
+
+    let checked: Vec<String> = service
+        .checked_ports
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    let checked = match &checked[..] {
+        [] => String::new(),
+        [port] => format!("; only port {port} is checked"),
+        ports => format!("; only ports {} are checked", join_with_and(ports)),
+    };
+
+    match &service.ports[..] {
+        [] if service.name == DEFAULT_SERVICE => {
+            format!("{} (all other traffic)", service.name)
+        }
+        // An older agent does not list the ports.
+        [] => service.name.clone(),
+        ports => format!(
+            "{} ({}{vips}{checked})",
+            service.name,
+            join_abbreviated(ports)
+        ),
     }
 }
 
 fn rows<'a>(status: &'a Status, service: &Service, verbose: bool) -> Vec<Row<'a>> {
     let is_grouped = !verbose && status.hosts.len() > MAX_SEPARATE_HOSTS;
     let standings = status.hosts.iter().filter_map(|host| {
-        let identity = (!is_grouped || host.name == status.host).then_some(&host.name);
-        Some(((identity, Standing::of(status, service, host)?), host))
+        // With its name in the key, a host gets a row of its own.
+        let has_own_row = !is_grouped || host.name == status.host;
+        let name = has_own_row.then_some(&host.name);
+        let key = (name, Standing::of(status, service, host)?);
+        Some((key, host))
     });
+
     group_by(standings)
         .into_iter()
         .map(|((_, standing), hosts)| (standing, hosts))
@@ -146,6 +158,7 @@ fn cells(status: &Status, (standing, hosts): &Row<'_>, services: &[&Service]) ->
     } else {
         "-".into()
     };
+
     [
         names,
         standing.role.to_string(),
@@ -157,46 +170,49 @@ fn cells(status: &Status, (standing, hosts): &Row<'_>, services: &[&Service]) ->
 
 /// Lists the addresses that services have on other interfaces.
 fn addresses(status: &Status) -> Vec<String> {
-    let line = |service: &Service| {
+    let mut lines = Vec::new();
+    for service in &status.services {
         let all: Vec<String> = service.addresses.iter().map(ToString::to_string).collect();
-        format!(
-            "Addresses that move with service {}: {}",
-            service.name,
-            join_abbreviated(&all)
-        )
-    };
-    status
-        .services
-        .iter()
-        .filter(|service| !service.addresses.is_empty())
-        .map(line)
-        .collect()
+        if !all.is_empty() {
+            lines.push(format!(
+                "Addresses that move with service {}: {}",
+                service.name,
+                join_abbreviated(&all)
+            ));
+        }
+    }
+    lines
 }
 
 /// Says where the traffic goes that the tables do not cover.
 fn remaining_traffic(status: &Status) -> Vec<String> {
-    let off: Vec<&String> = status
-        .services
-        .iter()
-        .filter(|it| it.mode == ServiceMode::Off)
-        .map(|it| &it.name)
-        .collect();
-    let off =
-        (!off.is_empty()).then(|| format!("Disabled with `mode: off`: {}.", join_with_and(&off)));
-    let rest = status
+    let mut lines = Vec::new();
+
+    let catch_all = status
         .services
         .iter()
         .find(|service| service.incidental && service.mode != ServiceMode::Off);
-    let rest = rest
-        .map(|service| active_hosts(status, service))
-        .filter(|hosts| !hosts.is_empty());
-    let rest = rest.map(|hosts| {
-        format!(
+    let hosts = catch_all.map_or(Vec::new(), |service| active_hosts(status, service));
+    if !hosts.is_empty() {
+        lines.push(format!(
             "Ping and all other ports go to {}, without a health check.",
             join_with_and(&hosts)
-        )
-    });
-    rest.into_iter().chain(off).collect()
+        ));
+    }
+
+    let off: Vec<&String> = status
+        .services
+        .iter()
+        .filter(|service| service.mode == ServiceMode::Off)
+        .map(|service| &service.name)
+        .collect();
+    if !off.is_empty() {
+        lines.push(format!(
+            "Disabled with `mode: off`: {}.",
+            join_with_and(&off)
+        ));
+    }
+    lines
 }
 
 /// Renders the table of real servers for services in director mode.
@@ -209,18 +225,13 @@ pub fn real_servers(status: &Status) -> Vec<String> {
     if forwarded.is_empty() {
         return Vec::new();
     }
-    let engines = forwarded.iter().filter_map(|it| {
-        Some(format!(
-            "  {} is forwarded by {}",
-            it.name,
-            it.forwarded_by.as_ref()?
-        ))
-    });
-    let table = backend_table::table(&forwarded);
-    ["real servers"]
-        .into_iter()
-        .chain(table.lines())
-        .map(str::to_owned)
-        .chain(engines)
-        .collect()
+
+    let mut lines = vec!["real servers".to_owned()];
+    lines.extend(backend_table::table(&forwarded).lines().map(str::to_owned));
+    for service in forwarded {
+        if let Some(engine) = &service.forwarded_by {
+            lines.push(format!("  {} is forwarded by {engine}", service.name));
+        }
+    }
+    lines
 }

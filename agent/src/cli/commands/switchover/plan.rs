@@ -29,50 +29,58 @@ impl Plan {
         let name = &service.name;
         let unknown = || usage!("{}", unknown_host_message(config, &format!("`{host}`")));
         let target = &find_host(config, host).ok_or_else(unknown)?.name;
-        let order: Vec<String> = core_service(config, name)
-            .hosts
-            .into_iter()
-            .map(|(host, _)| host)
-            .collect();
-        let Some(place) = order.iter().position(|host| host == target) else {
-            return Err(usage!(
-                "{target} is not among the `hosts` of {name}; choose one of {}",
-                order.join(", ")
-            ));
-        };
-        let row = status
+        let preferred = hosts_preferred_to(config, name, target)?;
+
+        let target_status = status
             .hosts
             .iter()
             .find(|host| host.name == *target)
             .ok_or_else(unknown)?;
-        let is_active = |host: &Host| host.slices.get(name).is_some_and(|slices| *slices > 0);
-        let mut linked = config
-            .services
-            .iter()
-            .filter(|it| it.name == *name || it.follows.as_ref() == Some(name));
-        if !is_active(row)
-            && let Some(why) = linked.find_map(|it| obstacle(row, it))
-        {
+        let is_target_active = is_active(target_status, name);
+        if !is_target_active && let Some(why) = first_obstacle(config, target_status, name) {
             return Err(failed!("{target} cannot take over {name}: {why}"));
         }
-        let is_preferred = |host: &Host| order[..place].contains(&host.name);
-        let in_the_way = |host: &&Host| {
+
+        // A preferred host would win the service when it moves, or at any time with `preempt`.
+        let preferred_would_win = service.preempt || !is_target_active;
+        let mut in_the_way = Vec::new();
+        for host in &status.hosts {
             let could_serve = host.alive && host.name != *target && !host.drained.contains(name);
-            could_serve
-                && (is_active(host) || is_preferred(host) && (service.preempt || !is_active(row)))
-        };
-        let mut drain: Vec<&Host> = status.hosts.iter().filter(in_the_way).collect();
-        drain.sort_by_key(|host| is_active(host));
-        let preempts = drain
+            let would_win = preferred_would_win && preferred.contains(&host.name);
+            if could_serve && (is_active(host, name) || would_win) {
+                in_the_way.push(host);
+            }
+        }
+        in_the_way.sort_by_key(|host| is_active(host, name));
+
+        let preempting = in_the_way
             .iter()
-            .filter(|host| service.preempt && is_preferred(host));
+            .filter(|host| service.preempt && preferred.contains(&host.name));
         Ok(Plan {
             service: name.clone(),
             target: target.clone(),
-            is_target_drained: row.drained.contains(name),
-            stay_drained: preempts.map(|host| host.name.clone()).collect(),
-            drain: drain.iter().map(|host| host.name.clone()).collect(),
+            is_target_drained: target_status.drained.contains(name),
+            stay_drained: preempting.map(|host| host.name.clone()).collect(),
+            drain: in_the_way.iter().map(|host| host.name.clone()).collect(),
         })
+    }
+}
+
+fn is_active(host: &Host, service: &str) -> bool {
+    host.slices.get(service).is_some_and(|slices| *slices > 0)
+}
+
+/// Returns the hosts that come before `target` in a service's order of preference.
+fn hosts_preferred_to(config: &ClusterConfig, service: &str, target: &str) -> Result<Vec<String>> {
+    let hosts = core_service(config, service).hosts;
+    let order: Vec<String> = hosts.into_iter().map(|(host, _)| host).collect();
+
+    match order.iter().position(|host| host == target) {
+        Some(position) => Ok(order[..position].to_vec()),
+        None => Err(usage!(
+            "{target} is not among the `hosts` of {service}; choose one of {}",
+            order.join(", ")
+        )),
     }
 }
 
@@ -82,33 +90,52 @@ fn choose_service<'a>(config: &'a ClusterConfig, name: Option<&str>) -> Result<&
     let mut candidates = config
         .services
         .iter()
-        .filter(|it| it.mode == Mode::Single && it.follows.is_none());
+        .filter(|service| service.mode == Mode::Single && service.follows.is_none());
     let Some(name) = name else {
-        return match candidates.collect::<Vec<_>>()[..] {
-            [only] => Ok(only),
-            [] => Err(usage!(
-                "no service has `mode: single`; to move clients off a host, use `onemac drain`"
-            )),
-            ref several => {
-                let names: Vec<&str> = several.iter().map(|it| it.name.as_str()).collect();
-                Err(usage!(
-                    "choose a service with --service: {}",
-                    names.join(", ")
-                ))
-            }
-        };
+        return only_candidate(&Vec::from_iter(candidates));
     };
+
     check_service(config, name).map_err(|why| usage!("{why}"))?;
     let leader = config
         .service(name)
-        .and_then(|it| it.follows.as_deref())
+        .and_then(|service| service.follows.as_deref())
         .unwrap_or(name);
-    candidates.find(|it| it.name == leader).ok_or_else(|| {
-        usage!(
-            "{name} does not have `mode: single`; to move its clients off a host, use `onemac \
+    candidates
+        .find(|service| service.name == leader)
+        .ok_or_else(|| {
+            usage!(
+                "{name} does not have `mode: single`; to move its clients off a host, use `onemac \
              drain`"
-        )
-    })
+            )
+        })
+}
+
+fn only_candidate<'a>(candidates: &[&'a Service]) -> Result<&'a Service> {
+    match candidates {
+        [only] => Ok(only),
+        [] => Err(usage!(
+            "no service has `mode: single`; to move clients off a host, use `onemac drain`"
+        )),
+        several => {
+            let names: Vec<&str> = several
+                .iter()
+                .map(|service| service.name.as_str())
+                .collect();
+            Err(usage!(
+                "choose a service with --service: {}",
+                names.join(", ")
+            ))
+        }
+    }
+}
+
+/// Returns why a host cannot serve the service `leader`, or one that follows it.
+fn first_obstacle(config: &ClusterConfig, host: &Host, leader: &str) -> Option<String> {
+    config
+        .services
+        .iter()
+        .filter(|service| service.name == leader || service.follows.as_deref() == Some(leader))
+        .find_map(|service| obstacle(host, service))
 }
 
 /// Returns the reason why a host cannot serve a service, apart from a drain that the switchover
@@ -117,7 +144,9 @@ fn obstacle(host: &Host, service: &Service) -> Option<String> {
     let name = &service.name;
     let standing = host.services.get(name)?;
     let is_drained = host.drained.contains(name);
-    let is_able = standing.eligible || is_drained && service.follows.is_none() && host.weight > 0;
+    let is_eligible_once_resumed = is_drained && service.follows.is_none() && host.weight > 0;
+    let is_able = standing.eligible || is_eligible_once_resumed;
+
     if !host.alive {
         Some("it is down".into())
     } else if service.has_role_check() {

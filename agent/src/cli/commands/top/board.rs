@@ -50,6 +50,7 @@ impl Board {
             .iter()
             .position(|host| host.name == status.host)
             .unwrap_or(0);
+
         Board {
             status,
             rates: None,
@@ -64,6 +65,7 @@ impl Board {
 
     pub fn update(&mut self, status: Result<Status>, rates: Option<Rates>) {
         self.rates = rates;
+
         match status {
             Ok(status) => {
                 let name = self.host().map(|host| host.name.clone());
@@ -99,31 +101,41 @@ impl Board {
         if key == Key::Ctrl('c') {
             return Some(KeyAction::Quit);
         }
+
         match std::mem::replace(&mut self.mode, Mode::Watching) {
             Mode::Watching => self.command(key),
-            Mode::EditingWeight(mut typed) => {
-                match key {
-                    Key::Char(digit @ '0'..='9') if typed.len() < 3 => typed.push(digit),
-                    Key::Backspace => drop(typed.pop()),
-                    Key::Char('\n') => {
-                        self.submit_weight(&typed);
-                        return None;
-                    }
-                    Key::Esc | Key::Char('q') => return None,
-                    _ => {}
-                }
-                self.mode = Mode::EditingWeight(typed);
+            Mode::EditingWeight(typed) => {
+                self.edit_weight(typed, key);
                 None
             }
-            Mode::Confirming(_, request) => {
-                (key == Key::Char('y')).then_some(KeyAction::Execute(request))
+            Mode::Confirming(_, request) if key == Key::Char('y') => {
+                Some(KeyAction::Execute(request))
             }
+            Mode::Confirming(..) => None,
         }
+    }
+
+    /// Applies a key to the weight typed so far. Editing goes on unless the key submits or cancels.
+    fn edit_weight(&mut self, mut typed: String, key: Key) {
+        match key {
+            Key::Char(digit @ '0'..='9') if typed.len() < 3 => typed.push(digit),
+            Key::Backspace => {
+                typed.pop();
+            }
+            Key::Char('\n') => {
+                self.submit_weight(&typed);
+                return;
+            }
+            Key::Esc | Key::Char('q') => return,
+            _ => {}
+        }
+        self.mode = Mode::EditingWeight(typed);
     }
 
     fn command(&mut self, key: Key) -> Option<KeyAction> {
         self.message = None;
         let last = self.status.hosts.len().saturating_sub(1);
+
         match key {
             Key::Char('q') | Key::Esc => return Some(KeyAction::Quit),
             Key::Up | Key::Char('k') => self.selected = self.selected.saturating_sub(1),
@@ -163,15 +175,14 @@ impl Board {
         question: impl FnOnce(&str) -> String,
         command: AdminCommand,
     ) {
-        if let Some(host) = self.host().map(|host| host.name.clone()) {
-            let question = question(&host);
-            self.mode = Mode::Confirming(
-                question,
-                CommandRequest {
-                    host: Some(host),
-                    command,
-                },
-            );
-        }
+        let Some(host) = self.host() else {
+            return;
+        };
+
+        let request = CommandRequest {
+            host: Some(host.name.clone()),
+            command,
+        };
+        self.mode = Mode::Confirming(question(&host.name), request);
     }
 }

@@ -28,7 +28,7 @@ use ratatui::{Terminal, TerminalOptions, Viewport};
 
 use self::board::{Board, KeyAction};
 use super::{admin, inspect};
-use crate::control::messages::Status;
+use crate::control::messages::{CommandRequest, Status};
 use crate::observe::events::Event;
 use crate::observe::traffic::{Rates, Traffic};
 use crate::util::error::{Failure, Result};
@@ -56,21 +56,32 @@ static SHOULD_EXIT: AtomicBool = AtomicBool::new(false);
 pub fn top(run_dir: &Path) -> Result<()> {
     // Query the agent before taking over the terminal, so that a missing agent is reported as a
     // normal error message.
-    let first: Status = inspect::query(run_dir, "/status")?;
-    let dumb = std::env::var("TERM").is_ok_and(|term| term == "dumb")
-        || std::env::var_os("TERM").is_none();
-    if dumb || !io::stdout().is_terminal() || !io::stdin().is_terminal() {
+    let status: Status = inspect::query(run_dir, "/status")?;
+    if !is_interactive_terminal() {
         return Err(Failure::failed(
             "`onemac top` needs an interactive terminal (TERM is unset or `dumb`, or input or \
              output is redirected); use `onemac status` instead",
         ));
     }
+
     let colours = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    let mut board = Board::new(first, colours);
+    let mut board = Board::new(status, colours);
+
     install_signal_handlers();
     let (sender, messages) = mpsc::channel();
-    watch(run_dir.to_owned(), sender.clone());
-    read_keys(sender.clone());
+    spawn_agent_poller(run_dir.to_owned(), sender.clone());
+    spawn_key_reader(sender.clone());
+
+    catch_panic(|| show(&mut board, &messages, &sender, run_dir))
+}
+
+fn is_interactive_terminal() -> bool {
+    let is_capable = std::env::var_os("TERM").is_some_and(|term| term != "dumb");
+    is_capable && io::stdout().is_terminal() && io::stdin().is_terminal()
+}
+
+/// Runs the UI, and turns a panic into an error.
+fn catch_panic(run_ui: impl FnOnce() -> io::Result<()>) -> Result<()> {
     // Save the panic message, which would otherwise disappear with the alternate screen.
     static PANIC: Mutex<String> = Mutex::new(String::new());
     panic::set_hook(Box::new(|panic| {
@@ -78,12 +89,10 @@ pub fn top(run_dir: &Path) -> Result<()> {
             *text = panic.to_string();
         }
     }));
+
     // The terminal is restored when this returns, even after a panic.
-    let shown = panic::catch_unwind(AssertUnwindSafe(|| {
-        show(&mut board, &messages, &sender, run_dir)
-    }));
-    match shown {
-        Ok(shown) => shown.map_err(|e| failed!("cannot write to the terminal: {e}")),
+    match panic::catch_unwind(AssertUnwindSafe(run_ui)) {
+        Ok(result) => result.map_err(|e| failed!("cannot write to the terminal: {e}")),
         Err(_) => {
             let text = PANIC.lock().map(|text| text.clone()).unwrap_or_default();
             Err(failed!(
@@ -99,45 +108,55 @@ fn install_signal_handlers() {
     extern "C" fn end(_: nix::libc::c_int) {
         SHOULD_EXIT.store(true, Ordering::Relaxed);
     }
+
     for ending in [Signal::SIGTERM, Signal::SIGHUP, Signal::SIGINT] {
         // SAFETY: the handler only stores to an atomic.
         let _ = unsafe { signal(ending, SigHandler::Handler(end)) };
     }
 }
 
-fn watch(run_dir: PathBuf, sender: Sender<UiMessage>) {
+fn spawn_agent_poller(run_dir: PathBuf, sender: Sender<UiMessage>) {
     thread::spawn(move || {
         let mut traffic = Traffic::default();
-        let mut after = 0;
+        let mut last_id = 0;
         loop {
-            let path = format!("/events?after={after}&wait=false");
+            let path = format!("/events?after={last_id}&wait=false");
             let events: Vec<Event> = inspect::query(&run_dir, &path).unwrap_or_default();
-            after = events.last().map_or(after, |event| event.id);
+            last_id = events.last().map_or(last_id, |event| event.id);
             if sender.send(UiMessage::Events(events)).is_err() {
                 return;
             }
+
             let status = inspect::sorted_status(&run_dir);
             let rates = status.as_ref().ok().and_then(|status| traffic.read(status));
-            if sender
-                .send(UiMessage::Status(Box::new(status), rates))
-                .is_err()
-            {
+            let message = UiMessage::Status(Box::new(status), rates);
+            if sender.send(message).is_err() {
                 return;
             }
+
             thread::sleep(POLL_INTERVAL);
         }
     });
 }
 
-fn read_keys(sender: Sender<UiMessage>) {
+fn spawn_key_reader(sender: Sender<UiMessage>) {
     thread::spawn(move || {
         for key in io::stdin().keys().map_while(io::Result::ok) {
             if sender.send(UiMessage::Key(key)).is_err() {
                 return;
             }
         }
+
         // Standard input is closed, so exit.
         SHOULD_EXIT.store(true, Ordering::Relaxed);
+    });
+}
+
+fn spawn_command(request: CommandRequest, run_dir: PathBuf, sender: Sender<UiMessage>) {
+    thread::spawn(move || {
+        let reply = admin::send(&run_dir, "/order", &request);
+        let text = reply.unwrap_or_else(|error| error.to_string());
+        sender.send(UiMessage::CommandResult(text))
     });
 }
 
@@ -154,38 +173,24 @@ fn show(
     };
     let mut terminal =
         Terminal::with_options(TermionBackend::new(screen), TerminalOptions { viewport })?;
+
     while !SHOULD_EXIT.load(Ordering::Relaxed) {
         // `draw` re-reads the terminal size on every call.
         terminal.draw(|frame| view::draw(frame, board))?;
-        let key = match messages.recv_timeout(REDRAW_INTERVAL) {
-            Ok(UiMessage::Status(status, rates)) => {
-                board.update(*status, rates);
-                continue;
-            }
-            Ok(UiMessage::Events(events)) => {
-                board.push_events(events);
-                continue;
-            }
-            Ok(UiMessage::CommandResult(text)) => {
-                board.set_message(text);
-                continue;
-            }
-            Ok(UiMessage::Key(key)) => key,
-            Err(RecvTimeoutError::Timeout) => continue,
+
+        match messages.recv_timeout(REDRAW_INTERVAL) {
+            Ok(UiMessage::Status(status, rates)) => board.update(*status, rates),
+            Ok(UiMessage::Events(events)) => board.push_events(events),
+            Ok(UiMessage::CommandResult(text)) => board.set_message(text),
+            Ok(UiMessage::Key(key)) => match board.handle_key(key) {
+                None => {}
+                Some(KeyAction::Quit) => break,
+                Some(KeyAction::Execute(request)) => {
+                    spawn_command(request, run_dir.to_owned(), sender.clone());
+                }
+            },
+            Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => break,
-        };
-        match board.handle_key(key) {
-            None => {}
-            Some(KeyAction::Quit) => break,
-            Some(KeyAction::Execute(request)) => {
-                let (run_dir, sender) = (run_dir.to_owned(), sender.clone());
-                thread::spawn(move || {
-                    let text = admin::send(&run_dir, "/order", &request);
-                    sender.send(UiMessage::CommandResult(
-                        text.unwrap_or_else(|error| error.to_string()),
-                    ))
-                });
-            }
         }
     }
     Ok(())

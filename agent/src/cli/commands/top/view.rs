@@ -1,12 +1,13 @@
 //! Renders the screen. The output is plain ASCII, and no information is conveyed by colour alone.
 
 use ratatui::Frame;
-use ratatui::layout::{Constraint, Layout};
+use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::Paragraph;
 
 use super::board::{Board, Mode};
+use crate::cli::commands::backend_table::column_widths;
 use crate::cli::commands::status::{self, Screen};
 use crate::control::messages::{CheckState, Host, Service, Status};
 use crate::observe::events::{Event, Level};
@@ -14,68 +15,92 @@ use crate::observe::overview::{self, Role, Standing, Verdict};
 use crate::observe::summary::group_warnings;
 
 /// Minimum terminal size needed to show anything useful.
-const MIN_SIZE: (u16, u16) = (40, 8);
+const MIN_WIDTH: u16 = 40;
+const MIN_HEIGHT: u16 = 8;
 /// Minimum terminal width at which events are shown next to the warnings.
 const WIDE: u16 = 130;
 /// Number of rows that events get below the warnings, including their heading, unless the terminal
 /// is very low.
 const EVENT_ROWS: u16 = 5;
 const BOLD: Style = Style::new().add_modifier(Modifier::BOLD);
+const HEADER: [&str; 7] = [
+    "HOST",
+    "ROLE",
+    "CLIENTS",
+    "PACKETS/S",
+    "HEALTH",
+    "WEIGHT",
+    "LAST SEEN",
+];
 
 pub fn draw(frame: &mut Frame, board: &Board) {
     let area = frame.area();
-    if area.width < MIN_SIZE.0 || area.height < MIN_SIZE.1 {
-        return frame.render_widget(Paragraph::new("terminal too small; press q to quit"), area);
+    if area.width < MIN_WIDTH || area.height < MIN_HEIGHT {
+        frame.render_widget(Paragraph::new("terminal too small; press q to quit"), area);
+        return;
     }
+
     let heading = wrap(heading(board), area.width);
     let heading_rows = (heading.len() as u16).min(area.height / 2);
     // Reserve at least half of the screen for warnings and events.
-    let hosts = (board.status.hosts.len() as u16 + 1)
+    let table_rows = (board.status.hosts.len() as u16 + 1)
         .min((area.height - heading_rows) / 2)
         .max(2);
-    let [head, table, rest, foot] = Layout::vertical([
+    let [heading_area, table_area, rest, footer_area] = Layout::vertical([
         Constraint::Length(heading_rows),
-        Constraint::Length(hosts),
+        Constraint::Length(table_rows),
         Constraint::Fill(1),
         Constraint::Length(1),
     ])
     .areas(area);
-    let [first, second] = if area.width >= WIDE {
-        Layout::horizontal([Constraint::Fill(1); 2])
+    let [details_area, events_area] = split_details_and_events(board, rest);
+
+    let table = rows(board, usize::from(table_rows) - 1, area.width);
+    let details = fit_details(board, details_area);
+    let events = wrap(events(board), events_area.width);
+
+    frame.render_widget(Paragraph::new(heading), heading_area);
+    frame.render_widget(Paragraph::new(table), table_area);
+    frame.render_widget(Paragraph::new(details), details_area);
+    frame.render_widget(Paragraph::new(events), events_area);
+    frame.render_widget(Paragraph::new(footer(board)), footer_area);
+}
+
+/// Puts the events next to the details on a wide terminal, and below them otherwise.
+fn split_details_and_events(board: &Board, area: Rect) -> [Rect; 2] {
+    if area.width >= WIDE {
+        return Layout::horizontal([Constraint::Fill(1); 2])
             .spacing(2)
-            .areas(rest)
-    } else {
-        let room = rest.height - EVENT_ROWS.min(rest.height / 2);
-        let needed = wrap(details(board), rest.width).len().min(room.into());
-        Layout::vertical([Constraint::Length(needed as u16), Constraint::Fill(1)]).areas(rest)
-    };
-    let mut details = wrap(details(board), first.width);
-    if details.len() > first.height.into() {
-        details.truncate(usize::from(first.height).saturating_sub(1));
+            .areas(area);
+    }
+
+    let room = area.height - EVENT_ROWS.min(area.height / 2);
+    let needed = wrap(details(board), area.width).len().min(room.into());
+    Layout::vertical([Constraint::Length(needed as u16), Constraint::Fill(1)]).areas(area)
+}
+
+fn fit_details(board: &Board, area: Rect) -> Vec<Line<'static>> {
+    let mut details = wrap(details(board), area.width);
+    if details.len() > area.height.into() {
+        details.truncate(usize::from(area.height).saturating_sub(1));
         details.push(Line::raw("... see `onemac status` for more"));
     }
-    frame.render_widget(Paragraph::new(heading), head);
-    frame.render_widget(
-        Paragraph::new(rows(board, usize::from(hosts) - 1, area.width)),
-        table,
-    );
-    frame.render_widget(Paragraph::new(details), first);
-    frame.render_widget(Paragraph::new(wrap(events(board), second.width)), second);
-    frame.render_widget(Paragraph::new(footer(board)), foot);
+    details
 }
 
 /// Wraps lines as `onemac status` does.
 fn wrap(lines: Vec<Line<'static>>, width: u16) -> Vec<Line<'static>> {
-    let Some(screen) = Screen::new(width, MIN_SIZE.1) else {
+    let Some(screen) = Screen::new(width, MIN_HEIGHT) else {
         return lines;
     };
-    let rows = |line: Line<'static>| {
-        screen
-            .wrap(&line.to_string())
-            .into_iter()
-            .map(move |row| Line::styled(row, line.style))
-    };
-    lines.into_iter().flat_map(rows).collect()
+
+    let mut rows = Vec::new();
+    for line in lines {
+        for row in screen.wrap(&line.to_string()) {
+            rows.push(Line::styled(row, line.style));
+        }
+    }
+    rows
 }
 
 fn coloured(board: &Board, colour: Color) -> Style {
@@ -98,13 +123,12 @@ fn heading(board: &Board) -> Vec<Line<'static>> {
         (None, overview::Level::Critical) => (verdict.to_string(), Color::Red),
         (None, _) => (verdict.to_string(), Color::Yellow),
     };
+
     let mut lines = vec![Line::styled(text, coloured(board, colour).patch(BOLD))];
     lines.extend(status::identity(status).map(Line::raw));
-    lines.extend(
-        board
-            .rates
-            .map(|rates| Line::raw(format!("{}: {rates}", status.interface))),
-    );
+    if let Some(rates) = board.rates {
+        lines.push(Line::raw(format!("{}: {rates}", status.interface)));
+    }
     lines.push(Line::default());
     lines
 }
@@ -112,57 +136,48 @@ fn heading(board: &Board) -> Vec<Line<'static>> {
 /// Renders as many host rows as fit, scrolling to keep the selected host visible.
 fn rows(board: &Board, room: usize, width: u16) -> Vec<Line<'static>> {
     let status = &board.status;
-    let header = [
-        "HOST",
-        "ROLE",
-        "CLIENTS",
-        "PACKETS/S",
-        "HEALTH",
-        "WEIGHT",
-        "LAST SEEN",
-    ]
-    .map(String::from);
+    let header = HEADER.map(String::from);
     let table: Vec<_> = status
         .hosts
         .iter()
         .map(|host| cells(status, host))
         .collect();
-    let widest = |column: usize| {
-        table
-            .iter()
-            .chain([&header])
-            .map(|row| row[column].len())
-            .max()
-            .unwrap_or(0)
-    };
-    let (names, roles, healths) = (widest(0).min(usize::from(width) / 2), widest(1), widest(4));
-    let line = |mark: char, [name, role, share, rate, health, weight, seen]: &[String; 7]| {
-        let left = format!("{mark} {name:names$.names$}  {role:roles$}  {share:>7}  {rate:>9}");
-        let text = format!("{left}  {health:healths$}  {weight:>6}  {seen:>9}");
-        format!("{text:0$}", usize::from(width))
-    };
-    let from = (board.selected + 1).saturating_sub(room);
-    let mut lines = vec![Line::styled(line(' ', &header), BOLD)];
-    for (number, (host, row)) in status
-        .hosts
-        .iter()
-        .zip(&table)
-        .enumerate()
-        .skip(from)
-        .take(room)
-    {
-        let style = match (host.alive, overview::host_role(status, host)) {
-            (false, _) => coloured(board, Color::Red),
-            (true, Role::Active | Role::Standby) => Style::new(),
-            (true, _) => coloured(board, Color::Yellow),
-        };
-        lines.push(if number == board.selected {
-            Line::styled(line('>', row), style.add_modifier(Modifier::REVERSED))
+    let columns = column_widths(table.iter().chain([&header]));
+
+    let mut lines = vec![Line::styled(format_row(' ', &header, columns, width), BOLD)];
+    let first_visible = (board.selected + 1).saturating_sub(room);
+    for (index, row) in table.iter().enumerate().skip(first_visible).take(room) {
+        let style = host_style(board, &status.hosts[index]);
+        let (mark, style) = if index == board.selected {
+            ('>', style.add_modifier(Modifier::REVERSED))
         } else {
-            Line::styled(line(' ', row), style)
-        });
+            (' ', style)
+        };
+        lines.push(Line::styled(format_row(mark, row, columns, width), style));
     }
     lines
+}
+
+/// Aligns the cells, and pads the row to the width of the screen. The name gets at most half of it.
+fn format_row(mark: char, row: &[String; 7], columns: [usize; 7], screen_width: u16) -> String {
+    let screen_width = usize::from(screen_width);
+    let [name_width, role_width, _, _, health_width, ..] = columns;
+    let name_width = name_width.min(screen_width / 2);
+
+    let [name, role, share, rate, health, weight, seen] = row;
+    let left = format!("{mark} {name:name_width$.name_width$}  {role:role_width$}  {share:>7}");
+    let text = format!("{left}  {rate:>9}  {health:health_width$}  {weight:>6}  {seen:>9}");
+    format!("{text:screen_width$}")
+}
+
+fn host_style(board: &Board, host: &Host) -> Style {
+    if !host.alive {
+        return coloured(board, Color::Red);
+    }
+    match overview::host_role(&board.status, host) {
+        Role::Active | Role::Standby => Style::new(),
+        _ => coloured(board, Color::Yellow),
+    }
 }
 
 /// Sums up a host across all services.
@@ -177,6 +192,7 @@ fn cells(status: &Status, host: &Host) -> [String; 7] {
         Some(CheckState::Passing) => 2,
         _ => 3,
     });
+
     [
         host.name.clone(),
         overview::host_role(status, host).to_string(),
@@ -190,42 +206,39 @@ fn cells(status: &Status, host: &Host) -> [String; 7] {
 
 /// Returns the lines below the table: faults (most severe first), then notes, then the services.
 fn details(board: &Board) -> Vec<Line<'static>> {
+    let status = &board.status;
     let mut lines = vec![Line::default()];
-    for group in group_warnings(&board.status) {
-        let style = coloured(
-            board,
-            if group.urgent {
-                Color::Red
-            } else {
-                Color::Yellow
-            },
-        )
-        .patch(BOLD);
-        lines.extend(
-            group
-                .lines()
-                .map(|what| Line::styled(format!("! {what}"), style)),
-        );
+
+    let groups = group_warnings(status);
+    for group in &groups {
+        let colour = if group.urgent {
+            Color::Red
+        } else {
+            Color::Yellow
+        };
+        let style = coloured(board, colour).patch(BOLD);
+        for what in group.lines() {
+            lines.push(Line::styled(format!("! {what}"), style));
+        }
         lines.push(Line::raw(format!("  -> {}", group.remedy)));
     }
-    if lines.len() == 1 {
+    if groups.is_empty() {
         lines.push(Line::raw("no warnings"));
     }
-    lines.extend(status::note_lines(&board.status).into_iter().map(Line::raw));
+
+    lines.extend(status::note_lines(status).into_iter().map(Line::raw));
     lines.push(Line::default());
-    lines.extend(
-        services(board)
-            .into_iter()
-            .chain(status::real_servers(&board.status))
-            .map(Line::raw),
-    );
+    lines.extend(services(board).into_iter().map(Line::raw));
+    lines.extend(status::real_servers(status).into_iter().map(Line::raw));
     lines
 }
 
 /// Lists the services, each with its state on the selected host if the table does not show that.
 fn services(board: &Board) -> Vec<String> {
-    let (status, mut lines) = (&board.status, Vec::new());
+    let status = &board.status;
     let has_several = overview::main_services(status).count() > 1;
+
+    let mut lines = Vec::new();
     for service in overview::main_services(status) {
         lines.push(status::service_heading(status, &[service]));
         if let Some(host) = board.host().filter(|host| host.alive)
@@ -241,27 +254,25 @@ fn services(board: &Board) -> Vec<String> {
 
 /// Renders recent events, newest first.
 fn events(board: &Board) -> Vec<Line<'static>> {
-    let line = |event: &Event| {
-        let mark = if event.level == Level::Warning {
-            "! "
-        } else {
-            ""
-        };
-        let host = if event.text.contains(&event.host) {
-            String::new()
-        } else {
-            format!("{}: ", event.host)
-        };
-        Line::raw(format!(
-            "{} {mark}{host}{}",
-            event.time.get(11..19).unwrap_or_default(),
-            event.text
-        ))
+    let mut lines = vec![Line::default(), Line::styled("EVENTS (UTC)", BOLD)];
+    lines.extend(board.events.iter().rev().map(event_line));
+    lines
+}
+
+fn event_line(event: &Event) -> Line<'static> {
+    let time_of_day = event.time.get(11..19).unwrap_or_default();
+    let mark = if event.level == Level::Warning {
+        "! "
+    } else {
+        ""
     };
-    [Line::default(), Line::styled("EVENTS (UTC)", BOLD)]
-        .into_iter()
-        .chain(board.events.iter().rev().map(line))
-        .collect()
+    let host = if event.text.contains(&event.host) {
+        String::new()
+    } else {
+        format!("{}: ", event.host)
+    };
+
+    Line::raw(format!("{time_of_day} {mark}{host}{}", event.text))
 }
 
 fn footer(board: &Board) -> Line<'static> {
@@ -270,6 +281,7 @@ fn footer(board: &Board) -> Line<'static> {
         .host()
         .map(|host| host.name.clone())
         .unwrap_or_default();
+
     match &board.mode {
         Mode::Confirming(question, _) => Line::from(vec![
             Span::styled("y/n", reversed),
