@@ -184,25 +184,7 @@ impl ClientFault {
                 sender,
                 cluster_mac,
                 is_relayed,
-            } => Text::new(
-                format!(
-                    "{} sends VIP traffic to this host's own MAC address instead of the cluster \
-                     MAC, so {}",
-                    MacAddr(*sender),
-                    match is_relayed {
-                        true =>
-                            "this host has to relay it, and all of those clients depend on this \
-                             host",
-                        false => "the clients of the other hosts get no reply",
-                    }
-                ),
-                format!(
-                    "clear the ARP and neighbour entries for the VIPs on that machine, which is \
-                     probably a router; a static entry must point to {}, and no route to a VIP \
-                     may use this host as its next hop",
-                    MacAddr(*cluster_mac)
-                ),
-            ),
+            } => misdirected_text(MacAddr(*sender), MacAddr(*cluster_mac), *is_relayed),
             Self::ReversePathFilter {
                 interface,
                 reply_interface,
@@ -227,24 +209,7 @@ impl ClientFault {
                 is_ipv6,
                 interface,
                 missing,
-            } => {
-                let version = if *is_ipv6 { "IPv6" } else { "IPv4" };
-                let lost = match missing {
-                    Missing::Address => format!("{interface} has lost its {version} address"),
-                    Missing::LinkLocalAddress => {
-                        format!("{interface} has no link-local address (fe80::)")
-                    }
-                    Missing::DefaultRoute => {
-                        format!("this host has lost its {version} default route")
-                    }
-                };
-                Text::new(
-                    format!("{lost}, so it cannot reply to all {version} clients"),
-                    "restore it (compare `ip address` and `ip route` with another host), or \
-                     restart this host's networking; if you removed it on purpose, run `onemac \
-                     restart`",
-                )
-            }
+            } => return_path_text(*is_ipv6, interface, missing),
             Self::RoleHookFailed { service, role } => Text::new(
                 format!(
                     "the `{role}` hook of service {service} failed, so its server may be in the \
@@ -275,9 +240,48 @@ impl ClientFault {
     }
 }
 
+fn misdirected_text(sender: MacAddr, cluster_mac: MacAddr, is_relayed: bool) -> Text {
+    let effect = if is_relayed {
+        "this host has to relay it, and all of those clients depend on this host"
+    } else {
+        "the clients of the other hosts get no reply"
+    };
+
+    Text::new(
+        format!(
+            "{sender} sends VIP traffic to this host's own MAC address instead of the cluster \
+             MAC, so {effect}"
+        ),
+        format!(
+            "clear the ARP and neighbour entries for the VIPs on that machine, which is probably \
+             a router; a static entry must point to {cluster_mac}, and no route to a VIP may use \
+             this host as its next hop"
+        ),
+    )
+}
+
+fn return_path_text(is_ipv6: bool, interface: &str, missing: &Missing) -> Text {
+    let version = if is_ipv6 { "IPv6" } else { "IPv4" };
+    let lost = match missing {
+        Missing::Address => format!("{interface} has lost its {version} address"),
+        Missing::LinkLocalAddress => {
+            format!("{interface} has no link-local address (fe80::)")
+        }
+        Missing::DefaultRoute => {
+            format!("this host has lost its {version} default route")
+        }
+    };
+
+    Text::new(
+        format!("{lost}, so it cannot reply to all {version} clients"),
+        "restore it (compare `ip address` and `ip route` with another host), or restart this \
+         host's networking; if you removed it on purpose, run `onemac restart`",
+    )
+}
+
 impl Ipv6Fault {
     fn text(&self) -> Text {
-        let (what, first) = match self {
+        let (what, fix) = match self {
             Self::SmallMtu { interface, mtu } => (
                 format!("{interface} has an MTU of {mtu}, and IPv6 needs {IPV6_MTU}"),
                 format!("run `ip link set {interface} mtu 1500`"),
@@ -290,9 +294,10 @@ impl Ipv6Fault {
                 ),
             ),
         };
+
         Text::new(
             what,
-            format!("{first}, then restore the interface's IPv6 address"),
+            format!("{fix}, then restore the interface's IPv6 address"),
         )
     }
 }

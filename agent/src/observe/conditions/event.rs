@@ -9,13 +9,7 @@ use crate::util::names::join_with_and;
 /// Returns the log level and the text of an event.
 pub fn describe(event: &Event) -> (Level, String) {
     use Level::{Info, Warning as Warn};
-    let who = |host: &Option<String>| host.clone().unwrap_or("this host".into());
-    let rejoins = |why: &str| {
-        (
-            Warn,
-            format!("{why}; this host has stopped serving and is rejoining the cluster"),
-        )
-    };
+
     match event {
         Event::Started { .. } => (Info, "joining the cluster; not serving clients yet".into()),
         Event::Resumed { .. } => (
@@ -29,6 +23,7 @@ pub fn describe(event: &Event) -> (Level, String) {
             let Text { what, advice } = hold_text(why);
             (Warn, format!("{what}; {advice}"))
         }
+
         Event::HostAlive { host, .. } => (Info, format!("host {host} is up")),
         Event::HostDown { host, silent_ms } => (
             Warn,
@@ -63,6 +58,7 @@ pub fn describe(event: &Event) -> (Level, String) {
                  {owned} now owned"
             ),
         ),
+
         Event::KernelRefused => (
             Warn,
             "the kernel rejected an nftables update; retrying".into(),
@@ -102,6 +98,7 @@ pub fn describe(event: &Event) -> (Level, String) {
             "cluster hosts and the router have both stopped responding, so this host's own \
              network path may be down",
         ),
+
         Event::NewerVersion { hosts } => rejoins(&format!(
             "a newer, incompatible protocol version is in use on {}",
             hosts.join(", ")
@@ -121,6 +118,7 @@ pub fn describe(event: &Event) -> (Level, String) {
              machines have the same hostname or `--host` value"
                 .into(),
         ),
+
         Event::AdminChange {
             host,
             weight,
@@ -132,37 +130,40 @@ pub fn describe(event: &Event) -> (Level, String) {
             health_failure: None,
         } => (
             Info,
-            format!("service {service} is healthy on {}", who(host)),
+            format!("service {service} is healthy on {}", host_label(host)),
         ),
         Event::Health {
             host,
             service,
             health_failure: Some(reason),
-        } => match reason {
-            reason if reason.is_fault() => (
-                Warn,
-                format!("service {service} is unhealthy on {}: {reason}", who(host)),
-            ),
-            reason => (
-                Info,
-                format!("service {service} on {}: {reason}", who(host)),
-            ),
-        },
+        } => {
+            let host = host_label(host);
+            if reason.is_fault() {
+                (
+                    Warn,
+                    format!("service {service} is unhealthy on {host}: {reason}"),
+                )
+            } else {
+                (Info, format!("service {service} on {host}: {reason}"))
+            }
+        }
+
         Event::Leaving { host } => (
             Info,
             format!(
                 "{} is leaving the cluster and handing its clients over",
-                who(host)
+                host_label(host)
             ),
         ),
         Event::LeaveCancelled { host } => (
             Info,
             format!(
                 "{} is no longer leaving, and stays in the cluster",
-                who(host)
+                host_label(host)
             ),
         ),
-        Event::Left { host } => (Info, format!("{} has left the cluster", who(host))),
+        Event::Left { host } => (Info, format!("{} has left the cluster", host_label(host))),
+
         Event::DeliveryChanged { no_delivery: true } => (
             Warn,
             "VIP traffic reaches other hosts but not this one, or this host's replies are being \
@@ -175,6 +176,16 @@ pub fn describe(event: &Event) -> (Level, String) {
         ),
         Event::ConfigChanged => (Info, "the new configuration is active".into()),
     }
+}
+
+fn host_label(host: &Option<String>) -> &str {
+    host.as_deref().unwrap_or("this host")
+}
+
+/// Describes an event that has made this host stop serving.
+fn rejoins(why: &str) -> (Level, String) {
+    let text = format!("{why}; this host has stopped serving and is rejoining the cluster");
+    (Level::Warning, text)
 }
 
 /// Describes a hold reason, without the extra details that are only available in the status.

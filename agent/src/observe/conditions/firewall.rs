@@ -46,6 +46,21 @@ pub enum Traffic {
     Replies,
 }
 
+impl Traffic {
+    fn describe(&self, protocol: &str, ports: &str, to: SocketAddr) -> String {
+        let address = to.ip();
+        match self {
+            Traffic::Gossip { host, from } => format!("gossip from {host} ({from} to {to})"),
+            Traffic::Requests { service } => {
+                format!("every client of {service} ({protocol} {ports} at {address})")
+            }
+            Traffic::Replies => {
+                format!("the replies to clients of {protocol} {ports} at {address}")
+            }
+        }
+    }
+}
+
 impl FirewallFault {
     /// Returns the service whose clients are all dropped, if any.
     pub fn blocked_service(&self) -> Option<&String> {
@@ -64,28 +79,18 @@ impl FirewallFault {
             Self::Drops {
                 traffic,
                 protocol,
-                to: (address, port),
+                to,
                 interface,
                 tracked,
                 details,
             } => {
-                let ports = details
-                    .last_port
-                    .map_or(port.to_string(), |last| format!("{port}-{last}"));
-                let packets = match traffic {
-                    Traffic::Gossip { host, from } => {
-                        format!(
-                            "gossip from {host} ({from} to {})",
-                            SocketAddr::new(*address, *port)
-                        )
-                    }
-                    Traffic::Requests { service } => {
-                        format!("every client of {service} ({protocol} {ports} at {address})")
-                    }
-                    Traffic::Replies => {
-                        format!("the replies to clients of {protocol} {ports} at {address}")
-                    }
+                let to = SocketAddr::from(*to);
+                let ports = match details.last_port {
+                    Some(last) => format!("{}-{last}", to.port()),
+                    None => to.port().to_string(),
                 };
+                let packets = traffic.describe(protocol, &ports, to);
+
                 let states = if *tracked {
                     ""
                 } else {
@@ -112,6 +117,7 @@ impl FirewallFault {
                         "; or, if no client needs it, remove {ports} from the service's `ports`"
                     );
                 }
+
                 Text::new(
                     format!("the firewall of this host drops {packets}"),
                     format!("{fix}; see docs/reference/firewalls.md"),

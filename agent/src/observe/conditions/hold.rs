@@ -40,8 +40,7 @@ pub(super) fn code(reason: &HoldReason, context: &HoldContext) -> &'static Code 
 
 pub(super) fn text(reason: &HoldReason, context: &HoldContext) -> Text {
     let interface = context.interface.as_deref().unwrap_or("the VIP interface");
-    let not_serving =
-        |why: String, advice: &str| Text::new(format!("this host is not serving: {why}"), advice);
+
     match reason {
         HoldReason::Listening { missing } if missing.is_empty() => Text::new(
             "this host is starting up and waiting for the other hosts to acknowledge its \
@@ -55,6 +54,7 @@ pub(super) fn text(reason: &HoldReason, context: &HoldContext) -> Text {
             ),
             "no action is needed; it stops waiting after twice the failure detection time",
         ),
+
         HoldReason::Unconfirmed { hosts } => not_serving(
             format!(
                 "its heartbeats have not been acknowledged by {}",
@@ -95,6 +95,7 @@ pub(super) fn text(reason: &HoldReason, context: &HoldContext) -> Text {
             "start those hosts or restore connectivity to them; `partition: majority` in the \
              configuration requires a quorum",
         ),
+
         HoldReason::NoLink if context.no_carrier => not_serving(
             format!("{interface} has no carrier"),
             "check the cable, switch port and bond; this host rejoins automatically when the link \
@@ -120,14 +121,14 @@ pub(super) fn text(reason: &HoldReason, context: &HoldContext) -> Text {
             "it lost connectivity or responded too slowly, and is held down until its connection \
              has been stable for a while"
                 .into(),
-            match context.partitioned {
-                true => host_down_advice(true, false),
-                false => {
-                    "check the cable, and the switch port for errors or congestion; this host \
-                     rejoins automatically, after a delay that grows with each failure"
-                }
+            if context.partitioned {
+                host_down_advice(true, false)
+            } else {
+                "check the cable, and the switch port for errors or congestion; this host rejoins \
+                 automatically, after a delay that grows with each failure"
             },
         ),
+
         HoldReason::AddressTaken { mac } => not_serving(
             format!(
                 "another machine ({}) is already answering for the VIP",
@@ -143,4 +144,8 @@ pub(super) fn text(reason: &HoldReason, context: &HoldContext) -> Text {
              this host then rejoins automatically",
         ),
     }
+}
+
+fn not_serving(why: String, advice: &str) -> Text {
+    Text::new(format!("this host is not serving: {why}"), advice)
 }

@@ -149,6 +149,7 @@ impl KernelFault {
                      hypervisor's settings"
                 ),
             ),
+
             Self::RulesNotInstalled { error } => Text::new(
                 format!("cannot install the nftables rules: {error}"),
                 "this host serves no clients until they are installed; the agent tries again \
@@ -185,6 +186,7 @@ impl KernelFault {
                 "load the modules sch_ingress and cls_bpf (CONFIG_NET_SCH_INGRESS and \
                  CONFIG_NET_CLS_BPF)",
             ),
+
             Self::RenewalInterfaceDown { error } => Text::new(
                 error,
                 "this host serves no clients until the interface is up",
@@ -197,6 +199,7 @@ impl KernelFault {
                 "this delays other users of nftables; run `nft list hooks` and look for another \
                  program's egress chain on that interface",
             ),
+
             Self::RoutesNotInstalled { error } => Text::new(
                 format!(
                     "{error}, so programs on this host or clients in a VIP's subnet may not reach \
@@ -220,6 +223,7 @@ impl KernelFault {
                 ),
                 "attach the containers to a bridge, which counts as one interface",
             ),
+
             Self::InterfaceMonitorStopped => Text::new(
                 "the kernel has stopped reporting interface changes, so new containers on this \
                  host cannot use the VIPs",
@@ -253,6 +257,7 @@ impl KernelFault {
                     moved_to.display()
                 ),
             ),
+
             Self::XdpNotLoaded { error } => Text::new(
                 error,
                 "nftables drops the other hosts' packets instead, which uses more CPU",

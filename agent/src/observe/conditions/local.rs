@@ -132,6 +132,7 @@ impl LocalFault {
                  messages",
                 "give that cluster its own secret with `onemac keygen`",
             ),
+
             Self::RunDirectorySlow { took } => Text::new(
                 format!(
                     "a write to the run directory took {} ms; if one takes longer than the lease, \
@@ -186,6 +187,7 @@ impl LocalFault {
                      space",
                 )
             }
+
             Self::MemoryNotLocked { error, environment } => Text::new(
                 format!(
                     "the agent's memory is not locked ({error}), so under memory pressure it may \
@@ -202,6 +204,7 @@ impl LocalFault {
                 format!("{count} log lines were dropped; logging has resumed"),
                 "check why the log destination (the journal, a pipe or a file) was blocked",
             ),
+
             Self::EventHookFailed { error, undelivered } => Text::new(
                 format!(
                     "the `on_event` command is failing: {error}; {undelivered} events have not \
@@ -224,6 +227,7 @@ impl LocalFault {
                 "check `metrics.listen` in the configuration, and use `ss -ltnp` to see whether \
                  the port is taken; the agent retries every five seconds",
             ),
+
             Self::IpvsUpdateFailed { error } => Text::new(
                 format!(
                     "cannot update the IPVS table, so connections may not reach the right real \

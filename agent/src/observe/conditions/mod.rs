@@ -286,6 +286,7 @@ impl Condition {
             | Self::Client(ClientFault::Misdirected {
                 is_relayed: true, ..
             }) => Severity::Warning,
+
             Self::Held { outage: true, .. }
             | Self::HostDown {
                 partitioned: true, ..
@@ -295,6 +296,7 @@ impl Condition {
             | Self::ServiceUnserved { .. }
             | Self::ServiceUnhealthy { .. } => Severity::Critical,
             Self::Probe(fault) if fault.is_critical() => Severity::Critical,
+
             Self::MixedVersions { .. }
             | Self::LeavingLosesQuorum { .. }
             | Self::HostLeft {
@@ -303,6 +305,7 @@ impl Condition {
             | Self::ConfigFileChanged { .. }
             | Self::Server(_)
             | Self::ConfigAdvice(_) => Severity::Notice,
+
             _ => Severity::Warning,
         }
     }

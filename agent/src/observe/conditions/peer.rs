@@ -40,6 +40,7 @@ impl ReportedFault {
         if encoded.is_empty() {
             return text.iter().cloned().map(Self::Text).collect();
         }
+
         encoded
             .iter()
             .map(|bytes| postcard::from_bytes(bytes).map_or(Self::Unknown, Self::Known))
@@ -63,13 +64,15 @@ impl ReportedFault {
                 hosts.dedup();
             }
         }
+
         // The hooks of two hosts fail separately, so this host's failure must not hide a peer's.
-        for fault in own
-            .iter()
-            .filter(|it| !matches!(it, Self::Known(ClientFault::RoleHookFailed { .. })))
-        {
-            groups.remove(&fault.describe());
+        for fault in own {
+            let is_hook_failure = matches!(fault, Self::Known(ClientFault::RoleHookFailed { .. }));
+            if !is_hook_failure {
+                groups.remove(&fault.describe());
+            }
         }
+
         groups
             .into_values()
             .map(|(fault, hosts)| Condition::Peer { hosts, fault })
@@ -91,6 +94,7 @@ impl ReportedFault {
     pub(super) fn text(&self, hosts: &[String]) -> Text {
         let Text { what, advice } = self.describe();
         let hosts = hosts.join(", ");
+
         let advice = match self {
             // The fault is not on the hosts that report it, and the advice says where it is.
             Self::Known(

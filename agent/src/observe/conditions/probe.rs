@@ -105,6 +105,7 @@ impl ProbeFault {
                 ),
             ),
             Self::RelayUnavailable { cause, hosts } => relay::unavailable(*cause, hosts),
+
             Self::HostNotReached {
                 host,
                 is_relay_mode,
@@ -113,17 +114,7 @@ impl ProbeFault {
                     "{host} is not receiving VIP traffic, or only part of it, although other \
                      hosts are"
                 ),
-                match is_relay_mode {
-                    true => "check its switch port for filters, port isolation or a wrong VLAN, \
-                             or in a routed cloud, follow docs/how-to/routed-clouds.md; other \
-                             hosts are serving its clients in the meantime"
-                        .into(),
-                    false => format!(
-                        "enable unknown-unicast flooding on its switch port, and check for \
-                         filters, storm control or a wrong VLAN; {NEIGHBOUR_FIREWALL}; other \
-                         hosts are serving its clients in the meantime"
-                    ),
-                },
+                not_reached_advice(*is_relay_mode),
             ),
             Self::ClusterMacLearned { host, receiver } => Text::new(
                 format!(
@@ -157,6 +148,7 @@ impl ProbeFault {
                      VIPs"
                 ),
             ),
+
             Self::ForeignHost { vip, mac } => Text::new(
                 format!("a machine outside the cluster ({mac}) is answering for the VIP {vip}"),
                 "remove the VIP from that machine, because it draws clients away from the cluster \
@@ -180,6 +172,7 @@ impl ProbeFault {
                              resolve the VIP"
                         .into(),
                 };
+
                 Text::new(
                     format!(
                         "{protocol} replies from {host} do not reach {}; {effect}",
@@ -192,6 +185,7 @@ impl ProbeFault {
                     ),
                 )
             }
+
             Self::GatewayUnreachable {
                 router, answered, ..
             } if answered.is_empty() => Text::new(
@@ -215,5 +209,19 @@ impl ProbeFault {
                  run `onemac drain` on it",
             ),
         }
+    }
+}
+
+fn not_reached_advice(is_relay_mode: bool) -> String {
+    if is_relay_mode {
+        "check its switch port for filters, port isolation or a wrong VLAN, or in a routed cloud, \
+         follow docs/how-to/routed-clouds.md; other hosts are serving its clients in the meantime"
+            .into()
+    } else {
+        format!(
+            "enable unknown-unicast flooding on its switch port, and check for filters, storm \
+             control or a wrong VLAN; {NEIGHBOUR_FIREWALL}; other hosts are serving its clients \
+             in the meantime"
+        )
     }
 }

@@ -8,27 +8,27 @@ const WIDTH: usize = 80;
 /// Lists every code with its title.
 pub fn list() -> String {
     let width = Code::all().map(|code| code.id.len()).max().unwrap_or(0);
-    let section = |(heading, codes): &(&str, &[&Code])| {
+
+    let mut sections = Vec::new();
+    for (heading, codes) in SECTIONS {
         let rows: String = codes
             .iter()
             .map(|code| format!("  {:width$}  {}\n", code.id, code.title))
             .collect();
-        format!("{heading}:\n{rows}")
-    };
-    SECTIONS.iter().map(section).collect::<Vec<_>>().join("\n")
+        sections.push(format!("{heading}:\n{rows}"));
+    }
+    sections.join("\n")
 }
 
 /// Returns the explanation of one code.
 pub fn explain(code: &Code) -> String {
-    let paragraph = |text: &str| wrap_words(text.split(' '), WIDTH, 0).join("\n");
-    let action = format!("What to do: {}", code.action);
-    format!(
-        "{}: {}\n\n{}\n\n{}\n",
-        code.id,
-        code.title,
-        paragraph(code.meaning),
-        paragraph(&action)
-    )
+    let meaning = paragraph(code.meaning);
+    let action = paragraph(&format!("What to do: {}", code.action));
+    format!("{}: {}\n\n{meaning}\n\n{action}\n", code.id, code.title)
+}
+
+fn paragraph(text: &str) -> String {
+    wrap_words(text.split(' '), WIDTH, 0).join("\n")
 }
 
 #[cfg(test)]

@@ -21,46 +21,50 @@ pub enum RotationStage {
 /// Returns the message for a rotation stage. `accepted` lists this host's secrets, newest first,
 /// and `file` is the path of its secret file.
 pub(super) fn text(accepted: &[SecretId], file: &str, stage: &RotationStage) -> Text {
-    let ids: Vec<String> = accepted.iter().map(ToString::to_string).collect();
-    let (new, old) = (
-        ids.first().map_or("", String::as_str),
-        ids.last().map_or("", String::as_str),
-    );
-    let only = |hosts: &[String]| {
-        format!(
-            "only {new}, but two secrets are accepted on {}",
-            hosts.join(", ")
-        )
-    };
-    let both = |progress: String| format!("{new} (new) and {old} (old); {progress}");
-    let copy_to = |hosts: &[String]| {
-        format!(
-            "copy {file} from this host to {} (mode 0600), then run `onemac reload` there",
-            hosts.join(", ")
-        )
-    };
-    let (accepts, advice) = match stage {
-        RotationStage::NotLoadedHere { hosts } => (
-            only(hosts),
+    let accepts = describe_accepted(accepted, stage);
+    Text::new(
+        format!("secret rotation in progress: this host accepts {accepts}"),
+        advice(file, stage),
+    )
+}
+
+/// Names the secrets that this host accepts, and says how far the other hosts are.
+fn describe_accepted(accepted: &[SecretId], stage: &RotationStage) -> String {
+    let new = accepted.first().map_or(String::new(), ToString::to_string);
+    let old = accepted.last().map_or(String::new(), ToString::to_string);
+    let both = format!("{new} (new) and {old} (old)");
+
+    match stage {
+        RotationStage::NotLoadedHere { hosts } | RotationStage::NotDroppedOnPeers { hosts } => {
             format!(
-                "copy the secret file from {} to {file} on this host (mode 0600), then run \
-                 `onemac reload` here",
+                "only {new}, but two secrets are accepted on {}",
                 hosts.join(", ")
-            ),
+            )
+        }
+        RotationStage::NotLoadedOnPeers { hosts } => format!(
+            "{both}; {new} has not been loaded on {} yet",
+            hosts.join(", ")
         ),
-        RotationStage::NotLoadedOnPeers { hosts } => (
-            both(format!(
-                "{new} has not been loaded on {} yet",
-                hosts.join(", ")
-            )),
-            copy_to(hosts),
+        RotationStage::OldInUse { hosts } => {
+            format!("{both}; {old} is still used by {}", hosts.join(", "))
+        }
+        RotationStage::ReadyToDrop { .. } => format!("{both}; all running hosts use {new}"),
+    }
+}
+
+fn advice(file: &str, stage: &RotationStage) -> String {
+    match stage {
+        RotationStage::NotLoadedHere { hosts } => format!(
+            "copy the secret file from {} to {file} on this host (mode 0600), then run `onemac \
+             reload` here",
+            hosts.join(", ")
         ),
-        RotationStage::OldInUse { hosts } => (
-            both(format!("{old} is still used by {}", hosts.join(", "))),
-            format!(
-                "this usually clears within a second; if it persists, {}",
-                copy_to(hosts)
-            ),
+        RotationStage::NotLoadedOnPeers { hosts } | RotationStage::NotDroppedOnPeers { hosts } => {
+            copy_advice(file, hosts)
+        }
+        RotationStage::OldInUse { hosts } => format!(
+            "this usually clears within a second; if it persists, {}",
+            copy_advice(file, hosts)
         ),
         RotationStage::ReadyToDrop { down } => {
             let mut advice = format!(
@@ -73,12 +77,14 @@ pub(super) fn text(accepted: &[SecretId], file: &str, stage: &RotationStage) -> 
                     down.join(", ")
                 );
             }
-            (both(format!("all running hosts use {new}")), advice)
+            advice
         }
-        RotationStage::NotDroppedOnPeers { hosts } => (only(hosts), copy_to(hosts)),
-    };
-    Text::new(
-        format!("secret rotation in progress: this host accepts {accepts}"),
-        advice,
+    }
+}
+
+fn copy_advice(file: &str, hosts: &[String]) -> String {
+    format!(
+        "copy {file} from this host to {} (mode 0600), then run `onemac reload` there",
+        hosts.join(", ")
     )
 }

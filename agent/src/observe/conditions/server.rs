@@ -47,37 +47,14 @@ impl ServerFault {
                 vip,
                 addresses,
                 ports,
-            } => {
-                let mut addresses: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
-                addresses.sort();
-                let ports: Vec<String> = ports
-                    .iter()
-                    .map(|(port, protocol)| format!("{port}/{protocol}"))
-                    .collect();
-                let s = if ports.len() == 1 { "" } else { "s" };
-                Text::new(
-                    format!(
-                        "{program} listens on {}, port{s} {}, but not on VIP {vip}",
-                        addresses.join(" and "),
-                        ports.join(", ")
-                    ),
-                    "configure it to listen on all addresses or on the VIP; if it binds the \
-                     addresses that exist when it starts, restart it while the agent is running",
-                )
-            }
+            } => not_on_vip_text(program, *vip, addresses, ports),
             Self::WrongSource { program, vip, port } => Text::new(
                 format!(
                     "{program} listens on the wildcard address for UDP port {port} and ignores \
                      the destination of each request, so it replies from this host's own address \
                      and clients discard the replies"
                 ),
-                match program.as_str() {
-                    "openvpn" => "add `multihome` to its configuration".to_owned(),
-                    "memcached" => format!("start it with `-l {vip}`"),
-                    "iperf3" => format!("start it with `-B {vip}`"),
-                    "unbound" => "add `interface-automatic: yes` to its configuration".to_owned(),
-                    _ => format!("configure it to listen on {vip} explicitly"),
-                },
+                wrong_source_advice(program, *vip),
             ),
             Self::RestrictedToInterface {
                 program,
@@ -116,5 +93,41 @@ impl ServerFault {
                 ),
             ),
         }
+    }
+}
+
+fn not_on_vip_text(
+    program: &str,
+    vip: IpAddr,
+    addresses: &[IpAddr],
+    ports: &[(u16, Protocol)],
+) -> Text {
+    let mut addresses: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
+    addresses.sort();
+
+    let ports: Vec<String> = ports
+        .iter()
+        .map(|(port, protocol)| format!("{port}/{protocol}"))
+        .collect();
+    let plural = if ports.len() == 1 { "" } else { "s" };
+
+    Text::new(
+        format!(
+            "{program} listens on {}, port{plural} {}, but not on VIP {vip}",
+            addresses.join(" and "),
+            ports.join(", ")
+        ),
+        "configure it to listen on all addresses or on the VIP; if it binds the addresses that \
+         exist when it starts, restart it while the agent is running",
+    )
+}
+
+fn wrong_source_advice(program: &str, vip: IpAddr) -> String {
+    match program {
+        "openvpn" => "add `multihome` to its configuration".to_owned(),
+        "memcached" => format!("start it with `-l {vip}`"),
+        "iperf3" => format!("start it with `-B {vip}`"),
+        "unbound" => "add `interface-automatic: yes` to its configuration".to_owned(),
+        _ => format!("configure it to listen on {vip} explicitly"),
     }
 }

@@ -47,6 +47,7 @@ impl Condition {
                 file,
                 stage,
             } => rotation::text(accepted, file, stage),
+
             Self::MixedVersions {
                 hosts,
                 cluster_protocol,
@@ -75,15 +76,10 @@ impl Condition {
                 format!(
                     "{}, or remove {host} from the configuration and run `onemac reload` on every \
                      host",
-                    match (absent.is_empty(), one_suffices) {
-                        (true, _) => "add a host".into(),
-                        (false, true) =>
-                            format!("start one of these hosts first: {}", absent.join(", ")),
-                        (false, false) =>
-                            format!("start more of these hosts first: {}", absent.join(", ")),
-                    }
+                    quorum_advice(absent, *one_suffices)
                 ),
             ),
+
             Self::LeaseExpired => Text::new(
                 "the lease has expired, so this host is not accepting VIP traffic",
                 "its heartbeats are not being sent or not being acknowledged; check the gossip \
@@ -139,6 +135,7 @@ impl Condition {
                 ),
                 "if this persists, run `onemac status` there to see why",
             ),
+
             Self::SlowPeers { delays_ms } => {
                 let delays: Vec<String> = delays_ms
                     .iter()
@@ -179,6 +176,7 @@ impl Condition {
                 "check the switch and VLAN configuration: all hosts must be on the same layer 2 \
                  segment",
             ),
+
             Self::ProtocolMismatch { hosts } => Text::new(
                 format!(
                     "{} using an incompatible protocol version and will not serve while this host \
@@ -221,6 +219,7 @@ impl Condition {
                 ),
                 "run the same version of onemac on all hosts",
             ),
+
             Self::ConfigMismatch { hosts, keys } => Text::new(
                 format!(
                     "{} running with a different configuration{}",
@@ -255,6 +254,7 @@ impl Condition {
                 "copy the config file to this host and run `onemac reload`; the old configuration \
                  stays active until then",
             ),
+
             Self::ServiceUnserved { service } => Text::new(
                 format!("no host is serving {service}, so its clients get no reply"),
                 "`onemac status` shows the reason for each host; put one back in service with \
@@ -339,8 +339,19 @@ pub(super) fn host_down_advice(partitioned: bool, serving: bool) -> &'static str
     }
 }
 
+fn quorum_advice(absent: &[String], one_suffices: bool) -> String {
+    if absent.is_empty() {
+        "add a host".into()
+    } else if one_suffices {
+        format!("start one of these hosts first: {}", absent.join(", "))
+    } else {
+        format!("start more of these hosts first: {}", absent.join(", "))
+    }
+}
+
 fn file_change_text(file: &str, change: &FileChange) -> Text {
     let differs = format!("{file} differs from the running configuration");
+
     match change {
         FileChange::Reloadable(changes) => Text::new(
             if changes.is_empty() {
@@ -388,11 +399,8 @@ fn unhealthy_advice(failover: Failover) -> &'static str {
 
 /// Returns "a is" or "a, b are".
 pub(super) fn hosts_with_verb(hosts: &[String]) -> String {
-    format!(
-        "{} {}",
-        hosts.join(", "),
-        if hosts.len() == 1 { "is" } else { "are" }
-    )
+    let verb = if hosts.len() == 1 { "is" } else { "are" };
+    format!("{} {verb}", hosts.join(", "))
 }
 
 pub(super) fn differing(keys: &[String]) -> String {

@@ -3,75 +3,79 @@
 codes! {
     CONFIG_MISMATCH "config-mismatch" ["definition"]
         "Hosts have different configurations"
-        "Hosts with different configurations could divide the clients differently, so only one group of them serves. \
-         A configuration that was activated more recently with `onemac apply` or `onemac reload` takes precedence. \
-         The warning lists the keys that differ."
-        "Run `onemac apply` on a host that has the correct config file. If that is refused, copy the file to the \
-         other hosts and run `systemctl restart onemac` on them.";
+        "Hosts with different configurations could divide the clients differently, so only one \
+         group of them serves. A configuration that was activated more recently with `onemac \
+         apply` or `onemac reload` takes precedence. The warning lists the keys that differ."
+        "Run `onemac apply` on a host that has the correct config file. If that is refused, copy \
+         the file to the other hosts and run `systemctl restart onemac` on them.";
 
     HOST_NOT_IN_CONFIG "host-not-in-config" ["definition"]
         "A running host is not in the configuration"
-        "An agent with this cluster's name and secret is running on a host that this host's configuration does not \
-         list."
+        "An agent with this cluster's name and secret is running on a host that this host's \
+         configuration does not list."
         "Add the host to the config file and run `onemac apply`, or stop its agent.";
 
     CONFIG_PENDING "config-pending" ["definition waits"]
         "A new configuration is not active yet"
-        "A new configuration becomes active only when every running host has loaded it. Until then, the cluster keeps \
-         serving with the old one."
-        "Copy the config file to the remaining hosts and run `onemac reload` on them, or run `onemac apply` on a host \
-         that has the new file.";
+        "A new configuration becomes active only when every running host has loaded it. Until \
+         then, the cluster keeps serving with the old one."
+        "Copy the config file to the remaining hosts and run `onemac reload` on them, or run \
+         `onemac apply` on a host that has the new file.";
 
     CONFIG_FILE_CHANGED "config-file-changed" []
         "The config file differs from the running configuration"
-        "The config file was edited, damaged or removed after the agent loaded it. Clients are not affected yet. After \
-         the next reboot, the agent would use the changed file, or fail to start if the file is invalid."
-        "Run `onemac check` to validate the file, and `onemac apply` to activate it on all hosts. Otherwise undo the \
-         edit.";
+        "The config file was edited, damaged or removed after the agent loaded it. Clients are not \
+         affected yet. After the next reboot, the agent would use the changed file, or fail to \
+         start if the file is invalid."
+        "Run `onemac check` to validate the file, and `onemac apply` to activate it on all hosts. \
+         Otherwise undo the edit.";
 
     CONFIG_ADVICE "config-advice" []
         "The configuration is valid but risky"
-        "The configuration has a gap that can affect clients during a failure, such as a service without a health \
-         check."
+        "The configuration has a gap that can affect clients during a failure, such as a service \
+         without a health check."
         "Follow the advice in the note. `onemac check` prints the same notes.";
 
     DUPLICATE_HOST_NAME "duplicate-host-name" ["holds back"]
         "Two machines use the same host name"
-        "Another agent is sending heartbeats with this host's name. Both would serve the same clients, so this host \
-         does not serve."
+        "Another agent is sending heartbeats with this host's name. Both would serve the same \
+         clients, so this host does not serve."
         "Give each machine a unique hostname or `--host` value, and restart the renamed agent.";
 
     SECRET_MISMATCH "secret-mismatch" ["wrong secret"]
         "Hosts have different secrets"
-        "Messages from a configured host fail authentication, so the two hosts cannot form a cluster. A host waits \
-         while a host with the other secret is serving."
-        "Copy the correct secret file to the host that has the wrong one, and run `systemctl restart onemac` on it. \
-         To change the secret of a running cluster, use `onemac keygen --add FILE`.";
+        "Messages from a configured host fail authentication, so the two hosts cannot form a \
+         cluster. A host waits while a host with the other secret is serving."
+        "Copy the correct secret file to the host that has the wrong one, and run `systemctl \
+         restart onemac` on it. To change the secret of a running cluster, use `onemac keygen \
+         --add FILE`.";
 
     SECRET_ROTATION "secret-rotation" ["secret"]
         "A secret rotation is in progress"
-        "At least one host accepts two secrets. Clients are not affected, but the old secret stays valid until the \
-         rotation is finished."
-        "Follow the next step that the warning gives. The last step is to run `onemac keygen --drop FILE`, copy the file \
-         to every host and reload them.";
+        "At least one host accepts two secrets. Clients are not affected, but the old secret stays \
+         valid until the rotation is finished."
+        "Follow the next step that the warning gives. The last step is to run `onemac keygen \
+         --drop FILE`, copy the file to every host and reload them.";
 
     SECRET_REUSED "secret-reused" ["secret copied"]
         "Another cluster uses the same secret"
-        "A cluster with a different name on the same segment has this cluster's secret. This host ignores its \
-         messages."
+        "A cluster with a different name on the same segment has this cluster's secret. This host \
+         ignores its messages."
         "Give each cluster its own secret with `onemac keygen`.";
 
     MIXED_VERSIONS "mixed-versions" []
         "Some hosts run an older release"
-        "A rolling upgrade is in progress. The hosts work together, but features of the newer protocol are not used \
-         with the older hosts."
-        "Upgrade the package on the remaining hosts and run `onemac restart` on each. Existing connections are kept.";
+        "A rolling upgrade is in progress. The hosts work together, but features of the newer \
+         protocol are not used with the older hosts."
+        "Upgrade the package on the remaining hosts and run `onemac restart` on each. Existing \
+         connections are kept.";
 
     PROTOCOL_MISMATCH "protocol-mismatch" ["other protocol"]
         "Hosts use incompatible protocol versions"
-        "The hosts run releases that cannot form one cluster, so only the hosts of one release serve."
-        "Upgrade all hosts to the same release. The upgraded hosts take over when the last host of the old release \
-         stops.";
+        "The hosts run releases that cannot form one cluster, so only the hosts of one release \
+         serve."
+        "Upgrade all hosts to the same release. The upgraded hosts take over when the last host of \
+         the old release stops.";
 
     MESSAGES_UNDECODABLE "messages-undecodable" ["unreadable messages"]
         "Messages from another host cannot be decoded"

@@ -3,99 +3,109 @@
 codes! {
     INTERFACE_MISSING "interface-missing" ["service-device"]
         "The VIP interface was removed or renamed"
-        "The interface that the configuration names for this host no longer exists under that name. If it was \
-         removed, this host cannot serve."
-        "Restore the interface or its name, or change `interface` for this host in the configuration.";
+        "The interface that the configuration names for this host no longer exists under that \
+         name. If it was removed, this host cannot serve."
+        "Restore the interface or its name, or change `interface` for this host in the \
+         configuration.";
 
     INTERFACE_MODE "interface-mode" ["device modes"]
         "The interface is in an unsupported mode"
-        "A bonding mode, bridge setting or NIC offload interferes with VIP traffic. Depending on the setting, one \
-         host may get all the traffic, or connections may break."
+        "A bonding mode, bridge setting or NIC offload interferes with VIP traffic. Depending on \
+         the setting, one host may get all the traffic, or connections may break."
         "Change the setting that the warning names. `onemac doctor` lists all such settings.";
 
     IPV6_UNAVAILABLE "ipv6-unavailable" ["IPv6"]
         "IPv6 is not available on the interface"
-        "The IPv6 VIPs cannot be configured, for example because IPv6 is disabled or the MTU is below 1280. This host \
-         does not answer IPv6 clients."
+        "The IPv6 VIPs cannot be configured, for example because IPv6 is disabled or the MTU is \
+         below 1280. This host does not answer IPv6 clients."
         "Enable IPv6 or raise the MTU, then restore the host's own IPv6 address.";
 
     RULES_NOT_INSTALLED "rules-not-installed" ["rules"]
         "The nftables rules are not installed"
-        "The agent could not install or restore its nftables rules. This host does not accept VIP traffic until it \
-         succeeds, and retries every second."
-        "The warning includes the kernel's error. Run `onemac doctor` to check for missing kernel features.";
+        "The agent could not install or restore its nftables rules. This host does not accept VIP \
+         traffic until it succeeds, and retries every second."
+        "The warning includes the kernel's error. Run `onemac doctor` to check for missing kernel \
+         features.";
 
     TC_FILTERS_UNAVAILABLE "tc-filters-unavailable" ["fence"]
         "The protective tc filters cannot be installed"
-        "Two tc filters keep this host from interfering with the cluster while its nftables rules are missing. \
-         Without them, `nft flush ruleset` on this host can reset connections that belong to other hosts."
-        "Load the `sch_ingress` and `cls_bpf` kernel modules, or use a kernel with `CONFIG_NET_SCH_INGRESS` and \
-         `CONFIG_NET_CLS_BPF`.";
+        "Two tc filters keep this host from interfering with the cluster while its nftables rules \
+         are missing. Without them, `nft flush ruleset` on this host can reset connections that \
+         belong to other hosts."
+        "Load the `sch_ingress` and `cls_bpf` kernel modules, or use a kernel with \
+         `CONFIG_NET_SCH_INGRESS` and `CONFIG_NET_CLS_BPF`.";
 
     RULES_OVERWRITTEN "rules-overwritten" ["fight"]
         "Another program keeps changing onemac's setup"
-        "Another program repeatedly changes or removes onemac's rules, interfaces or addresses. This host releases \
-         its slices until the changes stop."
-        "Find the program with `nft monitor` and `ip monitor`, and stop it or exclude onemac's objects from it.";
+        "Another program repeatedly changes or removes onemac's rules, interfaces or addresses. \
+         This host releases its slices until the changes stop."
+        "Find the program with `nft monitor` and `ip monitor`, and stop it or exclude onemac's \
+         objects from it.";
 
     RULES_SAVED_FOR_BOOT "rules-saved-for-boot" ["boot_file"]
         "onemac's rules were saved in nftables.conf"
-        "The boot-time firewall file contains a copy of onemac's tables. They refer to an interface that does not \
-         exist at boot, so some kernels reject the whole file and leave the host without a firewall."
-        "Remove onemac's tables from the file that the warning names. The agent installs them itself.";
+        "The boot-time firewall file contains a copy of onemac's tables. They refer to an \
+         interface that does not exist at boot, so some kernels reject the whole file and leave \
+         the host without a firewall."
+        "Remove onemac's tables from the file that the warning names. The agent installs them \
+         itself.";
 
     LEASE_RENEWAL_DEGRADED "lease-renewal-degraded" ["renewal"]
         "The fast lease renewal path is not working"
-        "The agent cannot renew its lease in the usual way. It falls back to an nftables transaction for each \
-         renewal, which delays other users of nftables. If that fails too, this host stops serving."
-        "Run `nft list hooks` and look for other programs' egress chains on the interface that the warning names.";
+        "The agent cannot renew its lease in the usual way. It falls back to an nftables \
+         transaction for each renewal, which delays other users of nftables. If that fails too, \
+         this host stops serving."
+        "Run `nft list hooks` and look for other programs' egress chains on the interface that the \
+         warning names.";
 
     CONNTRACK_FULL "conntrack-full" ["conntrack"]
         "The conntrack table is full or nearly full"
         "When the table is full, the kernel drops new connections."
-        "Raise `net.netfilter.nf_conntrack_max`, or set `track: never` for services that do not need connection \
-         tracking. `onemac drain` moves new clients to the other hosts in the meantime.";
+        "Raise `net.netfilter.nf_conntrack_max`, or set `track: never` for services that do not \
+         need connection tracking. `onemac drain` moves new clients to the other hosts in the \
+         meantime.";
 
     XDP_UNAVAILABLE "xdp-unavailable" ["xdp"]
         "The XDP program is not in use"
-        "The XDP program could not be loaded or attached. Clients are still served, but nftables drops the other \
-         hosts' packets instead, which uses more CPU."
+        "The XDP program could not be loaded or attached. Clients are still served, but nftables \
+         drops the other hosts' packets instead, which uses more CPU."
         "Remove any other XDP program from the interface, or set `xdp` to `auto` or `off`.";
 
     LOCAL_CLIENTS_NOT_ROUTED "local-clients-not-routed" ["own programs"]
         "Local programs cannot reach other hosts by the VIP"
-        "The agent could not add the routes that let programs on this host reach other hosts through a VIP. External \
-         clients are not affected."
-        "The warning includes the kernel's error. `ip route show table all proto 147` lists the agent's routes. The \
-         agent retries every second.";
+        "The agent could not add the routes that let programs on this host reach other hosts \
+         through a VIP. External clients are not affected."
+        "The warning includes the kernel's error. `ip route show table all proto 147` lists the \
+         agent's routes. The agent retries every second.";
 
     CONTAINERS_NOT_ROUTED "containers-not-routed" ["inside"]
         "Some local containers cannot use the VIPs"
-        "The host has more container interfaces than the rules can hold, or the agent no longer receives interface \
-         updates from the kernel. External clients are not affected."
+        "The host has more container interfaces than the rules can hold, or the agent no longer \
+         receives interface updates from the kernel. External clients are not affected."
         "Attach the containers to one bridge, or restart the agent, as the warning suggests.";
 
     PROBE_PORT_IN_USE "probe-port-in-use" ["probes"]
         "The agent cannot listen for probes"
-        "The agent could not bind the gossip port on a VIP, so it cannot tell whether VIP traffic reaches this host."
+        "The agent could not bind the gossip port on a VIP, so it cannot tell whether VIP traffic \
+         reaches this host."
         "Stop the program that uses that UDP port, or choose another gossip port.";
 
     LINK_MONITOR_FAILED "link-monitor-failed" ["frames"]
         "The agent cannot monitor incoming frames"
-        "The agent could not open a packet socket on the VIP interface, so it cannot detect a link that receives \
-         nothing."
+        "The agent could not open a packet socket on the VIP interface, so it cannot detect a link \
+         that receives nothing."
         "Make sure that the agent has `CAP_NET_RAW` and that the host has free memory.";
 
     SYSCTL_BACKUP_UNREADABLE "sysctl-backup-unreadable" ["sysctls"]
         "The saved sysctl values cannot be read"
-        "The file with the original values of the sysctls that onemac changed is damaged, so they cannot be restored \
-         when the agent stops."
+        "The file with the original values of the sysctls that onemac changed is damaged, so they \
+         cannot be restored when the agent stops."
         "Compare the host's sysctls with /etc/sysctl.d and correct them, then restart the agent.";
 
     MEMORY_NOT_LOCKED "memory-not-locked" ["memory"]
         "The agent's memory is not locked"
-        "Under memory pressure, the agent can be paged out for long enough to lose its lease, which causes an \
-         unnecessary failover."
+        "Under memory pressure, the agent can be paged out for long enough to lose its lease, \
+         which causes an unnecessary failover."
         "Run the agent as root, or set `LimitMEMLOCK=infinity` in its systemd unit.";
 
     RUN_DIRECTORY_SLOW "run-directory-slow" ["run directory"]
@@ -105,18 +115,22 @@ codes! {
 
     STATE_NOT_SAVED "state-not-saved" ["checkpoint", "decisions"]
         "State cannot be saved in the run directory"
-        "The agent could not write its checkpoint or the operator's drain and weight settings. After a restart it may \
-         have to rejoin the cluster, or may lose those settings."
-        "Free space in the run directory and make sure that it is writable, then repeat any drain or weight command.";
+        "The agent could not write its checkpoint or the operator's drain and weight settings. \
+         After a restart it may have to rejoin the cluster, or may lose those settings."
+        "Free space in the run directory and make sure that it is writable, then repeat any drain \
+         or weight command.";
 
     RECORDING_STOPPED "recording-stopped" ["recording"]
         "The recording has stopped"
-        "The agent could not keep writing the file given with `--record`. Clients are not affected."
-        "Start the agent again with a recording file on a faster disk, or one with more free space.";
+        "The agent could not keep writing the file given with `--record`. Clients are not \
+         affected."
+        "Start the agent again with a recording file on a faster disk, or one with more free \
+         space.";
 
     LOG_LINES_DROPPED "log-lines-dropped" ["log"]
         "Log lines are being dropped"
-        "The agent drops log lines rather than wait for a slow log destination. Clients are not affected."
+        "The agent drops log lines rather than wait for a slow log destination. Clients are not \
+         affected."
         "Check systemd-journald, or the pipe or disk that receives the agent's standard error.";
 
     EVENT_HOOK_FAILED "event-hook-failed" ["on_event"]
@@ -126,7 +140,8 @@ codes! {
 
     METRICS_UNAVAILABLE "metrics-unavailable" ["metrics"]
         "The metrics endpoint is not listening"
-        "The agent could not listen on the `metrics.listen` address, so metrics and the status page are unavailable. \
-         It retries every five seconds."
-        "Check the address in the configuration, and use `ss -ltnp` to see whether another program has the port.";
+        "The agent could not listen on the `metrics.listen` address, so metrics and the status \
+         page are unavailable. It retries every five seconds."
+        "Check the address in the configuration, and use `ss -ltnp` to see whether another program \
+         has the port.";
 }

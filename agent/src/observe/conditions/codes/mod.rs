@@ -6,9 +6,18 @@
 /// Declares a constant for each entry, and `ALL`. An entry is
 /// `NAME "code" ["kind", ...] "title" "meaning" "action";`.
 macro_rules! codes {
-    ($($name:ident $id:literal [$($kind:literal),*] $title:literal $meaning:literal $action:literal;)*) => {
-        $(pub const $name: super::Code =
-            super::Code { id: $id, kinds: &[$($kind),*], title: $title, meaning: $meaning, action: $action };)*
+    ($(
+        $name:ident $id:literal [$($kind:literal),*]
+        $title:literal $meaning:literal $action:literal;
+    )*) => {
+        $(pub const $name: super::Code = super::Code {
+            id: $id,
+            kinds: &[$($kind),*],
+            title: $title,
+            meaning: $meaning,
+            action: $action,
+        };)*
+
         pub(super) const ALL: &[&super::Code] = &[$(&$name),*];
     };
 }

@@ -3,143 +3,161 @@
 codes! {
     NO_CARRIER "no-carrier" ["holds back"]
         "The VIP interface has no carrier"
-        "The link is down, so this host has stopped serving and the other hosts take over its clients."
-        "Check the cable, the switch port and the bond. The host rejoins automatically when the link is back.";
+        "The link is down, so this host has stopped serving and the other hosts take over its \
+         clients."
+        "Check the cable, the switch port and the bond. The host rejoins automatically when the \
+         link is back.";
 
     DATA_PATH_DOWN "data-path-down" ["path", "responder"]
         "This host's interfaces or rules are not in place"
-        "The agent could not set up or restore the interfaces, addresses and rules that VIP traffic needs. This host \
-         releases its slices and retries every second."
-        "Look at the other warnings and the log for the cause, and run `onemac doctor`. The host rejoins \
-         automatically.";
+        "The agent could not set up or restore the interfaces, addresses and rules that VIP \
+         traffic needs. This host releases its slices and retries every second."
+        "Look at the other warnings and the log for the cause, and run `onemac doctor`. The host \
+         rejoins automatically.";
 
     NOTHING_RECEIVED "nothing-received" ["holds back"]
         "The VIP interface receives nothing"
-        "The link is up, but no frames arrive from any other machine. This host does not serve, because another host \
-         may be serving the same clients."
-        "Check the cable, the switch port and the VLAN. The host rejoins automatically when it receives traffic \
-         again.";
+        "The link is up, but no frames arrive from any other machine. This host does not serve, \
+         because another host may be serving the same clients."
+        "Check the cable, the switch port and the VLAN. The host rejoins automatically when it \
+         receives traffic again.";
 
     VIP_TRAFFIC_NOT_RECEIVED "vip-traffic-not-received" ["unreached"]
         "VIP traffic may not reach a host"
-        "Hosts send each other probes addressed to the cluster MAC, and these do not arrive at a host or are dropped \
-         there. If other hosts do receive them, they take over its clients, unless only an input rule of its firewall \
-         drops the probes. If no host does, clients may not reach the VIP at all."
-        "Make sure that the switch floods traffic for the cluster MAC to every host's port and has not learned that \
-         address on one port, which happens if another guest's firewall rejects the flooded packets. If the network \
-         cannot flood, use `link: relay`. Also check storm control, VLANs, reverse path filtering, and that the \
-         firewall allows the gossip port on the VIPs.";
+        "Hosts send each other probes addressed to the cluster MAC, and these do not arrive at a \
+         host or are dropped there. If other hosts do receive them, they take over its clients, \
+         unless only an input rule of its firewall drops the probes. If no host does, clients may \
+         not reach the VIP at all."
+        "Make sure that the switch floods traffic for the cluster MAC to every host's port and has \
+         not learned that address on one port, which happens if another guest's firewall rejects \
+         the flooded packets. If the network cannot flood, use `link: relay`. Also check storm \
+         control, VLANs, reverse path filtering, and that the firewall allows the gossip port on \
+         the VIPs.";
 
     RELAYED_PACKETS_DROPPED "relayed-packets-dropped" ["relayed packets dropped"]
         "The network drops relayed packets"
-        "With `link: relay`, one host passes clients' packets on to the others. Test packets show that the network \
-         drops them, either because they keep the client's source address, or because a stateful firewall does not \
-         see the replies. The clients of the other hosts get no reply."
-        "Change the platform's setting that the warning names, or run active/standby with `mode: single`, which \
-         relays only in a handover. A firewall outside the hosts must admit the test addresses 192.0.0.8 and 100::8 like any \
-         client.";
+        "With `link: relay`, one host passes clients' packets on to the others. Test packets show \
+         that the network drops them, either because they keep the client's source address, or \
+         because a stateful firewall does not see the replies. The clients of the other hosts get \
+         no reply."
+        "Change the platform's setting that the warning names, or run active/standby with `mode: \
+         single`, which relays only in a handover. A firewall outside the hosts must admit the \
+         test addresses 192.0.0.8 and 100::8 like any client.";
 
     TRAFFIC_NOT_MOVED "traffic-not-moved" ["traffic not moved"]
         "VIP traffic still arrives at a host that is out of service"
-        "With `link: relay`, a router keeps sending VIP traffic to a host that is drained or stopping. The host \
-         relays it, so clients are served, but only for as long as that host is running. In a routed cloud, the \
-         floating address points to a standby, which cannot relay, so clients get no reply."
-        "Clear the router's ARP and neighbour entries for the VIPs, and let it accept gratuitous ARP. Move any route \
-         or floating address that points to the host.";
+        "With `link: relay`, a router keeps sending VIP traffic to a host that is drained or \
+         stopping. The host relays it, so clients are served, but only for as long as that host is \
+         running. In a routed cloud, the floating address points to a standby, which cannot relay, \
+         so clients get no reply."
+        "Clear the router's ARP and neighbour entries for the VIPs, and let it accept gratuitous \
+         ARP. Move any route or floating address that points to the host.";
 
     LRO_ENABLED "lro-enabled" ["LRO"]
         "Large receive offload cannot be turned off"
-        "With `link: relay`, the agent turns off large receive offload (LRO), because packets that the NIC has merged \
-         cannot be relayed. That has failed, so uploads to the other hosts may be very slow."
-        "Turn off LRO, which Hyper-V calls receive segment coalescing (RSC), in the driver's or the hypervisor's \
-         settings.";
+        "With `link: relay`, the agent turns off large receive offload (LRO), because packets that \
+         the NIC has merged cannot be relayed. That has failed, so uploads to the other hosts may \
+         be very slow."
+        "Turn off LRO, which Hyper-V calls receive segment coalescing (RSC), in the driver's or \
+         the hypervisor's settings.";
 
     GATEWAY_UNREACHABLE "gateway-unreachable" ["router"]
         "A router does not respond"
-        "A next-hop router that used to reply no longer replies to some or all hosts. Clients behind that router may \
-         get no replies from those hosts."
-        "If only some hosts are affected, check their cables, switch ports and bond members, and use `onemac drain` \
-         to move clients away. If all hosts are affected, check the router.";
+        "A next-hop router that used to reply no longer replies to some or all hosts. Clients \
+         behind that router may get no replies from those hosts."
+        "If only some hosts are affected, check their cables, switch ports and bond members, and \
+         use `onemac drain` to move clients away. If all hosts are affected, check the router.";
 
     VIP_CONFLICT "vip-conflict" ["shared address taken"]
         "Another machine or interface has the VIP"
-        "A machine outside the cluster answers ARP or neighbour discovery for a VIP, or the VIP is also configured on \
-         another interface of this host. Clients may be sent there instead of to the cluster."
-        "Remove the VIP from that machine or interface, and clear the router's ARP entry for it. Look for a \
-         keepalived instance that is still running. On a real server, run `onemac realserver apply`.";
+        "A machine outside the cluster answers ARP or neighbour discovery for a VIP, or the VIP is \
+         also configured on another interface of this host. Clients may be sent there instead of \
+         to the cluster."
+        "Remove the VIP from that machine or interface, and clear the router's ARP entry for it. \
+         Look for a keepalived instance that is still running. On a real server, run `onemac \
+         realserver apply`.";
 
     ARP_REPLIES_BLOCKED "arp-replies-blocked" []
         "A host's ARP or NDP replies are dropped"
-        "A host's replies for the VIP do not reach the other hosts, usually because of dynamic ARP inspection or a \
-         hypervisor's anti-spoofing filter. Another host replies in its place if it can; otherwise clients cannot \
-         resolve the VIP."
+        "A host's replies for the VIP do not reach the other hosts, usually because of dynamic ARP \
+         inspection or a hypervisor's anti-spoofing filter. Another host replies in its place if \
+         it can; otherwise clients cannot resolve the VIP."
         "Configure the switch port or hypervisor to allow the cluster MAC for the VIPs.";
 
     MISDIRECTED_TRAFFIC "misdirected-traffic" ["misdirected"]
         "VIP traffic is sent to one host's own MAC"
-        "A router or client sends VIP traffic to this host's own MAC address instead of the cluster MAC. This host \
-         relays it to the others, but all of those clients lose service if it stops."
-        "Clear the ARP and neighbour entries for the VIPs on that machine. A static entry must use the cluster MAC, \
-         and no route may point to the VIPs through a single host.";
+        "A router or client sends VIP traffic to this host's own MAC address instead of the \
+         cluster MAC. This host relays it to the others, but all of those clients lose service if \
+         it stops."
+        "Clear the ARP and neighbour entries for the VIPs on that machine. A static entry must use \
+         the cluster MAC, and no route may point to the VIPs through a single host.";
 
     PACKET_LOSS "packet-loss" ["loss"]
         "A link is losing packets"
-        "Some of the probes to or from a host are being lost, so some client traffic is probably lost too."
-        "Check the cable, the switch port (including its MTU and storm control) and the error counters in `ip -s \
-         link`. `onemac drain` moves new clients away from the host in the meantime.";
+        "Some of the probes to or from a host are being lost, so some client traffic is probably \
+         lost too."
+        "Check the cable, the switch port (including its MTU and storm control) and the error \
+         counters in `ip -s link`. `onemac drain` moves new clients away from the host in the \
+         meantime.";
 
     MTU_TOO_SMALL "mtu-too-small" ["small MTU"]
         "Large frames do not reach a host"
-        "Small heartbeats reach the host, but frames of more than 500 bytes do not. Large client packets are lost in \
-         the same way."
+        "Small heartbeats reach the host, but frames of more than 500 bytes do not. Large client \
+         packets are lost in the same way."
         "Check the MTU of the host's interface and of its switch port.";
 
     HOST_NOT_ON_SEGMENT "host-not-on-segment" ["no frames"]
         "A host is not on the same segment"
-        "The host is reachable by gossip, but its frames do not arrive on this host's VIP interface. Clients may \
-         reach only some of the hosts."
-        "Check the switch and VLAN configuration. The VIP interfaces of all hosts must be on one layer 2 segment.";
+        "The host is reachable by gossip, but its frames do not arrive on this host's VIP \
+         interface. Clients may reach only some of the hosts."
+        "Check the switch and VLAN configuration. The VIP interfaces of all hosts must be on one \
+         layer 2 segment.";
 
     RETURN_PATH_LOST "return-path-lost" ["way back of IPv4", "way back of IPv6"]
         "This host has lost a route or address"
-        "This host has lost its default route or an address that it needs to reply to clients of one IP version."
-        "Compare `ip address` and `ip route` with another host and restore what is missing. If the change was \
-         intended, run `onemac restart`.";
+        "This host has lost its default route or an address that it needs to reply to clients of \
+         one IP version."
+        "Compare `ip address` and `ip route` with another host and restore what is missing. If the \
+         change was intended, run `onemac restart`.";
 
     GOSSIP_ADDRESS_MISSING "gossip-address-missing" ["gossip address"]
         "This host has lost its gossip address"
-        "The address that the other hosts use to reach this one is no longer configured here. The agent could not \
-         start again without it."
-        "Restore the address before you restart the agent. Use a static address or a DHCP reservation.";
+        "The address that the other hosts use to reach this one is no longer configured here. The \
+         agent could not start again without it."
+        "Restore the address before you restart the agent. Use a static address or a DHCP \
+         reservation.";
 
     GOSSIP_REJECTED "gossip-rejected" ["refused datagrams"]
         "Gossip datagrams are being rejected"
-        "Datagrams that are replayed or come from unknown addresses are arriving on the gossip port. They are \
-         ignored."
-        "Find the sender. If it is a cluster host, make its `gossip` address match the source address that it uses.";
+        "Datagrams that are replayed or come from unknown addresses are arriving on the gossip \
+         port. They are ignored."
+        "Find the sender. If it is a cluster host, make its `gossip` address match the source \
+         address that it uses.";
 
     BACKUP_HEARTBEAT_FAILED "backup-heartbeat-failed" ["beacon", "beacon sending"]
         "Layer 2 heartbeats cannot be sent or received"
-        "Heartbeats can travel both by UDP gossip and directly on the VIP's segment. The second path is not \
-         working, so a gossip failure could now cause a split brain."
-        "Check the VIP interface with `ip link`: it must be up and have an MTU of at least 1280. The agent keeps \
-         retrying.";
+        "Heartbeats can travel both by UDP gossip and directly on the VIP's segment. The second \
+         path is not working, so a gossip failure could now cause a split brain."
+        "Check the VIP interface with `ip link`: it must be up and have an MTU of at least 1280. \
+         The agent keeps retrying.";
 
     FIREWALL_DROPS_TRAFFIC "firewall-drops-traffic" ["firewall"]
         "The local firewall drops required traffic"
-        "A firewall rule on this host drops gossip, all clients of a service, or the replies to them."
-        "Add the rule that the warning suggests. `onemac doctor` lists everything that is blocked.";
+        "A firewall rule on this host drops gossip, all clients of a service, or the replies to \
+         them."
+        "Add the rule that the warning suggests. `onemac doctor` lists everything that is \
+         blocked.";
 
     ROUTING_DISABLED "routing-disabled" ["router off"]
         "Clients use a VIP as a gateway, but `router` is off"
-        "Packets for other networks are arriving at the cluster MAC. They are dropped, because the cluster is not \
-         configured as a router."
-        "If the VIP is meant to be a gateway, set `router: true` and enable IP forwarding on every host. Otherwise \
-         correct the routes of the clients that send these packets.";
+        "Packets for other networks are arriving at the cluster MAC. They are dropped, because the \
+         cluster is not configured as a router."
+        "If the VIP is meant to be a gateway, set `router: true` and enable IP forwarding on every \
+         host. Otherwise correct the routes of the clients that send these packets.";
 
     REVERSE_PATH_FILTER "reverse-path-filter" ["rp_filter"]
         "Strict reverse path filtering drops clients"
-        "`rp_filter` is 1 on the VIP interface and replies to remote clients are routed through another interface, so \
-         the kernel drops the requests of those IPv4 clients."
+        "`rp_filter` is 1 on the VIP interface and replies to remote clients are routed through \
+         another interface, so the kernel drops the requests of those IPv4 clients."
         "Set `rp_filter` to 2 on the VIP interface, or route the clients through it.";
 }

@@ -3,76 +3,82 @@
 codes! {
     SERVICE_UNHEALTHY "service-unhealthy" ["ill"]
         "A health check is failing"
-        "The service's health check is failing on a host, or has failed so often that the service is held down there. \
-         The host's clients move to healthy hosts, and move back when the check passes. If no host is healthy, the \
-         warning is urgent, and the service's `all_failed` setting decides whether the unhealthy hosts keep serving."
-        "The warning includes the check's error. Check that the service is running on that host and listening on the \
-         VIP, and that no local firewall rule blocks it.";
+        "The service's health check is failing on a host, or has failed so often that the service \
+         is held down there. The host's clients move to healthy hosts, and move back when the \
+         check passes. If no host is healthy, the warning is urgent, and the service's \
+         `all_failed` setting decides whether the unhealthy hosts keep serving."
+        "The warning includes the check's error. Check that the service is running on that host \
+         and listening on the VIP, and that no local firewall rule blocks it.";
 
     SERVICE_UNSERVED "service-unserved" ["served by no host"]
         "No host is serving a service"
-        "Every host is down, unhealthy or otherwise excluded from the service, so its clients get no reply."
-        "`onemac status` shows the reason for each host. Put a host back in service with `onemac resume` or `onemac \
-         weight`, or fix the service on one of them.";
+        "Every host is down, unhealthy or otherwise excluded from the service, so its clients get \
+         no reply."
+        "`onemac status` shows the reason for each host. Put a host back in service with `onemac \
+         resume` or `onemac weight`, or fix the service on one of them.";
 
     LAST_RESORT "last-resort" ["last resort"]
         "A drained host is still serving"
-        "A host that is drained, has weight 0 or is shutting down keeps serving because no other host can take its \
-         clients. Stopping it would cause an outage."
-        "Start another host, put one back in service with `onemac resume` or `onemac weight`, or fix the service on \
-         one of them.";
+        "A host that is drained, has weight 0 or is shutting down keeps serving because no other \
+         host can take its clients. Stopping it would cause an outage."
+        "Start another host, put one back in service with `onemac resume` or `onemac weight`, or \
+         fix the service on one of them.";
 
     ROLE_HOOK_FAILED "role-hook-failed" ["role_hooks"]
         "A role hook has failed"
-        "A command in a service's `role_hooks` failed or timed out when this host took on its current role. The role \
-         has changed regardless, so the host may be active without its server running, or the other way round."
-        "Fix the cause. On a host that is serving, `onemac restart` then runs the hooks again. Otherwise run the command \
-         by hand. The warning is cleared when the service's hooks next succeed.";
+        "A command in a service's `role_hooks` failed or timed out when this host took on its \
+         current role. The role has changed regardless, so the host may be active without its \
+         server running, or the other way round."
+        "Fix the cause. On a host that is serving, `onemac restart` then runs the hooks again. \
+         Otherwise run the command by hand. The warning is cleared when the service's hooks next \
+         succeed.";
 
     SERVICE_ADDRESS_FAILED "service-address-failed" ["addresses"]
         "An address on another interface does not work"
-        "Another machine or another program on this host uses one of a service's `addresses`, or the agent cannot add or \
-         remove it. Clients of that address may get no reply. The service does not fail over because of this."
-        "The warning names the address and the cause. Look for a keepalived that is still running, and for the address \
-         in the host's own network configuration.";
+        "Another machine or another program on this host uses one of a service's `addresses`, or \
+         the agent cannot add or remove it. Clients of that address may get no reply. The service \
+         does not fail over because of this."
+        "The warning names the address and the cause. Look for a keepalived that is still running, \
+         and for the address in the host's own network configuration.";
 
     SERVER_SETUP "server-setup" []
         "A local server or setting does not suit the VIP"
-        "A server on this host is not listening on the VIP or would reply from the wrong source address, or a \
-         conntrack timeout is too short for idle connections to survive a handover."
+        "A server on this host is not listening on the VIP or would reply from the wrong source \
+         address, or a conntrack timeout is too short for idle connections to survive a handover."
         "Change the setting that the note names. `onemac doctor` runs the same checks.";
 
     REAL_SERVER_UNHEALTHY "real-server-unhealthy" ["ill"]
         "A real server is unhealthy"
-        "In director mode, a real server's health check is failing on this director. New connections go to the other \
-         real servers until it recovers."
-        "The warning includes the check's error. Check the real server, and run `onemac backend list` to see the \
-         state of the others.";
+        "In director mode, a real server's health check is failing on this director. New \
+         connections go to the other real servers until it recovers."
+        "The warning includes the check's error. Check the real server, and run `onemac backend \
+         list` to see the state of the others.";
 
     IPVS_UPDATE_FAILED "ipvs-update-failed" ["ipvs"]
         "The IPVS table cannot be updated"
-        "The agent could not make the kernel's IPVS table match the configuration and the health checks. Connections \
-         may go to the wrong real servers, or fail. The agent keeps retrying."
-        "Inspect the table with `ipvsadm -Ln`. Check that the `ip_vs` modules are available and that no other program \
-         manages the same virtual services.";
+        "The agent could not make the kernel's IPVS table match the configuration and the health \
+         checks. Connections may go to the wrong real servers, or fail. The agent keeps retrying."
+        "Inspect the table with `ipvsadm -Ln`. Check that the `ip_vs` modules are available and \
+         that no other program manages the same virtual services.";
 
     IPVS_TIMEOUTS_NOT_SET "ipvs-timeouts-not-set" ["ipvs-timeouts"]
         "The IPVS timeouts were not applied"
-        "IPVS has one set of timeouts for the whole host. The agent does not change them while virtual services of \
-         other programs exist, so idle connections expire after the existing timeouts instead of `ipvs_timeouts`."
+        "IPVS has one set of timeouts for the whole host. The agent does not change them while \
+         virtual services of other programs exist, so idle connections expire after the existing \
+         timeouts instead of `ipvs_timeouts`."
         "Remove the other virtual services, or remove `ipvs_timeouts` from the configuration.";
 
     IPVS_SYNC_FAILED "ipvs-sync-failed" ["ipvs-sync"]
         "IPVS connection synchronisation is not running"
-        "The agent could not start the IPVS sync daemon. The other directors do not learn this host's connections, \
-         which will break if it fails."
-        "Check the `sync` section of the configuration, and stop any sync daemon that another program has started. \
-         The agent keeps retrying.";
+        "The agent could not start the IPVS sync daemon. The other directors do not learn this \
+         host's connections, which will break if it fails."
+        "Check the `sync` section of the configuration, and stop any sync daemon that another \
+         program has started. The agent keeps retrying.";
 
     CONNECTION_TABLE_FULL "connection-table-full" ["connections"]
         "The director's connection table is filling up"
-        "The table that maps connections to real servers is nearly full. Connections that do not fit can break when \
-         real servers or their weights change."
-        "Add a director, or add memory to this host. The table is sized from the host's memory when the agent first \
-         starts after a boot.";
+        "The table that maps connections to real servers is nearly full. Connections that do not \
+         fit can break when real servers or their weights change."
+        "Add a director, or add memory to this host. The table is sized from the host's memory \
+         when the agent first starts after a boot.";
 }

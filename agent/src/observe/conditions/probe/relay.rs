@@ -15,6 +15,7 @@ fn describe_cause(cause: Cause, hosts: &[String]) -> String {
         [one, other] => format!("between {one} and {other}"),
         _ => format!("between {}", hosts.join(", ")),
     };
+
     match cause {
         Cause::Routed => {
             format!("the network is routed and cannot carry relayed packets {between}")
@@ -33,6 +34,7 @@ fn describe_cause(cause: Cause, hosts: &[String]) -> String {
 /// Returns the change to the platform that lets relayed packets pass.
 fn platform_fix(cause: Cause) -> Option<String> {
     let test_clients = format!("the test addresses {TEST_CLIENT4} and {TEST_CLIENT6}");
+
     Some(match cause {
         Cause::Routed => return None,
         Cause::SourceFilter => format!(
@@ -57,29 +59,34 @@ pub fn dropped(cause: Cause, hosts: &[String], services: &[String]) -> Text {
     let standby = "run active/standby with `mode: single`, which relays nothing: put `{ name: \
                    default, mode: single }` in `services`, give any other service `follows: \
                    default`, and run `onemac apply`";
+    let advice = match platform_fix(cause) {
+        Some(fix) => format!("{fix}; or {standby}"),
+        None => standby.into(),
+    };
+
     Text::new(
         format!(
             "{}, so some clients of these services get no reply: {}",
             describe_cause(cause, hosts),
             services.join(", ")
         ),
-        platform_fix(cause).map_or(standby.into(), |fix| format!("{fix}; or {standby}")),
+        advice,
     )
 }
 
 /// Describes the same fault while no client depends on relaying.
 pub fn unavailable(cause: Cause, hosts: &[String]) -> Text {
-    let fix = platform_fix(cause)
-        .map(|fix| format!("to use `mode: shared`, or to keep connections during a drain, {fix}"));
-    Text::new(
-        describe_cause(cause, hosts),
-        fix.unwrap_or("keep all services active on the same host".into()),
-    )
+    let advice = match platform_fix(cause) {
+        Some(fix) => format!("to use `mode: shared`, or to keep connections during a drain, {fix}"),
+        None => "keep all services active on the same host".into(),
+    };
+    Text::new(describe_cause(cause, hosts), advice)
 }
 
 /// Returns the commands that switch a cluster with this config file to relay mode.
 pub fn switch_to_relay_mode(file: &Path) -> String {
-    let (unit, file) = (&names().unit, file.display());
+    let unit = &names().unit;
+    let file = file.display();
     format!(
         "run `systemctl stop {unit}` on all hosts, and then `sed -i -e '$a link: relay' -e \
          '/^link:/d' {file} && systemctl start {unit}` on each"
