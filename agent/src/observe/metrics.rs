@@ -16,13 +16,20 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
-use crate::observe::status::{Backend, ServiceMode, State, Status, Traffic, Warning};
+use crate::observe::status::{
+    Backend, Host, Service, ServiceMode, State, Status, Traffic, Warning,
+};
 
 /// Media type of [`text()`].
 pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The samples of one metric, each with its labels.
-type Samples = Vec<(Vec<(&'static str, String)>, f64)>;
+type Samples = Vec<Sample>;
+
+struct Sample {
+    labels: Vec<(&'static str, String)>,
+    value: f64,
+}
 
 /// A metric definition. It is a counter if the name ends in `_total`, and a gauge otherwise.
 struct Metric {
@@ -35,183 +42,455 @@ const fn metric(name: &'static str, help: &'static str, read: fn(&Status) -> Sam
     Metric { name, help, read }
 }
 
-#[rustfmt::skip] // One row per metric.
 const METRICS: &[Metric] = &[
-    metric("onemac_build_info", "Version of the agent and of its wire format", |_| {
-        one([("version", env!("CARGO_PKG_VERSION").into()), ("protocol", VERSION.to_string())], 1.0)
-    }),
-    metric("onemac_start_time_seconds", "Start time of the agent process, in seconds since the Unix epoch", |s| plain(s.counters.started_s)),
-    metric("onemac_state", "State of this host: 1 for the current state, 0 for the others", |s| {
-        each(State::LOCAL, |state| ([("state", state.to_string())], f64::from(s.state == state)))
-    }),
-    metric("onemac_lease_remaining_seconds", "Time until the lease expires and the kernel stops accepting VIP traffic, unless it is renewed", |s| plain_f(s.lease_ms as f64 / 1000.0)),
-    metric("onemac_lease_lapses_total", "Number of times the lease expired while the agent was running", |s| plain(s.counters.leases_expired)),
-    metric("onemac_lease_renewals_total", "Number of lease renewals", |s| plain(s.counters.renewals)),
-    metric("onemac_view_agreed", "Whether all hosts agree on the cluster membership", |s| plain(s.view.agreed)),
-    metric("onemac_view_disagreement_seconds", "Time for which the hosts have disagreed on the cluster membership; 0 if they agree", |s| plain_f(s.view.disagreed_ms as f64 / 1000.0)),
-    metric("onemac_view_changes_total", "Number of cluster membership changes seen by this host", |s| plain(s.counters.views)),
-    metric("onemac_hosts", "Number of hosts in the configuration", |s| plain(s.hosts.len() as u64)),
-    metric("onemac_host_alive", "Whether a host is up, meaning that its last heartbeat is recent enough", |s| {
-        each(&s.hosts, |h| ([("host", h.name.clone())], f64::from(h.alive)))
-    }),
-    metric("onemac_host_heard_seconds", "Time since the last heartbeat from a host", |s| {
-        some(&s.hosts, |h| Some(([("host", h.name.clone())], h.heard_ms? as f64 / 1000.0)))
-    }),
-    metric("onemac_host_slices", "Number of slices that a host reports serving", |s| {
-        all(&s.hosts, |h| each(&h.slices, |(service, n)| ([("host", h.name.clone()), ("service", service.clone())], f64::from(*n))))
-    }),
-    metric("onemac_host_service_healthy", "Whether a service is healthy on a host; 1 if it has no health check", |s| {
-        all(&s.hosts, |h| each(&h.services, |(service, it)| ([("host", h.name.clone()), ("service", service.clone())], f64::from(it.healthy))))
-    }),
-    metric("onemac_host_blind", "Whether a host cannot receive or reply to VIP traffic although other hosts can", |s| {
-        each(&s.hosts, |h| ([("host", h.name.clone())], f64::from(h.no_delivery)))
-    }),
-    metric("onemac_host_probe_seconds", "Time since the last delivery probe from a host", |s| {
-        all(&s.hosts, |h| some([("v4", h.seen_ms.v4), ("v6", h.seen_ms.v6)], |(family, ms)| {
-            Some(([("host", h.name.clone()), ("family", family.to_owned())], ms? as f64 / 1000.0))
-        }))
-    }),
-    metric("onemac_hosts_gone_total", "Number of times a host was declared down", |s| plain(s.counters.hosts_down)),
-    metric("onemac_slices", "Number of slices on this host by state: accepted, changing (handover in progress) or moved (handed over, connections may remain)", |s| {
-        all(&s.services, |v| each([("accepted", v.owned), ("changing", v.unsettled), ("moved", v.moving)], |(state, n)| {
-            ([("service", v.name.clone()), ("state", state.to_owned())], f64::from(n))
-        }))
-    }),
-    metric("onemac_service_slices", "Total number of slices of a service across the cluster; absent if the service is off", |s| {
-        each(s.services.iter().filter(|v| v.mode != ServiceMode::Off), |v| ([("service", v.name.clone())], f64::from(s.slices)))
-    }),
-    metric("onemac_service_role", "Role of this host in a service with `mode: single`: 1 for the current role, 0 for the others", |s| {
-        all(s.services.iter().filter(|v| v.role.is_some()), |v| each(Role::ALL, |role| {
-            ([("service", v.name.clone()), ("role", role.to_string())], f64::from(v.role.as_deref() == Some(role.as_str())))
-        }))
-    }),
-    metric("onemac_slices_acquired_total", "Number of slices that this host has taken over", |s| plain(s.counters.slices_acquired)),
-    metric("onemac_slices_released_total", "Number of slices that this host has released", |s| plain(s.counters.slices_released)),
-    metric("onemac_moved_connections", "Number of connections that remain on a host for slices that it has handed over", |s| {
-        each(&s.hosts, |h| ([("host", h.name.clone())], f64::from(h.connections)))
-    }),
-    metric("onemac_checks_total", "Number of health checks run on this host, by result", |s| {
-        all(&s.counters.checks, |(service, it)| each([("passed", it.passed), ("failed", it.failed)], |(result, n)| {
-            ([("service", service.clone()), ("result", result.to_owned())], n as f64)
-        }))
-    }),
-    metric("onemac_backend_healthy", "Whether this director considers a real server healthy; 1 if it has no health check", |s| {
-        backends(s, |b| Some(f64::from(b.healthy)))
-    }),
-    metric("onemac_backend_weight", "Current weight of a real server; 0 if it is drained", |s| backends(s, |b| Some(f64::from(b.weight)))),
-    metric("onemac_backend_connections", "Number of open TCP connections to a real server through this director", |s| backends(s, |b| b.connections.map(f64::from))),
-    metric("onemac_backend_new_connections_total", "Number of connections that this director has forwarded to a real server", |s| backends(s, |b| b.traffic.connections.map(|n| n as f64))),
-    metric("onemac_backend_packets_total", "Number of packets to and from a real server through this director", |s| backend_traffic(s, |t| [t.packets_in, t.packets_out])),
-    metric("onemac_backend_bytes_total", "Number of bytes to and from a real server through this director", |s| backend_traffic(s, |t| [t.bytes_in, t.bytes_out])),
-    metric("onemac_backends_failed", "Whether a service has too few healthy real servers, so that new connections go to the sorry server or follow `all_failed`", |s| {
-        each(s.services.iter().filter(|v| !v.backends.is_empty()), |v| ([("service", v.name.clone())], f64::from(v.last_resort.is_some())))
-    }),
-    metric("onemac_forwarded_connections_total", "Number of connections that this director has forwarded for a service", |s| {
-        some(&s.services, |it| Some(([("service", it.name.clone())], it.traffic.connections? as f64)))
-    }),
-    metric("onemac_forwarded_packets_total", "Number of packets to and from a service's real servers through this director", |s| service_traffic(s, |t| [t.packets_in, t.packets_out])),
-    metric("onemac_forwarded_bytes_total", "Number of bytes to and from a service's real servers through this director", |s| service_traffic(s, |t| [t.bytes_in, t.bytes_out])),
-    metric("onemac_check_results_lost_total", "Number of health check results dropped because the agent was busy", |s| plain(s.counters.checks_lost)),
-    metric("onemac_commits_total", "Number of nftables updates that changed this host's slices, by result", |s| {
-        let c = &s.counters.commits;
-        each([("done", c.done), ("refused", c.refused)], |(result, n)| ([("result", result.to_owned())], n as f64))
-    }),
-    metric("onemac_commit_seconds_total", "Total time spent on nftables updates that changed this host's slices", |s| plain_f(s.counters.commits.seconds)),
-    metric("onemac_datagrams_total", "Number of gossip datagrams, by outcome", |s| {
-        each(&s.counters.datagrams, |(outcome, n)| ([("outcome", outcome.clone())], *n as f64))
-    }),
-    metric("onemac_packets_total", "Number of VIP packets by outcome: accepted, rejected, or relayed to the new owner of their slice", |s| {
-        all(s.counters.packets.iter().flatten(), |(service, it)| {
-            each([("accepted", it.accepted), ("rejected", it.rejected), ("relayed", it.relayed)], |(outcome, n)| {
-                ([("service", service.clone()), ("outcome", outcome.to_owned())], n as f64)
+    metric(
+        "onemac_build_info",
+        "Version of the agent and of its wire format",
+        build_info,
+    ),
+    metric(
+        "onemac_start_time_seconds",
+        "Start time of the agent process, in seconds since the Unix epoch",
+        |status| plain(status.counters.started_s),
+    ),
+    metric(
+        "onemac_state",
+        "State of this host: 1 for the current state, 0 for the others",
+        local_state,
+    ),
+    metric(
+        "onemac_lease_remaining_seconds",
+        "Time until the lease expires and the kernel stops accepting VIP traffic, unless it is \
+         renewed",
+        |status| plain(seconds(status.lease_ms)),
+    ),
+    metric(
+        "onemac_lease_lapses_total",
+        "Number of times the lease expired while the agent was running",
+        |status| plain(status.counters.leases_expired),
+    ),
+    metric(
+        "onemac_lease_renewals_total",
+        "Number of lease renewals",
+        |status| plain(status.counters.renewals),
+    ),
+    metric(
+        "onemac_view_agreed",
+        "Whether all hosts agree on the cluster membership",
+        |status| plain(status.view.agreed),
+    ),
+    metric(
+        "onemac_view_disagreement_seconds",
+        "Time for which the hosts have disagreed on the cluster membership; 0 if they agree",
+        |status| plain(seconds(status.view.disagreed_ms)),
+    ),
+    metric(
+        "onemac_view_changes_total",
+        "Number of cluster membership changes seen by this host",
+        |status| plain(status.counters.views),
+    ),
+    metric(
+        "onemac_hosts",
+        "Number of hosts in the configuration",
+        |status| plain(status.hosts.len() as u64),
+    ),
+    metric(
+        "onemac_host_alive",
+        "Whether a host is up, meaning that its last heartbeat is recent enough",
+        |status| per_host(status, |host| Some(host.alive)),
+    ),
+    metric(
+        "onemac_host_heard_seconds",
+        "Time since the last heartbeat from a host",
+        |status| per_host(status, |host| host.heard_ms.map(seconds)),
+    ),
+    metric(
+        "onemac_host_slices",
+        "Number of slices that a host reports serving",
+        host_slices,
+    ),
+    metric(
+        "onemac_host_service_healthy",
+        "Whether a service is healthy on a host; 1 if it has no health check",
+        host_service_health,
+    ),
+    metric(
+        "onemac_host_blind",
+        "Whether a host cannot receive or reply to VIP traffic although other hosts can",
+        |status| per_host(status, |host| Some(host.no_delivery)),
+    ),
+    metric(
+        "onemac_host_probe_seconds",
+        "Time since the last delivery probe from a host",
+        probe_ages,
+    ),
+    metric(
+        "onemac_hosts_gone_total",
+        "Number of times a host was declared down",
+        |status| plain(status.counters.hosts_down),
+    ),
+    metric(
+        "onemac_slices",
+        "Number of slices on this host by state: accepted, changing (handover in progress) or \
+         moved (handed over, connections may remain)",
+        local_slices,
+    ),
+    metric(
+        "onemac_service_slices",
+        "Total number of slices of a service across the cluster; absent if the service is off",
+        |status| {
+            per_service(status, |service| {
+                (service.mode != ServiceMode::Off).then_some(status.slices)
             })
-        })
-    }),
-    metric("onemac_xdp_dropped_packets_total", "Number of packets for other hosts' slices that XDP has dropped", |s| some(s.xdp_dropped, |n| Some(([], n as f64)))),
-    metric("onemac_conntrack_entries", "Number of conntrack entries on the whole host", |s| some(s.conntrack, |c| Some(([], c.count as f64)))),
-    metric("onemac_conntrack_entries_limit", "Maximum number of conntrack entries", |s| some(s.conntrack, |c| Some(([], c.max as f64)))),
-    metric("onemac_warnings", "Number of active warnings in `onemac status`", |s| plain(s.warnings.len() as u64)),
-    metric("onemac_faults", "Number of active warnings by kind; `urgent` is true if clients are affected", |s| {
-        count_warnings(s, "kind", |it| &it.kind)
-    }),
-    metric("onemac_active_warnings", "Number of active warnings by the code that `onemac explain` describes; `urgent` is true if clients are affected", |s| {
-        count_warnings(s, "code", |it| &it.code)
-    }),
-    metric("onemac_events_delivered_total", "Number of events delivered to the `on_event` command", |s| plain(s.counters.events_delivered)),
-    metric("onemac_events_undelivered_total", "Number of events that could not be delivered to the `on_event` command", |s| plain(s.counters.events_undelivered)),
-    metric("onemac_log_lines_lost_total", "Number of log lines dropped because the log destination was blocked or closed", |s| plain(s.counters.log_lines_lost)),
+        },
+    ),
+    metric(
+        "onemac_service_role",
+        "Role of this host in a service with `mode: single`: 1 for the current role, 0 for the \
+         others",
+        service_roles,
+    ),
+    metric(
+        "onemac_slices_acquired_total",
+        "Number of slices that this host has taken over",
+        |status| plain(status.counters.slices_acquired),
+    ),
+    metric(
+        "onemac_slices_released_total",
+        "Number of slices that this host has released",
+        |status| plain(status.counters.slices_released),
+    ),
+    metric(
+        "onemac_moved_connections",
+        "Number of connections that remain on a host for slices that it has handed over",
+        |status| per_host(status, |host| Some(host.connections)),
+    ),
+    metric(
+        "onemac_checks_total",
+        "Number of health checks run on this host, by result",
+        check_results,
+    ),
+    metric(
+        "onemac_backend_healthy",
+        "Whether this director considers a real server healthy; 1 if it has no health check",
+        |status| per_backend(status, |backend| Some(backend.healthy)),
+    ),
+    metric(
+        "onemac_backend_weight",
+        "Current weight of a real server; 0 if it is drained",
+        |status| per_backend(status, |backend| Some(f64::from(backend.weight))),
+    ),
+    metric(
+        "onemac_backend_connections",
+        "Number of open TCP connections to a real server through this director",
+        |status| per_backend(status, |backend| backend.connections),
+    ),
+    metric(
+        "onemac_backend_new_connections_total",
+        "Number of connections that this director has forwarded to a real server",
+        |status| per_backend(status, |backend| backend.traffic.connections),
+    ),
+    metric(
+        "onemac_backend_packets_total",
+        "Number of packets to and from a real server through this director",
+        |status| backend_traffic(status, |traffic| [traffic.packets_in, traffic.packets_out]),
+    ),
+    metric(
+        "onemac_backend_bytes_total",
+        "Number of bytes to and from a real server through this director",
+        |status| backend_traffic(status, |traffic| [traffic.bytes_in, traffic.bytes_out]),
+    ),
+    metric(
+        "onemac_backends_failed",
+        "Whether a service has too few healthy real servers, so that new connections go to the \
+         sorry server or follow `all_failed`",
+        |status| {
+            per_service(status, |service| {
+                let has_backends = !service.backends.is_empty();
+                has_backends.then_some(service.last_resort.is_some())
+            })
+        },
+    ),
+    metric(
+        "onemac_forwarded_connections_total",
+        "Number of connections that this director has forwarded for a service",
+        |status| per_service(status, |service| service.traffic.connections),
+    ),
+    metric(
+        "onemac_forwarded_packets_total",
+        "Number of packets to and from a service's real servers through this director",
+        |status| service_traffic(status, |traffic| [traffic.packets_in, traffic.packets_out]),
+    ),
+    metric(
+        "onemac_forwarded_bytes_total",
+        "Number of bytes to and from a service's real servers through this director",
+        |status| service_traffic(status, |traffic| [traffic.bytes_in, traffic.bytes_out]),
+    ),
+    metric(
+        "onemac_check_results_lost_total",
+        "Number of health check results dropped because the agent was busy",
+        |status| plain(status.counters.checks_lost),
+    ),
+    metric(
+        "onemac_commits_total",
+        "Number of nftables updates that changed this host's slices, by result",
+        commit_results,
+    ),
+    metric(
+        "onemac_commit_seconds_total",
+        "Total time spent on nftables updates that changed this host's slices",
+        |status| plain(status.counters.commits.seconds),
+    ),
+    metric(
+        "onemac_datagrams_total",
+        "Number of gossip datagrams, by outcome",
+        datagram_outcomes,
+    ),
+    metric(
+        "onemac_packets_total",
+        "Number of VIP packets by outcome: accepted, rejected, or relayed to the new owner of \
+         their slice",
+        packet_outcomes,
+    ),
+    metric(
+        "onemac_xdp_dropped_packets_total",
+        "Number of packets for other hosts' slices that XDP has dropped",
+        |status| optional(status.xdp_dropped),
+    ),
+    metric(
+        "onemac_conntrack_entries",
+        "Number of conntrack entries on the whole host",
+        |status| optional(status.conntrack.map(|table| table.count)),
+    ),
+    metric(
+        "onemac_conntrack_entries_limit",
+        "Maximum number of conntrack entries",
+        |status| optional(status.conntrack.map(|table| table.max)),
+    ),
+    metric(
+        "onemac_warnings",
+        "Number of active warnings in `onemac status`",
+        |status| plain(status.warnings.len() as u64),
+    ),
+    metric(
+        "onemac_faults",
+        "Number of active warnings by kind; `urgent` is true if clients are affected",
+        |status| count_warnings(status, "kind", |warning| &warning.kind),
+    ),
+    metric(
+        "onemac_active_warnings",
+        "Number of active warnings by the code that `onemac explain` describes; `urgent` is true \
+         if clients are affected",
+        |status| count_warnings(status, "code", |warning| &warning.code),
+    ),
+    metric(
+        "onemac_events_delivered_total",
+        "Number of events delivered to the `on_event` command",
+        |status| plain(status.counters.events_delivered),
+    ),
+    metric(
+        "onemac_events_undelivered_total",
+        "Number of events that could not be delivered to the `on_event` command",
+        |status| plain(status.counters.events_undelivered),
+    ),
+    metric(
+        "onemac_log_lines_lost_total",
+        "Number of log lines dropped because the log destination was blocked or closed",
+        |status| plain(status.counters.log_lines_lost),
+    ),
 ];
+
+fn sample(labels: &[(&'static str, &str)], value: impl Into<Number>) -> Sample {
+    let labels = labels.iter().map(|&(name, text)| (name, text.to_owned()));
+    Sample {
+        labels: labels.collect(),
+        value: value.into().0,
+    }
+}
 
 /// Returns a single sample without labels.
 fn plain(value: impl Into<Number>) -> Samples {
-    plain_f(value.into().0)
+    vec![sample(&[], value)]
 }
 
-fn plain_f(value: f64) -> Samples {
-    one([], value)
+/// Returns a single sample without labels, if there is a value.
+fn optional(value: Option<u64>) -> Samples {
+    value.map_or(Vec::new(), plain)
 }
 
-fn one<const N: usize>(labels: [(&'static str, String); N], value: f64) -> Samples {
-    vec![(labels.into(), value)]
+fn seconds(ms: u64) -> f64 {
+    ms as f64 / 1000.0
 }
 
-/// Returns one sample per item.
-fn each<T, const N: usize>(
-    items: impl IntoIterator<Item = T>,
-    sample: impl Fn(T) -> ([(&'static str, String); N], f64),
-) -> Samples {
-    some(items, |item| Some(sample(item)))
-}
-
-/// Returns one sample per item, skipping items that have no value.
-fn some<T, const N: usize>(
-    items: impl IntoIterator<Item = T>,
-    sample: impl Fn(T) -> Option<([(&'static str, String); N], f64)>,
-) -> Samples {
-    let samples = items.into_iter().filter_map(sample);
-    samples
-        .map(|(labels, value)| (labels.into(), value))
+/// Returns one sample per host, skipping hosts that have no value.
+fn per_host<T: Into<Number>>(status: &Status, value: fn(&Host) -> Option<T>) -> Samples {
+    status
+        .hosts
+        .iter()
+        .filter_map(|host| Some(sample(&[("host", &host.name)], value(host)?)))
         .collect()
 }
 
-/// Returns any number of samples per item.
-fn all<T>(items: impl IntoIterator<Item = T>, samples: impl Fn(T) -> Samples) -> Samples {
-    items.into_iter().flat_map(samples).collect()
+/// Returns one sample per service, skipping services that have no value.
+fn per_service<T: Into<Number>>(status: &Status, value: impl Fn(&Service) -> Option<T>) -> Samples {
+    status
+        .services
+        .iter()
+        .filter_map(|service| Some(sample(&[("service", &service.name)], value(service)?)))
+        .collect()
+}
+
+/// Returns one sample per real server, skipping servers that have no value.
+fn per_backend<T: Into<Number>>(status: &Status, value: fn(&Backend) -> Option<T>) -> Samples {
+    let mut samples = Vec::new();
+    for service in &status.services {
+        for backend in &service.backends {
+            let server = server(backend);
+            let labels = [("service", service.name.as_str()), ("server", &server)];
+            samples.extend(value(backend).map(|value| sample(&labels, value)));
+        }
+    }
+    samples
+}
+
+fn build_info(_: &Status) -> Samples {
+    let version = env!("CARGO_PKG_VERSION");
+    let protocol = VERSION.to_string();
+    vec![sample(
+        &[("version", version), ("protocol", &protocol)],
+        1.0,
+    )]
+}
+
+fn local_state(status: &Status) -> Samples {
+    State::LOCAL
+        .map(|state| sample(&[("state", &state.to_string())], status.state == state))
+        .into()
+}
+
+fn host_slices(status: &Status) -> Samples {
+    let mut samples = Vec::new();
+    for host in &status.hosts {
+        for (service, count) in &host.slices {
+            let labels = [("host", host.name.as_str()), ("service", service)];
+            samples.push(sample(&labels, *count));
+        }
+    }
+    samples
+}
+
+fn host_service_health(status: &Status) -> Samples {
+    let mut samples = Vec::new();
+    for host in &status.hosts {
+        for (service, state) in &host.services {
+            let labels = [("host", host.name.as_str()), ("service", service)];
+            samples.push(sample(&labels, state.healthy));
+        }
+    }
+    samples
+}
+
+fn probe_ages(status: &Status) -> Samples {
+    let mut samples = Vec::new();
+    for host in &status.hosts {
+        for (family, age_ms) in [("v4", host.seen_ms.v4), ("v6", host.seen_ms.v6)] {
+            let labels = [("host", host.name.as_str()), ("family", family)];
+            samples.extend(age_ms.map(|ms| sample(&labels, seconds(ms))));
+        }
+    }
+    samples
+}
+
+fn local_slices(status: &Status) -> Samples {
+    let mut samples = Vec::new();
+    for service in &status.services {
+        let counts = [
+            ("accepted", service.owned),
+            ("changing", service.unsettled),
+            ("moved", service.moving),
+        ];
+        for (state, count) in counts {
+            let labels = [("service", service.name.as_str()), ("state", state)];
+            samples.push(sample(&labels, count));
+        }
+    }
+    samples
+}
+
+fn service_roles(status: &Status) -> Samples {
+    let mut samples = Vec::new();
+    for service in &status.services {
+        let Some(current) = &service.role else {
+            continue;
+        };
+        for role in Role::ALL {
+            let name = role.to_string();
+            let labels = [("service", service.name.as_str()), ("role", &name)];
+            samples.push(sample(&labels, current == role.as_str()));
+        }
+    }
+    samples
+}
+
+fn check_results(status: &Status) -> Samples {
+    let mut samples = Vec::new();
+    for (service, checks) in &status.counters.checks {
+        for (result, count) in [("passed", checks.passed), ("failed", checks.failed)] {
+            samples.push(sample(&[("service", service), ("result", result)], count));
+        }
+    }
+    samples
+}
+
+fn commit_results(status: &Status) -> Samples {
+    let commits = &status.counters.commits;
+    vec![
+        sample(&[("result", "done")], commits.done),
+        sample(&[("result", "refused")], commits.refused),
+    ]
+}
+
+fn datagram_outcomes(status: &Status) -> Samples {
+    status
+        .counters
+        .datagrams
+        .iter()
+        .map(|(outcome, count)| sample(&[("outcome", outcome)], *count))
+        .collect()
+}
+
+fn packet_outcomes(status: &Status) -> Samples {
+    let mut samples = Vec::new();
+    for (service, packets) in status.counters.packets.iter().flatten() {
+        let counts = [
+            ("accepted", packets.accepted),
+            ("rejected", packets.rejected),
+            ("relayed", packets.relayed),
+        ];
+        for (outcome, count) in counts {
+            samples.push(sample(&[("service", service), ("outcome", outcome)], count));
+        }
+    }
+    samples
 }
 
 /// Counts the warnings by urgency and one other label.
 fn count_warnings(status: &Status, label: &'static str, value: fn(&Warning) -> &str) -> Samples {
     let mut counts: BTreeMap<(&str, bool), u32> = BTreeMap::new();
-    for it in &status.warnings {
-        *counts
-            .entry((
-                if value(it).is_empty() {
-                    "other"
-                } else {
-                    value(it)
-                },
-                it.urgent,
-            ))
-            .or_default() += 1;
+    for warning in &status.warnings {
+        let value = match value(warning) {
+            "" => "other",
+            value => value,
+        };
+        *counts.entry((value, warning.urgent)).or_default() += 1;
     }
-    each(counts, |((value, urgent), n)| {
-        (
-            [(label, value.to_owned()), ("urgent", urgent.to_string())],
-            f64::from(n),
-        )
-    })
-}
 
-/// Returns one sample per real server, skipping servers that have no value.
-fn backends(status: &Status, value: fn(&Backend) -> Option<f64>) -> Samples {
-    all(&status.services, |service| {
-        some(&service.backends, |it| {
-            Some((
-                [("service", service.name.clone()), ("server", server(it))],
-                value(it)?,
-            ))
+    counts
+        .into_iter()
+        .map(|((value, urgent), count)| {
+            sample(&[(label, value), ("urgent", &urgent.to_string())], count)
         })
-    })
+        .collect()
 }
 
 fn server(backend: &Backend) -> String {
@@ -222,42 +501,49 @@ fn server(backend: &Backend) -> String {
 
 /// Returns an inbound and an outbound sample for each real server.
 fn backend_traffic(status: &Status, values: fn(&Traffic) -> [Option<u64>; 2]) -> Samples {
-    all(&status.services, |service| {
-        all(&service.backends, |it| {
-            some(
-                ["in", "out"].into_iter().zip(values(&it.traffic)),
-                |(direction, value)| {
-                    let labels = [
-                        ("service", service.name.clone()),
-                        ("server", server(it)),
-                        ("direction", direction.to_owned()),
-                    ];
-                    Some((labels, value? as f64))
-                },
-            )
-        })
-    })
+    let mut samples = Vec::new();
+    for service in &status.services {
+        for backend in &service.backends {
+            let server = server(backend);
+            let labels = [("service", service.name.as_str()), ("server", &server)];
+            samples.extend(per_direction(&labels, values(&backend.traffic)));
+        }
+    }
+    samples
 }
 
 fn service_traffic(status: &Status, values: fn(&Traffic) -> [Option<u64>; 2]) -> Samples {
-    all(&status.services, |service| {
-        some(
-            ["in", "out"].into_iter().zip(values(&service.traffic)),
-            |(direction, value)| {
-                Some((
-                    [
-                        ("service", service.name.clone()),
-                        ("direction", direction.to_owned()),
-                    ],
-                    value? as f64,
-                ))
-            },
-        )
-    })
+    status
+        .services
+        .iter()
+        .flat_map(|service| per_direction(&[("service", &service.name)], values(&service.traffic)))
+        .collect()
 }
 
-/// A metric value converted from an integer or a boolean.
+/// Returns the inbound and the outbound sample, skipping a direction that has no value.
+fn per_direction(labels: &[(&'static str, &str)], values: [Option<u64>; 2]) -> Samples {
+    let mut samples = Vec::new();
+    for (direction, value) in ["in", "out"].into_iter().zip(values) {
+        let labels = [labels, &[("direction", direction)]].concat();
+        samples.extend(value.map(|value| sample(&labels, value)));
+    }
+    samples
+}
+
+/// A metric value converted from a number or a boolean.
 struct Number(f64);
+
+impl From<f64> for Number {
+    fn from(number: f64) -> Self {
+        Number(number)
+    }
+}
+
+impl From<u32> for Number {
+    fn from(number: u32) -> Self {
+        Number(number.into())
+    }
+}
 
 impl From<u64> for Number {
     fn from(number: u64) -> Self {
@@ -266,8 +552,8 @@ impl From<u64> for Number {
 }
 
 impl From<bool> for Number {
-    fn from(is_so: bool) -> Self {
-        Number(f64::from(is_so))
+    fn from(flag: bool) -> Self {
+        Number(f64::from(flag))
     }
 }
 
@@ -278,6 +564,7 @@ impl From<bool> for Number {
 pub fn text(status: Arc<Status>) -> Result<String, fmt::Error> {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Snapshot(status)));
+
     let mut text = String::new();
     text::encode_registry(&mut text, &registry)?;
     Ok(text
@@ -290,16 +577,18 @@ pub fn text(status: Arc<Status>) -> Result<String, fmt::Error> {
 /// supported text format. OpenMetrics omits the `_total` suffix from a counter's metadata, whereas
 /// the older format uses the same name everywhere.
 fn add_total_suffix(line: &str) -> String {
-    let mut words = line.splitn(4, ' ');
-    if let (Some("#"), Some(what), Some(name), Some(rest)) =
-        (words.next(), words.next(), words.next(), words.next())
-        && let Some(metric) = METRICS
-            .iter()
-            .find(|m| m.name.strip_suffix("_total") == Some(name))
-    {
-        return format!("# {what} {} {rest}", metric.name);
+    let words: Vec<&str> = line.splitn(4, ' ').collect();
+    let ["#", keyword, name, rest] = words[..] else {
+        return line.to_owned();
+    };
+
+    let counter = METRICS
+        .iter()
+        .find(|metric| metric.name.strip_suffix("_total") == Some(name));
+    match counter {
+        Some(counter) => format!("# {keyword} {} {rest}", counter.name),
+        None => line.to_owned(),
     }
-    line.to_owned()
 }
 
 #[derive(Debug)]
@@ -312,6 +601,7 @@ impl Collector for Snapshot {
             if samples.is_empty() {
                 continue;
             }
+
             let counter = name.strip_suffix("_total");
             let kind = if counter.is_some() {
                 MetricType::Counter
@@ -320,7 +610,8 @@ impl Collector for Snapshot {
             };
             let mut family =
                 encoder.encode_descriptor(counter.unwrap_or(name), help, None, kind)?;
-            for (mut labels, value) in samples {
+
+            for Sample { mut labels, value } in samples {
                 labels.insert(0, ("cluster", self.0.cluster.clone()));
                 write(family.encode_family(&labels)?, kind, value)?;
             }
