@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use crate::observe::log::truncate_to_bytes;
 use crate::util::clock;
 use crate::util::files;
 
@@ -228,16 +229,39 @@ struct Shared {
     cluster: String,
     reporter: String,
     /// The ID immediately preceding this agent's first event.
-    before: u64,
+    initial_id: u64,
     kept: Mutex<History>,
     /// ID of the latest event, for tasks that are waiting for the next one.
-    last: watch::Sender<u64>,
+    last_id: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
 struct History {
-    last: u64,
+    last_id: u64,
     events: VecDeque<Event>,
+}
+
+impl History {
+    /// Returns whether an event repeats the latest one about the same host and service.
+    fn is_duplicate(&self, event: &Event, now: SystemTime) -> bool {
+        let previous = self
+            .events
+            .iter()
+            .rfind(|previous| previous.host == event.host && previous.service == event.service);
+        previous.is_some_and(|previous| {
+            previous.kind == event.kind
+                && previous.text == event.text
+                && previous.age(now) < DEDUP_WINDOW
+        })
+    }
+
+    fn append(&mut self, event: Event) {
+        if self.events.len() == MAX_EVENTS {
+            self.events.pop_front();
+        }
+        self.last_id = event.id;
+        self.events.push_back(event);
+    }
 }
 
 impl Events {
@@ -258,31 +282,24 @@ impl Events {
     fn with_history(cluster: &str, reporter: &str, events: VecDeque<Event>) -> Self {
         // Start IDs at the current time in milliseconds. No previous agent can have produced enough
         // events for its IDs to exceed that.
-        let last = events
-            .back()
-            .map_or(0, |event| event.id)
-            .max(clock::unix_ns() / 1_000_000);
-        let (cluster, reporter, kept) = (
-            cluster.into(),
-            reporter.into(),
-            Mutex::new(History { last, events }),
-        );
-        let waiting = watch::Sender::new(last);
+        let now_ms = clock::unix_ns() / 1_000_000;
+        let last_id = events.back().map_or(0, |event| event.id).max(now_ms);
+
         Events(Arc::new(Shared {
-            cluster,
-            reporter,
-            before: last,
-            kept,
-            last: waiting,
+            cluster: cluster.into(),
+            reporter: reporter.into(),
+            initial_id: last_id,
+            kept: Mutex::new(History { last_id, events }),
+            last_id: watch::Sender::new(last_id),
         }))
     }
 
     /// Saves the events for the process that will replace this one, or deletes the saved events if
-    /// `whether` is `false`.
-    pub fn hand_over(&self, run_dir: &Path, whether: bool) {
+    /// `should_save` is `false`.
+    pub fn hand_over(&self, run_dir: &Path, should_save: bool) {
         let file = path(run_dir);
         // Ignore errors. Without the file, the new agent only misses the earlier events.
-        let _ = if whether {
+        let _ = if should_save {
             files::write(&file, &self.0.kept.lock().events)
         } else {
             fs::remove_file(&file)
@@ -291,23 +308,28 @@ impl Events {
 
     /// Returns the ID immediately preceding this agent's first event.
     pub fn initial_id(&self) -> u64 {
-        self.0.before
+        self.0.initial_id
     }
 
     /// Returns the ID of the latest event.
     pub fn last_id(&self) -> u64 {
-        self.0.kept.lock().last
+        self.0.kept.lock().last_id
     }
 
     /// Logs and stores an event.
-    pub fn emit(&self, news: NewEvent) {
-        let (level, text) = (news.level, news.text.clone());
-        match self.push(news) {
-            Some(event) if tracing::enabled!(target: JOURNAL, tracing::Level::WARN) => {
-                log_fields(&event, &text)
-            }
-            _ if level == Level::Info => tracing::info!("{text}"),
-            _ => tracing::warn!("{text}"),
+    pub fn emit(&self, new: NewEvent) {
+        let level = new.level;
+        let full_text = new.text.clone();
+        let stored = self.push(new);
+
+        if let Some(event) = stored
+            && tracing::enabled!(target: JOURNAL, tracing::Level::WARN)
+        {
+            log_fields(&event, &full_text);
+        } else if level == Level::Info {
+            tracing::info!("{full_text}");
+        } else {
+            tracing::warn!("{full_text}");
         }
     }
 
@@ -320,83 +342,53 @@ impl Events {
     }
 
     /// Appends an event to the list. Returns `None` if it duplicates the previous one.
-    fn push(&self, news: NewEvent) -> Option<Event> {
-        let NewEvent {
-            kind,
-            level,
-            host,
-            service,
-            servers,
-            mut text,
-        } = news;
-        let end = (0..=MAX_TEXT_LEN.min(text.len()))
-            .rev()
-            .find(|&end| text.is_char_boundary(end));
-        text.truncate(end.unwrap_or(0));
-        let host = host.unwrap_or_else(|| self.0.reporter.clone());
+    fn push(&self, mut new: NewEvent) -> Option<Event> {
+        truncate_to_bytes(&mut new.text, MAX_TEXT_LEN);
         let now = SystemTime::UNIX_EPOCH + Duration::from_nanos(clock::unix_ns());
-        let mut kept = self.0.kept.lock();
-        let before = kept
-            .events
-            .iter()
-            .rev()
-            .find(|event| event.host == host && event.service == service);
-        if before.is_some_and(|event| {
-            (event.kind, &event.text) == (kind, &text) && event.age(now) < DEDUP_WINDOW
-        }) {
-            return None;
-        }
-        kept.last += 1;
+
+        let mut history = self.0.kept.lock();
         let event = Event {
-            id: kept.last,
+            id: history.last_id + 1,
             time: humantime::format_rfc3339_millis(now).to_string(),
-            kind,
-            level,
+            kind: new.kind,
+            level: new.level,
             cluster: self.0.cluster.clone(),
             reporter: self.0.reporter.clone(),
-            host,
-            service,
-            servers,
-            text,
+            host: new.host.unwrap_or_else(|| self.0.reporter.clone()),
+            service: new.service,
+            servers: new.servers,
+            text: new.text,
         };
-        if kept.events.len() == MAX_EVENTS {
-            kept.events.pop_front();
+        if history.is_duplicate(&event, now) {
+            return None;
         }
-        kept.events.push_back(event.clone());
-        self.0.last.send_replace(kept.last);
+
+        history.append(event.clone());
+        self.0.last_id.send_replace(event.id);
         Some(event)
     }
 
     /// Returns the events with an ID greater than `id`, oldest first.
     pub fn after(&self, id: u64) -> Vec<Event> {
-        self.0
-            .kept
-            .lock()
-            .events
-            .iter()
-            .filter(|event| event.id > id)
-            .cloned()
-            .collect()
+        let history = self.0.kept.lock();
+        let newer = history.events.iter().filter(|event| event.id > id);
+        newer.cloned().collect()
     }
 
     /// Waits until there is an event with an ID greater than `after`.
     pub async fn wait(&self, after: u64) {
-        let mut last = self.0.last.subscribe();
+        let mut last_id = self.0.last_id.subscribe();
         // The sender lives as long as `self`.
-        while self.after(after).is_empty() && last.changed().await.is_ok() {}
+        while self.after(after).is_empty() && last_id.changed().await.is_ok() {}
     }
 }
 
 /// Writes an event to the journal with fields that `journalctl` can filter on.
 fn log_fields(event: &Event, text: &str) {
-    let Event {
-        kind,
-        cluster,
-        host,
-        service,
-        ..
-    } = event;
-    let (kind, service) = (kind.name(), service.as_deref());
+    let Event { cluster, host, .. } = event;
+    let kind = event.kind.name();
+    let service = event.service.as_deref();
+
     macro_rules! log_at {
         ($level:ident) => {
             tracing::$level!(
@@ -409,6 +401,7 @@ fn log_fields(event: &Event, text: &str) {
             )
         };
     }
+
     match event.level {
         Level::Info => log_at!(info),
         Level::Warning => log_at!(warn),

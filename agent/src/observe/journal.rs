@@ -12,7 +12,7 @@ use tracing::field::{Field, Visit};
 use tracing::{Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
-use crate::observe::log::Log;
+use crate::observe::log::{Log, truncate_to_bytes};
 
 /// Path of the journal's socket.
 const SOCKET: &str = "/run/systemd/journal/socket";
@@ -83,11 +83,9 @@ impl Entry {
             Level::INFO => "6",
             _ => "7",
         };
-        let end = (0..=TEXT.min(self.text.len()))
-            .rev()
-            .find(|&end| self.text.is_char_boundary(end));
-        self.text.truncate(end.unwrap_or(0));
-        let text = std::mem::take(&mut self.text);
+        let mut text = std::mem::take(&mut self.text);
+        truncate_to_bytes(&mut text, TEXT);
+
         self.add("MESSAGE", &text);
         self.add("PRIORITY", priority);
         self.add("SYSLOG_IDENTIFIER", "onemac");
@@ -103,19 +101,23 @@ impl Entry {
 
     fn record(&mut self, field: &Field, value: &str) {
         match field.name() {
-            "message" => {
-                // Escape control characters, which untrusted text may contain. Otherwise
-                // `journalctl` would hide the whole message.
-                let shown = |letter: char| letter == '\n' || letter == '\t' || !letter.is_control();
-                for letter in value.chars() {
-                    match shown(letter) {
-                        true => self.text.push(letter),
-                        false => self.text.extend(letter.escape_default()),
-                    }
-                }
-            }
+            "message" => self.append_message(value),
             name if name.starts_with("onemac_") => self.add(&name.to_uppercase(), value),
-            name => drop(write!(self.text, " {name}={value}")),
+            name => {
+                let _ = write!(self.text, " {name}={value}");
+            }
+        }
+    }
+
+    /// Escapes control characters, which untrusted text may contain. Otherwise `journalctl` would
+    /// hide the whole message.
+    fn append_message(&mut self, message: &str) {
+        for character in message.chars() {
+            if character.is_control() && !matches!(character, '\n' | '\t') {
+                self.text.extend(character.escape_default());
+            } else {
+                self.text.push(character);
+            }
         }
     }
 }

@@ -64,16 +64,17 @@ impl Log {
         Self::to_writer(File::from(io::stderr().as_fd().try_clone_to_owned()?))
     }
 
-    /// Creates a log that writes each line to `reader` immediately, from a dedicated thread.
-    pub fn to_writer(mut reader: impl Write + Send + 'static) -> io::Result<Self> {
+    /// Creates a log that writes each line to `destination` immediately, from a dedicated thread.
+    pub fn to_writer(mut destination: impl Write + Send + 'static) -> io::Result<Self> {
         let log = Log(Arc::new(Shared {
             queue: Mutex::default(),
             changed: Condvar::new(),
         }));
+
         let shared = log.clone();
         thread::Builder::new()
             .name("log".into())
-            .spawn(move || shared.run_writer(&mut reader))?;
+            .spawn(move || shared.run_writer(&mut destination))?;
         Ok(log)
     }
 
@@ -85,6 +86,7 @@ impl Log {
             queue.lost += 1;
             return;
         }
+
         queue.lines.push_back(line.to_vec());
         queue.full = queue.lines.len() >= QUEUE;
         self.0.changed.notify_all();
@@ -105,50 +107,67 @@ impl Log {
         if losses.ongoing {
             warnings.raise_for(WARNING_DURATION, LocalFault::LogBlocked);
         } else if losses != before {
-            warnings.raise_for(
-                WARNING_DURATION,
-                LocalFault::LogLinesDropped {
-                    count: losses.lines,
-                },
-            );
+            let count = losses.lines;
+            warnings.raise_for(WARNING_DURATION, LocalFault::LogLinesDropped { count });
         }
         losses
     }
 
     /// Waits up to `limit` for the queue to drain. Returns whether it did.
     pub fn finish(&self, limit: Duration) -> bool {
-        let busy = |queue: &mut Queue| queue.writing || !queue.lines.is_empty();
-        !self
-            .0
-            .changed
-            .wait_while_for(&mut self.0.queue.lock(), busy, limit)
-            .timed_out()
+        let mut queue = self.0.queue.lock();
+        let wait = self.0.changed.wait_while_for(
+            &mut queue,
+            |queue| queue.writing || !queue.lines.is_empty(),
+            limit,
+        );
+        !wait.timed_out()
     }
 
-    fn run_writer(&self, reader: &mut impl Write) {
+    fn run_writer(&self, destination: &mut impl Write) {
         loop {
-            let mut queue = self.0.queue.lock();
-            self.0
-                .changed
-                .wait_while(&mut queue, |queue| queue.lines.is_empty());
-            let Some(line) = queue.lines.pop_front() else {
-                continue;
-            };
-            // Resume only once the queue is half empty. Resuming at the first free slot would cause
-            // many small gaps.
-            queue.full &= queue.lines.len() > QUEUE / 2;
-            queue.writing = true;
-            drop(queue);
-            let written = reader.write_all(&line);
-            let mut queue = self.0.queue.lock();
-            queue.writing = false;
-            queue.failed = written.is_err();
-            if queue.failed {
-                queue.lost += 1;
+            if let Some(line) = self.take_next_line() {
+                let result = destination.write_all(&line);
+                self.record_write(&result);
             }
-            self.0.changed.notify_all();
         }
     }
+
+    /// Waits for a line, and marks it as being written.
+    fn take_next_line(&self) -> Option<Vec<u8>> {
+        let mut queue = self.0.queue.lock();
+        self.0
+            .changed
+            .wait_while(&mut queue, |queue| queue.lines.is_empty());
+        let line = queue.lines.pop_front()?;
+
+        // Resume only once the queue is half empty. Resuming at the first free slot would cause
+        // many small gaps.
+        if queue.lines.len() <= QUEUE / 2 {
+            queue.full = false;
+        }
+        queue.writing = true;
+        Some(line)
+    }
+
+    fn record_write(&self, result: &io::Result<()>) {
+        let mut queue = self.0.queue.lock();
+        queue.writing = false;
+        queue.failed = result.is_err();
+        if queue.failed {
+            queue.lost += 1;
+        }
+        self.0.changed.notify_all();
+    }
+}
+
+/// Shortens text to at most `max_bytes`, without splitting a character.
+pub(super) fn truncate_to_bytes(text: &mut String, max_bytes: usize) {
+    let mut end = max_bytes.min(text.len());
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    text.truncate(end);
 }
 
 /// Lets `tracing` use the log as a writer. Each write is one line.

@@ -85,46 +85,38 @@ impl Standing {
         {
             return None;
         }
+
         // An older agent does not say whether a healthy service has a check.
-        let fallback = if state.is_none_or(|it| it.healthy) {
+        let fallback = if state.is_none_or(|state| state.healthy) {
             CheckState::Unchecked
         } else {
             CheckState::Failing
         };
         let check = state.and_then(|state| state.check).unwrap_or(fallback);
         let slices = host.slices.get(&service.name).copied().unwrap_or(0);
-        let role = match (presence(status, host), excluded, check) {
-            _ if slices > 0 => Role::Active,
-            (Some(role), ..) => role,
-            _ if host.drained.contains(&service.name) => Role::Drained,
-            (_, Some(Exclusion::WeightZero), _) => Role::WeightZero,
-            (_, Some(Exclusion::Absent | Exclusion::NoDelivery), _) | (.., CheckState::Failing) => {
-                Role::OutOfService
-            }
-            (_, Some(Exclusion::LinkedService), _) => Role::OutOfService,
-            (_, Some(Exclusion::HeldDown), _) => Role::HeldDown,
-            (.., CheckState::Pending) => Role::Joining,
-            _ if service.mode == ServiceMode::Single => Role::Standby,
-            _ => Role::Active,
+
+        let role = if slices > 0 {
+            Role::Active
+        } else if let Some(role) = presence(status, host) {
+            role
+        } else if host.drained.contains(&service.name) {
+            Role::Drained
+        } else {
+            role_without_slices(service.mode, excluded, check)
         };
-        let needs_reason = match excluded {
-            Some(Exclusion::Check) => !matches!(check, CheckState::Failing | CheckState::Pending),
-            _ => {
-                matches!(role, Role::OutOfService | Role::HeldDown) && check != CheckState::Failing
-            }
+
+        // The status has the hold-down time only for the local host.
+        let remark = if host.name == status.host
+            && slices == 0
+            && let Some(seconds) = service.held_down_s
+        {
+            Some(hold_down_remark(check, seconds))
+        } else if host.alive && needs_reason(role, excluded, check) {
+            state.and_then(|state| state.why.clone())
+        } else {
+            None
         };
-        let held_down = service
-            .held_down_s
-            .filter(|_| host.name == status.host && slices == 0);
-        let remark = match held_down {
-            Some(seconds) if check == CheckState::Failing => {
-                Some(format!("held down for another {seconds} s"))
-            }
-            Some(seconds) => Some(format!("`preempt_delay` expires in {seconds} s")),
-            None => state
-                .and_then(|state| state.why.clone())
-                .filter(|_| needs_reason && host.alive),
-        };
+
         Some(Standing {
             role,
             percent: percent(slices, status.slices),
@@ -145,9 +137,10 @@ impl Standing {
     }
 
     pub fn health_with_remark(&self) -> String {
-        self.remark.as_ref().map_or(self.health().into(), |remark| {
-            format!("{}; {remark}", self.health())
-        })
+        match &self.remark {
+            Some(remark) => format!("{}; {remark}", self.health()),
+            None => self.health().into(),
+        }
     }
 
     pub fn health(&self) -> &'static str {
@@ -162,11 +155,46 @@ impl Standing {
     }
 }
 
+/// Returns the role of a cluster member that is not drained, but has no slices of a service.
+fn role_without_slices(mode: ServiceMode, excluded: Option<Exclusion>, check: CheckState) -> Role {
+    match (excluded, check) {
+        (Some(Exclusion::WeightZero), _) => Role::WeightZero,
+        (Some(Exclusion::Absent | Exclusion::NoDelivery | Exclusion::LinkedService), _)
+        | (_, CheckState::Failing) => Role::OutOfService,
+        (Some(Exclusion::HeldDown), _) => Role::HeldDown,
+        (_, CheckState::Pending) => Role::Joining,
+        _ if mode == ServiceMode::Single => Role::Standby,
+        _ => Role::Active,
+    }
+}
+
+/// Returns whether the role and the health leave it unclear why a host gets no clients.
+fn needs_reason(role: Role, excluded: Option<Exclusion>, check: CheckState) -> bool {
+    match excluded {
+        Some(Exclusion::Check) => !matches!(check, CheckState::Failing | CheckState::Pending),
+        _ => matches!(role, Role::OutOfService | Role::HeldDown) && check != CheckState::Failing,
+    }
+}
+
+fn hold_down_remark(check: CheckState, seconds: u64) -> String {
+    if check == CheckState::Failing {
+        format!("held down for another {seconds} s")
+    } else {
+        format!("`preempt_delay` expires in {seconds} s")
+    }
+}
+
+fn has_warning(status: &Status, code: &Code) -> bool {
+    status
+        .warnings
+        .iter()
+        .any(|warning| warning.code == code.id)
+}
+
 /// Returns the role of a host that is not a serving member of the cluster.
 fn presence(status: &Status, host: &Host) -> Option<Role> {
-    let is_local_fault = |code: &Code| {
-        host.name == status.host && status.warnings.iter().any(|it| it.code == code.id)
-    };
+    let is_local = host.name == status.host;
+
     match host.state {
         State::Down if host.heard_ms.is_some_and(|ms| ms < status.expiry_ms) => {
             Some(Role::Isolated)
@@ -176,8 +204,12 @@ fn presence(status: &Status, host: &Host) -> Option<Role> {
         State::Unknown => Some(Role::NeverSeen),
         State::Left => Some(Role::Stopped),
         State::Leaving => Some(Role::Leaving),
-        State::Joining if is_local_fault(&network::NO_CARRIER) => Some(Role::NoCarrier),
-        State::Joining if is_local_fault(&network::NOTHING_RECEIVED) => Some(Role::Isolated),
+        State::Joining if is_local && has_warning(status, &network::NO_CARRIER) => {
+            Some(Role::NoCarrier)
+        }
+        State::Joining if is_local && has_warning(status, &network::NOTHING_RECEIVED) => {
+            Some(Role::Isolated)
+        }
         State::Joining => Some(Role::Joining),
         _ => None,
     }
@@ -213,32 +245,31 @@ pub fn main_services(status: &Status) -> impl Iterator<Item = &Service> {
 
 /// Returns the names of the hosts that accept new clients of a service.
 pub fn active_hosts<'a>(status: &'a Status, service: &Service) -> Vec<&'a str> {
-    let is_active = |host: &&Host| {
+    let active = status.hosts.iter().filter(|host| {
         host.slices
             .get(&service.name)
             .is_some_and(|slices| *slices > 0)
-    };
-    status
-        .hosts
-        .iter()
-        .filter(is_active)
-        .map(|host| host.name.as_str())
-        .collect()
+    });
+    active.map(|host| host.name.as_str()).collect()
 }
 
 /// Returns whether a service is a `default` that merely takes what the other services leave. It is
 /// not if the operator checks it, has hooks for it, or routes traffic through it.
 pub fn is_incidental(config: &ClusterConfig, service: &str) -> bool {
-    let is_watched = |it: &onemac_config::Service| {
-        !it.check.is_empty() || !it.required_interfaces().is_empty() || !it.role_hooks.is_empty()
-    };
-    service == DEFAULT_SERVICE
-        && !config.router
-        && !config.service(service).is_some_and(is_watched)
-        && config
-            .services
-            .iter()
-            .any(|other| other.name != service && other.mode != Mode::Off)
+    if service != DEFAULT_SERVICE || config.router {
+        return false;
+    }
+
+    let is_watched = config.service(service).is_some_and(|default| {
+        !default.check.is_empty()
+            || !default.required_interfaces().is_empty()
+            || !default.role_hooks.is_empty()
+    });
+    let has_other_services = config
+        .services
+        .iter()
+        .any(|other| other.name != service && other.mode != Mode::Off);
+    has_other_services && !is_watched
 }
 
 /// Converts a number of slices to a percentage, which is 0 or 100 only if that is exact.
@@ -253,22 +284,24 @@ pub fn percent(slices: u32, total: u32) -> u32 {
 /// Formats the packets per second that a host accepts for these services together. Several hosts
 /// give their average.
 pub fn packet_rate(hosts: &[&Host], services: &[&Service]) -> String {
-    let of_host = |host: &&Host| {
-        let rates = host.packets_per_second.as_ref()?;
-        services
-            .iter()
-            .try_fold(0.0, |sum, service| Some(sum + rates.get(&service.name)?))
+    let rates = hosts.iter().map(|host| host_packet_rate(host, services));
+    let Some(total) = rates.sum::<Option<f64>>() else {
+        return "unknown".into();
     };
-    match hosts
-        .iter()
-        .map(of_host)
-        .sum::<Option<f64>>()
-        .map(|sum| sum / hosts.len() as f64)
-    {
-        None => "unknown".into(),
-        Some(rate) if rate > 0.0 && rate < 10.0 => format!("{rate:.1}"),
-        Some(rate) => format!("{rate:.0}"),
+
+    let rate = total / hosts.len() as f64;
+    if rate > 0.0 && rate < 10.0 {
+        format!("{rate:.1}")
+    } else {
+        format!("{rate:.0}")
     }
+}
+
+fn host_packet_rate(host: &Host, services: &[&Service]) -> Option<f64> {
+    let rates = host.packets_per_second.as_ref()?;
+    services
+        .iter()
+        .try_fold(0.0, |sum, service| Some(sum + rates.get(&service.name)?))
 }
 
 /// Returns "the clients of web". If `default` is the only one of `service_count` services, it needs
@@ -296,55 +329,77 @@ pub fn group_by<K: PartialEq, V>(pairs: impl IntoIterator<Item = (K, V)>) -> Vec
 /// host's state, because scripts control BGP announcements with it.
 pub fn local_activity(status: &Status) -> String {
     let me = status.hosts.iter().find(|host| host.name == status.host);
-    let Some(me) = me.filter(|_| status.state == State::Serving) else {
-        return match status.state {
-            State::Draining => "drained".into(),
-            State::Joining => {
-                format!(
-                    "not serving clients ({})",
-                    me.and_then(|me| presence(status, me))
-                        .unwrap_or(Role::Joining)
-                )
-            }
-            State::Serving => "serving (removed from the configuration)".into(),
-            state => state.to_string(),
+    match (status.state, me) {
+        (State::Serving, Some(me)) => serving_activity(status, me),
+        (State::Serving, None) => "serving (removed from the configuration)".into(),
+        (State::Draining, _) => "drained".into(),
+        (State::Joining, _) => {
+            let role = me.and_then(|me| presence(status, me));
+            format!("not serving clients ({})", role.unwrap_or(Role::Joining))
+        }
+        (state, _) => state.to_string(),
+    }
+}
+
+/// How much of a service an active host serves.
+#[derive(PartialEq)]
+struct Share {
+    is_single: bool,
+    percent: u32,
+}
+
+fn serving_activity(status: &Status, me: &Host) -> String {
+    let mut active = Vec::new();
+    let mut standby = Vec::new();
+    for service in main_services(status) {
+        let Some(Standing { role, percent, .. }) = Standing::of(status, service, me) else {
+            continue;
         };
-    };
-    let standings = main_services(status)
-        .filter_map(|service| Some((service, Standing::of(status, service, me)?)));
-    let (mut active, mut standby) = (Vec::new(), Vec::new());
-    for (service, standing) in standings {
-        match standing.role {
-            Role::Active => active.push((
-                (service.mode == ServiceMode::Single, standing.percent),
-                &*service.name,
-            )),
-            Role::Standby => standby.push(&*service.name),
+        let is_single = service.mode == ServiceMode::Single;
+        match role {
+            Role::Active => active.push((Share { is_single, percent }, service.name.as_str())),
+            Role::Standby => standby.push(service.name.as_str()),
             _ => {}
         }
     }
-    let for_services = |services: &[&str]| match status.services.len() {
+
+    let remark = if !standby.is_empty() {
+        format!(" (standby{})", for_services(status, &standby))
+    } else if active.is_empty() {
+        format!(" ({})", host_role(status, me))
+    } else {
+        String::new()
+    };
+    format!("serving {}{remark}", describe_shares(status, active))
+}
+
+/// Describes a host's share of each service, or only counts the services if the shares vary a lot.
+fn describe_shares(status: &Status, shares: Vec<(Share, &str)>) -> String {
+    let service_count = shares.len() as u64;
+
+    let mut phrases = Vec::new();
+    for (share, services) in group_by(shares) {
+        let phrase = if share.is_single {
+            format!("as the active host{}", for_services(status, &services))
+        } else {
+            let clients = clients_of(&services, status.services.len());
+            format!("{} % of {clients}", share.percent)
+        };
+        phrases.push(phrase);
+    }
+
+    match phrases.len() {
+        0 => "no clients".into(),
+        1 | 2 => phrases.join(", and "),
+        _ => format!("clients of {}", pluralize(service_count, "service")),
+    }
+}
+
+/// Returns " for web", or nothing if the cluster has only one service.
+fn for_services(status: &Status, services: &[&str]) -> String {
+    match status.services.len() {
         1 => String::new(),
         _ => format!(" for {}", join_with_and(services)),
-    };
-    let phrase = |((is_single, percent), services): &((bool, u32), Vec<&str>)| match is_single {
-        true => format!("as the active host{}", for_services(services)),
-        false => format!(
-            "{percent} % of {}",
-            clients_of(services, status.services.len())
-        ),
-    };
-    let count = active.len();
-    let duties = group_by(active);
-    let serving = match &duties[..] {
-        [] => "no clients".into(),
-        [_] | [_, _] => duties.iter().map(phrase).collect::<Vec<_>>().join(", and "),
-        _ => format!("clients of {}", pluralize(count as u64, "service")),
-    };
-    match (&duties[..], &standby[..]) {
-        ([], []) => format!("serving {serving} ({})", host_role(status, me)),
-        (_, []) => format!("serving {serving}"),
-        _ => format!("serving {serving} (standby{})", for_services(&standby)),
     }
 }
 
@@ -356,53 +411,65 @@ pub struct Info {
 
 /// Describes the drained hosts, and the connections that remain on hosts whose clients have moved.
 pub fn infos(status: &Status) -> Vec<Info> {
-    let connections = |host: &Host| {
-        let oldest = if host.oldest_s > 0 {
-            format!(" (oldest: {})", format_age(host.oldest_s.into()))
-        } else {
-            String::new()
-        };
-        format!("{}{oldest}", pluralize(host.connections, "open connection"))
-    };
-    let info = |host: &Host| {
-        let name = &host.name;
-        if host.drained.is_empty() {
+    let mut infos = Vec::new();
+    for host in &status.hosts {
+        if !host.drained.is_empty() {
+            infos.push(drain_info(status, host));
+        } else if host.connections > 0 {
+            let name = &host.name;
             let what = format!(
                 "{name} still has {} of clients that have moved to other hosts",
-                connections(host)
+                open_connections(host)
             );
-            return (host.connections > 0).then_some(Info { what, advice: None });
+            infos.push(Info { what, advice: None });
         }
-        let mut what = format!("{name} is drained");
-        if host.drained.len() < status.services.len() {
-            what += &format!(" for {}", join_with_and(&host.drained));
-        }
-        if *name == status.host {
-            let persists = status
-                .services
-                .iter()
-                .filter(|it| it.drained)
-                .all(|it| it.persistent_drain);
-            what += if persists {
-                ", even after a reboot,"
-            } else {
-                " until it is resumed or rebooted,"
-            };
-        }
-        what += &match host.connections {
-            _ if !host.alive => " and its agent is not running".into(),
-            0 if host.still_relaying => {
-                " but still relays traffic that the router sends to it".into()
-            }
-            0 => " and has no connections left".into(),
-            _ => format!(" and still has {}", connections(host)),
+    }
+    infos
+}
+
+fn drain_info(status: &Status, host: &Host) -> Info {
+    let name = &host.name;
+    let mut what = format!("{name} is drained");
+    if host.drained.len() < status.services.len() {
+        what += &format!(" for {}", join_with_and(&host.drained));
+    }
+
+    if *name == status.host {
+        let persists = status
+            .services
+            .iter()
+            .filter(|service| service.drained)
+            .all(|service| service.persistent_drain);
+        what += if persists {
+            ", even after a reboot,"
+        } else {
+            " until it is resumed or rebooted,"
         };
-        let first = if host.alive { "" } else { "start it and " };
-        let advice = format!("to put it back in service, {first}run `onemac resume --host {name}`");
-        Some(Info {
-            what,
-            advice: Some(advice),
-        })
+    }
+
+    if !host.alive {
+        what += " and its agent is not running";
+    } else if host.connections > 0 {
+        what += &format!(" and still has {}", open_connections(host));
+    } else if host.still_relaying {
+        what += " but still relays traffic that the router sends to it";
+    } else {
+        what += " and has no connections left";
+    }
+
+    let first = if host.alive { "" } else { "start it and " };
+    let advice = format!("to put it back in service, {first}run `onemac resume --host {name}`");
+    Info {
+        what,
+        advice: Some(advice),
+    }
+}
+
+fn open_connections(host: &Host) -> String {
+    let oldest = if host.oldest_s > 0 {
+        format!(" (oldest: {})", format_age(host.oldest_s.into()))
+    } else {
+        String::new()
     };
-    status.hosts.iter().filter_map(info).collect()
+    format!("{}{oldest}", pluralize(host.connections, "open connection"))
 }

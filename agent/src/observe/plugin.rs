@@ -23,11 +23,13 @@ impl PluginOutput {
     /// Returns the output for the whole cluster.
     pub fn of(status: &Status) -> Self {
         let Verdict { level, mut text } = Verdict::of(status);
+
         let codes = status.warnings.iter().map(|warning| warning.code.as_str());
         let codes: BTreeSet<&str> = codes.filter(|code| !code.is_empty()).collect();
         if !codes.is_empty() {
             text += &format!(" [{}]", Vec::from_iter(codes).join(", "));
         }
+
         let up = status.hosts.iter().filter(|host| host.alive).count();
         let data = format!(
             "hosts_up={up};;;0;{} warnings={};;;0",
@@ -45,18 +47,11 @@ impl PluginOutput {
     pub fn by_service(status: &Status) -> impl Iterator<Item = Self> {
         let mut narrowed = status.clone();
         status.services.iter().map(move |service| {
-            let applies = |warning: &&Warning| {
-                warning
-                    .about
-                    .as_ref()
-                    .and_then(|it| it.service.as_ref())
-                    .is_none_or(|it| *it == service.name)
-            };
             narrowed.services = vec![Service {
                 incidental: false,
                 ..service.clone()
             }];
-            narrowed.warnings = status.warnings.iter().filter(applies).cloned().collect();
+            narrowed.warnings = warnings_for(status, service);
             Self::of(&narrowed)
         })
     }
@@ -80,17 +75,25 @@ impl PluginOutput {
     }
 }
 
+/// Returns the warnings, without those that are about another service.
+fn warnings_for(status: &Status, service: &Service) -> Vec<Warning> {
+    let relevant = status.warnings.iter().filter(|warning| {
+        let subject = warning.about.as_ref();
+        let affected = subject.and_then(|subject| subject.service.as_ref());
+        affected.is_none_or(|name| *name == service.name)
+    });
+    relevant.cloned().collect()
+}
+
 impl fmt::Display for PluginOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // A vertical bar would start the performance data.
-        write!(
-            f,
-            "ONEMAC {}: {}",
-            self.level,
-            self.text.replace(|c: char| c.is_control() || c == '|', " ")
-        )?;
-        self.performance_data
-            .as_ref()
-            .map_or(Ok(()), |data| write!(f, " | {data}"))
+        let text = self.text.replace(|c: char| c.is_control() || c == '|', " ");
+        write!(f, "ONEMAC {}: {text}", self.level)?;
+
+        if let Some(data) = &self.performance_data {
+            write!(f, " | {data}")?;
+        }
+        Ok(())
     }
 }

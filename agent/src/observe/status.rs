@@ -26,15 +26,15 @@ pub use onemac_director::status::{Backend, Traffic};
 impl Status {
     /// Returns each VIP as text, in relay mode together with the host that receives its traffic.
     pub fn describe_vips(&self) -> Vec<String> {
-        let describe = |vip| match self
-            .receivers
-            .as_ref()
-            .and_then(|receivers| receivers.get(vip))
-        {
+        self.vips.iter().map(|vip| self.describe_vip(vip)).collect()
+    }
+
+    fn describe_vip(&self, vip: &IpAddr) -> String {
+        let receivers = self.receivers.as_ref();
+        match receivers.and_then(|receivers| receivers.get(vip)) {
             Some(host) => format!("{vip} via {host}"),
             None => vip.to_string(),
-        };
-        self.vips.iter().map(describe).collect()
+        }
     }
 
     /// Returns the cluster MAC as text, or the link mode if that address is not used on the
@@ -59,10 +59,12 @@ impl Status {
     pub fn share(&self, host: &Host) -> f64 {
         let services = crate::observe::overview::main_services(self);
         let slices: Vec<u32> = services
-            .map(|it| host.slices.get(&it.name).copied().unwrap_or(0))
+            .map(|service| host.slices.get(&service.name).copied().unwrap_or(0))
             .collect();
-        f64::from(slices.iter().sum::<u32>())
-            / f64::from((self.slices * slices.len() as u32).max(1))
+
+        let owned: u32 = slices.iter().sum();
+        let total = self.slices * slices.len() as u32;
+        f64::from(owned) / f64::from(total.max(1))
     }
 }
 

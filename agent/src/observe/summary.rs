@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::observe::conditions::{Unhealthy, subject_state};
+use crate::observe::overview::group_by;
 use crate::observe::status::{Status, Subject, Warning};
 use crate::util::names::{join_abbreviated, natural_sort_key};
 
@@ -43,40 +44,41 @@ pub fn with_code(what: &str, code: &str) -> String {
 }
 
 /// The state of some services or hosts, and the part of the reason that they have in common.
-type Cause = (String, Option<String>);
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Cause {
+    state: String,
+    why: Option<String>,
+}
 
 /// Groups the warnings of a status.
 pub fn group_warnings(status: &Status) -> Vec<WarningGroup> {
-    let mut groups: Vec<Vec<&Warning>> = Vec::new();
     let mut warnings: Vec<&Warning> = status
         .warnings
         .iter()
-        .filter(|it| !is_caused_by_firewall(it, status))
+        .filter(|warning| !is_caused_by_firewall(warning, status))
         .collect();
     // The sort is stable, so the agent's order is kept otherwise.
     warnings.sort_by_key(|warning| !warning.urgent);
-    for warning in warnings {
-        match groups
-            .iter_mut()
-            .find(|group| (&group[0].code, &group[0].advice) == (&warning.code, &warning.advice))
-        {
-            Some(group) => group.push(warning),
-            None => groups.push(vec![warning]),
-        }
-    }
+
     let alive = status
         .hosts
         .iter()
         .filter(|host| host.alive)
         .map(|host| host.name.as_str())
         .collect();
-    let to_group = |group: Vec<&Warning>| WarningGroup {
-        code: group[0].code.clone(),
-        what: sentences(&group, &alive),
-        remedy: group[0].advice.clone(),
-        urgent: group[0].urgent,
-    };
-    groups.into_iter().map(to_group).collect()
+
+    let keyed_warnings = warnings
+        .into_iter()
+        .map(|warning| ((&warning.code, &warning.advice), warning));
+    group_by(keyed_warnings)
+        .into_iter()
+        .map(|((code, advice), group)| WarningGroup {
+            code: code.clone(),
+            what: sentences(&group, &alive),
+            remedy: advice.clone(),
+            urgent: group[0].urgent,
+        })
+        .collect()
 }
 
 /// Whether a service is unhealthy on this host while the local firewall blocks it. The firewall's
@@ -90,6 +92,7 @@ fn is_caused_by_firewall(warning: &Warning, status: &Status) -> bool {
     else {
         return false;
     };
+
     *host == status.host
         && status
             .warnings
@@ -108,6 +111,43 @@ struct Group<'a> {
     warnings: Vec<&'a str>,
 }
 
+impl<'a> Group<'a> {
+    fn add(&mut self, about: &'a Subject, what: &'a str) {
+        let service = about.service.as_deref().unwrap_or_default();
+        let places = self.services.entry(service).or_default();
+        places.extend(about.on.as_deref());
+
+        self.errors.extend(about.why.as_deref());
+        self.warnings.push(what);
+    }
+
+    /// Returns one sentence for each set of services that are affected in the same places.
+    fn into_sentences(self, cause: Cause) -> Vec<Sentence<'a>> {
+        // If all errors are the same, their details need not be left out.
+        let why = match self.errors.first() {
+            Some(error) if self.errors.len() == 1 => {
+                Some(brief(&Unhealthy::decode(error).to_string()))
+            }
+            _ => cause.why,
+        };
+
+        let mut by_places: BTreeMap<BTreeSet<&str>, Vec<&str>> = BTreeMap::new();
+        for (service, places) in self.services {
+            by_places.entry(places).or_default().push(service);
+        }
+
+        by_places
+            .into_iter()
+            .map(|(places, services)| Sentence {
+                services,
+                places,
+                state: cause.state.clone(),
+                why: why.clone(),
+            })
+            .collect()
+    }
+}
+
 /// A sentence describing one fault that several services or hosts share.
 struct Sentence<'a> {
     services: Vec<&'a str>,
@@ -117,75 +157,51 @@ struct Sentence<'a> {
 }
 
 fn sentences(warnings: &[&Warning], alive: &BTreeSet<&str>) -> Vec<String> {
-    let mut what: Vec<String> = Vec::new();
+    let mut lines = Vec::new();
     let mut groups: BTreeMap<Cause, Group<'_>> = BTreeMap::new();
     for warning in warnings {
         match &warning.about {
-            None => what.push(warning.what.clone()),
+            None => lines.push(warning.what.clone()),
             Some(about) => {
                 let group = groups.entry(cause(about)).or_default();
-                let service = about.service.as_deref().unwrap_or_default();
-                group
-                    .services
-                    .entry(service)
-                    .or_default()
-                    .extend(about.on.as_deref());
-                group.errors.extend(about.why.as_deref());
-                group.warnings.push(&warning.what);
+                group.add(about, &warning.what);
             }
         }
     }
-    let mut summary: Vec<Sentence<'_>> = Vec::new();
-    for (
-        (state, why),
-        Group {
-            services,
-            errors,
-            warnings,
-        },
-    ) in groups
-    {
-        if let ([one], true) = (&warnings[..], errors.is_empty()) {
-            what.push((*one).to_owned());
-            continue;
+
+    let mut merged = Vec::new();
+    for (cause, group) in groups {
+        match group.warnings[..] {
+            [only] if group.errors.is_empty() => lines.push(only.to_owned()),
+            _ => merged.extend(group.into_sentences(cause)),
         }
-        let why = match errors.len() {
-            1 => errors
-                .first()
-                .map(|error| brief(&Unhealthy::decode(error).to_string())),
-            _ => why,
-        };
-        let mut by_places: BTreeMap<BTreeSet<&str>, Vec<&str>> = BTreeMap::new();
-        for (service, places) in services {
-            by_places.entry(places).or_default().push(service);
-        }
-        let sentence = |(places, services)| Sentence {
-            services,
-            places,
-            state: state.clone(),
-            why: why.clone(),
-        };
-        summary.extend(by_places.into_iter().map(sentence));
     }
-    summary.sort_by_key(|it| Reverse(it.services.len() * it.places.len().max(1)));
-    let rest = if summary.len() > SENTENCES {
-        summary.split_off(SENTENCES - 1)
-    } else {
-        Vec::new()
-    };
-    what.extend(summary.into_iter().map(|it| it.text(alive)));
-    if let Some(first) = rest.first() {
-        let services: BTreeSet<&str> = rest.iter().flat_map(|it| &it.services).copied().collect();
-        let why = Some("various other errors, see `onemac status --json`".to_owned());
-        let rest = Sentence {
-            services: services.into_iter().collect(),
-            places: BTreeSet::new(),
-            state: first.state.clone(),
-            why,
-        };
-        what.push(rest.text(alive));
+
+    keep_most_widespread(&mut merged);
+    lines.extend(merged.into_iter().map(|sentence| sentence.text(alive)));
+    lines
+}
+
+/// Puts the most widespread faults first. If there are too many, one sentence sums up the rest.
+fn keep_most_widespread(sentences: &mut Vec<Sentence<'_>>) {
+    sentences
+        .sort_by_key(|sentence| Reverse(sentence.services.len() * sentence.places.len().max(1)));
+    if sentences.len() <= SENTENCES {
+        return;
     }
-    what
+
+    let rest = sentences.split_off(SENTENCES - 1);
+    let services: BTreeSet<&str> = rest
+        .iter()
+        .flat_map(|sentence| &sentence.services)
+        .copied()
+        .collect();
+    sentences.push(Sentence {
+        services: services.into_iter().collect(),
+        places: BTreeSet::new(),
+        state: rest[0].state.clone(),
+        why: Some("various other errors, see `onemac status --json`".to_owned()),
+    });
 }
 
 impl Sentence<'_> {
@@ -194,6 +210,7 @@ impl Sentence<'_> {
             .sort_by_cached_key(|service| natural_sort_key(service));
         let mut places: Vec<&str> = self.places.iter().copied().collect();
         places.sort_by_cached_key(|place| natural_sort_key(place));
+
         let is_host = self.services == [""];
         let subjects = if is_host { &places } else { &self.services };
         let noun = if is_host { "host" } else { "service" };
@@ -207,45 +224,55 @@ impl Sentence<'_> {
             join_abbreviated(subjects),
             subject_state(&self.state)
         );
+
         if !is_host && !places.is_empty() {
-            text += &match places.len() > 2 && self.places == *alive {
-                true => format!(" on all {} hosts", places.len()),
-                false => format!(" on {}", join_abbreviated(&places)),
-            };
+            if places.len() > 2 && self.places == *alive {
+                text += &format!(" on all {} hosts", places.len());
+            } else {
+                text += &format!(" on {}", join_abbreviated(&places));
+            }
         }
-        match self.why {
-            Some(why) => text + ": " + &why,
-            None => text,
+        if let Some(why) = self.why {
+            text += &format!(": {why}");
         }
+        text
     }
 }
 
 /// Returns the cause without the details that vary between services, namely the checked address and
 /// the number of other failures.
 fn cause(about: &Subject) -> Cause {
-    let short = |why: &String| {
-        let why = &Unhealthy::decode(why).to_string();
-        let why = match why.split_once(": ") {
-            Some((place, rest)) if place.rsplit_once('/').is_some_and(|(it, _)| is_address(it)) => {
-                rest
-            }
-            _ => why,
-        };
-        let why = why.split(" (").next().unwrap_or(why);
-        brief(why)
-    };
-    (about.state.clone(), about.why.as_ref().map(short))
+    Cause {
+        state: about.state.clone(),
+        why: about.why.as_deref().map(general_reason),
+    }
 }
 
-fn is_address(text: &str) -> bool {
-    text.parse::<std::net::SocketAddr>().is_ok()
+fn general_reason(encoded: &str) -> String {
+    let reason = Unhealthy::decode(encoded).to_string();
+    let error = match reason.split_once(": ") {
+        Some((prefix, error)) if is_check_target(prefix) => error,
+        _ => &reason,
+    };
+
+    let without_details = error.split(" (").next().unwrap_or(error);
+    brief(without_details)
+}
+
+/// Returns whether the text has the form `192.0.2.80:53/udp`.
+fn is_check_target(text: &str) -> bool {
+    text.rsplit_once('/')
+        .is_some_and(|(address, _)| address.parse::<std::net::SocketAddr>().is_ok())
 }
 
 /// Truncates text to one short line and removes unprintable characters.
 fn brief(text: &str) -> String {
-    let is_shown = |c: &char| !c.is_control() && *c != char::REPLACEMENT_CHARACTER;
-    let shown: String = text.chars().filter(is_shown).collect();
+    let shown: String = text
+        .chars()
+        .filter(|c| !c.is_control() && *c != char::REPLACEMENT_CHARACTER)
+        .collect();
     let line = shown.split_whitespace().collect::<Vec<_>>().join(" ");
+
     match line.char_indices().nth(ERROR_CHARS) {
         Some((end, _)) => format!("{}...", line[..end].trim_end()),
         None => line,

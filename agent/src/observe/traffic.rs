@@ -16,8 +16,14 @@ const SPAN: Duration = Duration::from_secs(2);
 /// Reads the packet counters from the nftables rules. Reuse the same instance for repeated reads.
 #[derive(Default)]
 pub struct Counters {
-    /// The total and rejected packet counts last reported for each service.
-    last_reported: BTreeMap<String, (u64, u64)>,
+    /// The packet counts last reported for each service.
+    last_reported: BTreeMap<String, Reported>,
+}
+
+#[derive(Default)]
+struct Reported {
+    all: u64,
+    rejected: u64,
 }
 
 impl Counters {
@@ -27,7 +33,10 @@ impl Counters {
         let counted = crate::config::instance::open_netfilter()
             .and_then(|mut rules| rules.packet_counts())
             .ok()?;
-        (!counted.is_empty()).then(|| self.derive_rejected(counted))
+        if counted.is_empty() {
+            return None;
+        }
+        Some(self.derive_rejected(counted))
     }
 
     /// Derives the number of rejected packets by subtracting the other counters from the total. The
@@ -37,32 +46,28 @@ impl Counters {
         &mut self,
         counted: BTreeMap<String, PacketCounts>,
     ) -> BTreeMap<String, Packets> {
-        let to_packets = |(
-            service,
-            PacketCounts {
+        let mut by_service = BTreeMap::new();
+        for (service, counts) in counted {
+            let PacketCounts {
                 all,
                 accepted,
                 relayed,
-            },
-        ): (String, _)| {
-            let (all_before, before) = self
-                .last_reported
-                .get(&service)
-                .copied()
-                .unwrap_or_default();
-            let least = if all < all_before { 0 } else { before };
-            let rejected = all.saturating_sub(accepted + relayed).max(least);
-            self.last_reported.insert(service.clone(), (all, rejected));
-            (
-                service,
-                Packets {
-                    accepted,
-                    rejected,
-                    relayed,
-                },
-            )
-        };
-        counted.into_iter().map(to_packets).collect()
+            } = counts;
+
+            let previous = self.last_reported.entry(service.clone()).or_default();
+            let was_reset = all < previous.all;
+            let floor = if was_reset { 0 } else { previous.rejected };
+            let rejected = all.saturating_sub(accepted + relayed).max(floor);
+            *previous = Reported { all, rejected };
+
+            let packets = Packets {
+                accepted,
+                rejected,
+                relayed,
+            };
+            by_service.insert(service, packets);
+        }
+        by_service
     }
 }
 
@@ -118,34 +123,40 @@ impl Traffic {
         if before.is_some_and(|before| before.at.elapsed() < SPAN) {
             return self.rates;
         }
-        let count = |what| {
-            let text =
-                fs::read_to_string(format!("/sys/class/net/{device}/statistics/{what}_packets"));
-            text.ok()?.trim().parse::<u64>().ok()
-        };
-        let now = Reading {
-            at: Instant::now(),
-            device: device.clone(),
-            received: count("rx")?,
-            accepted: status
-                .counters
-                .packets
-                .as_ref()
-                .map(|of| of.values().map(|it| it.accepted).sum()),
-            sent: count("tx")?,
-            dropped: status.xdp_dropped,
-        };
+
+        let now = Reading::take(status)?;
         self.rates = before.map(|before| now.since(before));
         self.last = Some(now);
         self.rates
     }
 }
 
+/// Reads an interface's packet counter. `direction` is `rx` or `tx`.
+fn interface_packets(interface: &str, direction: &str) -> Option<u64> {
+    let path = format!("/sys/class/net/{interface}/statistics/{direction}_packets");
+    fs::read_to_string(path).ok()?.trim().parse().ok()
+}
+
 impl Reading {
+    fn take(status: &Status) -> Option<Self> {
+        let by_service = status.counters.packets.as_ref();
+        let accepted = by_service.map(|all| all.values().map(|packets| packets.accepted).sum());
+
+        Some(Reading {
+            at: Instant::now(),
+            device: status.interface.clone(),
+            received: interface_packets(&status.interface, "rx")?,
+            accepted,
+            sent: interface_packets(&status.interface, "tx")?,
+            dropped: status.xdp_dropped,
+        })
+    }
+
     fn since(&self, before: &Reading) -> Rates {
         let seconds = (self.at - before.at).as_secs_f64();
         // Saturate, because the counters restart from zero if the interface is replaced.
         let rate = |now: u64, before: u64| now.saturating_sub(before) as f64 / seconds;
+
         Rates {
             received: rate(self.received, before.received),
             accepted: self

@@ -50,6 +50,7 @@ impl Warnings {
         if before.as_ref() == Some(&condition) {
             return;
         }
+
         let Text { what, advice } = condition.text();
         let line = format!("{what} [{}]; {advice}", condition.code().id);
         if before.is_none() && emits_events(&condition) {
@@ -71,8 +72,10 @@ impl Warnings {
     /// Raises a condition that belongs to this slot, or clears the slot if there is none.
     pub fn set(&self, slot: impl Into<Slot>, condition: Option<impl Into<Condition>>) {
         let Some(condition) = condition.map(Into::<Condition>::into) else {
-            return self.clear(slot);
+            self.clear(slot);
+            return;
         };
+
         debug_assert_eq!(
             condition.slot(),
             slot.into(),
@@ -85,6 +88,7 @@ impl Warnings {
         let Some(condition) = self.active.lock().remove(&slot.into()) else {
             return;
         };
+
         let line = format!("resolved: {}", condition.text().what);
         if emits_events(&condition) {
             self.events
@@ -122,17 +126,21 @@ impl Warnings {
 
     /// Returns the active faults that affect this host's clients.
     pub fn client_affecting(&self) -> Vec<ClientFault> {
-        let fault = |condition: &Condition| match condition {
-            Condition::Client(fault) => Some(fault.clone()),
-            Condition::Local(LocalFault::RoleHookFailed { service, role, .. }) => {
-                Some(ClientFault::RoleHookFailed {
-                    service: service.clone(),
-                    role: role.to_string(),
-                })
-            }
-            _ => None,
-        };
-        self.active.lock().values().filter_map(fault).collect()
+        let active = self.active.lock();
+        active.values().filter_map(as_client_fault).collect()
+    }
+}
+
+fn as_client_fault(condition: &Condition) -> Option<ClientFault> {
+    match condition {
+        Condition::Client(fault) => Some(fault.clone()),
+        Condition::Local(LocalFault::RoleHookFailed { service, role, .. }) => {
+            Some(ClientFault::RoleHookFailed {
+                service: service.clone(),
+                role: role.to_string(),
+            })
+        }
+        _ => None,
     }
 }
 

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::config::setup::DEFAULT_SERVICE;
 use crate::observe::conditions::codes::{Code, cluster, config, host, network, service};
-use crate::observe::status::{CheckState, Host, Service, State, Status, Warning};
+use crate::observe::status::{CheckState, Service, State, Status, Warning};
 use crate::util::names::join_with_and;
 
 /// Warnings that, unless they are urgent, leave the clients of the active hosts alone. Any other
@@ -42,6 +42,24 @@ const HARMLESS_TO_CLIENTS: &[&Code] = &[
     &host::RECORDING_STOPPED,
     &host::RUN_DIRECTORY_SLOW,
     &host::STATE_NOT_SAVED,
+];
+
+/// Warnings that say no more than the role of the host does.
+const EXPLAINED_BY_ROLE: &[&Code] = &[
+    &cluster::HOST_LEFT,
+    &cluster::HOST_JOINING,
+    &cluster::STARTING,
+];
+
+/// Roles that the verdict mentions in preference to any warning, most important first.
+const FAILED_ROLES: &[Role] = &[Role::Down, Role::Isolated, Role::NeverSeen];
+/// Roles that the verdict mentions if there is nothing else to report.
+const INACTIVE_ROLES: &[Role] = &[
+    Role::HeldDown,
+    Role::Stopped,
+    Role::Leaving,
+    Role::Joining,
+    Role::Drained,
 ];
 
 /// Maximum number of different sets of hosts that the verdict lists.
@@ -83,194 +101,215 @@ impl fmt::Display for Verdict {
 
 impl Verdict {
     pub fn of(status: &Status) -> Self {
-        let (level, text) = cut_off(status)
-            .or_else(|| outage(status))
-            .unwrap_or_else(|| in_service(status));
+        cut_off(status)
+            .or_else(|| all_services_off(status))
+            .or_else(|| unserved_clients(status))
+            .or_else(|| unhealthy_everywhere(status))
+            .or_else(|| urgent_warning(status))
+            .or_else(|| possibly_harmful_warning(status))
+            .unwrap_or_else(|| in_service(status))
+    }
+
+    fn new(level: Level, text: String) -> Self {
         Verdict { level, text }
     }
 }
 
-fn cut_off(status: &Status) -> Option<(Level, String)> {
-    let is_unseen = |host: &&Host| !host.alive && host.state != State::Left;
+fn cut_off(status: &Status) -> Option<Verdict> {
     let unseen: Vec<&str> = status
         .hosts
         .iter()
-        .filter(is_unseen)
+        .filter(|host| !host.alive && host.state != State::Left)
         .map(|host| host.name.as_str())
         .collect();
-    (sees_no_active_host(status) && !unseen.is_empty()).then(|| {
-        let (me, unseen) = (&status.host, join_with_and(&unseen));
-        (
-            Level::Unknown,
-            format!("{me} is not serving clients, and cannot tell whether {unseen} can"),
-        )
-    })
+    if unseen.is_empty() || !sees_no_active_host(status) {
+        return None;
+    }
+
+    let me = &status.host;
+    let unseen = join_with_and(&unseen);
+    let text = format!("{me} is not serving clients, and cannot tell whether {unseen} can");
+    Some(Verdict::new(Level::Unknown, text))
 }
 
-/// Returns a verdict if some service has no host, or none that works.
-fn outage(status: &Status) -> Option<(Level, String)> {
-    let services = |is_affected: &dyn Fn(&Service) -> bool| {
-        let affected: Vec<&Service> = main_services(status)
-            .filter(|service| is_affected(service))
-            .collect();
-        (!affected.is_empty()).then(|| names(status, &affected))
+fn all_services_off(status: &Status) -> Option<Verdict> {
+    if main_services(status).next().is_some() {
+        return None;
+    }
+
+    let which = if status.services.len() == 1 {
+        "the"
+    } else {
+        "every"
     };
-    let is_everywhere =
-        |service: &Service, check| active_checks(status, service).all(|it| it == Some(check));
-    let has_gap = |service: &Service| {
-        status
-            .hosts
-            .iter()
-            .filter_map(|host| host.slices.get(&service.name))
-            .sum::<u32>()
-            < status.slices
-    };
-    let lacks_servers = |service: &Service| {
-        service.last_resort.is_some()
-            || !service.backends.is_empty() && service.backends.iter().all(|it| !it.healthy)
-    };
-    let critical = |text| Some((Level::Critical, text));
-    if main_services(status).next().is_none() {
-        let which = if status.services.len() == 1 {
-            "the"
-        } else {
-            "every"
-        };
-        return Some((
-            Level::Warning,
-            format!("no clients are served, because {which} service has `mode: off`"),
-        ));
-    }
-    // During a handover, the hosts' reports can be a moment apart.
-    let is_moving = |service: &Service| service.unsettled > 0 && status.view.agreed;
-    if let Some(names) = services(&|it| active_hosts(status, it).is_empty() && !is_moving(it)) {
-        return critical(format!("no host is serving {names}"));
-    }
-    if let Some(names) = services(&|it| has_gap(it) && !is_moving(it)) {
-        return critical(format!(
-            "some clients of {names} have no host to serve them"
-        ));
-    }
-    if let Some(names) = services(&has_gap) {
-        return Some((
-            Level::Warning,
-            format!("clients of {names} are moving between hosts"),
-        ));
-    }
-    if let Some(names) = services(&lacks_servers) {
-        return critical(format!(
-            "too few real servers of {names} are healthy, so clients may fail"
-        ));
-    }
-    if let Some(names) = services(&|it| is_everywhere(it, CheckState::Failing)) {
-        return critical(format!(
-            "no healthy host is serving {names}, so clients probably fail"
-        ));
-    }
-    services(&|it| is_everywhere(it, CheckState::Pending)).map(|names| {
-        (
-            Level::Warning,
-            format!("the first health check of {names} has not finished"),
-        )
-    })
+    let text = format!("no clients are served, because {which} service has `mode: off`");
+    Some(Verdict::new(Level::Warning, text))
 }
 
-/// Returns the verdict for a cluster in which every client has a host.
-fn in_service(status: &Status) -> (Level, String) {
-    let is_about_router = |warning: &&Warning| warning.code == network::GATEWAY_UNREACHABLE.id;
-    if let Some(urgent) = status
-        .warnings
+/// Returns a verdict if some or all clients of a service have no host.
+fn unserved_clients(status: &Status) -> Option<Verdict> {
+    let unserved = services_where(status, |service| {
+        active_hosts(status, service).is_empty() && !is_in_handover(status, service)
+    });
+    if let Some(names) = unserved {
+        let text = format!("no host is serving {names}");
+        return Some(Verdict::new(Level::Critical, text));
+    }
+
+    let partly_served = services_where(status, |service| {
+        has_unserved_slices(status, service) && !is_in_handover(status, service)
+    });
+    if let Some(names) = partly_served {
+        let text = format!("some clients of {names} have no host to serve them");
+        return Some(Verdict::new(Level::Critical, text));
+    }
+
+    let names = services_where(status, |service| has_unserved_slices(status, service))?;
+    let text = format!("clients of {names} are moving between hosts");
+    Some(Verdict::new(Level::Warning, text))
+}
+
+/// During a handover, the hosts' reports can be a moment apart.
+fn is_in_handover(status: &Status, service: &Service) -> bool {
+    service.unsettled > 0 && status.view.agreed
+}
+
+fn has_unserved_slices(status: &Status, service: &Service) -> bool {
+    let served: u32 = status
+        .hosts
         .iter()
-        .filter(|warning| warning.urgent)
-        .min_by_key(is_about_router)
-    {
-        if is_about_router(&urgent) {
-            // A router may forward packets although it ignores the probes.
-            let text = "a router answers no probes, so it is unknown whether the clients behind \
-                        it are served";
-            return (Level::Critical, text.into());
+        .filter_map(|host| host.slices.get(&service.name))
+        .sum();
+    served < status.slices
+}
+
+/// Returns a verdict if a service has hosts, but none that is known to work.
+fn unhealthy_everywhere(status: &Status) -> Option<Verdict> {
+    if let Some(names) = services_where(status, lacks_real_servers) {
+        let text = format!("too few real servers of {names} are healthy, so clients may fail");
+        return Some(Verdict::new(Level::Critical, text));
+    }
+
+    let failing = services_where(status, |service| {
+        all_active_hosts_report(status, service, CheckState::Failing)
+    });
+    if let Some(names) = failing {
+        let text = format!("no healthy host is serving {names}, so clients probably fail");
+        return Some(Verdict::new(Level::Critical, text));
+    }
+
+    let names = services_where(status, |service| {
+        all_active_hosts_report(status, service, CheckState::Pending)
+    })?;
+    let text = format!("the first health check of {names} has not finished");
+    Some(Verdict::new(Level::Warning, text))
+}
+
+fn lacks_real_servers(service: &Service) -> bool {
+    let servers = &service.backends;
+    let are_all_unhealthy = !servers.is_empty() && servers.iter().all(|server| !server.healthy);
+    service.last_resort.is_some() || are_all_unhealthy
+}
+
+fn urgent_warning(status: &Status) -> Option<Verdict> {
+    let mut urgent = status.warnings.iter().filter(|warning| warning.urgent);
+    if urgent.clone().count() == 0 {
+        return None;
+    }
+
+    let text = match urgent.find(|warning| warning.code != network::GATEWAY_UNREACHABLE.id) {
+        Some(warning) if warning.code == cluster::HOST_DOWN.id => {
+            "clients may be failing: the network may be partitioned".into()
         }
-        let cause = match urgent.code == cluster::HOST_DOWN.id {
-            true => "the network may be partitioned".into(),
-            false => title(urgent),
-        };
-        return (Level::Critical, format!("clients may be failing: {cause}"));
-    }
-    let is_harmless = |warning: &&Warning| {
-        HARMLESS_TO_CLIENTS
-            .iter()
-            .any(|code| code.id == warning.code)
+        Some(warning) => format!("clients may be failing: {}", title(warning)),
+        // A router may forward packets although it ignores the probes.
+        None => "a router answers no probes, so it is unknown whether the clients behind it are \
+                 served"
+            .into(),
     };
-    if let Some(doubt) = status.warnings.iter().find(|warning| !is_harmless(warning)) {
-        return (
-            Level::Warning,
-            format!(
-                "{}, but some may be failing: {}",
-                assignment(status, "go to"),
-                title(doubt)
-            ),
-        );
-    }
-    let is_unchecked =
-        |it: &&Service| active_checks(status, it).any(|check| check != Some(CheckState::Passing));
-    let unchecked: Vec<&Service> = main_services(status).filter(is_unchecked).collect();
-    let is_any_checked = unchecked.len() < main_services(status).count();
-    let mut text = match (status.has_seen_a_peer(), is_any_checked) {
-        (true, true) => assignment(status, "are served by"),
-        (true, false) => assignment(status, "go to"),
+    Some(Verdict::new(Level::Critical, text))
+}
+
+fn possibly_harmful_warning(status: &Status) -> Option<Verdict> {
+    let warning = first_warning_except(status, HARMLESS_TO_CLIENTS)?;
+    let text = format!(
+        "{}, but some may be failing: {}",
+        assignment(status, "go to"),
+        title(warning)
+    );
+    Some(Verdict::new(Level::Warning, text))
+}
+
+/// Returns the verdict for a cluster in which nothing suggests that clients fail.
+fn in_service(status: &Status) -> Verdict {
+    let (checked, unchecked): (Vec<&Service>, Vec<&Service>) = main_services(status)
+        .partition(|service| all_active_hosts_report(status, service, CheckState::Passing));
+
+    let mut text = if !status.has_seen_a_peer() {
         // Only another host's probes can show that VIP traffic arrives.
-        (false, _) => {
-            assignment(status, "should reach") + ", but that is untested until a second host runs"
-        }
+        assignment(status, "should reach") + ", but that is untested until a second host runs"
+    } else if checked.is_empty() {
+        assignment(status, "go to")
+    } else {
+        assignment(status, "are served by")
     };
-    if !unchecked.is_empty() {
-        text += &match is_any_checked {
-            true => format!(" (no health check for {})", names(status, &unchecked)),
-            false => " (no health check)".into(),
-        };
+
+    if checked.is_empty() {
+        text += " (no health check)";
+    } else if !unchecked.is_empty() {
+        text += &format!(" (no health check for {})", names(status, &unchecked));
     }
     if let Some(cause) = cause(status) {
         text += &format!("; {cause}");
     }
-    (
-        if status.warnings.is_empty() {
-            Level::Ok
-        } else {
-            Level::Warning
-        },
-        text,
-    )
+
+    let level = if status.warnings.is_empty() {
+        Level::Ok
+    } else {
+        Level::Warning
+    };
+    Verdict::new(level, text)
 }
 
 /// Says which hosts have the clients, with a verb that claims no more than the evidence shows.
 fn assignment(status: &Status, verb: &str) -> String {
     let groups =
         group_by(main_services(status).map(|service| (active_hosts(status, service), service)));
-    let phrase = |(hosts, services): &(Vec<&str>, Vec<&Service>)| {
+    if let [(hosts, _)] = &groups[..] {
+        return format!("clients {verb} {}", join_with_and(hosts));
+    }
+    if groups.len() > MAX_GROUPS {
+        let count = main_services(status).count();
+        return format!("clients of all {count} services {verb} the hosts below");
+    }
+
+    let phrases = groups.iter().map(|(hosts, services)| {
         format!(
             "clients of {} {verb} {}",
             names(status, services),
             join_with_and(hosts)
         )
-    };
-    match &groups[..] {
-        [(hosts, _)] => format!("clients {verb} {}", join_with_and(hosts)),
-        _ if groups.len() <= MAX_GROUPS => groups.iter().map(phrase).collect::<Vec<_>>().join("; "),
-        _ => format!(
-            "clients of all {} services {verb} the hosts below",
-            main_services(status).count()
-        ),
-    }
+    });
+    phrases.collect::<Vec<_>>().join("; ")
 }
 
 /// Returns the most important thing that differs from normal operation.
 fn cause(status: &Status) -> Option<String> {
-    let hosts_in = |role: Role| {
+    hosts_in_first_role(status, FAILED_ROLES)
+        .or_else(|| unhealthy_services(status))
+        .or_else(|| first_warning_except(status, EXPLAINED_BY_ROLE).map(title))
+        .or_else(|| hosts_in_first_role(status, INACTIVE_ROLES))
+}
+
+/// Returns a phrase such as "a and b are down", for the first of the roles that some host has.
+fn hosts_in_first_role(status: &Status, roles: &[Role]) -> Option<String> {
+    roles.iter().find_map(|&role| {
         let hosts = status
             .hosts
             .iter()
             .filter(|host| host_role(status, host) == role);
         let hosts: Vec<&str> = hosts.map(|host| host.name.as_str()).collect();
+
         let verb = match (role, hosts.len()) {
             (_, 0) => return None,
             (Role::NeverSeen, 1) => "was",
@@ -279,80 +318,64 @@ fn cause(status: &Status) -> Option<String> {
             _ => "are",
         };
         Some(format!("{} {verb} {role}", join_with_and(&hosts)))
-    };
-    let unhealthy = || {
-        let failing = status
-            .warnings
-            .iter()
-            .filter(|warning| warning.code == service::SERVICE_UNHEALTHY.id);
-        let places = failing
-            .filter_map(|it| it.about.as_ref())
-            .filter_map(|it| it.on.as_deref().zip(it.service.as_deref()));
-        let by_host = group_by(places);
-        let hosts = join_with_and(&by_host.iter().map(|(host, _)| host).collect::<Vec<_>>());
-        let (_, first) = by_host.first()?;
-        Some(
-            match by_host.iter().all(|(_, services)| *services == first[..1]) {
-                true => format!("{} is unhealthy on {hosts}", first[0]),
-                false => format!("services are unhealthy on {hosts}"),
-            },
-        )
-    };
-    let is_explained_by_role = |it: &&Warning| {
-        [
-            cluster::HOST_LEFT.id,
-            cluster::HOST_JOINING.id,
-            cluster::STARTING.id,
-        ]
-        .contains(&&*it.code)
-    };
-    let warning = || {
-        status
-            .warnings
-            .iter()
-            .find(|it| !is_explained_by_role(it))
-            .map(title)
-    };
-    [Role::Down, Role::Isolated, Role::NeverSeen]
-        .into_iter()
-        .find_map(hosts_in)
-        .or_else(unhealthy)
-        .or_else(warning)
-        .or_else(|| {
-            [
-                Role::HeldDown,
-                Role::Stopped,
-                Role::Leaving,
-                Role::Joining,
-                Role::Drained,
-            ]
-            .into_iter()
-            .find_map(hosts_in)
-        })
+    })
 }
 
-fn active_checks<'a>(
-    status: &'a Status,
-    service: &'a Service,
-) -> impl Iterator<Item = Option<CheckState>> {
+/// Says on which hosts services are unhealthy, and names the service if it is only one.
+fn unhealthy_services(status: &Status) -> Option<String> {
+    let failing = status
+        .warnings
+        .iter()
+        .filter(|warning| warning.code == service::SERVICE_UNHEALTHY.id);
+    let hosts_and_services = failing
+        .filter_map(|warning| warning.about.as_ref())
+        .filter_map(|subject| subject.on.as_deref().zip(subject.service.as_deref()));
+    let by_host = group_by(hosts_and_services);
+
+    let (_, first_services) = by_host.first()?;
+    let service = first_services[0];
+    let is_only_service = by_host.iter().all(|(_, services)| *services == [service]);
+
+    let hosts = join_with_and(&by_host.iter().map(|(host, _)| host).collect::<Vec<_>>());
+    if is_only_service {
+        Some(format!("{service} is unhealthy on {hosts}"))
+    } else {
+        Some(format!("services are unhealthy on {hosts}"))
+    }
+}
+
+fn first_warning_except<'a>(status: &'a Status, ignored: &[&Code]) -> Option<&'a Warning> {
+    status
+        .warnings
+        .iter()
+        .find(|warning| ignored.iter().all(|code| code.id != warning.code))
+}
+
+fn all_active_hosts_report(status: &Status, service: &Service, check: CheckState) -> bool {
     let standings = status
         .hosts
         .iter()
         .filter_map(|host| Standing::of(status, service, host));
     standings
         .filter(|standing| standing.percent > 0)
-        .map(|standing| standing.check)
+        .all(|standing| standing.check == Some(check))
+}
+
+/// Names the affected services, or returns `None` if there are none.
+fn services_where(status: &Status, is_affected: impl Fn(&Service) -> bool) -> Option<String> {
+    let affected: Vec<&Service> = main_services(status)
+        .filter(|service| is_affected(service))
+        .collect();
+    (!affected.is_empty()).then(|| names(status, &affected))
 }
 
 fn names(status: &Status, services: &[&Service]) -> String {
     match services {
         [only] if only.name == DEFAULT_SERVICE && status.services.len() == 1 => "the VIP".into(),
-        _ => join_with_and(
-            &services
-                .iter()
-                .map(|service| &service.name)
-                .collect::<Vec<_>>(),
-        ),
+        _ => {
+            let names: Vec<&String> = services.iter().map(|service| &service.name).collect();
+            join_with_and(&names)
+        }
     }
 }
 

@@ -14,9 +14,9 @@ pub struct ServiceAddress {
 
 impl ServiceAddress {
     pub fn list(service: &onemac_config::Service) -> Vec<Self> {
-        let entries = service.addresses.iter().map(|it| ServiceAddress {
-            address: format!("{}/{}", it.address, it.prefix_length),
-            interface: it.interface.clone(),
+        let entries = service.addresses.iter().map(|entry| ServiceAddress {
+            address: format!("{}/{}", entry.address, entry.prefix_length),
+            interface: entry.interface.clone(),
         });
         entries.collect()
     }

@@ -110,16 +110,16 @@ impl Warning {
 }
 
 impl From<Problem> for Warning {
-    fn from(
-        Problem {
+    fn from(problem: Problem) -> Self {
+        let Problem {
             code,
             what,
             advice,
             kind,
             urgent,
             about,
-        }: Problem,
-    ) -> Self {
+        } = problem;
+
         Warning {
             code,
             what,
