@@ -42,8 +42,8 @@ pub struct Firewall {
 struct Table {
     /// The family and name as nft shows them, such as `inet filter`.
     name: String,
-    /// Whether the table applies to IPv4 and to IPv6, respectively.
-    sees: [bool; 2],
+    sees_ipv4: bool,
+    sees_ipv6: bool,
     chains: BTreeMap<String, Chain>,
     sets: BTreeMap<String, Set>,
 }
@@ -58,8 +58,8 @@ struct Chain {
 #[derive(Clone, Copy, Debug)]
 struct Base {
     kind: Kind,
-    /// The hook number and priority, by which the kernel orders the chains.
-    order: (u32, i32),
+    hook: u32,
+    priority: i32,
     /// Whether the policy is drop.
     drops: bool,
 }
@@ -99,7 +99,24 @@ struct Exits {
     drops: bool,
     translates: bool,
     /// Whether the packet may reach the end of the chain, or a `return`.
-    falls: bool,
+    returns: bool,
+}
+
+impl Exits {
+    /// The exits of a chain that cannot be evaluated.
+    const UNKNOWN: Self = Self {
+        accepts: true,
+        drops: true,
+        translates: false,
+        returns: true,
+    };
+
+    /// Adds the final verdicts that a packet might get in the target of a jump or goto.
+    fn add_verdicts_of(&mut self, target: Self) {
+        self.accepts |= target.accepts;
+        self.drops |= target.drops;
+        self.translates |= target.translates;
+    }
 }
 
 /// The maximum jump depth that the kernel allows.
@@ -111,19 +128,17 @@ const NUMBERS_MAX: usize = 4096;
 impl Firewall {
     /// Returns the base chains of this kind that apply to a packet, in no particular order.
     fn base_chains(&self, packet: &Packet, kind: Kind) -> Vec<(Base, &Table, &String)> {
-        let sees = |table: &&Table| table.sees[usize::from(packet.to.is_ipv6())];
-        let chains = |table| {
-            let Table { chains, .. }: &Table = table;
-            chains
-                .iter()
-                .filter_map(move |(name, chain)| Some((chain.base?, table, name)))
-        };
-        self.tables
-            .iter()
-            .filter(sees)
-            .flat_map(chains)
-            .filter(|(base, ..)| base.kind == kind)
-            .collect()
+        let mut bases = Vec::new();
+        for table in self.tables.iter().filter(|table| table.sees(packet)) {
+            for (name, chain) in &table.chains {
+                if let Some(base) = chain.base
+                    && base.kind == kind
+                {
+                    bases.push((base, table, name));
+                }
+            }
+        }
+        bases
     }
 
     /// Whether a rule might redirect a packet addressed to this host, assuming that conntrack
@@ -138,39 +153,22 @@ impl Firewall {
     /// Returns a postrouting chain that sets the priority of this packet whatever its output
     /// interface is.
     pub fn classifying_chain(&self, packet: &Packet) -> Option<String> {
-        let loads_interface = |step: &Step| {
-            matches!(step, Step::Load(packet::Field::Meta(key), _)
-                if [libc::NFT_META_OIF, libc::NFT_META_OIFNAME].contains(&(*key as i32)))
-        };
-        let mut bases = self.base_chains(packet, Kind::Outgoing).into_iter();
-        let (_, table, name) = bases.find(|(base, table, name)| {
-            let classifies = |rule: &Vec<Step>| {
-                let Some(at) = rule.iter().position(|step| *step == Step::Classify) else {
-                    return false;
-                };
-                // nft loads the new priority with an expression that is not a condition.
-                let conditions = rule[..at]
-                    .strip_suffix(&[Step::Unknown])
-                    .unwrap_or(&rule[..at]);
-                !conditions.iter().any(loads_interface)
-                    && table.evaluate_rule(conditions, packet).0 == Match::Yes
-            };
-            base.order.0 as i32 == libc::NF_INET_POST_ROUTING
-                && table.chains[*name].rules.iter().any(classifies)
-        })?;
-        Some(format!("{} {name}", table.name))
+        for (base, table, name) in self.base_chains(packet, Kind::Outgoing) {
+            let is_postrouting = base.hook as i32 == libc::NF_INET_POST_ROUTING;
+            let rules = &table.chains[name].rules;
+            if is_postrouting && rules.iter().any(|rule| table.classifies(rule, packet)) {
+                return Some(format!("{} {name}", table.name));
+            }
+        }
+        None
     }
 
     /// Returns the numbers in the NAT rules that might be ports. The result can include false
     /// positives.
     pub fn translated_ports(&self) -> BTreeSet<u16> {
-        let translates = |table: &&Table| {
-            let kinds = table.chains.values().filter_map(|chain| chain.base);
-            kinds.into_iter().any(|base| base.kind == Kind::Translating)
-        };
         self.tables
             .iter()
-            .filter(translates)
+            .filter(|table| table.has_nat_chain())
             .flat_map(Table::numbers)
             .take(NUMBERS_MAX)
             .collect()
@@ -184,20 +182,21 @@ impl Firewall {
             Kind::Incoming
         };
         let mut bases = self.base_chains(packet, kind);
-        bases.sort_by_key(|(base, ..)| base.order);
+        bases.sort_by_key(|(base, ..)| (base.hook, base.priority));
+
         let mut outcome = Outcome::Passes;
-        for (Base { drops, .. }, table, name) in bases {
+        for (base, table, name) in bases {
             let exits = table.walk(name, packet, DEPTH);
-            let passes = exits.accepts || exits.falls && !drops;
-            let dropped = exits.drops || exits.falls && drops;
-            match (passes, dropped) {
-                (false, true) => {
-                    return Outcome::Dropped {
-                        by: format!("{} {name}", table.name),
-                    };
-                }
-                (true, true) => outcome = Outcome::Unknown,
-                _ => {}
+            let may_pass = exits.accepts || (exits.returns && !base.drops);
+            let may_drop = exits.drops || (exits.returns && base.drops);
+
+            if may_drop && !may_pass {
+                return Outcome::Dropped {
+                    by: format!("{} {name}", table.name),
+                };
+            }
+            if may_drop {
+                outcome = Outcome::Unknown;
             }
         }
         outcome
@@ -205,87 +204,126 @@ impl Firewall {
 }
 
 impl Table {
-    /// Returns all 16-bit values that the rules compare against.
-    fn numbers(&self) -> impl Iterator<Item = u16> {
-        let of_step = |step: &Step| match step {
-            Step::Compare { with, .. } => with.clone(),
-            Step::Range { first, .. } => first.clone(),
-            // Extract the first port of the destination range, which is in host byte order.
-            Step::Extension(name, of) if ["tcp", "udp"].contains(&name.as_str()) => {
-                let port = of
-                    .get(4..6)
-                    .and_then(|port| port.try_into().ok())
-                    .map(u16::from_ne_bytes);
-                port.map(|port| port.to_be_bytes().to_vec())
-                    .unwrap_or_default()
-            }
-            _ => Vec::new(),
-        };
-        let steps = self
-            .chains
+    fn sees(&self, packet: &Packet) -> bool {
+        if packet.to.is_ipv4() {
+            self.sees_ipv4
+        } else {
+            self.sees_ipv6
+        }
+    }
+
+    fn has_nat_chain(&self) -> bool {
+        let mut bases = self.chains.values().filter_map(|chain| chain.base);
+        bases.any(|base| base.kind == Kind::Translating)
+    }
+
+    /// Returns the steps of all rules.
+    fn steps(&self) -> impl Iterator<Item = &Step> {
+        self.chains
             .values()
             .flat_map(|chain| &chain.rules)
             .flatten()
-            .map(of_step);
-        // Each field of a key is aligned to four bytes.
-        let keys = self
-            .sets
-            .values()
-            .flat_map(|set| &set.elements)
-            .flat_map(|element| element.key.chunks(4));
-        let keys = keys.map(|field| field.iter().copied().take(2).collect());
-        steps
-            .chain(keys)
-            .filter_map(|bytes| Some(u16::from_be_bytes(bytes.try_into().ok()?)))
     }
 
-    fn walk(&self, name: &str, packet: &Packet, depth: u32) -> Exits {
-        let mut exits = Exits::default();
-        let Some(chain) = self.chains.get(name).filter(|_| depth > 0) else {
-            return Exits {
-                accepts: true,
-                drops: true,
-                translates: false,
-                falls: true,
-            };
+    /// Whether a rule is certain to set the packet's priority, on any output interface.
+    fn classifies(&self, rule: &[Step], packet: &Packet) -> bool {
+        let Some(at) = rule.iter().position(|step| *step == Step::Classify) else {
+            return false;
         };
+
+        // nft loads the new priority with an expression that is not a condition.
+        let conditions = rule[..at]
+            .strip_suffix(&[Step::Unknown])
+            .unwrap_or(&rule[..at]);
+        if conditions.iter().any(loads_output_interface) {
+            return false;
+        }
+
+        let (matches, _) = self.evaluate_rule(conditions, packet);
+        matches == Match::Yes
+    }
+
+    /// Returns all 16-bit values that the rules compare against.
+    fn numbers(&self) -> impl Iterator<Item = u16> {
+        let in_rules = self.steps().filter_map(compared_number);
+
+        // Each field of a key is aligned to four bytes.
+        let elements = self.sets.values().flat_map(|set| &set.elements);
+        let fields = elements.flat_map(|element| element.key.chunks(4));
+        let in_sets = fields.filter_map(|field| Some(u16::from_be_bytes(*field.first_chunk()?)));
+
+        in_rules.chain(in_sets)
+    }
+
+    /// Follows every path that the packet might take through a chain, at most `depth` chains deep.
+    fn walk(&self, name: &str, packet: &Packet, depth: u32) -> Exits {
+        let chain = match self.chains.get(name) {
+            Some(chain) if depth > 0 => chain,
+            _ => return Exits::UNKNOWN,
+        };
+
+        let mut exits = Exits::default();
         for rule in &chain.rules {
             let (matches, verdict) = self.evaluate_rule(rule, packet);
-            let Some(verdict) = verdict.filter(|_| matches != Match::No) else {
-                continue;
+            let verdict = match verdict {
+                Some(verdict) if matches != Match::No => verdict,
+                _ => continue,
             };
-            let mut ends = true;
+
+            let mut leaves_chain = true;
             match verdict {
                 Verdict::Accept => exits.accepts = true,
                 Verdict::Drop => exits.drops = true,
-                Verdict::Translate => (exits.accepts, exits.translates) = (true, true),
-                Verdict::Return => exits.falls = true,
-                Verdict::Continue => ends = false,
+                Verdict::Translate => {
+                    exits.accepts = true;
+                    exits.translates = true;
+                }
+                Verdict::Return => exits.returns = true,
+                Verdict::Continue => leaves_chain = false,
                 Verdict::Jump(to) => {
-                    let beyond = self.walk(&to, packet, depth - 1);
-                    exits.accepts |= beyond.accepts;
-                    exits.drops |= beyond.drops;
-                    exits.translates |= beyond.translates;
-                    ends = !beyond.falls;
+                    let target = self.walk(&to, packet, depth - 1);
+                    exits.add_verdicts_of(target);
+                    leaves_chain = !target.returns;
                 }
                 Verdict::Goto(to) => {
-                    let beyond = self.walk(&to, packet, depth - 1);
-                    exits.accepts |= beyond.accepts;
-                    exits.drops |= beyond.drops;
-                    exits.translates |= beyond.translates;
-                    exits.falls |= beyond.falls;
+                    let target = self.walk(&to, packet, depth - 1);
+                    exits.add_verdicts_of(target);
+                    exits.returns |= target.returns;
                 }
                 Verdict::Unknown => {
                     exits.accepts = true;
                     exits.drops = true;
-                    ends = false;
+                    leaves_chain = false;
                 }
             }
-            if ends && matches == Match::Yes {
+
+            if leaves_chain && matches == Match::Yes {
                 return exits;
             }
         }
-        exits.falls = true;
+
+        exits.returns = true;
         exits
+    }
+}
+
+fn loads_output_interface(step: &Step) -> bool {
+    let Step::Load(packet::Field::Meta(key), _) = step else {
+        return false;
+    };
+    matches!(*key as i32, libc::NFT_META_OIF | libc::NFT_META_OIFNAME)
+}
+
+/// Returns the 16-bit value that a step compares against, or the start of its range.
+fn compared_number(step: &Step) -> Option<u16> {
+    match step {
+        Step::Compare { with: bytes, .. } | Step::Range { first: bytes, .. } => {
+            Some(u16::from_be_bytes(bytes.as_slice().try_into().ok()?))
+        }
+        // Extract the first port of the destination range, which is in host byte order.
+        Step::Extension(name, parameters) if ["tcp", "udp"].contains(&name.as_str()) => {
+            Some(u16::from_ne_bytes(parameters.get(4..6)?.try_into().ok()?))
+        }
+        _ => None,
     }
 }

@@ -32,6 +32,7 @@ pub(super) type Byte = Option<u8>;
 /// A typical ephemeral client port.
 const CLIENT: u16 = 50_000;
 const ETHERNET: u16 = 1;
+const TCP_FLAGS_OFFSET: usize = 13;
 const SYN: u8 = 2;
 const ACK: u8 = 16;
 
@@ -53,11 +54,11 @@ pub(super) enum Field {
 
 impl Packet {
     pub(super) fn load(&self, field: Field) -> Vec<Byte> {
-        let known = |bytes: &[u8]| bytes.iter().copied().map(Some).collect();
         match field {
-            Field::Meta(key) => self
-                .meta(key as i32)
-                .map_or_else(|| vec![None; 16], |bytes| known(&bytes)),
+            Field::Meta(key) => match self.meta(key as i32) {
+                Some(bytes) => known(&bytes),
+                None => vec![None; 16],
+            },
             Field::Payload(base, offset, len) => {
                 let header = match base as i32 {
                     libc::NFT_PAYLOAD_NETWORK_HEADER => self.network_header(),
@@ -68,6 +69,7 @@ impl Packet {
                     .map(|at| header.get(at as usize).copied().flatten())
                     .collect()
             }
+
             Field::ConntrackState => {
                 let state = match (self.tracked, self.is_reply) {
                     (false, _) => UNTRACKED,
@@ -87,30 +89,24 @@ impl Packet {
     }
 
     fn meta(&self, key: i32) -> Option<Vec<u8>> {
-        let v6 = self.to.is_ipv6();
+        let (ethertype, family) = match self.to {
+            IpAddr::V4(_) => (libc::ETH_P_IP as u16, libc::NFPROTO_IPV4 as u8),
+            IpAddr::V6(_) => (libc::ETH_P_IPV6 as u16, libc::NFPROTO_IPV6 as u8),
+        };
+
         // If a packet has no such interface, the kernel reports index 0 and an empty name.
-        let device = |is_this: bool| {
-            if is_this {
-                (self.interface.0, self.interface.1.as_str())
-            } else {
-                (0, "")
-            }
-        };
-        let name = |is_this| {
-            let mut name = device(is_this).1.as_bytes().to_vec();
-            name.resize(16, 0);
-            name
-        };
+        let none = &(0, String::new());
+        let (input_index, input_name) = if self.is_reply { none } else { &self.interface };
+        let (output_index, output_name) = if self.is_reply { &self.interface } else { none };
+
         Some(match key {
-            libc::NFT_META_IIF => device(!self.is_reply).0.to_ne_bytes().to_vec(),
-            libc::NFT_META_OIF => device(self.is_reply).0.to_ne_bytes().to_vec(),
-            libc::NFT_META_IIFNAME => name(!self.is_reply),
-            libc::NFT_META_OIFNAME => name(self.is_reply),
+            libc::NFT_META_IIF => input_index.to_ne_bytes().to_vec(),
+            libc::NFT_META_OIF => output_index.to_ne_bytes().to_vec(),
+            libc::NFT_META_IIFNAME => padded_name(input_name),
+            libc::NFT_META_OIFNAME => padded_name(output_name),
             libc::NFT_META_IIFTYPE if !self.is_reply => ETHERNET.to_ne_bytes().to_vec(),
-            libc::NFT_META_PROTOCOL => (if v6 { 0x86dd_u16 } else { 0x0800 })
-                .to_be_bytes()
-                .to_vec(),
-            libc::NFT_META_NFPROTO => vec![if v6 { 10 } else { 2 }],
+            libc::NFT_META_PROTOCOL => ethertype.to_be_bytes().to_vec(),
+            libc::NFT_META_NFPROTO => vec![family],
             libc::NFT_META_L4PROTO => vec![self.protocol.number()],
             // PACKET_HOST: sent to this host.
             libc::NFT_META_PKTTYPE => vec![0],
@@ -119,18 +115,14 @@ impl Packet {
     }
 
     fn network_header(&self) -> Vec<Byte> {
-        let octets = |address: IpAddr| match address {
-            IpAddr::V4(address) => address.octets().to_vec(),
-            IpAddr::V6(address) => address.octets().to_vec(),
-        };
-        let to = octets(self.to).into_iter().map(Some).collect::<Vec<Byte>>();
-        let from = self.from.map_or(vec![None; to.len()], |from| {
-            octets(from).into_iter().map(Some).collect()
-        });
+        let to = address_bytes(self.to);
+        let from = self.from.map_or(vec![None; to.len()], address_bytes);
+
         // Offsets of the protocol and of the addresses.
         let (protocol, addresses) = if self.to.is_ipv4() { (9, 12) } else { (6, 8) };
         let mut header = vec![None; addresses];
         header[protocol] = Some(self.protocol.number());
+
         if self.is_reply {
             [header, to, from].concat()
         } else {
@@ -149,14 +141,34 @@ impl Packet {
     }
 
     fn transport_header(&self) -> Vec<Byte> {
-        let port = |port: Option<u16>| port.map_or([None; 2], |port| port.to_be_bytes().map(Some));
-        let mut header = self.ports().map(port).concat();
+        let mut header = self.ports().map(port_bytes).concat();
         if self.protocol == Protocol::Tcp {
-            header.resize(13, None);
+            header.resize(TCP_FLAGS_OFFSET, None);
             header.push(Some(if self.is_reply { SYN | ACK } else { SYN }));
         }
         header
     }
+}
+
+fn known(bytes: &[u8]) -> Vec<Byte> {
+    bytes.iter().copied().map(Some).collect()
+}
+
+fn address_bytes(address: IpAddr) -> Vec<Byte> {
+    match address {
+        IpAddr::V4(address) => known(&address.octets()),
+        IpAddr::V6(address) => known(&address.octets()),
+    }
+}
+
+fn port_bytes(port: Option<u16>) -> [Byte; 2] {
+    port.map_or([None; 2], |port| port.to_be_bytes().map(Some))
+}
+
+fn padded_name(interface: &str) -> Vec<u8> {
+    let mut bytes = interface.as_bytes().to_vec();
+    bytes.resize(libc::IFNAMSIZ, 0);
+    bytes
 }
 
 /// The nf_tables registers, addressable as four 16-byte registers or as sixteen 4-byte registers.
@@ -179,17 +191,13 @@ impl Registers {
     }
 
     pub fn write(&mut self, register: u32, bytes: &[Byte]) {
-        let from = start(register);
         // Values are padded with zeros to whole registers of four bytes.
-        let padded = bytes
-            .iter()
-            .copied()
-            .chain(std::iter::repeat_n(Some(0), bytes.len().wrapping_neg() % 4));
-        self.0
-            .iter_mut()
-            .skip(from)
-            .zip(padded)
-            .for_each(|(to, byte)| *to = byte);
+        let padding = std::iter::repeat_n(Some(0), bytes.len().next_multiple_of(4) - bytes.len());
+        let padded = bytes.iter().copied().chain(padding);
+
+        for (slot, byte) in self.0.iter_mut().skip(start(register)).zip(padded) {
+            *slot = byte;
+        }
     }
 }
 

@@ -41,10 +41,7 @@ impl Netfilter {
     /// Whether other software has a NAT chain for the connections that this host opens.
     pub fn has_local_dnat(&mut self) -> Result<bool, Error> {
         for family in [Family::Ip, Family::Inet, Family::Ip6] {
-            for table in read::tables(&mut self.socket, family)?
-                .iter()
-                .filter(|name| !is_agent_table(name))
-            {
+            for table in &foreign_tables(&mut self.socket, family)? {
                 let chains = read::chains(&mut self.socket, TableId { family, table })?;
                 let mut hooks = chains.into_iter().filter_map(|chain| chain.hook);
                 if hooks
@@ -60,71 +57,65 @@ impl Netfilter {
 
 fn firewall(socket: &mut Socket) -> Result<Firewall, Error> {
     let mut tables = Vec::new();
-    for (family, sees) in [
-        (Family::Inet, [true, true]),
-        (Family::Ip, [true, false]),
-        (Family::Ip6, [false, true]),
-    ] {
-        for name in read::tables(socket, family)?
-            .iter()
-            .filter(|name| !is_agent_table(name))
-        {
-            let home = TableId {
-                family,
-                table: name,
-            };
-            let chains = read::chains(socket, home)?;
-            let mut table = Table {
-                name: home.to_string(),
-                sees,
-                ..Table::default()
-            };
-            for chain in chains {
-                let base = chain.hook.and_then(|hook| {
-                    let kind = kind(&hook.kind, hook.number)?;
-                    let drops = hook.policy == libc::NF_DROP as u32;
-                    Some(Base {
-                        kind,
-                        order: (hook.number, hook.priority),
-                        drops,
-                    })
-                });
-                table.chains.insert(
-                    chain.name,
-                    Chain {
-                        base,
-                        rules: Vec::new(),
-                    },
-                );
-            }
-            if table.chains.values().any(|chain| chain.base.is_some()) {
-                read_rules(socket, home, &mut table.chains)?;
-                read_sets(socket, home, &mut table)?;
-                tables.push(table);
-            }
+    for family in [Family::Inet, Family::Ip, Family::Ip6] {
+        for table in &foreign_tables(socket, family)? {
+            tables.extend(read_table(socket, TableId { family, table })?);
         }
     }
     Ok(Firewall { tables })
 }
 
+/// Reads the names of the tables that belong to other software.
+fn foreign_tables(socket: &mut Socket, family: Family) -> Result<Vec<String>, Error> {
+    let names = read::tables(socket, family)?.into_iter();
+    Ok(names.filter(|name| !is_agent_table(name)).collect())
+}
+
+/// Reads a table, or returns `None` if neither incoming packets nor their replies traverse it.
+fn read_table(socket: &mut Socket, id: TableId<'_>) -> Result<Option<Table>, Error> {
+    let mut table = Table {
+        name: id.to_string(),
+        sees_ipv4: id.family != Family::Ip6,
+        sees_ipv6: id.family != Family::Ip,
+        ..Table::default()
+    };
+
+    for chain in read::chains(socket, id)? {
+        let base = chain.hook.and_then(|hook| {
+            Some(Base {
+                kind: kind(&hook.kind, hook.number)?,
+                hook: hook.number,
+                priority: hook.priority,
+                drops: hook.policy == libc::NF_DROP as u32,
+            })
+        });
+        let rules = Vec::new();
+        table.chains.insert(chain.name, Chain { base, rules });
+    }
+    if table.chains.values().all(|chain| chain.base.is_none()) {
+        return Ok(None);
+    }
+
+    read_rules(socket, id, &mut table.chains)?;
+    read_sets(socket, id, &mut table)?;
+    Ok(Some(table))
+}
+
 fn read_rules(
     socket: &mut Socket,
-    home: TableId<'_>,
+    id: TableId<'_>,
     chains: &mut BTreeMap<String, Chain>,
 ) -> Result<(), Error> {
-    read::each_rule(socket, home, None, &mut |rule, expressions| {
+    read::each_rule(socket, id, None, &mut |rule, expressions| {
         // SAFETY: The rule and its expressions are valid until this closure returns, and any data
         // that we keep is copied.
-        let (chain, steps) = unsafe {
-            let chain = text(sys::nftnl_rule_get_str(rule, sys::NFTNL_RULE_CHAIN as u16));
-            (
-                chain,
-                expressions
-                    .iter()
-                    .map(|expression| step(*expression))
-                    .collect(),
-            )
-        };
+        let chain = unsafe { text(sys::nftnl_rule_get_str(rule, sys::NFTNL_RULE_CHAIN as u16)) };
+        let mut steps = Vec::new();
+        for expression in expressions {
+            // SAFETY: As above.
+            steps.push(unsafe { step(*expression) });
+        }
+
         if let Some(chain) = chains.get_mut(&chain) {
             chain.rules.push(steps);
         }
@@ -145,6 +136,7 @@ unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
             let data = sys::nftnl_expr_get(expression, attribute as u16, &mut len);
             bytes(data.cast(), len)
         };
+
         match string(sys::NFTNL_EXPR_NAME).as_str() {
             "meta" if is_set(sys::NFTNL_EXPR_META_DREG) => Step::Load(
                 Field::Meta(number(sys::NFTNL_EXPR_META_KEY)),
@@ -176,6 +168,7 @@ unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
                 mask: data(sys::NFTNL_EXPR_BITWISE_MASK),
                 xor: data(sys::NFTNL_EXPR_BITWISE_XOR),
             },
+
             "cmp" => Step::Compare {
                 operator: number(sys::NFTNL_EXPR_CMP_OP),
                 register: number(sys::NFTNL_EXPR_CMP_SREG),
@@ -193,10 +186,12 @@ unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
                 inverted: number(sys::NFTNL_EXPR_LOOKUP_FLAGS) & libc::NFT_LOOKUP_F_INV as u32 != 0,
                 verdict: is_set(sys::NFTNL_EXPR_LOOKUP_DREG),
             },
+
             "immediate" if is_set(sys::NFTNL_EXPR_IMM_VERDICT) => {
-                let chain = match is_set(sys::NFTNL_EXPR_IMM_CHAIN) {
-                    true => string(sys::NFTNL_EXPR_IMM_CHAIN),
-                    false => String::new(),
+                let chain = if is_set(sys::NFTNL_EXPR_IMM_CHAIN) {
+                    string(sys::NFTNL_EXPR_IMM_CHAIN)
+                } else {
+                    String::new()
                 };
                 Step::Decide(Verdict::from_code(
                     number(sys::NFTNL_EXPR_IMM_VERDICT) as i32,
@@ -205,17 +200,13 @@ unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
             }
             "reject" => Step::Decide(Verdict::Drop),
             "nat" | "redir" => Step::Decide(Verdict::Translate),
+
             "match" => Step::Extension(
                 string(sys::NFTNL_EXPR_MT_NAME),
                 data(sys::NFTNL_EXPR_MT_INFO),
             ),
-            "target" => match string(sys::NFTNL_EXPR_TG_NAME).as_str() {
-                "REJECT" => Step::Decide(Verdict::Drop),
-                "DNAT" | "REDIRECT" => Step::Decide(Verdict::Translate),
-                "CLASSIFY" => Step::Classify,
-                "LOG" | "NFLOG" | "MARK" | "CONNMARK" | "CT" | "TCPMSS" => Step::Neutral,
-                _ => Step::Decide(Verdict::Unknown),
-            },
+            "target" => iptables_target(&string(sys::NFTNL_EXPR_TG_NAME)),
+
             "queue" | "synproxy" | "tproxy" => Step::Decide(Verdict::Unknown),
             "counter" | "log" | "notrack" | "last" | "objref" | "meta" | "ct" | "payload" => {
                 Step::Neutral
@@ -225,37 +216,40 @@ unsafe fn step(expression: *const sys::nftnl_expr) -> Step {
     }
 }
 
+fn iptables_target(name: &str) -> Step {
+    match name {
+        "REJECT" => Step::Decide(Verdict::Drop),
+        "DNAT" | "REDIRECT" => Step::Decide(Verdict::Translate),
+        "CLASSIFY" => Step::Classify,
+        "LOG" | "NFLOG" | "MARK" | "CONNMARK" | "CT" | "TCPMSS" => Step::Neutral,
+        _ => Step::Decide(Verdict::Unknown),
+    }
+}
+
 /// Reads the sets that the table's rules refer to.
-fn read_sets(socket: &mut Socket, home: TableId<'_>, table: &mut Table) -> Result<(), Error> {
-    let steps = table
-        .chains
-        .values()
-        .flat_map(|chain| &chain.rules)
-        .flatten();
-    let referenced: Vec<&String> = steps
-        .filter_map(|step| {
-            if let Step::Lookup { set, .. } = step {
-                Some(set)
-            } else {
-                None
-            }
-        })
-        .collect();
-    for set in read::sets(socket, home)?
-        .iter()
-        .filter(|set| referenced.contains(&&set.name))
-    {
+fn read_sets(socket: &mut Socket, id: TableId<'_>, table: &mut Table) -> Result<(), Error> {
+    let mut referenced = Vec::new();
+    for step in table.steps() {
+        if let Step::Lookup { set, .. } = step {
+            referenced.push(set.clone());
+        }
+    }
+
+    for set in read::sets(socket, id)? {
+        if !referenced.contains(&set.name) {
+            continue;
+        }
+
         let mut elements = Vec::new();
-        read::each_element(socket, home, &set.name, &mut |element| {
+        read::each_element(socket, id, &set.name, &mut |element| {
             // SAFETY: The element is valid until this closure returns, and any data that we keep is
             // copied.
             elements.push(unsafe { self::element(element) });
         })?;
         elements.sort_by(|a, b| a.key.cmp(&b.key).then(b.ends.cmp(&a.ends)));
+
         let interval = set.flags & libc::NFT_SET_INTERVAL as u32 != 0;
-        table
-            .sets
-            .insert(set.name.clone(), Set { interval, elements });
+        table.sets.insert(set.name, Set { interval, elements });
     }
     Ok(())
 }
@@ -267,21 +261,25 @@ unsafe fn element(element: *mut sys::nftnl_set_elem) -> Element {
     unsafe {
         let is_set = |attribute: u32| sys::nftnl_set_elem_is_set(element, attribute as u16);
         let number = |attribute: u32| sys::nftnl_set_elem_get_u32(element, attribute as u16);
+
         let mut len = 0;
         let key = sys::nftnl_set_elem_get(element, sys::NFTNL_SET_ELEM_KEY as u16, &mut len);
         let key = bytes(key.cast(), len);
         let ends = is_set(sys::NFTNL_SET_ELEM_FLAGS)
             && number(sys::NFTNL_SET_ELEM_FLAGS) & libc::NFT_SET_ELEM_INTERVAL_END as u32 != 0;
+
         let verdict = is_set(sys::NFTNL_SET_ELEM_VERDICT).then(|| {
-            let chain = match is_set(sys::NFTNL_SET_ELEM_CHAIN) {
-                true => text(sys::nftnl_set_elem_get_str(
+            let chain = if is_set(sys::NFTNL_SET_ELEM_CHAIN) {
+                text(sys::nftnl_set_elem_get_str(
                     element,
                     sys::NFTNL_SET_ELEM_CHAIN as u16,
-                )),
-                false => String::new(),
+                ))
+            } else {
+                String::new()
             };
             Verdict::from_code(number(sys::NFTNL_SET_ELEM_VERDICT) as i32, chain)
         });
+
         Element {
             key,
             ends,

@@ -3,7 +3,7 @@
 use nftnl::nftnl_sys::libc;
 
 use super::{
-    Element, Set, Table,
+    Set, Table,
     packet::{Byte, Field, Packet, Registers},
 };
 use crate::model::Protocol;
@@ -104,8 +104,9 @@ impl Table {
     /// Evaluates a rule, and returns whether it matches and its verdict.
     pub(super) fn evaluate_rule(&self, rule: &[Step], packet: &Packet) -> (Match, Option<Verdict>) {
         let mut registers = Registers::new();
-        let mut all = Match::Yes;
+        let mut rule_matches = Match::Yes;
         let mut verdict = None;
+
         for step in rule {
             let matches = match step {
                 Step::Load(field, to) => {
@@ -119,49 +120,43 @@ impl Table {
                     xor,
                 } => {
                     let bytes = registers.read(*from, mask.len());
-                    let masked = |((byte, mask), xor): ((&Byte, &u8), &u8)| match (byte, mask) {
-                        (_, 0) => Some(*xor),
-                        (byte, mask) => byte.map(|byte| byte & mask ^ xor),
-                    };
-                    let bytes: Vec<Byte> = bytes.iter().zip(mask).zip(xor).map(masked).collect();
-                    registers.write(*to, &bytes);
+                    registers.write(*to, &masked(&bytes, mask, xor));
                     Match::Yes
                 }
+
                 Step::Compare {
                     operator,
                     register,
                     with,
-                } => compare(
-                    &registers.read(*register, with.len()),
-                    *operator as i32,
-                    with,
-                ),
+                } => {
+                    let bytes = registers.read(*register, with.len());
+                    compare(&bytes, *operator as i32, with)
+                }
                 Step::Range {
                     inverted,
                     register,
                     first,
                     last,
-                } => match whole(&registers.read(*register, first.len())) {
-                    Some(value) => {
-                        Match::from(*first <= value && value <= *last).inverted(*inverted)
-                    }
-                    None => Match::Maybe,
-                },
+                } => {
+                    let bytes = registers.read(*register, first.len());
+                    in_range(&bytes, first, last).inverted(*inverted)
+                }
                 Step::Lookup {
                     register,
                     set,
                     inverted,
                     verdict: is_map,
                 } => {
-                    let (found, leads) = match self.sets.get(set) {
+                    let (found, element_verdict) = match self.sets.get(set) {
                         Some(set) => set.find(&registers, *register),
                         None => (Match::Maybe, None),
                     };
                     if *is_map && found != Match::No {
-                        verdict = Some(leads.unwrap_or(Verdict::Unknown));
+                        verdict = Some(element_verdict.unwrap_or(Verdict::Unknown));
                     }
                     found.inverted(*inverted)
                 }
+
                 Step::Decide(decided) => {
                     verdict = Some(decided.clone());
                     Match::Yes
@@ -173,12 +168,13 @@ impl Table {
                     Match::Maybe
                 }
             };
-            all = all.min(matches);
-            if all == Match::No {
+
+            rule_matches = rule_matches.min(matches);
+            if rule_matches == Match::No {
                 break;
             }
         }
-        (all, verdict)
+        (rule_matches, verdict)
     }
 }
 
@@ -187,27 +183,49 @@ impl Set {
         let Some(len) = self.elements.first().map(|element| element.key.len()) else {
             return (Match::No, None);
         };
-        let Some(key) = whole(&registers.read(register, len)) else {
+        let Some(key) = all_known(&registers.read(register, len)) else {
             return (Match::Maybe, None);
         };
-        let found = match self.interval {
-            false => self.elements.iter().find(|element| element.key == key),
-            true if self.elements.iter().any(|element| element.spans) => {
-                return (Match::Maybe, None);
-            }
-            true => {
-                let before = self.elements.partition_point(|element| element.key <= key);
-                self.elements[..before]
-                    .last()
-                    .filter(|element| !element.ends)
-            }
+        if self.interval && self.elements.iter().any(|element| element.spans) {
+            return (Match::Maybe, None);
+        }
+
+        let found = if self.interval {
+            // The key is in an interval if the nearest boundary at or below it is a start.
+            let before = self.elements.partition_point(|element| element.key <= key);
+            self.elements[..before]
+                .last()
+                .filter(|element| !element.ends)
+        } else {
+            self.elements.iter().find(|element| element.key == key)
         };
-        let verdict = |element: &Element| element.verdict.clone();
-        (found.is_some().into(), found.and_then(verdict))
+
+        match found {
+            Some(element) => (Match::Yes, element.verdict.clone()),
+            None => (Match::No, None),
+        }
     }
 }
 
-fn whole(bytes: &[Byte]) -> Option<Vec<u8>> {
+/// Computes `bytes & mask ^ xor`. An unknown byte becomes known if the mask clears it.
+fn masked(bytes: &[Byte], mask: &[u8], xor: &[u8]) -> Vec<Byte> {
+    let operands = bytes.iter().zip(mask).zip(xor);
+    operands
+        .map(|((byte, mask), xor)| match mask {
+            0 => Some(*xor),
+            _ => byte.map(|byte| byte & mask ^ xor),
+        })
+        .collect()
+}
+
+fn in_range(bytes: &[Byte], first: &[u8], last: &[u8]) -> Match {
+    match all_known(bytes) {
+        Some(value) => (first..=last).contains(&value.as_slice()).into(),
+        None => Match::Maybe,
+    }
+}
+
+fn all_known(bytes: &[Byte]) -> Option<Vec<u8>> {
     bytes.iter().copied().collect()
 }
 
@@ -216,7 +234,8 @@ fn compare(bytes: &[Byte], operator: i32, with: &[u8]) -> Match {
         .iter()
         .zip(with)
         .any(|(byte, with)| byte.is_some_and(|byte| byte != *with));
-    match (operator, whole(bytes)) {
+
+    match (operator, all_known(bytes)) {
         (libc::NFT_CMP_EQ, _) if differs => Match::No,
         (libc::NFT_CMP_NEQ, _) if differs => Match::Yes,
         (_, None) => Match::Maybe,
@@ -233,78 +252,107 @@ fn compare(bytes: &[Byte], operator: i32, with: &[u8]) -> Match {
 /// Evaluates the iptables matches that are common in server firewalls. Their parameters are the
 /// structs from linux/netfilter/xt_*.h, with numbers in host byte order.
 fn extension(name: &str, parameters: &[u8], packet: &Packet) -> Match {
-    let byte = |at: usize| parameters.get(at).copied();
-    let number = |at: usize| Some(u16::from_ne_bytes([byte(at)?, byte(at + 1)?]));
     let known = match name {
         "comment" => Some(Match::Yes),
-        "tcp" | "udp" => ports(name, &byte, &number, packet),
-        "multiport" => multiport(&byte, &number, packet),
-        "conntrack" => conntrack(&number, packet),
+        "tcp" | "udp" => ports(name, parameters, packet),
+        "multiport" => multiport(parameters, packet),
+        "conntrack" => conntrack(parameters, packet),
         _ => None,
     };
     known.unwrap_or(Match::Maybe)
 }
 
-fn ports(
-    name: &str,
-    byte: &impl Fn(usize) -> Option<u8>,
-    number: &impl Fn(usize) -> Option<u16>,
-    packet: &Packet,
-) -> Option<Match> {
+fn u8_at(parameters: &[u8], offset: usize) -> Option<u8> {
+    parameters.get(offset).copied()
+}
+
+fn u16_at(parameters: &[u8], offset: usize) -> Option<u16> {
+    let bytes = parameters.get(offset..)?.first_chunk()?;
+    Some(u16::from_ne_bytes(*bytes))
+}
+
+/// Evaluates `tcp` or `udp`, whose parameters start with the source and destination port ranges.
+fn ports(name: &str, parameters: &[u8], packet: &Packet) -> Option<Match> {
+    const TCP_FLAG_MASK_OFFSET: usize = 9;
+    const TCP_INVERT_OFFSET: usize = 11;
+    const UDP_INVERT_OFFSET: usize = 8;
+
     if name != packet.protocol.name() {
         return Some(Match::No);
     }
-    let tcp = packet.protocol == Protocol::Tcp;
-    let inverted = byte(if tcp { 11 } else { 8 })?;
-    let mut all = Match::Yes;
-    for (place, port) in packet.ports().into_iter().enumerate() {
-        let (first, last) = (number(place * 4)?, number(place * 4 + 2)?);
-        let inverts = inverted & 1 << place != 0;
-        all = all.min(match port {
+    let invert_flags = match packet.protocol {
+        Protocol::Tcp => u8_at(parameters, TCP_INVERT_OFFSET)?,
+        Protocol::Udp => u8_at(parameters, UDP_INVERT_OFFSET)?,
+    };
+
+    let mut matches = Match::Yes;
+    for (index, port) in packet.ports().into_iter().enumerate() {
+        let first = u16_at(parameters, index * 4)?;
+        let last = u16_at(parameters, index * 4 + 2)?;
+        let inverts = invert_flags & (1 << index) != 0;
+        let port_matches = match port {
             Some(port) => Match::from((first..=last).contains(&port)).inverted(inverts),
             None if (first, last) == (0, u16::MAX) && !inverts => Match::Yes,
             None => Match::Maybe,
-        });
+        };
+        matches = matches.min(port_matches);
     }
+
     // TCP flags and options are not evaluated, so a rule that tests them is only a possible match.
-    Some(if tcp && byte(9)? != 0 {
-        all.min(Match::Maybe)
-    } else {
-        all
-    })
+    if packet.protocol == Protocol::Tcp && u8_at(parameters, TCP_FLAG_MASK_OFFSET)? != 0 {
+        matches = matches.min(Match::Maybe);
+    }
+    Some(matches)
 }
 
 /// Evaluates revision 1 of `multiport`, which lists single ports and pairs of ports that form
 /// ranges.
-fn multiport(
-    byte: &impl Fn(usize) -> Option<u8>,
-    number: &impl Fn(usize) -> Option<u16>,
-    packet: &Packet,
-) -> Option<Match> {
+fn multiport(parameters: &[u8], packet: &Packet) -> Option<Match> {
+    const COUNT_OFFSET: usize = 1;
+    const PORTS_OFFSET: usize = 2;
+    const RANGE_FLAGS_OFFSET: usize = 32;
+    const INVERT_OFFSET: usize = 47;
+
     // The first byte selects the source port, the destination port, or either.
-    let packet_port = (*packet.ports().get(usize::from(byte(0)?))?)?;
+    let [source, destination] = packet.ports();
+    let packet_port = match parameters.first()? {
+        0 => source?,
+        1 => destination?,
+        _ => return None,
+    };
+
     let mut found = false;
-    let mut first = None;
-    for at in 0..usize::from(byte(1)?) {
-        let port = number(2 + 2 * at)?;
-        let begins_range = byte(32 + at)? != 0;
-        found |= (first.unwrap_or(port)..=port).contains(&packet_port) && !begins_range;
-        first = begins_range.then_some(port);
+    let mut range_start = None;
+    for index in 0..usize::from(u8_at(parameters, COUNT_OFFSET)?) {
+        let port = u16_at(parameters, PORTS_OFFSET + 2 * index)?;
+        let begins_range = u8_at(parameters, RANGE_FLAGS_OFFSET + index)? != 0;
+        if begins_range {
+            range_start = Some(port);
+        } else {
+            let first = range_start.take().unwrap_or(port);
+            found |= (first..=port).contains(&packet_port);
+        }
     }
-    Some(Match::from(found).inverted(byte(47)? != 0))
+
+    let inverts = u8_at(parameters, INVERT_OFFSET)? != 0;
+    Some(Match::from(found).inverted(inverts))
 }
 
 /// Evaluates revisions 2 and 3 of `conntrack`, provided that only the state is matched.
-fn conntrack(number: &impl Fn(usize) -> Option<u16>, packet: &Packet) -> Option<Match> {
+fn conntrack(parameters: &[u8], packet: &Packet) -> Option<Match> {
     const STATE: u16 = 1;
     const ALIAS: u16 = 1 << 13;
     const ESTABLISHED: u16 = 1 << 1;
     const NEW: u16 = 1 << 3;
     const UNTRACKED: u16 = 1 << 8;
-    let (match_flags, inverted, states) = (number(146)?, number(148)?, number(150)?);
+
+    let match_flags = u16_at(parameters, 146)?;
+    let inverted = u16_at(parameters, 148)?;
+    let states = u16_at(parameters, 150)?;
     if match_flags & !ALIAS != STATE {
         return None;
     }
+
     let state = match (packet.tracked, packet.is_reply) {
         (false, _) => UNTRACKED,
         (true, false) => NEW,
