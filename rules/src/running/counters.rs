@@ -24,8 +24,9 @@ impl Netfilter {
     /// In relay mode, returns how many packets other machines have sent to this host for slices
     /// that it has no part in.
     pub fn packets_to_relay(&mut self) -> Result<u64, Error> {
-        let (home, mut packets) = (self.table_id(Family::Netdev), 0);
-        read::each_counter(&mut self.socket, home, &mut |chain, names, counter| {
+        let table = self.table_id(Family::Netdev);
+        let mut packets = 0;
+        read::each_counter(&mut self.socket, table, &mut |chain, names, counter| {
             if kind_and_service(chain).0 == FOREIGN && names.is_empty() {
                 packets += counter.packets;
             }
@@ -37,17 +38,22 @@ impl Netfilter {
     /// is not an atomic snapshot, because packets keep arriving while the counters are read.
     pub fn packet_counts(&mut self) -> Result<BTreeMap<String, PacketCounts>, Error> {
         let mut services: BTreeMap<String, PacketCounts> = BTreeMap::new();
-        let home = self.table_id(Family::Netdev);
-        read::each_counter(&mut self.socket, home, &mut |chain, names, counter| {
+        let table = self.table_id(Family::Netdev);
+
+        read::each_counter(&mut self.socket, table, &mut |chain, names, counter| {
             for name in names {
                 let (kind, service) = kind_and_service(name);
-                let (service, count): (_, fn(&mut PacketCounts) -> &mut u64) = match kind {
-                    SLICES => (service, |counted| &mut counted.all),
-                    RELAYS => (service, |counted| &mut counted.relayed),
-                    DELIVERED => (kind_and_service(chain).1, |counted| &mut counted.accepted),
+                let count = match kind {
+                    SLICES => &mut services.entry(service.to_owned()).or_default().all,
+                    RELAYS => &mut services.entry(service.to_owned()).or_default().relayed,
+                    DELIVERED => {
+                        // All services share the target, so the rule's own chain names the service.
+                        let (_, service) = kind_and_service(chain);
+                        &mut services.entry(service.to_owned()).or_default().accepted
+                    }
                     _ => continue,
                 };
-                *count(services.entry(service.to_owned()).or_default()) += counter.packets;
+                *count += counter.packets;
             }
         })?;
         Ok(services)

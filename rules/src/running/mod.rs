@@ -18,7 +18,7 @@ pub use self::readback::ReadBack;
 pub use self::renewal::Renewal;
 use crate::{
     desired::{self, DesiredState},
-    model::{ChainEdit, Family},
+    model::{ChainEdit, Edit, Family},
     netlink::{Error, Netfilter, read},
 };
 
@@ -56,50 +56,65 @@ impl Netfilter {
     pub fn change(&mut self, from: &DesiredState, to: &DesiredState) -> Result<(), Error> {
         let edits =
             desired::edits(from, to).map_err(|service| Error::ServiceNotInstalled { service })?;
+        let transactions = self.pack_into_transactions(edits);
+        let local_client_edits = desired::local_clients::edits(from, to);
+        let chain_edits = desired::chain_edits(from, to);
+
+        let netdev = self.table_id(Family::Netdev);
+        let inet = self.table_id(Family::Inet);
+        for (index, netdev_edits) in transactions.iter().enumerate() {
+            let is_first = index == 0;
+            let is_last = index == transactions.len() - 1;
+            let inet_edits = if is_last {
+                local_client_edits.as_slice()
+            } else {
+                &[]
+            };
+
+            // Add chains in the first transaction, before any slice needs them, and remove them in
+            // the last.
+            let due_chains: Vec<_> = chain_edits
+                .iter()
+                .filter(|edit| match edit {
+                    ChainEdit::Add(_) => is_first,
+                    ChainEdit::Remove(_) => is_last,
+                })
+                .map(|edit| (inet, edit.clone()))
+                .collect();
+
+            self.edit(
+                "change the slices",
+                &[(netdev, netdev_edits), (inet, inet_edits)],
+                &due_chains,
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Packs the groups from [`desired::edits`] into one or more transactions. No group is split.
+    fn pack_into_transactions(&self, groups: Vec<Vec<Edit>>) -> Vec<Vec<Edit>> {
         // Connections on other hosts do not count towards the limit. However many there are, they
         // must change together with their slices.
-        let mut edits = edits.into_iter();
-        let (mut transactions, mut open, mut elements) =
-            (Vec::new(), edits.next().unwrap_or_default(), 0);
-        for of_service in edits {
-            let more: usize = of_service
+        let mut groups = groups.into_iter();
+        let mut current = groups.next().unwrap_or_default();
+        let mut elements = 0;
+
+        let mut transactions = Vec::new();
+        for service_edits in groups {
+            let added: usize = service_edits
                 .iter()
                 .map(|edit| edit.out.len() + edit.into.len())
                 .sum();
-            if elements + more > self.batch_elements() {
-                transactions.push(std::mem::take(&mut open));
+            if elements + added > self.batch_elements() {
+                transactions.push(std::mem::take(&mut current));
                 elements = 0;
             }
-            open.extend(of_service);
-            elements += more;
+            current.extend(service_edits);
+            elements += added;
         }
-        transactions.push(open);
-        let programs = desired::local_clients::edits(from, to);
-        let chains = desired::chain_edits(from, to);
-        let (netdev, inet) = (self.table_id(Family::Netdev), self.table_id(Family::Inet));
-        let last = transactions.len() - 1;
-        transactions.iter().enumerate().try_for_each(|(n, edits)| {
-            let programs = if n == last { programs.as_slice() } else { &[] };
-            // Add chains in the first transaction, before any slice needs them, and remove them in
-            // the last.
-            let is_due = |edit: &ChainEdit| {
-                n == if matches!(edit, ChainEdit::Add(_)) {
-                    0
-                } else {
-                    last
-                }
-            };
-            let due: Vec<_> = chains
-                .iter()
-                .filter(|edit| is_due(edit))
-                .map(|edit| (inet, edit.clone()))
-                .collect();
-            self.edit(
-                "change the slices",
-                &[(netdev, edits), (inet, programs)],
-                &due,
-            )
-        })
+
+        transactions.push(current);
+        transactions
     }
 
     /// Returns the number of changed elements per transaction, which is lower if the send buffer is
@@ -113,8 +128,8 @@ impl Netfilter {
     /// Whether the table that contains the mask has been removed or replaced. This is the cheapest
     /// check available.
     pub fn rules_missing(&mut self) -> Result<bool, Error> {
-        let home = self.table_id(Family::Netdev);
-        let comment = read::table_userdata(&mut self.socket, home)?;
+        let table = self.table_id(Family::Netdev);
+        let comment = read::table_userdata(&mut self.socket, table)?;
         Ok(comment.is_none_or(|comment| comment.is_empty()))
     }
 }

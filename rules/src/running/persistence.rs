@@ -45,31 +45,34 @@ impl Netfilter {
     /// Reads the TCP connections that are forwarded to real servers without NAT
     /// ([`Forwarding::Direct`](crate::Forwarding)).
     pub fn forwarded_connections(&mut self) -> Result<ForwardedConnections, Error> {
-        let home = self.table_id(Family::Netdev);
-        let sets = read::sets(&mut self.socket, home)?;
+        let table = self.table_id(Family::Netdev);
+        let sets = read::sets(&mut self.socket, table)?;
+
         let mut found = ForwardedConnections::default();
         for maps in [
             [CONNECTIONS4, MORE_CONNECTIONS4],
             [CONNECTIONS6, MORE_CONNECTIONS6],
         ] {
-            let (mut remembered, mut room) = (0, 0);
+            let mut used = 0;
+            let mut capacity = 0;
             for map in sets.iter().filter(|set| maps.contains(&set.name.as_str())) {
-                let elements = read::elements(&mut self.socket, home, &map.name)?;
-                remembered += elements.len() as u64;
-                room += u64::from(map.size.unwrap_or(0));
-                for (kept, ends) in elements
+                let elements = read::elements(&mut self.socket, table, &map.name)?;
+                used += elements.len() as u64;
+                capacity += u64::from(map.size.unwrap_or(0));
+
+                let connections = elements
                     .iter()
-                    .filter_map(|(key, e)| connection(key, e.data.as_deref()?))
-                {
-                    if ends {
-                        &mut found.ending
+                    .filter_map(|(key, element)| connection(key, element.data.as_deref()?));
+                for (connection, is_closing) in connections {
+                    if is_closing {
+                        found.ending.push(connection);
                     } else {
-                        &mut found.connections
+                        found.connections.push(connection);
                     }
-                    .push(kept);
                 }
             }
-            found.full_percent = found.full_percent.max(remembered * 100 / room.max(1));
+
+            found.full_percent = found.full_percent.max(used * 100 / capacity.max(1));
         }
         Ok(found)
     }
@@ -79,23 +82,26 @@ impl Netfilter {
         &mut self,
         forward: &Forward,
     ) -> Result<Vec<PersistentClient>, Error> {
-        let (mut clients, home) = (Vec::new(), self.table_id(family(forward)));
-        let there = read::sets(&mut self.socket, home)?;
-        for map in forward
-            .client_maps()
-            .iter()
-            .filter(|map| there.iter().any(|set| set.name == **map))
-        {
-            for (key, element) in read::elements(&mut self.socket, home, map)? {
+        let table = self.table_id(family(forward));
+        let installed = read::sets(&mut self.socket, table)?;
+
+        let mut clients = Vec::new();
+        for map in &forward.client_maps() {
+            if !installed.iter().any(|set| set.name == *map) {
+                continue;
+            }
+
+            for (key, element) in read::elements(&mut self.socket, table, map)? {
                 let server = element.data.as_deref().and_then(|data| data.first_chunk());
-                let left = Duration::from_millis(element.left_ms.unwrap_or(0));
-                clients.extend(address(&key).zip(server).map(|(client, server)| {
-                    PersistentClient {
+                if let Some(client) = address(&key)
+                    && let Some(server) = server
+                {
+                    clients.push(PersistentClient {
                         client,
                         server: u32::from_ne_bytes(*server),
-                        left,
-                    }
-                }));
+                        left: Duration::from_millis(element.left_ms.unwrap_or(0)),
+                    });
+                }
             }
         }
         Ok(clients)
@@ -106,25 +112,24 @@ impl Netfilter {
     pub fn import_connections(
         &mut self,
         forward: &Forward,
-        kept: &[ForwardedConnection],
+        connections: &[ForwardedConnection],
     ) -> Result<(), Error> {
+        let mut imports = Imports::default();
+        for connection in connections {
+            let Some(key) = crate::desired::connection_key(connection.client, connection.at) else {
+                continue;
+            };
+            let element = RawElement {
+                key,
+                timeout_ms: None,
+                data: Some(Data::Mark(connection.server)),
+            };
+            let (vip, _) = connection.at;
+            imports.insert(vip, element);
+        }
+
         let maps = [INHERITED4, INHERITED6].map(str::to_owned);
-        let element = |kept: &ForwardedConnection| {
-            let key = crate::desired::connection_key(kept.client, kept.at)?;
-            Some((
-                kept.at.0.is_ipv4(),
-                RawElement {
-                    key,
-                    timeout_ms: None,
-                    data: Some(Data::Mark(kept.server)),
-                },
-            ))
-        };
-        self.import_elements(
-            self.table_id(family(forward)),
-            maps,
-            kept.iter().filter_map(element),
-        )
+        self.import_elements(self.table_id(family(forward)), maps, imports)
     }
 
     /// Imports a service's persistent clients from other hosts, skipping those that this host
@@ -132,57 +137,67 @@ impl Netfilter {
     pub fn import_clients(
         &mut self,
         forward: &Forward,
-        kept: &[PersistentClient],
+        clients: &[PersistentClient],
     ) -> Result<(), Error> {
-        let element = |kept: &PersistentClient| {
-            let timeout_ms = Some(kept.left.as_millis() as u64).filter(|ms| *ms > 0);
-            let key = forward.client_key(kept.client);
-            (
-                kept.client.is_ipv4(),
-                RawElement {
-                    key,
-                    timeout_ms,
-                    data: Some(Data::Mark(kept.server)),
-                },
-            )
-        };
-        self.import_elements(
-            self.table_id(family(forward)),
-            forward.client_maps(),
-            kept.iter().map(element),
-        )
+        let mut imports = Imports::default();
+        for entry in clients {
+            let left_ms = entry.left.as_millis() as u64;
+            let element = RawElement {
+                key: forward.client_key(entry.client),
+                timeout_ms: (left_ms > 0).then_some(left_ms),
+                data: Some(Data::Mark(entry.server)),
+            };
+            imports.insert(entry.client, element);
+        }
+
+        let maps = forward.client_maps();
+        self.import_elements(self.table_id(family(forward)), maps, imports)
     }
 
     /// Adds each element to the map for its IP version. Existing keys are skipped, because they may
     /// have different data, which would fail the transaction.
     fn import_elements(
         &mut self,
-        home: TableId<'_>,
+        table: TableId<'_>,
         maps: [String; 2],
-        elements: impl Iterator<Item = (bool, RawElement)>,
+        imports: Imports,
     ) -> Result<(), Error> {
-        let (v4, v6): (Vec<_>, Vec<_>) = elements.partition(|(is_v4, _)| *is_v4);
         let mut new = Vec::new();
-        for (map, elements) in maps
-            .iter()
-            .zip([v4, v6])
-            .filter(|(_, elements)| !elements.is_empty())
-        {
-            let there = read::elements(&mut self.socket, home, map)?;
-            let elements: BTreeMap<Vec<u8>, RawElement> = elements
-                .into_iter()
-                .map(|(_, element)| (element.key.clone(), element))
-                .collect();
+        for (map, elements) in maps.iter().zip([imports.v4, imports.v6]) {
+            if elements.is_empty() {
+                continue;
+            }
+
+            let existing = read::elements(&mut self.socket, table, map)?;
             let absent = elements
                 .into_values()
-                .filter(|element| !there.contains_key(&element.key));
+                .filter(|element| !existing.contains_key(&element.key));
             new.push((map, absent.collect::<Vec<_>>()));
         }
+
         self.add(
             "store the connections that other hosts have reported",
-            home,
+            table,
             &new,
         )
+    }
+}
+
+/// Elements to import for each IP version, by key.
+#[derive(Default)]
+struct Imports {
+    v4: BTreeMap<Vec<u8>, RawElement>,
+    v6: BTreeMap<Vec<u8>, RawElement>,
+}
+
+impl Imports {
+    /// Adds an element for the IP version of `address`. It replaces one with the same key.
+    fn insert(&mut self, address: IpAddr, element: RawElement) {
+        let elements = match address {
+            IpAddr::V4(_) => &mut self.v4,
+            IpAddr::V6(_) => &mut self.v6,
+        };
+        elements.insert(element.key.clone(), element);
     }
 }
 
@@ -196,19 +211,15 @@ fn family(forward: &Forward) -> Family {
 
 /// Decodes an address or an address prefix.
 fn address(key: &[u8]) -> Option<IpAddr> {
-    let filled = |bytes: &mut [u8]| bytes[..key.len()].copy_from_slice(key);
     match key.len() {
-        0 => None,
-        1..=4 => {
-            let mut bytes = [0; 4];
-            filled(&mut bytes);
-            Some(bytes.into())
-        }
-        5..=16 => {
-            let mut bytes = [0; 16];
-            filled(&mut bytes);
-            Some(bytes.into())
-        }
+        1..=4 => Some(zero_padded::<4>(key).into()),
+        5..=16 => Some(zero_padded::<16>(key).into()),
         _ => None,
     }
+}
+
+fn zero_padded<const LEN: usize>(prefix: &[u8]) -> [u8; LEN] {
+    let mut bytes = [0; LEN];
+    bytes[..prefix.len()].copy_from_slice(prefix);
+    bytes
 }

@@ -26,9 +26,9 @@ impl Netfilter {
     /// Reads the probe arrival times for IPv4 and IPv6.
     pub fn probe_arrivals(&mut self) -> Result<[ProbeArrivals; 2], Error> {
         let mut probed = [ProbeArrivals::default(); 2];
-        for (of, set) in probed.iter_mut().zip(PROBE_SETS) {
-            of.interface = self.newest(Family::Netdev, set)?;
-            of.input = self.newest(Family::Inet, set)?;
+        for (arrivals, set) in probed.iter_mut().zip(PROBE_SETS) {
+            arrivals.interface = self.newest_probe_age(Family::Netdev, set)?;
+            arrivals.input = self.newest_probe_age(Family::Inet, set)?;
         }
         Ok(probed)
     }
@@ -36,45 +36,48 @@ impl Netfilter {
     /// Reads the MAC addresses of machines that recently sent VIP traffic to this host's own MAC
     /// address, each with the time since its last packet.
     pub fn misdirected_senders(&mut self) -> Result<Vec<(MacAddr, Duration)>, Error> {
-        let home = self.table_id(Family::Netdev);
-        let elements = read::elements(&mut self.socket, home, MISDIRECTED)?;
-        let age = |left_ms| MISDIRECTED_RETENTION.saturating_sub(Duration::from_millis(left_ms));
-        Ok(elements
-            .iter()
-            .filter_map(|(key, it)| Some((MacAddr(*key.first_chunk()?), age(it.left_ms?))))
-            .collect())
+        let table = self.table_id(Family::Netdev);
+        let elements = read::elements(&mut self.socket, table, MISDIRECTED)?;
+
+        let senders = elements.iter().filter_map(|(key, element)| {
+            let sender = MacAddr(*key.first_chunk()?);
+            let left = Duration::from_millis(element.left_ms?);
+            Some((sender, MISDIRECTED_RETENTION.saturating_sub(left)))
+        });
+        Ok(senders.collect())
     }
 
     /// Reads the destinations of recent packets that were sent to the cluster MAC for forwarding
     /// while `router` is off.
     pub fn unrouted_destinations(&mut self, wanted: &DesiredState) -> Result<Vec<IpAddr>, Error> {
-        let (home, mut found) = (self.table_id(Family::Netdev), Vec::new());
-        for (set, is_v4) in TRANSIT.into_iter().zip([true, false]) {
-            if wanted.router || !wanted.vips.iter().any(|vip| vip.is_ipv4() == is_v4) {
-                continue;
-            }
-            let address = |key: &Vec<u8>| match is_v4 {
-                true => key.first_chunk::<4>().map(|bytes| IpAddr::from(*bytes)),
-                false => key.first_chunk::<16>().map(|bytes| IpAddr::from(*bytes)),
-            };
-            found.extend(
-                read::elements(&mut self.socket, home, set)?
-                    .keys()
-                    .filter_map(address),
-            );
+        if wanted.router {
+            return Ok(Vec::new());
+        }
+
+        let table = self.table_id(Family::Netdev);
+        let [set4, set6] = TRANSIT;
+        let mut found = Vec::new();
+        if wanted.vips.iter().any(IpAddr::is_ipv4) {
+            let elements = read::elements(&mut self.socket, table, set4)?;
+            let addresses = elements.keys().filter_map(|key| key.first_chunk::<4>());
+            found.extend(addresses.copied().map(IpAddr::from));
+        }
+        if wanted.vips.iter().any(IpAddr::is_ipv6) {
+            let elements = read::elements(&mut self.socket, table, set6)?;
+            let addresses = elements.keys().filter_map(|key| key.first_chunk::<16>());
+            found.extend(addresses.copied().map(IpAddr::from));
         }
         Ok(found)
     }
 
-    fn newest(&mut self, family: Family, set: &str) -> Result<Option<Duration>, Error> {
-        let home = self.table_id(family);
-        if !read::sets(&mut self.socket, home)?
-            .iter()
-            .any(|found| found.name == set)
-        {
+    fn newest_probe_age(&mut self, family: Family, set: &str) -> Result<Option<Duration>, Error> {
+        let table = self.table_id(family);
+        let installed = read::sets(&mut self.socket, table)?;
+        if !installed.iter().any(|found| found.name == set) {
             return Ok(None);
         }
-        let elements = read::elements(&mut self.socket, home, set)?;
+
+        let elements = read::elements(&mut self.socket, table, set)?;
         let left = elements.values().filter_map(|e| e.left_ms).max();
         Ok(left.map(|ms| PROBE_RETENTION.saturating_sub(Duration::from_millis(ms))))
     }

@@ -39,67 +39,87 @@ impl Netfilter {
     /// Reads the state of each slice, the connections on other hosts, and the remaining lease.
     /// Returns `None` if our rules are not installed.
     pub fn read_back(&mut self) -> Result<Option<ReadBack>, Error> {
-        let home = self.table_id(Family::Netdev);
-        let (found, moment) = self.read_consistent(|socket| read_back(socket, home))?;
+        let table = self.table_id(Family::Netdev);
+        let (found, moment) = self.read_consistent(|socket| read_back(socket, table))?;
         self.commits.mark_known(Some(moment));
         Ok(found)
     }
 }
 
-fn read_back(socket: &mut Socket, home: TableId<'_>) -> Result<Option<ReadBack>, Error> {
-    if read::table_userdata(socket, home)?.is_none() {
+fn read_back(socket: &mut Socket, table: TableId<'_>) -> Result<Option<ReadBack>, Error> {
+    if read::table_userdata(socket, table)?.is_none() {
         return Ok(None);
     }
-    let sets = read::sets(socket, home)?;
-    let (mut services, mut elsewhere) = (BTreeMap::new(), BTreeSet::new());
-    let (mut hosts, mut relaying) = (BTreeSet::new(), BTreeSet::new());
-    let mut routes: BTreeMap<String, BTreeMap<u32, Route>> = BTreeMap::new();
+
+    let mut found = ReadBack {
+        services: BTreeMap::new(),
+        routes: BTreeMap::new(),
+        elsewhere: BTreeSet::new(),
+        hosts: BTreeSet::new(),
+        relaying: BTreeSet::new(),
+        lease: None,
+        token: None,
+    };
+    let sets = read::sets(socket, table)?;
     for set in &sets {
-        if [REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6].contains(&set.name.as_str()) {
-            let clients = read::elements(socket, home, &set.name)?;
-            elsewhere.extend(clients.keys().filter_map(|key| keys::client(key)));
-        }
-        for (name, macs) in [(HOSTS, &mut hosts), (RELAYING_HOSTS, &mut relaying)] {
-            if set.name == name {
-                let found = read::elements(socket, home, name)?;
-                macs.extend(
-                    found
-                        .keys()
-                        .filter_map(|key| Some(MacAddr(key.as_slice().try_into().ok()?))),
-                );
-            }
-        }
-        let (kind, name) = kind_and_service(&set.name);
-        if kind == RELAYS || HOLDERS.contains(&kind) {
-            for (slice, mac) in macs(socket, home, &set.name)? {
-                let route = routes
-                    .entry(name.to_owned())
-                    .or_default()
-                    .entry(slice)
-                    .or_default();
-                route.holders.push(mac);
-                route.owner = route.owner.or((kind == RELAYS).then_some(mac));
-            }
-        }
-        if kind == SLICES {
-            services.insert(
-                name.to_owned(),
-                slices(socket, home, &Service::catch_all(name, false))?,
-            );
-        }
+        found.read_set(socket, table, &set.name)?;
     }
-    let lease = renewal::remaining_lease(&sets, &read::remaining_timeouts(socket, home, LEASE)?);
+
+    let quanta = read::remaining_timeouts(socket, table, LEASE)?;
+    found.lease = renewal::remaining_lease(&sets, &quanta);
+
     // The token is the only 8-byte comparison in that chain.
-    let token = read::first_cmp_constant(socket, home, EGRESS)?.map(Token::new);
-    Ok(Some(ReadBack {
-        services,
-        routes,
-        elsewhere,
-        hosts,
-        relaying,
-        lease,
-        token,
-    }))
+    found.token = read::first_cmp_constant(socket, table, EGRESS)?.map(Token::new);
+    Ok(Some(found))
+}
+
+impl ReadBack {
+    /// Adds the state that one set holds, if any.
+    fn read_set(
+        &mut self,
+        socket: &mut Socket,
+        table: TableId<'_>,
+        set: &str,
+    ) -> Result<(), Error> {
+        match set {
+            REMOTE_CONNECTIONS4 | REMOTE_CONNECTIONS6 => {
+                let elements = read::elements(socket, table, set)?;
+                let clients = elements.keys().filter_map(|key| keys::client(key));
+                self.elsewhere.extend(clients);
+            }
+            HOSTS => self.hosts.extend(mac_set(socket, table, set)?),
+            RELAYING_HOSTS => self.relaying.extend(mac_set(socket, table, set)?),
+            _ => {}
+        }
+
+        let (kind, service) = kind_and_service(set);
+        if kind == RELAYS || HOLDERS.contains(&kind) {
+            for (slice, mac) in macs(socket, table, set)? {
+                let routes = self.routes.entry(service.to_owned()).or_default();
+                let route = routes.entry(slice).or_default();
+                route.holders.push(mac);
+                if kind == RELAYS {
+                    route.owner.get_or_insert(mac);
+                }
+            }
+        }
+
+        if kind == SLICES {
+            let states = slices(socket, table, &Service::catch_all(service, false))?;
+            self.services.insert(service.to_owned(), states);
+        }
+        Ok(())
+    }
+}
+
+/// Reads a set of MAC addresses.
+fn mac_set(socket: &mut Socket, table: TableId<'_>, set: &str) -> Result<Vec<MacAddr>, Error> {
+    let elements = read::elements(socket, table, set)?;
+    Ok(elements.keys().filter_map(|key| mac(key)).collect())
+}
+
+fn mac(bytes: &[u8]) -> Option<MacAddr> {
+    bytes.try_into().ok().map(MacAddr)
 }
 
 fn number(key: &[u8]) -> Option<u32> {
@@ -109,31 +129,38 @@ fn number(key: &[u8]) -> Option<u32> {
 /// Reads a map from slices to MAC addresses.
 fn macs(
     socket: &mut Socket,
-    home: TableId<'_>,
+    table: TableId<'_>,
     map: &str,
 ) -> Result<BTreeMap<u32, MacAddr>, Error> {
-    let elements = read::elements(socket, home, map)?;
-    let all = elements.iter();
-    Ok(all
-        .filter_map(|(key, e)| Some((number(key)?, MacAddr(e.data.as_deref()?.try_into().ok()?))))
-        .collect())
+    let elements = read::elements(socket, table, map)?;
+    let entries = elements.iter().filter_map(|(key, element)| {
+        let slice = number(key)?;
+        let host = mac(element.data.as_deref()?)?;
+        Some((slice, host))
+    });
+    Ok(entries.collect())
 }
 
 /// Reads all slices of a service that are not foreign.
 fn slices(
     socket: &mut Socket,
-    home: TableId<'_>,
+    table: TableId<'_>,
     service: &Service,
 ) -> Result<BTreeMap<u32, SliceState>, Error> {
-    let relays = macs(socket, home, &service.relays_map())?;
+    let relays = macs(socket, table, &service.relays_map())?;
+
     let mut slices = BTreeMap::new();
-    for (key, element) in read::elements(socket, home, &service.slices_map())? {
-        let (Some(n), Some((_, chain))) = (number(&key), element.verdict) else {
+    for (key, element) in read::elements(socket, table, &service.slices_map())? {
+        let Some(slice) = number(&key) else {
             continue;
         };
-        match Service::state_of(&chain, relays.get(&n).copied()) {
-            SliceState::Foreign => {}
-            state => drop(slices.insert(n, state)),
+        let Some((_, chain)) = element.verdict else {
+            continue;
+        };
+
+        let state = Service::state_of(&chain, relays.get(&slice).copied());
+        if state != SliceState::Foreign {
+            slices.insert(slice, state);
         }
     }
     Ok(slices)

@@ -53,21 +53,19 @@ pub struct Renewal {
 
 impl From<&DesiredState> for Renewal {
     fn from(wanted: &DesiredState) -> Self {
-        let DesiredState {
-            lease,
-            interface_mac,
-            longest_lease,
-            token,
-            ..
-        } = *wanted;
-        let cuts = wanted.services.iter().any(|service| service.cut);
-        let keepalive_vip = wanted.vips.first().copied().filter(|_| cuts);
+        let has_single_writer = wanted.services.iter().any(|service| service.cut);
+        let keepalive_vip = if has_single_writer {
+            wanted.vips.first().copied()
+        } else {
+            None
+        };
+
         Renewal {
-            lease,
+            lease: wanted.lease,
             interface: wanted.interface.clone(),
-            interface_mac,
-            longest_lease,
-            token,
+            interface_mac: wanted.interface_mac,
+            longest_lease: wanted.longest_lease,
+            token: wanted.token,
             keepalive_vip,
         }
     }
@@ -110,19 +108,18 @@ impl Netfilter {
     /// lease that has vanished. The tables may then be those of a saved ruleset, in which a lease
     /// would activate slices that other hosts now own.
     pub fn extend(&mut self, to: Renewal) -> Result<Renewed, Error> {
-        if let Some(lease) = to.lease
-            && (self.renew_by_packets(&to, lease)? || self.renew_by_packets(&to, lease)?)
-        {
-            return Ok(Renewed::ByPackets);
+        if let Some(lease) = to.lease {
+            // The first attempt sends only the new quanta, and the second sends all of them.
+            for _ in 0..2 {
+                if self.renew_by_packets(&to, lease)? {
+                    return Ok(Renewed::ByPackets);
+                }
+            }
         }
-        self.edit(
-            "renew the lease",
-            &[(
-                self.table_id(Family::Netdev),
-                &[edit(to.lease, to.longest_lease)],
-            )],
-            &[],
-        )?;
+
+        let table = self.table_id(Family::Netdev);
+        let edits = [edit(to.lease, to.longest_lease)];
+        self.edit("renew the lease", &[(table, &edits)], &[])?;
         Ok(Renewed::ByCommit)
     }
 
@@ -130,28 +127,35 @@ impl Netfilter {
     /// attempt assumes that no earlier elements exist.
     fn renew_by_packets(&mut self, to: &Renewal, lease: Lease) -> Result<bool, Error> {
         let quantum = Quantum::for_lease(to.longest_lease);
-        let all = to.quanta_by_packets(lease);
+        let quanta = to.quanta_by_packets(lease);
         let present = std::mem::take(&mut self.frames.known_present);
-        let new = all.clone().filter(|n| !present.contains(n));
+
+        let new = quanta.clone().filter(|number| !present.contains(number));
         let frames = new.map(|number| frame(to.token, quantum.start(number)));
         // Elements beyond the new end of the lease can only be removed by a transaction.
         let sent = self.send_frames(&to.interface, to.interface_mac, frames)?;
+
         // If other processes commit so often that the set cannot be read, fall back to a
         // transaction.
-        let found = none_if_interrupted(self.lease_elements())?;
-        let mut expected = all.clone().filter(|n| present.contains(n)).peekable();
-        if let Some(found) = &found
-            && expected.peek().is_some()
-            && expected.all(|n| !found.contains_key(&quantum.start(n)))
-        {
+        let Some(found) = none_if_interrupted(self.lease_elements())? else {
+            return Ok(false);
+        };
+
+        let mut earlier = quanta
+            .clone()
+            .filter(|number| present.contains(number))
+            .peekable();
+        let have_all_vanished = earlier.peek().is_some()
+            && earlier.all(|number| !found.contains_key(&quantum.start(number)));
+        if have_all_vanished {
             return Err(Error::LeaseRemoved);
         }
-        let stands = sent
-            && found.is_some_and(|found| is_lease_in_effect(quantum, &all, &found, now_unix()));
-        if stands {
-            self.frames.known_present = all;
+
+        let is_in_effect = sent && is_lease_in_effect(quantum, &quanta, &found, now_unix());
+        if is_in_effect {
+            self.frames.known_present = quanta;
         }
-        Ok(stands)
+        Ok(is_in_effect)
     }
 
     /// Ends the lease, so that the kernel immediately stops accepting traffic.
@@ -171,9 +175,10 @@ impl Netfilter {
     }
 
     fn lease_elements(&mut self) -> Result<Found, Error> {
-        let (mut attempt, home) = (1, self.table_id(Family::Netdev));
+        let table = self.table_id(Family::Netdev);
+        let mut attempt = 1;
         loop {
-            match read::remaining_timeouts(&mut self.socket, home, LEASE) {
+            match read::remaining_timeouts(&mut self.socket, table, LEASE) {
                 Err(Error::Receive { source, .. })
                     if source.kind() == std::io::ErrorKind::Interrupted
                         && attempt < READ_ATTEMPTS =>
@@ -194,17 +199,20 @@ fn now_unix() -> Duration {
 
 /// Whether the kernel will accept traffic during `all` quanta, and no longer.
 fn is_lease_in_effect(quantum: Quantum, all: &Range<u64>, found: &Found, now: Duration) -> bool {
-    // If the wall clock has been set back, elements would expire too early.
-    let long_enough = |number: u64, left_ms: u64| {
-        now + Duration::from_millis(left_ms + 1) >= Duration::from_nanos(quantum.start(number + 1))
-    };
-    let there = all.clone().all(|number| {
-        found
-            .get(&quantum.start(number))
-            .is_some_and(|left_ms| long_enough(number, *left_ms))
-    });
-    let beyond = found.keys().any(|start| quantum.number(*start) >= all.end);
-    there && !beyond
+    for number in all.clone() {
+        let Some(left_ms) = found.get(&quantum.start(number)) else {
+            return false;
+        };
+
+        // If the wall clock has been set back, elements would expire too early.
+        let expires_at = now + Duration::from_millis(left_ms + 1);
+        let quantum_end = Duration::from_nanos(quantum.start(number + 1));
+        if expires_at < quantum_end {
+            return false;
+        }
+    }
+
+    found.keys().all(|start| quantum.number(*start) < all.end)
 }
 
 /// Returns the lease remaining in the kernel, which is the first contiguous run of quanta, or
@@ -216,13 +224,13 @@ pub(super) fn remaining_lease(sets: &[FoundSet], found: &Found) -> Option<Lease>
         .iter()
         .map(|(start, left_ms)| (quantum.number(*start), *left_ms))
         .collect();
-    let (&first, _) = numbers.first_key_value()?;
-    let together = numbers
-        .iter()
-        .zip(first..)
-        .take_while(|((number, _), next)| *number == next);
-    let ((last, left_ms), _) = together.last()?;
-    let timeout = Duration::from_millis(*left_ms);
+
+    let mut last = *numbers.keys().next()?;
+    while numbers.contains_key(&(last + 1)) {
+        last += 1;
+    }
+
+    let timeout = Duration::from_millis(numbers[&last]);
     Some(Lease {
         timeout,
         deadline_unix_ns: quantum.start(last + 1),

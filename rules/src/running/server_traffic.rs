@@ -15,25 +15,22 @@ impl Netfilter {
     ) -> Result<Vec<(&'f str, u32, ServerTraffic)>, Error> {
         let mut sent = Vec::new();
         for family in [Family::Netdev, Family::Inet] {
-            let of_family = || {
-                forwards
-                    .iter()
-                    .filter(|forward| forward.family() == Some(family))
-            };
-            if of_family().next().is_none() {
+            let counted_here: Vec<&Forward> = forwards
+                .iter()
+                .filter(|forward| forward.family() == Some(family))
+                .collect();
+            if counted_here.is_empty() {
                 continue;
             }
-            let home = self.table_id(family);
-            let counters = read::counters(&mut self.socket, home)?;
-            for forward in of_family() {
-                let servers = forward.servers.iter();
-                sent.extend(servers.filter_map(|server| {
-                    Some((
-                        forward.service.as_str(),
-                        server.id,
-                        forward.traffic_to(server, &counters)?,
-                    ))
-                }));
+
+            let table = self.table_id(family);
+            let counters = read::counters(&mut self.socket, table)?;
+            for forward in counted_here {
+                for server in &forward.servers {
+                    if let Some(traffic) = forward.traffic_to(server, &counters) {
+                        sent.push((forward.service.as_str(), server.id, traffic));
+                    }
+                }
             }
         }
         Ok(sent)
