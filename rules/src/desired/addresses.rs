@@ -1,7 +1,7 @@
 //! Services that receive all traffic for some of the VIPs. Like `default`, which covers all VIPs,
 //! they need no per-port elements.
 
-use super::{Plan, Service, chain, fields::*, goto, rule};
+use super::{Plan, Service, chain, goto, rule};
 use crate::model::*;
 
 impl Service {
@@ -24,15 +24,18 @@ impl Plan<'_> {
     pub(super) fn addresses_first(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         for service in self.whole_addresses() {
-            for (is_ip4, protocol) in [(true, IP), (false, IP6)] {
-                let Some(is_for) = self.match_service_vip(service, is_ip4) else {
+            for version in self.versions() {
+                let Some(to_vip) = self.match_service_vip(service, &version) else {
                     continue;
                 };
-                let is_this = Statement::Compare(Expr::Protocol, Op::Eq, protocol);
                 rules.push(rule(
                     "A service that has all ports of its VIPs.",
                     "select the service by VIP",
-                    vec![is_for, is_this, goto(&service.address_chain())],
+                    vec![
+                        to_vip,
+                        version.match_protocol(),
+                        goto(&service.address_chain()),
+                    ],
                 ));
             }
         }
@@ -40,43 +43,36 @@ impl Plan<'_> {
     }
 
     pub(super) fn address_chains(&self) -> Vec<Chain> {
-        let versions = [
-            (self.vips4.is_empty(), UNFRAGMENTED4),
-            (self.vips6.is_empty(), UNFRAGMENTED6),
-        ]
-        .into_iter();
-        let whole = versions
-            .filter(|(is_absent, _)| !is_absent)
-            .map(|(_, whole)| whole);
-        let errors: Vec<_> = self
-            .icmp_errors()
-            .into_iter()
-            .zip(whole)
-            .map(|(error, whole)| vec![error, whole])
-            .collect();
-        let chain = |service: &Service| {
-            let error = |error: &Vec<Statement>| {
-                let to = [error.clone(), vec![goto(&service.errors_chain())]].concat();
-                rule(
-                    "An ICMP error can come from any router, so the quoted packet identifies the \
-                     client.",
-                    "",
-                    to,
-                )
-            };
-            let mut rules: Vec<Rule> = errors.iter().map(error).collect();
+        self.whole_addresses()
+            .map(|service| self.address_chain(service))
+            .collect()
+    }
+
+    fn address_chain(&self, service: &Service) -> Chain {
+        let mut rules = Vec::new();
+        for version in self.versions() {
             rules.push(rule(
-                "Hash all other packets by their source address.",
+                "An ICMP error can come from any router, so the quoted packet identifies the \
+                 client.",
                 "",
-                vec![goto(&service.chain())],
+                vec![
+                    version.match_icmp_error(),
+                    version.unfragmented,
+                    goto(&service.errors_chain()),
+                ],
             ));
-            chain(
-                &service.address_chain(),
-                "everything for some addresses",
-                "All packets for the service's VIPs.",
-                rules,
-            )
-        };
-        self.whole_addresses().map(chain).collect()
+        }
+        rules.push(rule(
+            "Hash all other packets by their source address.",
+            "",
+            vec![goto(&service.chain())],
+        ));
+
+        chain(
+            &service.address_chain(),
+            "everything for some addresses",
+            "All packets for the service's VIPs.",
+            rules,
+        )
     }
 }

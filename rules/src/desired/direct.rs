@@ -9,12 +9,13 @@ use std::{
 };
 
 use super::{
-    ICMP_ERRORS, MOVING, Plan, Service, accept, chain, director_source_mac, drop,
+    MOVING, Plan, Service, accept, chain, director_source_mac, drop,
+    fields::QuotedPort,
     forward::{
-        Forward, Forwarding, IpVersion, RealServer, SERVERS, ServerLocation, ServerTraffic, TCP,
-        inherited_map, no_server,
+        Dispatch, Forward, Forwarding, IpVersion, RealServer, SERVERS, ServerLocation,
+        ServerTraffic, TCP, inherited_map, no_server,
     },
-    goto, hooked,
+    goto, hooked, is, is_not, join,
     lookup::INGRESS_PRIORITY,
     ports::verdicts,
     rule,
@@ -58,43 +59,43 @@ const DIRECTED: &str = "directed";
 /// closed.
 pub(crate) fn connection(key: &[u8], number: &[u8]) -> Option<(ForwardedConnection, bool)> {
     let server = u32::from_ne_bytes(*number.first_chunk()?);
-    let (ends, [a, b, c, d]) = key.split_last_chunk()?;
-    let (client, vip): (IpAddr, IpAddr) = match ends.len() {
-        8 => (
-            <[u8; 4]>::try_from(&ends[..4]).ok()?.into(),
-            <[u8; 4]>::try_from(&ends[4..]).ok()?.into(),
-        ),
+    let (addresses, ports) = key.split_last_chunk::<4>()?;
+    let client_port = u16::from_be_bytes([ports[0], ports[1]]);
+    let vip_port = u16::from_be_bytes([ports[2], ports[3]]);
+
+    let (client, vip): (IpAddr, IpAddr) = match addresses.len() {
+        8 => {
+            let client = *addresses.first_chunk::<4>()?;
+            let vip = *addresses.last_chunk::<4>()?;
+            (client.into(), vip.into())
+        }
         // The key holds only the last 12 bytes of the client's address, and not the VIP.
         12 => {
             let mut client = [0; 16];
-            client[4..].copy_from_slice(ends);
+            client[4..].copy_from_slice(addresses);
             (client.into(), Ipv6Addr::UNSPECIFIED.into())
         }
         _ => return None,
     };
-    let (client, at) = (
-        (client, u16::from_be_bytes([*a, *b])),
-        (vip, u16::from_be_bytes([*c, *d])),
-    );
-    Some((
-        ForwardedConnection {
-            client,
-            at,
-            server: server & !CLOSING,
-        },
-        server & CLOSING != 0,
-    ))
+
+    let connection = ForwardedConnection {
+        client: (client, client_port),
+        at: (vip, vip_port),
+        server: server & !CLOSING,
+    };
+    let is_closing = server & CLOSING != 0;
+    Some((connection, is_closing))
 }
 
 /// Encodes a connection as a key for the connection maps. Returns `None` if its endpoints have
 /// different IP versions.
 pub(crate) fn connection_key(client: (IpAddr, u16), at: (IpAddr, u16)) -> Option<Vec<u8>> {
-    let ends = match (client.0, at.0) {
+    let addresses = match (client.0, at.0) {
         (IpAddr::V4(client), IpAddr::V4(at)) => [client.octets(), at.octets()].concat(),
         (IpAddr::V6(client), IpAddr::V6(_)) => client.octets()[4..].to_vec(),
         _ => return None,
     };
-    Some([&ends[..], &client.1.to_be_bytes(), &at.1.to_be_bytes()].concat())
+    Some([&addresses[..], &client.1.to_be_bytes(), &at.1.to_be_bytes()].concat())
 }
 
 impl Forward {
@@ -105,28 +106,36 @@ impl Forward {
         server: &RealServer,
         counters: &Counters,
     ) -> Option<ServerTraffic> {
-        (server.at != ServerLocation::Unknown).then_some(())?;
-        let of = |chain: String| counters.get(&chain).map_or(&[][..], Vec::as_slice);
+        if server.at == ServerLocation::Unknown {
+            return None;
+        }
+
         // In the first chain, the last counter counts the packets forwarded from that chain, and
         // the earlier ones count segments that open connections.
-        let (last, opening) = of(self.server_chain(server)).split_last()?;
-        let others = [
+        let (forwarded, syns) = counters.get(&self.server_chain(server))?.split_last()?;
+        let mut packets = forwarded.packets;
+        let mut bytes = forwarded.bytes;
+        let mut overflowed = 0;
+
+        let tcp_chains = [
             self.opening_chain(server),
             self.established_chain(server),
             self.closing_chain(server),
         ];
-        let others = others.map(of);
-        let all = || others.iter().copied().flatten().chain([last]);
-        Some(ServerTraffic {
-            connections: opening.iter().map(|counter| counter.packets).sum(),
-            packets: Some(all().map(|counter| counter.packets).sum()),
-            bytes: Some(all().map(|counter| counter.bytes).sum()),
+        for chain in tcp_chains.iter().filter_map(|name| counters.get(name)) {
+            for counter in chain {
+                packets += counter.packets;
+                bytes += counter.bytes;
+            }
             // Only packets that could not be stored reach the last rule of these chains.
-            overflowed: others
-                .iter()
-                .filter_map(|chain| chain.last())
-                .map(|counter| counter.packets)
-                .sum(),
+            overflowed += chain.last().map_or(0, |counter| counter.packets);
+        }
+
+        Some(ServerTraffic {
+            connections: syns.iter().map(|counter| counter.packets).sum(),
+            packets: Some(packets),
+            bytes: Some(bytes),
+            overflowed,
         })
     }
 
@@ -146,108 +155,71 @@ impl Forward {
 impl Plan<'_> {
     /// Builds the netdev table's sets and maps for direct routing.
     pub(super) fn direct_sets(&self) -> Vec<Set> {
-        let mut sets = Vec::new();
-        if self.forwards(Forwarding::Direct).next().is_none() {
-            return sets;
+        if !self.uses(Forwarding::Direct) {
+            return Vec::new();
         }
-        sets.push(self.ports_map(
-            DIRECTED,
-            Forwarding::Direct,
-            "direct",
-            &Verdict::Goto(LOCAL.into()),
-        ));
-        sets.extend(self.ports_sets(Forwarding::Direct));
+
+        let mut sets = vec![self.ports_map(DIRECTED, &packet_dispatch())];
+        sets.extend(self.ports_sets(&packet_dispatch()));
         for version in self.versions() {
-            let ports = self.port_verdicts(
-                Forwarding::Direct,
-                "direct_errors",
-                &Verdict::Goto(LOCAL.into()),
-            );
-            let element = |(protocol, port, to): (Protocol, u16, Verdict)| {
-                (
-                    Key::RawPair(vec![protocol.number()], port.to_be_bytes().to_vec()),
-                    to,
-                )
-            };
-            let key = KeyType::RawPair(version.quoted_port.protocol, version.quoted_port.port);
-            for (service, _) in self.service_verdicts(Forwarding::Direct, "", &Verdict::Accept) {
-                let ports = service.ports.iter().flatten().map(|(protocol, port)| {
-                    Key::RawPair(vec![protocol.number()], port.to_be_bytes().to_vec())
-                });
-                let why = "The same, for the packets that ICMP errors quote.";
-                let set = fixed(
-                    &quoted_set(service, &version),
-                    key,
-                    ports.collect(),
-                    "quoted ports of a service",
-                    why,
-                );
-                sets.extend((!service.vips.is_empty()).then_some(set));
-            }
-            let why = "The same for packets that ICMP errors quote: protocol and source port as \
-                       raw bytes.";
-            let elements = ports.into_iter().map(element).collect();
-            sets.push(verdicts(
-                version.errors,
-                key,
-                ("the same for quoted packets, as raw bytes", why),
-                elements,
-            ));
-            let more = self
-                .wanted
-                .connections
-                .saturating_sub(CONNECTIONS)
-                .max(CONNECTIONS);
-            sets.extend(
-                version
-                    .connections
-                    .into_iter()
-                    .zip([CONNECTIONS, more])
-                    .map(|(map, size)| Set {
-                        name: map.into(),
-                        key: KeyType::RawPair(version.ends.0, version.ends.1),
-                        size: Some(size),
-                        timeout: Timeout::All(IDLE_TIMEOUT),
-                        data: Some(DataType::Mark),
-                        filled: ElementSource::ByPackets,
-                        comment: "TCP connections and their real servers".into(),
-                        why: "TCP connections, by address and ports, and the numbers of their \
-                              real servers."
-                            .into(),
-                        elements: Vec::new(),
-                    }),
-            );
+            sets.extend(self.quoted_port_sets(&version));
+            sets.push(self.direct_errors_map(&version));
+            sets.extend(self.connection_sets(&version));
         }
         sets.extend(self.versions().map(inherited_map));
+
         for forward in self.forwards(Forwarding::Direct) {
             sets.extend(self.versions().map(|version| forward.slots(&version)));
             sets.extend(self.persistent_sets(forward));
-            let elements = |server: &RealServer| {
-                [
-                    (
-                        Key::Mark(server.id),
-                        Verdict::Goto(forward.established_chain(server)),
-                    ),
-                    (
-                        Key::Mark(server.id | CLOSING),
-                        Verdict::Goto(forward.closing_chain(server)),
-                    ),
-                ]
-            };
-            let elements = forward.servers.iter().flat_map(elements).collect();
-            let why = "Real servers, by the numbers that are stored for connections.";
-            let set = verdicts(
-                &forward.object_name("servers"),
-                KeyType::Mark,
-                ("real servers by number", why),
-                elements,
-            );
-            sets.push(Set {
-                size: Some(SERVERS),
-                ..set
-            });
+            sets.push(servers_map(forward));
         }
         sets
+    }
+
+    /// Builds the sets of quoted ports for the services that use only some of the VIPs.
+    fn quoted_port_sets(&self, version: &IpVersion) -> Vec<Set> {
+        let mut sets = Vec::new();
+        for (service, _) in self.vip_specific_verdicts(&error_dispatch()) {
+            let ports = service
+                .listed_ports()
+                .map(|(protocol, port)| QuotedPort::key(protocol, port));
+            let why = "The same, for the packets that ICMP errors quote.";
+            sets.push(fixed(
+                &quoted_set(service, version),
+                version.quoted_port.key_type(),
+                ports.collect(),
+                "quoted ports of a service",
+                why,
+            ));
+        }
+        sets
+    }
+
+    /// Builds the map from quoted ports to chains for the services that use all VIPs.
+    fn direct_errors_map(&self, version: &IpVersion) -> Set {
+        let elements = self
+            .port_verdicts(&error_dispatch())
+            .into_iter()
+            .map(|(protocol, port, verdict)| (QuotedPort::key(protocol, port), verdict))
+            .collect();
+
+        let why = "The same for packets that ICMP errors quote: protocol and source port as \
+                   raw bytes.";
+        verdicts(
+            version.errors,
+            version.quoted_port.key_type(),
+            ("the same for quoted packets, as raw bytes", why),
+            elements,
+        )
+    }
+
+    fn connection_sets(&self, version: &IpVersion) -> [Set; 2] {
+        let [primary, overflow] = version.connections;
+        let remaining = self.wanted.connections.saturating_sub(CONNECTIONS);
+        [
+            connection_map(version, primary, CONNECTIONS),
+            connection_map(version, overflow, remaining.max(CONNECTIONS)),
+        ]
     }
 
     /// Returns the destination address that tags accepted frames for [`Self::dispatch_chain`].
@@ -274,22 +246,16 @@ impl Plan<'_> {
     /// that a map element can reach once for each element, so taking over the slices would outlast
     /// the lease.
     pub(super) fn dispatch_chain(&self) -> Chain {
-        let is_untagged = Statement::Compare(
-            Expr::Field(Field::EtherDaddr),
-            Op::Ne,
-            Value::Mac(self.dispatch_tag()),
-        );
+        let is_untagged = is_not(Field::EtherDaddr, Value::Mac(self.dispatch_tag()));
         let untagged = rule(
             "Only frames that a slice has accepted continue.",
             "",
             vec![is_untagged, accept()],
         );
+
         hooked(
             "dispatch",
-            Hook {
-                place: HookPoint::Ingress(self.wanted.interface.clone()),
-                priority: INGRESS_PRIORITY + 1,
-            },
+            HookPoint::Ingress(self.wanted.interface.clone()).with_priority(INGRESS_PRIORITY + 1),
             "accepted frames: to a real server, or to this host",
             "Runs directly after the ingress chain.",
             [vec![untagged], self.dispatch_rules()].concat(),
@@ -297,100 +263,103 @@ impl Plan<'_> {
     }
 
     fn dispatch_rules(&self) -> Vec<Rule> {
-        // In router mode, packets that clients send to other addresses do not belong to any
-        // service.
-        let to_vip = |of: &IpVersion| self.wanted.router.then(|| of.match_vip());
-        let first = |of: &IpVersion| {
-            [of.match_protocol()]
-                .into_iter()
-                .chain(to_vip(of))
-                .chain([of.first.clone()])
-                .collect()
-        };
-        let here = Verdict::Goto(LOCAL.into());
-        let mut rules = self.dispatch(Forwarding::Direct, DIRECTED, ("direct", &here), first);
-        let error = |version: &IpVersion| {
-            let error = match version.is_v4 {
-                true => Statement::In(Expr::Field(Field::IcmpType), ICMP_ERRORS.into()),
-                false => Statement::Compare(
-                    Expr::Field(Field::Icmpv6Type),
-                    Op::Lt,
-                    super::FIRST_ICMPV6_INFORMATIONAL,
-                ),
-            };
-            to_vip(version)
-                .into_iter()
-                .chain([error])
-                .collect::<Vec<_>>()
-        };
-        let quoted = |of: &IpVersion| Expr::RawPair(of.quoted_port.protocol, of.quoted_port.port);
-        let chosen = (Forwarding::Direct, "direct_errors", &here);
-        rules.extend(self.by_address(chosen, error, quoted, quoted_set));
+        let mut rules = self.dispatch(&packet_dispatch(), DIRECTED, |version| {
+            self.match_service_packet(version)
+        });
+
+        rules.extend(self.by_address(
+            &error_dispatch(),
+            |version| self.match_service_error(version),
+            |version| version.quoted_port.expr(),
+            quoted_set,
+        ));
         for version in self.versions() {
+            let by_quoted_port = Statement::Vmap(version.quoted_port.expr(), version.errors.into());
             rules.push(rule(
                 "An ICMP error about a real server's packet. The server needs it for path MTU \
                  discovery.",
                 "ICMP error: select the service by the quoted port",
-                error(&version)
-                    .into_iter()
-                    .chain([Statement::Vmap(quoted(&version), version.errors.into())])
-                    .collect(),
+                join(self.match_service_error(&version), [by_quoted_port]),
             ));
         }
+
         rules.push(rule("Everything else.", "", vec![goto(LOCAL)]));
         rules
     }
 
+    fn match_service_packet(&self, version: &IpVersion) -> Vec<Statement> {
+        let mut matches = vec![version.match_protocol()];
+        matches.extend(self.exclude_transit(version));
+        matches.push(version.has_ports.clone());
+        matches
+    }
+
+    fn match_service_error(&self, version: &IpVersion) -> Vec<Statement> {
+        join(self.exclude_transit(version), [version.match_icmp_error()])
+    }
+
+    /// In router mode, packets that clients send to other addresses do not belong to any service.
+    fn exclude_transit(&self, version: &IpVersion) -> Option<Statement> {
+        self.wanted.router.then(|| version.match_vip())
+    }
+
     /// Builds the chains for direct routing, and the chain for local delivery from the rules in
-    /// `as_own`.
-    pub(super) fn direct_chains(&self, as_own: Vec<Rule>) -> Vec<Chain> {
+    /// `local_delivery`.
+    pub(super) fn direct_chains(&self, local_delivery: Vec<Rule>) -> Vec<Chain> {
         let why = "Packets that this host serves itself.";
-        let mut chains = vec![chain(LOCAL, "served here", why, as_own)];
+        let mut chains = vec![chain(LOCAL, "served here", why, local_delivery)];
+
         for forward in self.forwards(Forwarding::Direct) {
             chains.push(self.direct(forward));
             chains.extend(self.persistent(forward));
-            let to_all = self.errors_to_all(forward);
-            let mut errors: Vec<Rule> = Vec::new();
-            if let Some(to_all) = &to_all {
-                let limit = Statement::Limit((COPIED_ERRORS / forward.servers.len() as u32).max(1));
-                let why = "The rate limit prevents amplification. Errors above it are sent to one \
-                           server only.";
-                errors.push(rule(why, "", vec![limit, goto(&to_all.name)]));
+            chains.extend(self.direct_error_chains(forward));
+            for server in &forward.servers {
+                chains.extend(self.direct_server(forward, server));
             }
-            chains.extend(to_all);
-            for version in self.versions() {
-                let to = self.by_slot(forward, &version, version.quoted);
-                errors.push(rule(
-                    "Hash the client's address.",
-                    "",
-                    vec![version.match_protocol(), to],
-                ));
-            }
-            errors.push(no_server());
-            let why = "ICMP errors about packets from this service's real servers.";
-            chains.push(chain(
-                &forward.object_name("direct_errors"),
-                "errors, to the real servers",
-                why,
-                errors,
-            ));
-            chains.extend(
-                forward
-                    .servers
-                    .iter()
-                    .flat_map(|server| self.direct_server(forward, server)),
-            );
         }
         chains
     }
 
-    fn direct(&self, forward: &Forward) -> Chain {
+    fn direct_error_chains(&self, forward: &Forward) -> Vec<Chain> {
+        let mut chains = Vec::new();
         let mut rules = Vec::new();
-        let inherited = self.versions().map(|of| {
-            let map = of.inherited;
-            (of, map)
-        });
-        for (version, map) in self.connection_maps().chain(inherited) {
+        if let Some(to_all) = self.errors_to_all(forward) {
+            let limit = Statement::Limit((COPIED_ERRORS / forward.servers.len() as u32).max(1));
+            let why = "The rate limit prevents amplification. Errors above it are sent to one \
+                       server only.";
+            rules.push(rule(why, "", vec![limit, goto(&to_all.name)]));
+            chains.push(to_all);
+        }
+
+        for version in self.versions() {
+            let to = self.by_slot(forward, &version, version.quoted);
+            rules.push(rule(
+                "Hash the client's address.",
+                "",
+                vec![version.match_protocol(), to],
+            ));
+        }
+        rules.push(no_server());
+
+        let why = "ICMP errors about packets from this service's real servers.";
+        chains.push(chain(
+            &forward.object_name("direct_errors"),
+            "errors, to the real servers",
+            why,
+            rules,
+        ));
+        chains
+    }
+
+    fn direct(&self, forward: &Forward) -> Chain {
+        let mut maps = self.connection_maps();
+        for version in self.versions() {
+            let map = version.inherited;
+            maps.push((version, map));
+        }
+
+        let mut rules = Vec::new();
+        for (version, map) in maps {
             rules.push(rule(
                 "A connection stays with its server, even if the slots have changed since it \
                  began.",
@@ -403,6 +372,7 @@ impl Plan<'_> {
                 ],
             ));
         }
+
         rules.extend(forward.remembered_client());
         for version in self.versions() {
             let to = self.by_slot(forward, &version, version.source);
@@ -413,6 +383,7 @@ impl Plan<'_> {
             ));
         }
         rules.push(no_server());
+
         let why = "A service with direct routing: its real servers reply to clients directly.";
         chain(
             &forward.object_name("direct"),
@@ -426,34 +397,42 @@ impl Plan<'_> {
     /// the server, so its endpoints are reversed and cannot be looked up in the connection map.
     /// Servers that do not have the connection drop the error.
     fn errors_to_all(&self, forward: &Forward) -> Option<Chain> {
-        let way = |server: &RealServer| match server.at {
-            ServerLocation::Mac(mac) => Some((mac, self.wanted.interface_mac)),
-            ServerLocation::Director(mac) => {
-                Some((mac, director_source_mac(self.wanted.interface_mac)))
-            }
-            _ => None,
-        };
-        let copy = |(to, from)| {
+        let own_mac = self.wanted.interface_mac;
+        let mut rules = Vec::new();
+        for server in &forward.servers {
+            let (to, from) = match server.at {
+                ServerLocation::Mac(mac) => (mac, own_mac),
+                ServerLocation::Director(mac) => (mac, director_source_mac(own_mac)),
+                _ => continue,
+            };
             let statements = vec![
                 Statement::SetMac(Field::EtherDaddr, to),
                 Statement::SetMac(Field::EtherSaddr, from),
                 Statement::DuplicateToIngress,
             ];
-            rule("The connection may be on this server.", "", statements)
-        };
-        let mut rules: Vec<Rule> = forward.servers.iter().filter_map(way).map(copy).collect();
-        let here = forward
+            rules.push(rule(
+                "The connection may be on this server.",
+                "",
+                statements,
+            ));
+        }
+
+        let has_local_server = forward
             .servers
             .iter()
             .any(|server| server.at == ServerLocation::Local);
-        if rules.is_empty() || rules.len() == 1 && !here {
+        let recipients = rules.len() + usize::from(has_local_server);
+        if recipients < 2 {
             return None;
         }
-        rules.push(rule(
-            "It may also be on this host.",
-            "",
-            vec![if here { goto(LOCAL) } else { drop() }],
-        ));
+
+        let verdict = if has_local_server {
+            goto(LOCAL)
+        } else {
+            drop()
+        };
+        rules.push(rule("It may also be on this host.", "", vec![verdict]));
+
         let why = "Copy ICMP errors to every server, because a connection may be older than the \
                    current slots.";
         Some(chain(
@@ -467,31 +446,29 @@ impl Plan<'_> {
     /// Returns the rules for a slice that is moving to another director. They keep the TCP
     /// connections that this host serves itself on this host.
     pub(super) fn local_connection_rules(&self, service: &Service) -> Vec<Rule> {
-        let why = "Look up the server of a known connection.";
-        let mut rules: Vec<Rule> = self
-            .connection_maps()
-            .map(|(of, map)| {
-                let known = Statement::SetMarkFromMap(of.endpoints(), map.into());
-                rule(
-                    why,
-                    "",
-                    vec![of.match_protocol(), Statement::TcpNotSyn, known],
-                )
-            })
-            .collect();
-        let servers = self
-            .wanted
-            .forward_of(service)
-            .into_iter()
-            .flat_map(|forward| &forward.servers);
+        let mut rules = Vec::new();
+        for (version, map) in self.connection_maps() {
+            let load_server_id = Statement::SetMarkFromMap(version.endpoints(), map.into());
+            rules.push(rule(
+                "Look up the server of a known connection.",
+                "",
+                vec![
+                    version.match_protocol(),
+                    Statement::TcpNotSyn,
+                    load_server_id,
+                ],
+            ));
+        }
+
+        let servers = self.wanted.servers_of(service).iter();
         for server in servers.filter(|server| server.at == ServerLocation::Local) {
             for id in [server.id, server.id | CLOSING] {
-                let is_it = Statement::Compare(Expr::Mark, Op::Eq, Value::Number(id));
+                let is_local_server = is(Expr::Mark, Value::Number(id));
                 let why = "Connections on this host stay here.";
                 rules.push(rule(
                     why,
                     "the local server",
-                    vec![is_it, goto(&service.object_name(MOVING))],
+                    vec![is_local_server, goto(&service.object_name(MOVING))],
                 ));
             }
         }
@@ -500,46 +477,68 @@ impl Plan<'_> {
 
     /// Returns all connection maps, with the primary maps of both IP versions before the overflow
     /// maps.
-    fn connection_maps(&self) -> impl Iterator<Item = (IpVersion, &'static str)> {
-        [0, 1]
-            .into_iter()
-            .flat_map(|n| self.versions().map(move |of| (of, n)))
-            .map(|(of, n)| {
-                let map = of.connections[n];
-                (of, map)
-            })
+    fn connection_maps(&self) -> Vec<(IpVersion, &'static str)> {
+        let mut primary_maps = Vec::new();
+        let mut overflow_maps = Vec::new();
+        for version in self.versions() {
+            let [primary, overflow] = version.connections;
+            primary_maps.push((version.clone(), primary));
+            overflow_maps.push((version, overflow));
+        }
+        [primary_maps, overflow_maps].concat()
     }
 
     /// Builds a real server's four chains: for new clients, for the first packets of TCP
     /// connections, for established connections, and for closing connections. Most packets traverse
     /// only the third.
     fn direct_server(&self, forward: &Forward, server: &RealServer) -> [Chain; 4] {
-        let (staying, closing) = (
-            forward.established_chain(server),
-            forward.closing_chain(server),
-        );
-        let beginning = forward.opening_chain(server);
-        let (mut new, mut begins, mut ends) = (Vec::new(), Vec::new(), Vec::new());
+        [
+            chain(
+                &forward.server_chain(server),
+                "a real server",
+                "One real server.",
+                self.new_client_rules(forward, server),
+            ),
+            chain(
+                &forward.opening_chain(server),
+                "a real server, first packets of connections",
+                "The same, for TCP connections that are stored when their next packet arrives.",
+                self.store_and_forward(server, server.id, Some(SHORT_TIMEOUT)),
+            ),
+            chain(
+                &forward.established_chain(server),
+                "a real server, connections that go on",
+                "The same, for its existing TCP connections.",
+                self.established_rules(forward, server),
+            ),
+            chain(
+                &forward.closing_chain(server),
+                "a real server, connections that end",
+                "The same, for closing connections.",
+                self.closing_rules(server),
+            ),
+        ]
+    }
+
+    fn new_client_rules(&self, forward: &Forward, server: &RealServer) -> Vec<Rule> {
+        let mut rules = Vec::new();
         if server.at == ServerLocation::Local && self.tracked {
-            new.push(rule(
+            rules.push(rule(
                 "The slice came from another director, so conntrack must confirm that the \
                  connection is on this host.",
                 "conntrack must know the connection",
                 vec![
-                    Statement::Compare(
-                        Expr::Mark,
-                        Op::Eq,
-                        Value::Number(self.conntrack_check_mark()),
-                    ),
+                    is(Expr::Mark, Value::Number(self.conntrack_check_mark())),
                     goto(LOCAL),
                 ],
             ));
         }
+
         for version in self.versions() {
-            let [first, second] = version
+            let [forget_primary, forget_overflow] = version
                 .connections
                 .map(|map| Statement::DeleteFromMap(map.into(), version.endpoints(), server.id));
-            new.push(rule(
+            rules.push(rule(
                 "A new connection may reuse the addresses and ports of an old one that had \
                  another server.",
                 "",
@@ -547,35 +546,93 @@ impl Plan<'_> {
                     version.match_protocol(),
                     Statement::TcpSyn,
                     Statement::Counter,
-                    first,
-                    second,
+                    forget_primary,
+                    forget_overflow,
                 ],
             ));
         }
-        let mut stays = vec![rule(
+
+        rules.extend(forward.remember_client(server, self));
+        rules.push(rule(
+            "Store the connection's server.",
+            "",
+            vec![is(Expr::L4Proto, TCP), goto(&forward.opening_chain(server))],
+        ));
+        rules.push(self.forwarding_rule(server));
+        rules
+    }
+
+    fn established_rules(&self, forward: &Forward, server: &RealServer) -> Vec<Rule> {
+        let mut rules = vec![rule(
             "A closing connection gets a shorter timeout.",
             "",
-            vec![Statement::TcpFinOrRst, goto(&closing)],
+            vec![Statement::TcpFinOrRst, goto(&forward.closing_chain(server))],
         )];
+        rules.extend(forward.remember_client(server, self));
+        rules.extend(self.store_and_forward(server, server.id, None));
+        rules
+    }
+
+    fn closing_rules(&self, server: &RealServer) -> Vec<Rule> {
+        let closing_id = server.id | CLOSING;
+        let mut rules = Vec::new();
         for (version, map) in self.connection_maps() {
-            let is_new = Statement::Compare(Expr::Mark, Op::Ne, Value::Number(server.id | CLOSING));
-            let anew = Statement::DeleteFromMap(map.into(), version.endpoints(), server.id);
-            ends.push(rule(
+            let was_open = is_not(Expr::Mark, Value::Number(closing_id));
+            let forget = Statement::DeleteFromMap(map.into(), version.endpoints(), server.id);
+            rules.push(rule(
                 "Map entries cannot be updated in place. A half-closed connection can last long, \
                  so its entry stays.",
                 "",
-                vec![version.match_protocol(), is_new, anew],
+                vec![version.match_protocol(), was_open, forget],
             ));
         }
-        new.extend(forward.remember_client(server, self));
-        stays.extend(forward.remember_client(server, self));
-        let is_tcp = Statement::Compare(Expr::L4Proto, Op::Eq, TCP);
-        new.push(rule(
-            "Store the connection's server.",
-            "",
-            vec![is_tcp, goto(&beginning)],
-        ));
-        let last = match server.at {
+
+        rules.extend(self.store_and_forward(server, closing_id, Some(SHORT_TIMEOUT)));
+        rules
+    }
+
+    /// Returns the rules that store `id` for a TCP connection and send its packet to the server.
+    fn store_and_forward(
+        &self,
+        server: &RealServer,
+        id: u32,
+        timeout: Option<Duration>,
+    ) -> Vec<Rule> {
+        let forwarding = match server.at {
+            // The local TCP stack does not know these connections, so it replies with a reset.
+            ServerLocation::Down(_) => rule(
+                "The server has been removed, so its clients must get a reset.",
+                "reset by this host",
+                vec![Statement::Counter, Statement::SetMark(0), goto(LOCAL)],
+            ),
+            _ => self.forwarding_rule(server),
+        };
+
+        // Store the connection and forward the packet in the same rule, so that most packets
+        // hit no other rule.
+        let mut rules = Vec::new();
+        for (version, map) in self.connection_maps() {
+            let store = Statement::UpdateMap(map.into(), version.endpoints(), id, timeout);
+            rules.push(rule(
+                "The connection stays with this server.",
+                "",
+                join(
+                    [version.match_protocol(), store],
+                    forwarding.statements.clone(),
+                ),
+            ));
+        }
+
+        rules.push(Rule {
+            why: "If the maps are full, the slots choose the server.".into(),
+            ..forwarding
+        });
+        rules
+    }
+
+    /// Returns the rule that counts a packet and sends it to the server.
+    fn forwarding_rule(&self, server: &RealServer) -> Rule {
+        match server.at {
             ServerLocation::Local => rule(
                 "The real server is this host.",
                 "",
@@ -597,65 +654,61 @@ impl Plan<'_> {
                 "MAC address unknown",
                 vec![Statement::Counter, drop()],
             ),
-        };
-        new.push(last.clone());
-        let remember = |rules: &mut Vec<Rule>, last: &Rule, id: u32, time: Option<Duration>| {
-            // Store the connection and forward the packet in the same rule, so that most packets
-            // hit no other rule.
-            for (version, map) in self.connection_maps() {
-                let keep = Statement::UpdateMap(map.into(), version.endpoints(), id, time);
-                let statements = [version.match_protocol(), keep]
-                    .into_iter()
-                    .chain(last.statements.clone());
-                rules.push(rule(
-                    "The connection stays with this server.",
-                    "",
-                    statements.collect(),
-                ));
-            }
-            rules.push(Rule {
-                why: "If the maps are full, the slots choose the server.".into(),
-                ..last.clone()
-            });
-        };
-        let last = match server.at {
-            // The local TCP stack does not know these connections, so it replies with a reset.
-            ServerLocation::Down(_) => rule(
-                "The server has been removed, so its clients must get a reset.",
-                "reset by this host",
-                vec![Statement::Counter, Statement::SetMark(0), goto(LOCAL)],
-            ),
-            _ => last,
-        };
-        remember(&mut begins, &last, server.id, Some(SHORT_TIMEOUT));
-        remember(&mut stays, &last, server.id, None);
-        remember(&mut ends, &last, server.id | CLOSING, Some(SHORT_TIMEOUT));
-        [
-            chain(
-                &forward.server_chain(server),
-                "a real server",
-                "One real server.",
-                new,
-            ),
-            chain(
-                &beginning,
-                "a real server, first packets of connections",
-                "The same, for TCP connections that are stored when their next packet arrives.",
-                begins,
-            ),
-            chain(
-                &staying,
-                "a real server, connections that go on",
-                "The same, for its existing TCP connections.",
-                stays,
-            ),
-            chain(
-                &closing,
-                "a real server, connections that end",
-                "The same, for closing connections.",
-                ends,
-            ),
-        ]
+        }
+    }
+}
+
+fn packet_dispatch() -> Dispatch {
+    Dispatch {
+        method: Forwarding::Direct,
+        chain_prefix: "direct",
+        otherwise: Verdict::Goto(LOCAL.into()),
+    }
+}
+
+fn error_dispatch() -> Dispatch {
+    Dispatch {
+        chain_prefix: "direct_errors",
+        ..packet_dispatch()
+    }
+}
+
+fn connection_map(version: &IpVersion, name: &str, size: u32) -> Set {
+    Set {
+        name: name.into(),
+        key: KeyType::RawPair(version.ends.0, version.ends.1),
+        size: Some(size),
+        timeout: Timeout::All(IDLE_TIMEOUT),
+        data: Some(DataType::Mark),
+        filled: ElementSource::ByPackets,
+        comment: "TCP connections and their real servers".into(),
+        why: "TCP connections, by address and ports, and the numbers of their \
+              real servers."
+            .into(),
+        elements: Vec::new(),
+    }
+}
+
+/// Builds the map from the ID that is stored for a connection to the chain for its next packet.
+fn servers_map(forward: &Forward) -> Set {
+    let mut elements = Vec::new();
+    for server in &forward.servers {
+        let established = Verdict::Goto(forward.established_chain(server));
+        let closing = Verdict::Goto(forward.closing_chain(server));
+        elements.push((Key::Mark(server.id), established));
+        elements.push((Key::Mark(server.id | CLOSING), closing));
+    }
+
+    let why = "Real servers, by the numbers that are stored for connections.";
+    let set = verdicts(
+        &forward.object_name("servers"),
+        KeyType::Mark,
+        ("real servers by number", why),
+        elements,
+    );
+    Set {
+        size: Some(SERVERS),
+        ..set
     }
 }
 
@@ -675,10 +728,6 @@ fn send(why: &str, to: MacAddr, from: MacAddr) -> Rule {
 
 /// Returns the name of the set that holds a service's ports as quoted in ICMP errors of one IP
 /// version.
-fn quoted_set(service: &Service, of: &IpVersion) -> String {
-    format!(
-        "{}_{}",
-        if of.is_v4 { "quoted4" } else { "quoted6" },
-        service.name
-    )
+fn quoted_set(service: &Service, version: &IpVersion) -> String {
+    format!("{}_{}", version.pick(["quoted4", "quoted6"]), service.name)
 }

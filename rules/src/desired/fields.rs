@@ -92,9 +92,21 @@ pub(super) struct QuotedPort {
     pub map: &'static str,
     pub protocol: RawField,
     pub port: RawField,
-    /// Whether this is IPv4, where the header may have options and the packet may be a non-initial
-    /// fragment.
-    pub is_ip4: bool,
+}
+
+impl QuotedPort {
+    /// Returns the expression that loads the quoted protocol and port.
+    pub fn expr(self) -> Expr {
+        Expr::RawPair(self.protocol, self.port)
+    }
+
+    pub fn key_type(self) -> KeyType {
+        KeyType::RawPair(self.protocol, self.port)
+    }
+
+    pub fn key(protocol: Protocol, port: u16) -> Key {
+        Key::RawPair(vec![protocol.number()], port.to_be_bytes().to_vec())
+    }
 }
 
 pub(super) const QUOTED_PORT4: QuotedPort = QuotedPort {
@@ -109,7 +121,6 @@ pub(super) const QUOTED_PORT4: QuotedPort = QuotedPort {
         offset: 28,
         len: 2,
     },
-    is_ip4: true,
 };
 
 pub(super) const QUOTED_PORT6: QuotedPort = QuotedPort {
@@ -124,7 +135,6 @@ pub(super) const QUOTED_PORT6: QuotedPort = QuotedPort {
         offset: 48,
         len: 2,
     },
-    is_ip4: false,
 };
 
 /// Fields of a packet that identify the client.

@@ -8,11 +8,12 @@
 //! This module has the code shared by the forwarding methods: [`direct`](super::direct) forwards
 //! frames without translation, and [`nat`](super::nat) uses NAT.
 
-use std::{net::IpAddr, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use super::{
-    Affinity, DesiredState, Persistence, Plan, Service, VIPS4, VIPS6, drop, fields::*, goto,
-    ports::verdicts, rule, sets::fixed,
+    Affinity, DesiredState, FIRST_ICMPV6_INFORMATIONAL, ICMP_ERRORS, IPPROTO_ICMPV6, Persistence,
+    Plan, REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6, Service, VIPS4, VIPS6, drop, fields::*, goto,
+    is, is_in, join, ports::verdicts, rule, sets::fixed, tracking::ICMP,
 };
 use crate::model::*;
 
@@ -158,6 +159,14 @@ impl DesiredState {
             .iter()
             .find(|forward| forward.service == service.name)
     }
+
+    /// Returns the real servers of a service. It has none unless it is forwarded.
+    pub(super) fn servers_of(&self, service: &Service) -> &[RealServer] {
+        match self.forward_of(service) {
+            Some(forward) => &forward.servers,
+            None => &[],
+        }
+    }
 }
 
 impl Forward {
@@ -183,27 +192,38 @@ impl Forward {
         }
     }
 
-    pub(super) fn object_name(&self, what: &str) -> String {
-        format!("{what}_{}", self.service)
+    pub(super) fn object_name(&self, kind: &str) -> String {
+        format!("{kind}_{}", self.service)
     }
 
     pub(super) fn server_chain(&self, server: &RealServer) -> String {
         format!("to_{}_{}", self.service, server.name)
     }
 
-    pub(super) fn slots(&self, of: &IpVersion) -> Set {
-        let slots = if of.is_v4 { &self.slots4 } else { &self.slots6 };
-        let element = |(slot, server): (u32, &u16)| {
-            let server = self.servers.get(usize::from(*server))?;
-            let data = Some(Data::Verdict(Verdict::Goto(self.server_chain(server))));
-            Some(Element {
-                key: Key::Slice(slot),
-                timeout: None,
-                data,
-            })
+    /// Returns the entry of a verdict map that leads from a server's ID to its chain.
+    pub(super) fn server_entry(&self, server: &RealServer) -> (Key, Verdict) {
+        (
+            Key::Mark(server.id),
+            Verdict::Goto(self.server_chain(server)),
+        )
+    }
+
+    pub(super) fn slots(&self, version: &IpVersion) -> Set {
+        let slots = if version.is_v4 {
+            &self.slots4
+        } else {
+            &self.slots6
         };
+        let mut elements = Vec::new();
+        for (slot, index) in (0..).zip(slots) {
+            if let Some(server) = self.servers.get(usize::from(*index)) {
+                let verdict = Verdict::Goto(self.server_chain(server));
+                elements.push(Element::with_verdict(Key::Slice(slot), verdict));
+            }
+        }
+
         Set {
-            name: self.object_name(of.slots),
+            name: self.object_name(version.slots),
             key: KeyType::Slice { of: FORWARD_SLOTS },
             size: Some(FORWARD_SLOTS),
             timeout: Timeout::Never,
@@ -211,16 +231,47 @@ impl Forward {
             filled: ElementSource::ByCommits,
             comment: "slots of the client space: the real server of new clients".into(),
             why: "The real server for a new client. All hosts have the same map.".into(),
-            elements: (0..).zip(slots).filter_map(element).collect(),
+            elements,
         }
     }
 }
 
+/// Returns the addresses and ports of the servers that see the client's address.
+pub(super) fn unmasqueraded_servers(
+    servers: &[RealServer],
+) -> impl Iterator<Item = (IpAddr, Option<u16>)> {
+    servers.iter().filter_map(|server| match server.at {
+        ServerLocation::Address {
+            address,
+            port,
+            masquerade: false,
+        } => Some((address, port)),
+        _ => None,
+    })
+}
+
+/// Where to send the packets of each service, for one forwarding method.
+pub(super) struct Dispatch {
+    pub method: Forwarding,
+    /// Name prefix of the chains of the services that are forwarded by this method.
+    pub chain_prefix: &'static str,
+    /// Verdict for all other services.
+    pub otherwise: Verdict,
+}
+
 /// Names, fields and matches that depend on the IP version.
+#[derive(Clone)]
 pub(super) struct IpVersion {
     pub is_v4: bool,
     pub protocol: Value,
+    pub icmp: Value,
+    pub saddr: Field,
+    pub daddr: Field,
+    pub address_key: KeyType,
+    /// Key type for an address and a port.
+    pub endpoint_key: KeyType,
     pub source: Client,
+    pub destination: Client,
     pub quoted: Client,
     pub quoted_port: QuotedPort,
     pub slots: &'static str,
@@ -230,53 +281,101 @@ pub(super) struct IpVersion {
     /// Fields that identify a connection.
     pub ends: (RawField, RawField),
     /// Match that excludes fragments without ports.
-    pub first: Statement,
+    pub has_ports: Statement,
+    /// Match that excludes all fragments.
+    pub unfragmented: Statement,
     pub errors: &'static str,
-    pub vips: (Field, &'static str),
+    pub vips: &'static str,
+    pub remote_connections: &'static str,
     pub masqueraded: &'static str,
 }
 
 pub(super) const V4: IpVersion = IpVersion {
     is_v4: true,
     protocol: IP,
+    icmp: ICMP,
+    saddr: Field::IpSaddr,
+    daddr: Field::IpDaddr,
+    address_key: KeyType::Ipv4,
+    endpoint_key: KeyType::Ipv4Port,
     source: SOURCE4,
+    destination: DESTINATION4,
     quoted: QUOTED4_CLIENT,
     quoted_port: QUOTED_PORT4,
     slots: "slots4",
     connections: [CONNECTIONS4, MORE_CONNECTIONS4],
     inherited: INHERITED4,
     ends: (ENDPOINTS4, PORTS),
-    first: Statement::Compare(Expr::Ip4FragmentOffset, Op::Eq, Value::Zero),
+    has_ports: Statement::Compare(Expr::Ip4FragmentOffset, Op::Eq, Value::Zero),
+    unfragmented: UNFRAGMENTED4,
     errors: DIRECTED_ERRORS4,
-    vips: (Field::IpDaddr, VIPS4),
+    vips: VIPS4,
+    remote_connections: REMOTE_CONNECTIONS4,
     masqueraded: MASQUERADED4,
 };
 
 pub(super) const V6: IpVersion = IpVersion {
     is_v4: false,
     protocol: IP6,
+    icmp: IPPROTO_ICMPV6,
+    saddr: Field::Ip6Saddr,
+    daddr: Field::Ip6Daddr,
+    address_key: KeyType::Ipv6,
+    endpoint_key: KeyType::Ipv6Port,
     source: SOURCE6,
+    destination: DESTINATION6,
     quoted: QUOTED6_CLIENT,
     quoted_port: QUOTED_PORT6,
     slots: "slots6",
     connections: [CONNECTIONS6, MORE_CONNECTIONS6],
     inherited: INHERITED6,
     ends: (ENDPOINTS6, PORTS),
-    first: UNFRAGMENTED6,
+    has_ports: UNFRAGMENTED6,
+    unfragmented: UNFRAGMENTED6,
     errors: DIRECTED_ERRORS6,
-    vips: (Field::Ip6Daddr, VIPS6),
+    vips: VIPS6,
+    remote_connections: REMOTE_CONNECTIONS6,
     masqueraded: MASQUERADED6,
 };
 
 impl IpVersion {
     pub fn match_protocol(&self) -> Statement {
-        Statement::Compare(Expr::Protocol, Op::Eq, self.protocol.clone())
+        is(Expr::Protocol, self.protocol.clone())
     }
 
     /// Matches packets addressed to a VIP.
     pub fn match_vip(&self) -> Statement {
-        let (daddr, vips) = self.vips;
-        Statement::In(Expr::Field(daddr), vips.into())
+        is_in(self.daddr, self.vips)
+    }
+
+    /// Matches packets whose source is a VIP.
+    pub fn match_from_vip(&self) -> Statement {
+        is_in(self.saddr, self.vips)
+    }
+
+    pub fn match_icmp_error(&self) -> Statement {
+        if self.is_v4 {
+            is_in(Field::IcmpType, ICMP_ERRORS)
+        } else {
+            let kind = Expr::Field(Field::Icmpv6Type);
+            Statement::Compare(kind, Op::Lt, FIRST_ICMPV6_INFORMATIONAL)
+        }
+    }
+
+    /// Returns the alternative for this IP version.
+    pub fn pick<T>(&self, [v4, v6]: [T; 2]) -> T {
+        if self.is_v4 { v4 } else { v6 }
+    }
+
+    /// Whether the address has this IP version.
+    pub fn includes(&self, address: IpAddr) -> bool {
+        address.is_ipv4() == self.is_v4
+    }
+
+    /// Returns the set keys for those addresses that have this IP version.
+    pub fn address_keys(&self, addresses: &BTreeSet<IpAddr>) -> Vec<Key> {
+        let included = addresses.iter().filter(|address| self.includes(**address));
+        included.copied().map(Key::address).collect()
     }
 
     pub fn endpoints(&self) -> Expr {
@@ -285,11 +384,27 @@ impl IpVersion {
 }
 
 impl Plan<'_> {
+    /// Returns the IP versions that have a VIP.
     pub(super) fn versions(&self) -> impl Iterator<Item = IpVersion> {
-        let there = [(!self.vips4.is_empty(), V4), (!self.vips6.is_empty(), V6)];
-        there
-            .into_iter()
-            .filter_map(|(there, version)| there.then_some(version))
+        let v4 = (!self.vips4.is_empty()).then_some(V4);
+        let v6 = (!self.vips6.is_empty()).then_some(V6);
+        v4.into_iter().chain(v6)
+    }
+
+    /// Whether any service is forwarded by this method.
+    pub(super) fn uses(&self, method: Forwarding) -> bool {
+        self.forwards(method).next().is_some()
+    }
+
+    pub(super) fn forward_by(&self, method: Forwarding, service: &Service) -> Option<&Forward> {
+        self.forwards(method)
+            .find(|forward| forward.service == service.name)
+    }
+
+    /// Returns the service that is forwarded, unless it is the catch-all service.
+    pub(super) fn port_service_of(&self, forward: &Forward) -> Option<&Service> {
+        self.by_port()
+            .find(|service| service.name == forward.service)
     }
 
     pub(super) fn forwards(&self, method: Forwarding) -> impl Iterator<Item = &Forward> {
@@ -300,15 +415,18 @@ impl Plan<'_> {
     }
 
     /// Builds the statement that hashes a client to a slot and jumps to that slot's server.
-    pub(super) fn by_slot(&self, forward: &Forward, of: &IpVersion, client: Client) -> Statement {
-        let by_port = self
-            .by_port()
-            .any(|service| service.name == forward.service);
-        let client = if by_port {
+    pub(super) fn by_slot(
+        &self,
+        forward: &Forward,
+        version: &IpVersion,
+        client: Client,
+    ) -> Statement {
+        let client = if self.port_service_of(forward).is_some() {
             client.with_port(forward.by)
         } else {
             client.by_address(forward.by)
         };
+
         // Use a different seed than for the slices. Otherwise all clients in a slice would get the
         // same server.
         let slot = Expr::Jhash {
@@ -316,118 +434,106 @@ impl Plan<'_> {
             modulus: FORWARD_SLOTS,
             seed: !self.wanted.seed,
         };
-        Statement::Vmap(slot, forward.object_name(of.slots))
+        Statement::Vmap(slot, forward.object_name(version.slots))
     }
 
-    /// Returns the target chain of each service that is forwarded by `method`. If the catch-all
-    /// service is forwarded, locally served services are included with the verdict `here`.
-    pub(super) fn service_verdicts(
-        &self,
-        method: Forwarding,
-        what: &str,
-        here: &Verdict,
-    ) -> Vec<(&Service, Verdict)> {
-        let rest = self
-            .forwards(method)
-            .any(|forward| forward.service == self.rest.name);
-        let to = |service: &Service| match self.forwards(method).find(|f| f.service == service.name)
-        {
-            Some(forward) => Some(Verdict::Goto(forward.object_name(what))),
-            None => rest.then(|| here.clone()),
-        };
-        self.by_port()
-            .filter_map(|service| Some((service, to(service)?)))
-            .collect()
-    }
+    /// Returns the verdict for each service that is forwarded by the method. The other services
+    /// are only included if the catch-all service is forwarded, because it would get their packets.
+    fn service_verdicts(&self, dispatch: &Dispatch) -> Vec<(&Service, Verdict)> {
+        let forwards_catch_all = self.forward_by(dispatch.method, &self.catch_all).is_some();
 
-    /// Like `leads`, but by protocol and port, and only for services that use all VIPs.
-    pub(super) fn port_verdicts(
-        &self,
-        method: Forwarding,
-        what: &str,
-        here: &Verdict,
-    ) -> Vec<(Protocol, u16, Verdict)> {
-        let mut ports = Vec::new();
-        for (service, to) in self
-            .service_verdicts(method, what, here)
-            .into_iter()
-            .filter(|(s, _)| s.vips.is_empty())
-        {
-            ports.extend(
-                service
-                    .ports
-                    .iter()
-                    .flatten()
-                    .map(|(protocol, port)| (*protocol, *port, to.clone())),
-            );
+        let mut verdicts = Vec::new();
+        for service in self.by_port() {
+            if let Some(forward) = self.forward_by(dispatch.method, service) {
+                let chain = forward.object_name(dispatch.chain_prefix);
+                verdicts.push((service, Verdict::Goto(chain)));
+            } else if forwards_catch_all {
+                verdicts.push((service, dispatch.otherwise.clone()));
+            }
         }
+        verdicts
+    }
+
+    /// Like [`Self::service_verdicts`], but only for services that use some of the VIPs.
+    pub(super) fn vip_specific_verdicts(&self, dispatch: &Dispatch) -> Vec<(&Service, Verdict)> {
+        let mut verdicts = self.service_verdicts(dispatch);
+        verdicts.retain(|(service, _)| !service.vips.is_empty());
+        verdicts
+    }
+
+    /// Like [`Self::service_verdicts`], but by protocol and port, and only for services that use
+    /// all VIPs.
+    pub(super) fn port_verdicts(&self, dispatch: &Dispatch) -> Vec<(Protocol, u16, Verdict)> {
+        let mut ports = Vec::new();
+        for (service, verdict) in self.service_verdicts(dispatch) {
+            if !service.vips.is_empty() {
+                continue;
+            }
+            for (protocol, port) in service.listed_ports() {
+                ports.push((protocol, port, verdict.clone()));
+            }
+        }
+
         ports.sort_by_key(|(protocol, port, _)| (*protocol, *port));
         ports.dedup_by_key(|(protocol, port, _)| (*protocol, *port));
         ports
     }
 
     /// Builds the port sets of services that use only some of the VIPs.
-    pub(super) fn ports_sets(&self, method: Forwarding) -> Vec<Set> {
-        let chosen = self
-            .service_verdicts(method, "", &Verdict::Accept)
-            .into_iter()
-            .filter(|(s, _)| !s.vips.is_empty());
-        let set = |(service, _): (&Service, Verdict)| {
+    pub(super) fn ports_sets(&self, dispatch: &Dispatch) -> Vec<Set> {
+        let mut sets = Vec::new();
+        for (service, _) in self.vip_specific_verdicts(dispatch) {
             let keys = service.port_keys().collect();
             let why = "The ports of a service that uses only some of the VIPs.";
-            fixed(
+            sets.push(fixed(
                 &ports_set(service),
                 KeyType::ProtocolPort,
                 keys,
                 "ports of a service",
                 why,
-            )
-        };
-        chosen.map(set).collect()
+            ));
+        }
+        sets
     }
 
     /// Returns the rules that dispatch packets to the chains of services that use only some of the
     /// VIPs.
+    ///
+    /// Each rule starts with the matches from `before`, and looks up the field from `port` in the
+    /// set that `set` names.
     pub(super) fn by_address(
         &self,
-        (method, what, here): (Forwarding, &str, &Verdict),
+        dispatch: &Dispatch,
         before: impl Fn(&IpVersion) -> Vec<Statement>,
         port: impl Fn(&IpVersion) -> Expr,
         set: impl Fn(&Service, &IpVersion) -> String,
     ) -> Vec<Rule> {
         let mut rules = Vec::new();
-        for (service, to) in self
-            .service_verdicts(method, what, here)
-            .into_iter()
-            .filter(|(s, _)| !s.vips.is_empty())
-        {
-            for of in self.versions() {
-                let Some(is_for) = self.match_service_vip(service, of.is_v4) else {
+        for (service, verdict) in self.vip_specific_verdicts(dispatch) {
+            for version in self.versions() {
+                let Some(to_vip) = self.match_service_vip(service, &version) else {
                     continue;
                 };
-                let last = [
-                    is_for,
-                    Statement::In(port(&of), set(service, &of)),
-                    Statement::Verdict(to.clone()),
-                ];
+
+                let mut statements = before(&version);
+                statements.extend([
+                    to_vip,
+                    is_in(port(&version), set(service, &version)),
+                    Statement::Verdict(verdict.clone()),
+                ]);
                 let why = "A service that uses only some of the VIPs.";
-                rules.push(rule(why, "", before(&of).into_iter().chain(last).collect()));
+                rules.push(rule(why, "", statements));
             }
         }
         rules
     }
 
-    pub(super) fn ports_map(
-        &self,
-        name: &str,
-        method: Forwarding,
-        what: &str,
-        here: &Verdict,
-    ) -> Set {
-        let ports = self.port_verdicts(method, what, here);
+    pub(super) fn ports_map(&self, name: &str, dispatch: &Dispatch) -> Set {
+        let ports = self.port_verdicts(dispatch);
         let elements = ports
             .into_iter()
             .map(|(protocol, port, to)| (Key::ProtocolPort(protocol, port), to));
+
         let why = "Services with real servers, by protocol and port.";
         verdicts(
             name,
@@ -440,37 +546,32 @@ impl Plan<'_> {
     /// Returns the rules that dispatch a packet to the chain of its service.
     pub(super) fn dispatch(
         &self,
-        method: Forwarding,
+        dispatch: &Dispatch,
         map: &str,
-        (what, here): (&str, &Verdict),
         before: impl Fn(&IpVersion) -> Vec<Statement>,
     ) -> Vec<Rule> {
-        let port = |_: &IpVersion| Expr::ProtocolPort;
-        let mut rules = self.by_address((method, what, here), &before, port, |service, _| {
-            ports_set(service)
-        });
-        let rest = self
-            .forwards(method)
-            .find(|forward| forward.service == self.rest.name);
+        let mut rules = self.by_address(
+            dispatch,
+            &before,
+            |_| Expr::ProtocolPort,
+            |service, _| ports_set(service),
+        );
+
+        let catch_all = self.forward_by(dispatch.method, &self.catch_all);
         for version in self.versions() {
-            let mut add = |why, last: Vec<Statement>| {
-                rules.push(rule(
-                    why,
-                    "",
-                    before(&version).into_iter().chain(last).collect(),
-                ));
-            };
-            add(
-                "A service with real servers.",
-                vec![Statement::Vmap(Expr::ProtocolPort, map.into())],
-            );
-            for protocol in [TCP, UDP].into_iter().filter(|_| rest.is_some()) {
-                let last = rest.map(|forward| goto(&forward.object_name(what)));
-                let is_this = Statement::Compare(Expr::L4Proto, Op::Eq, protocol);
-                add(
-                    "All other ports.",
-                    [is_this].into_iter().chain(last).collect(),
-                );
+            let by_port = Statement::Vmap(Expr::ProtocolPort, map.into());
+            let statements = join(before(&version), [by_port]);
+            rules.push(rule("A service with real servers.", "", statements));
+
+            if let Some(forward) = catch_all {
+                let chain = forward.object_name(dispatch.chain_prefix);
+                for protocol in [TCP, UDP] {
+                    let statements = join(
+                        before(&version),
+                        [is(Expr::L4Proto, protocol), goto(&chain)],
+                    );
+                    rules.push(rule("All other ports.", "", statements));
+                }
             }
         }
         rules
@@ -489,10 +590,10 @@ const INHERITED_FOR: Duration = Duration::from_secs(15 * 60);
 
 /// Builds the map of other hosts' connections, which this host takes over together with their
 /// slices.
-pub(super) fn inherited_map(of: IpVersion) -> Set {
+pub(super) fn inherited_map(version: IpVersion) -> Set {
     Set {
-        name: of.inherited.into(),
-        key: KeyType::RawPair(of.ends.0, of.ends.1),
+        name: version.inherited.into(),
+        key: KeyType::RawPair(version.ends.0, version.ends.1),
         size: Some(INHERITED),
         timeout: Timeout::All(INHERITED_FOR),
         data: Some(DataType::Mark),

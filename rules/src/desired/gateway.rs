@@ -10,12 +10,12 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::{
-    DesiredState, FENCE, Forwarding, PACKET_HOST, Plan, REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6,
-    Service, SliceState, accept, chain, drop, drop_unmapped_slice,
+    DesiredState, FENCE, Forwarding, PACKET_HOST, Plan, Service, SliceState, accept, chain, drop,
+    drop_unmapped_slice,
     egress::EGRESS_PRIORITY,
     fields::*,
-    forward::{IpVersion, SERVERS, ports_set},
-    goto, hooked, jump,
+    forward::{IpVersion, SERVERS, V4, V6, ports_set},
+    goto, hooked, is, is_in, is_not, join, jump,
     lookup::INGRESS_PRIORITY,
     ports::verdicts,
     resumption::virtual_endpoints,
@@ -65,23 +65,17 @@ pub struct Gateway {
 /// Derives the gateway's MAC address from the cluster MAC. The two differ in case they are on the
 /// same segment.
 pub fn gateway_mac(cluster_mac: MacAddr) -> MacAddr {
-    let MacAddr([first, rest @ ..]) = cluster_mac;
-    let [a, b, c, d, e] = rest;
+    let MacAddr(mut bytes) = cluster_mac;
     // A locally administered unicast address.
-    MacAddr([
-        (first & 0xf8) | if first & 4 == 0 { 6 } else { 2 },
-        a,
-        b,
-        c,
-        d,
-        e,
-    ])
+    let low_bits = if bytes[0] & 0b100 == 0 { 0b110 } else { 0b010 };
+    bytes[0] = (bytes[0] & 0xf8) | low_bits;
+    MacAddr(bytes)
 }
 
 /// Returns the edit to a service's gateway map when its slices change.
 pub(super) fn edit(wanted: &DesiredState, old: &Service, new: &Service) -> Option<Edit> {
     wanted.gateway.as_ref()?;
-    let (set, to_where): (String, VerdictFn) = match new.ports {
+    let (set, verdict_for): (String, VerdictFn) = match new.ports {
         None => (OUTGOING.into(), outgoing),
         Some(_) if replies_via_gateway(wanted, new) => (
             service_object_name(REPLIES, new),
@@ -89,10 +83,16 @@ pub(super) fn edit(wanted: &DesiredState, old: &Service, new: &Service) -> Optio
         ),
         Some(_) => return None,
     };
-    let changed = (0..wanted.slices).filter(|n| to_where(old.state(*n)) != to_where(new.state(*n)));
-    let (out, into) = changed
-        .map(|n| (element(to_where, old, n), element(to_where, new, n)))
-        .unzip();
+
+    let mut out = Vec::new();
+    let mut into = Vec::new();
+    for slice in 0..wanted.slices {
+        if verdict_for(old.state(slice)) != verdict_for(new.state(slice)) {
+            out.push(element(verdict_for, old, slice));
+            into.push(element(verdict_for, new, slice));
+        }
+    }
+
     Some(Edit {
         set,
         key: KeyType::Slice { of: 0 },
@@ -105,12 +105,8 @@ pub(super) fn edit(wanted: &DesiredState, old: &Service, new: &Service) -> Optio
 /// Maps a slice state to the verdict for a frame sent to the gateway.
 type VerdictFn = fn(SliceState) -> Verdict;
 
-fn element(leads: VerdictFn, service: &Service, slice: u32) -> Element {
-    Element {
-        key: Key::Slice(slice),
-        timeout: None,
-        data: Some(Data::Verdict(leads(service.state(slice)))),
-    }
+fn element(verdict_for: VerdictFn, service: &Service, slice: u32) -> Element {
+    Element::with_verdict(Key::Slice(slice), verdict_for(service.state(slice)))
 }
 
 /// Selects the verdicts for a service's replies. If the client's address and port are known for
@@ -165,9 +161,23 @@ fn outgoing(state: SliceState) -> Verdict {
     }
 }
 
-/// Returns the fields of a packet's destination, which is hashed to a slice like a client.
-fn destination(of: &IpVersion) -> Client {
-    if of.is_v4 { DESTINATION4 } else { DESTINATION6 }
+impl Gateway {
+    /// Matches packets that arrive on the real servers' interface.
+    pub(super) fn match_interface(&self) -> Statement {
+        is(Expr::InputName, Value::Name(self.interface.clone()))
+    }
+
+    fn address_set(&self, version: &IpVersion) -> Set {
+        let addresses = self.addresses.iter().copied().collect();
+        let why = "The addresses that real servers use as their gateway.";
+        fixed(
+            version.pick([GATEWAYS4, GATEWAYS6]),
+            version.address_key,
+            version.address_keys(&addresses),
+            "the servers' gateway",
+            why,
+        )
+    }
 }
 
 impl Plan<'_> {
@@ -176,70 +186,55 @@ impl Plan<'_> {
         let Some(gateway) = &self.wanted.gateway else {
             return Vec::new();
         };
-        let mut sets = Vec::new();
-        for (name, key, is_v4) in [
-            (GATEWAYS4, KeyType::Ipv4, true),
-            (GATEWAYS6, KeyType::Ipv6, false),
-        ] {
-            let addresses: BTreeSet<IpAddr> = gateway
-                .addresses
-                .iter()
-                .copied()
-                .filter(|address| address.is_ipv4() == is_v4)
-                .collect();
-            let keys = addresses.into_iter().map(|address| match address {
-                IpAddr::V4(address) => Key::Ipv4(address),
-                IpAddr::V6(address) => Key::Ipv6(address),
-            });
-            let why = "The addresses that real servers use as their gateway.";
-            sets.push(fixed(
-                name,
-                key,
-                keys.collect(),
-                "the servers' gateway",
-                why,
-            ));
-        }
-        let ports = self.reply_ports().into_iter();
-        let elements = ports
-            .map(|((protocol, port), to)| (Key::ProtocolPort(protocol, port), to))
-            .collect();
-        let why = "Services, by the ports from which their real servers reply.";
-        let about = ("services by their servers' ports", why);
-        let answering = verdicts(REPLY_PORTS, KeyType::ProtocolPort, about, elements);
-        sets.push(Set {
-            size: Some(SERVERS),
-            ..answering
-        });
+
+        let mut sets = vec![
+            gateway.address_set(&V4),
+            gateway.address_set(&V6),
+            self.reply_ports_map(),
+        ];
         sets.extend(self.reply_server_maps());
-        let slices = |name: String, leads: VerdictFn, service: &Service, why: &str| Set {
-            name,
-            key: KeyType::Slice {
-                of: self.wanted.slices,
-            },
-            size: Some(self.wanted.slices),
-            timeout: Timeout::Never,
-            data: Some(DataType::Verdict),
-            filled: ElementSource::ByCommits,
-            comment: "slices of the destination, for what servers send".into(),
-            why: why.into(),
-            elements: (0..self.wanted.slices)
-                .map(|n| element(leads, service, n))
-                .collect(),
-        };
+
         for service in self.gateway_services() {
             let why = "Replies, by the client's slice. This host has no connections in another \
                        host's slice.";
-            sets.push(slices(
+            sets.push(self.gateway_slice_map(
                 service_object_name(REPLIES, service),
                 reply_verdict_fn(self.wanted, service),
                 service,
                 why,
             ));
         }
+
         let why = "Traffic that real servers originate, by the slice of its destination.";
-        sets.push(slices(OUTGOING.into(), outgoing, &self.rest, why));
+        sets.push(self.gateway_slice_map(OUTGOING.into(), outgoing, &self.catch_all, why));
         sets
+    }
+
+    fn reply_ports_map(&self) -> Set {
+        let ports = self.reply_ports().into_iter();
+        let elements = ports
+            .map(|((protocol, port), to)| (Key::ProtocolPort(protocol, port), to))
+            .collect();
+
+        let why = "Services, by the ports from which their real servers reply.";
+        let about = ("services by their servers' ports", why);
+        Set {
+            size: Some(SERVERS),
+            ..verdicts(REPLY_PORTS, KeyType::ProtocolPort, about, elements)
+        }
+    }
+
+    fn gateway_slice_map(
+        &self,
+        name: String,
+        verdict_for: VerdictFn,
+        service: &Service,
+        why: &str,
+    ) -> Set {
+        let comment = "slices of the destination, for what servers send";
+        self.slice_map(name, DataType::Verdict, comment, why, |slice| {
+            Some(element(verdict_for, service, slice))
+        })
     }
 
     /// Builds the gateway's chains in the netdev table.
@@ -247,215 +242,157 @@ impl Plan<'_> {
         let Some(gateway) = &self.wanted.gateway else {
             return Vec::new();
         };
+
         let mut chains = vec![hooked(
             "gateway",
-            Hook {
-                place: HookPoint::Ingress(gateway.interface.clone()),
-                priority: INGRESS_PRIORITY,
-            },
+            HookPoint::Ingress(gateway.interface.clone()).with_priority(INGRESS_PRIORITY),
             "every frame of the real servers: drop what is another host's",
             "Every frame that arrives on the real servers' interface.",
             self.for_gateway(gateway),
         )];
+
         for service in self.gateway_services() {
-            let by_client = |of: IpVersion| {
-                let client = self.slice_of(destination(&of).with_port(service.affinity));
-                rule(
-                    "Hash the client's address.",
-                    "",
-                    vec![
-                        of.match_protocol(),
-                        Statement::Vmap(client, service_object_name(REPLIES, service)),
-                    ],
-                )
-            };
-            let rules = self
-                .versions()
-                .map(by_client)
-                .chain([drop_unmapped_slice()])
-                .collect();
-            let why = "Replies from a service's real servers.";
-            chains.push(chain(
-                &service_object_name(REPLIES, service),
-                "answers to the clients of a service",
-                why,
-                rules,
-            ));
+            chains.push(self.service_replies_chain(service));
         }
         chains.extend(self.by_server_chain());
-        let as_own = |of: IpVersion| {
+
+        chains.extend([
+            self.inherited_replies_chain(),
+            opening_chain(),
+            opened_chain(),
+            reply_chain(),
+            self.server_delivery_chain(gateway),
+            mask_chain(gateway),
+        ]);
+        chains
+    }
+
+    fn service_replies_chain(&self, service: &Service) -> Chain {
+        let mut rules = Vec::new();
+        for version in self.versions() {
+            let client = self.slice_of(version.destination.with_port(service.affinity));
+            rules.push(rule(
+                "Hash the client's address.",
+                "",
+                vec![
+                    version.match_protocol(),
+                    Statement::Vmap(client, service_object_name(REPLIES, service)),
+                ],
+            ));
+        }
+        rules.push(drop_unmapped_slice());
+
+        let why = "Replies from a service's real servers.";
+        chain(
+            &service_object_name(REPLIES, service),
+            "answers to the clients of a service",
+            why,
+            rules,
+        )
+    }
+
+    fn inherited_replies_chain(&self) -> Chain {
+        let mut rules = Vec::new();
+        if self.tracked {
+            for version in self.versions() {
+                let client = Expr::FieldPair(version.daddr, Field::TcpDport);
+                rules.push(rule(
+                    "Connections that are known to be on another host.",
+                    "",
+                    vec![is_in(client, version.remote_connections), goto(REPLY)],
+                ));
+            }
+        }
+        rules.push(rule(
+            "This host accepts everything else.",
+            "",
+            vec![goto(FROM_SERVER)],
+        ));
+
+        chain(
+            INHERITED,
+            "as own, but what is known to live elsewhere is left in peace",
+            "Replies to the clients of a failed host, while another host still has \
+             connections in the same slice.",
+            rules,
+        )
+    }
+
+    fn server_delivery_chain(&self, gateway: &Gateway) -> Chain {
+        let rules = self.versions().map(|version| {
             rule(
                 "Deliver it as if it had been sent to this host's own MAC address.",
                 "",
                 vec![
-                    of.match_protocol(),
+                    version.match_protocol(),
                     Statement::SetMac(Field::EtherDaddr, gateway.interface_mac),
                     Statement::SetPacketTypeHost,
                     accept(),
                 ],
             )
-        };
-        let is_remote = |of: IpVersion| {
-            let (client, set) = match of.is_v4 {
-                true => (Field::IpDaddr, REMOTE_CONNECTIONS4),
-                false => (Field::Ip6Daddr, REMOTE_CONNECTIONS6),
-            };
-            let is_listed = Statement::In(Expr::FieldPair(client, Field::TcpDport), set.into());
-            rule(
-                "Connections that are known to be on another host.",
-                "",
-                vec![is_listed, goto(REPLY)],
-            )
-        };
-        let listed = self.versions().filter(|_| self.tracked).map(is_remote);
-        chains.extend([
-            chain(
-                INHERITED,
-                "as own, but what is known to live elsewhere is left in peace",
-                "Replies to the clients of a failed host, while another host still has \
-                 connections in the same slice.",
-                listed
-                    .chain([rule(
-                        "This host accepts everything else.",
-                        "",
-                        vec![goto(FROM_SERVER)],
-                    )])
-                    .collect(),
-            ),
-            chain(
-                OPENING,
-                "may be new",
-                "Traffic that real servers originate, to a destination in one of this host's \
-                 slices.",
-                vec![
-                    rule(
-                        "It may belong to a TCP connection on another host.",
-                        "",
-                        vec![Statement::TcpNotSyn, goto(REPLY)],
-                    ),
-                    rule(
-                        "This host accepts everything else.",
-                        "",
-                        vec![goto(FROM_SERVER)],
-                    ),
-                ],
-            ),
-            chain(
-                OPENED,
-                "another host's, unless it is a TCP connection that lives here",
-                "The same, for destinations in other hosts' slices.",
-                vec![
-                    rule(
-                        "The connection may be older than the last move of its slice.",
-                        "",
-                        vec![Statement::TcpNotSyn, goto(REPLY)],
-                    ),
-                    rule(
-                        "The owner of the slice handles everything else.",
-                        "",
-                        vec![drop()],
-                    ),
-                ],
-            ),
-            chain(
-                REPLY,
-                "must belong to a connection that lives here",
-                "Packets that table inet accepts only if conntrack knows their connection.",
-                vec![rule(
-                    "Conntrack decides.",
-                    "",
-                    vec![Statement::SetMark(MARK), goto(FROM_SERVER)],
-                )],
-            ),
-            chain(
-                FROM_SERVER,
-                "accepted: in by the servers' device",
-                "Accepted packets.",
-                self.versions().map(as_own).collect(),
-            ),
-            hooked(
-                "gateway_mask",
-                Hook {
-                    place: HookPoint::Egress(gateway.macvlan.clone()),
-                    priority: EGRESS_PRIORITY,
-                },
-                "no switch must learn the gateway's MAC",
-                "Every frame that the gateway's macvlan interface sends: ARP replies and \
-                 neighbour advertisements.",
-                vec![rule(
-                    "Rewrite the source, as for the cluster MAC.",
-                    "replace the gateway's MAC with this host's MAC",
-                    vec![
-                        Statement::Compare(
-                            Expr::Field(Field::EtherSaddr),
-                            Op::Eq,
-                            Value::Mac(gateway.mac),
-                        ),
-                        Statement::SetMac(Field::EtherSaddr, gateway.interface_mac),
-                    ],
-                )],
-            ),
-        ]);
-        chains
+        });
+
+        chain(
+            FROM_SERVER,
+            "accepted: in by the servers' device",
+            "Accepted packets.",
+            rules.collect(),
+        )
     }
 
+    /// Returns the ingress rules of the real servers' interface.
     fn for_gateway(&self, gateway: &Gateway) -> Vec<Rule> {
         let mut rules = vec![
             rule(
                 "Frames for this host's own MAC address.",
                 "",
-                vec![
-                    Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST),
-                    accept(),
-                ],
+                vec![is(Expr::PacketType, PACKET_HOST), accept()],
             ),
             rule(
                 "Broadcasts, and frames for other machines.",
                 "",
-                vec![
-                    Statement::Compare(
-                        Expr::Field(Field::EtherDaddr),
-                        Op::Ne,
-                        Value::Mac(gateway.mac),
-                    ),
-                    accept(),
-                ],
+                vec![is_not(Field::EtherDaddr, Value::Mac(gateway.mac)), accept()],
             ),
             rule(
                 "Every host answers ARP requests for the gateway, with the same reply.",
                 "",
-                vec![Statement::Compare(Expr::Protocol, Op::Eq, ARP), accept()],
+                vec![is(Expr::Protocol, ARP), accept()],
             ),
         ];
+
         if !self.vips6.is_empty() {
-            let is_solicitation =
-                Statement::Compare(Expr::Field(Field::Icmpv6Type), Op::Eq, super::ND_SOLICIT);
+            let is_solicitation = is(Field::Icmpv6Type, super::ND_SOLICIT);
             rules.push(rule(
                 "The same for IPv6.",
                 "",
                 vec![is_solicitation, accept()],
             ));
         }
+
         rules.push(rule(
             "Only while the lease is valid.",
             "",
             vec![jump(FENCE)],
         ));
-        for of in self.versions() {
-            let (field, set, client) = match of.is_v4 {
-                true => (Field::IpDaddr, GATEWAYS4, SOURCE4),
-                false => (Field::Ip6Daddr, GATEWAYS6, SOURCE6),
-            };
-            let source_slice = self.slice_of(client.by_address(self.rest.affinity));
+        rules.extend(self.gateway_slice_lookups());
+        rules
+    }
+
+    /// Returns the rules that decide which host handles a packet for the gateway's MAC address.
+    fn gateway_slice_lookups(&self) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        for version in self.versions() {
+            let source_slice = self.slice_of(version.source.by_address(self.catch_all.affinity));
             rules.push(rule(
                 "One host replies to packets for the gateway itself, such as a ping.",
                 "",
                 vec![
-                    Statement::In(Expr::Field(field), set.into()),
+                    is_in(version.daddr, version.pick([GATEWAYS4, GATEWAYS6])),
                     Statement::Vmap(source_slice, OUTGOING.into()),
                 ],
             ));
         }
+
         for error in self.icmp_errors() {
             rules.push(rule(
                 "ICMP errors about a connection.",
@@ -463,20 +400,17 @@ impl Plan<'_> {
                 vec![error, goto(self.unknown_owner_chain())],
             ));
         }
-        for of in self.versions() {
-            let whole = if of.is_v4 {
-                UNFRAGMENTED4
-            } else {
-                UNFRAGMENTED6
-            };
-            let to = self.slice_of(destination(&of).by_address(self.rest.affinity));
+
+        for version in self.versions() {
+            let destination_slice =
+                self.slice_of(version.destination.by_address(self.catch_all.affinity));
             rules.extend([
                 rule(
                     "Find the service of a reply by its source port.",
                     "",
                     vec![
-                        of.match_protocol(),
-                        whole.clone(),
+                        version.match_protocol(),
+                        version.unfragmented.clone(),
                         Statement::Vmap(Expr::ProtocolSourcePort, REPLY_PORTS.into()),
                     ],
                 ),
@@ -484,13 +418,14 @@ impl Plan<'_> {
                     "Hash all other packets by their destination.",
                     "",
                     vec![
-                        of.match_protocol(),
-                        whole,
-                        Statement::Vmap(to, OUTGOING.into()),
+                        version.match_protocol(),
+                        version.unfragmented,
+                        Statement::Vmap(destination_slice, OUTGOING.into()),
                     ],
                 ),
             ]);
         }
+
         rules.push(rule(
             "Fragments have no ports, so the host that knows the connection accepts them.",
             "",
@@ -502,13 +437,11 @@ impl Plan<'_> {
     /// Builds the inet chain that drops replies whose connection is unknown to conntrack.
     pub(super) fn known_replies_chain(&self) -> Option<Chain> {
         self.wanted.gateway.as_ref()?;
-        let marked = || Statement::Compare(Expr::Mark, Op::Eq, Value::Number(MARK));
+
+        let is_marked = is(Expr::Mark, Value::Number(MARK));
         Some(hooked(
             "answers",
-            Hook {
-                place: HookPoint::Prerouting,
-                priority: AFTER_CONNTRACK,
-            },
+            HookPoint::Prerouting.with_priority(AFTER_CONNTRACK),
             "accepts only replies of connections on this host",
             "Directly after conntrack, which has looked up the connection.",
             vec![
@@ -516,7 +449,7 @@ impl Plan<'_> {
                     "The connection is known, so remove the mark.",
                     "",
                     vec![
-                        marked(),
+                        is_marked.clone(),
                         Statement::CtEstablished,
                         Statement::SetMark(0),
                         accept(),
@@ -525,7 +458,7 @@ impl Plan<'_> {
                 rule(
                     "If the connection exists, it is on another host.",
                     "",
-                    vec![marked(), Statement::Counter, drop()],
+                    vec![is_marked, Statement::Counter, drop()],
                 ),
             ],
         ))
@@ -540,6 +473,7 @@ impl Plan<'_> {
             .gateway_services()
             .filter(|service| service.vips.is_empty());
         let keys: BTreeSet<Key> = services.flat_map(Service::port_keys).collect();
+
         let why = "Services that real servers may use as clients.";
         let keys = keys.into_iter().collect();
         Some(fixed(
@@ -557,50 +491,28 @@ impl Plan<'_> {
         let Some(gateway) = &self.wanted.gateway else {
             return Vec::new();
         };
-        let by_device = || {
-            Statement::Compare(
-                Expr::InputName,
-                Op::Eq,
-                Value::Name(gateway.interface.clone()),
-            )
-        };
-        let allow = |is_for: Vec<Statement>, ports: String| {
-            let is_port = Statement::In(Expr::ProtocolPort, ports);
-            rule(
-                "A real server acts as a client. The gateway's chain has already looked up its \
-                 slice.",
-                "real servers as clients",
-                [by_device()]
-                    .into_iter()
-                    .chain(is_for)
-                    .chain([is_port, accept()])
-                    .collect(),
-            )
-        };
+
         // IPVS would not rewrite the server's address, so the reply would not come back through
         // this host.
-        let by_nft = |service: &&Service| method(self.wanted, service) == Some(Forwarding::Nat);
+        let services: Vec<&Service> = self.nat_gateway_services().collect();
         let mut rules = Vec::new();
-        if self.gateway_services().any(|service| by_nft(&service)) {
-            rules.push(allow(Vec::new(), SERVER_ACCESSIBLE.into()));
+        if !services.is_empty() {
+            rules.push(allow_servers(gateway, Vec::new(), SERVER_ACCESSIBLE));
         }
-        for service in self
-            .gateway_services()
-            .filter(by_nft)
-            .filter(|service| !service.vips.is_empty())
-        {
-            for of in self.versions() {
-                let is_for = self.match_service_vip(service, of.is_v4);
-                rules
-                    .extend(is_for.map(|is_for| {
-                        allow(vec![of.match_protocol(), is_for], ports_set(service))
-                    }));
+
+        for service in services.iter().filter(|service| !service.vips.is_empty()) {
+            for version in self.versions() {
+                if let Some(to_vip) = self.match_service_vip(service, &version) {
+                    let matching = vec![version.match_protocol(), to_vip];
+                    rules.push(allow_servers(gateway, matching, &ports_set(service)));
+                }
             }
         }
+
         rules.push(rule(
             "Real servers reach the other hosts too, whatever the type of this interface.",
             "from a real server, for a service that it may not use",
-            vec![by_device(), Statement::Counter, drop()],
+            vec![gateway.match_interface(), Statement::Counter, drop()],
         ));
         rules
     }
@@ -610,22 +522,100 @@ impl Plan<'_> {
         let Some(gateway) = &self.wanted.gateway else {
             return Vec::new();
         };
-        let by_device = || {
-            Statement::Compare(
-                Expr::InputName,
-                Op::Eq,
-                Value::Name(gateway.interface.clone()),
-            )
-        };
-        let mut rules = self.resumption_rules(by_device());
+
+        let mut rules = self.resumption_rules(gateway);
         rules.push(rule(
             "Masquerade traffic that real servers originate, so that the replies come to this \
              host.",
             "",
-            vec![by_device(), Statement::Masquerade],
+            vec![gateway.match_interface(), Statement::Masquerade],
         ));
         rules
     }
+}
+
+/// Builds the rule that accepts matching packets from real servers to the ports in a set.
+fn allow_servers(gateway: &Gateway, matching: Vec<Statement>, ports: &str) -> Rule {
+    let mut statements = join([gateway.match_interface()], matching);
+    statements.extend([is_in(Expr::ProtocolPort, ports), accept()]);
+    rule(
+        "A real server acts as a client. The gateway's chain has already looked up its \
+         slice.",
+        "real servers as clients",
+        statements,
+    )
+}
+
+fn opening_chain() -> Chain {
+    chain(
+        OPENING,
+        "may be new",
+        "Traffic that real servers originate, to a destination in one of this host's \
+         slices.",
+        vec![
+            rule(
+                "It may belong to a TCP connection on another host.",
+                "",
+                vec![Statement::TcpNotSyn, goto(REPLY)],
+            ),
+            rule(
+                "This host accepts everything else.",
+                "",
+                vec![goto(FROM_SERVER)],
+            ),
+        ],
+    )
+}
+
+fn opened_chain() -> Chain {
+    chain(
+        OPENED,
+        "another host's, unless it is a TCP connection that lives here",
+        "The same, for destinations in other hosts' slices.",
+        vec![
+            rule(
+                "The connection may be older than the last move of its slice.",
+                "",
+                vec![Statement::TcpNotSyn, goto(REPLY)],
+            ),
+            rule(
+                "The owner of the slice handles everything else.",
+                "",
+                vec![drop()],
+            ),
+        ],
+    )
+}
+
+fn reply_chain() -> Chain {
+    chain(
+        REPLY,
+        "must belong to a connection that lives here",
+        "Packets that table inet accepts only if conntrack knows their connection.",
+        vec![rule(
+            "Conntrack decides.",
+            "",
+            vec![Statement::SetMark(MARK), goto(FROM_SERVER)],
+        )],
+    )
+}
+
+fn mask_chain(gateway: &Gateway) -> Chain {
+    hooked(
+        "gateway_mask",
+        HookPoint::Egress(gateway.macvlan.clone()).with_priority(EGRESS_PRIORITY),
+        "no switch must learn the gateway's MAC",
+        "Every frame that the gateway's macvlan interface sends: ARP replies and \
+         neighbour advertisements.",
+        vec![rule(
+            "Rewrite the source, as for the cluster MAC.",
+            "replace the gateway's MAC with this host's MAC",
+            vec![
+                is(Field::EtherSaddr, Value::Mac(gateway.mac)),
+                Statement::SetMac(Field::EtherSaddr, gateway.interface_mac),
+            ],
+        )],
+    )
 }
 
 #[cfg(test)]

@@ -13,8 +13,8 @@ use std::net::Ipv4Addr;
 use super::{
     Plan, VIPS4, accept, chain, drop,
     fields::IP4_DADDR,
-    forward::{TCP, UDP},
-    goto, hooked, jump,
+    forward::{TCP, UDP, V4},
+    goto, hooked, is, is_in, is_not, join, jump,
     local_clients::{CHOOSE_HOST, REMOTE, is_remote},
     other_interfaces::{INTERNAL_INTERFACES, from_guest},
     ports::has,
@@ -58,10 +58,8 @@ impl Plan<'_> {
         if !self.forwards_guests() {
             return Vec::new();
         }
-        let request = from_guest()
-            .into_iter()
-            .chain([to_vip(), jump(REQUEST)])
-            .collect();
+
+        let request = join(from_guest(), [to_vip(), jump(REQUEST)]);
         vec![
             rule("A guest is served like a local client.", "", request),
             rule(
@@ -74,32 +72,32 @@ impl Plan<'_> {
 
     /// Returns the egress rule for relay mode, where no host listens for the cluster MAC.
     pub(super) fn relay_guest_packets(&self) -> Option<Rule> {
-        let statements = self
-            .prefilter_to_vip4()
-            .into_iter()
-            .chain([is_remote()])
-            .chain(self.send_to_cluster());
-        (self.forwards_guests() && self.wanted.is_relay_mode()).then(|| {
-            rule(
-                "A guest's packet is relayed like that of a local client.",
-                "relay for guests",
-                statements.collect(),
-            )
-        })
+        if !self.forwards_guests() || !self.wanted.is_relay_mode() {
+            return None;
+        }
+
+        let matching = join(self.prefilter_to_vip(&V4), [is_remote()]);
+        Some(rule(
+            "A guest's packet is relayed like that of a local client.",
+            "relay for guests",
+            join(matching, self.send_to_cluster()),
+        ))
     }
 
     pub(super) fn guest_chains(&self) -> Vec<Chain> {
         if !self.forwards_guests() {
             return Vec::new();
         }
+
         let by_protocol = [TCP, UDP, ICMP].map(|protocol| {
-            let is_it = Statement::Compare(Expr::L4Proto, Op::Eq, protocol);
+            let is_protocol = is(Expr::L4Proto, protocol);
             rule(
                 "Other protocols stay on this host.",
                 "",
-                vec![is_it, goto(CHOOSE_HOST)],
+                vec![is_protocol, goto(CHOOSE_HOST)],
             )
         });
+
         let mut chains = vec![chain(
             REQUEST,
             "chooses the host for a guest",
@@ -114,35 +112,60 @@ impl Plan<'_> {
     /// Returns each VIP with its placeholder.
     fn placeholders(&self) -> impl Iterator<Item = (Ipv4Addr, Ipv4Addr)> {
         let (first, _) = placeholder_network(self.wanted.indexes.interface);
-        self.vips4.iter().copied().zip(
-            (first.to_bits()..)
-                .take(1 << VIP_BITS)
-                .map(Ipv4Addr::from_bits),
-        )
+        let placeholders = (first.to_bits()..)
+            .take(1 << VIP_BITS)
+            .map(Ipv4Addr::from_bits);
+        self.vips4.iter().copied().zip(placeholders)
     }
 
     fn chains_before_routing(&self) -> Vec<Chain> {
-        let is_local = Statement::Compare(Expr::Priority, Op::Ne, Value::Number(REMOTE));
-        let mut hide = vec![rule("This host serves.", "", vec![is_local, accept()])];
-        let connections = self.guest_connection_chain();
-        if connections.is_some() {
-            hide.insert(
-                0,
-                rule(
-                    "A connection stays on the host where it began.",
-                    "",
-                    vec![jump(CONNECTION)],
-                ),
-            );
-            hide.push(rule(
+        let entry = [is_internal(Expr::InputInterface), to_vip(), goto(HIDE_VIP)];
+        let guests = hooked(
+            "guests",
+            HookPoint::Prerouting.with_priority(BEFORE_DNAT),
+            "sends containers, VMs and VPN clients to a host that is serving",
+            "After conntrack, and before DNAT and routing.",
+            vec![rule(
+                "From a guest to a VIP.",
+                "",
+                join(self.prefilter_to_vip(&V4), entry),
+            )],
+        );
+
+        let mut chains = vec![guests, self.hide_vip_chain()];
+        if self.tracks_guest_connections() {
+            chains.push(self.guest_connection_chain());
+        }
+        chains
+    }
+
+    /// The connections of guests are only looked up if that does not activate conntrack.
+    fn tracks_guest_connections(&self) -> bool {
+        self.tracked || self.wanted.has_local_dnat
+    }
+
+    fn hide_vip_chain(&self) -> Chain {
+        let mut rules = Vec::new();
+        if self.tracks_guest_connections() {
+            rules.push(rule(
+                "A connection stays on the host where it began.",
+                "",
+                vec![jump(CONNECTION)],
+            ));
+        }
+        let is_local = is_not(Expr::Priority, Value::Number(REMOTE));
+        rules.push(rule("This host serves.", "", vec![is_local, accept()]));
+
+        if self.tracks_guest_connections() {
+            rules.push(rule(
                 "Conntrack remembers it.",
                 "",
                 vec![Statement::SetLabel(Label::ServedElsewhere)],
             ));
         }
-        hide.extend(self.placeholders().map(|(vip, placeholder)| {
+        for (vip, placeholder) in self.placeholders() {
             let why = "The placeholder has a route through the service interface.";
-            rule(
+            rules.push(rule(
                 why,
                 "",
                 vec![
@@ -151,41 +174,19 @@ impl Plan<'_> {
                     Statement::Counter,
                     accept(),
                 ],
-            )
-        }));
-        let entry = [is_internal(Expr::InputInterface), to_vip(), goto(HIDE_VIP)];
-        let mut chains = vec![
-            hooked(
-                "guests",
-                Hook {
-                    place: HookPoint::Prerouting,
-                    priority: BEFORE_DNAT,
-                },
-                "sends containers, VMs and VPN clients to a host that is serving",
-                "After conntrack, and before DNAT and routing.",
-                vec![rule(
-                    "From a guest to a VIP.",
-                    "",
-                    self.prefilter_to_vip4().into_iter().chain(entry).collect(),
-                )],
-            ),
-            chain(
-                HIDE_VIP,
-                "replaces the VIP, so that the packet is forwarded",
-                "Packets from guests to a VIP.",
-                hide,
-            ),
-        ];
-        chains.extend(connections);
-        chains
+            ));
+        }
+
+        chain(
+            HIDE_VIP,
+            "replaces the VIP, so that the packet is forwarded",
+            "Packets from guests to a VIP.",
+            rules,
+        )
     }
 
-    /// Builds the chain that corrects the tag for existing connections, unless it would activate
-    /// conntrack.
-    fn guest_connection_chain(&self) -> Option<Chain> {
-        let stay = |why, matching, verdict| {
-            rule(why, "", vec![matching, Statement::SetPriority(0), verdict])
-        };
+    /// Builds the chain that corrects the tag for existing connections.
+    fn guest_connection_chain(&self) -> Chain {
         let elsewhere = vec![
             Statement::HasLabel(Label::ServedElsewhere),
             goto(CHOOSE_HOST),
@@ -217,106 +218,110 @@ impl Plan<'_> {
                 self.serve_here(),
             ),
         ];
-        (self.tracked || self.wanted.has_local_dnat).then(|| {
-            chain(
-                CONNECTION,
-                "keeps the connections of guests on their hosts",
-                "Packets that conntrack has seen.",
-                rules,
-            )
-        })
+
+        chain(
+            CONNECTION,
+            "keeps the connections of guests on their hosts",
+            "Packets that conntrack has seen.",
+            rules,
+        )
     }
 
     fn chains_after_routing(&self) -> [Chain; 3] {
-        let from_macvlan = [
-            Statement::Compare(Expr::InputName, Op::Eq, self.macvlan_name()),
-            goto(REPLY),
-        ];
+        [
+            self.guest_forward_chain(),
+            self.restore_vip_chain(),
+            guest_reply_chain(),
+        ]
+    }
+
+    fn guest_forward_chain(&self) -> Chain {
+        let first_byte = RawField {
+            len: 1,
+            ..IP4_DADDR
+        };
+        let from_macvlan = [is(Expr::InputName, self.macvlan_name()), goto(REPLY)];
         let entry = vec![
             rule(
                 "Placeholders start with 0.",
                 "",
-                vec![
-                    has(
-                        RawField {
-                            len: 1,
-                            ..IP4_DADDR
-                        },
-                        &[0],
-                    ),
-                    goto(RESTORE_VIP),
-                ],
+                vec![has(first_byte, &[0]), goto(RESTORE_VIP)],
             ),
             rule(
                 "Another host replies.",
                 "",
-                self.prefilter_from_vip4()
-                    .into_iter()
-                    .chain(from_macvlan)
-                    .collect(),
+                join(self.prefilter_from_vip(&V4), from_macvlan),
             ),
         ];
-        let restore = self.placeholders().map(|(vip, placeholder)| {
+
+        hooked(
+            "guests_forwarded",
+            HookPoint::Forward.with_priority(FIRST),
+            "packets between guests and other hosts",
+            "After routing, and before the host's firewall.",
+            entry,
+        )
+    }
+
+    fn restore_vip_chain(&self) -> Chain {
+        let mut rules = Vec::new();
+        for (vip, placeholder) in self.placeholders() {
             let mut statements = vec![is_for(placeholder), Statement::SetDestination(vip)];
             // Forwarding has reset the tag.
-            statements.extend(
-                self.wanted
-                    .is_relay_mode()
-                    .then_some(Statement::SetPriority(REMOTE)),
-            );
-            rule(
+            if self.wanted.is_relay_mode() {
+                statements.push(Statement::SetPriority(REMOTE));
+            }
+            rules.push(rule(
                 "The VIP has a neighbour entry with the cluster MAC.",
                 "",
                 statements,
-            )
-        });
-        let reply = vec![
-            rule(
-                "For a guest.",
-                "",
-                vec![is_internal(Expr::OutputInterface), accept()],
-            ),
-            rule(
-                "The macvlan interface forwards nothing else.",
-                "guard: not for a guest",
-                vec![Statement::Counter, drop()],
-            ),
-        ];
-        [
-            hooked(
-                "guests_forwarded",
-                Hook {
-                    place: HookPoint::Forward,
-                    priority: FIRST,
-                },
-                "packets between guests and other hosts",
-                "After routing, and before the host's firewall.",
-                entry,
-            ),
-            chain(
-                RESTORE_VIP,
-                "restores the VIP after routing",
-                "Packets for a placeholder.",
-                restore.collect(),
-            ),
-            chain(
-                REPLY,
-                "forwards replies only to guests",
-                "Packets from the macvlan interface.",
-                reply,
-            ),
-        ]
+            ));
+        }
+
+        chain(
+            RESTORE_VIP,
+            "restores the VIP after routing",
+            "Packets for a placeholder.",
+            rules,
+        )
     }
 }
 
+fn guest_reply_chain() -> Chain {
+    let reply = vec![
+        rule(
+            "For a guest.",
+            "",
+            vec![is_internal(Expr::OutputInterface), accept()],
+        ),
+        rule(
+            "The macvlan interface forwards nothing else.",
+            "guard: not for a guest",
+            vec![Statement::Counter, drop()],
+        ),
+    ];
+
+    chain(
+        REPLY,
+        "forwards replies only to guests",
+        "Packets from the macvlan interface.",
+        reply,
+    )
+}
+
+/// Builds a rule that removes the tag from matching packets, so that they stay on this host.
+fn stay(why: &str, matching: Statement, verdict: Statement) -> Rule {
+    rule(why, "", vec![matching, Statement::SetPriority(0), verdict])
+}
+
 fn is_internal(interface: Expr) -> Statement {
-    Statement::In(interface, INTERNAL_INTERFACES.into())
+    is_in(interface, INTERNAL_INTERFACES)
 }
 
 fn to_vip() -> Statement {
-    Statement::In(Expr::Field(Field::IpDaddr), VIPS4.into())
+    is_in(Field::IpDaddr, VIPS4)
 }
 
 fn is_for(address: Ipv4Addr) -> Statement {
-    Statement::Compare(Expr::Field(Field::IpDaddr), Op::Eq, Value::Ipv4(address))
+    is(Field::IpDaddr, Value::Ipv4(address))
 }

@@ -12,11 +12,10 @@
 use std::time::Duration;
 
 use super::{
-    Indexes, PACKET_HOST, Plan, VIPS4, VIPS6, accept, chain,
+    PACKET_HOST, Plan, accept, chain,
     egress::EGRESS_PRIORITY,
-    fields::{UNFRAGMENTED4, UNFRAGMENTED6},
-    forward::{TCP, UDP},
-    goto, hooked, jump,
+    forward::{IpVersion, TCP, UDP},
+    goto, hooked, is, is_in, join, jump,
     local_clients::is_remote,
     rule,
 };
@@ -76,20 +75,16 @@ impl Plan<'_> {
 
     /// Returns the ingress rule for packets of one IP version that another host sends from a VIP to
     /// this host.
-    pub(super) fn replies_to_local_clients(&self, is_v4: bool) -> Rule {
-        let (prefilter, source, vips) = match is_v4 {
-            true => (self.prefilter_from_vip4(), Field::IpSaddr, VIPS4),
-            false => (self.prefilter_from_vip6(), Field::Ip6Saddr, VIPS6),
-        };
+    pub(super) fn replies_to_local_clients(&self, version: &IpVersion) -> Rule {
         let is_reply = [
-            Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST),
-            Statement::In(Expr::Field(source), vips.into()),
+            is(Expr::PacketType, PACKET_HOST),
+            version.match_from_vip(),
             jump(FROM_CLUSTER),
         ];
         rule(
             "Another host replies to a local client.",
             "",
-            prefilter.into_iter().chain(is_reply).collect(),
+            join(self.prefilter_from_vip(version), is_reply),
         )
     }
 
@@ -107,13 +102,11 @@ impl Plan<'_> {
             Statement::Counter,
             Statement::ForwardTo(LOOPBACK_INDEX),
         ];
+
         vec![
             hooked(
                 "loopback",
-                Hook {
-                    place: HookPoint::Egress(LOOPBACK.into()),
-                    priority: EGRESS_PRIORITY,
-                },
+                HookPoint::Egress(LOOPBACK.into()).with_priority(EGRESS_PRIORITY),
                 "diverts packets of local clients that another host serves",
                 "Every packet that this host sends to itself.",
                 divert.collect(),
@@ -140,76 +133,69 @@ impl Plan<'_> {
     }
 
     fn requests(&self) -> Vec<Rule> {
-        let remember = |protocol| {
+        let mut rules = Vec::new();
+        for protocol in [TCP, UDP] {
             let update = Statement::Update(CLIENT_PORTS.into(), Expr::ProtocolSourcePort);
-            rule(
+            rules.push(rule(
                 "Expect a reply.",
                 "",
-                vec![Statement::Compare(Expr::L4Proto, Op::Eq, protocol), update],
-            )
-        };
-        vec![
-            remember(TCP),
-            remember(UDP),
-            rule(
-                "Send it through the service interface.",
-                "",
-                self.send_to_cluster(),
-            ),
-        ]
+                vec![is(Expr::L4Proto, protocol), update],
+            ));
+        }
+
+        rules.push(rule(
+            "Send it through the service interface.",
+            "",
+            self.send_to_cluster(),
+        ));
+        rules
     }
 
     /// Returns the statements that send an outgoing frame to the host that owns its slice.
     pub(super) fn send_to_cluster(&self) -> Vec<Statement> {
         // In relay mode, a frame that the macvlan interface sends to itself arrives at this host's
         // ingress chain, which relays it.
-        let Indexes {
-            interface, macvlan, ..
-        } = self.wanted.indexes;
+        let interface = if self.wanted.is_relay_mode() {
+            self.wanted.indexes.macvlan
+        } else {
+            self.wanted.indexes.interface
+        };
+
         vec![
             Statement::SetRaw(DESTINATION_MAC, self.wanted.cluster_mac.0.to_vec()),
             Statement::SetRaw(SOURCE_MAC, self.wanted.interface_mac.0.to_vec()),
             Statement::SetPriority(0),
             Statement::Counter,
-            Statement::ForwardTo(if self.wanted.is_relay_mode() {
-                macvlan
-            } else {
-                interface
-            }),
+            Statement::ForwardTo(interface),
         ]
     }
 
     fn replies(&self) -> Vec<Rule> {
         let mut rules = Vec::from_iter(self.reenter_reply());
         for version in self.versions() {
-            let (whole, icmp_type, echo_reply) = match version.is_v4 {
-                true => (UNFRAGMENTED4, Field::IcmpType, 0),
-                false => (UNFRAGMENTED6, Field::Icmpv6Type, 129),
+            let to_client_port = is_in(Expr::ProtocolPort, CLIENT_PORTS);
+            let is_echo_reply = if version.is_v4 {
+                is(Field::IcmpType, Value::Named(0, "echo-reply"))
+            } else {
+                is(Field::Icmpv6Type, Value::Named(129, "echo-reply"))
             };
-            let is_echo_reply = Statement::Compare(
-                Expr::Field(icmp_type),
-                Op::Eq,
-                Value::Named(echo_reply, "echo-reply"),
-            );
-            for is_expected in [
-                Statement::In(Expr::ProtocolPort, CLIENT_PORTS.into()),
-                is_echo_reply,
-            ] {
+            for is_expected in [to_client_port, is_echo_reply] {
                 rules.push(rule(
                     "An expected reply. Fragments are excluded, because one of them could take a \
                      whole packet past the firewall.",
                     "",
-                    vec![whole.clone(), is_expected, goto(TO_LOOPBACK)],
+                    vec![version.unfragmented.clone(), is_expected, goto(TO_LOOPBACK)],
                 ));
             }
         }
+
         if !self.vips4.is_empty() {
             rules.push(rule(
                 "Any other IPv4 packet enters through the macvlan interface. Its tc filter passes \
                  this source MAC address.",
                 "",
                 vec![
-                    Statement::Compare(Expr::Protocol, Op::Eq, super::fields::IP),
+                    is(Expr::Protocol, super::fields::IP),
                     Statement::SetMac(Field::EtherDaddr, self.shared_mac()),
                     Statement::SetMac(Field::EtherSaddr, self.shared_mac()),
                     accept(),

@@ -11,7 +11,7 @@
 
 use std::{fmt, ops::Range, time::Duration};
 
-use super::{LEASE, Plan, drop, rule};
+use super::{LEASE, Plan, drop, is, is_in, is_not, join, rule};
 use crate::model::*;
 
 /// Minimum number of quanta in a lease. One of them is lost to rounding.
@@ -96,15 +96,17 @@ impl Quantum {
         timeout: Duration,
         tick: Duration,
     ) -> Range<u64> {
-        let nanos = |time: Duration| time.as_nanos() as u64;
         // The lease's timeout was rounded down to whole milliseconds.
-        let given = lease
+        let granted_at = lease
             .deadline_unix_ns
             .saturating_sub(nanos(lease.timeout + Duration::from_millis(1)));
+
         // The kernel rounds the timeout down to whole ticks, and counts it from the start of the
         // current tick.
-        let earliest_expiry = (given + nanos(timeout)).saturating_sub(nanos(tick * 2));
-        (given >> self.bits)..(earliest_expiry.min(lease.deadline_unix_ns) >> self.bits)
+        let earliest_expiry = (granted_at + nanos(timeout)).saturating_sub(nanos(tick * 2));
+        let ends_at = earliest_expiry.min(lease.deadline_unix_ns);
+
+        (granted_at >> self.bits)..(ends_at >> self.bits)
     }
 
     /// Returns how long before its deadline a lease ends if it covers these quanta.
@@ -138,14 +140,20 @@ impl Quantum {
         let Some(lease) = lease else {
             return Vec::new();
         };
+
         let timeout = Duration::from_millis(lease.timeout.as_millis() as u64);
-        let element = |n| Element {
-            key: Key::UnixNs(self.start(n)),
-            timeout: Some(timeout),
-            data: None,
-        };
-        self.range(lease).map(element).collect()
+        self.range(lease)
+            .map(|number| Element {
+                key: Key::UnixNs(self.start(number)),
+                timeout: Some(timeout),
+                data: None,
+            })
+            .collect()
     }
+}
+
+fn nanos(time: Duration) -> u64 {
+    time.as_nanos() as u64
 }
 
 /// Builds the edit that replaces or removes the lease. It flushes the set, because deleting an
@@ -191,13 +199,10 @@ impl Plan<'_> {
                 "the lease is valid",
             ),
         };
+
         let now = Expr::TimeBits(Quantum::for_lease(self.wanted.longest_lease).mask());
         vec![
-            rule(
-                why,
-                comment,
-                [vec![Statement::In(now, LEASE.into())], then].concat(),
-            ),
+            rule(why, comment, join([is_in(now, LEASE)], then)),
             rule(
                 "An agent that has crashed, hangs or has stopped does not renew the lease, so the \
                  host stops serving.",
@@ -211,6 +216,8 @@ impl Plan<'_> {
     /// leave the host.
     pub(super) fn renewal(&self) -> Rule {
         let token = RawField { len: 8, ..RENEWAL };
+        let first_bit = Expr::Bits4(RawField { len: 4, ..token }, 0x8000_0000);
+
         rule(
             "A lease renewal from the agent, identified by its token. Store its time and drop the \
              frame.",
@@ -218,16 +225,8 @@ impl Plan<'_> {
             vec![
                 // The kernel tests the first bit inline, which spares other frames the slower
                 // comparison of the token.
-                Statement::Compare(
-                    Expr::Bits4(RawField { len: 4, ..token }, 0x8000_0000),
-                    Op::Ne,
-                    Value::Zero4,
-                ),
-                Statement::Compare(
-                    Expr::Raw(token),
-                    Op::Eq,
-                    Value::Raw(self.wanted.token.0.to_vec()),
-                ),
+                is_not(first_bit, Value::Zero4),
+                is(token, Value::Raw(self.wanted.token.0.to_vec())),
                 Statement::Add(LEASE.into(), Expr::TimeAtEndOf(RENEWAL)),
                 drop(),
             ],

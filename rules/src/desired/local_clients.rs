@@ -6,8 +6,14 @@
 //! so the host's routing, NAT and CONNMARK rules neither see nor change them.
 
 use super::{
-    DesiredState, Plan, Service, SliceState, VIPS4, VIPS6, accept, chain, goto, hairpin::LOOPBACK,
-    hooked, ports::verdicts, relay::back, rule, sets::fixed, single_writer::SERVED_WHILE_ALIVE,
+    DesiredState, Plan, Service, SliceState, accept, chain, goto,
+    hairpin::LOOPBACK,
+    hooked, is, is_in, join,
+    ports::{verdict_elements, verdicts},
+    relay::back,
+    rule,
+    sets::fixed,
+    single_writer::SERVED_WHILE_ALIVE,
 };
 use crate::model::*;
 
@@ -57,56 +63,53 @@ impl Service {
 
 /// Returns the protocols whose packets are served locally, each with its verdict.
 fn local_verdicts(wanted: &DesiredState, service: &Service) -> Vec<(Key, Verdict)> {
-    let owns_all = (0..wanted.slices).all(|slice| service.state(slice) == SliceState::Own);
     // A director forwards its own packets to the real servers itself.
     let is_forwarded = wanted.forward_of(service).is_some();
     if !is_forwarded && !service.accepts() {
         return Vec::new();
     }
-    let answered = if service.cut {
+
+    let local_chain = if service.cut {
         SERVED_WHILE_ALIVE
     } else {
         SERVED_LOCALLY
     };
-    let of_tcp = match (service.tracked && !is_forwarded, owns_all) {
-        (false, _) => answered,
-        (true, true) => OPENED_LOCALLY,
-        (true, false) => NEW_HERE,
+    let owns_all = (0..wanted.slices).all(|slice| service.state(slice) == SliceState::Own);
+    let tcp_chain = if !service.tracked || is_forwarded {
+        local_chain
+    } else if owns_all {
+        OPENED_LOCALLY
+    } else {
+        NEW_HERE
     };
-    let others = WITHOUT_CONNECTION.map(|protocol| (protocol, Verdict::Goto(answered.into())));
-    [(TCP, Verdict::Goto(of_tcp.into()))]
-        .into_iter()
-        .chain(others)
-        .collect()
+
+    let mut verdicts = vec![(TCP, Verdict::Goto(tcp_chain.into()))];
+    for protocol in WITHOUT_CONNECTION {
+        verdicts.push((protocol, Verdict::Goto(local_chain.into())));
+    }
+    verdicts
 }
 
 /// Returns the edits to the inet table needed to get from `from` to `to`.
 pub(crate) fn edits(from: &DesiredState, to: &DesiredState) -> Vec<Edit> {
-    let elements = |wanted: &DesiredState, service: &Service| {
-        let map = |(key, verdict)| Element {
-            key,
-            timeout: None,
-            data: Some(Data::Verdict(verdict)),
+    let mut edits = Vec::new();
+    for old in &from.services {
+        let Some(new) = to.service_with_same_rules(old) else {
+            continue;
         };
-        local_verdicts(wanted, service)
-            .into_iter()
-            .map(map)
-            .collect::<Vec<_>>()
-    };
-    let both = from
-        .services
-        .iter()
-        .filter_map(|old| Some((old, to.services.iter().find(|new| old.has_same_rules(new))?)));
-    let edit = |(old, new): (&Service, &Service)| Edit {
-        set: new.local_map(),
-        key: KeyType::Protocol,
-        flush: false,
-        out: elements(from, old),
-        into: elements(to, new),
-    };
-    both.map(edit)
-        .filter(|edit| edit.out != edit.into)
-        .collect()
+
+        let edit = Edit {
+            set: new.local_map(),
+            key: KeyType::Protocol,
+            flush: false,
+            out: verdict_elements(local_verdicts(from, old)),
+            into: verdict_elements(local_verdicts(to, new)),
+        };
+        if edit.out != edit.into {
+            edits.push(edit);
+        }
+    }
+    edits
 }
 
 impl Plan<'_> {
@@ -124,6 +127,7 @@ impl Plan<'_> {
                     why,
                 ));
             }
+
             let about = (
                 "protocols for which this host serves its local clients; empty while another host \
                  does",
@@ -141,58 +145,20 @@ impl Plan<'_> {
 
     /// Returns the matches for the packets of a service with ports, one per IP version.
     pub(super) fn service_matches(&self, service: &Service) -> Vec<Vec<Statement>> {
-        let is_port = Statement::In(Expr::ProtocolPort, service.local_ports_set());
-        let is_port = Some(is_port).filter(|_| !service.matches_all_ports());
-        let is_for = [true, false]
-            .into_iter()
-            .filter_map(|is_ip4| self.match_service_vip(service, is_ip4));
-        is_for
-            .map(|is_for| [is_for].into_iter().chain(is_port.clone()).collect())
-            .collect()
+        let mut matches = Vec::new();
+        for to_vip in self.service_vip_matches(service) {
+            let mut statements = vec![to_vip];
+            if !service.matches_all_ports() {
+                statements.push(is_in(Expr::ProtocolPort, service.local_ports_set()));
+            }
+            matches.push(statements);
+        }
+        matches
     }
 
     pub(super) fn local_client_chains(&self) -> Vec<Chain> {
-        let versions = [
-            (
-                !self.vips4.is_empty(),
-                self.prefilter_to_vip4(),
-                Field::IpDaddr,
-                VIPS4,
-            ),
-            (
-                !self.vips6.is_empty(),
-                self.prefilter_to_vip6(),
-                Field::Ip6Daddr,
-                VIPS6,
-            ),
-        ];
-        let entry = versions.into_iter().filter(|(there, ..)| *there).map(
-            |(_, prefilter, destination, vips)| {
-                let is_local_client = [
-                    Statement::In(Expr::Field(destination), vips.into()),
-                    Statement::Compare(Expr::OutputName, Op::Eq, Value::Name(LOOPBACK.into())),
-                    goto(LOCAL_REQUEST),
-                ];
-                let why = "For a VIP. Packets that IPVS forwards pass here too, but are not \
-                           routed to lo.";
-                rule(
-                    why,
-                    "",
-                    prefilter.into_iter().chain(is_local_client).collect(),
-                )
-            },
-        );
         let mut chains = vec![
-            hooked(
-                "local_clients",
-                Hook {
-                    place: HookPoint::Output,
-                    priority: MANGLE,
-                },
-                "sends local clients to a host that is serving",
-                "Packets that programs on this host send to a VIP.",
-                entry.collect(),
-            ),
+            self.local_clients_base_chain(),
             chain(
                 LOCAL_REQUEST,
                 "packets from local clients to a VIP",
@@ -206,43 +172,64 @@ impl Plan<'_> {
                 self.choose_host(|_| true),
             ),
         ];
+
         chains.extend(self.published_ports_chain());
         chains.extend(self.local_delivery_chains());
-        chains.extend(self.by_port().map(|service| {
+
+        for service in self.by_port() {
             let why = "Packets of local clients for one service.";
-            chain(
+            chains.push(chain(
                 &service.local_chain(),
                 "packets from local clients to one service",
                 why,
                 by_map(service).into(),
-            )
-        }));
+            ));
+        }
         chains
+    }
+
+    fn local_clients_base_chain(&self) -> Chain {
+        let mut rules = Vec::new();
+        for version in self.versions() {
+            let is_local_client = [
+                version.match_vip(),
+                is(Expr::OutputName, Value::Name(LOOPBACK.into())),
+                goto(LOCAL_REQUEST),
+            ];
+            let statements = join(self.prefilter_to_vip(&version), is_local_client);
+            let why = "For a VIP. Packets that IPVS forwards pass here too, but are not \
+                       routed to lo.";
+            rules.push(rule(why, "", statements));
+        }
+
+        hooked(
+            "local_clients",
+            HookPoint::Output.with_priority(MANGLE),
+            "sends local clients to a host that is serving",
+            "Packets that programs on this host send to a VIP.",
+            rules,
+        )
     }
 
     fn local_request_rules(&self) -> Vec<Rule> {
         let mut rules = Vec::from_iter(self.alive_signal_rule());
         for version in self.versions() {
-            let (source, vips) = if version.is_v4 {
-                (Field::IpSaddr, VIPS4)
-            } else {
-                (Field::Ip6Saddr, VIPS6)
-            };
             let why =
                 "From a VIP, as most health checks are. Another host's reply could not come back.";
             rules.push(rule(
                 why,
                 "",
-                vec![
-                    Statement::In(Expr::Field(source), vips.into()),
-                    self.vip_source_verdict(),
-                ],
+                vec![version.match_from_vip(), self.vip_source_verdict()],
             ));
         }
-        rules
-            .extend(health_checks().map(|is_check| {
-                rule("A health check.", "health checks", vec![is_check, accept()])
-            }));
+        for is_check in health_checks() {
+            rules.push(rule(
+                "A health check.",
+                "health checks",
+                vec![is_check, accept()],
+            ));
+        }
+
         if self.tracked {
             rules.push(rule(
                 "A connection stays on the host where it began.",
@@ -258,6 +245,7 @@ impl Plan<'_> {
                 vec![Statement::Translated, self.serve_here()],
             ));
         }
+
         rules.push(rule(
             "All other packets go to a host that serves.",
             "",
@@ -283,18 +271,23 @@ impl Plan<'_> {
                 ));
             }
         }
-        if is_selected(&self.rest) {
-            rules.extend(by_map(&self.rest));
+
+        if is_selected(&self.catch_all) {
+            rules.extend(by_map(&self.catch_all));
         }
         rules
     }
 
     fn published_ports_chain(&self) -> Option<Chain> {
+        if !self.wanted.has_local_dnat {
+            return None;
+        }
+
         let rules = self.versions().map(|version| {
             let keep = vec![
                 is_remote(),
                 version.match_vip(),
-                Statement::KeepDestination(version.vips.0),
+                Statement::KeepDestination(version.daddr),
             ];
             rule(
                 "Only the first translation of a connection counts.",
@@ -302,19 +295,15 @@ impl Plan<'_> {
                 keep,
             )
         });
-        self.wanted.has_local_dnat.then(|| {
-            hooked(
-                "published_ports",
-                Hook {
-                    place: HookPoint::OutputDnat,
-                    priority: BEFORE_DNAT,
-                },
-                "skips this host's published ports while another host is serving",
-                "A container runtime's DNAT rules match every local address, and every host has \
-                 the VIPs.",
-                rules.collect(),
-            )
-        })
+
+        Some(hooked(
+            "published_ports",
+            HookPoint::OutputDnat.with_priority(BEFORE_DNAT),
+            "skips this host's published ports while another host is serving",
+            "A container runtime's DNAT rules match every local address, and every host has \
+             the VIPs.",
+            rules.collect(),
+        ))
     }
 
     /// Builds the chains that the maps jump to while this host is serving.
@@ -326,6 +315,7 @@ impl Plan<'_> {
             "This host serves.",
             stay,
         )];
+
         if self.tracked {
             let begun = vec![rule(
                 "Conntrack remembers it.",
@@ -341,6 +331,7 @@ impl Plan<'_> {
                 rule("Connections with other hosts stay there.", "", elsewhere),
                 rule("All others begin here.", "", vec![goto(OPENED_LOCALLY)]),
             ];
+
             chains.push(chain(
                 OPENED_LOCALLY,
                 "connections that stay here",
@@ -372,20 +363,20 @@ fn by_map(service: &Service) -> [Rule; 2] {
 
 /// Matches the packets of the agent itself.
 pub(super) fn is_agent() -> Statement {
-    Statement::Compare(Expr::Priority, Op::Eq, Value::Number(LOCAL_PRIORITY))
+    is(Expr::Priority, Value::Number(LOCAL_PRIORITY))
 }
 
 /// Returns the matches for the agent's own health checks and for the commands of exec checks.
 pub(super) fn health_checks() -> [Statement; 2] {
     [
         is_agent(),
-        Statement::Compare(Expr::SocketGroup, Op::Eq, Value::Number(CHECKS_GROUP)),
+        is(Expr::SocketGroup, Value::Number(CHECKS_GROUP)),
     ]
 }
 
 /// Matches the packets that are tagged for another host.
 pub(super) fn is_remote() -> Statement {
-    Statement::Compare(Expr::Priority, Op::Eq, Value::Number(REMOTE))
+    is(Expr::Priority, Value::Number(REMOTE))
 }
 
 pub(super) fn remote() -> Rule {

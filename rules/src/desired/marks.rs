@@ -4,7 +4,7 @@
 //! IPVS intercepts locally delivered packets after the input rules of any firewall. The mark is set
 //! before those rules but after routing, so that no `ip rule` sees it.
 
-use super::{Forwarding, Plan, Service, VIPS4, VIPS6, accept, hooked, rule, sets::fixed};
+use super::{Forwarding, Plan, Service, accept, hooked, is_in, rule, sets::fixed};
 use crate::model::*;
 
 /// Priority at which marks are set (linux/netfilter_ipv4.h). IPVS is at 98.
@@ -21,11 +21,11 @@ impl Plan<'_> {
     /// Returns the port-based services that need a marking rule, with their marks. If the catch-all
     /// service has a mark, this is all of them.
     fn services_to_mark(&self) -> impl Iterator<Item = (&Service, Option<u32>)> {
-        let all = self.mark_of(&self.rest).is_some();
+        let marks_catch_all = self.mark_of(&self.catch_all).is_some();
         let marks = self
             .by_port()
             .map(|service| (service, self.mark_of(service)));
-        marks.filter(move |(_, mark)| all || mark.is_some())
+        marks.filter(move |(_, mark)| marks_catch_all || mark.is_some())
     }
 
     /// Builds the inet table's sets that select which packets get a mark.
@@ -49,46 +49,36 @@ impl Plan<'_> {
     /// Builds the inet chain that sets the marks.
     pub(super) fn marking(&self) -> Option<Chain> {
         let mut rules =
-            self.keep_probes_local(|by| matches!(by, Forwarding::Ipvs { mark: Some(_) }));
+            self.keep_probes_local(|method| matches!(method, Forwarding::Ipvs { mark: Some(_) }));
+
         for (service, mark) in self.services_to_mark() {
-            for is_ip4 in [true, false] {
-                let Some(is_for) = self.match_service_vip(service, is_ip4) else {
+            for version in self.versions() {
+                let Some(to_vip) = self.match_service_vip(service, &version) else {
                     continue;
                 };
-                let mut statements = vec![match_any_vip(is_ip4)];
-                statements.extend(Some(is_for).filter(|_| !service.vips.is_empty()));
-                statements.push(Statement::In(Expr::ProtocolPort, ports_set(service)));
+                let mut statements = vec![version.match_vip()];
+                if !service.vips.is_empty() {
+                    statements.push(to_vip);
+                }
+                statements.push(is_in(Expr::ProtocolPort, ports_set(service)));
                 statements.extend(mark.map(Statement::SetMark));
                 statements.push(accept());
                 rules.push(rule("A service, by its ports.", &service.name, statements));
             }
         }
-        if let Some(mark) = self.mark_of(&self.rest) {
-            for is_ip4 in [true, false] {
-                let all = self
-                    .match_service_vip(&self.rest, is_ip4)
-                    .map(|is_for| vec![is_for, Statement::SetMark(mark)]);
-                rules.extend(all.map(|statements| rule("All other ports.", "", statements)));
+
+        if let Some(mark) = self.mark_of(&self.catch_all) {
+            for to_vip in self.service_vip_matches(&self.catch_all) {
+                let statements = vec![to_vip, Statement::SetMark(mark)];
+                rules.push(rule("All other ports.", "", statements));
             }
         }
-        let hook = Hook {
-            place: HookPoint::Input,
-            priority: MANGLE,
-        };
+
+        let hook = HookPoint::Input.with_priority(MANGLE);
         let comment = "sets the firewall marks of IPVS services";
         let why = "Sets the firewall marks of IPVS virtual services (ipvsadm -f).";
         (!rules.is_empty()).then(|| hooked("marking", hook, comment, why, rules))
     }
-}
-
-/// Matches packets addressed to a VIP of the given IP version.
-fn match_any_vip(is_ip4: bool) -> Statement {
-    let (field, vips) = if is_ip4 {
-        (Field::IpDaddr, VIPS4)
-    } else {
-        (Field::Ip6Daddr, VIPS6)
-    };
-    Statement::In(Expr::Field(field), vips.into())
 }
 
 fn ports_set(service: &Service) -> String {

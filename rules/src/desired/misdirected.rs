@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use super::{
-    PACKET_HOST, PACKET_OTHER, Plan, chain, drop, goto, jump,
+    PACKET_HOST, PACKET_OTHER, Plan, chain, drop, goto, is, is_in, is_not, join, jump,
     peer_directors::from_director,
     relay::{back, from_peer},
     rule,
@@ -51,41 +51,33 @@ impl Plan<'_> {
 
     /// Returns the ingress rule that runs before the slice lookup.
     pub(super) fn misdirected_rule(&self) -> Option<Rule> {
+        if self.wanted.is_relay_mode() {
+            return None;
+        }
+
         let cluster = Value::Raw(self.wanted.cluster_mac.0[2..].to_vec());
-        let statements = vec![
-            Statement::Compare(Expr::Raw(DESTINATION_END), Op::Ne, cluster),
-            jump(OTHER_MAC),
-        ];
-        (!self.wanted.is_relay_mode()).then(|| rule("Not sent to the cluster MAC.", "", statements))
+        let statements = vec![is_not(DESTINATION_END, cluster), jump(OTHER_MAC)];
+        Some(rule("Not sent to the cluster MAC.", "", statements))
     }
 
     pub(super) fn misdirected_chains(&self) -> Vec<Chain> {
         if self.wanted.is_relay_mode() {
             return Vec::new();
         }
-        let for_vip = self.versions().map(|of| {
-            let prefilter = if of.is_v4 {
-                self.prefilter_to_vip4()
-            } else {
-                self.prefilter_to_vip6()
-            };
-            rule(
-                "For a VIP.",
-                "",
-                prefilter
-                    .into_iter()
-                    .chain([of.match_vip(), goto(RELAY)])
-                    .collect(),
-            )
+
+        let for_vip = self.versions().map(|version| {
+            let prefilter = self.prefilter_to_vip(&version);
+            let statements = join(prefilter, [version.match_vip(), goto(RELAY)]);
+            rule("For a VIP.", "", statements)
         });
+        let relay = if self.wanted.probes.is_some() {
+            self.relay_misdirected()
+        } else {
+            Vec::new()
+        };
+
         let why =
             "Frames that are not addressed to the cluster MAC. Most are the host's own traffic.";
-        let relay = self
-            .wanted
-            .probes
-            .iter()
-            .flat_map(|_| self.relay_misdirected())
-            .collect();
         vec![
             chain(
                 OTHER_MAC,
@@ -104,9 +96,10 @@ impl Plan<'_> {
     }
 
     fn relay_misdirected(&self) -> Vec<Rule> {
-        let is_type = |kind| Statement::Compare(Expr::PacketType, Op::Eq, kind);
-        let to_relaying_host =
-            || Statement::In(Expr::Field(Field::EtherDaddr), RELAYING_HOSTS.into());
+        let to_this_host = is(Expr::PacketType, PACKET_HOST);
+        let to_other_host = is(Expr::PacketType, PACKET_OTHER);
+        let to_relaying_host = is_in(Field::EtherDaddr, RELAYING_HOSTS);
+
         vec![
             rule(
                 "Another host has relayed it during a handover.",
@@ -122,13 +115,13 @@ impl Plan<'_> {
                 "The switch has flooded a frame for another host, which will send it to the \
                  cluster MAC.",
                 "the host that it is addressed to will relay it",
-                vec![is_type(PACKET_OTHER), to_relaying_host(), drop()],
+                vec![to_other_host, to_relaying_host.clone(), drop()],
             ),
             rule(
                 "Record the sender, so that the agent can warn about it.",
                 "sent to this host's own MAC address",
                 vec![
-                    is_type(PACKET_HOST),
+                    to_this_host.clone(),
                     Statement::Update(MISDIRECTED.into(), Expr::Field(Field::EtherSaddr)),
                 ],
             ),
@@ -136,8 +129,8 @@ impl Plan<'_> {
                 "Send a copy to the other hosts, and treat the original as if it had been flooded.",
                 "relay to the cluster MAC",
                 vec![
-                    is_type(PACKET_HOST),
-                    to_relaying_host(),
+                    to_this_host,
+                    to_relaying_host,
                     Statement::SetMac(Field::EtherDaddr, self.wanted.cluster_mac),
                     Statement::SetMac(Field::EtherSaddr, self.wanted.interface_mac),
                     Statement::Counter,

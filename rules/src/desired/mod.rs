@@ -230,10 +230,15 @@ pub struct Indexes {
 impl DesiredState {
     /// Whether any slice of a service with connection tracking is moving.
     pub fn moves_connections(&self) -> bool {
-        let rests = |state: &SliceState| matches!(state, SliceState::Own | SliceState::Foreign);
+        let tracked = self.services.iter().filter(|service| service.tracked);
+        let mut states = tracked.flat_map(|service| service.slices.values());
+        states.any(|state| !matches!(state, SliceState::Own | SliceState::Foreign))
+    }
+
+    fn service_with_same_rules(&self, other: &Service) -> Option<&Service> {
         self.services
             .iter()
-            .any(|service| service.tracked && !service.slices.values().all(rests))
+            .find(|service| service.has_same_rules(other))
     }
 }
 
@@ -261,57 +266,52 @@ pub fn ruleset(wanted: &DesiredState) -> Ruleset {
 /// If a service exists in only one of the states, its name is returned as the error, because
 /// different services need different tables.
 pub(crate) fn edits(from: &DesiredState, to: &DesiredState) -> Result<Vec<Vec<Edit>>, String> {
-    if let Some(missing) = from
-        .services
-        .iter()
-        .find(|old| !to.services.iter().any(|new| old.has_same_rules(new)))
-    {
-        return Err(missing.name.clone());
-    }
-    let lease = to
-        .lease
-        .map(|lease| lease::edit(Some(lease), to.longest_lease));
-    let mut edits: Vec<Vec<Edit>> = vec![
-        remote_connections::edits(from, to)
-            .chain(probes::edits(from, to))
-            .chain(lease)
-            .collect(),
-    ];
-    for new in &to.services {
-        let old = from
-            .services
-            .iter()
-            .find(|old| old.has_same_rules(new))
-            .ok_or_else(|| new.name.clone())?;
-        if old.slices != new.slices || old.routes != new.routes {
-            let slices = service::edits(old, new)
-                .into_iter()
-                .chain(gateway::edit(to, old, new));
-            edits.push(
-                slices
-                    .chain(service_addresses::edits(to, old, new))
-                    .collect(),
-            );
+    for old in &from.services {
+        if to.service_with_same_rules(old).is_none() {
+            return Err(old.name.clone());
         }
     }
-    edits
-        .iter_mut()
-        .for_each(|edits| edits.retain(|edit| !edit.is_empty()));
+
+    let mut common: Vec<Edit> = remote_connections::edits(from, to).collect();
+    common.extend(probes::edits(from, to));
+    if to.lease.is_some() {
+        common.push(lease::edit(to.lease, to.longest_lease));
+    }
+
+    let mut edits = vec![common];
+    for new in &to.services {
+        let Some(old) = from.service_with_same_rules(new) else {
+            return Err(new.name.clone());
+        };
+        if old.slices != new.slices || old.routes != new.routes {
+            let mut group = service::edits(old, new);
+            group.extend(gateway::edit(to, old, new));
+            group.extend(service_addresses::edits(to, old, new));
+            edits.push(group);
+        }
+    }
+
+    for group in &mut edits {
+        group.retain(|edit| !edit.is_empty());
+    }
     Ok(edits)
 }
 
 /// Returns the temporary inet chains to add or remove to get from `from` to `to`. They exist only
 /// while needed, because each chain adds a cost to every packet on the host.
 pub(crate) fn chain_edits(from: &DesiredState, to: &DesiredState) -> Vec<ChainEdit> {
-    let [from, to] = [from, to]
-        .map(Plan::new)
-        .map(|plan| [plan.probe_trace_chain(), plan.connections()]);
-    let edit = |chains| match chains {
-        (None, Some(new)) => Some(ChainEdit::Add(new)),
-        (Some(Chain { name, .. }), None) => Some(ChainEdit::Remove(name)),
-        _ => None,
-    };
-    from.into_iter().zip(to).filter_map(edit).collect()
+    let old = Plan::new(from).temporary_chains();
+    let new = Plan::new(to).temporary_chains();
+
+    let mut edits = Vec::new();
+    for pair in old.into_iter().zip(new) {
+        match pair {
+            (None, Some(new)) => edits.push(ChainEdit::Add(new)),
+            (Some(old), None) => edits.push(ChainEdit::Remove(old.name)),
+            _ => {}
+        }
+    }
+    edits
 }
 
 /// A [`DesiredState`] with its VIPs split by IP version.
@@ -322,23 +322,24 @@ struct Plan<'a> {
     /// Whether any service uses connection tracking.
     tracked: bool,
     /// The catch-all service, which handles packets that match no other service.
-    rest: Service,
+    catch_all: Service,
 }
 
 impl<'a> Plan<'a> {
     fn new(wanted: &'a DesiredState) -> Self {
         let tracked = wanted.services.iter().any(|s| s.tracked);
-        let rest = wanted.services.iter().find(|s| s.ports.is_none());
+        let catch_all = wanted.services.iter().find(|s| s.ports.is_none());
         // Without a catch-all service, packets that match no service are treated as foreign.
-        let rest = rest
+        let catch_all = catch_all
             .cloned()
             .unwrap_or_else(|| Service::catch_all("default", false));
+
         let mut plan = Self {
             wanted,
             vips4: BTreeSet::new(),
             vips6: BTreeSet::new(),
             tracked,
-            rest,
+            catch_all,
         };
         for vip in &wanted.vips {
             match vip {
@@ -358,25 +359,32 @@ impl<'a> Plan<'a> {
         if !self.vips6.is_empty() {
             chains.push(self.vip6());
         }
+
         chains.extend(self.routed());
         chains.extend(self.address_chains());
         chains.extend(self.port_chains());
         chains.extend(self.services());
+
         chains.extend(self.slice_states());
         chains.extend(self.relay_chains());
         chains.extend(self.misdirected_chains());
         chains.extend(self.gateway_chains());
         chains.extend(self.reentered());
         chains.extend(self.hairpin_chains());
+
         chains.push(self.egress());
         chains.extend(self.mask());
         chains.extend(self.service_address_chains());
         chains
     }
 
+    fn temporary_chains(&self) -> [Option<Chain>; 2] {
+        [self.probe_trace_chain(), self.connections()]
+    }
+
     /// Returns all services, including the catch-all service.
     fn all(&self) -> impl Iterator<Item = &Service> {
-        self.by_port().chain([&self.rest])
+        self.by_port().chain([&self.catch_all])
     }
 
     /// Returns the services that are limited to specific ports.
@@ -399,20 +407,24 @@ impl<'a> Plan<'a> {
     /// Builds the statements that hash the client address of matching packets and look up the
     /// slice's verdict in the catch-all service.
     fn slice_lookup(&self, matching: Vec<Statement>, client: Client) -> Vec<Statement> {
-        self.slice_lookup_for(&self.rest, matching, client.by_address(self.rest.affinity))
+        self.slice_lookup_for(
+            &self.catch_all,
+            matching,
+            client.by_address(self.catch_all.affinity),
+        )
     }
 
-    /// Like `judge`, but for any service. The counter adds a cost to rejected packets, so it is the
-    /// only counter on their path.
+    /// Like [`Self::slice_lookup`], but for any service. The counter adds a cost to rejected
+    /// packets, so it is the only counter on their path.
     fn slice_lookup_for(
         &self,
         service: &Service,
         mut matching: Vec<Statement>,
-        of: HashInput,
+        client: HashInput,
     ) -> Vec<Statement> {
         matching.extend([
             Statement::Counter,
-            Statement::Vmap(self.slice_of(of), service.slices_map()),
+            Statement::Vmap(self.slice_of(client), service.slices_map()),
         ]);
         matching
     }
@@ -444,6 +456,8 @@ fn hooked(name: &str, hook: Hook, comment: &str, why: &str, rules: Vec<Rule>) ->
     }
 }
 
+/// Builds a rule. `why` is only printed, while `comment` is stored in the kernel unless it is
+/// empty.
 fn rule(why: &str, comment: &str, statements: Vec<Statement>) -> Rule {
     let comment = (!comment.is_empty()).then(|| comment.to_owned());
     Rule {
@@ -451,6 +465,26 @@ fn rule(why: &str, comment: &str, statements: Vec<Statement>) -> Rule {
         comment,
         statements,
     }
+}
+
+/// Puts the statements in `first`, such as an optional pre-filter, in front of those in `rest`.
+fn join(
+    first: impl IntoIterator<Item = Statement>,
+    rest: impl IntoIterator<Item = Statement>,
+) -> Vec<Statement> {
+    first.into_iter().chain(rest).collect()
+}
+
+fn is(left: impl Into<Expr>, right: Value) -> Statement {
+    Statement::Compare(left.into(), Op::Eq, right)
+}
+
+fn is_not(left: impl Into<Expr>, right: Value) -> Statement {
+    Statement::Compare(left.into(), Op::Ne, right)
+}
+
+fn is_in(key: impl Into<Expr>, set: impl Into<String>) -> Statement {
+    Statement::In(key.into(), set.into())
 }
 
 fn accept() -> Statement {

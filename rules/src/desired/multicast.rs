@@ -8,10 +8,8 @@
 use std::net::Ipv4Addr;
 
 use super::{
-    ND_ANNOUNCING, Plan, accept, drop,
-    egress::ND_LINK_ADDRESS,
-    fields::{IP, IP4_DADDR},
-    rule,
+    ND_ANNOUNCING, Plan, accept, drop, egress::ND_LINK_ADDRESS, fields::IP4_DADDR, forward::V4, is,
+    is_in, rule,
 };
 use crate::model::*;
 
@@ -57,11 +55,15 @@ pub fn macvlan_mac(cluster: MacAddr) -> MacAddr {
     if !cluster.is_multicast() {
         return cluster;
     }
+
     let [a, b, c, d, e, f] = cluster.0;
-    let word = |high, low| u32::from(u16::from_be_bytes([high, low]));
+    let old_first = u32::from(u16::from_be_bytes([a, b]));
+    let old_last = u32::from(u16::from_be_bytes([e, f]));
     // The Internet checksum is a sum modulo 0xffff.
-    let last = (word(a, b) + word(e, f) + 0xffff - u32::from(FIRST)) % 0xffff;
-    let [[a, b], [e, f]] = [FIRST.to_be_bytes(), (last as u16).to_be_bytes()];
+    let last = (old_first + old_last + 0xffff - u32::from(FIRST)) % 0xffff;
+
+    let [a, b] = FIRST.to_be_bytes();
+    let [e, f] = (last as u16).to_be_bytes();
     MacAddr([a, b, c, d, e, f])
 }
 
@@ -90,29 +92,28 @@ impl Plan<'_> {
         if !self.is_group() {
             return rules;
         }
-        let (group, own) = (self.wanted.cluster_mac, self.shared_mac());
+
+        let group = self.wanted.cluster_mac;
+        let own = self.shared_mac();
         if !self.vips4.is_empty() {
             let sender = Field::ArpSaddrEther;
             rules.push(rule(
                 "Announce the multicast address, which no interface can have as its own.",
                 "advertise the cluster MAC",
                 vec![
-                    Statement::Compare(Expr::Field(sender), Op::Eq, Value::Mac(own)),
+                    is(sender, Value::Mac(own)),
                     Statement::SetMac(sender, group),
                 ],
             ));
         }
+
         if !self.vips6.is_empty() {
             rules.push(rule(
                 "The same for neighbour discovery. Both addresses have the same checksum.",
                 "advertise the cluster MAC",
                 vec![
-                    Statement::In(Expr::Field(Field::Icmpv6Type), ND_ANNOUNCING.into()),
-                    Statement::Compare(
-                        Expr::Raw(ND_LINK_ADDRESS),
-                        Op::Eq,
-                        Value::Raw(own.0.to_vec()),
-                    ),
+                    is_in(Field::Icmpv6Type, ND_ANNOUNCING),
+                    is(ND_LINK_ADDRESS, Value::Raw(own.0.to_vec())),
                     Statement::SetRaw(ND_LINK_ADDRESS_IN_MESSAGE, group.0.to_vec()),
                 ],
             ));
@@ -126,23 +127,17 @@ impl Plan<'_> {
         let Some(group) = joined_group(self.wanted.cluster_mac) else {
             return Vec::new();
         };
-        let is_ip = || Statement::Compare(Expr::Protocol, Op::Eq, IP);
-        let to = |op| {
-            Statement::Compare(
-                Expr::Raw(IP4_DADDR),
-                op,
-                Value::Raw(group.octets().to_vec()),
-            )
-        };
+        let to_group = is(IP4_DADDR, Value::Raw(group.octets().to_vec()));
+
         vec![
             rule(
                 "The kernel answers IGMP queries.",
                 "IGMP query",
                 vec![
-                    is_ip(),
-                    to(Op::Eq),
-                    Statement::Compare(Expr::L4Proto, Op::Eq, IGMP),
-                    Statement::Compare(Expr::Raw(IGMP_TYPE), Op::Eq, Value::Raw(vec![IGMP_QUERY])),
+                    V4.match_protocol(),
+                    to_group.clone(),
+                    is(Expr::L4Proto, IGMP),
+                    is(IGMP_TYPE, Value::Raw(vec![IGMP_QUERY])),
                     accept(),
                 ],
             ),
@@ -150,14 +145,14 @@ impl Plan<'_> {
                 "Drop other hosts' IGMP reports. They would suppress this host's report, and its \
                  port would get no traffic.",
                 "IGMP reports of other hosts",
-                vec![is_ip(), to(Op::Eq), drop()],
+                vec![V4.match_protocol(), to_group, drop()],
             ),
             rule(
                 "Other groups have the same MAC address, and this host may be in one of them.",
                 "another multicast group",
                 vec![
-                    is_ip(),
-                    Statement::Compare(MULTICAST, Op::Eq, Value::Number2(0xe000)),
+                    V4.match_protocol(),
+                    is(MULTICAST, Value::Number2(0xe000)),
                     accept(),
                 ],
             ),

@@ -1,15 +1,15 @@
 //! Services that reach their real servers through destination NAT. The network stack does the
 //! translation, and conntrack tracks the connections.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::collections::BTreeSet;
 
 use super::{
     Plan, accept, chain,
     forward::{
-        Forward, Forwarding, IpVersion, RealServer, SERVERS, ServerLocation, ServerTraffic, TCP,
-        UDP, inherited_map, no_server,
+        Dispatch, Forward, Forwarding, IpVersion, RealServer, SERVERS, ServerLocation,
+        ServerTraffic, TCP, UDP, inherited_map, no_server,
     },
-    hooked, jump,
+    hooked, is, is_in, jump,
     ports::verdicts,
     rule,
     server_replies::endpoint_key,
@@ -18,71 +18,69 @@ use super::{
 use crate::model::*;
 
 const TRANSLATED: &str = "translated";
+const DISPATCH: Dispatch = Dispatch {
+    method: Forwarding::Nat,
+    chain_prefix: "nat",
+    otherwise: Verdict::Accept,
+};
 
 /// Hook priorities for destination and source NAT (linux/netfilter_ipv4.h).
 const DSTNAT: i32 = -100;
 const SRCNAT: i32 = 100;
 
 /// Returns the name of the set of masqueraded servers of the `default` service.
-fn whole_set(of: &IpVersion) -> String {
-    format!("{}_all", of.masqueraded)
+fn catch_all_set(version: &IpVersion) -> String {
+    format!("{}_all", version.masqueraded)
 }
 
 impl Plan<'_> {
     /// Builds the inet table's sets and maps for NAT.
     pub(super) fn nat_sets(&self) -> Vec<Set> {
-        let mut sets = Vec::new();
-        if self.forwards(Forwarding::Nat).next().is_none() {
-            return sets;
+        if !self.uses(Forwarding::Nat) {
+            return Vec::new();
         }
-        sets.push(self.ports_map(TRANSLATED, Forwarding::Nat, "nat", &Verdict::Accept));
-        sets.extend(self.ports_sets(Forwarding::Nat));
+
+        let mut sets = vec![self.ports_map(TRANSLATED, &DISPATCH)];
+        sets.extend(self.ports_sets(&DISPATCH));
         for forward in self.forwards(Forwarding::Nat) {
             sets.extend(self.versions().map(|version| forward.slots(&version)));
             sets.extend(self.persistent_sets(forward));
         }
         sets.extend(self.inherited_sets());
+
         for version in self.versions() {
-            let (ends, whole): (BTreeSet<Key>, BTreeSet<Key>) = self
-                .masqueraded(&version)
-                .into_iter()
-                .partition(|key| matches!(key, Key::Ipv4Port(..) | Key::Ipv6Port(..)));
-            let (of_ends, of_whole) = match version.is_v4 {
-                true => (KeyType::Ipv4Port, KeyType::Ipv4),
-                false => (KeyType::Ipv6Port, KeyType::Ipv6),
-            };
-            let why = "Real servers whose replies come back to this host only with source NAT.";
-            let set = |name: &str, kind, keys: BTreeSet<Key>| {
-                let size = SERVERS.max((keys.len() as u32).next_power_of_two());
-                let about = "real servers that see this host as the client";
-                Set {
-                    size: Some(size),
-                    ..fixed(name, kind, keys.into_iter().collect(), about, why)
-                }
-            };
-            sets.push(set(version.masqueraded, of_ends, ends));
-            sets.extend(
-                self.masquerades_catch_all()
-                    .then(|| set(&whole_set(&version), of_whole, whole)),
-            );
+            sets.extend(self.masqueraded_sets(&version));
         }
-        sets.extend(
-            self.resumption_sets()
-                .into_iter()
-                .chain(self.server_accessible_set()),
-        );
+        sets.extend(self.resumption_sets());
+        sets.extend(self.server_accessible_set());
+        sets
+    }
+
+    fn masqueraded_sets(&self, version: &IpVersion) -> Vec<Set> {
+        let (endpoints, addresses) = self
+            .masqueraded(version)
+            .into_iter()
+            .partition(|key| matches!(key, Key::Ipv4Port(..) | Key::Ipv6Port(..)));
+
+        let mut sets = vec![masqueraded_set(
+            version.masqueraded,
+            version.endpoint_key,
+            endpoints,
+        )];
+        if self.masquerades_catch_all() {
+            let name = catch_all_set(version);
+            sets.push(masqueraded_set(&name, version.address_key, addresses));
+        }
         sets
     }
 
     /// Returns the keys of the masqueraded servers, which see this host as the client. They are
     /// keyed by address and port, because other services may reach the same machines without
     /// masquerading. Servers of `default` are keyed by address alone.
-    fn masqueraded(&self, of: &IpVersion) -> BTreeSet<Key> {
+    fn masqueraded(&self, version: &IpVersion) -> BTreeSet<Key> {
         let mut keys = BTreeSet::new();
         for forward in self.forwards(Forwarding::Nat) {
-            let service = self
-                .by_port()
-                .find(|service| service.name == forward.service);
+            let service = self.port_service_of(forward);
             for server in &forward.servers {
                 let ServerLocation::Address {
                     address,
@@ -92,25 +90,17 @@ impl Plan<'_> {
                 else {
                     continue;
                 };
-                if address.is_ipv4() != of.is_v4 {
+                if !version.includes(address) {
                     continue;
                 }
-                let Some(service) = service else {
-                    keys.insert(match address {
-                        IpAddr::V4(address) => Key::Ipv4(address),
-                        IpAddr::V6(address) => Key::Ipv6(address),
-                    });
-                    continue;
-                };
-                let virtual_port = service
-                    .ports
-                    .iter()
-                    .flatten()
-                    .map(|(_, virtual_port)| *virtual_port);
-                keys.extend(
-                    virtual_port
-                        .map(|virtual_port| endpoint_key(address, port.unwrap_or(virtual_port))),
-                );
+
+                if let Some(service) = service {
+                    for (_, virtual_port) in service.listed_ports() {
+                        keys.insert(endpoint_key(address, port.unwrap_or(virtual_port)));
+                    }
+                } else {
+                    keys.insert(Key::address(address));
+                }
             }
         }
         keys
@@ -118,19 +108,10 @@ impl Plan<'_> {
 
     /// Whether the catch-all service has masqueraded servers.
     fn masquerades_catch_all(&self) -> bool {
-        let mut rest = self
-            .forwards(Forwarding::Nat)
-            .filter(|forward| forward.service == self.rest.name);
-        let is_it = |server: &RealServer| {
-            matches!(
-                server.at,
-                ServerLocation::Address {
-                    masquerade: true,
-                    ..
-                }
-            )
-        };
-        rest.any(|forward| forward.servers.iter().any(is_it))
+        self.forwards(Forwarding::Nat)
+            .filter(|forward| forward.service == self.catch_all.name)
+            .flat_map(|forward| &forward.servers)
+            .any(is_masqueraded)
     }
 
     /// Builds the sets for connections that this host takes over from another. This requires a
@@ -139,75 +120,47 @@ impl Plan<'_> {
         if self.wanted.gateway.is_none() {
             return Vec::new();
         }
-        let servers = |forward: &Forward| {
-            let element = |server: &RealServer| {
-                (
-                    Key::Mark(server.id),
-                    Verdict::Goto(forward.server_chain(server)),
-                )
-            };
-            // Clients of a server that is down fall back to the slots, and the new server sends
-            // them a reset.
-            let there = forward
-                .servers
-                .iter()
-                .filter(|server| server.at != ServerLocation::Unknown);
-            let elements = there.map(element).collect();
-            let about = (
-                "real servers by number",
-                "Real servers, by the numbers that are stored for connections.",
-            );
-            Set {
-                size: Some(SERVERS),
-                ..verdicts(
-                    &forward.object_name("servers"),
-                    KeyType::Mark,
-                    about,
-                    elements,
-                )
-            }
-        };
-        self.versions()
-            .map(inherited_map)
-            .chain(self.forwards(Forwarding::Nat).map(servers))
-            .collect()
+
+        let mut sets: Vec<Set> = self.versions().map(inherited_map).collect();
+        sets.extend(self.forwards(Forwarding::Nat).map(servers_map));
+        sets
     }
 
-    /// Builds the rule and chain that look up connections inherited from another host.
-    fn inherited(&self, forward: &Forward) -> Option<(Rule, Chain)> {
+    /// Builds the chain that looks up connections inherited from another host.
+    fn inherited_chain(&self, forward: &Forward) -> Option<Chain> {
         self.wanted.gateway.as_ref()?;
-        let name = forward.object_name("inherited");
-        let no_mark = Statement::Compare(Expr::Mark, Op::Eq, Value::Number(0));
-        let look = vec![no_mark, Statement::TcpNotSyn, jump(&name)];
-        let one = |of: IpVersion| {
-            let known = Statement::SetMarkFromMap(of.endpoints(), of.inherited.into());
+
+        let mut rules = Vec::new();
+        for version in self.versions() {
+            let load_server_id =
+                Statement::SetMarkFromMap(version.endpoints(), version.inherited.into());
             let to = Statement::Vmap(Expr::Mark, forward.object_name("servers"));
-            rule(
+            rules.push(rule(
                 "Use the connection's server, if it still exists.",
                 "",
-                vec![of.match_protocol(), known, to],
-            )
-        };
-        let mut rules: Vec<Rule> = self.versions().map(one).collect();
+                vec![version.match_protocol(), load_server_id, to],
+            ));
+        }
         rules.push(rule(
             "Otherwise the slots choose the server.",
             "",
             vec![Statement::SetMark(0)],
         ));
+
+        let name = forward.object_name("inherited");
         let why = "Connections that another host has translated until now.";
-        Some((
-            rule("The connection began on another host.", "", look),
-            chain(&name, "connections that another host had", why, rules),
+        Some(chain(
+            &name,
+            "connections that another host had",
+            why,
+            rules,
         ))
     }
 
     pub(super) fn masquerading(&self, rules: Vec<Rule>) -> Chain {
         hooked(
             "masquerading",
-            Hook {
-                place: HookPoint::Snat,
-                priority: SRCNAT,
-            },
+            HookPoint::Snat.with_priority(SRCNAT),
             "real servers that see this host as the client",
             "Packets on their way to a real server.",
             rules,
@@ -216,97 +169,104 @@ impl Plan<'_> {
 
     /// Builds the chains for NAT.
     pub(super) fn nat_chains(&self) -> Vec<Chain> {
-        if self.forwards(Forwarding::Nat).next().is_none() {
+        if !self.uses(Forwarding::Nat) {
             return Vec::new();
         }
-        let for_vip = |version: &IpVersion| vec![version.match_vip()];
-        let masquerade = |version: IpVersion| {
-            let rule_for = |server: Expr, set: String| {
-                let is_it = Statement::In(server, set);
-                let why = "Without source NAT, the server's reply would bypass this host.";
-                rule(
-                    why,
-                    "",
-                    vec![Statement::Translated, is_it, Statement::Masquerade],
-                )
-            };
-            let daddr = version.vips.0;
-            let whole = self
-                .masquerades_catch_all()
-                .then(|| rule_for(Expr::Field(daddr), whole_set(&version)));
-            let ends = rule_for(
-                Expr::FieldPair(daddr, Field::ThDport),
-                version.masqueraded.into(),
-            );
-            [ends].into_iter().chain(whole)
-        };
+
         let mut chains = vec![
-            hooked(
-                "translation",
-                Hook {
-                    place: HookPoint::Dnat,
-                    priority: DSTNAT,
-                },
-                "services with real servers",
-                "Chooses the real server for the first packet of each connection.",
-                [
-                    self.keep_probes_local(|by| by == Forwarding::Nat),
-                    self.dispatch(
-                        Forwarding::Nat,
-                        TRANSLATED,
-                        ("nat", &Verdict::Accept),
-                        for_vip,
-                    ),
-                ]
-                .concat(),
-            ),
-            self.masquerading(
-                self.versions()
-                    .flat_map(masquerade)
-                    .chain(self.server_originated_rules())
-                    .collect(),
-            ),
+            self.translation_chain(),
+            self.masquerading(self.masquerade_rules()),
         ];
         for forward in self.forwards(Forwarding::Nat) {
-            let mut rules: Vec<Rule> = self
-                .inherited(forward)
-                .into_iter()
-                .map(|(rule, _)| rule)
-                .collect();
-            rules.extend(forward.remembered_client());
-            for version in self.versions() {
-                rules.push(rule(
-                    "Hash the client's address.",
-                    "",
-                    vec![self.by_slot(forward, &version, version.source)],
-                ));
-            }
-            rules.push(no_server());
-            let why = "A service that reaches its real servers through destination NAT.";
-            chains.push(chain(
-                &forward.object_name("nat"),
-                "to the real servers",
-                why,
-                rules,
-            ));
+            chains.push(self.nat_service_chain(forward));
             chains.extend(self.persistent(forward));
-            chains.extend(self.inherited(forward).map(|(_, chain)| chain));
-            chains.extend(forward.servers.iter().map(|server| {
-                let mut chain = nat_server(forward, server);
-                let mut first = forward.remember_client(server, self);
-                if !first.is_empty() || self.wanted.gateway.is_some() {
-                    let is_ours = Statement::Compare(Expr::Mark, Op::Eq, Value::Number(server.id));
-                    first.push(rule(
-                        "The connection is known, so remove the mark.",
-                        "",
-                        vec![is_ours, Statement::SetMark(0)],
-                    ));
-                }
-                chain.rules.splice(..0, first);
-                chain
-            }));
+            chains.extend(self.inherited_chain(forward));
+            for server in &forward.servers {
+                chains.push(self.nat_server_chain(forward, server));
+            }
         }
         chains
+    }
+
+    fn translation_chain(&self) -> Chain {
+        let mut rules = self.keep_probes_local(|method| method == Forwarding::Nat);
+        rules.extend(self.dispatch(&DISPATCH, TRANSLATED, |version| vec![version.match_vip()]));
+
+        hooked(
+            "translation",
+            HookPoint::Dnat.with_priority(DSTNAT),
+            "services with real servers",
+            "Chooses the real server for the first packet of each connection.",
+            rules,
+        )
+    }
+
+    fn masquerade_rules(&self) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        for version in self.versions() {
+            let endpoint = Expr::FieldPair(version.daddr, Field::ThDport);
+            rules.push(masquerade(is_in(endpoint, version.masqueraded)));
+            if self.masquerades_catch_all() {
+                rules.push(masquerade(is_in(version.daddr, catch_all_set(&version))));
+            }
+        }
+
+        rules.extend(self.server_originated_rules());
+        rules
+    }
+
+    /// Builds the chain that chooses the real server for a connection to one service.
+    fn nat_service_chain(&self, forward: &Forward) -> Chain {
+        let mut rules = Vec::new();
+        if let Some(inherited) = self.inherited_chain(forward) {
+            let no_mark = is(Expr::Mark, Value::Number(0));
+            rules.push(rule(
+                "The connection began on another host.",
+                "",
+                vec![no_mark, Statement::TcpNotSyn, jump(&inherited.name)],
+            ));
+        }
+        rules.extend(forward.remembered_client());
+
+        for version in self.versions() {
+            rules.push(rule(
+                "Hash the client's address.",
+                "",
+                vec![self.by_slot(forward, &version, version.source)],
+            ));
+        }
+        rules.push(no_server());
+
+        let why = "A service that reaches its real servers through destination NAT.";
+        chain(
+            &forward.object_name("nat"),
+            "to the real servers",
+            why,
+            rules,
+        )
+    }
+
+    fn nat_server_chain(&self, forward: &Forward, server: &RealServer) -> Chain {
+        let mut rules = forward.remember_client(server, self);
+
+        // The lookups of persistent clients and inherited connections put the ID in the mark.
+        let may_be_marked = !rules.is_empty() || self.wanted.gateway.is_some();
+        if may_be_marked {
+            let has_server_id = is(Expr::Mark, Value::Number(server.id));
+            rules.push(rule(
+                "The connection is known, so remove the mark.",
+                "",
+                vec![has_server_id, Statement::SetMark(0)],
+            ));
+        }
+        rules.extend(translation_rules(server));
+
+        chain(
+            &forward.server_chain(server),
+            "a real server",
+            "One real server.",
+            rules,
+        )
     }
 }
 
@@ -328,24 +288,69 @@ impl Forward {
     }
 }
 
-fn nat_server(forward: &Forward, server: &RealServer) -> Chain {
+fn is_masqueraded(server: &RealServer) -> bool {
+    matches!(
+        server.at,
+        ServerLocation::Address {
+            masquerade: true,
+            ..
+        }
+    )
+}
+
+fn masqueraded_set(name: &str, key_type: KeyType, keys: Vec<Key>) -> Set {
+    let size = SERVERS.max((keys.len() as u32).next_power_of_two());
+    let about = "real servers that see this host as the client";
+    let why = "Real servers whose replies come back to this host only with source NAT.";
+    Set {
+        size: Some(size),
+        ..fixed(name, key_type, keys, about, why)
+    }
+}
+
+fn masquerade(to_server: Statement) -> Rule {
+    let why = "Without source NAT, the server's reply would bypass this host.";
+    let statements = vec![Statement::Translated, to_server, Statement::Masquerade];
+    rule(why, "", statements)
+}
+
+/// Builds the map from the ID that is stored for an inherited connection to its server's chain.
+fn servers_map(forward: &Forward) -> Set {
+    // Clients of a server that is down fall back to the slots, and the new server sends
+    // them a reset.
+    let usable = forward
+        .servers
+        .iter()
+        .filter(|server| server.at != ServerLocation::Unknown);
+    let elements = usable.map(|server| forward.server_entry(server)).collect();
+
+    let about = (
+        "real servers by number",
+        "Real servers, by the numbers that are stored for connections.",
+    );
+    Set {
+        size: Some(SERVERS),
+        ..verdicts(
+            &forward.object_name("servers"),
+            KeyType::Mark,
+            about,
+            elements,
+        )
+    }
+}
+
+/// Returns the rules that count a new connection and direct it to the server.
+fn translation_rules(server: &RealServer) -> Vec<Rule> {
     let why =
         "Conntrack translates the following packets in the same way, and the replies in reverse.";
-    // Only TCP and UDP have ports.
-    let with_port = |to: Statement| {
-        let rule_for = |protocol| {
-            let is_this = Statement::Compare(Expr::L4Proto, Op::Eq, protocol);
-            rule(why, "", vec![is_this, Statement::Counter, to.clone()])
-        };
-        vec![rule_for(TCP), rule_for(UDP)]
-    };
-    let rules = match server.at {
+
+    match server.at {
         ServerLocation::Address {
             address,
             port: Some(port),
             ..
-        } => with_port(Statement::Translate(address, Some(port))),
-        ServerLocation::LocalPort(port) => with_port(Statement::TranslatePort(port)),
+        } => for_tcp_and_udp(why, &Statement::Translate(address, Some(port))),
+        ServerLocation::LocalPort(port) => for_tcp_and_udp(why, &Statement::TranslatePort(port)),
         ServerLocation::Address {
             address,
             port: None,
@@ -370,11 +375,18 @@ fn nat_server(forward: &Forward, server: &RealServer) -> Chain {
         | ServerLocation::Unknown => {
             vec![no_server()]
         }
-    };
-    chain(
-        &forward.server_chain(server),
-        "a real server",
-        "One real server.",
-        rules,
-    )
+    }
+}
+
+/// Returns the rules for a translation that changes the port. Only TCP and UDP have ports.
+fn for_tcp_and_udp(why: &str, translate: &Statement) -> Vec<Rule> {
+    let rules = [TCP, UDP].map(|protocol| {
+        let statements = vec![
+            is(Expr::L4Proto, protocol),
+            Statement::Counter,
+            translate.clone(),
+        ];
+        rule(why, "", statements)
+    });
+    rules.into()
 }

@@ -4,8 +4,8 @@
 use std::net::IpAddr;
 
 use super::{
-    ND_SOLICIT, Plan, VIPS4, VIPS6, accept, chain, drop, goto, hairpin::LOOPBACK, hooked, rule,
-    sets::fixed, tracking::RAW,
+    ND_SOLICIT, Plan, VIPS4, VIPS6, accept, chain, drop, goto, hairpin::LOOPBACK, hooked, is,
+    is_in, is_not, join, rule, sets::fixed, tracking::RAW,
 };
 use crate::model::*;
 
@@ -20,22 +20,20 @@ pub(super) const ND_ADVERT: Value = Value::Named(136, "nd-neighbor-advert");
 impl Plan<'_> {
     /// Builds the inet table, which packets reach after the per-interface chains.
     pub(super) fn inet_table(&self) -> Table {
-        let mut sets = self.vip_set_copies();
-        sets.push(Set {
-            name: INTERNAL_INTERFACES.into(),
-            key: KeyType::InterfaceIndex,
-            // Use a fixed size. The elements change with the host's interfaces, and resizing a set
-            // means recreating it.
-            size: Some(MAX_INTERNAL_INTERFACES as u32),
-            timeout: Timeout::Never,
-            data: None,
-            filled: ElementSource::ByCommits,
-            comment: "interfaces of local containers, VMs and VPN clients".into(),
-            why: "Interfaces of local containers, VMs and VPN peers, which cannot reach other \
-                  hosts directly."
+        Table {
+            family: Family::Inet,
+            name: self.wanted.table.into(),
+            comment: "onemac: other interfaces, local clients and connection tracking; see \
+                      docs/internals/ruleset.md"
                 .into(),
-            elements: self.internal_interfaces(),
-        });
+            sets: self.inet_sets(),
+            chains: self.inet_chains(),
+        }
+    }
+
+    fn inet_sets(&self) -> Vec<Set> {
+        let mut sets = self.vip_set_copies();
+        sets.push(self.internal_interface_set());
         sets.extend(self.probe_sets("as far as the input rules"));
         sets.extend(self.untracked_set());
         sets.extend(self.service_vip_sets());
@@ -44,13 +42,14 @@ impl Plan<'_> {
         sets.extend(self.untranslated_sets());
         sets.extend(self.local_client_sets());
         sets.extend(self.single_writer_sets());
+        sets
+    }
+
+    fn inet_chains(&self) -> Vec<Chain> {
         let mut chains = vec![
             hooked(
                 "arrival",
-                Hook {
-                    place: HookPoint::Prerouting,
-                    priority: RAW,
-                },
+                HookPoint::Prerouting.with_priority(RAW),
                 "checks the input interface of VIP traffic, and exempts packets from conntrack",
                 "Before conntrack: check the input interface, and exempt packets from tracking.",
                 [self.input_interface_checks(), self.untracked_in()].concat(),
@@ -64,28 +63,25 @@ impl Plan<'_> {
             ),
         ];
         chains.extend(self.probe_trace_chain());
+
         chains.extend(self.connections());
-        chains.extend(self.tracked.then(|| self.known_connections_chain()));
+        if self.tracked {
+            chains.push(self.known_connections_chain());
+        }
         chains.extend(self.untracked_out());
         chains.extend(self.untracked_local());
+
         chains.extend(self.marking());
         chains.extend(self.known_replies_chain());
         chains.extend(self.nat_chains());
         chains.extend(self.server_originated_chain());
         chains.extend(self.untranslated());
+
         chains.extend(self.local_client_chains());
         chains.extend(self.single_writer_chains());
         chains.extend(self.guest_chains());
         chains.extend(self.early_pass());
-        Table {
-            family: Family::Inet,
-            name: self.wanted.table.into(),
-            comment: "onemac: other interfaces, local clients and connection tracking; see \
-                      docs/internals/ruleset.md"
-                .into(),
-            sets,
-            chains,
-        }
+        chains
     }
 
     pub(super) fn macvlan_name(&self) -> Value {
@@ -99,9 +95,10 @@ impl Plan<'_> {
             "",
             vec![is(Expr::InputName, Value::Name(LOOPBACK.into())), accept()],
         ));
+
         if !self.vips6.is_empty() {
-            rules.extend([ND_SOLICIT, ND_ADVERT].map(|kind| {
-                rule(
+            for kind in [ND_SOLICIT, ND_ADVERT] {
+                rules.push(rule(
                     "Neighbour discovery has passed the ingress chain on its way to the macvlan \
                      interface.",
                     "",
@@ -110,19 +107,17 @@ impl Plan<'_> {
                         is(Expr::Field(Field::Icmpv6Type), kind),
                         accept(),
                     ],
-                )
-            }));
+                ));
+            }
         }
+
         rules.extend(self.on_other_bridge());
         rules.extend(self.server_access_rules());
         rules.extend([
             rule(
                 "Local containers, if the reply is routed through the same interface.",
                 "local containers and VMs",
-                from_guest()
-                    .into_iter()
-                    .chain([self.serve_here()])
-                    .collect(),
+                join(from_guest(), [self.serve_here()]),
             ),
             rule(
                 "Any other interface may lead to a network on which several hosts receive the \
@@ -139,14 +134,28 @@ impl Plan<'_> {
         if self.vips4.is_empty() {
             return None;
         }
-        let about_vips = || Statement::In(Expr::Field(Field::ArpDaddrIp), VIPS4.into());
-        let incoming = vec![
+
+        let mut sets = self.vip_set_copies();
+        sets.retain(|set| set.name == VIPS4);
+        Some(Table {
+            family: Family::Arp,
+            name: self.wanted.table.into(),
+            comment: "onemac: only one interface answers ARP for the VIPs; see \
+                      docs/internals/ruleset.md"
+                .into(),
+            sets,
+            chains: vec![self.arp_input_chain(), self.arp_output_chain()],
+        })
+    }
+
+    fn arp_input_chain(&self) -> Chain {
+        let rules = vec![
             rule(
                 "Only the macvlan interface answers ARP requests for a VIP.",
                 "",
                 vec![
                     is(Expr::InputName, Value::Name(self.wanted.interface.clone())),
-                    about_vips(),
+                    is_in(Field::ArpDaddrIp, VIPS4),
                     drop(),
                 ],
             ),
@@ -154,100 +163,86 @@ impl Plan<'_> {
                 "No other interface may answer for a VIP.",
                 "arrived on another interface",
                 vec![
-                    Statement::Compare(Expr::InputName, Op::Ne, self.macvlan_name()),
-                    about_vips(),
+                    is_not(Expr::InputName, self.macvlan_name()),
+                    is_in(Field::ArpDaddrIp, VIPS4),
                     Statement::Counter,
                     drop(),
                 ],
             ),
         ];
-        let outgoing = vec![rule(
+
+        hooked(
+            "arp_in",
+            HookPoint::ArpInput.with_priority(0),
+            "only the macvlan interface answers ARP for a VIP",
+            "Every incoming ARP packet, on all interfaces.",
+            rules,
+        )
+    }
+
+    fn arp_output_chain(&self) -> Chain {
+        let mut rules = self.subnet_arp_requests();
+        rules.push(rule(
             "Guard: no interface may announce a VIP with another MAC address.",
             "guard: VIP advertised with the wrong MAC",
             vec![
-                Statement::In(Expr::Field(Field::ArpSaddrIp), VIPS4.into()),
-                Statement::Compare(
-                    Expr::Field(Field::ArpSaddrEther),
-                    Op::Ne,
-                    Value::Mac(self.shared_mac()),
-                ),
+                is_in(Field::ArpSaddrIp, VIPS4),
+                is_not(Field::ArpSaddrEther, Value::Mac(self.shared_mac())),
                 Statement::Counter,
                 drop(),
             ],
-        )];
-        Some(Table {
-            family: Family::Arp,
-            name: self.wanted.table.into(),
-            comment: "onemac: only one interface answers ARP for the VIPs; see \
-                      docs/internals/ruleset.md"
-                .into(),
-            sets: self
-                .vip_set_copies()
-                .into_iter()
-                .filter(|set| set.name == VIPS4)
-                .collect(),
-            chains: vec![
-                hooked(
-                    "arp_in",
-                    Hook {
-                        place: HookPoint::ArpInput,
-                        priority: 0,
-                    },
-                    "only the macvlan interface answers ARP for a VIP",
-                    "Every incoming ARP packet, on all interfaces.",
-                    incoming,
-                ),
-                hooked(
-                    "arp_out",
-                    Hook {
-                        place: HookPoint::ArpOutput,
-                        priority: 0,
-                    },
-                    "a VIP is advertised only with the cluster MAC",
-                    "Every ARP packet that the kernel sends, on all interfaces.",
-                    [self.subnet_arp_requests(), outgoing].concat(),
-                ),
-            ],
-        })
+        ));
+
+        hooked(
+            "arp_out",
+            HookPoint::ArpOutput.with_priority(0),
+            "a VIP is advertised only with the cluster MAC",
+            "Every ARP packet that the kernel sends, on all interfaces.",
+            rules,
+        )
     }
 
     fn input_interface_checks(&self) -> Vec<Rule> {
-        let service = || Value::Name(self.wanted.interface.clone());
-        // If there is only one VIP of an IP version, the host's own traffic of that version leaves
-        // the rule at the first comparison.
-        let elsewhere = |prefilter: Option<Statement>, address, vips: &str| {
+        let mut rules = Vec::new();
+        for version in self.versions() {
+            // If there is only one VIP of an IP version, the host's own traffic of that version
+            // leaves the rule at the first comparison.
+            let prefilter = self.prefilter_to_vip(&version);
             let divert = [
-                Statement::Compare(Expr::InputName, Op::Ne, service()),
-                Statement::In(Expr::Field(address), vips.into()),
+                is_not(Expr::InputName, Value::Name(self.wanted.interface.clone())),
+                version.match_vip(),
                 goto(OTHER_INTERFACE),
             ];
             let why = "Packets from the service interface have already passed the slice lookup.";
-            rule(why, "", prefilter.into_iter().chain(divert).collect())
-        };
-        let mut rules = Vec::new();
-        if !self.vips4.is_empty() {
-            rules.push(elsewhere(self.prefilter_to_vip4(), Field::IpDaddr, VIPS4));
+            rules.push(rule(why, "", join(prefilter, divert)));
         }
-        if !self.vips6.is_empty() {
-            rules.push(elsewhere(self.prefilter_to_vip6(), Field::Ip6Daddr, VIPS6));
-        }
+
         rules.extend(self.wanted.test_clients.iter().map(to_test_client));
         rules
     }
 
-    fn internal_interfaces(&self) -> Vec<Element> {
-        let element = |index| Element {
-            key: Key::InterfaceIndex(index),
-            timeout: None,
-            data: None,
-        };
-        self.wanted
-            .internal_interfaces
-            .iter()
-            .copied()
+    fn internal_interface_set(&self) -> Set {
+        let indexes = self.wanted.internal_interfaces.iter();
+        let elements = indexes
             .take(MAX_INTERNAL_INTERFACES)
-            .map(element)
-            .collect()
+            .map(|index| Element::plain(Key::InterfaceIndex(*index)))
+            .collect();
+
+        Set {
+            name: INTERNAL_INTERFACES.into(),
+            key: KeyType::InterfaceIndex,
+            // Use a fixed size. The elements change with the host's interfaces, and resizing a set
+            // means recreating it.
+            size: Some(MAX_INTERNAL_INTERFACES as u32),
+            timeout: Timeout::Never,
+            data: None,
+            filled: ElementSource::ByCommits,
+            comment: "interfaces of local containers, VMs and VPN clients".into(),
+            why: "Interfaces of local containers, VMs and VPN peers, which cannot reach other \
+                  hosts directly."
+                .into(),
+            elements,
+        }
     }
 
     /// Builds copies of the VIP sets, because a set cannot be shared between tables.
@@ -270,17 +265,13 @@ impl Plan<'_> {
 /// Matches packets from an internal interface through which their source is routed.
 pub(super) fn from_guest() -> [Statement; 2] {
     [
-        Statement::In(Expr::InputInterface, INTERNAL_INTERFACES.into()),
+        is_in(Expr::InputInterface, INTERNAL_INTERFACES),
         is(Expr::ReversePath, Value::Exists),
     ]
 }
 
-fn is(left: Expr, right: Value) -> Statement {
-    Statement::Compare(left, Op::Eq, right)
-}
-
 fn to_test_client(client: &IpAddr) -> Rule {
-    let is_this = match client {
+    let to_client = match client {
         IpAddr::V4(v4) => is(Expr::Field(Field::IpDaddr), Value::Ipv4(*v4)),
         IpAddr::V6(v6) => is(Expr::Field(Field::Ip6Daddr), Value::Ipv6(*v6)),
     };
@@ -288,6 +279,6 @@ fn to_test_client(client: &IpAddr) -> Rule {
         "Replies to the agent's probes of real servers, which it has already read from the \
          interface.",
         "replies to the agent's forwarding checks",
-        vec![is_this, drop()],
+        vec![to_client, drop()],
     )
 }

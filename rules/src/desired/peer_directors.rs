@@ -7,7 +7,7 @@
 //! distinguishes the two cases: each host has a second MAC address that it uses only for forwarding
 //! to other directors.
 
-use super::{Forwarding, PACKET_HOST, Plan, direct::LOCAL, goto, rule};
+use super::{Forwarding, PACKET_HOST, Plan, direct::LOCAL, goto, is, rule};
 use crate::model::*;
 
 /// Prefix of the second MAC addresses. It is locally administered and differs from the prefix of
@@ -28,28 +28,28 @@ pub fn director_source_mac(own: MacAddr) -> MacAddr {
 
 /// Matches frames that another director has forwarded to this host as a real server.
 pub(super) fn from_director() -> Statement {
-    Statement::Compare(Expr::Raw(SOURCE), Op::Eq, Value::Raw(FIRST.to_vec()))
+    is(SOURCE, Value::Raw(FIRST.to_vec()))
 }
 
 impl Plan<'_> {
     /// Returns the rule that runs before the fast path if other directors may forward their clients
     /// to this host.
     pub(super) fn peer_director_rule(&self) -> Option<Rule> {
-        let is_one =
-            self.wanted.serves_directors && self.forwards(Forwarding::Direct).next().is_some();
-        is_one.then(|| {
-            rule(
-                "Another director uses this host as a real server. Serve the packet and do not \
-                 forward it again.",
-                "for this host as a real server",
-                vec![
-                    // This is cheaper than comparing the MAC address, and no client frame has this
-                    // packet type.
-                    Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST),
-                    from_director(),
-                    goto(LOCAL),
-                ],
-            )
-        })
+        if !self.wanted.serves_directors || !self.uses(Forwarding::Direct) {
+            return None;
+        }
+
+        Some(rule(
+            "Another director uses this host as a real server. Serve the packet and do not \
+             forward it again.",
+            "for this host as a real server",
+            vec![
+                // This is cheaper than comparing the MAC address, and no client frame has this
+                // packet type.
+                is(Expr::PacketType, PACKET_HOST),
+                from_director(),
+                goto(LOCAL),
+            ],
+        ))
     }
 }

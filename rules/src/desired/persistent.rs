@@ -8,7 +8,7 @@ use super::{
     Affinity, Plan, chain,
     fields::{IP4_SADDR, IP6_SADDR},
     forward::{Forward, IpVersion, RealServer, SERVERS, V4, V6},
-    jump,
+    is, is_not, join, jump,
     ports::verdicts,
     rule,
 };
@@ -35,7 +35,7 @@ pub struct Persistence {
 impl Forward {
     /// Returns the names of the IPv4 and IPv6 maps from clients to servers.
     pub(crate) fn client_maps(&self) -> [String; 2] {
-        [V4, V6].map(|of| self.clients(&of))
+        [V4, V6].map(|version| self.clients(&version))
     }
 
     /// Returns a client's key in the map for its IP version.
@@ -49,36 +49,43 @@ impl Forward {
     }
 
     /// Name of the map from clients to servers.
-    fn clients(&self, of: &IpVersion) -> String {
-        let what = match (self.by, of.is_v4) {
+    fn clients(&self, version: &IpVersion) -> String {
+        let kind = match (self.by, version.is_v4) {
             (Affinity::Network, true) => "networks4",
             (Affinity::Network, false) => "networks6",
             (_, true) => "clients4",
             (_, false) => "clients6",
         };
-        self.object_name(what)
+        self.object_name(kind)
     }
 
     /// Returns the type and expression of the key that identifies a client.
-    fn client(&self, of: &IpVersion) -> (KeyType, Expr) {
-        let network = |field: RawField, len| {
-            let network = RawField { len, ..field };
+    fn client(&self, version: &IpVersion) -> (KeyType, Expr) {
+        if self.by == Affinity::Network {
+            let network = if version.is_v4 {
+                RawField {
+                    len: 3,
+                    ..IP4_SADDR
+                }
+            } else {
+                RawField {
+                    len: 8,
+                    ..IP6_SADDR
+                }
+            };
             (KeyType::Raw(network), Expr::Raw(network))
-        };
-        match (self.by, of.is_v4) {
-            (Affinity::Network, true) => network(IP4_SADDR, 3),
-            (Affinity::Network, false) => network(IP6_SADDR, 8),
-            (_, true) => (KeyType::Ipv4, Expr::Field(Field::IpSaddr)),
-            (_, false) => (KeyType::Ipv6, Expr::Field(Field::Ip6Saddr)),
+        } else {
+            (version.address_key, Expr::Field(version.saddr))
         }
     }
 
     /// Builds a rule for clients of one IP version. Named fields imply the version check, so it is
     /// only added for raw fields.
-    fn client_rule(&self, of: &IpVersion, why: &str, statements: Vec<Statement>) -> Rule {
-        let by_name = matches!(self.client(of).1, Expr::Field(_));
-        let is_this = Some(of.match_protocol()).filter(|_| !by_name);
-        rule(why, "", is_this.into_iter().chain(statements).collect())
+    fn client_rule(&self, version: &IpVersion, why: &str, statements: Vec<Statement>) -> Rule {
+        match self.client(version) {
+            (_, Expr::Field(_)) => rule(why, "", statements),
+            _ => rule(why, "", join([version.match_protocol()], statements)),
+        }
     }
 
     /// Returns the rules that store a client's server and refresh the entry's timeout.
@@ -86,22 +93,28 @@ impl Forward {
         let Some(persistence) = &self.persistence else {
             return Vec::new();
         };
-        let keep = |of: IpVersion| {
-            let (_, client) = self.client(&of);
-            let keep =
-                Statement::UpdateMap(self.clients(&of), client, server.id, Some(persistence.time));
+
+        let mut rules = Vec::new();
+        for version in plan.versions() {
+            let (_, client) = self.client(&version);
+            let store = Statement::UpdateMap(
+                self.clients(&version),
+                client,
+                server.id,
+                Some(persistence.time),
+            );
             let why = "Store the server for the client's next connections. If the map is full, \
                        the slots choose it.";
-            self.client_rule(&of, why, vec![keep])
-        };
-        plan.versions().map(keep).collect()
+            rules.push(self.client_rule(&version, why, vec![store]));
+        }
+        rules
     }
 
     /// Returns the rule that looks up a client in the map before the slots are used. Packets
     /// already marked by other software keep their mark and use the slots.
     pub(super) fn remembered_client(&self) -> Option<Rule> {
         self.persistence.as_ref()?;
-        let no_mark = Statement::Compare(Expr::Mark, Op::Eq, Value::Number(0));
+        let no_mark = is(Expr::Mark, Value::Number(0));
         Some(rule(
             "A client stays with its server.",
             "persistent client",
@@ -116,27 +129,27 @@ impl Plan<'_> {
         let Some(persistence) = &forward.persistence else {
             return Vec::new();
         };
-        let clients = |of: IpVersion| Set {
-            name: forward.clients(&of),
-            key: forward.client(&of).0,
-            size: Some(CLIENTS),
-            timeout: Timeout::All(LONGEST),
-            data: Some(DataType::Mark),
-            filled: ElementSource::ByPackets,
-            comment: "clients and their real servers".into(),
-            why: "Persistent clients, and the numbers of their real servers.".into(),
-            elements: Vec::new(),
-        };
+
+        let mut sets = Vec::new();
+        for version in self.versions() {
+            let (key, _) = forward.client(&version);
+            sets.push(Set {
+                name: forward.clients(&version),
+                key,
+                size: Some(CLIENTS),
+                timeout: Timeout::All(LONGEST),
+                data: Some(DataType::Mark),
+                filled: ElementSource::ByPackets,
+                comment: "clients and their real servers".into(),
+                why: "Persistent clients, and the numbers of their real servers.".into(),
+                elements: Vec::new(),
+            });
+        }
+
         let servers = persistence
             .keeping
             .iter()
-            .filter_map(|place| forward.servers.get(usize::from(*place)));
-        let element = |server: &RealServer| {
-            (
-                Key::Mark(server.id),
-                Verdict::Goto(forward.server_chain(server)),
-            )
-        };
+            .filter_map(|index| forward.servers.get(usize::from(*index)));
         let about = (
             "real servers that keep their clients",
             "The real servers that keep their clients, by number.",
@@ -145,43 +158,46 @@ impl Plan<'_> {
             &forward.object_name("keeping"),
             KeyType::Mark,
             about,
-            servers.map(element).collect(),
+            servers.map(|server| forward.server_entry(server)).collect(),
         );
-        self.versions()
-            .map(clients)
-            .chain([Set {
-                size: Some(SERVERS),
-                ..keeping
-            }])
-            .collect()
+        sets.push(Set {
+            size: Some(SERVERS),
+            ..keeping
+        });
+        sets
     }
 
     /// Builds the chain that looks up a client's server. If there is none, the chain returns with
     /// the mark cleared.
     pub(super) fn persistent(&self, forward: &Forward) -> Option<Chain> {
         forward.persistence.as_ref()?;
+
         let mut rules = Vec::new();
-        for of in self.versions() {
-            let known = Statement::SetMarkFromMap(forward.client(&of).1, forward.clients(&of));
+        for version in self.versions() {
+            let (_, client) = forward.client(&version);
+            let load_server_id = Statement::SetMarkFromMap(client, forward.clients(&version));
             let to = Statement::Vmap(Expr::Mark, forward.object_name("keeping"));
             rules.push(forward.client_rule(
-                &of,
+                &version,
                 "Use the client's server, if that server still accepts its persistent clients.",
-                vec![known, to],
+                vec![load_server_id, to],
             ));
         }
-        for of in self.versions() {
-            let is_known = Statement::Compare(Expr::Mark, Op::Ne, Value::Number(0));
-            let forget = Statement::DeleteFromMap(forward.clients(&of), forward.client(&of).1, 0);
+
+        for version in self.versions() {
+            let is_known = is_not(Expr::Mark, Value::Number(0));
+            let (_, client) = forward.client(&version);
+            let forget = Statement::DeleteFromMap(forward.clients(&version), client, 0);
             let why = "Delete the entry, because it cannot be updated in place. The client gets \
                        another server.";
-            rules.push(forward.client_rule(&of, why, vec![is_known, forget]));
+            rules.push(forward.client_rule(&version, why, vec![is_known, forget]));
         }
         rules.push(rule(
             "Otherwise the slots choose the server.",
             "",
             vec![Statement::SetMark(0)],
         ));
+
         let why = "Clients that stay with their server.";
         Some(chain(
             &forward.object_name("persistent"),

@@ -5,9 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::{
-    Plan, Service, VIPS4, VIPS6,
-    fields::{IP4_DADDR, UNFRAGMENTED4, UNFRAGMENTED6},
-    sets::fixed,
+    Plan, Service, fields::IP4_DADDR, forward::IpVersion, goto, is, is_in, rule, sets::fixed,
 };
 use crate::model::*;
 
@@ -30,11 +28,20 @@ impl<'a> PortServices<'a> {
 
     /// Returns all services with their protocols.
     pub fn all_services(&self) -> Vec<(Protocol, &'a Service)> {
-        let all =
-            [Protocol::Udp, Protocol::Tcp].map(|protocol| (protocol, self.for_protocol(protocol)));
-        all.iter()
-            .flat_map(|(protocol, of)| of.iter().map(|service| (*protocol, *service)))
-            .collect()
+        let udp = self.udp.iter().map(|service| (Protocol::Udp, *service));
+        let tcp = self.tcp.iter().map(|service| (Protocol::Tcp, *service));
+        udp.chain(tcp).collect()
+    }
+
+    /// Adds a service, unless an earlier one has this port and protocol on one of its VIPs.
+    fn add(&mut self, protocol: Protocol, service: &'a Service) {
+        let services = match protocol {
+            Protocol::Udp => &mut self.udp,
+            Protocol::Tcp => &mut self.tcp,
+        };
+        if !services.iter().any(|other| other.shares_address(service)) {
+            services.push(service);
+        }
     }
 
     /// Returns the name of the chain shared by all ports that have these services.
@@ -64,7 +71,8 @@ impl<'a> PortServices<'a> {
     }
 
     fn names(&self) -> [Vec<&'a str>; 2] {
-        [&self.udp, &self.tcp].map(|of| of.iter().map(|service| service.name.as_str()).collect())
+        [&self.udp, &self.tcp]
+            .map(|list| list.iter().map(|service| service.name.as_str()).collect())
     }
 }
 
@@ -72,57 +80,56 @@ impl Plan<'_> {
     /// Returns the services of each port. If two services list the same port on the same VIP, the
     /// first one wins.
     pub(super) fn port_services(&self) -> BTreeMap<u16, PortServices<'_>> {
-        let mut having: BTreeMap<u16, PortServices<'_>> = BTreeMap::new();
+        let mut ports: BTreeMap<u16, PortServices<'_>> = BTreeMap::new();
         for service in self.by_port() {
-            for (protocol, port) in service.ports.iter().flatten() {
-                let of = having.entry(*port).or_default();
-                let of = if *protocol == Protocol::Udp {
-                    &mut of.udp
-                } else {
-                    &mut of.tcp
-                };
-                if !of.iter().any(|other| other.shares_address(service)) {
-                    of.push(service);
-                }
+            for (protocol, port) in service.listed_ports() {
+                ports.entry(port).or_default().add(protocol, service);
             }
         }
-        let mut first = BTreeMap::new();
-        for (port, having) in &mut having {
-            having.first = *first.entry(having.names()).or_insert(*port);
+
+        let mut lowest_ports = BTreeMap::new();
+        for (port, services) in &mut ports {
+            services.first = *lowest_ports.entry(services.names()).or_insert(*port);
         }
-        having
+        ports
     }
 
     /// Matches packets of the given IP version that are addressed to one of the service's VIPs.
     /// Returns `None` if it has no VIP of that version. A service that lists no VIPs uses all of
     /// them.
-    pub(super) fn match_service_vip(&self, service: &Service, is_ip4: bool) -> Option<Statement> {
-        let mine = self.addresses(service, is_ip4);
-        let (field, vips) = if is_ip4 {
-            (Field::IpDaddr, VIPS4)
-        } else {
-            (Field::Ip6Daddr, VIPS6)
-        };
-        Some(match mine.first()? {
-            _ if service.vips.is_empty() => Statement::In(Expr::Field(field), vips.into()),
-            IpAddr::V4(vip) if mine.len() == 1 => Statement::Compare(
-                Expr::Raw(IP4_DADDR),
-                Op::Eq,
-                Value::Raw(vip.octets().to_vec()),
-            ),
-            IpAddr::V6(vip) if mine.len() == 1 => {
-                Statement::Compare(Expr::Field(field), Op::Eq, Value::Ipv6(*vip))
-            }
-            _ => Statement::In(Expr::Field(field), service.vips_set(is_ip4)),
+    pub(super) fn match_service_vip(
+        &self,
+        service: &Service,
+        version: &IpVersion,
+    ) -> Option<Statement> {
+        let vips = self.vips_of(service, version);
+        let first = vips.first()?;
+
+        if service.vips.is_empty() {
+            return Some(version.match_vip());
+        }
+        if vips.len() > 1 {
+            return Some(is_in(version.daddr, service.vips_set(version)));
+        }
+        Some(match first {
+            IpAddr::V4(vip) => is(IP4_DADDR, Value::Raw(vip.octets().to_vec())),
+            IpAddr::V6(vip) => is(Field::Ip6Daddr, Value::Ipv6(*vip)),
         })
     }
 
-    fn addresses(&self, service: &Service, is_ip4: bool) -> BTreeSet<IpAddr> {
+    /// Returns [`Self::match_service_vip`] for each IP version in which the service has a VIP.
+    pub(super) fn service_vip_matches(&self, service: &Service) -> Vec<Statement> {
+        self.versions()
+            .filter_map(|version| self.match_service_vip(service, &version))
+            .collect()
+    }
+
+    fn vips_of(&self, service: &Service, version: &IpVersion) -> BTreeSet<IpAddr> {
         let all = self
             .wanted
             .vips
             .iter()
-            .filter(|vip| vip.is_ipv4() == is_ip4);
+            .filter(|vip| version.includes(**vip));
         all.filter(|vip| service.vips.is_empty() || service.vips.contains(vip))
             .copied()
             .collect()
@@ -133,19 +140,14 @@ impl Plan<'_> {
     pub(super) fn service_vip_sets(&self) -> Vec<Set> {
         let mut sets = Vec::new();
         for service in self.by_port().filter(|service| !service.vips.is_empty()) {
-            for (is_ip4, key) in [(true, KeyType::Ipv4), (false, KeyType::Ipv6)] {
-                let mine = self.addresses(service, is_ip4);
-                if mine.len() > 1 {
-                    let keys = mine.into_iter().map(|vip| match vip {
-                        IpAddr::V4(vip) => Key::Ipv4(vip),
-                        IpAddr::V6(vip) => Key::Ipv6(vip),
-                    });
-                    let name = service.vips_set(is_ip4);
+            for version in self.versions() {
+                let vips = self.vips_of(service, &version);
+                if vips.len() > 1 {
                     let why = "The VIPs of this service.";
                     sets.push(fixed(
-                        &name,
-                        key,
-                        keys.collect(),
+                        &service.vips_set(&version),
+                        version.address_key,
+                        version.address_keys(&vips),
                         "addresses of a service",
                         why,
                     ));
@@ -159,21 +161,17 @@ impl Plan<'_> {
     /// VIP the error is addressed to.
     pub(super) fn errors_by_address(
         &self,
-        having: &PortServices<'_>,
+        services: &PortServices<'_>,
         protocol: Protocol,
     ) -> Vec<Rule> {
         let mut rules = Vec::new();
-        for service in having.for_protocol(protocol) {
-            for (is_ip4, whole) in [(true, UNFRAGMENTED4), (false, UNFRAGMENTED6)] {
-                let goto = super::goto(&service.errors_chain());
-                let is_mine = self
-                    .match_service_vip(service, is_ip4)
-                    .map(|is_for| vec![is_for, whole, goto]);
-                rules.extend(
-                    is_mine.map(|statements| {
-                        super::rule("Find the service by the VIP.", "", statements)
-                    }),
-                );
+        for service in services.for_protocol(protocol) {
+            for version in self.versions() {
+                if let Some(to_vip) = self.match_service_vip(service, &version) {
+                    let statements =
+                        vec![to_vip, version.unfragmented, goto(&service.errors_chain())];
+                    rules.push(rule("Find the service by the VIP.", "", statements));
+                }
             }
         }
         rules

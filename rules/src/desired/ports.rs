@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     PORTS, Plan, Service, VIPS4_RAW, VIPS6, WITH_PORTS, chain, drop_unmapped_slice,
     fields::*,
-    goto,
+    forward::{IpVersion, V4, V6},
+    goto, is, is_in, join,
     port_services::PortServices,
     rule,
     sets::{capacity_for, fixed},
@@ -63,8 +64,8 @@ impl ProtocolMatch {
     /// Matches if `field` holds one of these protocols.
     fn matches(self, field: Expr) -> Statement {
         match self {
-            Self::Protocol(protocol) => Statement::Compare(field, Op::Eq, named(protocol)),
-            Self::WithPorts => Statement::In(field, WITH_PORTS.into()),
+            Self::Protocol(protocol) => is(field, named(protocol)),
+            Self::WithPorts => is_in(field, WITH_PORTS),
         }
     }
 
@@ -87,65 +88,66 @@ fn is_raw(field: RawField, protocol: Protocol) -> Statement {
 
 /// Matches packets in which `field` equals `bytes`.
 pub(super) fn has(field: RawField, bytes: &[u8]) -> Statement {
-    Statement::Compare(Expr::Raw(field), Op::Eq, Value::Raw(bytes.to_vec()))
+    is(field, Value::Raw(bytes.to_vec()))
 }
 
 impl Plan<'_> {
     /// Returns the VIP if there is exactly one of this IP version. A comparison is cheaper than a
     /// set lookup, and the saving offsets the cost of the counter and most of the port lookup.
     pub(super) fn only_vip<T: Copy + Ord>(&self, vips: &BTreeSet<T>) -> Option<T> {
-        vips.first().copied().filter(|_| vips.len() == 1)
+        if vips.len() == 1 {
+            vips.first().copied()
+        } else {
+            None
+        }
     }
 
     /// Matches IPv4 packets without options that are addressed to a VIP.
     pub(super) fn match_vip4(&self) -> Statement {
         match self.only_vip(&self.vips4) {
             Some(vip) => has(IP4_DADDR, &vip.octets()),
-            None => Statement::In(Expr::Raw(IP4_DADDR), VIPS4_RAW.into()),
+            None => is_in(IP4_DADDR, VIPS4_RAW),
         }
     }
 
-    /// Returns a pre-filter that matches every IPv4 packet to the only VIP, and few other packets.
-    /// It is cheaper than checking the IP version first.
-    pub(super) fn prefilter_to_vip4(&self) -> Option<Statement> {
-        self.only_vip(&self.vips4).map(|_| self.match_vip4())
+    /// Returns a pre-filter that matches every packet to the only VIP of an IP version, and few
+    /// other packets. It is cheaper than checking the IP version first.
+    pub(super) fn prefilter_to_vip(&self, version: &IpVersion) -> Option<Statement> {
+        self.prefilter(version, version.pick([IP4_DADDR, IP6_DADDR_END]))
     }
 
-    /// Returns a pre-filter for IPv6 packets to the only VIP, which compares the last bytes of the
-    /// address.
-    pub(super) fn prefilter_to_vip6(&self) -> Option<Statement> {
-        self.only_vip(&self.vips6)
-            .map(|vip| has(IP6_DADDR_END, &vip.octets()[12..]))
+    /// Returns the same pre-filter for packets from the only VIP.
+    pub(super) fn prefilter_from_vip(&self, version: &IpVersion) -> Option<Statement> {
+        self.prefilter(version, version.pick([IP4_SADDR, IP6_SADDR_END]))
     }
 
-    /// Returns a pre-filter for IPv4 packets from the only VIP.
-    pub(super) fn prefilter_from_vip4(&self) -> Option<Statement> {
-        self.only_vip(&self.vips4)
-            .map(|vip| has(IP4_SADDR, &vip.octets()))
-    }
-
-    /// Returns a pre-filter for IPv6 packets from the only VIP.
-    pub(super) fn prefilter_from_vip6(&self) -> Option<Statement> {
-        self.only_vip(&self.vips6)
-            .map(|vip| has(IP6_SADDR_END, &vip.octets()[12..]))
+    /// Compares `field` with the last four bytes of the only VIP.
+    fn prefilter(&self, version: &IpVersion, field: RawField) -> Option<Statement> {
+        if version.is_v4 {
+            Some(has(field, &self.only_vip(&self.vips4)?.octets()))
+        } else {
+            Some(has(field, &self.only_vip(&self.vips6)?.octets()[12..]))
+        }
     }
 
     /// Matches IPv6 packets addressed to a VIP.
     pub(super) fn match_vip6(&self) -> Statement {
         let daddr = Expr::Field(Field::Ip6Daddr);
         match self.only_vip(&self.vips6) {
-            Some(vip) => Statement::Compare(daddr, Op::Eq, Value::Ipv6(vip)),
-            None => Statement::In(daddr, VIPS6.into()),
+            Some(vip) => is(daddr, Value::Ipv6(vip)),
+            None => is_in(daddr, VIPS6),
         }
     }
 
     /// Matches packets without options or extension headers that are addressed to one of the
     /// service's VIPs.
-    fn is_plain_for(&self, service: &Service, is_ip4: bool) -> Option<Statement> {
-        match (service.vips.is_empty(), is_ip4) {
-            (false, _) => self.match_service_vip(service, is_ip4),
-            (true, true) => Some(self.match_vip4()),
-            (true, false) => Some(self.match_vip6()),
+    fn match_plain_vip(&self, service: &Service, version: &IpVersion) -> Option<Statement> {
+        if !service.vips.is_empty() {
+            self.match_service_vip(service, version)
+        } else if version.is_v4 {
+            Some(self.match_vip4())
+        } else {
+            Some(self.match_vip6())
         }
     }
 
@@ -160,9 +162,10 @@ impl Plan<'_> {
                 vec![Statement::Vmap(DESTINATION, PORTS.into())],
             ));
         }
+
         rules.extend(self.by_protocol());
-        if self.rest.hashes_port() {
-            rules.extend(self.slice_lookups([(ProtocolMatch::WithPorts, &self.rest)].into_iter()));
+        if self.catch_all.hashes_port() {
+            rules.extend(self.slice_lookups(&[(ProtocolMatch::WithPorts, &self.catch_all)]));
         }
         rules
     }
@@ -172,21 +175,15 @@ impl Plan<'_> {
         let mut rules = Vec::new();
         for service in self.by_port() {
             for &(number, name) in &service.portless {
-                let is_this = Statement::Compare(Expr::L4Proto, Op::Eq, Value::Named(number, name));
-                let goes = |is_for| {
+                let is_protocol = is(Expr::L4Proto, Value::Named(number, name));
+                for to_vip in self.service_vip_matches(service) {
                     let comment = "select the service by protocol";
-                    rule(
+                    rules.push(rule(
                         "A protocol without ports.",
                         comment,
-                        vec![is_this.clone(), is_for, goto(&service.chain())],
-                    )
-                };
-                rules.extend(
-                    [true, false]
-                        .into_iter()
-                        .filter_map(|is_ip4| self.match_service_vip(service, is_ip4))
-                        .map(goes),
-                );
+                        vec![is_protocol.clone(), to_vip, goto(&service.chain())],
+                    ));
+                }
             }
         }
         rules
@@ -194,115 +191,117 @@ impl Plan<'_> {
 
     /// Returns the rules that look up the client's slice for packets with ports. The common case,
     /// packets without options or extension headers, comes first.
-    fn slice_lookups<'s>(
-        &self,
-        of: impl Iterator<Item = (ProtocolMatch, &'s Service)> + Clone,
-    ) -> Vec<Rule> {
+    fn slice_lookups(&self, services: &[(ProtocolMatch, &Service)]) -> Vec<Rule> {
         let mut rules = Vec::new();
         if !self.vips4.is_empty() {
-            rules.extend(of.clone().filter_map(|(which, service)| {
-                let is_for = self.is_plain_for(service, true)?;
-                Some(rule(
-                    "IPv4 without options (0x45), for a VIP (daddr), not a fragment, hashed by \
-                     the client (saddr).",
-                    "fast path: look up the slice by source",
-                    self.slice_lookup_for(
-                        service,
-                        vec![
-                            has(IP4_FIRST, &[IP4_PLAIN]),
-                            which.matches_plain4(),
-                            is_for,
-                            Statement::Compare(IP4_FRAGMENT, Op::Eq, Value::Zero4),
-                        ],
-                        PLAIN4.with_port(service.affinity),
-                    ),
-                ))
-            }));
+            for &(protocols, service) in services {
+                rules.extend(self.fast_port_lookup4(protocols, service));
+            }
         }
         if !self.vips6.is_empty() {
-            rules.extend(of.clone().filter_map(|(which, service)| {
-                let is_for = self.is_plain_for(service, false)?;
-                Some(rule(
-                    "The same for IPv6 without extension headers, which excludes fragments.",
-                    "fast path: look up the slice by source",
-                    self.slice_lookup_for(
-                        service,
-                        vec![which.matches(Expr::Field(Field::Ip6NextHeader)), is_for],
-                        SOURCE6.with_port(service.affinity),
-                    ),
-                ))
-            }));
+            for &(protocols, service) in services {
+                rules.extend(self.fast_port_lookup6(protocols, service));
+            }
         }
-        for (is_ip4, whole) in [(true, UNFRAGMENTED4), (false, UNFRAGMENTED6)] {
-            rules.extend(of.clone().filter_map(|(which, service)| {
-                let is_for = self.match_service_vip(service, is_ip4)?;
-                Some(rule(
+
+        for version in self.versions() {
+            for &(protocols, service) in services {
+                let Some(to_vip) = self.match_service_vip(service, &version) else {
+                    continue;
+                };
+                rules.push(rule(
                     "With options or extension headers.",
                     "not fragmented",
                     vec![
-                        is_for,
-                        which.matches(Expr::L4Proto),
-                        whole.clone(),
+                        to_vip,
+                        protocols.matches(Expr::L4Proto),
+                        version.unfragmented.clone(),
                         goto(&service.chain()),
                     ],
-                ))
-            }));
+                ));
+            }
         }
         rules
     }
 
+    fn fast_port_lookup4(&self, protocols: ProtocolMatch, service: &Service) -> Option<Rule> {
+        let matching = vec![
+            has(IP4_FIRST, &[IP4_PLAIN]),
+            protocols.matches_plain4(),
+            self.match_plain_vip(service, &V4)?,
+            is(IP4_FRAGMENT, Value::Zero4),
+        ];
+        Some(rule(
+            "IPv4 without options (0x45), for a VIP (daddr), not a fragment, hashed by \
+             the client (saddr).",
+            "fast path: look up the slice by source",
+            self.slice_lookup_for(service, matching, PLAIN4.with_port(service.affinity)),
+        ))
+    }
+
+    fn fast_port_lookup6(&self, protocols: ProtocolMatch, service: &Service) -> Option<Rule> {
+        let matching = vec![
+            protocols.matches(Expr::Field(Field::Ip6NextHeader)),
+            self.match_plain_vip(service, &V6)?,
+        ];
+        Some(rule(
+            "The same for IPv6 without extension headers, which excludes fragments.",
+            "fast path: look up the slice by source",
+            self.slice_lookup_for(service, matching, SOURCE6.with_port(service.affinity)),
+        ))
+    }
+
     /// Returns the rules that dispatch the ICMP errors matched by `error`, based on the packet they
     /// quote.
-    pub(super) fn by_quoted_port(&self, error: &[Statement], quoted: QuotedPort) -> Vec<Rule> {
-        let readable = || {
-            let mut statements = error.to_vec();
-            if quoted.is_ip4 {
-                statements.extend([
-                    has(QUOTED_FIRST, &[IP4_PLAIN]),
-                    Statement::Compare(QUOTED_OFFSET, Op::Eq, Value::Zero),
-                ]);
-            }
-            statements
-        };
+    pub(super) fn by_quoted_port(&self, error: &[Statement], version: &IpVersion) -> Vec<Rule> {
+        let quoted = version.quoted_port;
+        let mut is_readable_error = error.to_vec();
+        // A quoted IPv4 header may have options, or belong to a non-initial fragment.
+        if version.is_v4 {
+            is_readable_error.extend([
+                has(QUOTED_FIRST, &[IP4_PLAIN]),
+                is(QUOTED_OFFSET, Value::Zero),
+            ]);
+        }
+
         let mut rules = Vec::new();
         if self.by_port().any(|service| !service.matches_all_ports()) {
-            let quoted = Statement::Vmap(
-                Expr::RawPair(quoted.protocol, quoted.port),
-                quoted.map.into(),
-            );
+            let by_port = Statement::Vmap(quoted.expr(), quoted.map.into());
             rules.push(rule(
                 "An ICMP error belongs to the service that has the source port of the quoted \
                  packet.",
                 "ICMP error: select the service by the quoted port",
-                readable().into_iter().chain([quoted]).collect(),
+                join(is_readable_error.clone(), [by_port]),
             ));
         }
+
         for service in self.by_port() {
-            let Some(is_for) = self.match_service_vip(service, quoted.is_ip4) else {
+            let Some(to_vip) = self.match_service_vip(service, version) else {
                 continue;
             };
-            rules.extend(service.portless.iter().map(|(number, _)| {
-                let is_this = has(quoted.protocol, &[*number]);
-                let errors = [is_this, is_for.clone(), goto(&service.errors_chain())];
-                rule(
+            for (number, _) in &service.portless {
+                let is_protocol = has(quoted.protocol, &[*number]);
+                let errors = [is_protocol, to_vip.clone(), goto(&service.errors_chain())];
+                rules.push(rule(
                     "An error about a packet without ports.",
                     "",
-                    readable().into_iter().chain(errors).collect(),
-                )
-            }));
+                    join(is_readable_error.clone(), errors),
+                ));
+            }
         }
-        if self.rest.hashes_port() {
-            rules.extend([Protocol::Udp, Protocol::Tcp].map(|protocol| {
+
+        if self.catch_all.hashes_port() {
+            for protocol in [Protocol::Udp, Protocol::Tcp] {
                 let errors = [
                     is_raw(quoted.protocol, protocol),
-                    goto(&self.rest.errors_chain()),
+                    goto(&self.catch_all.errors_chain()),
                 ];
-                rule(
+                rules.push(rule(
                     "An error about a packet with ports.",
                     "",
-                    readable().into_iter().chain(errors).collect(),
-                )
-            }));
+                    join(is_readable_error.clone(), errors),
+                ));
+            }
         }
         rules
     }
@@ -310,50 +309,15 @@ impl Plan<'_> {
     /// Builds the maps from ports to chains, and the set of protocols that have ports.
     pub(super) fn port_maps(&self) -> Vec<Set> {
         let mut sets = Vec::new();
-        let having = self.port_services();
-        if !having.is_empty() {
-            let jump = |(port, having): (&u16, &PortServices<'_>)| {
-                let [high, low] = port.to_be_bytes();
-                (
-                    Key::Raw(vec![0, 0, high, low]),
-                    Verdict::Jump(having.chain()),
-                )
-            };
-            sets.push(verdicts(
-                PORTS,
-                KeyType::Raw(BOTH_PORTS),
-                (
-                    "ports of services, in hexadecimal",
-                    "The services of each port.",
-                ),
-                having.iter().map(jump).collect(),
-            ));
+        let ports = self.port_services();
+        if !ports.is_empty() {
+            sets.push(port_map(&ports));
         }
-        for (quoted, there) in [
-            (QUOTED_PORT4, !self.vips4.is_empty()),
-            (QUOTED_PORT6, !self.vips6.is_empty()),
-        ] {
-            let mut elements = Vec::new();
-            for (port, having) in having.iter().filter(|_| there) {
-                for protocol in [Protocol::Udp, Protocol::Tcp] {
-                    let key = Key::RawPair(vec![protocol.number()], port.to_be_bytes().to_vec());
-                    let to = match having.sole_service(protocol) {
-                        Some(service) => Verdict::Goto(service.errors_chain()),
-                        None if having.for_protocol(protocol).is_empty() => continue,
-                        None => Verdict::Jump(having.errors_chain(protocol)),
-                    };
-                    elements.push((key, to));
-                }
-            }
-            if !elements.is_empty() {
-                let why = "The same for packets that ICMP errors quote: protocol and source port \
-                           as raw bytes.";
-                let comment = "the same for quoted packets, as raw bytes";
-                let key = KeyType::RawPair(quoted.protocol, quoted.port);
-                sets.push(verdicts(quoted.map, key, (comment, why), elements));
-            }
+        for version in self.versions() {
+            sets.extend(quoted_port_map(&ports, version.quoted_port));
         }
-        if self.rest.hashes_port() {
+
+        if self.catch_all.hashes_port() {
             let protocols =
                 [Protocol::Tcp, Protocol::Udp].map(|p| Key::Named(p.number(), p.name()));
             let why = "Protocols that have ports.";
@@ -370,36 +334,35 @@ impl Plan<'_> {
 
     /// Builds the chains that the port map jumps to.
     pub(super) fn port_chains(&self) -> Vec<Chain> {
-        let having: BTreeMap<String, PortServices<'_>> = self
+        let by_chain: BTreeMap<String, PortServices<'_>> = self
             .port_services()
             .into_values()
-            .map(|having| (having.chain(), having))
+            .map(|services| (services.chain(), services))
             .collect();
+
         let mut chains = Vec::new();
-        for (name, having) in &having {
+        for (name, services) in &by_chain {
             let why = "Packets for the ports of these services. Fragments, other protocols and \
                        other addresses return.";
-            let each = having
+            let matches: Vec<_> = services
                 .all_services()
                 .into_iter()
-                .map(|(protocol, s)| (ProtocolMatch::Protocol(protocol), s));
-            chains.push(chain(
-                name,
-                "by a port of a service",
-                why,
-                self.slice_lookups(each),
-            ));
+                .map(|(protocol, service)| (ProtocolMatch::Protocol(protocol), service))
+                .collect();
+            let rules = self.slice_lookups(&matches);
+            chains.push(chain(name, "by a port of a service", why, rules));
         }
-        for having in having.values() {
+
+        for services in by_chain.values() {
             for protocol in [Protocol::Udp, Protocol::Tcp] {
-                if having.sole_service(protocol).is_none()
-                    && !having.for_protocol(protocol).is_empty()
+                if services.sole_service(protocol).is_none()
+                    && !services.for_protocol(protocol).is_empty()
                 {
                     let why = "ICMP errors about a port that several services use, or that a \
                                service uses on only some VIPs.";
-                    let rules = self.errors_by_address(having, protocol);
+                    let rules = self.errors_by_address(services, protocol);
                     chains.push(chain(
-                        &having.errors_chain(protocol),
+                        &services.errors_chain(protocol),
                         "errors, by the address of a service",
                         why,
                         rules,
@@ -412,77 +375,111 @@ impl Plan<'_> {
 
     /// Builds the chains that look up the slice of packets whose service is already known.
     pub(super) fn services(&self) -> Vec<Chain> {
-        let looks =
-            |service: &Service, of4: Client, of6: Client, comment: &str, probes: Vec<Rule>| {
-                let mut rules = probes;
-                for (there, protocol, of) in [
-                    (!self.vips4.is_empty(), IP, of4),
-                    (!self.vips6.is_empty(), IP6, of6),
-                ] {
-                    if there {
-                        let is_this = Statement::Compare(Expr::Protocol, Op::Eq, protocol);
-                        let lookup = self.slice_lookup_for(
-                            service,
-                            vec![is_this],
-                            of.with_port(service.affinity),
-                        );
-                        rules.push(rule("Hash the client's address.", comment, lookup));
-                    }
-                }
-                rules.push(drop_unmapped_slice());
-                rules
-            };
-        let chains = |service: &Service| {
-            // Delivery probes traverse this chain if the service covers all ports of a VIP, or is a
-            // catch-all service that hashes ports.
-            let all = service.ports.is_none() || service.matches_all_ports();
-            let sources = self.versions().map(|of| {
-                if of.is_v4 {
-                    Field::IpSaddr
-                } else {
-                    Field::Ip6Saddr
-                }
-            });
-            // The relay test also uses the ports of services.
-            let probes = sources
-                .flat_map(|from| {
-                    if all {
-                        self.probe_rules(from)
-                    } else {
-                        self.relay_test_rules(from)
-                    }
-                })
-                .collect();
-            [
-                chain(
-                    &service.chain(),
-                    "slices of a service",
-                    "Slow path for this service.",
-                    looks(
-                        service,
-                        SOURCE4,
-                        SOURCE6,
-                        "look up the slice by source",
-                        probes,
-                    ),
-                ),
-                chain(
-                    &service.errors_chain(),
-                    "slices of a service, of errors",
-                    "ICMP errors about this service's packets.",
-                    looks(
-                        service,
-                        QUOTED4_CLIENT,
-                        QUOTED6_CLIENT,
-                        "ICMP error: look up the slice by the quoted destination",
-                        Vec::new(),
-                    ),
-                ),
-            ]
-        };
-        let rest = Some(&self.rest).filter(|rest| rest.hashes_port());
-        self.by_port().chain(rest).flat_map(chains).collect()
+        let catch_all = self.catch_all.hashes_port().then_some(&self.catch_all);
+
+        let mut chains = Vec::new();
+        for service in self.by_port().chain(catch_all) {
+            chains.push(self.service_chain(service));
+            chains.push(self.service_errors_chain(service));
+        }
+        chains
     }
+
+    fn service_chain(&self, service: &Service) -> Chain {
+        // Delivery probes traverse this chain if the service covers all ports of a VIP, or is a
+        // catch-all service that hashes ports.
+        let gets_probes = service.ports.is_none() || service.matches_all_ports();
+        let mut rules = Vec::new();
+        for version in self.versions() {
+            if gets_probes {
+                rules.extend(self.probe_rules(&version));
+            } else {
+                // The relay test also uses the ports of services.
+                rules.extend(self.relay_test_rules(&version));
+            }
+        }
+
+        let comment = "look up the slice by source";
+        rules.extend(self.service_lookups(service, comment, |version| version.source));
+        chain(
+            &service.chain(),
+            "slices of a service",
+            "Slow path for this service.",
+            rules,
+        )
+    }
+
+    fn service_errors_chain(&self, service: &Service) -> Chain {
+        let comment = "ICMP error: look up the slice by the quoted destination";
+        chain(
+            &service.errors_chain(),
+            "slices of a service, of errors",
+            "ICMP errors about this service's packets.",
+            self.service_lookups(service, comment, |version| version.quoted),
+        )
+    }
+
+    /// Returns a service's slice lookup for each IP version. `client` selects the hashed fields.
+    fn service_lookups(
+        &self,
+        service: &Service,
+        comment: &str,
+        client: fn(&IpVersion) -> Client,
+    ) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        for version in self.versions() {
+            let input = client(&version).with_port(service.affinity);
+            let lookup = self.slice_lookup_for(service, vec![version.match_protocol()], input);
+            rules.push(rule("Hash the client's address.", comment, lookup));
+        }
+        rules.push(drop_unmapped_slice());
+        rules
+    }
+}
+
+/// Builds the map from a destination port to the chain of its services.
+fn port_map(ports: &BTreeMap<u16, PortServices<'_>>) -> Set {
+    let entries = ports.iter().map(|(port, services)| {
+        let [high, low] = port.to_be_bytes();
+        (
+            Key::Raw(vec![0, 0, high, low]),
+            Verdict::Jump(services.chain()),
+        )
+    });
+
+    verdicts(
+        PORTS,
+        KeyType::Raw(BOTH_PORTS),
+        (
+            "ports of services, in hexadecimal",
+            "The services of each port.",
+        ),
+        entries.collect(),
+    )
+}
+
+/// Builds the map from the port that an ICMP error quotes to a chain, unless it would be empty.
+fn quoted_port_map(ports: &BTreeMap<u16, PortServices<'_>>, quoted: QuotedPort) -> Option<Set> {
+    let mut elements = Vec::new();
+    for (port, services) in ports {
+        for protocol in [Protocol::Udp, Protocol::Tcp] {
+            let verdict = match services.sole_service(protocol) {
+                Some(service) => Verdict::Goto(service.errors_chain()),
+                None if services.for_protocol(protocol).is_empty() => continue,
+                None => Verdict::Jump(services.errors_chain(protocol)),
+            };
+            elements.push((QuotedPort::key(protocol, *port), verdict));
+        }
+    }
+    if elements.is_empty() {
+        return None;
+    }
+
+    let why = "The same for packets that ICMP errors quote: protocol and source port \
+               as raw bytes.";
+    let comment = "the same for quoted packets, as raw bytes";
+    let key = quoted.key_type();
+    Some(verdicts(quoted.map, key, (comment, why), elements))
 }
 
 /// Builds a static verdict map.
@@ -490,22 +487,24 @@ pub(super) fn verdicts(
     name: &str,
     key: KeyType,
     (comment, why): (&str, &str),
-    of: Vec<(Key, Verdict)>,
+    entries: Vec<(Key, Verdict)>,
 ) -> Set {
-    let element = |(key, verdict)| Element {
-        key,
-        timeout: None,
-        data: Some(Data::Verdict(verdict)),
-    };
     Set {
         name: name.into(),
         key,
-        size: Some(capacity_for(of.len())),
+        size: Some(capacity_for(entries.len())),
         timeout: Timeout::Never,
         data: Some(DataType::Verdict),
         filled: ElementSource::ByCommits,
         comment: comment.into(),
         why: why.into(),
-        elements: of.into_iter().map(element).collect(),
+        elements: verdict_elements(entries),
     }
+}
+
+pub(super) fn verdict_elements(entries: Vec<(Key, Verdict)>) -> Vec<Element> {
+    entries
+        .into_iter()
+        .map(|(key, verdict)| Element::with_verdict(key, verdict))
+        .collect()
 }

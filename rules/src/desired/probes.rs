@@ -11,10 +11,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{
-    DELIVERED, DesiredState, Forwarding, Plan, RELAYING_HOSTS, VIPS4, VIPS6, accept,
+    DELIVERED, DesiredState, Forwarding, Plan, RELAYING_HOSTS, accept,
     direct::LOCAL,
-    fields::{DESTINATION_OPTIONS, IP, IP4_FIRST, IP6, IP6_NEXT},
-    goto, hooked, rule,
+    fields::{DESTINATION_OPTIONS, IP4_FIRST, IP6_NEXT},
+    forward::IpVersion,
+    goto, hooked, is, is_in, rule,
     tracking::RAW,
 };
 use crate::model::*;
@@ -50,12 +51,22 @@ pub struct Probes {
 }
 
 fn elements(hosts: &BTreeSet<MacAddr>) -> Vec<Element> {
-    let element = |mac: &MacAddr| Element {
-        key: Key::Mac(*mac),
-        timeout: None,
+    let keys = hosts.iter().take(HOSTS_MAX).copied().map(Key::Mac);
+    keys.map(Element::plain).collect()
+}
+
+fn host_set(name: &str, hosts: &BTreeSet<MacAddr>, comment: &str, why: &str) -> Set {
+    Set {
+        name: name.into(),
+        key: KeyType::Mac,
+        size: Some(HOSTS_MAX as u32),
+        timeout: Timeout::Never,
         data: None,
-    };
-    hosts.iter().take(HOSTS_MAX).map(element).collect()
+        filled: ElementSource::ByCommits,
+        comment: comment.into(),
+        why: why.into(),
+        elements: elements(hosts),
+    }
 }
 
 /// Returns the edits that update the sets of hosts.
@@ -63,56 +74,50 @@ pub(super) fn edits(from: &DesiredState, to: &DesiredState) -> Vec<Edit> {
     let Some((from, to)) = from.probes.as_ref().zip(to.probes.as_ref()) else {
         return Vec::new();
     };
-    let edit = |set: &str, from: &BTreeSet<MacAddr>, to: &BTreeSet<MacAddr>| {
-        let (out, into) = (elements(&(from - to)), elements(&(to - from)));
-        Edit {
-            set: set.into(),
-            key: KeyType::Mac,
-            flush: false,
-            out,
-            into,
-        }
-    };
     vec![
         edit(HOSTS, &from.hosts, &to.hosts),
         edit(RELAYING_HOSTS, &from.relaying, &to.relaying),
     ]
 }
 
+fn edit(set: &str, from: &BTreeSet<MacAddr>, to: &BTreeSet<MacAddr>) -> Edit {
+    Edit {
+        set: set.into(),
+        key: KeyType::Mac,
+        flush: false,
+        out: elements(&(from - to)),
+        into: elements(&(to - from)),
+    }
+}
+
 impl Plan<'_> {
-    /// Returns the rules for probes at the start of the slow path. `from` is the source address
-    /// field, which selects the IP version.
-    pub(super) fn probe_rules(&self, from: Field) -> Vec<Rule> {
-        self.relay_test_rules(from)
-            .into_iter()
-            .chain(self.accept_probes_rule(from))
-            .collect()
+    /// Returns the rules for probes at the start of the slow path.
+    pub(super) fn probe_rules(&self, version: &IpVersion) -> Vec<Rule> {
+        let mut rules = self.relay_test_rules(version);
+        rules.extend(self.accept_probes_rule(version));
+        rules
     }
 
-    fn accept_probes_rule(&self, from: Field) -> Option<Rule> {
+    fn accept_probes_rule(&self, version: &IpVersion) -> Option<Rule> {
         let port = self.wanted.probes.as_ref()?.port;
-        let (protocol, set) = if from == Field::IpSaddr {
-            (IP, PROBE_SETS[0])
-        } else {
-            (IP6, PROBE_SETS[1])
-        };
         // Probes must not be forwarded to the real servers of a service that covers their port.
-        let to = if self.forwards(Forwarding::Direct).next().is_some() {
+        let delivery_chain = if self.uses(Forwarding::Direct) {
             LOCAL
         } else {
             DELIVERED
         };
+
         Some(rule(
             "Accept delivery probes from other hosts in any slice. They test whether VIP traffic \
              reaches this host.",
             "delivery probes of other hosts",
             vec![
-                Statement::Compare(Expr::Protocol, Op::Eq, protocol),
-                Statement::Compare(Expr::Field(Field::UdpDport), Op::Eq, Value::Number2(port)),
-                Statement::In(Expr::Field(Field::EtherSaddr), HOSTS.into()),
+                version.match_protocol(),
+                is(Field::UdpDport, Value::Number2(port)),
+                is_in(Field::EtherSaddr, HOSTS),
                 Statement::Limit(PER_SECOND),
-                Statement::Update(set.into(), Expr::Field(from)),
-                goto(to),
+                record_sender(version),
+                goto(delivery_chain),
             ],
         ))
     }
@@ -122,25 +127,15 @@ impl Plan<'_> {
         let Some(probes) = &self.wanted.probes else {
             return Vec::new();
         };
-        let set = |name: &str, hosts, comment: &str, why: &str| Set {
-            name: name.into(),
-            key: KeyType::Mac,
-            size: Some(HOSTS_MAX as u32),
-            timeout: Timeout::Never,
-            data: None,
-            filled: ElementSource::ByCommits,
-            comment: comment.into(),
-            why: why.into(),
-            elements: elements(hosts),
-        };
+
         vec![
-            set(
+            host_set(
                 HOSTS,
                 &probes.hosts,
                 "the other hosts' own MAC addresses; the agent keeps it",
                 "The MAC addresses of the other hosts, from which delivery probes are accepted.",
             ),
-            set(
+            host_set(
                 RELAYING_HOSTS,
                 &probes.relaying,
                 "hosts that relay misdirected packets",
@@ -152,14 +147,13 @@ impl Plan<'_> {
 
     /// Builds the sets of the addresses whose probes reached `place`.
     pub(super) fn probe_sets(&self, place: &str) -> Vec<Set> {
-        let [v4, v6] = [
-            (PROBE_SETS[0], KeyType::Ipv4),
-            (PROBE_SETS[1], KeyType::Ipv6),
-        ];
-        let there = [(!self.vips4.is_empty(), v4), (!self.vips6.is_empty(), v6)];
-        let set = |(name, key): (&str, KeyType)| Set {
-            name: name.into(),
-            key,
+        if self.wanted.probes.is_none() {
+            return Vec::new();
+        }
+
+        let sets = self.versions().map(|version| Set {
+            name: version.pick(PROBE_SETS).into(),
+            key: version.address_key,
             size: Some(HOSTS_MAX as u32),
             timeout: Timeout::All(PROBE_RETENTION),
             data: None,
@@ -167,11 +161,8 @@ impl Plan<'_> {
             comment: format!("whose delivery probes came {place}"),
             why: format!("Hosts whose delivery probes recently came {place}."),
             elements: Vec::new(),
-        };
-        let wanted = there
-            .into_iter()
-            .filter(|(there, _)| *there && self.wanted.probes.is_some());
-        wanted.map(|(_, of)| set(of)).collect()
+        });
+        sets.collect()
     }
 
     /// Returns the rules that keep probes local if the catch-all service is forwarded by a method
@@ -180,75 +171,55 @@ impl Plan<'_> {
         let Some(Probes { port, .. }) = self.wanted.probes else {
             return Vec::new();
         };
-        match self
-            .wanted
-            .forward_of(&self.rest)
-            .is_some_and(|forward| forwards(forward.method))
-        {
-            true => self.for_probes(
-                port,
-                "Delivery probes are for this host itself.",
-                [accept(), accept()],
-            ),
-            false => Vec::new(),
+        let catch_all = self.wanted.forward_of(&self.catch_all);
+        if !catch_all.is_some_and(|forward| forwards(forward.method)) {
+            return Vec::new();
         }
+
+        let why = "Delivery probes are for this host itself.";
+        self.for_probes(port, why, |_| accept())
     }
 
     /// Builds a rule that matches probes for each IP version. The match that excludes nearly all
     /// other packets comes first: one word of IPv4 options, or an IPv6 destination options header.
-    fn for_probes(&self, port: u16, why: &str, [then4, then6]: [Statement; 2]) -> Vec<Rule> {
-        let probes = |(field, is): (RawField, u8), daddr, vips: &str, then| {
-            let statements = vec![
-                Statement::Compare(Expr::Raw(field), Op::Eq, Value::Raw(vec![is])),
-                Statement::Compare(Expr::Field(Field::UdpDport), Op::Eq, Value::Number2(port)),
-                Statement::In(Expr::Field(daddr), vips.into()),
-                then,
-            ];
-            rule(why, "", statements)
-        };
+    fn for_probes(&self, port: u16, why: &str, action: fn(&IpVersion) -> Statement) -> Vec<Rule> {
         let mut rules = Vec::new();
-        if !self.vips4.is_empty() {
-            rules.push(probes(
-                (IP4_FIRST, IP4_WITH_OPTION),
-                Field::IpDaddr,
-                VIPS4,
-                then4,
-            ));
-        }
-        if !self.vips6.is_empty() {
-            rules.push(probes(
-                (IP6_NEXT, DESTINATION_OPTIONS),
-                Field::Ip6Daddr,
-                VIPS6,
-                then6,
-            ));
+        for version in self.versions() {
+            let has_option = if version.is_v4 {
+                is(IP4_FIRST, Value::Raw(vec![IP4_WITH_OPTION]))
+            } else {
+                is(IP6_NEXT, Value::Raw(vec![DESTINATION_OPTIONS]))
+            };
+            let statements = vec![
+                has_option,
+                is(Field::UdpDport, Value::Number2(port)),
+                version.match_vip(),
+                action(&version),
+            ];
+            rules.push(rule(why, "", statements));
         }
         rules
     }
 
     /// Builds the chain that records probes before the input rules of any firewall.
     pub(super) fn probe_trace_chain(&self) -> Option<Chain> {
-        let port = self
-            .wanted
-            .probes
-            .as_ref()
-            .filter(|probes| probes.traced)?
-            .port;
-        let keep = [
-            (Field::IpSaddr, PROBE_SETS[0]),
-            (Field::Ip6Saddr, PROBE_SETS[1]),
-        ]
-        .map(|(saddr, set)| Statement::Update(set.into(), Expr::Field(saddr)));
-        let rules = self.for_probes(port, "Record that a delivery probe got this far.", keep);
+        let probes = self.wanted.probes.as_ref()?;
+        if !probes.traced {
+            return None;
+        }
+
+        let why = "Record that a delivery probe got this far.";
+        let rules = self.for_probes(probes.port, why, record_sender);
         Some(hooked(
             "probes",
-            Hook {
-                place: HookPoint::Input,
-                priority: RAW,
-            },
+            HookPoint::Input.with_priority(RAW),
             "delivery probes that come to the input rules",
             "Before the input rules of any firewall, which may drop probes but accept clients.",
             rules,
         ))
     }
+}
+
+fn record_sender(version: &IpVersion) -> Statement {
+    Statement::Update(version.pick(PROBE_SETS).into(), Expr::Field(version.saddr))
 }

@@ -9,7 +9,8 @@
 use super::{
     HOSTS, INCOMING, LEASED, MOVING, ND_SOLICIT, PACKET_HOST, PACKET_OTHER, Plan, RELAYING, SHARED,
     SUCCESSOR, Service, SliceState, TAKING, TARGETS6, WITH_PORTS, accept, chain, drop, fields::*,
-    goto, jump, rule, slice_state::later_fragment,
+    forward::IpVersion, goto, is, is_in, is_not, join, jump, ports::has, rule,
+    slice_state::later_fragment,
 };
 use crate::model::*;
 
@@ -39,27 +40,71 @@ const COPY_TAG: u16 = u16::from_be_bytes(*b"om");
 impl Service {
     /// Returns the verdict for a slice in relay mode.
     pub(super) fn relay_verdict(&self, slice: u32) -> Verdict {
-        let via = |state: &str| Verdict::Goto(self.via(state));
-        match (self.state(slice), self.tracked) {
-            (SliceState::Relaying(_), _) if self.cut => Verdict::Drop,
-            (SliceState::Foreign, true) if !self.copy_targets(slice).is_empty() => via(FOREIGN),
-            (SliceState::Foreign, _) | (SliceState::Moving, false) => {
-                Verdict::Goto(self.object_name(FOREIGN))
+        let chain = match (self.state(slice), self.tracked) {
+            (SliceState::Relaying(_), _) if self.cut => return Verdict::Drop,
+            (SliceState::Foreign, true) if !self.copy_targets(slice).is_empty() => {
+                self.via(FOREIGN)
             }
+            (SliceState::Foreign, _) | (SliceState::Moving, false) => self.object_name(FOREIGN),
             (SliceState::Own, _) | (SliceState::Shared | SliceState::Successor, false) => {
-                Verdict::Goto(self.object_name(LEASED))
+                self.object_name(LEASED)
             }
-            (SliceState::Shared, true) => via(SHARED),
-            (SliceState::Successor, true) => via(SUCCESSOR),
-            (SliceState::Moving, true) => via(MOVING),
-            (SliceState::Taking, _) => via(TAKING),
-            (SliceState::Relaying(_), _) => via(RELAYING),
-            (SliceState::Incoming, _) => via(INCOMING),
-        }
+            (SliceState::Shared, true) => self.via(SHARED),
+            (SliceState::Successor, true) => self.via(SUCCESSOR),
+            (SliceState::Moving, true) => self.via(MOVING),
+            (SliceState::Taking, _) => self.via(TAKING),
+            (SliceState::Relaying(_), _) => self.via(RELAYING),
+            (SliceState::Incoming, _) => self.via(INCOMING),
+        };
+        Verdict::Goto(chain)
     }
 
     fn via(&self, state: &str) -> String {
         self.object_name(&format!("{VIA}{state}"))
+    }
+
+    /// Builds the chain through which the packets of a slice in this state enter.
+    fn entry_chain(&self, state: &str, rules: Vec<Rule>) -> Chain {
+        let why = "Sends the packet to the other hosts that need it, and then applies the \
+                   slice's state.";
+        chain(
+            &self.via(state),
+            "distributes packets of a moving slice",
+            why,
+            rules,
+        )
+    }
+
+    fn continue_as(&self, state: &str) -> Rule {
+        rule(
+            "Continue with the slice's state.",
+            "",
+            vec![goto(&self.object_name(state))],
+        )
+    }
+
+    fn accept_from_owner(&self) -> Rule {
+        rule(
+            "The owner has relayed it.",
+            "",
+            vec![from_peer(), goto(&self.object_name(LEASED))],
+        )
+    }
+
+    fn copy_to_holders(&self) -> Rule {
+        rule(
+            "Previous owners may need it.",
+            "",
+            vec![jump(&self.object_name(TO_HOLDERS))],
+        )
+    }
+
+    fn copy_to_owner(&self) -> Rule {
+        rule(
+            "The owner needs it.",
+            "",
+            vec![jump(&self.object_name(TO_OWNER))],
+        )
     }
 }
 
@@ -69,19 +114,19 @@ impl Plan<'_> {
         if !self.wanted.is_relay_mode() {
             return Vec::new();
         }
-        let solicitation = vec![
-            Statement::Compare(Expr::Field(Field::Icmpv6Type), Op::Eq, ND_SOLICIT),
-            Statement::In(Expr::Raw(ND_TARGET), TARGETS6.into()),
-        ];
-        let solicitation = (!self.vips6.is_empty()).then(|| self.leave_to_agent(solicitation));
-        let other = vec![
-            Statement::Compare(Expr::PacketType, Op::Ne, PACKET_HOST),
-            jump(OTHER_MAC),
-        ];
-        solicitation
-            .into_iter()
-            .chain([rule("Not sent to this host's MAC address.", "", other)])
-            .collect()
+
+        let mut rules = Vec::new();
+        if !self.vips6.is_empty() {
+            let solicitation = vec![
+                is(Field::Icmpv6Type, ND_SOLICIT),
+                is_in(ND_TARGET, TARGETS6),
+            ];
+            rules.push(self.leave_to_agent(solicitation));
+        }
+
+        let other = vec![is_not(Expr::PacketType, PACKET_HOST), jump(OTHER_MAC)];
+        rules.push(rule("Not sent to this host's MAC address.", "", other));
+        rules
     }
 
     /// Returns the rule that keeps matching requests for a VIP away from the macvlan interface,
@@ -101,7 +146,7 @@ impl Plan<'_> {
     /// Returns the first rule for accepted packets.
     pub(super) fn drop_own_packets(&self) -> Option<Rule> {
         let why = "A local client's packet that came here only to be sent to other hosts.";
-        let is_own = Statement::Compare(Expr::PacketType, Op::Eq, PACKET_OTHER);
+        let is_own = is(Expr::PacketType, PACKET_OTHER);
         self.wanted
             .is_relay_mode()
             .then(|| rule(why, "", vec![is_own, drop()]))
@@ -111,12 +156,24 @@ impl Plan<'_> {
         if !self.wanted.is_relay_mode() {
             return Vec::new();
         }
-        let is_own = Statement::Compare(
-            Expr::Field(Field::EtherSaddr),
-            Op::Eq,
-            Value::Mac(self.wanted.interface_mac),
-        );
-        let is_broadcast = Statement::Compare(Expr::PacketType, Op::Eq, PACKET_BROADCAST);
+
+        let mut chains = vec![self.other_mac_chain()];
+        for service in self.all() {
+            chains.push(self.foreign(service));
+            if service.tracked {
+                chains.push(self.new_owner_chain(service));
+                chains.extend(self.entry_chains(service));
+                chains.extend(self.copy_chains(service));
+            } else {
+                chains.extend(untracked_entry_chains(service));
+            }
+        }
+        chains
+    }
+
+    fn other_mac_chain(&self) -> Chain {
+        let is_own = is(Field::EtherSaddr, Value::Mac(self.wanted.interface_mac));
+        let is_broadcast = is(Expr::PacketType, PACKET_BROADCAST);
         let rules = vec![
             rule("A local client's packet.", "", vec![is_own, back()]),
             rule(
@@ -124,36 +181,16 @@ impl Plan<'_> {
                 "",
                 vec![is_broadcast, from_peer(), back()],
             ),
-            rule(
-                "ARP.",
-                "",
-                vec![Statement::Compare(Expr::Protocol, Op::Eq, ARP), back()],
-            ),
+            rule("ARP.", "", vec![is(Expr::Protocol, ARP), back()]),
             rule(
                 "Every host may have received this frame, so none relays or delivers it.",
                 "",
                 vec![accept()],
             ),
         ];
+
         let why = "Frames that are not addressed to this host's MAC address.";
-        let mut chains = vec![chain(
-            OTHER_MAC,
-            "flooded frames are not relayed",
-            why,
-            rules,
-        )];
-        for service in self.all() {
-            chains.push(self.foreign(service));
-            chains.extend(self.entry_chains(service));
-            chains.extend(
-                service
-                    .tracked
-                    .then(|| self.copy_chains(service))
-                    .into_iter()
-                    .flatten(),
-            );
-        }
-        chains
+        chain(OTHER_MAC, "flooded frames are not relayed", why, rules)
     }
 
     fn foreign(&self, service: &Service) -> Chain {
@@ -166,10 +203,7 @@ impl Plan<'_> {
             rule(
                 "Count the packets from other machines. A stopping agent waits until they cease.",
                 "",
-                vec![
-                    Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST),
-                    Statement::Counter,
-                ],
+                vec![is(Expr::PacketType, PACKET_HOST), Statement::Counter],
             ),
         ];
         rules.extend(self.send(
@@ -179,6 +213,7 @@ impl Plan<'_> {
             &drop(),
         ));
         rules.push(rule("Not IP.", "", vec![drop()]));
+
         chain(
             &service.object_name(FOREIGN),
             "foreign: relay to the owner",
@@ -190,53 +225,30 @@ impl Plan<'_> {
     /// Builds the chains that the slice map refers to while a slice is moving or has connections on
     /// several hosts.
     fn entry_chains(&self, service: &Service) -> Vec<Chain> {
-        let to = |state: &str| {
-            rule(
-                "Continue with the slice's state.",
-                "",
-                vec![goto(&service.object_name(state))],
-            )
-        };
-        let from_owner = || {
-            rule(
-                "The owner has relayed it.",
-                "",
-                vec![from_peer(), goto(&service.object_name(LEASED))],
-            )
-        };
-        let entry = |state: &str, rules: Vec<Rule>| {
-            let why = "Sends the packet to the other hosts that need it, and then applies the \
-                       slice's state.";
-            chain(
-                &service.via(state),
-                "distributes packets of a moving slice",
-                why,
-                rules,
-            )
-        };
-        if !service.tracked {
-            return vec![
-                entry(TAKING, vec![to(LEASED)]),
-                entry(RELAYING, vec![to(RELAYING)]),
-                entry(INCOMING, vec![from_owner(), to(FOREIGN)]),
-            ];
+        let mut chains = Vec::new();
+        for (state, next) in [
+            (FOREIGN, FOREIGN),
+            (SHARED, SHARED),
+            (SUCCESSOR, SUCCESSOR),
+            (TAKING, SHARED),
+        ] {
+            let rules = vec![service.copy_to_holders(), service.continue_as(next)];
+            chains.push(service.entry_chain(state, rules));
         }
-        let holders = || {
-            rule(
-                "Previous owners may need it.",
-                "",
-                vec![jump(&service.object_name(TO_HOLDERS))],
-            )
-        };
-        let owner = || {
-            rule(
-                "The owner needs it.",
-                "",
-                vec![jump(&service.object_name(TO_OWNER))],
-            )
-        };
-        let existing = self.for_existing_flows(service, &goto(&service.via(MOVING)));
-        let follow_syn = rule(
+
+        let moving = vec![
+            service.copy_to_holders(),
+            service.copy_to_owner(),
+            service.continue_as(MOVING),
+        ];
+        chains.push(service.entry_chain(MOVING, moving));
+        chains.push(self.relaying_entry_chain(service));
+        chains.push(self.incoming_entry_chain(service));
+        chains
+    }
+
+    fn relaying_entry_chain(&self, service: &Service) -> Chain {
+        let mut rules = vec![rule(
             "The sender may not know yet that the new owner has connections in this slice.",
             "",
             vec![
@@ -244,9 +256,17 @@ impl Plan<'_> {
                 Statement::TcpNotSyn,
                 goto(&service.object_name(TO_NEW_OWNER)),
             ],
-        );
-        let to_real_server = self.is_mixed(service).then(|| {
-            rule(
+        )];
+
+        rules.extend(self.for_existing_flows(service, &goto(&service.via(MOVING))));
+        rules.extend([service.copy_to_holders(), service.continue_as(RELAYING)]);
+        service.entry_chain(RELAYING, rules)
+    }
+
+    fn incoming_entry_chain(&self, service: &Service) -> Chain {
+        let mut rules = Vec::new();
+        if self.is_mixed(service) {
+            rules.push(rule(
                 "Connections to real servers move with the slice, so the owner no longer forwards \
                  them.",
                 "",
@@ -255,105 +275,112 @@ impl Plan<'_> {
                     Statement::TcpNotSyn,
                     goto(&service.object_name(SHARED)),
                 ],
-            )
-        });
-        let incoming = [Vec::from_iter(to_real_server), existing.clone()].concat();
+            ));
+        }
+
+        rules.extend(self.for_existing_flows(service, &goto(&service.via(MOVING))));
+        rules.extend([
+            service.copy_to_holders(),
+            service.accept_from_owner(),
+            service.copy_to_owner(),
+            service.continue_as(MOVING),
+        ]);
+        service.entry_chain(INCOMING, rules)
+    }
+
+    fn new_owner_chain(&self, service: &Service) -> Chain {
         let as_own = Statement::SetMac(Field::EtherSaddr, self.wanted.interface_mac);
-        vec![
-            chain(
-                &service.object_name(TO_NEW_OWNER),
-                "copies a relayed segment to the new owner",
-                "Segments that follow a SYN which this host may have handed over.",
+        chain(
+            &service.object_name(TO_NEW_OWNER),
+            "copies a relayed segment to the new owner",
+            "Segments that follow a SYN which this host may have handed over.",
+            vec![
+                rule("This is the handover step.", "", vec![as_own]),
+                service.copy_to_owner(),
+                service.continue_as(MOVING),
+            ],
+        )
+    }
+
+    /// Returns the rules that choose the packets of which previous owners get a copy.
+    fn select_for_holders(&self, service: &Service) -> Vec<Rule> {
+        let mut rules = vec![
+            rule(
+                "A copy of a SYN. Conntrack must see it, but it belongs to the owner.",
+                "",
                 vec![
-                    rule("This is the handover step.", "", vec![as_own]),
-                    owner(),
-                    to(MOVING),
+                    Statement::TcpSyn,
+                    has_urgent_pointer(COPY_TAG),
+                    goto(&service.object_name(MOVING)),
                 ],
             ),
-            entry(FOREIGN, vec![holders(), to(FOREIGN)]),
-            entry(SHARED, vec![holders(), to(SHARED)]),
-            entry(SUCCESSOR, vec![holders(), to(SUCCESSOR)]),
-            entry(TAKING, vec![holders(), to(SHARED)]),
-            entry(MOVING, vec![holders(), owner(), to(MOVING)]),
-            entry(
-                RELAYING,
-                [vec![follow_syn], existing, vec![holders(), to(RELAYING)]].concat(),
-            ),
-            entry(
-                INCOMING,
-                [incoming, vec![holders(), from_owner(), owner(), to(MOVING)]].concat(),
-            ),
-        ]
+            skip_if_distributed(),
+        ];
+
+        rules.extend(self.for_existing_flows(service, &goto(&service.object_name(COPY))));
+        rules.push(rule(
+            "Previous owners must forget a closed connection from the same port.",
+            "",
+            vec![
+                Statement::TcpSyn,
+                has_urgent_pointer(0),
+                goto(&service.object_name(COPY_SYN)),
+            ],
+        ));
+        rules
+    }
+
+    /// Returns the rules that send a copy to the host in each of `maps`, and then return.
+    fn send_copies(&self, service: &Service, maps: &[String]) -> Vec<Rule> {
+        self.send(service, maps, &Statement::DuplicateToIngress, &back())
     }
 
     /// Builds the chains that send copies of a packet and then return.
     fn copy_chains(&self, service: &Service) -> [Chain; 4] {
-        let name = |kind| service.object_name(kind);
-        let copy_to =
-            |maps: &[String]| self.send(service, maps, &Statement::DuplicateToIngress, &back());
-        let is_distributed = || {
-            rule(
-                "Another host has already sent the copies.",
-                "",
-                vec![from_peer(), back()],
-            )
-        };
-        let has = |tag: u16| {
-            Statement::Compare(
-                Expr::Raw(URGENT_POINTER),
-                Op::Eq,
-                Value::Raw(tag.to_be_bytes().into()),
-            )
-        };
-        let set = Statement::SetUrgentPointer;
-        let mut holders = vec![
-            rule(
-                "A copy of a SYN. Conntrack must see it, but it belongs to the owner.",
-                "",
-                vec![Statement::TcpSyn, has(COPY_TAG), goto(&name(MOVING))],
-            ),
-            is_distributed(),
-        ];
-        holders.extend(self.for_existing_flows(service, &goto(&name(COPY))));
-        holders.push(rule(
-            "Previous owners must forget a closed connection from the same port.",
-            "",
-            vec![Statement::TcpSyn, has(0), goto(&name(COPY_SYN))],
-        ));
+        let mut owner = vec![skip_if_distributed()];
+        owner.extend(self.send_copies(service, &[service.relays_map()]));
+
         let syn = vec![
             rule(
                 "Tag the copies.",
                 "",
-                vec![set(COPY_TAG), jump(&name(COPY))],
+                vec![
+                    Statement::SetUrgentPointer(COPY_TAG),
+                    jump(&service.object_name(COPY)),
+                ],
             ),
-            rule("Restore the original.", "", vec![set(0)]),
+            rule(
+                "Restore the original.",
+                "",
+                vec![Statement::SetUrgentPointer(0)],
+            ),
         ];
-        let owner = [vec![is_distributed()], copy_to(&[service.relays_map()])].concat();
+
         let maps: Vec<String> = service.holder_maps().collect();
         [
             chain(
-                &name(TO_OWNER),
+                &service.object_name(TO_OWNER),
                 "copies a packet to the owner",
                 "Packets that this host also needs.",
                 owner,
             ),
             chain(
-                &name(TO_HOLDERS),
+                &service.object_name(TO_HOLDERS),
                 "selects packets for previous owners",
                 "Packets of moved slices.",
-                holders,
+                self.select_for_holders(service),
             ),
             chain(
-                &name(COPY_SYN),
+                &service.object_name(COPY_SYN),
                 "copies a SYN to previous owners",
                 "New connections in moved slices.",
                 syn,
             ),
             chain(
-                &name(COPY),
+                &service.object_name(COPY),
                 "copies a packet to previous owners",
                 "One copy for each holder.",
-                copy_to(&maps),
+                self.send_copies(service, &maps),
             ),
         ]
     }
@@ -361,16 +388,19 @@ impl Plan<'_> {
     /// Returns rules that apply `then` to packets that may belong to an existing connection or
     /// session.
     fn for_existing_flows(&self, service: &Service, then: &Statement) -> Vec<Rule> {
-        let single = [Statement::TcpNotSyn]
-            .into_iter()
-            .chain(Self::match_session_protocols(service));
-        let single = single
-            .chain(self.icmp_errors())
-            .map(|matching| vec![matching]);
-        let all = single.chain((!self.vips4.is_empty()).then(|| later_fragment().into()));
         let why = "It may belong to a connection on any host that has owned the slice.";
-        all.map(|matching| rule(why, "", [matching, vec![then.clone()]].concat()))
-            .collect()
+        let mut alternatives = vec![Statement::TcpNotSyn];
+        alternatives.extend(Self::match_session_protocols(service));
+        alternatives.extend(self.icmp_errors());
+
+        let mut rules = Vec::new();
+        for matching in alternatives {
+            rules.push(rule(why, "", vec![matching, then.clone()]));
+        }
+        if !self.vips4.is_empty() {
+            rules.push(rule(why, "", join(later_fragment(), [then.clone()])));
+        }
+        rules
     }
 
     /// Returns rules that address the packet to the host in each of `maps` and send it with `how`,
@@ -388,12 +418,10 @@ impl Plan<'_> {
                 "The network has routed the packet here, and would do so again. Only local \
                  clients are relayed.",
                 "routed network",
-                vec![
-                    Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST),
-                    last.clone(),
-                ],
+                vec![is(Expr::PacketType, PACKET_HOST), last.clone()],
             ));
         }
+
         for (matching, client) in self.hash_inputs(service) {
             for map in maps {
                 let send = vec![
@@ -420,63 +448,65 @@ impl Plan<'_> {
     /// Returns what the slice lookup hashes for each kind of packet of a service. The first match
     /// applies.
     fn hash_inputs(&self, service: &Service) -> Vec<(Vec<Statement>, HashInput)> {
-        let (affinity, is_mixed) = (
-            service.affinity,
-            service.ports.is_none() && service.hashes_port(),
-        );
-        let (mut common, mut rare) = (Vec::new(), Vec::new());
-        for (version, error) in self.versions().zip(self.icmp_errors()) {
-            let (icmp, whole, source, quoted, quoted_port) = match version.is_v4 {
-                true => (
-                    Value::Named(1, "icmp"),
-                    UNFRAGMENTED4,
-                    SOURCE4,
-                    QUOTED4_CLIENT,
-                    QUOTED_PORT4,
-                ),
-                false => (
-                    super::IPPROTO_ICMPV6,
-                    UNFRAGMENTED6,
-                    SOURCE6,
-                    QUOTED6_CLIENT,
-                    QUOTED_PORT6,
-                ),
-            };
-            let (is_version, error) = (version.match_protocol(), vec![error, whole.clone()]);
+        let affinity = service.affinity;
+        // The common kinds of both IP versions are tested before the rare ones.
+        let mut common = Vec::new();
+        let mut rare = Vec::new();
+
+        for version in self.versions() {
+            let IpVersion { source, quoted, .. } = version;
+            let is_version = version.match_protocol();
+            let error = vec![version.match_icmp_error(), version.unfragmented.clone()];
+
             // Only a catch-all service that hashes ports also has packets that are hashed without
             // them.
-            if is_mixed {
-                let has_ports = Statement::In(Expr::L4Proto, WITH_PORTS.into());
-                common.push((
-                    vec![is_version.clone(), whole, has_ports],
-                    source.with_port(affinity),
-                ));
+            if service.ports.is_none() && service.hashes_port() {
+                let has_ports = is_in(Expr::L4Proto, WITH_PORTS);
+                let matching = vec![is_version.clone(), version.unfragmented, has_ports];
+                common.push((matching, source.with_port(affinity)));
+
                 for protocol in [Protocol::Tcp, Protocol::Udp] {
-                    let quotes = Value::Raw(vec![protocol.number()]);
-                    let quotes =
-                        Statement::Compare(Expr::Raw(quoted_port.protocol), Op::Eq, quotes);
-                    rare.push((
-                        [error.clone(), vec![quotes]].concat(),
-                        quoted.with_port(affinity),
-                    ));
+                    let quotes_protocol = has(version.quoted_port.protocol, &[protocol.number()]);
+                    let matching = join(error.clone(), [quotes_protocol]);
+                    rare.push((matching, quoted.with_port(affinity)));
                 }
                 rare.push((error, quoted.by_address(affinity)));
             } else {
-                let is_not_icmp = Statement::Compare(Expr::L4Proto, Op::Ne, icmp);
-                common.push((
-                    vec![is_version.clone(), is_not_icmp],
-                    source.with_port(affinity),
-                ));
+                let matching = vec![is_version.clone(), is_not(Expr::L4Proto, version.icmp)];
+                common.push((matching, source.with_port(affinity)));
                 rare.push((error, quoted.with_port(affinity)));
             }
+
             rare.push((vec![is_version], source.by_address(affinity)));
         }
         [common, rare].concat()
     }
 }
 
+/// Like [`Plan::entry_chains`], for a service whose previous owners keep no connections.
+fn untracked_entry_chains(service: &Service) -> [Chain; 3] {
+    let incoming = vec![service.accept_from_owner(), service.continue_as(FOREIGN)];
+    [
+        service.entry_chain(TAKING, vec![service.continue_as(LEASED)]),
+        service.entry_chain(RELAYING, vec![service.continue_as(RELAYING)]),
+        service.entry_chain(INCOMING, incoming),
+    ]
+}
+
+fn skip_if_distributed() -> Rule {
+    rule(
+        "Another host has already sent the copies.",
+        "",
+        vec![from_peer(), back()],
+    )
+}
+
+fn has_urgent_pointer(value: u16) -> Statement {
+    has(URGENT_POINTER, &value.to_be_bytes())
+}
+
 pub(super) fn from_peer() -> Statement {
-    Statement::In(Expr::Field(Field::EtherSaddr), HOSTS.into())
+    is_in(Field::EtherSaddr, HOSTS)
 }
 
 pub(super) fn back() -> Statement {

@@ -7,7 +7,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use super::{IPPROTO_ICMPV6, Plan, accept, drop, relay::from_peer, rule};
+use super::{Plan, accept, drop, forward::IpVersion, is, is_not, relay::from_peer, rule};
 use crate::model::*;
 
 /// IPv4 source address of test packets. It is reserved, and is not assigned to any machine (RFC
@@ -17,26 +17,24 @@ pub const TEST_CLIENT4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 pub const TEST_CLIENT6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 8);
 
 impl Plan<'_> {
-    /// Returns the rules for test packets. `source` is the source address field, which selects the
-    /// IP version.
-    pub(super) fn relay_test_rules(&self, source: Field) -> Vec<Rule> {
+    /// Returns the rules for test packets of one IP version.
+    pub(super) fn relay_test_rules(&self, version: &IpVersion) -> Vec<Rule> {
         if !self.wanted.is_relay_mode() {
             return Vec::new();
         }
-        let (client, icmp) = match source {
-            Field::IpSaddr => (Value::Ipv4(TEST_CLIENT4), Value::Named(1, "icmp")),
-            _ => (Value::Ipv6(TEST_CLIENT6), IPPROTO_ICMPV6),
-        };
+
+        let client = version.pick([Value::Ipv4(TEST_CLIENT4), Value::Ipv6(TEST_CLIENT6)]);
         // Routers without an IPv4 address send real ICMP errors from the test client's address.
         let is_test = vec![
-            Statement::Compare(Expr::Field(source), Op::Eq, client),
-            Statement::Compare(Expr::L4Proto, Op::Ne, icmp),
+            is(version.saddr, client),
+            is_not(Expr::L4Proto, version.icmp.clone()),
         ];
         let to_agent = vec![
             from_peer(),
             Statement::SetMac(Field::EtherDaddr, self.shared_mac()),
             accept(),
         ];
+
         vec![
             rule(
                 "A test packet from another host. The agent reads it on the macvlan interface, \

@@ -4,7 +4,7 @@
 
 use std::net::IpAddr;
 
-use super::{DesiredState, Plan};
+use super::{DesiredState, Plan, server_replies::endpoint_key};
 use crate::model::*;
 
 /// Maximum number of other hosts' connections that can be stored per IP version. Exceeding it makes
@@ -18,7 +18,7 @@ pub(crate) const REMOTE_CONNECTIONS6: &str = "elsewhere6";
 struct Version {
     set: &'static str,
     key: KeyType,
-    is: fn(&IpAddr) -> bool,
+    includes: fn(&IpAddr) -> bool,
     why: &'static str,
 }
 
@@ -26,13 +26,13 @@ const VERSIONS: [Version; 2] = [
     Version {
         set: REMOTE_CONNECTIONS4,
         key: KeyType::Ipv4Port,
-        is: IpAddr::is_ipv4,
+        includes: IpAddr::is_ipv4,
         why: "Addresses and ports of IPv4 clients whose connections are on another host.",
     },
     Version {
         set: REMOTE_CONNECTIONS6,
         key: KeyType::Ipv6Port,
-        is: IpAddr::is_ipv6,
+        includes: IpAddr::is_ipv6,
         why: "The same for IPv6 clients.",
     },
 ];
@@ -42,23 +42,15 @@ fn tracked_versions(wanted: &DesiredState) -> impl Iterator<Item = &'static Vers
     let tracked = wanted.services.iter().any(|service| service.tracked);
     VERSIONS
         .iter()
-        .filter(move |version| tracked && wanted.vips.iter().any(version.is))
+        .filter(move |version| tracked && wanted.vips.iter().any(version.includes))
 }
 
 impl Version {
     /// Converts the clients of this IP version to set elements.
     fn elements<'a>(&self, clients: impl Iterator<Item = &'a (IpAddr, u16)>) -> Vec<Element> {
-        let key = |&(address, port)| match address {
-            IpAddr::V4(v4) => Key::Ipv4Port(v4, port),
-            IpAddr::V6(v6) => Key::Ipv6Port(v6, port),
-        };
         clients
-            .filter(|(address, _)| (self.is)(address))
-            .map(|client| Element {
-                key: key(client),
-                timeout: None,
-                data: None,
-            })
+            .filter(|(address, _)| (self.includes)(address))
+            .map(|&(address, port)| Element::plain(endpoint_key(address, port)))
             .collect()
     }
 }

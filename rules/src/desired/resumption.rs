@@ -7,10 +7,10 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use super::{
-    DesiredState, Forwarding, Plan, RealServer, ServerLocation, Service,
-    forward::{IpVersion, SERVERS},
-    rule,
-    server_replies::{endpoint_key, method, service_object_name},
+    DesiredState, Gateway, Plan, RealServer, ServerLocation, Service,
+    forward::{IpVersion, SERVERS, unmasqueraded_servers},
+    is, is_in, rule,
+    server_replies::{endpoint_key, service_object_name},
     sets::fixed,
 };
 use crate::model::*;
@@ -38,121 +38,131 @@ pub(super) fn virtual_endpoints(
         &service.vips
     };
     let vips: BTreeSet<IpAddr> = vips.iter().copied().collect();
-    let of_v4 = vips.iter().filter(|vip| vip.is_ipv4()).count();
-    let ports: BTreeSet<u16> = service
-        .ports
-        .iter()
-        .flatten()
-        .map(|(_, port)| *port)
-        .collect();
-    let is_kept =
-        |server: &RealServer| !matches!(server.at, ServerLocation::Address { port: Some(_), .. });
-    let are_kept = wanted
+    let ipv4_count = vips.iter().filter(|vip| vip.is_ipv4()).count();
+    let ipv6_count = vips.len() - ipv4_count;
+    if ipv4_count > 1 || ipv6_count > 1 {
+        return None;
+    }
+
+    let ports: BTreeSet<u16> = service.listed_ports().map(|(_, port)| port).collect();
+    let keeps_ports = wanted
         .forward_of(service)
-        .is_some_and(|forward| forward.servers.iter().all(is_kept));
-    let is_port_known = ports.len() == 1 || are_kept && (1..=PORTS).contains(&ports.len());
-    (of_v4 <= 1 && vips.len() - of_v4 <= 1 && is_port_known)
-        .then_some(VirtualEndpoints { vips, ports })
+        .is_some_and(|forward| !forward.servers.iter().any(has_own_port));
+    let is_port_known = ports.len() == 1 || (keeps_ports && (1..=PORTS).contains(&ports.len()));
+    is_port_known.then_some(VirtualEndpoints { vips, ports })
+}
+
+fn has_own_port(server: &RealServer) -> bool {
+    matches!(server.at, ServerLocation::Address { port: Some(_), .. })
+}
+
+/// A service whose connections of one IP version can be resumed.
+struct Resumable<'a> {
+    service: &'a Service,
+    version: IpVersion,
+    vip: IpAddr,
+    ports: BTreeSet<u16>,
 }
 
 /// Name of the set of a service's real servers of one IP version.
-fn reply_source_set(service: &Service, of: &IpVersion) -> String {
-    service_object_name(if of.is_v4 { "answering4" } else { "answering6" }, service)
+fn reply_source_set(service: &Service, version: &IpVersion) -> String {
+    service_object_name(version.pick(["answering4", "answering6"]), service)
 }
 
 impl Plan<'_> {
-    fn resumable_services(&self) -> Vec<(&Service, IpVersion, IpAddr, BTreeSet<u16>)> {
-        let mut all = Vec::new();
-        let by_nft = |service: &&Service| method(self.wanted, service) == Some(Forwarding::Nat);
-        for service in self
-            .gateway_services()
-            .filter(by_nft)
-            .filter(|_| self.wanted.gateway.is_some())
-        {
+    fn resumable_services(&self) -> Vec<Resumable<'_>> {
+        if self.wanted.gateway.is_none() {
+            return Vec::new();
+        }
+
+        let mut resumable = Vec::new();
+        for service in self.nat_gateway_services() {
             let Some(VirtualEndpoints { vips, ports }) = virtual_endpoints(self.wanted, service)
             else {
                 continue;
             };
-            for of in self.versions() {
-                let vip = vips.iter().find(|vip| vip.is_ipv4() == of.is_v4);
-                all.extend(vip.map(|vip| (service, of, *vip, ports.clone())));
+            for version in self.versions() {
+                if let Some(&vip) = vips.iter().find(|vip| version.includes(**vip)) {
+                    resumable.push(Resumable {
+                        service,
+                        version,
+                        vip,
+                        ports: ports.clone(),
+                    });
+                }
             }
         }
-        all
+        resumable
     }
 
     /// Builds the sets of the addresses and ports from which real servers reply.
     pub(super) fn resumption_sets(&self) -> Vec<Set> {
         let mut sets = Vec::new();
-        for (service, of, _, ports) in self.resumable_services() {
-            let servers = self
-                .wanted
-                .forward_of(service)
-                .into_iter()
-                .flat_map(|forward| &forward.servers);
-            let ends = |server: &RealServer| match server.at {
-                ServerLocation::Address {
-                    address,
-                    port,
-                    masquerade: false,
-                } if address.is_ipv4() == of.is_v4 => ports
-                    .iter()
-                    .map(|virtual_port| endpoint_key(address, port.unwrap_or(*virtual_port)))
-                    .collect(),
-                _ => Vec::new(),
-            };
-            let keys: BTreeSet<Key> = servers.flat_map(ends).collect();
-            let kind = if of.is_v4 {
-                KeyType::Ipv4Port
-            } else {
-                KeyType::Ipv6Port
-            };
+        for resumable in self.resumable_services() {
             let why = "The addresses and ports from which a service's real servers reply.";
             let set = fixed(
-                &reply_source_set(service, &of),
-                kind,
-                keys.into_iter().collect(),
+                &reply_source_set(resumable.service, &resumable.version),
+                resumable.version.endpoint_key,
+                self.reply_sources(&resumable),
                 "real servers",
                 why,
             );
             sets.push(Set {
-                size: Some(SERVERS * ports.len() as u32),
+                size: Some(SERVERS * resumable.ports.len() as u32),
                 ..set
             });
         }
         sets
     }
 
+    fn reply_sources(&self, resumable: &Resumable<'_>) -> Vec<Key> {
+        let mut keys = BTreeSet::new();
+        for (address, port) in unmasqueraded_servers(self.wanted.servers_of(resumable.service)) {
+            if !resumable.version.includes(address) {
+                continue;
+            }
+            for virtual_port in &resumable.ports {
+                keys.insert(endpoint_key(address, port.unwrap_or(*virtual_port)));
+            }
+        }
+        keys.into_iter().collect()
+    }
+
     /// Returns the outbound rules that rewrite a reply's source to the VIP that the client
     /// connected to.
-    pub(super) fn resumption_rules(&self, by_device: Statement) -> Vec<Rule> {
+    pub(super) fn resumption_rules(&self, gateway: &Gateway) -> Vec<Rule> {
         let mut rules = Vec::new();
-        for (service, of, vip, ports) in self.resumable_services() {
+        for resumable in self.resumable_services() {
+            let Resumable {
+                service,
+                version,
+                vip,
+                ports,
+            } = resumable;
             let protocols: BTreeSet<Protocol> = service
-                .ports
-                .iter()
-                .flatten()
-                .map(|(protocol, _)| *protocol)
+                .listed_ports()
+                .map(|(protocol, _)| protocol)
                 .collect();
+
             // If the service has several ports, servers reply from the port that the client used,
             // so it needs no rewriting.
-            let port = ports.first().copied().filter(|_| ports.len() == 1);
+            let port = if ports.len() == 1 {
+                ports.first().copied()
+            } else {
+                None
+            };
+
             for protocol in protocols {
-                let saddr = if of.is_v4 {
-                    Field::IpSaddr
-                } else {
-                    Field::Ip6Saddr
-                };
-                let from = Expr::FieldPair(saddr, Field::ThSport);
-                let is_this = Value::Named(protocol.number(), protocol.name());
+                let from = Expr::FieldPair(version.saddr, Field::ThSport);
+                let protocol = Value::Named(protocol.number(), protocol.name());
                 rules.push(rule(
                     "A reply to a failed host's client. Continue the connection with the same \
                      translation.",
                     "",
                     vec![
-                        by_device.clone(),
-                        Statement::Compare(Expr::L4Proto, Op::Eq, is_this),
-                        Statement::In(from, reply_source_set(service, &of)),
+                        gateway.match_interface(),
+                        is(Expr::L4Proto, protocol),
+                        is_in(from, reply_source_set(service, &version)),
                         Statement::TranslateSource(vip, port),
                     ],
                 ));

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{PACKET_HOST, Plan, chain, drop, fields::*, goto, rule};
+use super::{PACKET_HOST, Plan, chain, drop, fields::*, goto, is, is_not, rule};
 use crate::model::*;
 
 const ROUTED: &str = "routed";
@@ -23,9 +23,13 @@ const TRANSIT_MAX: u32 = 16;
 
 impl Plan<'_> {
     pub(super) fn transit_sets(&self) -> Vec<Set> {
-        let set = |is_v4: bool| Set {
-            name: TRANSIT[usize::from(!is_v4)].into(),
-            key: if is_v4 { KeyType::Ipv4 } else { KeyType::Ipv6 },
+        if self.wanted.router {
+            return Vec::new();
+        }
+
+        let sets = self.versions().map(|version| Set {
+            name: version.pick(TRANSIT).into(),
+            key: version.address_key,
             size: Some(TRANSIT_MAX),
             timeout: Timeout::All(TRANSIT_KEPT),
             data: None,
@@ -33,64 +37,48 @@ impl Plan<'_> {
             comment: "destinations of packets that were dropped because router is off".into(),
             why: "Addresses for which clients have recently used a VIP as their gateway.".into(),
             elements: Vec::new(),
-        };
-        self.versions()
-            .filter(|_| !self.wanted.router)
-            .map(|version| set(version.is_v4))
-            .collect()
+        });
+        sets.collect()
     }
 
     /// Returns the rules that record packets which only a router would accept, so that the agent
     /// can warn about them.
     pub(super) fn note_transit(&self) -> Vec<Rule> {
-        let note = |is_v4: bool| {
-            let destination = if is_v4 {
-                Field::IpDaddr
-            } else {
-                Field::Ip6Daddr
-            };
+        if self.wanted.router {
+            return Vec::new();
+        }
+
+        let rules = self.versions().map(|version| {
             rule(
                 "A client uses a VIP as its gateway although `router` is off.",
                 "",
                 vec![
-                    Statement::Compare(Expr::PacketType, Op::Ne, PACKET_HOST),
-                    Statement::Compare(Expr::Protocol, Op::Eq, if is_v4 { IP } else { IP6 }),
-                    Statement::Compare(
-                        Expr::Field(Field::EtherDaddr),
-                        Op::Eq,
-                        Value::Mac(self.wanted.cluster_mac),
-                    ),
-                    Statement::Update(
-                        TRANSIT[usize::from(!is_v4)].into(),
-                        Expr::Field(destination),
-                    ),
+                    is_not(Expr::PacketType, PACKET_HOST),
+                    version.match_protocol(),
+                    is(Field::EtherDaddr, Value::Mac(self.wanted.cluster_mac)),
+                    Statement::Update(version.pick(TRANSIT).into(), Expr::Field(version.daddr)),
                 ],
             )
-        };
-        self.versions()
-            .filter(|_| !self.wanted.router)
-            .map(|version| note(version.is_v4))
-            .collect()
+        });
+        rules.collect()
     }
 
     /// Returns the rule that sends the remaining frames for the cluster MAC to the `routed` chain.
     pub(super) fn for_router(&self) -> Option<Rule> {
-        let for_cluster = Statement::Compare(
-            Expr::Field(Field::EtherDaddr),
-            Op::Eq,
-            Value::Mac(self.wanted.cluster_mac),
-        );
-        (self.wanted.router && !self.wanted.is_relay_mode()).then(|| {
-            rule(
-                "The VIP is a gateway, so one host forwards each packet for another address.",
-                "to other addresses",
-                vec![
-                    Statement::Compare(Expr::PacketType, Op::Ne, PACKET_HOST),
-                    for_cluster,
-                    goto(ROUTED),
-                ],
-            )
-        })
+        if !self.wanted.router || self.wanted.is_relay_mode() {
+            return None;
+        }
+
+        let for_cluster = is(Field::EtherDaddr, Value::Mac(self.wanted.cluster_mac));
+        Some(rule(
+            "The VIP is a gateway, so one host forwards each packet for another address.",
+            "to other addresses",
+            vec![
+                is_not(Expr::PacketType, PACKET_HOST),
+                for_cluster,
+                goto(ROUTED),
+            ],
+        ))
     }
 
     /// Returns the same rule for relay mode and one IP version. Clients send to this host's own MAC
@@ -99,46 +87,45 @@ impl Plan<'_> {
     /// The NIC's ingress hook also sees the frames of its VLAN interfaces, which have the same MAC
     /// address. `meta protocol` looks past a VLAN tag, but the frame's own EtherType does not.
     pub(super) fn for_relaying_router(&self, protocol: Value) -> Option<Rule> {
+        if !self.wanted.router || !self.wanted.is_relay_mode() {
+            return None;
+        }
+
         let untagged: u16 = if protocol == IP { 0x0800 } else { 0x86dd };
-        (self.wanted.router && self.wanted.is_relay_mode()).then(|| {
-            rule(
-                "The VIP is a gateway, so one host forwards each untagged packet that is not for \
-                 a local address.",
-                "to other addresses",
-                vec![
-                    Statement::Compare(Expr::Protocol, Op::Eq, protocol),
-                    Statement::Compare(
-                        Expr::Raw(ETHERTYPE),
-                        Op::Eq,
-                        Value::Raw(untagged.to_be_bytes().into()),
-                    ),
-                    Statement::Compare(Expr::DestinationType, Op::Eq, OTHER_MACHINE),
-                    goto(ROUTED),
-                ],
-            )
-        })
+        Some(rule(
+            "The VIP is a gateway, so one host forwards each untagged packet that is not for \
+             a local address.",
+            "to other addresses",
+            vec![
+                is(Expr::Protocol, protocol),
+                is(ETHERTYPE, Value::Raw(untagged.to_be_bytes().into())),
+                is(Expr::DestinationType, OTHER_MACHINE),
+                goto(ROUTED),
+            ],
+        ))
     }
 
     /// Builds the chain for packets to other destinations. They belong to the catch-all service
     /// regardless of port, so that all of a client's traffic leaves through one host. Conntrack
     /// tracks these connections like those that terminate locally.
     pub(super) fn routed(&self) -> Option<Chain> {
+        if !self.wanted.router {
+            return None;
+        }
+
         let mut rules = Vec::new();
-        for (of, error) in self.versions().zip(self.icmp_errors()) {
-            let (whole, quoted, source) = match of.is_v4 {
-                true => (UNFRAGMENTED4, QUOTED4_CLIENT, SOURCE4),
-                false => (UNFRAGMENTED6, QUOTED6_CLIENT, SOURCE6),
-            };
+        for version in self.versions() {
+            let is_error = vec![version.match_icmp_error(), version.unfragmented.clone()];
             let why = "An ICMP error can come from any router, and quotes a packet to the client.";
             rules.push(rule(
                 why,
                 "ICMP error: look up the slice by the quoted destination",
-                self.slice_lookup(vec![error, whole], quoted),
+                self.slice_lookup(is_error, version.quoted),
             ));
             rules.push(rule(
                 "Hash the client's address.",
                 "look up the slice by source",
-                self.slice_lookup(vec![of.match_protocol()], source),
+                self.slice_lookup(vec![version.match_protocol()], version.source),
             ));
         }
         rules.push(rule(
@@ -146,14 +133,13 @@ impl Plan<'_> {
             "",
             vec![Statement::Counter, drop()],
         ));
+
         let why = "Packets that clients send to their gateway for other addresses.";
-        self.wanted.router.then(|| {
-            chain(
-                ROUTED,
-                "for other addresses: one host forwards it",
-                why,
-                rules,
-            )
-        })
+        Some(chain(
+            ROUTED,
+            "for other addresses: one host forwards it",
+            why,
+            rules,
+        ))
     }
 }

@@ -50,18 +50,18 @@ impl Service {
     /// there are more of them than maps, the copy is broadcast, because leaving one out would break
     /// its connections.
     pub(super) fn copy_targets(&self, slice: u32) -> Vec<MacAddr> {
-        let Some(route) = self.route(slice).filter(|_| self.tracked) else {
-            return Vec::new();
+        let route = match self.route(slice) {
+            Some(route) if self.tracked => route,
+            _ => return Vec::new(),
         };
-        let gets_original = self
-            .relay_target(slice)
-            .filter(|_| !self.state(slice).accepts());
-        let others: Vec<_> = route
-            .holders
-            .iter()
-            .copied()
-            .filter(|mac| Some(*mac) != gets_original)
-            .collect();
+
+        let mut others = route.holders.clone();
+        if !self.state(slice).accepts()
+            && let Some(gets_original) = self.relay_target(slice)
+        {
+            others.retain(|holder| *holder != gets_original);
+        }
+
         if others.len() > HOLDERS.len() {
             vec![BROADCAST]
         } else {
@@ -72,43 +72,32 @@ impl Service {
     /// Returns the names of the service's holder maps. There are none unless it relays and tracks
     /// connections.
     pub(crate) fn holder_maps(&self) -> impl Iterator<Item = String> {
-        HOLDERS
-            .iter()
-            .filter(|_| self.tracked && self.routes.is_some())
-            .map(|kind| self.object_name(kind))
+        let has_maps = self.tracked && self.routes.is_some();
+        let kinds: &[&str] = if has_maps { &HOLDERS } else { &[] };
+        kinds.iter().map(|kind| self.object_name(kind))
     }
 
     /// Returns a slice's element in the holder map with this index.
     pub(super) fn holder_element(&self, map: usize, slice: u32) -> Option<Element> {
         let to = *self.copy_targets(slice).get(map)?;
-        Some(Element {
-            key: Key::Slice(slice),
-            timeout: None,
-            data: Some(Data::Mac(to)),
-        })
+        Some(Element::with_data(Key::Slice(slice), Data::Mac(to)))
     }
 }
 
 impl Plan<'_> {
     pub(super) fn holder_sets(&self, service: &Service) -> Vec<Set> {
-        let set = |(map, name)| Set {
-            name,
-            key: KeyType::Slice {
-                of: self.wanted.slices,
-            },
-            size: Some(self.wanted.slices),
-            timeout: Timeout::Never,
-            data: Some(DataType::Mac),
-            filled: ElementSource::ByCommits,
-            comment: "previous owners that may still have connections".into(),
-            why: "For each slice, the MAC address of another host that may still have connections \
-                  in it."
-                .into(),
-            elements: (0..self.wanted.slices)
-                .filter_map(|slice| service.holder_element(map, slice))
-                .collect(),
-        };
-        service.holder_maps().enumerate().map(set).collect()
+        let mut sets = Vec::new();
+        for (index, name) in service.holder_maps().enumerate() {
+            sets.push(self.slice_map(
+                name,
+                DataType::Mac,
+                "previous owners that may still have connections",
+                "For each slice, the MAC address of another host that may still have connections \
+                 in it.",
+                |slice| service.holder_element(index, slice),
+            ));
+        }
+        sets
     }
 }
 

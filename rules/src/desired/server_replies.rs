@@ -4,8 +4,8 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use super::{
-    DesiredState, Forwarding, Plan, ServerLocation, Service, chain,
-    forward::{IpVersion, SERVERS},
+    DesiredState, Forwarding, Plan, Service, chain,
+    forward::{IpVersion, SERVERS, unmasqueraded_servers},
     goto,
     ports::verdicts,
     rule,
@@ -26,8 +26,8 @@ pub(super) fn endpoint_key(address: IpAddr, port: u16) -> Key {
     }
 }
 
-pub(super) fn service_object_name(what: &str, service: &Service) -> String {
-    format!("{what}_{}", service.name)
+pub(super) fn service_object_name(kind: &str, service: &Service) -> String {
+    format!("{kind}_{}", service.name)
 }
 
 pub(super) fn method(wanted: &DesiredState, service: &Service) -> Option<Forwarding> {
@@ -44,6 +44,15 @@ pub(super) fn replies_via_gateway(wanted: &DesiredState, service: &Service) -> b
         })
 }
 
+/// An address and port from which a real server replies.
+struct ReplyEndpoint {
+    address: IpAddr,
+    protocol: Protocol,
+    port: u16,
+    /// Leads to the chain of the server's service.
+    verdict: Verdict,
+}
+
 impl Plan<'_> {
     /// Returns the services whose real servers reply through the gateway. Replies for `default` are
     /// classified by destination alone.
@@ -52,46 +61,40 @@ impl Plan<'_> {
             .filter(|service| replies_via_gateway(self.wanted, service))
     }
 
-    /// Returns the endpoints from which real servers reply, each with the chain of its service.
-    fn reply_endpoints(&self) -> impl Iterator<Item = (IpAddr, Protocol, u16, Verdict)> {
-        self.gateway_services().flat_map(|service| {
-            let to = Verdict::Goto(service_object_name(REPLIES, service));
-            let servers = self
-                .wanted
-                .forward_of(service)
-                .into_iter()
-                .flat_map(|forward| &forward.servers);
+    /// Returns those of them that nftables translates, as opposed to IPVS.
+    pub(super) fn nat_gateway_services(&self) -> impl Iterator<Item = &Service> {
+        self.gateway_services()
+            .filter(|service| method(self.wanted, service) == Some(Forwarding::Nat))
+    }
+
+    fn reply_endpoints(&self) -> Vec<ReplyEndpoint> {
+        let mut endpoints = Vec::new();
+        for service in self.gateway_services() {
             // Masqueraded servers reply to this host's own address.
-            let seen = servers.filter_map(|server| match server.at {
-                ServerLocation::Address {
-                    address,
-                    port,
-                    masquerade: false,
-                } => Some((address, port)),
-                _ => None,
-            });
-            seen.flat_map(move |(address, port)| {
-                let (to, virtual_ports) = (to.clone(), service.ports.iter().flatten());
-                virtual_ports.map(move |(protocol, virtual_ports)| {
-                    (
+            for (address, port) in unmasqueraded_servers(self.wanted.servers_of(service)) {
+                for (protocol, virtual_port) in service.listed_ports() {
+                    endpoints.push(ReplyEndpoint {
                         address,
-                        *protocol,
-                        port.unwrap_or(*virtual_ports),
-                        to.clone(),
-                    )
-                })
-            })
-        })
+                        protocol,
+                        port: port.unwrap_or(virtual_port),
+                        verdict: Verdict::Goto(service_object_name(REPLIES, service)),
+                    });
+                }
+            }
+        }
+        endpoints
     }
 
     /// Maps each real server port to the chain of its service. If several services share a port,
     /// the server's address decides.
     pub(super) fn reply_ports(&self) -> BTreeMap<(Protocol, u16), Verdict> {
         let mut ports: BTreeMap<(Protocol, u16), Verdict> = BTreeMap::new();
-        for (_, protocol, port, to) in self.reply_endpoints() {
-            let place = ports.entry((protocol, port)).or_insert_with(|| to.clone());
-            if *place != to {
-                *place = Verdict::Goto(BY_SERVER.into());
+        for endpoint in self.reply_endpoints() {
+            let verdict = ports
+                .entry((endpoint.protocol, endpoint.port))
+                .or_insert_with(|| endpoint.verdict.clone());
+            if *verdict != endpoint.verdict {
+                *verdict = Verdict::Goto(BY_SERVER.into());
             }
         }
         ports
@@ -110,65 +113,62 @@ impl Plan<'_> {
         if !self.shares_ports() {
             return Vec::new();
         }
+        self.versions()
+            .map(|version| self.reply_server_map(&version))
+            .collect()
+    }
+
+    fn reply_server_map(&self, version: &IpVersion) -> Set {
         let mut servers: BTreeMap<Key, Verdict> = BTreeMap::new();
-        for (address, _, port, to) in self.reply_endpoints() {
-            let place = servers
-                .entry(endpoint_key(address, port))
-                .or_insert_with(|| to.clone());
-            if *place != to {
-                *place = Verdict::Goto(self.unknown_owner_chain().into());
+        for endpoint in self.reply_endpoints() {
+            if !version.includes(endpoint.address) {
+                continue;
+            }
+            let verdict = servers
+                .entry(endpoint_key(endpoint.address, endpoint.port))
+                .or_insert_with(|| endpoint.verdict.clone());
+            if *verdict != endpoint.verdict {
+                *verdict = Verdict::Goto(self.unknown_owner_chain().into());
             }
         }
-        let one = |of: IpVersion| {
-            let (name, key) = match of.is_v4 {
-                true => (REPLY_SOURCES4, KeyType::Ipv4Port),
-                false => (REPLY_SOURCES6, KeyType::Ipv6Port),
-            };
-            let is_this = |key: &Key| matches!(key, Key::Ipv4Port(..)) == of.is_v4;
-            let elements: Vec<_> = servers
-                .iter()
-                .filter(|(key, _)| is_this(key))
-                .map(|(key, to)| (key.clone(), to.clone()))
-                .collect();
-            let about = (
-                "services by their servers",
-                "Services by real server address, for ports that several services use.",
-            );
-            let size = SERVERS.max((elements.len() as u32).next_power_of_two());
-            Set {
-                size: Some(size),
-                ..verdicts(name, key, about, elements)
-            }
-        };
-        self.versions().map(one).collect()
+        let elements: Vec<_> = servers.into_iter().collect();
+
+        let name = version.pick([REPLY_SOURCES4, REPLY_SOURCES6]);
+        let about = (
+            "services by their servers",
+            "Services by real server address, for ports that several services use.",
+        );
+        let size = SERVERS.max((elements.len() as u32).next_power_of_two());
+        Set {
+            size: Some(size),
+            ..verdicts(name, version.endpoint_key, about, elements)
+        }
     }
 
     /// Builds the chain for replies from a port that is shared by the real servers of several
     /// services.
     pub(super) fn by_server_chain(&self) -> Option<Chain> {
-        let one = |of: IpVersion| {
-            let (saddr, map) = if of.is_v4 {
-                (Field::IpSaddr, REPLY_SOURCES4)
-            } else {
-                (Field::Ip6Saddr, REPLY_SOURCES6)
-            };
-            rule(
+        if !self.shares_ports() {
+            return None;
+        }
+
+        let mut rules = Vec::new();
+        for version in self.versions() {
+            let server = Expr::FieldPair(version.saddr, Field::ThSport);
+            let map = version.pick([REPLY_SOURCES4, REPLY_SOURCES6]);
+            rules.push(rule(
                 "Look up the service by the real server's address.",
                 "",
-                vec![Statement::Vmap(
-                    Expr::FieldPair(saddr, Field::ThSport),
-                    map.into(),
-                )],
-            )
-        };
-        let last = rule(
+                vec![Statement::Vmap(server, map.into())],
+            ));
+        }
+        rules.push(rule(
             "Only the host that knows the connection accepts it.",
             "",
             vec![goto(self.unknown_owner_chain())],
-        );
-        let rules = self.versions().map(one).chain([last]).collect();
+        ));
+
         let why = "Replies from a port that the real servers of several services use.";
-        self.shares_ports()
-            .then(|| chain(BY_SERVER, "answers, by the server", why, rules))
+        Some(chain(BY_SERVER, "answers, by the server", why, rules))
     }
 }

@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::{INCOMING, LEASED, MOVING, RELAYING, Route, SHARED, SUCCESSOR, TAKING, relay::VIA};
+use super::{
+    INCOMING, LEASED, MOVING, RELAYING, Route, SHARED, SUCCESSOR, TAKING, forward::IpVersion,
+    relay::VIA,
+};
 use crate::model::*;
 
 /// State of a slice on this host, which determines what happens to its packets.
@@ -111,20 +114,17 @@ pub struct Service {
 impl Service {
     /// Creates a catch-all service in which all slices are foreign.
     pub fn catch_all(name: &str, tracked: bool) -> Self {
-        let (affinity, slices) = (Affinity::default(), BTreeMap::new());
-        let (ports, portless, vips) = (None, Vec::new(), Vec::new());
-        let (datagrams_tracked, sessions) = (false, false);
         Self {
             name: name.into(),
             tracked,
             cut: false,
-            datagrams_tracked,
-            sessions,
-            ports,
-            portless,
-            vips,
-            affinity,
-            slices,
+            datagrams_tracked: false,
+            sessions: false,
+            ports: None,
+            portless: Vec::new(),
+            vips: Vec::new(),
+            affinity: Affinity::default(),
+            slices: BTreeMap::new(),
             routes: None,
         }
     }
@@ -155,26 +155,16 @@ impl Service {
 
     /// Whether both services produce the same maps and chains.
     pub(super) fn has_same_rules(&self, other: &Self) -> bool {
-        let rules = |service: &Self| {
-            (
-                service.tracked,
-                service.cut,
-                service.datagrams_tracked,
-                service.sessions,
-                service.affinity,
-            )
-        };
-        let takes = |service: &Self| {
-            (
-                service.ports.clone(),
-                service.portless.clone(),
-                service.vips.clone(),
-            )
-        };
         self.name == other.name
             && self.routes.is_some() == other.routes.is_some()
-            && rules(self) == rules(other)
-            && takes(self) == takes(other)
+            && self.tracked == other.tracked
+            && self.cut == other.cut
+            && self.datagrams_tracked == other.datagrams_tracked
+            && self.sessions == other.sessions
+            && self.affinity == other.affinity
+            && self.ports == other.ports
+            && self.portless == other.portless
+            && self.vips == other.vips
     }
 
     /// Whether the two services have a VIP in common.
@@ -183,18 +173,21 @@ impl Service {
         all || self.vips.iter().any(|vip| other.vips.contains(vip))
     }
 
+    /// Returns the ports that the service lists. The catch-all service lists none.
+    pub(super) fn listed_ports(&self) -> impl Iterator<Item = (Protocol, u16)> {
+        self.ports.iter().flatten().copied()
+    }
+
     /// Returns the service's ports as set keys.
     pub(super) fn port_keys(&self) -> impl Iterator<Item = Key> {
-        self.ports
-            .iter()
-            .flatten()
-            .map(|(protocol, port)| Key::ProtocolPort(*protocol, *port))
+        self.listed_ports()
+            .map(|(protocol, port)| Key::ProtocolPort(protocol, port))
     }
 
     /// Returns the name of the set of the service's IPv4 or IPv6 VIPs, used if it does not cover
     /// all VIPs.
-    pub(super) fn vips_set(&self, is_ip4: bool) -> String {
-        self.object_name(if is_ip4 { "addresses4" } else { "addresses6" })
+    pub(super) fn vips_set(&self, version: &IpVersion) -> String {
+        self.object_name(version.pick(["addresses4", "addresses6"]))
     }
 
     /// Name of the map from every slice to the verdict on its packets.
@@ -226,46 +219,44 @@ impl Service {
 
     /// Returns the name of this service's object of the given kind, such as the chain for a slice
     /// state.
-    pub(super) fn object_name(&self, what: &str) -> String {
+    pub(super) fn object_name(&self, kind: &str) -> String {
         if self.name == DEFAULT {
-            what.into()
+            kind.into()
         } else {
-            format!("{what}_{}", self.name)
+            format!("{kind}_{}", self.name)
         }
     }
 
     /// Returns a slice's element in the slice map.
     pub(crate) fn slice_element(&self, slice: u32) -> Element {
-        let goto = |chain: &str| Verdict::Goto(self.object_name(chain));
-        let verdict = match (self.state(slice), self.tracked) {
-            _ if self.routes.is_some() => self.relay_verdict(slice),
-            (SliceState::Foreign, _) | (SliceState::Moving, false) => Verdict::Drop,
-            (SliceState::Relaying(_), _) if self.cut => Verdict::Drop,
-            (SliceState::Own, _) | (SliceState::Shared | SliceState::Successor, false) => {
-                goto(LEASED)
-            }
-            (SliceState::Shared, true) => goto(SHARED),
-            (SliceState::Successor, true) => goto(SUCCESSOR),
-            (SliceState::Taking, _) => goto(TAKING),
-            (SliceState::Moving, true) => goto(MOVING),
-            (SliceState::Relaying(_), _) => goto(RELAYING),
-            (SliceState::Incoming, _) => goto(INCOMING),
+        let verdict = if self.routes.is_some() {
+            self.relay_verdict(slice)
+        } else {
+            self.flooding_verdict(slice)
         };
-        Element {
-            key: Key::Slice(slice),
-            timeout: None,
-            data: Some(Data::Verdict(verdict)),
-        }
+        Element::with_verdict(Key::Slice(slice), verdict)
+    }
+
+    /// Returns the verdict for a slice in the link modes that flood.
+    fn flooding_verdict(&self, slice: u32) -> Verdict {
+        let chain = match (self.state(slice), self.tracked) {
+            (SliceState::Foreign, _) | (SliceState::Moving, false) => return Verdict::Drop,
+            (SliceState::Relaying(_), _) if self.cut => return Verdict::Drop,
+            (SliceState::Own, _) | (SliceState::Shared | SliceState::Successor, false) => LEASED,
+            (SliceState::Shared, true) => SHARED,
+            (SliceState::Successor, true) => SUCCESSOR,
+            (SliceState::Taking, _) => TAKING,
+            (SliceState::Moving, true) => MOVING,
+            (SliceState::Relaying(_), _) => RELAYING,
+            (SliceState::Incoming, _) => INCOMING,
+        };
+        Verdict::Goto(self.object_name(chain))
     }
 
     /// Returns a slice's element in the relay map, or `None` if the slice is not being relayed.
     pub(crate) fn relay_element(&self, slice: u32) -> Option<Element> {
         let to = self.relay_target(slice)?;
-        Some(Element {
-            key: Key::Slice(slice),
-            timeout: None,
-            data: Some(Data::Mac(to)),
-        })
+        Some(Element::with_data(Key::Slice(slice), Data::Mac(to)))
     }
 
     /// Returns the slice state that a verdict in the slice map represents. `chain` is empty if the
@@ -298,18 +289,41 @@ pub(crate) fn kind_and_service(object: &str) -> (&str, &str) {
 
 /// Returns the edits to a service's slice, relay and holder maps needed to get from `from` to `to`.
 pub(super) fn edits(from: &Service, to: &Service) -> Vec<Edit> {
-    let routed = [from, to]
-        .into_iter()
-        .flat_map(|service| &service.routes)
-        .flat_map(BTreeMap::keys);
-    let slices: BTreeSet<u32> = from
-        .slices
-        .keys()
-        .chain(to.slices.keys())
-        .chain(routed)
-        .copied()
-        .collect();
-    let edit = |set, element: &dyn Fn(&Service, u32) -> Option<Element>| {
+    let change = ServiceChange::new(from, to);
+
+    let mut edits = vec![
+        change.edit(to.slices_map(), |service, slice| {
+            Some(service.slice_element(slice))
+        }),
+        change.edit(to.relays_map(), Service::relay_element),
+    ];
+    for (index, map) in to.holder_maps().enumerate() {
+        edits.push(change.edit(map, |service, slice| service.holder_element(index, slice)));
+    }
+    edits
+}
+
+/// The old and the new state of a service.
+struct ServiceChange<'a> {
+    from: &'a Service,
+    to: &'a Service,
+    /// The slices that have a state or a route in either. No others can differ.
+    slices: BTreeSet<u32>,
+}
+
+impl<'a> ServiceChange<'a> {
+    fn new(from: &'a Service, to: &'a Service) -> Self {
+        let routed = [from, to]
+            .into_iter()
+            .flat_map(|service| &service.routes)
+            .flat_map(BTreeMap::keys);
+        let with_state = from.slices.keys().chain(to.slices.keys());
+        let slices = with_state.chain(routed).copied().collect();
+        Self { from, to, slices }
+    }
+
+    /// Returns the edit to one map, in which `element` gives the element of a slice.
+    fn edit(&self, set: String, element: impl Fn(&Service, u32) -> Option<Element>) -> Edit {
         // The number of slices is part of the map's declaration, so elements do not need it.
         let key = KeyType::Slice { of: 0 };
         let mut edit = Edit {
@@ -319,26 +333,17 @@ pub(super) fn edits(from: &Service, to: &Service) -> Vec<Edit> {
             out: Vec::new(),
             into: Vec::new(),
         };
-        for n in &slices {
-            let (old, new) = (element(from, *n), element(to, *n));
+
+        for &slice in &self.slices {
+            let old = element(self.from, slice);
+            let new = element(self.to, slice);
             if old != new {
                 edit.out.extend(old);
                 edit.into.extend(new);
             }
         }
         edit
-    };
-    let mut edits = vec![
-        edit(to.slices_map(), &|service, n| {
-            Some(service.slice_element(n))
-        }),
-        edit(to.relays_map(), &Service::relay_element),
-    ];
-    let holders = to.holder_maps().enumerate();
-    edits.extend(
-        holders.map(|(map, name)| edit(name, &|service, n| service.holder_element(map, n))),
-    );
-    edits
+    }
 }
 
 #[cfg(test)]

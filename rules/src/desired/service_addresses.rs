@@ -8,13 +8,15 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
-use super::egress::EGRESS_PRIORITY;
-use super::fields::{ARP, ND_TARGET};
-use super::lookup::INGRESS_PRIORITY;
-use super::sets::capacity_for;
 use super::{
-    DesiredState, FENCE, ND_SOLICIT, Plan, Service, accept, chain, goto, hooked,
-    other_interfaces::ND_ADVERT, rule,
+    DesiredState, FENCE, ND_SOLICIT, Plan, Service, accept, chain,
+    egress::EGRESS_PRIORITY,
+    fields::{ARP, ND_TARGET},
+    goto, hooked, is,
+    lookup::INGRESS_PRIORITY,
+    other_interfaces::ND_ADVERT,
+    ports::verdicts,
+    rule,
 };
 use crate::model::*;
 
@@ -71,58 +73,49 @@ pub(super) fn edits(wanted: &DesiredState, from: &Service, to: &Service) -> Vec<
     if from.has_its_addresses() == to.has_its_addresses() {
         return Vec::new();
     }
-    let [old, new] = [from, to].map(|service| {
-        let own = wanted
-            .addresses
-            .iter()
-            .filter(|it| it.service == service.name);
-        maps(own.map(|it| (it.address, service.has_its_addresses())))
-    });
-    let edit = |(old, new): (Set, Set)| Edit {
+
+    let old_maps = maps_of_service(wanted, from);
+    let new_maps = maps_of_service(wanted, to);
+    let edits = old_maps.into_iter().zip(new_maps).map(|(old, new)| Edit {
         set: new.name,
         key: new.key,
         flush: false,
         out: old.elements,
         into: new.elements,
-    };
-    old.into_iter().zip(new).map(edit).collect()
+    });
+    edits.collect()
+}
+
+/// Builds the maps with the addresses of only one service.
+fn maps_of_service(wanted: &DesiredState, service: &Service) -> Vec<Set> {
+    let own = wanted
+        .addresses
+        .iter()
+        .filter(|entry| entry.service == service.name);
+    maps(own.map(|entry| (entry.address, service.has_its_addresses())))
 }
 
 /// Builds the maps for these addresses, each of which comes with whether this host is active for
 /// it.
 fn maps(addresses: impl Iterator<Item = (IpAddr, bool)>) -> Vec<Set> {
-    let (mut v4, mut v6, mut targets) = (Vec::new(), Vec::new(), Vec::new());
+    let mut v4 = Vec::new();
+    let mut v6 = Vec::new();
+    let mut targets = Vec::new();
     for (address, is_active) in addresses {
         let verdict = if is_active {
             Verdict::Jump(FENCE.into())
         } else {
             Verdict::Drop
         };
-        let element = |key| Element {
-            key,
-            timeout: None,
-            data: Some(Data::Verdict(verdict.clone())),
-        };
         match address {
-            IpAddr::V4(address) => v4.push(element(Key::Ipv4(address))),
+            IpAddr::V4(address) => v4.push((Key::Ipv4(address), verdict)),
             IpAddr::V6(address) => {
-                v6.push(element(Key::Ipv6(address)));
-                targets.push(element(Key::Raw(address.octets().to_vec())));
+                v6.push((Key::Ipv6(address), verdict.clone()));
+                targets.push((Key::Raw(address.octets().to_vec()), verdict));
             }
         }
     }
-    let map = |name: &str, key, elements: Vec<Element>, why: &str| Set {
-        name: name.into(),
-        key,
-        size: Some(capacity_for(elements.len())),
-        timeout: Timeout::Never,
-        data: Some(DataType::Verdict),
-        filled: ElementSource::ByCommits,
-        comment: "addresses on other interfaces: the active host checks its lease, a standby drops"
-            .into(),
-        why: why.into(),
-        elements,
-    };
+
     let maps = [
         map(
             ACTIVE4,
@@ -148,13 +141,19 @@ fn maps(addresses: impl Iterator<Item = (IpAddr, bool)>) -> Vec<Set> {
         .collect()
 }
 
+fn map(name: &str, key: KeyType, entries: Vec<(Key, Verdict)>, why: &str) -> Set {
+    let comment =
+        "addresses on other interfaces: the active host checks its lease, a standby drops";
+    verdicts(name, key, (comment, why), entries)
+}
+
 impl Plan<'_> {
     pub(super) fn service_address_maps(&self) -> Vec<Set> {
         maps(
             self.wanted
                 .addresses
                 .iter()
-                .map(|it| (it.address, self.wanted.is_active_for(it))),
+                .map(|entry| (entry.address, self.wanted.is_active_for(entry))),
         )
     }
 
@@ -165,83 +164,36 @@ impl Plan<'_> {
         if addresses.is_empty() {
             return Vec::new();
         }
-        let (mut chains, mut incoming, mut outgoing) = (Vec::new(), Vec::new(), Vec::new());
-        let look_up = |field, map: &str| Statement::Vmap(Expr::Field(field), map.into());
-        if addresses.iter().any(|it| it.address.is_ipv4()) {
+
+        let mut chains = Vec::new();
+        let mut incoming = Vec::new();
+        let mut outgoing = Vec::new();
+        if addresses.iter().any(|entry| entry.address.is_ipv4()) {
             chains.push(self.service_address_arp_chain());
-            incoming.extend([
-                rule(
-                    "IPv4 packets for an address.",
-                    "",
-                    vec![look_up(Field::IpDaddr, ACTIVE4)],
-                ),
-                rule(
-                    "ARP for any address.",
-                    "",
-                    vec![
-                        Statement::Compare(Expr::Protocol, Op::Eq, ARP),
-                        goto(ARP_CHAIN),
-                    ],
-                ),
-            ]);
-            outgoing.push(rule(
-                "ARP from an address.",
-                "",
-                vec![look_up(Field::ArpSaddrIp, ACTIVE4)],
-            ));
+            incoming.extend(ipv4_ingress_rules());
+            outgoing.push(ipv4_egress_rule());
         }
-        if addresses.iter().any(|it| it.address.is_ipv6()) {
-            let is = |kind| Statement::Compare(Expr::Field(Field::Icmpv6Type), Op::Eq, kind);
-            let target = || Statement::Vmap(Expr::Raw(ND_TARGET), ACTIVE_TARGETS6.into());
-            incoming.extend([
-                rule(
-                    "IPv6 packets for an address.",
-                    "",
-                    vec![look_up(Field::Ip6Daddr, ACTIVE6)],
-                ),
-                rule(
-                    "Neighbour solicitations for an address.",
-                    "",
-                    vec![is(ND_SOLICIT), target()],
-                ),
-            ]);
-            outgoing.extend([
-                rule(
-                    "Neighbour solicitations from an address.",
-                    "",
-                    vec![is(ND_SOLICIT), look_up(Field::Ip6Saddr, ACTIVE6)],
-                ),
-                rule(
-                    "Neighbour advertisements for an address.",
-                    "",
-                    vec![is(ND_ADVERT), target()],
-                ),
-            ]);
+        if addresses.iter().any(|entry| entry.address.is_ipv6()) {
+            incoming.extend(ipv6_ingress_rules());
+            outgoing.extend(ipv6_egress_rules());
         }
+
         let existing = addresses
             .iter()
-            .filter(|it| it.index.is_some())
-            .map(|it| &it.interface);
-        for interface in existing
-            .chain([&self.wanted.interface])
-            .collect::<BTreeSet<_>>()
-        {
+            .filter(|entry| entry.index.is_some())
+            .map(|entry| &entry.interface);
+        let interfaces: BTreeSet<_> = existing.chain([&self.wanted.interface]).collect();
+        for interface in interfaces {
             chains.push(hooked(
                 &chain_name("in", interface),
-                Hook {
-                    place: HookPoint::Ingress(interface.clone()),
-                    priority: INGRESS_PRIORITY - 1,
-                },
+                HookPoint::Ingress(interface.clone()).with_priority(INGRESS_PRIORITY - 1),
                 "only the active host accepts a service's addresses",
                 "Incoming frames for the services' addresses on other interfaces.",
                 incoming.clone(),
             ));
             chains.push(hooked(
                 &chain_name("out", interface),
-                Hook {
-                    place: HookPoint::Egress(interface.clone()),
-                    priority: EGRESS_PRIORITY + 1,
-                },
+                HookPoint::Egress(interface.clone()).with_priority(EGRESS_PRIORITY + 1),
                 "only the active host advertises a service's addresses",
                 "Neighbours learn from requests too, so a former active host could draw the \
                  traffic back.",
@@ -252,33 +204,26 @@ impl Plan<'_> {
     }
 
     fn service_address_arp_chain(&self) -> Chain {
-        let announcement = |entry: &ServiceAddress| {
+        let mut rules = Vec::new();
+        for entry in &self.wanted.addresses {
             let IpAddr::V4(address) = entry.address else {
-                return None;
+                continue;
             };
-            let is = |field| Statement::Compare(Expr::Field(field), Op::Eq, Value::Ipv4(address));
             let why =
                 "Gratuitous ARP gets no reply, and tells a standby where the address has moved.";
-            Some(rule(
-                why,
-                "",
-                vec![is(Field::ArpSaddrIp), is(Field::ArpDaddrIp), accept()],
-            ))
-        };
-        let mut rules: Vec<Rule> = self
-            .wanted
-            .addresses
-            .iter()
-            .filter_map(announcement)
-            .collect();
+            let statements = vec![
+                is(Field::ArpSaddrIp, Value::Ipv4(address)),
+                is(Field::ArpDaddrIp, Value::Ipv4(address)),
+                accept(),
+            ];
+            rules.push(rule(why, "", statements));
+        }
         rules.push(rule(
             "ARP for an address.",
             "",
-            vec![Statement::Vmap(
-                Expr::Field(Field::ArpDaddrIp),
-                ACTIVE4.into(),
-            )],
+            vec![look_up(Field::ArpDaddrIp, ACTIVE4)],
         ));
+
         chain(
             ARP_CHAIN,
             "only the active host answers ARP for a service's addresses",
@@ -288,18 +233,82 @@ impl Plan<'_> {
     }
 }
 
+fn ipv4_ingress_rules() -> [Rule; 2] {
+    [
+        rule(
+            "IPv4 packets for an address.",
+            "",
+            vec![look_up(Field::IpDaddr, ACTIVE4)],
+        ),
+        rule(
+            "ARP for any address.",
+            "",
+            vec![is(Expr::Protocol, ARP), goto(ARP_CHAIN)],
+        ),
+    ]
+}
+
+fn ipv4_egress_rule() -> Rule {
+    rule(
+        "ARP from an address.",
+        "",
+        vec![look_up(Field::ArpSaddrIp, ACTIVE4)],
+    )
+}
+
+fn ipv6_ingress_rules() -> [Rule; 2] {
+    [
+        rule(
+            "IPv6 packets for an address.",
+            "",
+            vec![look_up(Field::Ip6Daddr, ACTIVE6)],
+        ),
+        rule(
+            "Neighbour solicitations for an address.",
+            "",
+            vec![
+                is(Field::Icmpv6Type, ND_SOLICIT),
+                look_up(ND_TARGET, ACTIVE_TARGETS6),
+            ],
+        ),
+    ]
+}
+
+fn ipv6_egress_rules() -> [Rule; 2] {
+    [
+        rule(
+            "Neighbour solicitations from an address.",
+            "",
+            vec![
+                is(Field::Icmpv6Type, ND_SOLICIT),
+                look_up(Field::Ip6Saddr, ACTIVE6),
+            ],
+        ),
+        rule(
+            "Neighbour advertisements for an address.",
+            "",
+            vec![
+                is(Field::Icmpv6Type, ND_ADVERT),
+                look_up(ND_TARGET, ACTIVE_TARGETS6),
+            ],
+        ),
+    ]
+}
+
+fn look_up(address: impl Into<Expr>, map: &str) -> Statement {
+    Statement::Vmap(address.into(), map.into())
+}
+
 /// An interface name may have characters that nft does not accept in a chain name, but it never has
 /// a slash.
 fn chain_name(direction: &str, interface: &str) -> String {
-    let escape = |c: char| {
+    let mut name = format!("addresses_{direction}_");
+    for c in interface.chars() {
         if c.is_ascii_alphanumeric() || "._-".contains(c) {
-            c.to_string()
+            name.push(c);
         } else {
-            format!("/{:02x}", u32::from(c))
+            name += &format!("/{:02x}", u32::from(c));
         }
-    };
-    format!(
-        "addresses_{direction}_{}",
-        interface.chars().map(escape).collect::<String>()
-    )
+    }
+    name
 }

@@ -26,118 +26,20 @@ impl Plan<'_> {
     pub(super) fn sets(&self) -> Vec<Set> {
         let mut sets = Vec::new();
         if !self.vips4.is_empty() {
-            let vips = self.vips4.iter().map(|a| Key::Ipv4(*a)).collect();
-            sets.push(fixed(
-                VIPS4,
-                KeyType::Ipv4,
-                vips,
-                "shared IPv4 addresses",
-                "The IPv4 VIPs.",
-            ));
-            if self.only_vip(&self.vips4).is_none() {
-                let raw = self
-                    .vips4
-                    .iter()
-                    .map(|a| Key::Raw(a.octets().to_vec()))
-                    .collect();
-                let why = "The same as raw bytes, for the fast path.";
-                sets.push(fixed(
-                    VIPS4_RAW,
-                    KeyType::Raw(IP4_DADDR),
-                    raw,
-                    "vips4 as raw bytes",
-                    why,
-                ));
-            }
-            let errors = vec![
-                Key::Named(3, "destination-unreachable"),
-                Key::Named(11, "time-exceeded"),
-                Key::Named(12, "parameter-problem"),
-            ];
-            let why = "ICMP messages that quote the packet they are about.";
-            sets.push(fixed(
-                ICMP_ERRORS,
-                KeyType::IcmpType,
-                errors,
-                "these quote a packet",
-                why,
-            ));
+            sets.extend(self.ipv4_sets());
         }
         if !self.vips6.is_empty() {
-            let vips = self.vips6.iter().map(|a| Key::Ipv6(*a)).collect();
-            sets.push(fixed(
-                VIPS6,
-                KeyType::Ipv6,
-                vips,
-                "shared IPv6 addresses",
-                "The IPv6 VIPs.",
-            ));
-            let targets = self
-                .vips6
-                .iter()
-                .map(|a| Key::Raw(a.octets().to_vec()))
-                .collect();
-            let why =
-                "The same as raw bytes: nft 1.0.6 has no name for the target of a solicitation.";
-            sets.push(fixed(
-                TARGETS6,
-                KeyType::Raw(ND_TARGET),
-                targets,
-                "vips6 as raw bytes",
-                why,
-            ));
-            let announcing = vec![
-                Key::Named(135, "nd-neighbor-solicit"),
-                Key::Named(136, "nd-neighbor-advert"),
-            ];
-            let why = "Neighbour discovery messages that carry a link-layer address.";
-            sets.push(fixed(
-                ND_ANNOUNCING,
-                KeyType::Icmpv6Type,
-                announcing,
-                "these announce a MAC address",
-                why,
-            ));
+            sets.extend(self.ipv6_sets());
         }
+
         sets.extend(self.service_vip_sets());
         sets.extend(self.port_maps());
         for service in self.all() {
             sets.extend(self.slices(service));
             sets.extend(self.holder_sets(service));
         }
-        for (name, time, comment, why) in [
-            (
-                ARRIVED_EARLY,
-                RELAYED_RETENTION,
-                "packets that came by themselves before their slice was taken",
-                "Fingerprints of packets that arrived directly, before this host took their slice.",
-            ),
-            (
-                ARRIVED_FLOODED,
-                FLOODED_RETENTION,
-                "packets that came by themselves",
-                "Fingerprints of packets that arrived directly, while this host was taking their \
-                 slice.",
-            ),
-            (
-                ARRIVED_RELAYED,
-                RELAYED_RETENTION,
-                "packets that came relayed",
-                "Fingerprints of packets that another host has relayed.",
-            ),
-        ] {
-            sets.push(Set {
-                name: name.into(),
-                key: KeyType::Mark,
-                size: Some(COPIES),
-                timeout: Timeout::All(time),
-                data: None,
-                filled: ElementSource::ByPackets,
-                comment: comment.into(),
-                why: why.into(),
-                elements: Vec::new(),
-            });
-        }
+        sets.extend(fingerprint_sets());
+
         sets.extend(self.host_sets());
         sets.extend(self.probe_sets("in by the service device"));
         sets.push(self.misdirected_set());
@@ -151,10 +53,118 @@ impl Plan<'_> {
         sets
     }
 
+    fn ipv4_sets(&self) -> Vec<Set> {
+        let vips = self.vips4.iter().map(|a| Key::Ipv4(*a)).collect();
+        let mut sets = vec![fixed(
+            VIPS4,
+            KeyType::Ipv4,
+            vips,
+            "shared IPv4 addresses",
+            "The IPv4 VIPs.",
+        )];
+
+        if self.only_vip(&self.vips4).is_none() {
+            let raw = self
+                .vips4
+                .iter()
+                .map(|a| Key::Raw(a.octets().to_vec()))
+                .collect();
+            let why = "The same as raw bytes, for the fast path.";
+            sets.push(fixed(
+                VIPS4_RAW,
+                KeyType::Raw(IP4_DADDR),
+                raw,
+                "vips4 as raw bytes",
+                why,
+            ));
+        }
+
+        let errors = vec![
+            Key::Named(3, "destination-unreachable"),
+            Key::Named(11, "time-exceeded"),
+            Key::Named(12, "parameter-problem"),
+        ];
+        let why = "ICMP messages that quote the packet they are about.";
+        sets.push(fixed(
+            ICMP_ERRORS,
+            KeyType::IcmpType,
+            errors,
+            "these quote a packet",
+            why,
+        ));
+        sets
+    }
+
+    fn ipv6_sets(&self) -> Vec<Set> {
+        let vips = self.vips6.iter().map(|a| Key::Ipv6(*a)).collect();
+        let mut sets = vec![fixed(
+            VIPS6,
+            KeyType::Ipv6,
+            vips,
+            "shared IPv6 addresses",
+            "The IPv6 VIPs.",
+        )];
+
+        let targets = self
+            .vips6
+            .iter()
+            .map(|a| Key::Raw(a.octets().to_vec()))
+            .collect();
+        let why = "The same as raw bytes: nft 1.0.6 has no name for the target of a solicitation.";
+        sets.push(fixed(
+            TARGETS6,
+            KeyType::Raw(ND_TARGET),
+            targets,
+            "vips6 as raw bytes",
+            why,
+        ));
+
+        let announcing = vec![
+            Key::Named(135, "nd-neighbor-solicit"),
+            Key::Named(136, "nd-neighbor-advert"),
+        ];
+        let why = "Neighbour discovery messages that carry a link-layer address.";
+        sets.push(fixed(
+            ND_ANNOUNCING,
+            KeyType::Icmpv6Type,
+            announcing,
+            "these announce a MAC address",
+            why,
+        ));
+        sets
+    }
+
     /// Builds the slice and relay maps of a service.
     fn slices(&self, service: &Service) -> [Set; 2] {
-        let all = 0..self.wanted.slices;
-        let map = |name, data, comment: &str, why: &str, elements| Set {
+        [
+            self.slice_map(
+                service.slices_map(),
+                DataType::Verdict,
+                "slices of the client space: goto leased is ours, drop is another host's, the \
+                 rest is on the move",
+                "The verdict for each slice. Packets of a missing slice are counted and dropped.",
+                |slice| Some(service.slice_element(slice)),
+            ),
+            self.slice_map(
+                service.relays_map(),
+                DataType::Mac,
+                "slices that are relayed: the host that takes them over",
+                "The MAC address of the new owner of each slice that is being handed over.",
+                |slice| service.relay_element(slice),
+            ),
+        ]
+    }
+
+    /// Builds a map that is keyed by slice. `element` returns a slice's element, if it has one.
+    pub(super) fn slice_map(
+        &self,
+        name: String,
+        data: DataType,
+        comment: &str,
+        why: &str,
+        element: impl Fn(u32) -> Option<Element>,
+    ) -> Set {
+        Set {
             name,
             key: KeyType::Slice {
                 of: self.wanted.slices,
@@ -165,25 +175,47 @@ impl Plan<'_> {
             filled: ElementSource::ByCommits,
             comment: comment.into(),
             why: why.into(),
-            elements,
-        };
-        [
-            map(
-                service.slices_map(),
-                DataType::Verdict,
-                "slices of the client space: goto leased is ours, drop is another host's, the \
-                 rest is on the move",
-                "The verdict for each slice. Packets of a missing slice are counted and dropped.",
-                all.clone().map(|n| service.slice_element(n)).collect(),
-            ),
-            map(
-                service.relays_map(),
-                DataType::Mac,
-                "slices that are relayed: the host that takes them over",
-                "The MAC address of the new owner of each slice that is being handed over.",
-                all.filter_map(|n| service.relay_element(n)).collect(),
-            ),
-        ]
+            elements: (0..self.wanted.slices).filter_map(element).collect(),
+        }
+    }
+}
+
+/// Builds the sets that detect duplicate packets during a handover.
+fn fingerprint_sets() -> [Set; 3] {
+    [
+        fingerprint_set(
+            ARRIVED_EARLY,
+            RELAYED_RETENTION,
+            "packets that came by themselves before their slice was taken",
+            "Fingerprints of packets that arrived directly, before this host took their slice.",
+        ),
+        fingerprint_set(
+            ARRIVED_FLOODED,
+            FLOODED_RETENTION,
+            "packets that came by themselves",
+            "Fingerprints of packets that arrived directly, while this host was taking their \
+             slice.",
+        ),
+        fingerprint_set(
+            ARRIVED_RELAYED,
+            RELAYED_RETENTION,
+            "packets that came relayed",
+            "Fingerprints of packets that another host has relayed.",
+        ),
+    ]
+}
+
+fn fingerprint_set(name: &str, retention: Duration, comment: &str, why: &str) -> Set {
+    Set {
+        name: name.into(),
+        key: KeyType::Mark,
+        size: Some(COPIES),
+        timeout: Timeout::All(retention),
+        data: None,
+        filled: ElementSource::ByPackets,
+        comment: comment.into(),
+        why: why.into(),
+        elements: Vec::new(),
     }
 }
 
@@ -198,14 +230,7 @@ pub(super) fn fixed(name: &str, key: KeyType, keys: Vec<Key>, comment: &str, why
         filled: ElementSource::ByCommits,
         comment: comment.into(),
         why: why.into(),
-        elements: keys
-            .into_iter()
-            .map(|key| Element {
-                key,
-                timeout: None,
-                data: None,
-            })
-            .collect(),
+        elements: keys.into_iter().map(Element::plain).collect(),
     }
 }
 

@@ -9,7 +9,7 @@
 use super::{
     IPPROTO_ICMPV6, Plan, accept, chain, drop, goto,
     hairpin::port_set,
-    jump,
+    is, is_in, jump,
     local_clients::{LOCAL_PRIORITY, health_checks, is_agent, is_remote, remote},
     relay::back,
     rule,
@@ -60,11 +60,7 @@ impl Plan<'_> {
     pub(super) fn alive_signal_rule(&self) -> Option<Rule> {
         let record = vec![
             is_agent(),
-            Statement::Compare(
-                Expr::Field(Field::UdpDport),
-                Op::Eq,
-                Value::Number2(ALIVE_PORT),
-            ),
+            is(Field::UdpDport, Value::Number2(ALIVE_PORT)),
             Statement::Update(AGENT_ALIVE.into(), Expr::Priority),
             accept(),
         ];
@@ -76,6 +72,7 @@ impl Plan<'_> {
         if !self.has_single_writer() {
             return Vec::new();
         }
+
         let alive = Set {
             name: AGENT_ALIVE.into(),
             key: KeyType::Priority,
@@ -87,6 +84,7 @@ impl Plan<'_> {
             why: "Has an element for as long as the agent renews the lease.".into(),
             elements: Vec::new(),
         };
+
         let why = "Ports of a VIP on which health checks expect replies.";
         vec![
             alive,
@@ -98,12 +96,14 @@ impl Plan<'_> {
         if !self.has_single_writer() {
             return Vec::new();
         }
+
         let is_alive = vec![
             Statement::SetPriority(LOCAL_PRIORITY),
-            Statement::In(Expr::Priority, AGENT_ALIVE.into()),
+            is_in(Expr::Priority, AGENT_ALIVE),
             back(),
         ];
         let unserved = vec![is_remote(), Statement::Counter, drop()];
+
         vec![
             chain(
                 SERVED_WHILE_ALIVE,
@@ -141,16 +141,16 @@ impl Plan<'_> {
 }
 
 fn vip_source_rules() -> Vec<Rule> {
-    let is_checks = |port| Statement::In(port, CHECK_PORTS.into());
     let mut rules = Vec::new();
     for protocol in [ICMP, IPPROTO_ICMPV6] {
-        let is_icmp = Statement::Compare(Expr::L4Proto, Op::Eq, protocol);
+        let is_icmp = is(Expr::L4Proto, protocol);
         rules.push(rule(
             "ICMP reaches no server, and UDP checks need its errors.",
             "",
             vec![is_icmp, accept()],
         ));
     }
+
     for is_check in health_checks() {
         let remember = Statement::Update(CHECK_PORTS.into(), Expr::ProtocolSourcePort);
         rules.push(rule(
@@ -159,16 +159,17 @@ fn vip_source_rules() -> Vec<Rule> {
             vec![is_check, remember, accept()],
         ));
     }
+
     let is_closing = vec![
         Statement::TcpNotSyn,
-        is_checks(Expr::ProtocolSourcePort),
+        is_in(Expr::ProtocolSourcePort, CHECK_PORTS),
         accept(),
     ];
     rules.extend([
         rule(
             "A reply to a health check.",
             "",
-            vec![is_checks(Expr::ProtocolPort), accept()],
+            vec![is_in(Expr::ProtocolPort, CHECK_PORTS), accept()],
         ),
         rule("A health check that has closed its socket.", "", is_closing),
         rule(

@@ -1,15 +1,14 @@
 //! The chains that the slice map jumps to, one for each slice state.
 
 use super::{
-    ARRIVED_EARLY, ARRIVED_FLOODED, ARRIVED_RELAYED, DELIVERED, FENCE, FIRST_ICMPV6_INFORMATIONAL,
-    Forwarding, ICMP_ERRORS, INCOMING, LEASED, MOVING, ND_ANNOUNCING, ND_SOLICIT, PACKET_HOST,
-    Plan, RELAYING, REMOTE_CONNECTIONS4, REMOTE_CONNECTIONS6, SHARED, SUCCESSOR, Service, TAKING,
-    WITH_PORTS, accept, chain,
+    ARRIVED_EARLY, ARRIVED_FLOODED, ARRIVED_RELAYED, DELIVERED, FENCE, Forwarding, INCOMING,
+    LEASED, MOVING, ND_ANNOUNCING, ND_SOLICIT, PACKET_HOST, Plan, RELAYING, SHARED, SUCCESSOR,
+    Service, TAKING, WITH_PORTS, accept, chain,
     direct::LOCAL,
     drop,
-    fields::{ARP, IP, IP6, SOURCE4, SOURCE6, UNFRAGMENTED4, UNFRAGMENTED6},
-    forward::{TCP, UDP},
-    goto, jump, rule,
+    fields::{ARP, IP, IP6},
+    forward::{IpVersion, TCP, UDP},
+    goto, is, is_in, is_not, join, jump, rule,
 };
 use crate::model::*;
 
@@ -30,6 +29,7 @@ const FINGERPRINT: &str = "fingerprint";
 /// copies. The choice is therefore based on the length in the IP header, not on how many bytes can
 /// be read.
 const FINGERPRINTS: [u16; 9] = [0, 8, 9, 10, 11, 12, 13, 14, 24];
+
 impl Plan<'_> {
     /// Builds the chains for all slice states.
     pub(super) fn slice_states(&self) -> Vec<Chain> {
@@ -40,7 +40,10 @@ impl Plan<'_> {
             self.under_lease(vec![Statement::Verdict(Verdict::Return)]),
         )];
         chains.extend(self.delivered());
-        chains.extend((!self.wanted.is_relay_mode()).then(|| self.fingerprint()));
+        if !self.wanted.is_relay_mode() {
+            chains.push(self.fingerprint());
+        }
+
         // Each service has its own chains, so that accepted packets are counted per service without
         // an extra lookup.
         chains.extend(self.all().flat_map(|service| self.state_chains(service)));
@@ -61,6 +64,7 @@ impl Plan<'_> {
                 self.moving(service),
             ]);
         }
+
         // Without flooding, no packet arrives twice.
         if !self.wanted.is_relay_mode() {
             chains.extend([
@@ -87,38 +91,36 @@ impl Plan<'_> {
 
     /// Returns the matches for packets that may belong to an existing connection or session on
     /// another host.
-    fn match_mid_flow(service: &Service) -> impl Iterator<Item = Statement> + use<> {
-        let datagram = service
-            .sessions
-            .then_some(Statement::Compare(Expr::L4Proto, Op::Eq, UDP));
-        [Statement::TcpNotSyn].into_iter().chain(datagram)
+    fn match_mid_flow(service: &Service) -> Vec<Statement> {
+        let mut matches = vec![Statement::TcpNotSyn];
+        if service.sessions {
+            matches.push(is(Expr::L4Proto, UDP));
+        }
+        matches
     }
 
     /// Returns the matches for the protocols that have sessions. Protocols without ports need no
     /// special handling on the new owner, which ignores packets for a tunnel that it does not have.
-    pub(super) fn match_session_protocols(
-        service: &Service,
-    ) -> impl Iterator<Item = Statement> + use<> {
-        let without_ports = service
-            .portless
-            .iter()
-            .map(|&(number, name)| Value::Named(number, name));
-        let all: Vec<Value> = [UDP]
-            .into_iter()
-            .chain(without_ports)
-            .filter(|_| service.sessions)
-            .collect();
-        all.into_iter()
-            .map(|protocol| Statement::Compare(Expr::L4Proto, Op::Eq, protocol))
+    pub(super) fn match_session_protocols(service: &Service) -> Vec<Statement> {
+        if !service.sessions {
+            return Vec::new();
+        }
+
+        let mut matches = vec![is(Expr::L4Proto, UDP)];
+        for &(number, name) in &service.portless {
+            matches.push(is(Expr::L4Proto, Value::Named(number, name)));
+        }
+        matches
     }
 
     /// Builds the statement that accepts a packet of a slice that is being taken over.
     fn takeover_verdict(&self, service: &Service) -> Statement {
-        goto(&service.object_name(if self.is_mixed(service) {
+        let state = if self.is_mixed(service) {
             SHARED
         } else {
             LEASED
-        }))
+        };
+        goto(&service.object_name(state))
     }
 
     /// Builds the delivery chains. Packets are delivered through the service interface, so that
@@ -126,83 +128,99 @@ impl Plan<'_> {
     /// really arrived and its reply leaves. The macvlan interface holds the VIPs and answers ARP
     /// and neighbour solicitations for them with the cluster MAC.
     fn delivered(&self) -> Vec<Chain> {
-        let as_own = |protocol| {
-            rule(
-                "Deliver it through the service interface, as if it had been sent to this host's \
-                 own MAC address.",
-                "deliver as if sent to this host's MAC",
-                vec![
-                    Statement::Compare(Expr::Protocol, Op::Eq, protocol),
-                    Statement::SetMac(Field::EtherDaddr, self.wanted.interface_mac),
-                    Statement::SetPacketTypeHost,
-                    accept(),
-                ],
-            )
-        };
-        let to_shared = Statement::SetMac(Field::EtherDaddr, self.shared_mac());
-        let discovery = (!self.vips6.is_empty()).then(|| {
-            rule(
-                "Neighbour discovery goes to the macvlan interface, which has the address. It \
-                 needs advertisements to resolve a neighbour whose solicitation had no link-layer \
-                 address. Unicast avoids the queue in which broadcasts wait.",
-                "",
-                vec![
-                    Statement::In(Expr::Field(Field::Icmpv6Type), ND_ANNOUNCING.into()),
-                    to_shared.clone(),
-                    accept(),
-                ],
-            )
-        });
-        let ip4 = (!self.vips4.is_empty()).then(|| as_own(IP));
-        let mut rules: Vec<Rule> = match self.reenter() {
-            reenter if reenter.is_empty() => ip4.into_iter().chain(discovery).collect(),
-            reenter => discovery.into_iter().chain(reenter).chain(ip4).collect(),
-        };
-        rules.extend((!self.vips6.is_empty()).then(|| as_own(IP6)));
-        rules.push(rule(
-            "ARP goes to the macvlan interface.",
-            "",
-            vec![to_shared, accept()],
-        ));
-        let (comment, why) = ("accepted: in by the service device", "Accepted packets.");
-        let guard = Vec::from_iter(self.drop_own_packets());
-        if self.forwards(Forwarding::Direct).next().is_none() {
-            return vec![chain(DELIVERED, comment, why, [guard, rules].concat())];
+        let why = "Accepted packets.";
+        let mut rules = Vec::from_iter(self.drop_own_packets());
+
+        if !self.uses(Forwarding::Direct) {
+            rules.extend(self.host_delivery_rules());
+            let comment = "accepted: in by the service device";
+            return vec![chain(DELIVERED, comment, why, rules)];
         }
+
+        rules.push(self.pass_to_dispatch());
         let comment = "accepted: to real servers, or in by the service device";
-        let mut chains = vec![chain(
-            DELIVERED,
-            comment,
-            why,
-            [guard, vec![self.pass_to_dispatch()]].concat(),
-        )];
-        chains.push(self.dispatch_chain());
-        chains.extend(self.direct_chains(rules));
+        let mut chains = vec![chain(DELIVERED, comment, why, rules), self.dispatch_chain()];
+        chains.extend(self.direct_chains(self.host_delivery_rules()));
         chains
     }
 
+    /// Returns the rules that hand an accepted frame to this host's network stack.
+    fn host_delivery_rules(&self) -> Vec<Rule> {
+        let ipv4 = (!self.vips4.is_empty()).then(|| self.deliver_as_own(IP));
+        let ipv6 = (!self.vips6.is_empty()).then(|| self.deliver_as_own(IP6));
+        let discovery = (!self.vips6.is_empty()).then(|| self.deliver_neighbour_discovery());
+        let reenter = self.reenter();
+
+        let mut rules = Vec::new();
+        if reenter.is_empty() {
+            rules.extend(ipv4);
+            rules.extend(discovery);
+        } else {
+            rules.extend(discovery);
+            rules.extend(reenter);
+            rules.extend(ipv4);
+        }
+        rules.extend(ipv6);
+
+        let to_macvlan = Statement::SetMac(Field::EtherDaddr, self.shared_mac());
+        rules.push(rule(
+            "ARP goes to the macvlan interface.",
+            "",
+            vec![to_macvlan, accept()],
+        ));
+        rules
+    }
+
+    fn deliver_as_own(&self, protocol: Value) -> Rule {
+        rule(
+            "Deliver it through the service interface, as if it had been sent to this host's \
+             own MAC address.",
+            "deliver as if sent to this host's MAC",
+            vec![
+                is(Expr::Protocol, protocol),
+                Statement::SetMac(Field::EtherDaddr, self.wanted.interface_mac),
+                Statement::SetPacketTypeHost,
+                accept(),
+            ],
+        )
+    }
+
+    fn deliver_neighbour_discovery(&self) -> Rule {
+        rule(
+            "Neighbour discovery goes to the macvlan interface, which has the address. It \
+             needs advertisements to resolve a neighbour whose solicitation had no link-layer \
+             address. Unicast avoids the queue in which broadcasts wait.",
+            "",
+            vec![
+                is_in(Field::Icmpv6Type, ND_ANNOUNCING),
+                Statement::SetMac(Field::EtherDaddr, self.shared_mac()),
+                accept(),
+            ],
+        )
+    }
+
     fn shared(&self, service: &Service) -> Chain {
-        let known = |midway| {
-            accepted(
-                DELIVERED,
-                "Table inet accepts it only if conntrack knows the connection. A reset would \
-                 break one on another host.",
-                "not a SYN: conntrack must know the connection",
-                vec![midway, Statement::SetMark(self.conntrack_check_mark())],
-            )
-        };
         let mut rules = vec![rule(
             "Only while the lease is valid.",
             "",
             vec![jump(FENCE)],
         )];
-        rules.extend(Self::match_mid_flow(service).map(known));
+        for is_mid_flow in Self::match_mid_flow(service) {
+            rules.push(accepted(
+                DELIVERED,
+                "Table inet accepts it only if conntrack knows the connection. A reset would \
+                 break one on another host.",
+                "not a SYN: conntrack must know the connection",
+                vec![is_mid_flow, Statement::SetMark(self.conntrack_check_mark())],
+            ));
+        }
         rules.push(accepted(
             DELIVERED,
             "This host accepts everything else.",
             "",
             Vec::new(),
         ));
+
         chain(
             &service.object_name(SHARED),
             "shared: as own, but other hosts' connections are left in peace",
@@ -215,35 +233,28 @@ impl Plan<'_> {
     /// whether they get the mark, because the reassembled packet takes the mark of the first
     /// fragment.
     fn successor(&self, service: &Service) -> Chain {
-        let lives_elsewhere = |client, set: &str| {
-            let set = set.to_owned();
-            let ports = [Field::TcpSport, Field::UdpSport];
-            Self::match_mid_flow(service)
-                .zip(ports)
-                .map(move |(midway, port)| {
-                    rule(
-                        "Connections that are known to be on another host.",
-                        "not a SYN, and another host has the connection",
-                        vec![
-                            midway,
-                            Statement::In(Expr::FieldPair(client, port), set.clone()),
-                            goto(&service.object_name(SHARED)),
-                        ],
-                    )
-                })
-        };
         let mut rules = Vec::new();
-        if !self.vips4.is_empty() {
-            rules.extend(lives_elsewhere(Field::IpSaddr, REMOTE_CONNECTIONS4));
-        }
-        if !self.vips6.is_empty() {
-            rules.extend(lives_elsewhere(Field::Ip6Saddr, REMOTE_CONNECTIONS6));
+        for version in self.versions() {
+            let ports = [Field::TcpSport, Field::UdpSport];
+            for (is_mid_flow, port) in Self::match_mid_flow(service).into_iter().zip(ports) {
+                let client = Expr::FieldPair(version.saddr, port);
+                rules.push(rule(
+                    "Connections that are known to be on another host.",
+                    "not a SYN, and another host has the connection",
+                    vec![
+                        is_mid_flow,
+                        is_in(client, version.remote_connections),
+                        goto(&service.object_name(SHARED)),
+                    ],
+                ));
+            }
         }
         rules.push(rule(
             "Accept everything else, so that the failed host's clients get a reset.",
             "",
             vec![goto(&service.object_name(LEASED))],
         ));
+
         chain(
             &service.object_name(SUCCESSOR),
             "heir: as own, but what is known to live elsewhere is left in peace",
@@ -254,35 +265,37 @@ impl Plan<'_> {
 
     fn moving(&self, service: &Service) -> Chain {
         // Connections to real servers are forwarded by the new owner.
-        let to = if self.is_mixed(service) {
+        let delivery_chain = if self.is_mixed(service) {
             LOCAL
         } else {
             DELIVERED
         };
+
         let mut rules = vec![
             rule("Only while the lease is valid.", "", vec![jump(FENCE)]),
             accepted(
-                to,
+                delivery_chain,
                 "Accepted only if conntrack knows the connection. A SYN belongs to the new owner, \
                  but conntrack must see it to forget a closed connection from the same port.",
                 "conntrack must know the connection",
                 vec![
-                    Statement::Compare(Expr::L4Proto, Op::Eq, TCP),
+                    is(Expr::L4Proto, TCP),
                     Statement::SetMark(self.conntrack_check_mark()),
                 ],
             ),
         ];
-        rules.extend(Self::match_session_protocols(service).map(|session| {
-            accepted(
-                to,
+        for session in Self::match_session_protocols(service) {
+            rules.push(accepted(
+                delivery_chain,
                 "The same for UDP sessions.",
                 "conntrack must know the connection",
                 vec![session, Statement::SetMark(self.conntrack_check_mark())],
-            )
-        }));
+            ));
+        }
+
         if !self.vips4.is_empty() {
             rules.push(accepted(
-                to,
+                delivery_chain,
                 "Later fragments have no ports or flags. The first fragment decides for the whole \
                  packet.",
                 "",
@@ -291,17 +304,19 @@ impl Plan<'_> {
         }
         for error in self.icmp_errors() {
             rules.push(accepted(
-                to,
+                delivery_chain,
                 "ICMP errors about such a connection.",
                 "ICMP error: conntrack must know the connection",
                 vec![error, Statement::SetMark(self.conntrack_check_mark())],
             ));
         }
+
         rules.push(rule(
             "The new owner handles everything else.",
             "",
             vec![drop()],
         ));
+
         chain(
             &service.object_name(MOVING),
             "moving: the connections that live here stay",
@@ -313,21 +328,22 @@ impl Plan<'_> {
     fn taking(&self, service: &Service) -> Chain {
         let mut rules = self.neighbour_request_rules(service);
         if self.keeps_all(service) {
-            rules.extend(Self::match_mid_flow(service).map(|midway| {
-                rule(
+            for is_mid_flow in Self::match_mid_flow(service) {
+                rules.push(rule(
                     "These packets are never relayed, so they cannot arrive twice.",
                     "",
-                    vec![midway, goto(&service.object_name(SHARED))],
-                )
-            }));
+                    vec![is_mid_flow, goto(&service.object_name(SHARED))],
+                ));
+            }
         }
+
         rules.extend([
             rule("The packet may arrive twice.", "", vec![jump(FINGERPRINT)]),
             rule(
                 "Sent to this host's own MAC address.",
                 "",
                 vec![
-                    Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST),
+                    is(Expr::PacketType, PACKET_HOST),
                     goto(&service.object_name(RELAYED)),
                 ],
             ),
@@ -335,7 +351,7 @@ impl Plan<'_> {
                 "The relayed copy arrived first.",
                 "duplicate packet",
                 vec![
-                    Statement::In(Expr::Mark, ARRIVED_RELAYED.into()),
+                    is_in(Expr::Mark, ARRIVED_RELAYED),
                     Statement::Counter,
                     drop(),
                 ],
@@ -347,6 +363,7 @@ impl Plan<'_> {
                 vec![Statement::SetMark(0), self.takeover_verdict(service)],
             ),
         ]);
+
         chain(
             &service.object_name(TAKING),
             "taking: as shared; of what comes by itself and relayed, one copy",
@@ -357,24 +374,25 @@ impl Plan<'_> {
 
     fn incoming(&self, service: &Service) -> Chain {
         let mut rules = Vec::new();
+        if self.keeps_all(service) {
+            for is_mid_flow in Self::match_mid_flow(service) {
+                rules.push(rule(
+                    "These packets are never relayed. Accept those of connections on this host.",
+                    "",
+                    vec![
+                        is_not(Expr::PacketType, PACKET_HOST),
+                        is_mid_flow,
+                        goto(&service.object_name(MOVING)),
+                    ],
+                ));
+            }
+        }
+
         let otherwise = if service.tracked {
             goto(&service.object_name(MOVING))
         } else {
             drop()
         };
-        if self.keeps_all(service) {
-            rules.extend(Self::match_mid_flow(service).map(|midway| {
-                rule(
-                    "These packets are never relayed. Accept those of connections on this host.",
-                    "",
-                    vec![
-                        Statement::Compare(Expr::PacketType, Op::Ne, PACKET_HOST),
-                        midway,
-                        goto(&service.object_name(MOVING)),
-                    ],
-                )
-            }));
-        }
         rules.extend([
             rule(
                 "The packet arrives twice: directly and relayed.",
@@ -385,7 +403,7 @@ impl Plan<'_> {
                 "Sent to this host's own MAC address.",
                 "",
                 vec![
-                    Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST),
+                    is(Expr::PacketType, PACKET_HOST),
                     goto(&service.object_name(RELAYED)),
                 ],
             ),
@@ -396,6 +414,7 @@ impl Plan<'_> {
                 vec![Statement::SetMark(0), otherwise],
             ),
         ]);
+
         chain(
             &service.object_name(INCOMING),
             "incoming: what another host relays",
@@ -415,7 +434,7 @@ impl Plan<'_> {
                     "The direct copy arrived first.",
                     "duplicate packet",
                     vec![
-                        Statement::In(Expr::Mark, ARRIVED_FLOODED.into()),
+                        is_in(Expr::Mark, ARRIVED_FLOODED),
                         Statement::Counter,
                         drop(),
                     ],
@@ -424,10 +443,7 @@ impl Plan<'_> {
                     "The direct copy arrived too early and was dropped, so no other copy will \
                      come.",
                     "",
-                    vec![
-                        Statement::In(Expr::Mark, ARRIVED_EARLY.into()),
-                        Statement::SetMark(0),
-                    ],
+                    vec![is_in(Expr::Mark, ARRIVED_EARLY), Statement::SetMark(0)],
                 ),
                 remember(Statement::Add(ARRIVED_RELAYED.into(), Expr::Mark)),
                 rule(
@@ -441,42 +457,15 @@ impl Plan<'_> {
 
     fn fingerprint(&self) -> Chain {
         let mut rules = Vec::new();
-        // Hash from the IPv4 identification field onwards.
-        let bytes4 = |of| {
-            HashInput::One(
-                RawField {
-                    base: Base::Network,
-                    offset: 4,
-                    len: 16 + u32::from(of),
-                }
-                .into(),
-            )
-        };
-        // There is no room for both addresses. If there is no payload, hash the length and protocol
-        // instead.
-        let bytes6 = |of| {
-            let (offset, len) = if of == 0 { (4, 4) } else { (40, u32::from(of)) };
-            HashInput::Both(
-                Field::Ip6Saddr.into(),
-                RawField {
-                    base: Base::Network,
-                    offset,
-                    len,
-                }
-                .into(),
-            )
-        };
-        if !self.vips4.is_empty() {
-            rules.extend(self.fingerprints(IP, (Field::IpLength, 20), bytes4));
-        }
-        if !self.vips6.is_empty() {
-            rules.extend(self.fingerprints(IP6, (Field::Ip6Length, 0), bytes6));
+        for version in self.versions() {
+            rules.extend(self.fingerprint_rules(&version));
         }
         rules.push(rule(
             "No fingerprint: the packet is shorter than its header says.",
             "",
             vec![Statement::SetMark(0)],
         ));
+
         chain(
             FINGERPRINT,
             "marks a packet with a hash of its first bytes",
@@ -485,74 +474,40 @@ impl Plan<'_> {
         )
     }
 
-    /// Builds the fingerprint rules for one IP version. `length` is the packet's length field, and
-    /// `header` is the number of header bytes that it includes.
-    fn fingerprints(
-        &self,
-        protocol: Value,
-        (length, header): (Field, u16),
-        bytes: impl Fn(u16) -> HashInput,
-    ) -> impl Iterator<Item = Rule> {
-        let longer = FINGERPRINTS.into_iter().skip(1);
-        let shorter = longer.map(move |next| {
-            Statement::Compare(Expr::Field(length), Op::Lt, Value::Number2(header + next))
-        });
-        let which = shorter.chain([Statement::Compare(Expr::Protocol, Op::Eq, protocol)]);
-        FINGERPRINTS.into_iter().zip(which).map(move |(of, which)| {
+    /// Builds one rule for each length in [`FINGERPRINTS`].
+    fn fingerprint_rules(&self, version: &IpVersion) -> Vec<Rule> {
+        let length = Expr::Field(version.pick([Field::IpLength, Field::Ip6Length]));
+        // Only the length field of IPv4 includes the header.
+        let header_len = if version.is_v4 { 20 } else { 0 };
+
+        let mut rules = Vec::new();
+        for (index, payload_len) in FINGERPRINTS.into_iter().enumerate() {
+            let is_best_fit = match FINGERPRINTS.get(index + 1) {
+                Some(next) => Statement::Compare(length, Op::Lt, Value::Number2(header_len + next)),
+                None => version.match_protocol(),
+            };
             let digest = Expr::Jhash {
-                of: bytes(of),
+                of: fingerprint_input(version, payload_len.into()),
                 modulus: u32::MAX,
                 seed: self.wanted.seed,
             };
-            rule(
+            rules.push(rule(
                 "The flooded and the relayed copy are identical from the IP header onwards.",
                 "",
                 vec![
-                    which,
+                    is_best_fit,
                     Statement::SetMarkFrom(digest),
                     Statement::Verdict(Verdict::Return),
                 ],
-            )
-        })
+            ));
+        }
+        rules
     }
 
     fn relaying(&self, service: &Service) -> Chain {
         let mut rules = self.neighbour_request_rules(service);
-        let stay = goto(&service.object_name(if self.keeps_all(service) {
-            MOVING
-        } else {
-            LEASED
-        }));
-        if self.is_mixed(service) {
-            rules.extend(self.local_connection_rules(service));
-        } else if service.tracked {
-            let midway = [Statement::TcpNotSyn]
-                .into_iter()
-                .chain(Self::match_session_protocols(service));
-            let stays = |midway| {
-                rule(
-                    "Connections on this host stay here.",
-                    "",
-                    vec![midway, stay.clone()],
-                )
-            };
-            rules.extend(midway.map(stays));
-            if !self.vips4.is_empty() {
-                let [is_tcp, is_later] = later_fragment();
-                rules.push(rule(
-                    "Later fragments follow the first one, which is never a SYN.",
-                    "",
-                    vec![is_tcp, is_later, stay.clone()],
-                ));
-            }
-        }
-        for error in self.icmp_errors() {
-            rules.push(rule(
-                "ICMP errors about packets from this host.",
-                "",
-                vec![error, stay.clone()],
-            ));
-        }
+        rules.extend(self.unrelayed_packet_rules(service));
+
         // In relay mode, every packet is sent to this host's own MAC address. A routed network
         // would return all of them.
         if !self.wanted.is_relay_mode() || self.wanted.is_network_routed {
@@ -560,7 +515,7 @@ impl Plan<'_> {
                 "Never relay a packet twice, because it could loop.",
                 "guard: relayed twice",
                 vec![
-                    Statement::Compare(Expr::PacketType, Op::Eq, PACKET_HOST),
+                    is(Expr::PacketType, PACKET_HOST),
                     Statement::Counter,
                     drop(),
                 ],
@@ -571,53 +526,109 @@ impl Plan<'_> {
             "",
             vec![jump(FENCE)],
         ));
-        let mut send = |mut which: Vec<Statement>, client: HashInput| {
-            which.extend([
-                Statement::SetMacFrom(
-                    Field::EtherDaddr,
-                    self.slice_of(client),
-                    service.relays_map(),
-                ),
-                Statement::SetMac(Field::EtherSaddr, self.wanted.interface_mac),
-                Statement::Counter,
-                Statement::ForwardToIngress,
-            ]);
-            rules.push(rule(
-                "Send it from this host's MAC address to the new owner's.",
-                "relay to the new owner",
-                which,
-            ));
-        };
-        let by_port = service.ports.is_some();
-        for (there, protocol, whole, client) in [
-            (!self.vips4.is_empty(), IP, UNFRAGMENTED4, SOURCE4),
-            (!self.vips6.is_empty(), IP6, UNFRAGMENTED6, SOURCE6),
-        ] {
-            if !there {
-                continue;
-            }
-            let is_this = Statement::Compare(Expr::Protocol, Op::Eq, protocol);
-            if by_port || service.hashes_port() {
-                let mut which = vec![is_this.clone()];
-                if !by_port {
-                    which.extend([whole, Statement::In(Expr::L4Proto, WITH_PORTS.into())]);
-                }
-                send(which, client.with_port(service.affinity));
-            }
-            if !by_port {
-                send(vec![is_this], client.by_address(service.affinity));
-            }
+
+        for version in self.versions() {
+            rules.extend(self.handover_rules(service, &version));
         }
         rules.push(rule(
             "The slice has no new owner.",
             "guard: no new owner",
             vec![Statement::Counter, drop()],
         ));
+
         chain(
             &service.object_name(RELAYING),
             "relaying: what may be new is sent on to the new owner",
             "Slices that are moving to another host, which decides about every new flow.",
             rules,
+        )
+    }
+
+    /// Returns the rules for the packets that stay on this host while it hands their slice over.
+    fn unrelayed_packet_rules(&self, service: &Service) -> Vec<Rule> {
+        let state = if self.keeps_all(service) {
+            MOVING
+        } else {
+            LEASED
+        };
+        let stay = goto(&service.object_name(state));
+
+        let mut rules = Vec::new();
+        if self.is_mixed(service) {
+            rules.extend(self.local_connection_rules(service));
+        } else if service.tracked {
+            let sessions = Self::match_session_protocols(service);
+            for is_mid_flow in [Statement::TcpNotSyn].into_iter().chain(sessions) {
+                rules.push(rule(
+                    "Connections on this host stay here.",
+                    "",
+                    vec![is_mid_flow, stay.clone()],
+                ));
+            }
+            if !self.vips4.is_empty() {
+                let [is_tcp, is_later] = later_fragment();
+                rules.push(rule(
+                    "Later fragments follow the first one, which is never a SYN.",
+                    "",
+                    vec![is_tcp, is_later, stay.clone()],
+                ));
+            }
+        }
+
+        for error in self.icmp_errors() {
+            rules.push(rule(
+                "ICMP errors about packets from this host.",
+                "",
+                vec![error, stay.clone()],
+            ));
+        }
+        rules
+    }
+
+    /// Returns the rules that send a packet to the new owner. They hash the same fields as the
+    /// slice lookup did.
+    fn handover_rules(&self, service: &Service, version: &IpVersion) -> Vec<Rule> {
+        let is_version = version.match_protocol();
+        let with_port = version.source.with_port(service.affinity);
+        if service.ports.is_some() {
+            return vec![self.send_to_new_owner(service, vec![is_version], with_port)];
+        }
+
+        let mut rules = Vec::new();
+        if service.hashes_port() {
+            let has_ports = vec![
+                is_version.clone(),
+                version.unfragmented.clone(),
+                is_in(Expr::L4Proto, WITH_PORTS),
+            ];
+            rules.push(self.send_to_new_owner(service, has_ports, with_port));
+        }
+
+        let by_address = version.source.by_address(service.affinity);
+        rules.push(self.send_to_new_owner(service, vec![is_version], by_address));
+        rules
+    }
+
+    fn send_to_new_owner(
+        &self,
+        service: &Service,
+        matching: Vec<Statement>,
+        client: HashInput,
+    ) -> Rule {
+        let send = [
+            Statement::SetMacFrom(
+                Field::EtherDaddr,
+                self.slice_of(client),
+                service.relays_map(),
+            ),
+            Statement::SetMac(Field::EtherSaddr, self.wanted.interface_mac),
+            Statement::Counter,
+            Statement::ForwardToIngress,
+        ];
+        rule(
+            "Send it from this host's MAC address to the new owner's.",
+            "relay to the new owner",
+            join(matching, send),
         )
     }
 
@@ -629,18 +640,16 @@ impl Plan<'_> {
             rules.push(rule(
                 "Answer ARP requests and neighbour solicitations.",
                 "",
-                vec![
-                    Statement::Compare(Expr::Protocol, Op::Eq, ARP),
-                    goto(&service.object_name(LEASED)),
-                ],
+                vec![is(Expr::Protocol, ARP), goto(&service.object_name(LEASED))],
             ));
         }
+
         if !self.vips6.is_empty() {
             rules.push(rule(
                 "Answer ARP requests and neighbour solicitations.",
                 "",
                 vec![
-                    Statement::Compare(Expr::Field(Field::Icmpv6Type), Op::Eq, ND_SOLICIT),
+                    is(Field::Icmpv6Type, ND_SOLICIT),
                     goto(&service.object_name(LEASED)),
                 ],
             ));
@@ -650,19 +659,35 @@ impl Plan<'_> {
 
     /// Returns a match for ICMP errors about packets from this host, for each IP version.
     pub(super) fn icmp_errors(&self) -> Vec<Statement> {
-        let mut errors = Vec::new();
-        if !self.vips4.is_empty() {
-            errors.push(Statement::In(
-                Expr::Field(Field::IcmpType),
-                ICMP_ERRORS.into(),
-            ));
-        }
-        if !self.vips6.is_empty() {
-            let kind = Expr::Field(Field::Icmpv6Type);
-            errors.push(Statement::Compare(kind, Op::Lt, FIRST_ICMPV6_INFORMATIONAL));
-        }
-        errors
+        self.versions()
+            .map(|version| version.match_icmp_error())
+            .collect()
     }
+}
+
+/// Returns the bytes to hash for a fingerprint that includes this many bytes after the IP header.
+fn fingerprint_input(version: &IpVersion, payload_len: u32) -> HashInput {
+    if version.is_v4 {
+        // Hash from the IPv4 identification field onwards.
+        return HashInput::One(network_bytes(4, 16 + payload_len));
+    }
+
+    // There is no room for both addresses. If there is no payload, hash the length and protocol
+    // instead.
+    let rest = if payload_len == 0 {
+        network_bytes(4, 4)
+    } else {
+        network_bytes(40, payload_len)
+    };
+    HashInput::Both(Field::Ip6Saddr.into(), rest)
+}
+
+fn network_bytes(offset: u32, len: u32) -> Part {
+    Part::Raw(RawField {
+        base: Base::Network,
+        offset,
+        len,
+    })
 }
 
 /// Builds the rule that stores a packet's fingerprint, if it has one and the set has room.
@@ -670,23 +695,20 @@ fn remember(how: Statement) -> Rule {
     rule(
         "Another copy may arrive. If the set is full, that copy is treated as a new packet.",
         "",
-        vec![
-            Statement::Compare(Expr::Mark, Op::Ne, Value::Number(0)),
-            how,
-        ],
+        vec![is_not(Expr::Mark, Value::Number(0)), how],
     )
 }
 
 /// Builds a rule that accepts matching packets and counts them for the service that owns the chain.
-fn accepted(to: &str, why: &str, comment: &str, mut matching: Vec<Statement>) -> Rule {
-    matching.extend([Statement::Counter, goto(to)]);
+fn accepted(delivery_chain: &str, why: &str, comment: &str, mut matching: Vec<Statement>) -> Rule {
+    matching.extend([Statement::Counter, goto(delivery_chain)]);
     rule(why, comment, matching)
 }
 
 /// Matches the non-initial fragments of an IPv4 TCP segment.
 pub(super) fn later_fragment() -> [Statement; 2] {
     [
-        Statement::Compare(Expr::L4Proto, Op::Eq, TCP),
-        Statement::Compare(Expr::Ip4FragmentOffset, Op::Ne, Value::Zero),
+        is(Expr::L4Proto, TCP),
+        is_not(Expr::Ip4FragmentOffset, Value::Zero),
     ]
 }

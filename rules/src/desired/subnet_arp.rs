@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use super::{Plan, VIPS4, accept, rule};
+use super::{Plan, VIPS4, accept, is, is_in, rule};
 use crate::model::*;
 
 /// Fields of an ARP packet for Ethernet and IPv4 (RFC 826).
@@ -45,78 +45,69 @@ impl Subnet {
 }
 
 fn is_operation(operation: u8) -> Statement {
-    Statement::Compare(Expr::Raw(OPERATION), Op::Eq, Value::Raw(vec![0, operation]))
+    is(OPERATION, Value::Raw(vec![0, operation]))
 }
 
 impl Plan<'_> {
     /// Returns the subnets of the IPv4 VIPs that have a prefix length, longest prefix first, each
     /// with one of its VIPs.
     fn subnets(&self) -> impl Iterator<Item = (Subnet, [u8; 4])> {
-        let subnet = |(vip, length): (&IpAddr, &u8)| {
-            let IpAddr::V4(vip) = vip else { return None };
+        let mut subnets = BTreeMap::new();
+        for (vip, length) in &self.wanted.prefixes {
+            let IpAddr::V4(vip) = vip else { continue };
             let mask = !u32::MAX.checked_shr((*length).into()).unwrap_or(0);
-            Some((
-                Subnet {
-                    mask,
-                    network: vip.to_bits() & mask,
-                },
-                vip.octets(),
-            ))
-        };
-        self.wanted
-            .prefixes
-            .iter()
-            .filter_map(subnet)
-            .collect::<BTreeMap<_, _>>()
-            .into_iter()
-            .rev()
+            let network = vip.to_bits() & mask;
+            subnets.insert(Subnet { mask, network }, vip.octets());
+        }
+        subnets.into_iter().rev()
     }
 
     /// Returns the rules for the ARP table's output chain that rewrite the sender of the kernel's
     /// requests.
     pub(super) fn subnet_arp_requests(&self) -> Vec<Rule> {
-        let rules = |(subnet, vip): (Subnet, [u8; 4])| {
-            let rewrite = |why, sender| {
-                let statements = vec![
-                    Statement::Compare(
-                        Expr::OutputName,
-                        Op::Eq,
-                        Value::Name(self.wanted.interface.clone()),
-                    ),
-                    is_operation(REQUEST),
-                    subnet.compare(TARGET, Op::Eq),
-                    sender,
-                    Statement::SetMac(Field::ArpSaddrEther, self.shared_mac()),
-                    Statement::SetRaw(SENDER, vip.into()),
-                    accept(),
-                ];
-                rule(why, "send the ARP request from the VIP", statements)
-            };
-            [
-                rewrite(
-                    "Neighbours may ignore a request from outside their subnet.",
-                    subnet.compare(SENDER, Op::Ne),
-                ),
-                rewrite(
-                    "The kernel has chosen a VIP as the sender, but with this host's own MAC \
-                     address.",
-                    Statement::In(Expr::Field(Field::ArpSaddrIp), VIPS4.into()),
-                ),
-            ]
-        };
-        self.subnets().flat_map(rules).collect()
+        let mut rules = Vec::new();
+        for (subnet, vip) in self.subnets() {
+            rules.push(self.request_from_vip(
+                "Neighbours may ignore a request from outside their subnet.",
+                subnet.compare(SENDER, Op::Ne),
+                subnet,
+                vip,
+            ));
+            rules.push(self.request_from_vip(
+                "The kernel has chosen a VIP as the sender, but with this host's own MAC \
+                 address.",
+                is_in(Field::ArpSaddrIp, VIPS4),
+                subnet,
+                vip,
+            ));
+        }
+        rules
+    }
+
+    /// Builds the rule that makes a request into `subnet` come from `vip`, if `sender` matches.
+    fn request_from_vip(&self, why: &str, sender: Statement, subnet: Subnet, vip: [u8; 4]) -> Rule {
+        let statements = vec![
+            is(Expr::OutputName, Value::Name(self.wanted.interface.clone())),
+            is_operation(REQUEST),
+            subnet.compare(TARGET, Op::Eq),
+            sender,
+            Statement::SetMac(Field::ArpSaddrEther, self.shared_mac()),
+            Statement::SetRaw(SENDER, vip.into()),
+            accept(),
+        ];
+        rule(why, "send the ARP request from the VIP", statements)
     }
 
     /// Returns the ingress rules that deliver the replies to the service interface, whose neighbour
     /// table needs them.
     pub(super) fn subnet_arp_replies(&self) -> Vec<Rule> {
-        let deliver = |(subnet, _): (Subnet, _)| {
+        let rules = self.subnets().map(|(subnet, _)| {
             rule(
                 "Every host learns from an ARP reply to a VIP. The target is cleared so that \
                  table arp accepts it.",
                 "ARP reply to a VIP",
                 vec![
-                    Statement::In(Expr::Field(Field::ArpDaddrIp), VIPS4.into()),
+                    is_in(Field::ArpDaddrIp, VIPS4),
                     is_operation(REPLY),
                     subnet.compare(SENDER, Op::Eq),
                     Statement::SetRaw(TARGET, vec![0; 4]),
@@ -125,7 +116,7 @@ impl Plan<'_> {
                     accept(),
                 ],
             )
-        };
-        self.subnets().map(deliver).collect()
+        });
+        rules.collect()
     }
 }

@@ -3,14 +3,14 @@
 //! IPVS.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::{
-    IPPROTO_ICMPV6, Plan, Service, VIPS4, VIPS6, accept, chain, drop,
-    forward::{TCP, UDP},
+    Plan, Service, accept, chain, drop,
+    forward::{IpVersion, TCP, UDP, V4, V6},
     goto,
     hairpin::LOOPBACK,
-    hooked, rule,
+    hooked, is, is_in, is_not, join, rule,
     sets::fixed,
 };
 use crate::{jhash::jhash, model::*};
@@ -33,6 +33,37 @@ pub(super) const RAW: i32 = -300;
 
 pub(super) const ICMP: Value = Value::Named(1, "icmp");
 
+/// Whether packets are sent to this host's addresses or from them.
+#[derive(Clone, Copy)]
+enum Direction {
+    Incoming,
+    Outgoing,
+}
+
+impl Direction {
+    /// Returns the field that holds this host's address.
+    fn local_address(self, version: &IpVersion) -> Field {
+        match self {
+            Self::Incoming => version.daddr,
+            Self::Outgoing => version.saddr,
+        }
+    }
+
+    fn local_port(self) -> Field {
+        match self {
+            Self::Incoming => Field::ThDport,
+            Self::Outgoing => Field::ThSport,
+        }
+    }
+
+    fn protocol_and_local_port(self) -> Expr {
+        match self {
+            Self::Incoming => Expr::ProtocolPort,
+            Self::Outgoing => Expr::ProtocolSourcePort,
+        }
+    }
+}
+
 impl Plan<'_> {
     /// Returns [`MARK`], or a mark unique to this instance, because the rules of all agents on a
     /// host see every marked packet.
@@ -46,73 +77,52 @@ impl Plan<'_> {
 
     /// Whether conntrack tracks the packets of any service.
     fn uses_conntrack(&self) -> bool {
-        self.tracked || self.has_ipvs_replies() && self.datagrams_tracked()
+        self.tracked || (self.has_ipvs_replies() && self.datagrams_tracked())
     }
 
     /// Builds the set of service ports whose packets are not tracked.
     pub(super) fn untracked_set(&self) -> Option<Set> {
         let ports = self.untracked_ports();
+        if !self.uses_conntrack() || ports.is_empty() {
+            return None;
+        }
+
         let why = "Ports of services whose packets are not tracked.";
-        (self.uses_conntrack() && !ports.is_empty()).then(|| {
-            fixed(
-                UNTRACKED,
-                KeyType::ProtocolPort,
-                ports,
-                "ports that are not tracked",
-                why,
-            )
-        })
+        Some(fixed(
+            UNTRACKED,
+            KeyType::ProtocolPort,
+            ports,
+            "ports that are not tracked",
+            why,
+        ))
     }
 
     /// Builds the chain that runs after conntrack. It exists only while slices are moving.
     pub(super) fn connections(&self) -> Option<Chain> {
-        let is_marked = Statement::Compare(
-            Expr::Mark,
-            Op::Eq,
-            Value::Number(self.conntrack_check_mark()),
-        );
-        (self.tracked && self.wanted.just_moved || self.wanted.moves_connections()).then(|| {
-            hooked(
-                "connections",
-                Hook {
-                    place: HookPoint::Prerouting,
-                    priority: AFTER_CONNTRACK,
-                },
-                "checks the packets that were marked during a handover",
-                "Directly after conntrack, which has looked up the connection.",
-                vec![rule(
-                    "Table netdev sets this mark only for slices that are moving.",
-                    "marked during a handover",
-                    vec![is_marked, goto(KNOWN)],
-                )],
-            )
-        })
+        let is_needed = (self.tracked && self.wanted.just_moved) || self.wanted.moves_connections();
+        if !is_needed {
+            return None;
+        }
+
+        let is_marked = is(Expr::Mark, Value::Number(self.conntrack_check_mark()));
+        Some(hooked(
+            "connections",
+            HookPoint::Prerouting.with_priority(AFTER_CONNTRACK),
+            "checks the packets that were marked during a handover",
+            "Directly after conntrack, which has looked up the connection.",
+            vec![rule(
+                "Table netdev sets this mark only for slices that are moving.",
+                "marked during a handover",
+                vec![is_marked, goto(KNOWN)],
+            )],
+        ))
     }
 
     /// Builds the chain that checks whether a marked packet's connection is known. It always
     /// exists, because its rules keep conntrack active, and conntrack must know a connection before
     /// its slice moves.
     pub(super) fn known_connections_chain(&self) -> Chain {
-        let mut sessions: Vec<Statement> = Vec::new();
-        for protocol in self.all().flat_map(Self::match_session_protocols) {
-            if !sessions.contains(&protocol) {
-                sessions.push(protocol);
-            }
-        }
-        // Sessions have no handshake, so they do not need to be assured.
-        let session = |protocol| {
-            rule(
-                "A session to which this host has replied.",
-                "session on this host",
-                vec![
-                    protocol,
-                    Statement::CtEstablished,
-                    Statement::SetMark(0),
-                    accept(),
-                ],
-            )
-        };
-        let mut known = vec![
+        let mut rules = vec![
             rule(
                 "A SYN belongs to the new owner. Conntrack has now forgotten any closed \
                  connection from the same port.",
@@ -142,19 +152,46 @@ impl Plan<'_> {
                 ],
             ),
         ];
-        known.extend(sessions.into_iter().map(session));
-        known.push(rule(
+        rules.extend(self.known_session_rules());
+
+        rules.push(rule(
             "The connection may be on another host. A packet that is dropped here leaves no \
              conntrack entry.",
             "connection unknown on this host",
             vec![Statement::Counter, drop()],
         ));
+
         chain(
             KNOWN,
             "accepts only packets of connections on this host",
             "Packets of slices that are moving.",
-            known,
+            rules,
         )
+    }
+
+    /// Returns one rule for each protocol in which any service has sessions.
+    fn known_session_rules(&self) -> Vec<Rule> {
+        let mut sessions: Vec<Statement> = Vec::new();
+        for protocol in self.all().flat_map(Self::match_session_protocols) {
+            if !sessions.contains(&protocol) {
+                sessions.push(protocol);
+            }
+        }
+
+        // Sessions have no handshake, so they do not need to be assured.
+        let rules = sessions.into_iter().map(|protocol| {
+            rule(
+                "A session to which this host has replied.",
+                "session on this host",
+                vec![
+                    protocol,
+                    Statement::CtEstablished,
+                    Statement::SetMark(0),
+                    accept(),
+                ],
+            )
+        });
+        rules.collect()
     }
 
     /// Returns the rules that exempt incoming packets from conntrack. A separate chain would be
@@ -162,90 +199,69 @@ impl Plan<'_> {
     pub(super) fn untracked_in(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         if self.uses_conntrack() {
-            let addresses = [
-                (self.prefilter_to_vip4(), Field::IpDaddr),
-                (self.prefilter_to_vip6(), Field::Ip6Daddr),
-            ];
-            rules = self.untracked(addresses, Expr::ProtocolPort, Field::ThDport);
+            rules.extend(self.untracked(Direction::Incoming));
         } else if self.has_ipvs_replies() {
-            rules.extend(self.versions().map(|of| {
+            for version in self.versions() {
                 let why = "Conntrack is only needed for the real servers' own connections. IPVS \
                            tracks those of clients.";
-                rule(why, "", vec![of.match_vip(), Statement::NoTrack])
-            }));
+                rules.push(rule(why, "", vec![version.match_vip(), Statement::NoTrack]));
+            }
         }
+
         rules.extend(self.untracked_replies());
         rules
     }
 
     pub(super) fn untracked_out(&self) -> Option<Chain> {
-        let addresses = [
-            (self.prefilter_from_vip4(), Field::IpSaddr),
-            (self.prefilter_from_vip6(), Field::Ip6Saddr),
-        ];
-        let to_loopback =
-            Statement::Compare(Expr::OutputName, Op::Eq, Value::Name(LOOPBACK.into()));
-        let local = rule(
+        if !self.uses_conntrack() {
+            return None;
+        }
+
+        let to_loopback = is(Expr::OutputName, Value::Name(LOOPBACK.into()));
+        let mut rules = vec![rule(
             "Health checks, local clients and their replies.",
             "",
             vec![to_loopback, goto(LOCAL)],
-        );
-        let rules = || {
-            [
-                vec![local],
-                self.untracked(addresses, Expr::ProtocolSourcePort, Field::ThSport),
-            ]
-            .concat()
-        };
-        self.uses_conntrack().then(|| {
-            hooked(
-                "untracked_out",
-                Hook {
-                    place: HookPoint::Output,
-                    priority: RAW,
-                },
-                "exempts outgoing packets from conntrack",
-                "Exempts outgoing packets from connection tracking.",
-                rules(),
-            )
-        })
+        )];
+        rules.extend(self.untracked(Direction::Outgoing));
+
+        Some(hooked(
+            "untracked_out",
+            HookPoint::Output.with_priority(RAW),
+            "exempts outgoing packets from conntrack",
+            "Exempts outgoing packets from connection tracking.",
+            rules,
+        ))
     }
 
     /// Builds the chain for packets that this host sends to itself. Both directions of a flow must
     /// be treated alike, or the host's NAT rules would translate only one. A request from the
     /// host's own address is tracked, so its reply must be too.
     pub(super) fn untracked_local(&self) -> Option<Chain> {
-        let between_vips = self
-            .versions()
-            .filter(|_| !self.datagrams_tracked())
-            .map(|version| {
-                let (source, vips) = if version.is_v4 {
-                    (Field::IpSaddr, VIPS4)
-                } else {
-                    (Field::Ip6Saddr, VIPS6)
-                };
+        if !self.uses_conntrack() {
+            return None;
+        }
+
+        let mut rules = Vec::new();
+        if !self.datagrams_tracked() {
+            for version in self.versions() {
                 let statements = vec![
-                    Statement::In(Expr::Field(source), vips.into()),
+                    version.match_from_vip(),
                     version.match_vip(),
-                    Statement::Compare(Expr::L4Proto, Op::Eq, UDP),
+                    is(Expr::L4Proto, UDP),
                     Statement::NoTrack,
                 ];
-                rule(
+                rules.push(rule(
                     "A UDP health check from a VIP is untracked, like the packets of clients.",
                     "",
                     statements,
-                )
-            });
+                ));
+            }
+        }
+
         let why =
             "Packets that this host sends to itself. All others stay tracked, in both directions.";
-        self.uses_conntrack().then(|| {
-            chain(
-                LOCAL,
-                "tracking of local packets",
-                why,
-                between_vips.collect(),
-            )
-        })
+        Some(chain(LOCAL, "tracking of local packets", why, rules))
     }
 
     /// Whether the datagrams of any service are tracked. If so, all datagrams are tracked except
@@ -257,120 +273,114 @@ impl Plan<'_> {
 
     /// Returns the ports that must be exempted from conntrack individually.
     fn untracked_ports(&self) -> Vec<Key> {
-        let named = |service: &Service, protocol| match protocol {
-            Protocol::Tcp => !service.tracked && !service.cut,
-            Protocol::Udp => self.datagrams_tracked() && !service.datagrams_tracked,
-        };
-        let of = |service: &'_ Service, named: &dyn Fn(Protocol) -> bool| {
-            let ports = service
-                .ports
-                .iter()
-                .flatten()
-                .filter(|(protocol, _)| named(*protocol));
-            ports
-                .map(|(protocol, port)| Key::ProtocolPort(*protocol, *port))
-                .collect::<Vec<_>>()
-        };
-        let mut ports: BTreeSet<Key> = self
-            .by_port()
-            .flat_map(|service| of(service, &|protocol| named(service, protocol)))
-            .collect();
+        let mut ports = BTreeSet::new();
+        for service in self.by_port() {
+            for (protocol, port) in service.listed_ports() {
+                if self.is_exempt_by_port(service, protocol) {
+                    ports.insert(Key::ProtocolPort(protocol, port));
+                }
+            }
+        }
+
         // If another service uses the same port on a different VIP, all packets for that port stay
         // tracked.
         for service in self.by_port().filter(|service| !service.vips.is_empty()) {
-            let elsewhere = |protocol| !named(service, protocol) || !named(&self.rest, protocol);
-            for port in of(service, &elsewhere) {
-                ports.remove(&port);
+            for (protocol, port) in service.listed_ports() {
+                let is_exempt_on_all_vips = self.is_exempt_by_port(service, protocol)
+                    && self.is_exempt_by_port(&self.catch_all, protocol);
+                if !is_exempt_on_all_vips {
+                    ports.remove(&Key::ProtocolPort(protocol, port));
+                }
             }
         }
         ports.into_iter().collect()
     }
 
+    /// Whether a service's packets are untracked although others of the same protocol are tracked.
+    fn is_exempt_by_port(&self, service: &Service, protocol: Protocol) -> bool {
+        match protocol {
+            Protocol::Tcp => !service.tracked && !service.cut,
+            Protocol::Udp => self.datagrams_tracked() && !service.datagrams_tracked,
+        }
+    }
+
     /// Builds the `notrack` rules. ICMP stays tracked, so that conntrack can match errors to their
     /// connections. Every packet on the host hits these rules, so where possible each starts with a
     /// match that the kernel evaluates inline.
-    fn untracked(
-        &self,
-        addresses: [(Option<Statement>, Field); 2],
-        port: Expr,
-        gossip_port: Field,
-    ) -> Vec<Rule> {
-        let [(prefilter4, address4), (prefilter6, address6)] = addresses;
+    fn untracked(&self, direction: Direction) -> Vec<Rule> {
         let mut rules = Vec::new();
-        let ports = !self.untracked_ports().is_empty();
-        let mut untracked =
-            |prefilter: Option<Statement>, address, only: Option<Value>, vips: &str, icmp| {
-                let after_test =
-                    |rest: Vec<Statement>| prefilter.iter().cloned().chain(rest).collect();
-                let ours = match only {
-                    Some(vip) => Statement::Compare(Expr::Field(address), Op::Eq, vip),
-                    None => Statement::In(Expr::Field(address), vips.into()),
-                };
-                if ports {
-                    rules.push(rule(
-                        "A service that is not tracked.",
-                        "",
-                        after_test(vec![
-                            ours.clone(),
-                            Statement::In(port, UNTRACKED.into()),
-                            Statement::NoTrack,
-                        ]),
-                    ));
-                }
-                if !self.datagrams_tracked() {
-                    rules.push(rule(
-                        "Neither TCP nor ICMP.",
-                        "",
-                        after_test(vec![
-                            // Check the protocol before the address, so that TCP packets skip the
-                            // set lookup.
-                            Statement::Compare(Expr::L4Proto, Op::Ne, TCP),
-                            ours,
-                            Statement::Compare(Expr::L4Proto, Op::Ne, icmp),
-                            Statement::NoTrack,
-                        ]),
-                    ));
-                }
-            };
-        if !self.vips4.is_empty() {
-            untracked(
-                prefilter4,
-                address4,
-                self.only_vip(&self.vips4).map(Value::Ipv4),
-                VIPS4,
-                ICMP,
-            );
-        }
-        if !self.vips6.is_empty() {
-            untracked(
-                prefilter6,
-                address6,
-                self.only_vip(&self.vips6).map(Value::Ipv6),
-                VIPS6,
-                IPPROTO_ICMPV6,
-            );
+        for version in self.versions() {
+            rules.extend(self.untracked_vip_traffic(direction, &version));
         }
         if let Some(gossip) = self.wanted.gossip {
-            let (field, address) = match gossip.ip() {
-                IpAddr::V4(v4) => (address4, Value::Ipv4(v4)),
-                IpAddr::V6(v6) => (address6, Value::Ipv6(v6)),
-            };
-            rules.push(rule(
-                "Gossip is untracked, so that a full conntrack table does not cut this host off \
-                 from the others.",
-                "gossip",
-                vec![
-                    Statement::Compare(
-                        Expr::Field(gossip_port),
-                        Op::Eq,
-                        Value::Number2(gossip.port()),
-                    ),
-                    Statement::Compare(Expr::L4Proto, Op::Eq, UDP),
-                    Statement::Compare(Expr::Field(field), Op::Eq, address),
-                    Statement::NoTrack,
-                ],
-            ));
+            rules.push(untracked_gossip(direction, gossip));
         }
         rules
     }
+
+    fn untracked_vip_traffic(&self, direction: Direction, version: &IpVersion) -> Vec<Rule> {
+        let prefilter = match direction {
+            Direction::Incoming => self.prefilter_to_vip(version),
+            Direction::Outgoing => self.prefilter_from_vip(version),
+        };
+        let is_vip = self.match_vip_in(direction.local_address(version), version);
+
+        let mut rules = Vec::new();
+        if !self.untracked_ports().is_empty() {
+            let exempt = [
+                is_vip.clone(),
+                is_in(direction.protocol_and_local_port(), UNTRACKED),
+                Statement::NoTrack,
+            ];
+            rules.push(rule(
+                "A service that is not tracked.",
+                "",
+                join(prefilter.clone(), exempt),
+            ));
+        }
+
+        if !self.datagrams_tracked() {
+            let exempt = [
+                // Check the protocol before the address, so that TCP packets skip the set lookup.
+                is_not(Expr::L4Proto, TCP),
+                is_vip,
+                is_not(Expr::L4Proto, version.icmp.clone()),
+                Statement::NoTrack,
+            ];
+            rules.push(rule("Neither TCP nor ICMP.", "", join(prefilter, exempt)));
+        }
+        rules
+    }
+
+    /// Matches if `field` holds a VIP. A single VIP needs no set lookup.
+    fn match_vip_in(&self, field: Field, version: &IpVersion) -> Statement {
+        let only_vip = if version.is_v4 {
+            self.only_vip(&self.vips4).map(Value::Ipv4)
+        } else {
+            self.only_vip(&self.vips6).map(Value::Ipv6)
+        };
+        match only_vip {
+            Some(vip) => is(field, vip),
+            None => is_in(field, version.vips),
+        }
+    }
+}
+
+fn untracked_gossip(direction: Direction, gossip: SocketAddr) -> Rule {
+    let is_gossip_address = match gossip.ip() {
+        IpAddr::V4(address) => is(direction.local_address(&V4), Value::Ipv4(address)),
+        IpAddr::V6(address) => is(direction.local_address(&V6), Value::Ipv6(address)),
+    };
+
+    rule(
+        "Gossip is untracked, so that a full conntrack table does not cut this host off \
+         from the others.",
+        "gossip",
+        vec![
+            is(direction.local_port(), Value::Number2(gossip.port())),
+            is(Expr::L4Proto, UDP),
+            is_gossip_address,
+            Statement::NoTrack,
+        ],
+    )
 }

@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::{
-    Forward, Forwarding, Plan, ServerLocation, drop,
-    forward::{IpVersion, SERVERS},
+    Forward, Forwarding, Gateway, Plan, drop,
+    forward::{IpVersion, SERVERS, V4, V6, unmasqueraded_servers},
     gateway::{FROM_SERVER, REPLY},
-    hooked, rule,
+    hooked, is_in, join, rule,
     sets::fixed,
 };
 use crate::model::*;
@@ -23,28 +23,17 @@ const REPLY_PORTS: &str = "answered_from";
 /// Hook priority just after source NAT, which is at 100 (linux/netfilter_ipv4.h).
 const AFTER_SRCNAT: i32 = 110;
 
-/// Returns the addresses and ports of the servers that see the client's address.
-fn unmasqueraded_servers(forward: &Forward) -> impl Iterator<Item = (IpAddr, Option<u16>)> {
-    forward.servers.iter().filter_map(|server| match server.at {
-        ServerLocation::Address {
-            address,
-            port,
-            masquerade: false,
-        } => Some((address, port)),
-        _ => None,
-    })
-}
-
 impl Plan<'_> {
     /// Returns the IPVS services whose real servers reply through the gateway.
     fn ipvs_gateway_services(&self) -> impl Iterator<Item = &Forward> {
-        let by_ipvs =
-            |f: &&Forward| matches!(f.method, Forwarding::Ipvs { .. }) && !f.servers.is_empty();
-        self.wanted
-            .forwards
-            .iter()
-            .filter(|_| self.wanted.gateway.is_some())
-            .filter(by_ipvs)
+        let forwards: &[Forward] = if self.wanted.gateway.is_some() {
+            &self.wanted.forwards
+        } else {
+            &[]
+        };
+        forwards.iter().filter(|forward| {
+            matches!(forward.method, Forwarding::Ipvs { .. }) && !forward.servers.is_empty()
+        })
     }
 
     /// Whether IPVS connections would pass through conntrack, which does not need to track them.
@@ -64,83 +53,67 @@ impl Plan<'_> {
 
     /// Builds the inet table's sets of real server addresses and ports.
     pub(super) fn untranslated_sets(&self) -> Vec<Set> {
-        if self.ipvs_gateway_services().next().is_none() {
+        if !self.has_ipvs_replies() {
             return Vec::new();
         }
+        vec![
+            self.ipvs_server_set(&V4),
+            self.ipvs_server_set(&V6),
+            self.ipvs_reply_port_set(),
+        ]
+    }
+
+    fn ipvs_server_set(&self, version: &IpVersion) -> Set {
         let addresses: BTreeSet<IpAddr> = self
             .ipvs_gateway_services()
-            .flat_map(unmasqueraded_servers)
-            .map(|(a, _)| a)
+            .flat_map(|forward| unmasqueraded_servers(&forward.servers))
+            .map(|(address, _)| address)
             .collect();
-        let keys = |v4: bool| {
-            let those = addresses.iter().filter(|address| address.is_ipv4() == v4);
-            let key = |address: &IpAddr| match address {
-                IpAddr::V4(address) => Key::Ipv4(*address),
-                IpAddr::V6(address) => Key::Ipv6(*address),
-            };
-            those.map(key).collect()
-        };
+
+        let why = "Real servers whose replies IPVS translates.";
+        let set = fixed(
+            version.pick([SERVERS4, SERVERS6]),
+            version.address_key,
+            version.address_keys(&addresses),
+            "real servers whose replies IPVS translates",
+            why,
+        );
+        Set {
+            size: Some(SERVERS),
+            ..set
+        }
+    }
+
+    fn ipvs_reply_port_set(&self) -> Set {
         let mut ports = BTreeSet::new();
         for forward in self.ipvs_gateway_services() {
-            let service = self
-                .by_port()
-                .find(|service| service.name == forward.service);
-            for (protocol, virtual_port) in service
-                .iter()
-                .flat_map(|service| service.ports.iter().flatten())
-            {
-                ports.extend(
-                    unmasqueraded_servers(forward).map(|(_, port)| {
-                        Key::ProtocolPort(*protocol, port.unwrap_or(*virtual_port))
-                    }),
-                );
+            let Some(service) = self.port_service_of(forward) else {
+                continue;
+            };
+            for (protocol, virtual_port) in service.listed_ports() {
+                for (_, port) in unmasqueraded_servers(&forward.servers) {
+                    ports.insert(Key::ProtocolPort(protocol, port.unwrap_or(virtual_port)));
+                }
             }
         }
-        let why = "Real servers whose replies IPVS translates.";
-        let servers = |name, kind, v4| Set {
-            size: Some(SERVERS),
-            ..fixed(
-                name,
-                kind,
-                keys(v4),
-                "real servers whose replies IPVS translates",
-                why,
-            )
-        };
-        let from = "The ports from which they reply.";
-        let ports = fixed(
+
+        let set = fixed(
             REPLY_PORTS,
             KeyType::ProtocolPort,
             ports.into_iter().collect(),
             "their ports",
-            from,
+            "The ports from which they reply.",
         );
-        vec![
-            servers(SERVERS4, KeyType::Ipv4, true),
-            servers(SERVERS6, KeyType::Ipv6, false),
-            Set {
-                size: ports.size.max(Some(SERVERS)),
-                ..ports
-            },
-        ]
+        Set {
+            size: set.size.max(Some(SERVERS)),
+            ..set
+        }
     }
 
-    fn sent_by_server(&self, of: &IpVersion) -> Vec<Statement> {
-        let (field, set) = if of.is_v4 {
-            (Field::IpSaddr, SERVERS4)
-        } else {
-            (Field::Ip6Saddr, SERVERS6)
-        };
-        let device = self
-            .wanted
-            .gateway
-            .as_ref()
-            .map(|gateway| Value::Name(gateway.interface.clone()));
-        let by_device = device.map(|device| Statement::Compare(Expr::InputName, Op::Eq, device));
-        by_device
-            .into_iter()
-            .chain([Statement::In(Expr::Field(field), set.into())])
-            .collect()
+    fn sent_by_server(&self, version: &IpVersion) -> Vec<Statement> {
+        let from_interface = self.wanted.gateway.as_ref().map(Gateway::match_interface);
+        let from_server = is_in(version.saddr, version.pick([SERVERS4, SERVERS6]));
+        join(from_interface, [from_server])
     }
 
     /// Returns the rules that exempt IPVS replies from conntrack, which would otherwise create and
@@ -149,53 +122,52 @@ impl Plan<'_> {
         if !self.has_ipvs_replies() {
             return Vec::new();
         }
-        let one = |of: IpVersion| {
-            let mut statements = self.sent_by_server(&of);
-            statements.push(Statement::In(Expr::ProtocolSourcePort, REPLY_PORTS.into()));
+
+        let rules = self.versions().map(|version| {
+            let mut statements = self.sent_by_server(&version);
+            statements.push(is_in(Expr::ProtocolSourcePort, REPLY_PORTS));
             statements.push(Statement::NoTrack);
             rule(
                 "IPVS tracks its own connections.",
                 "replies for IPVS",
                 statements,
             )
-        };
-        self.versions().map(one).collect()
+        });
+        rules.collect()
     }
 
     /// Builds the inet chain that drops replies that were not translated.
     pub(super) fn untranslated(&self) -> Option<Chain> {
-        self.ipvs_gateway_services().next()?;
-        let one = |of: IpVersion| {
-            let mut statements = self.sent_by_server(&of);
+        if !self.has_ipvs_replies() {
+            return None;
+        }
+
+        let rules = self.versions().map(|version| {
+            let mut statements = self.sent_by_server(&version);
             statements.extend([Statement::Counter, drop()]);
             rule(
                 "Neither IPVS nor conntrack knows it.",
                 "reply of a connection unknown on this host",
                 statements,
             )
-        };
+        });
+
         Some(hooked(
             "untranslated",
-            Hook {
-                place: HookPoint::Postrouting,
-                priority: AFTER_SRCNAT,
-            },
+            HookPoint::Postrouting.with_priority(AFTER_SRCNAT),
             "drops replies that still have a real server's address",
             "Packets from real servers, after all address translation.",
-            self.versions().map(one).collect(),
+            rules.collect(),
         ))
     }
 
     /// Builds the chain for connections that real servers open themselves, if no service uses
     /// nftables NAT.
     pub(super) fn server_originated_chain(&self) -> Option<Chain> {
-        self.ipvs_gateway_services().next()?;
-        let by_nft = self
-            .wanted
-            .forwards
-            .iter()
-            .any(|forward| forward.method == Forwarding::Nat);
-        (!by_nft).then(|| self.masquerading(self.server_originated_rules()))
+        if !self.has_ipvs_replies() || self.uses(Forwarding::Nat) {
+            return None;
+        }
+        Some(self.masquerading(self.server_originated_rules()))
     }
 }
 
@@ -204,6 +176,7 @@ mod tests {
     use super::super::tests::wanted;
     use super::super::{Gateway, RealServer, Service, ruleset};
     use super::*;
+    use crate::ServerLocation;
 
     /// Otherwise conntrack would create and discard an entry for each packet.
     #[test]

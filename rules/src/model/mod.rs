@@ -9,7 +9,7 @@ mod rule;
 use std::{
     collections::BTreeMap,
     fmt,
-    net::{Ipv4Addr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
     time::Duration,
 };
 
@@ -238,6 +238,30 @@ pub struct Element {
     pub data: Option<Data>,
 }
 
+impl Element {
+    /// Creates a permanent element of a plain set.
+    pub(crate) fn plain(key: Key) -> Self {
+        Self {
+            key,
+            timeout: None,
+            data: None,
+        }
+    }
+
+    /// Creates a permanent element of a map.
+    pub(crate) fn with_data(key: Key, data: Data) -> Self {
+        Self {
+            data: Some(data),
+            ..Self::plain(key)
+        }
+    }
+
+    /// Creates a permanent element of a verdict map.
+    pub(crate) fn with_verdict(key: Key, verdict: Verdict) -> Self {
+        Self::with_data(key, Data::Verdict(verdict))
+    }
+}
+
 /// The value associated with a key in a map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Data {
@@ -278,6 +302,16 @@ pub enum Key {
     Ipv4Port(Ipv4Addr, u16),
     /// An IPv6 address and port.
     Ipv6Port(Ipv6Addr, u16),
+}
+
+impl Key {
+    /// Creates the key for an address of either IP version.
+    pub(crate) fn address(address: IpAddr) -> Self {
+        match address {
+            IpAddr::V4(address) => Self::Ipv4(address),
+            IpAddr::V6(address) => Self::Ipv6(address),
+        }
+    }
 }
 
 /// A chain of rules.
@@ -334,6 +368,15 @@ pub enum HookPoint {
     ArpInput,
     /// arp: locally generated packets.
     ArpOutput,
+}
+
+impl HookPoint {
+    pub(crate) fn with_priority(self, priority: i32) -> Hook {
+        Hook {
+            place: self,
+            priority,
+        }
+    }
 }
 
 /// A change to the elements of a set or map. An element's data cannot be modified in place, so the

@@ -245,6 +245,18 @@ pub enum Expr {
     TimeAtEndOf(RawField),
 }
 
+impl From<Field> for Expr {
+    fn from(field: Field) -> Self {
+        Self::Field(field)
+    }
+}
+
+impl From<RawField> for Expr {
+    fn from(raw: RawField) -> Self {
+        Self::Raw(raw)
+    }
+}
+
 /// Bytes of the packet that nft has no name for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RawField {
