@@ -85,6 +85,7 @@ impl Rule {
             ethertype: None,
             protocol: None,
         };
+
         let mut code = Vec::new();
         for statement in &self.statements {
             statement.lower(&mut known, &mut code);
@@ -107,12 +108,9 @@ impl Statement {
             }
             Self::Vmap(left, map) => {
                 left.lower(known, code);
-                let mut code_of_map = lookup(map);
-                code_of_map
-                    .attributes
-                    .push((sys::NFTNL_EXPR_LOOKUP_DREG, U32(REG_VERDICT)));
-                code.push(code_of_map);
+                code.push(map_lookup(map, REG_VERDICT));
             }
+
             Self::Add(set, key) => {
                 key.lower(known, code);
                 code.push(dynset(libc::NFT_DYNSET_OP_ADD, set, key.register()));
@@ -134,9 +132,9 @@ impl Statement {
                 key.lower(known, code);
                 code.extend(dynset_with_data(NFT_DYNSET_OP_DELETE, map, *number, None));
             }
+
             Self::SetMac(field, mac) => {
-                let (bytes, needs) = field.place();
-                known.require(needs, code);
+                let bytes = known.require_field(*field, code);
                 code.push(immediate(Bytes(mac.0.to_vec())));
                 code.push(store(bytes));
             }
@@ -145,16 +143,12 @@ impl Statement {
                 code.push(store(*place));
             }
             Self::SetMacFrom(field, key, map) => {
-                let (bytes, needs) = field.place();
-                known.require(needs, code);
+                let bytes = known.require_field(*field, code);
                 key.lower(known, code);
-                let mut code_of_map = lookup(map);
-                code_of_map
-                    .attributes
-                    .push((sys::NFTNL_EXPR_LOOKUP_DREG, U32(REG)));
-                code.push(code_of_map);
+                code.push(map_lookup(map, REG));
                 code.push(store(bytes));
             }
+
             Self::SetPacketTypeHost => {
                 code.push(immediate(Bytes(vec![PACKET_HOST])));
                 code.push(set_meta(libc::NFT_META_PKTTYPE));
@@ -173,8 +167,7 @@ impl Statement {
                 ));
             }
             Self::SetDestination(address) => {
-                let (bytes, needs) = Field::IpDaddr.place();
-                known.require(needs, code);
+                let bytes = known.require_field(Field::IpDaddr, code);
                 code.push(immediate(Bytes(address.octets().to_vec())));
                 code.push(store_with_checksum(
                     bytes,
@@ -196,58 +189,32 @@ impl Statement {
             }
             Self::SetMarkFromMap(key, map) => {
                 key.lower(known, code);
-                let mut code_of_map = lookup(map);
-                code_of_map
-                    .attributes
-                    .push((sys::NFTNL_EXPR_LOOKUP_DREG, U32(REG)));
-                code.push(code_of_map);
+                code.push(map_lookup(map, REG));
                 code.push(set_meta(libc::NFT_META_MARK));
             }
-            Self::TcpSyn | Self::TcpNotSyn => {
-                known.require(Dependency::Protocol(None, IPPROTO_TCP), code);
-                code.push(load(
-                    RawField {
-                        base: Base::Transport,
-                        offset: 13,
-                        len: 1,
-                    },
-                    REG,
-                ));
-                code.push(mask(REG, &[TCP_FIN | TCP_SYN | TCP_RST | TCP_ACK]));
-                let op = if *self == Self::TcpSyn {
-                    Op::Eq
-                } else {
-                    Op::Ne
-                };
-                code.push(compare(op, vec![TCP_SYN]));
+
+            Self::TcpSyn => {
+                load_tcp_flags(TCP_FIN | TCP_SYN | TCP_RST | TCP_ACK, known, code);
+                code.push(compare(Op::Eq, vec![TCP_SYN]));
+            }
+            Self::TcpNotSyn => {
+                load_tcp_flags(TCP_FIN | TCP_SYN | TCP_RST | TCP_ACK, known, code);
+                code.push(compare(Op::Ne, vec![TCP_SYN]));
             }
             Self::TcpFinOrRst => {
-                known.require(Dependency::Protocol(None, IPPROTO_TCP), code);
-                code.push(load(
-                    RawField {
-                        base: Base::Transport,
-                        offset: 13,
-                        len: 1,
-                    },
-                    REG,
-                ));
-                code.push(mask(REG, &[TCP_FIN | TCP_RST]));
+                load_tcp_flags(TCP_FIN | TCP_RST, known, code);
                 code.push(compare(Op::Ne, vec![0]));
             }
+
             Self::CtEstablished => {
-                code.push(conntrack(libc::NFT_CT_STATE));
-                code.push(mask(REG, &(CT_ESTABLISHED | CT_RELATED).to_ne_bytes()));
-                code.push(compare(Op::Ne, vec![0; 4]));
+                let states = CT_ESTABLISHED | CT_RELATED;
+                code.extend(ct_has_any(libc::NFT_CT_STATE, &states.to_ne_bytes()));
             }
-            Self::Assured | Self::Translated => {
-                let bit = if *self == Self::Assured {
-                    IPS_ASSURED
-                } else {
-                    IPS_DST_NAT
-                };
-                code.push(conntrack(libc::NFT_CT_STATUS));
-                code.push(mask(REG, &bit.to_ne_bytes()));
-                code.push(compare(Op::Ne, vec![0; 4]));
+            Self::Assured => {
+                code.extend(ct_has_any(libc::NFT_CT_STATUS, &IPS_ASSURED.to_ne_bytes()));
+            }
+            Self::Translated => {
+                code.extend(ct_has_any(libc::NFT_CT_STATUS, &IPS_DST_NAT.to_ne_bytes()));
             }
             Self::CtReply => {
                 code.push(conntrack(libc::NFT_CT_DIRECTION));
@@ -255,21 +222,12 @@ impl Statement {
             }
             Self::SetLabel(label) => {
                 code.push(immediate(Bytes(label.mask().to_vec())));
-                code.push(Bytecode {
-                    name: c"ct",
-                    attributes: vec![
-                        (sys::NFTNL_EXPR_CT_KEY, U32(libc::NFT_CT_LABELS as u32)),
-                        (sys::NFTNL_EXPR_CT_SREG, U32(REG)),
-                    ],
-                });
+                code.push(set_conntrack(libc::NFT_CT_LABELS));
             }
-            Self::HasLabel(label) => {
-                code.push(conntrack(libc::NFT_CT_LABELS));
-                code.push(mask(REG, &label.mask()));
-                code.push(compare(Op::Ne, vec![0; label.mask().len()]));
-            }
+            Self::HasLabel(label) => code.extend(ct_has_any(libc::NFT_CT_LABELS, &label.mask())),
+
             Self::Translate(address, port) => {
-                code.extend(translate(NFT_NAT_DNAT, Some(*address), *port))
+                code.extend(translate(NFT_NAT_DNAT, Some(*address), *port));
             }
             Self::KeepDestination(field) => {
                 Expr::Field(*field).lower(known, code);
@@ -279,31 +237,32 @@ impl Statement {
             Self::TranslateSource(address, port) => {
                 code.extend(translate(NFT_NAT_SNAT, Some(*address), *port));
             }
-            Self::Masquerade => code.push(Bytecode {
-                name: c"masq",
-                attributes: Vec::new(),
-            }),
-            Self::NoTrack => code.push(Bytecode {
-                name: c"notrack",
-                attributes: Vec::new(),
-            }),
+            Self::Masquerade => code.push(without_attributes(c"masq")),
+            Self::NoTrack => code.push(without_attributes(c"notrack")),
+
             Self::ForwardToIngress => code.extend([meta(libc::NFT_META_IIF), forward()]),
             Self::ForwardTo(index) => code.extend([constant(*index), forward()]),
-            Self::DuplicateToIngress => {
-                code.push(meta(libc::NFT_META_IIF));
-                code.push(Bytecode {
-                    name: c"dup",
-                    attributes: vec![(sys::NFTNL_EXPR_DUP_SREG_DEV, U32(REG))],
-                });
-            }
+            Self::DuplicateToIngress => code.extend([meta(libc::NFT_META_IIF), duplicate()]),
+
             Self::Limit(rate) => code.push(limit(*rate)),
-            Self::Counter => code.push(Bytecode {
-                name: c"counter",
-                attributes: Vec::new(),
-            }),
+            Self::Counter => code.push(without_attributes(c"counter")),
             Self::Verdict(verdict) => code.push(verdict.lower()),
         }
     }
+}
+
+/// Loads the TCP flags, and clears all but `flags`.
+fn load_tcp_flags(flags: u8, known: &mut MatchedProtocols, code: &mut Vec<Bytecode>) {
+    known.require(Dependency::Protocol(None, IPPROTO_TCP), code);
+    code.push(load(TCP_FLAGS, REG));
+    code.push(mask(REG, &[flags]));
+}
+
+/// Loads the IPv4 flags and fragment offset, and clears all but `bits`.
+fn load_fragment_bits(bits: u16, known: &mut MatchedProtocols, code: &mut Vec<Bytecode>) {
+    known.require(Dependency::Ethertype(ETH_P_IP), code);
+    code.push(load(IP_FRAGMENT, REG));
+    code.push(mask(REG, &bits.to_be_bytes()));
 }
 
 impl Verdict {
@@ -345,13 +304,13 @@ impl Expr {
     /// Returns the register in which the value starts.
     fn register(self) -> u32 {
         match self {
-            Self::TimeAtEndOf(bytes) => next_register(
-                REG,
-                RawField {
+            Self::TimeAtEndOf(bytes) => {
+                let before_time = RawField {
                     len: bytes.len - KeyType::Time.len(),
                     ..bytes
-                },
-            ),
+                };
+                next_register(REG, before_time)
+            }
             _ => REG,
         }
     }
@@ -359,14 +318,12 @@ impl Expr {
     fn lower(self, known: &mut MatchedProtocols, code: &mut Vec<Bytecode>) {
         match self {
             Self::Field(field) => {
-                let (bytes, needs) = field.place();
-                known.require(needs, code);
+                let bytes = known.require_field(field, code);
                 code.push(load(bytes, REG));
             }
             Self::FieldPair(first, second) => {
-                let ((first, needs), (second, needs_too)) = (first.place(), second.place());
-                known.require(needs, code);
-                known.require(needs_too, code);
+                let first = known.require_field(first, code);
+                let second = known.require_field(second, code);
                 code.push(load(first, REG));
                 code.push(load(second, next_register(REG, first)));
             }
@@ -383,55 +340,21 @@ impl Expr {
                 code.push(load(first, REG));
                 code.push(load(second, next_register(REG, first)));
             }
-            Self::ProtocolPort | Self::ProtocolSourcePort => {
-                let port = if self == Self::ProtocolPort {
-                    DPORT
-                } else {
-                    SPORT
-                };
-                code.push(meta(libc::NFT_META_L4PROTO));
-                code.push(load(port, REG_SECOND));
+            Self::ProtocolPort => {
+                code.extend([meta(libc::NFT_META_L4PROTO), load(DPORT, REG_SECOND)]);
             }
-            Self::Jhash { of, modulus, seed } => {
-                let mut place = |bytes, code: &mut Vec<Bytecode>| match bytes {
-                    Part::Field(field) => {
-                        let (raw, needs) = field.place();
-                        known.require(needs, code);
-                        raw
-                    }
-                    Part::Raw(raw) => raw,
-                };
-                let len = match of {
-                    HashInput::One(bytes) => {
-                        let bytes = place(bytes, code);
-                        code.push(load(bytes, REG_HASHED));
-                        bytes.len
-                    }
-                    HashInput::Masked(bytes) => {
-                        let bytes = place(bytes, code);
-                        code.push(load(bytes, REG_HASHED));
-                        code.push(mask(REG_HASHED, &[0xff, 0xff, 0xff, 0]));
-                        bytes.len
-                    }
-                    HashInput::Both(first, second) => {
-                        let (first, second) = (place(first, code), place(second, code));
-                        code.push(load(first, REG_HASHED));
-                        code.push(load(second, next_register(REG_HASHED, first)));
-                        first.len.next_multiple_of(4) + second.len.next_multiple_of(4)
-                    }
-                };
-                code.push(Bytecode {
-                    name: c"hash",
-                    attributes: vec![
-                        (sys::NFTNL_EXPR_HASH_SREG, U32(REG_HASHED)),
-                        (sys::NFTNL_EXPR_HASH_DREG, U32(REG)),
-                        (sys::NFTNL_EXPR_HASH_LEN, U32(len)),
-                        (sys::NFTNL_EXPR_HASH_MODULUS, U32(modulus)),
-                        (sys::NFTNL_EXPR_HASH_SEED, U32(seed)),
-                        (sys::NFTNL_EXPR_HASH_TYPE, U32(NFT_HASH_JENKINS)),
-                    ],
-                });
+            Self::ProtocolSourcePort => {
+                code.extend([meta(libc::NFT_META_L4PROTO), load(SPORT, REG_SECOND)]);
             }
+            Self::Jhash {
+                of: input,
+                modulus,
+                seed,
+            } => {
+                let len = input.lower(known, code);
+                code.push(hash(len, modulus, seed));
+            }
+
             Self::InputInterface => code.push(meta(libc::NFT_META_IIF)),
             Self::InputName => code.push(meta(libc::NFT_META_IIFNAME)),
             Self::OutputInterface => code.push(meta(libc::NFT_META_OIF)),
@@ -444,27 +367,14 @@ impl Expr {
             Self::Mark => code.push(meta(libc::NFT_META_MARK)),
             Self::SocketGroup => code.push(meta(libc::NFT_META_SKGID)),
             Self::Protocol => code.push(meta(libc::NFT_META_PROTOCOL)),
-            Self::Ip4Fragment | Self::Ip4FragmentOffset => {
-                known.require(Dependency::Ethertype(ETH_P_IP), code);
-                code.push(load(
-                    RawField {
-                        base: Base::Network,
-                        offset: 6,
-                        len: 2,
-                    },
-                    REG,
-                ));
-                let bits: u16 = if self == Self::Ip4Fragment {
-                    0x3fff
-                } else {
-                    0x1fff
-                };
-                code.push(mask(REG, &bits.to_be_bytes()));
-            }
+
+            Self::Ip4Fragment => load_fragment_bits(IP_MF | IP_OFFSET, known, code),
+            Self::Ip4FragmentOffset => load_fragment_bits(IP_OFFSET, known, code),
             Self::Ip6Fragment => {
                 known.require(Dependency::Ethertype(ETH_P_IPV6), code);
                 code.push(fragment_header_present());
             }
+
             Self::TimeAtEndOf(bytes) => code.extend([
                 meta_into(NFT_META_TIME_NS, self.register()),
                 load(bytes, REG),
@@ -472,6 +382,32 @@ impl Expr {
             Self::TimeBits(bits) => {
                 code.push(meta(NFT_META_TIME_NS));
                 code.push(mask(REG, &bits.to_ne_bytes()));
+            }
+        }
+    }
+}
+
+impl HashInput {
+    /// Loads the input into [`REG_HASHED`], and returns its length in bytes.
+    fn lower(self, known: &mut MatchedProtocols, code: &mut Vec<Bytecode>) -> u32 {
+        match self {
+            Self::One(part) => {
+                let bytes = known.require_part(part, code);
+                code.push(load(bytes, REG_HASHED));
+                bytes.len
+            }
+            Self::Masked(part) => {
+                let bytes = known.require_part(part, code);
+                code.push(load(bytes, REG_HASHED));
+                code.push(mask(REG_HASHED, &[0xff, 0xff, 0xff, 0]));
+                bytes.len
+            }
+            Self::Both(first, second) => {
+                let first = known.require_part(first, code);
+                let second = known.require_part(second, code);
+                code.push(load(first, REG_HASHED));
+                code.push(load(second, next_register(REG_HASHED, first)));
+                first.len.next_multiple_of(4) + second.len.next_multiple_of(4)
             }
         }
     }
@@ -512,6 +448,19 @@ const TCP_URGENT_POINTER: RawField = RawField {
     offset: 18,
     len: 2,
 };
+const TCP_FLAGS: RawField = RawField {
+    base: Base::Transport,
+    offset: 13,
+    len: 1,
+};
+const IP_FRAGMENT: RawField = RawField {
+    base: Base::Network,
+    offset: 6,
+    len: 2,
+};
+/// The More Fragments flag and the fragment offset in [`IP_FRAGMENT`].
+const IP_MF: u16 = 0x2000;
+const IP_OFFSET: u16 = 0x1fff;
 const TCP_CHECKSUM_OFFSET: u32 = 16;
 const IP_CHECKSUM_OFFSET: u32 = 10;
 /// Bits of the TCP flags byte, from linux/tcp.h.
@@ -542,6 +491,7 @@ impl MatchedProtocols {
                 code.push(compare(Op::Eq, ARPHRD_ETHER.to_ne_bytes().to_vec()));
             }
             Dependency::Ethernet | Dependency::Nothing => {}
+
             // ARP tables see only ARP packets.
             Dependency::Ethertype(_) if self.family == Family::Arp => {}
             Dependency::Ethertype(ethertype) if self.ethertype != Some(ethertype) => {
@@ -554,6 +504,7 @@ impl MatchedProtocols {
                 code.push(compare(Op::Eq, value));
             }
             Dependency::Ethertype(_) => {}
+
             Dependency::Protocol(ethertype, protocol) => {
                 if let Some(ethertype) = ethertype {
                     self.require(Dependency::Ethertype(ethertype), code);
@@ -567,11 +518,25 @@ impl MatchedProtocols {
         }
     }
 
+    /// Adds the protocol matches for a named field, and returns its location.
+    fn require_field(&mut self, field: Field, code: &mut Vec<Bytecode>) -> RawField {
+        let (location, dependency) = field.place();
+        self.require(dependency, code);
+        location
+    }
+
+    fn require_part(&mut self, part: Part, code: &mut Vec<Bytecode>) -> RawField {
+        match part {
+            Part::Field(field) => self.require_field(field, code),
+            Part::Raw(raw) => raw,
+        }
+    }
+
     /// Records a protocol that a comparison has tested.
     fn note(&mut self, left: Expr, op: Op, right: &Value) {
         match (left, op, right) {
             (Expr::Protocol, Op::Eq, Value::Named2(ethertype, _)) => {
-                self.ethertype = Some(*ethertype)
+                self.ethertype = Some(*ethertype);
             }
             (Expr::L4Proto, Op::Eq, Value::Named(protocol, _)) => self.protocol = Some(*protocol),
             _ => {}
@@ -581,9 +546,9 @@ impl MatchedProtocols {
 
 /// Returns the kernel's protocol family number for an ethertype (see linux/netfilter.h).
 fn nfproto(ethertype: u16) -> u8 {
-    (if ethertype == ETH_P_IP {
-        libc::NFPROTO_IPV4
+    if ethertype == ETH_P_IP {
+        libc::NFPROTO_IPV4 as u8
     } else {
-        libc::NFPROTO_IPV6
-    }) as u8
+        libc::NFPROTO_IPV6 as u8
+    }
 }

@@ -20,7 +20,10 @@ const INITVAL: u32 = 0xdead_beef;
 /// digest).
 pub(crate) fn jhash(key: &[u8], initval: u32) -> u32 {
     let seed = INITVAL.wrapping_add(key.len() as u32).wrapping_add(initval);
-    let (mut a, mut b, mut c) = (seed, seed, seed);
+    let mut a = seed;
+    let mut b = seed;
+    let mut c = seed;
+
     let mut rest = key;
     while rest.len() > 12 {
         a = a.wrapping_add(word(&rest[0..4]));
@@ -32,6 +35,7 @@ pub(crate) fn jhash(key: &[u8], initval: u32) -> u32 {
     if rest.is_empty() {
         return c;
     }
+
     let mut last = [0u8; 12];
     last[..rest.len()].copy_from_slice(rest);
     a = a.wrapping_add(word(&last[0..4]));
@@ -92,6 +96,7 @@ impl Affinity {
             (_, IpAddr::V4(a), _) => jhash(&a.octets(), seed),
             (_, IpAddr::V6(a), _) => jhash(&a.octets(), seed),
         };
+
         ((u64::from(hash) * u64::from(slices)) >> 32) as u32
     }
 }

@@ -33,8 +33,8 @@ impl Sysctl {
     /// If this returns false even though `own` is correct, the `all` setting is overriding it. The
     /// agent must not change that setting.
     pub fn is_met(&self, own: u32, all: Option<u32>) -> bool {
-        let acts_as = own.max(all.unwrap_or(0));
-        self.accepted.contains(&acts_as) || self.or_more && acts_as > self.value
+        let effective = own.max(all.unwrap_or(0));
+        self.accepted.contains(&effective) || (self.or_more && effective > self.value)
     }
 }
 
@@ -44,98 +44,27 @@ impl Sysctl {
 /// `tracked` is true if any service uses connection tracking.
 pub fn for_interfaces(
     device: &str,
-    shared_device: &str,
+    macvlan: &str,
     has_v4: bool,
     has_v6: bool,
     tracked: bool,
 ) -> Vec<Sysctl> {
     let mut table = Vec::new();
     if tracked {
-        let of_conntrack = |name: &str, value, accepted, reason| Sysctl {
-            path: format!("net/netfilter/nf_conntrack_{name}"),
-            value,
-            accepted,
-            or_more: value > 1,
-            combined_with: None,
-            // The setting only exists once the rules have loaded conntrack.
-            optional: true,
-            reason,
-        };
-        table.push(of_conntrack(
-            "timestamp",
-            1,
-            &[1],
-            "lets `drain --wait` show the age of the remaining connections",
-        ));
-        table.push(of_conntrack(
-            "tcp_timeout_close_wait",
-            600,
-            &[600],
-            "a half-closed connection may wait a long time for its reply, also while its slice \
-             moves",
-        ));
+        table.extend(conntrack_settings());
     }
     if has_v4 {
-        table.push(combined(
-            V4,
-            device,
-            "arp_ignore",
-            1,
-            // 3 is not acceptable, because it replies for addresses on other interfaces unless they
-            // have host scope.
-            &[1, 2, 8],
-            "the service interface must not answer ARP requests for a VIP with its own MAC address",
-        ));
-        table.push(Sysctl {
-            combined_with: None,
-            // Set this for all interfaces, because replies may leave through any of them, including
-            // ones added later.
-            ..combined(
-                V4,
-                "all",
-                "arp_announce",
-                2,
-                &[2],
-                "ARP requests must not have a VIP as their sender, or the router would learn the \
-                 wrong MAC address for it",
-            )
-        });
+        table.extend(service_interface_settings(device));
     }
+
     // These are needed even without an IPv4 VIP, to stop the interface from answering ARP for the
     // host's own addresses.
-    table.push(combined(
-        V4,
-        shared_device,
-        "arp_ignore",
-        1,
-        // 2 is not acceptable, because a /32 has no neighbours in its subnet, so no ARP request
-        // would be answered.
-        &[1],
-        "the macvlan interface must not answer ARP requests for the host's own addresses with the \
-         cluster MAC",
-    ));
-    table.push(combined(
-        V4,
-        shared_device,
-        "arp_filter",
-        0,
-        &[0],
-        "routes use the service interface, so the filter would stop the macvlan interface from \
-         answering ARP requests",
-    ));
-    table.push(combined(
-        V4,
-        shared_device,
-        "proxy_arp",
-        0,
-        &[0],
-        "the macvlan interface must not answer proxy ARP with the cluster MAC",
-    ));
-    table.push(macvlan_forwarding(shared_device, false));
+    table.extend(macvlan_arp_settings(macvlan));
+    table.push(macvlan_forwarding(macvlan, false));
     if has_v4 {
         table.push(combined(
             V4,
-            shared_device,
+            macvlan,
             "rp_filter",
             2,
             &[2],
@@ -143,22 +72,113 @@ pub fn for_interfaces(
              so strict filtering would drop them",
         ));
     }
-    if !has_v6 {
-        let silent = single(
-            shared_device,
-            "disable_ipv6",
-            1,
-            "without an IPv6 VIP, the interface needs no link-local address and no multicast \
-             listener reports",
-        );
-        // The setting does not exist if IPv6 is disabled in the kernel (`ipv6.disable=1`).
-        table.push(Sysctl {
-            optional: true,
-            ..silent
-        });
-        return table;
+
+    if has_v6 {
+        table.extend(macvlan_ipv6_settings(macvlan));
+    } else {
+        table.push(ipv6_disabled(macvlan));
     }
-    let v6 = [
+    table
+}
+
+fn conntrack_settings() -> [Sysctl; 2] {
+    [
+        conntrack(
+            "timestamp",
+            1,
+            &[1],
+            "lets `drain --wait` show the age of the remaining connections",
+        ),
+        conntrack(
+            "tcp_timeout_close_wait",
+            600,
+            &[600],
+            "a half-closed connection may wait a long time for its reply, also while its slice \
+             moves",
+        ),
+    ]
+}
+
+fn service_interface_settings(device: &str) -> [Sysctl; 2] {
+    let arp_ignore = combined(
+        V4,
+        device,
+        "arp_ignore",
+        1,
+        // 3 is not acceptable, because it replies for addresses on other interfaces unless they
+        // have host scope.
+        &[1, 2, 8],
+        "the service interface must not answer ARP requests for a VIP with its own MAC address",
+    );
+
+    let arp_announce = Sysctl {
+        combined_with: None,
+        // Set this for all interfaces, because replies may leave through any of them, including
+        // ones added later.
+        ..combined(
+            V4,
+            "all",
+            "arp_announce",
+            2,
+            &[2],
+            "ARP requests must not have a VIP as their sender, or the router would learn the \
+             wrong MAC address for it",
+        )
+    };
+    [arp_ignore, arp_announce]
+}
+
+fn macvlan_arp_settings(macvlan: &str) -> [Sysctl; 3] {
+    [
+        combined(
+            V4,
+            macvlan,
+            "arp_ignore",
+            1,
+            // 2 is not acceptable, because a /32 has no neighbours in its subnet, so no ARP request
+            // would be answered.
+            &[1],
+            "the macvlan interface must not answer ARP requests for the host's own addresses with \
+             the cluster MAC",
+        ),
+        combined(
+            V4,
+            macvlan,
+            "arp_filter",
+            0,
+            &[0],
+            "routes use the service interface, so the filter would stop the macvlan interface from \
+             answering ARP requests",
+        ),
+        combined(
+            V4,
+            macvlan,
+            "proxy_arp",
+            0,
+            &[0],
+            "the macvlan interface must not answer proxy ARP with the cluster MAC",
+        ),
+    ]
+}
+
+fn ipv6_disabled(macvlan: &str) -> Sysctl {
+    let setting = single(
+        macvlan,
+        "disable_ipv6",
+        1,
+        "without an IPv6 VIP, the interface needs no link-local address and no multicast \
+         listener reports",
+    );
+
+    // The setting does not exist if IPv6 is disabled in the kernel (`ipv6.disable=1`).
+    Sysctl {
+        optional: true,
+        ..setting
+    }
+}
+
+fn macvlan_ipv6_settings(macvlan: &str) -> [Sysctl; 6] {
+    let settings = [
         (
             "disable_ipv6",
             0,
@@ -193,76 +213,74 @@ pub fn for_interfaces(
              on",
         ),
     ];
-    for (name, value, reason) in v6 {
-        table.push(single(shared_device, name, value, reason));
-    }
-    table
+
+    settings.map(|(name, value, reason)| single(macvlan, name, value, reason))
 }
 
 /// Returns all settings for a [`DesiredState`] except [`forwarding`], because only the host knows
 /// which interfaces lead to real servers. If `takes_v6` is false, the macvlan interface will have
 /// no IPv6 address.
-pub fn required_for(what: &DesiredState, takes_v6: bool) -> Vec<Sysctl> {
-    let has = |addresses: &[IpAddr], v4| addresses.iter().any(|address| address.is_ipv4() == v4);
-    let tracked = what.services.iter().any(|service| service.tracked);
-    let vips = &what.vips;
-    let mut table = for_interfaces(
-        &what.interface,
-        &what.macvlan,
-        has(vips, true),
-        has(vips, false) && takes_v6,
-        tracked,
-    );
-    if what.router {
-        let forwarding = path(V6, &what.macvlan, "forwarding");
-        let reason =
-            "neighbour advertisements carry the Router flag only if the interface forwards";
-        for setting in table
-            .iter_mut()
-            .filter(|setting| setting.path == forwarding)
-        {
-            *setting = single(&what.macvlan, "forwarding", 1, reason);
-        }
+pub fn required_for(wanted: &DesiredState, takes_v6: bool) -> Vec<Sysctl> {
+    let has_v4 = wanted.vips.iter().any(IpAddr::is_ipv4);
+    let has_v6 = wanted.vips.iter().any(IpAddr::is_ipv6) && takes_v6;
+    let tracked = wanted.services.iter().any(|service| service.tracked);
+    let mut table = for_interfaces(&wanted.interface, &wanted.macvlan, has_v4, has_v6, tracked);
+
+    if wanted.router {
+        enable_router_flag(&mut table, &wanted.macvlan);
     }
-    if has(vips, true) {
+
+    if has_v4 {
         let reason =
             "replies of other hosts to local clients come from a VIP, which is a local address";
-        table.extend(
-            [what.macvlan.as_str(), "lo"]
-                .map(|interface| combined(V4, interface, "accept_local", 1, &[1], reason)),
-        );
+        for interface in [wanted.macvlan.as_str(), "lo"] {
+            table.push(combined(V4, interface, "accept_local", 1, &[1], reason));
+        }
     }
-    if what.cluster_mac.is_multicast() {
+
+    if wanted.cluster_mac.is_multicast() {
         const NAME: &str = "drop_unicast_in_l2_multicast";
         let reason = "while the nftables rules are flushed, the host must not accept packets sent \
                       to a multicast cluster MAC";
-        table.extend(has(vips, true).then(|| combined(V4, &what.interface, NAME, 1, &[1], reason)));
-        table.extend(
-            (has(vips, false) && takes_v6).then(|| single(&what.interface, NAME, 1, reason)),
-        );
+        if has_v4 {
+            table.push(combined(V4, &wanted.interface, NAME, 1, &[1], reason));
+        }
+        if has_v6 {
+            table.push(single(&wanted.interface, NAME, 1, reason));
+        }
     }
-    if let Some(Gateway {
-        interface,
-        macvlan,
-        addresses,
-        ..
-    }) = &what.gateway
-    {
-        let more = for_interfaces(
-            interface,
-            macvlan,
-            has(addresses, true),
-            has(addresses, false),
-            false,
-        );
+
+    if let Some(gateway) = &wanted.gateway {
+        let mut settings = gateway_settings(gateway);
         // Skip duplicates, because one of the settings applies to all interfaces.
-        table.extend(
-            more.into_iter()
-                .filter(|new| !table.iter().any(|old| old.path == new.path))
-                .collect::<Vec<_>>(),
-        );
+        settings.retain(|new| !table.iter().any(|old| old.path == new.path));
+        table.extend(settings);
     }
     table
+}
+
+/// Turns on the macvlan interface's IPv6 forwarding, if the table has that setting.
+fn enable_router_flag(table: &mut [Sysctl], macvlan: &str) {
+    let forwarding = path(V6, macvlan, "forwarding");
+    let reason = "neighbour advertisements carry the Router flag only if the interface forwards";
+    for setting in table {
+        if setting.path == forwarding {
+            *setting = single(macvlan, "forwarding", 1, reason);
+        }
+    }
+}
+
+fn gateway_settings(gateway: &Gateway) -> Vec<Sysctl> {
+    let has_v4 = gateway.addresses.iter().any(IpAddr::is_ipv4);
+    let has_v6 = gateway.addresses.iter().any(IpAddr::is_ipv6);
+    let tracked = false;
+    for_interfaces(
+        &gateway.interface,
+        &gateway.macvlan,
+        has_v4,
+        has_v6,
+        tracked,
+    )
 }
 
 /// Returns the setting for IPv4 forwarding on a macvlan interface.
@@ -273,6 +291,7 @@ pub fn macvlan_forwarding(device: &str, is_enabled: bool) -> Sysctl {
         "while the nftables rules are flushed, the host must not forward packets that were flooded \
          to all hosts"
     };
+
     // The kernel only checks the setting of the ingress interface.
     Sysctl {
         path: path(V4, device, "forwarding"),
@@ -323,6 +342,7 @@ pub fn forwarding<'a>(
                 )
             });
         }
+
         if has_v6 {
             table.push(Sysctl {
                 // Before Linux 6.17 there is only a global setting. It also changes how the host
@@ -346,6 +366,19 @@ const V6: &str = "ipv6";
 
 fn path(family: &str, device: &str, name: &str) -> String {
     format!("net/{family}/conf/{device}/{name}")
+}
+
+fn conntrack(name: &str, value: u32, accepted: &'static [u32], reason: &'static str) -> Sysctl {
+    Sysctl {
+        path: format!("net/netfilter/nf_conntrack_{name}"),
+        value,
+        accepted,
+        or_more: value > 1,
+        combined_with: None,
+        // The setting only exists once the rules have loaded conntrack.
+        optional: true,
+        reason,
+    }
 }
 
 /// Builds a setting whose effective value is the maximum of itself and the `all` setting. For

@@ -16,23 +16,30 @@ impl Ruleset {
     pub fn to_nft(&self) -> String {
         let mut out = String::new();
         for table in &self.tables {
-            let name = format!("{} {}", table.family.name(), table.name);
-            out.push_str("# Replace any existing table in the same transaction.\n");
-            line(&mut out, 0, &format!("table {name}"));
-            line(&mut out, 0, &format!("delete table {name}\n"));
-            line(&mut out, 0, &format!("table {name} {{"));
-            line(&mut out, 1, &format!("comment \"{}\"", table.comment));
-            for set in &table.sets {
-                out.push('\n');
-                set.write(&mut out);
-            }
-            for chain in &table.chains {
-                out.push('\n');
-                chain.write(&mut out);
-            }
-            out.push_str("}\n");
+            table.write(&mut out);
         }
         out
+    }
+}
+
+impl Table {
+    fn write(&self, out: &mut String) {
+        let name = format!("{} {}", self.family.name(), self.name);
+        out.push_str("# Replace any existing table in the same transaction.\n");
+        line(out, 0, &format!("table {name}"));
+        line(out, 0, &format!("delete table {name}\n"));
+
+        line(out, 0, &format!("table {name} {{"));
+        line(out, 1, &format!("comment \"{}\"", self.comment));
+        for set in &self.sets {
+            out.push('\n');
+            set.write(out);
+        }
+        for chain in &self.chains {
+            out.push('\n');
+            chain.write(out);
+        }
+        out.push_str("}\n");
     }
 }
 
@@ -41,6 +48,7 @@ impl Set {
         line(out, 1, &format!("# {}", self.why));
         let kind = if self.data.is_some() { "map" } else { "set" };
         line(out, 1, &format!("{kind} {} {{", self.name));
+
         line(out, 2, &self.declaration());
         if let Some(size) = self.size {
             line(out, 2, &format!("size {size}"));
@@ -55,24 +63,32 @@ impl Set {
             line(out, 2, &format!("timeout {}", duration(after.as_millis())));
         }
         line(out, 2, &format!("comment \"{}\"", self.comment));
+
         if !self.elements.is_empty() {
-            out.push_str("\t\telements = { ");
-            let mut width = 16;
-            for (n, element) in self.elements.iter().enumerate() {
-                let text = element.to_nft();
-                if n > 0 && width + text.len() + 2 > COLUMNS {
-                    out.push_str(",\n\t\t             ");
-                    width = 29;
-                } else if n > 0 {
-                    out.push_str(", ");
-                    width += 2;
-                }
-                width += text.len();
-                out.push_str(&text);
-            }
-            out.push_str(" }\n");
+            self.write_elements(out);
         }
         line(out, 1, "}");
+    }
+
+    /// Writes the list of elements, wrapped at [`COLUMNS`].
+    fn write_elements(&self, out: &mut String) {
+        out.push_str("\t\telements = { ");
+
+        let mut width = 16;
+        for (n, element) in self.elements.iter().enumerate() {
+            let text = element.to_nft();
+            if n > 0 && width + text.len() + 2 > COLUMNS {
+                out.push_str(",\n\t\t             ");
+                width = 29;
+            } else if n > 0 {
+                out.push_str(", ");
+                width += 2;
+            }
+            width += text.len();
+            out.push_str(&text);
+        }
+
+        out.push_str(" }\n");
     }
 }
 
@@ -84,6 +100,7 @@ impl Chain {
         if let Some(hook) = &self.hook {
             line(out, 2, &hook.to_nft());
         }
+
         for rule in &self.rules {
             line(out, 2, &format!("# {}", rule.why));
             line(out, 2, &rule.to_nft());
@@ -238,48 +255,30 @@ impl Statement {
     fn to_nft(&self) -> String {
         match self {
             Self::Compare(left, op, right) => {
-                let op = match op {
-                    // nft requires an explicit operator after `&`.
-                    Op::Eq
-                        if matches!(
-                            left,
-                            Expr::Ip4Fragment
-                                | Expr::Ip4FragmentOffset
-                                | Expr::Bits(..)
-                                | Expr::Bits4(..)
-                        ) =>
-                    {
-                        "== "
-                    }
-                    Op::Eq => "",
-                    Op::Ne => "!= ",
-                    Op::Lt => "< ",
-                };
+                let op = op.to_nft(*left);
                 format!("{} {op}{}", left.to_nft(), right.to_nft())
             }
             Self::In(left, set) => format!("{} @{set}", left.to_nft()),
             Self::Vmap(left, map) => format!("{} vmap @{map}", left.to_nft()),
+
             Self::Add(set, key) => format!("add @{set} {{ {} }}", key.to_nft()),
             Self::Update(set, key) => format!("update @{set} {{ {} }}", key.to_nft()),
-            Self::UpdateMap(map, key, number, time) => {
-                let time = time.map(|time| format!(" timeout {}", duration(time.as_millis())));
+            Self::UpdateMap(map, key, number, timeout) => {
+                let timeout = match timeout {
+                    Some(timeout) => format!(" timeout {}", duration(timeout.as_millis())),
+                    None => String::new(),
+                };
                 format!(
-                    "update @{map} {{ {}{} : {number:#x} }}",
-                    key.to_nft(),
-                    time.unwrap_or_default()
+                    "update @{map} {{ {}{timeout} : {number:#x} }}",
+                    key.to_nft()
                 )
             }
             Self::DeleteFromMap(map, key, number) => {
                 format!("delete @{map} {{ {} : {number:#x} }}", key.to_nft())
             }
+
             Self::SetMac(field, mac) => format!("{} set {mac}", field.to_nft()),
-            Self::SetRaw(place, bytes) => {
-                format!(
-                    "{} set {}",
-                    place.to_nft(),
-                    Value::Raw(bytes.clone()).to_nft()
-                )
-            }
+            Self::SetRaw(place, bytes) => format!("{} set {}", place.to_nft(), hex(bytes)),
             Self::SetMacFrom(field, key, map) => {
                 format!("{} set {} map @{map}", field.to_nft(), key.to_nft())
             }
@@ -290,6 +289,7 @@ impl Statement {
             Self::SetPriority(class) => format!("meta priority set {class:#x}"),
             Self::SetMarkFrom(expr) => format!("meta mark set {}", expr.to_nft()),
             Self::SetMarkFromMap(key, map) => format!("meta mark set {} map @{map}", key.to_nft()),
+
             Self::TcpFinOrRst => "tcp flags fin,rst".into(),
             Self::TcpSyn => "tcp flags syn / fin,syn,rst,ack".into(),
             Self::TcpNotSyn => "tcp flags != syn / fin,syn,rst,ack".into(),
@@ -298,6 +298,7 @@ impl Statement {
             Self::CtReply => "ct direction reply".into(),
             Self::SetLabel(label) => format!("ct label set {}", *label as u32),
             Self::HasLabel(label) => format!("ct label {}", *label as u32),
+
             Self::SetDestination(address) => format!("ip daddr set {address}"),
             Self::KeepDestination(field) => {
                 let family = if *field == Field::IpDaddr {
@@ -313,12 +314,30 @@ impl Statement {
             Self::TranslateSource(address, port) => format!("snat {}", nat_target(*address, *port)),
             Self::Masquerade => "masquerade".into(),
             Self::NoTrack => "notrack".into(),
+
             Self::ForwardToIngress => "fwd to iif".into(),
             Self::ForwardTo(index) => format!("fwd to numgen random mod 1 offset {index}"),
             Self::DuplicateToIngress => "dup to iif".into(),
             Self::Limit(rate) => format!("limit rate {rate}/second burst {rate} packets"),
             Self::Counter => "counter".into(),
             Self::Verdict(verdict) => verdict.to_nft(),
+        }
+    }
+}
+
+impl Op {
+    /// Formats the operator that follows `left`, with a trailing space unless it is omitted.
+    fn to_nft(self, left: Expr) -> &'static str {
+        let is_masked = matches!(
+            left,
+            Expr::Ip4Fragment | Expr::Ip4FragmentOffset | Expr::Bits(..) | Expr::Bits4(..)
+        );
+        match self {
+            // nft requires an explicit operator after `&`.
+            Op::Eq if is_masked => "== ",
+            Op::Eq => "",
+            Op::Ne => "!= ",
+            Op::Lt => "< ",
         }
     }
 }
@@ -348,18 +367,9 @@ impl Expr {
             Self::ProtocolPort => "meta l4proto . th dport".into(),
             Self::ProtocolSourcePort => "meta l4proto . th sport".into(),
             Self::Jhash { of, modulus, seed } => {
-                let of = match of {
-                    HashInput::One(bytes) => bytes.to_nft(),
-                    HashInput::Masked(Part::Field(field)) => {
-                        format!("{} & 255.255.255.0", field.to_nft())
-                    }
-                    HashInput::Masked(raw) => format!("{} & 0xffffff00", raw.to_nft()),
-                    HashInput::Both(first, second) => {
-                        format!("{} . {}", first.to_nft(), second.to_nft())
-                    }
-                };
-                format!("jhash {of} mod {modulus} seed {seed:#x}")
+                format!("jhash {} mod {modulus} seed {seed:#x}", of.to_nft())
             }
+
             Self::InputInterface => "iif".into(),
             Self::InputName => "iifname".into(),
             Self::OutputInterface => "oif".into(),
@@ -372,11 +382,27 @@ impl Expr {
             Self::Mark => "meta mark".into(),
             Self::SocketGroup => "meta skgid".into(),
             Self::Protocol => "meta protocol".into(),
+
             Self::Ip4Fragment => "ip frag-off & 0x3fff".into(),
             Self::Ip4FragmentOffset => "ip frag-off & 0x1fff".into(),
             Self::Ip6Fragment => "exthdr frag".into(),
             Self::TimeAtEndOf(_) => "meta time".into(),
             Self::TimeBits(bits) => format!("meta time & {}", time(bits)),
+        }
+    }
+}
+
+impl HashInput {
+    fn to_nft(self) -> String {
+        match self {
+            HashInput::One(bytes) => bytes.to_nft(),
+            HashInput::Masked(Part::Field(field)) => {
+                format!("{} & 255.255.255.0", field.to_nft())
+            }
+            HashInput::Masked(raw) => format!("{} & 0xffffff00", raw.to_nft()),
+            HashInput::Both(first, second) => {
+                format!("{} . {}", first.to_nft(), second.to_nft())
+            }
         }
     }
 }
@@ -488,15 +514,17 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 /// Formats milliseconds as nft's parser expects: units in descending order, omitting those that are
 /// zero.
 fn duration(ms: u128) -> String {
-    let mut text = String::new();
-    let mut rest = ms;
-    for (unit, name) in [
+    const UNITS: [(u128, &str); 5] = [
         (86_400_000, "d"),
         (3_600_000, "h"),
         (60_000, "m"),
         (1_000, "s"),
         (1, "ms"),
-    ] {
+    ];
+
+    let mut text = String::new();
+    let mut rest = ms;
+    for (unit, name) in UNITS {
         if rest >= unit {
             let _ = write!(text, "{}{name}", rest / unit);
             rest %= unit;

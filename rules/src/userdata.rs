@@ -78,6 +78,30 @@ impl KeyType {
     }
 }
 
+impl DataType {
+    /// Returns the byte order that nft stores for a map's data.
+    fn order(self) -> u32 {
+        match self {
+            DataType::Verdict => ORDER_NONE,
+            DataType::Mac => ORDER_NETWORK,
+            DataType::Mark => ORDER_HOST,
+        }
+    }
+
+    /// Returns the data's `typeof` expression, encoded as nft stores it.
+    fn declared_by(self) -> Vec<u8> {
+        match self {
+            DataType::Verdict => expression_userdata(EXPR_VERDICT, &[]),
+            DataType::Mac => {
+                expression_userdata(EXPR_PAYLOAD, &numbers(&[PROTO_ETHER, ETHER_DADDR]))
+            }
+            DataType::Mark => {
+                expression_userdata(EXPR_META, &numbers(&[libc::NFT_META_MARK as u32]))
+            }
+        }
+    }
+}
+
 /// Encodes a payload expression. The parameters are the protocol and field (both unset), the base,
 /// and the offset and length in bits.
 fn payload_userdata(raw: RawField) -> Vec<u8> {
@@ -92,6 +116,7 @@ fn payload_userdata(raw: RawField) -> Vec<u8> {
 fn expression_userdata(kind: u32, parts: &[u8]) -> Vec<u8> {
     const TYPEOF_EXPR: u32 = 0;
     const TYPEOF_DATA: u32 = 1;
+
     let mut data = Vec::new();
     put_u32(&mut data, TYPEOF_EXPR, kind);
     put(&mut data, TYPEOF_DATA, parts);
@@ -110,10 +135,7 @@ fn numbers(parameters: &[u32]) -> Vec<u8> {
 impl Set {
     /// Whether user data from the kernel has this set's declaration, with any comment.
     pub(crate) fn is_declared_by(&self, found: &[u8]) -> bool {
-        let is_declaration = |(kind, _): &(u32, &[u8])| *kind != sys::NFTNL_UDATA_SET_COMMENT;
-        entries(&self.userdata())
-            .filter(is_declaration)
-            .eq(entries(found).filter(is_declaration))
+        declaration_entries(&self.userdata()).eq(declaration_entries(found))
     }
 
     /// Encodes the key's byte order and expression, and the set's comment, as user data.
@@ -124,37 +146,26 @@ impl Set {
             sys::NFTNL_UDATA_SET_KEYBYTEORDER,
             self.key.order(),
         );
-        match self.data {
-            None => {}
-            Some(DataType::Verdict) => {
-                put_u32(&mut data, sys::NFTNL_UDATA_SET_DATABYTEORDER, ORDER_NONE)
-            }
-            Some(DataType::Mac) => {
-                put_u32(&mut data, sys::NFTNL_UDATA_SET_DATABYTEORDER, ORDER_NETWORK)
-            }
-            Some(DataType::Mark) => {
-                put_u32(&mut data, sys::NFTNL_UDATA_SET_DATABYTEORDER, ORDER_HOST)
-            }
+        if let Some(data_type) = self.data {
+            put_u32(
+                &mut data,
+                sys::NFTNL_UDATA_SET_DATABYTEORDER,
+                data_type.order(),
+            );
         }
+
         if let Some(expression) = self.key.declared_by() {
             put(&mut data, sys::NFTNL_UDATA_SET_KEY_TYPEOF, &expression);
         }
-        if let Some(kind) = self.data {
-            let expression = match kind {
-                DataType::Verdict => expression_userdata(EXPR_VERDICT, &[]),
-                DataType::Mac => {
-                    expression_userdata(EXPR_PAYLOAD, &numbers(&[PROTO_ETHER, ETHER_DADDR]))
-                }
-                DataType::Mark => {
-                    expression_userdata(EXPR_META, &numbers(&[libc::NFT_META_MARK as u32]))
-                }
-            };
+        if let Some(data_type) = self.data {
             // nft stores no expression for sets declared with `type` instead of `typeof`.
             if self.key.is_typeof() {
+                let expression = data_type.declared_by();
                 put(&mut data, sys::NFTNL_UDATA_SET_DATA_TYPEOF, &expression);
             }
             put_u32(&mut data, sys::NFTNL_UDATA_SET_DATA_INTERVAL, 0);
         }
+
         put_text(&mut data, sys::NFTNL_UDATA_SET_COMMENT, &self.comment);
         data
     }
@@ -176,6 +187,11 @@ impl Table {
         put_text(&mut data, sys::NFTNL_UDATA_TABLE_COMMENT, &self.comment);
         data
     }
+}
+
+/// Returns all entries of a set's user data except its comment.
+fn declaration_entries(data: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    entries(data).filter(|(kind, _)| *kind != sys::NFTNL_UDATA_SET_COMMENT)
 }
 
 /// Returns the type and the value of each entry.

@@ -55,6 +55,25 @@ pub(super) fn conntrack(key: i32) -> Bytecode {
     }
 }
 
+/// Matches if any of `bits` is set in a property of the packet's connection.
+pub(super) fn ct_has_any(key: i32, bits: &[u8]) -> [Bytecode; 3] {
+    [
+        conntrack(key),
+        mask(REG, bits),
+        compare(Op::Ne, vec![0; bits.len()]),
+    ]
+}
+
+pub(super) fn set_conntrack(key: i32) -> Bytecode {
+    Bytecode {
+        name: c"ct",
+        attributes: vec![
+            (sys::NFTNL_EXPR_CT_KEY, U32(key as u32)),
+            (sys::NFTNL_EXPR_CT_SREG, U32(REG)),
+        ],
+    }
+}
+
 pub(super) fn set_meta(key: i32) -> Bytecode {
     Bytecode {
         name: c"meta",
@@ -92,6 +111,29 @@ pub(super) fn lookup(set: &str) -> Bytecode {
     }
 }
 
+/// Looks up the loaded value in a map, and stores the element's data in `register`.
+pub(super) fn map_lookup(map: &str, register: u32) -> Bytecode {
+    let mut code = lookup(map);
+    code.attributes
+        .push((sys::NFTNL_EXPR_LOOKUP_DREG, U32(register)));
+    code
+}
+
+/// Hashes the first `len` bytes of [`REG_HASHED`].
+pub(super) fn hash(len: u32, modulus: u32, seed: u32) -> Bytecode {
+    Bytecode {
+        name: c"hash",
+        attributes: vec![
+            (sys::NFTNL_EXPR_HASH_SREG, U32(REG_HASHED)),
+            (sys::NFTNL_EXPR_HASH_DREG, U32(REG)),
+            (sys::NFTNL_EXPR_HASH_LEN, U32(len)),
+            (sys::NFTNL_EXPR_HASH_MODULUS, U32(modulus)),
+            (sys::NFTNL_EXPR_HASH_SEED, U32(seed)),
+            (sys::NFTNL_EXPR_HASH_TYPE, U32(NFT_HASH_JENKINS)),
+        ],
+    }
+}
+
 /// Applies a dynamic set operation, using the value in `register` as the key.
 pub(super) fn dynset(op: i32, set: &str, register: u32) -> Bytecode {
     Bytecode {
@@ -110,23 +152,18 @@ pub(super) fn dynset_with_data(
     op: i32,
     map: &str,
     number: u32,
-    time: Option<Duration>,
+    timeout: Option<Duration>,
 ) -> [Bytecode; 2] {
-    let data = Bytecode {
-        name: c"immediate",
-        attributes: vec![
-            (sys::NFTNL_EXPR_IMM_DREG, U32(REG_DATA)),
-            (
-                sys::NFTNL_EXPR_IMM_DATA,
-                Bytes(number.to_ne_bytes().to_vec()),
-            ),
-        ],
-    };
+    let data = immediate_into(Bytes(number.to_ne_bytes().to_vec()), REG_DATA);
+
     let mut code = dynset(op, map, REG);
     code.attributes
         .push((sys::NFTNL_EXPR_DYNSET_SREG_DATA, U32(REG_DATA)));
-    let time = time.map(|time| (sys::NFTNL_EXPR_DYNSET_TIMEOUT, U64(time.as_millis() as u64)));
-    code.attributes.extend(time);
+    if let Some(timeout) = timeout {
+        let timeout_ms = timeout.as_millis() as u64;
+        code.attributes
+            .push((sys::NFTNL_EXPR_DYNSET_TIMEOUT, U64(timeout_ms)));
+    }
     [data, code]
 }
 
@@ -138,12 +175,14 @@ pub(super) fn translate(kind: u32, address: Option<IpAddr>, port: Option<u16>) -
         Some(IpAddr::V6(a)) => (libc::NFPROTO_IPV6, Some(a.octets().to_vec())),
         None => (libc::NFPROTO_INET, None),
     };
+
     let mut code = Vec::new();
     let mut attributes = vec![
         (sys::NFTNL_EXPR_NAT_TYPE, U32(kind)),
         (sys::NFTNL_EXPR_NAT_FAMILY, U32(family as u32)),
     ];
     let mut flags = 0;
+
     if let Some(bytes) = bytes {
         code.push(immediate(Bytes(bytes)));
         attributes.push((sys::NFTNL_EXPR_NAT_REG_ADDR_MIN, U32(REG)));
@@ -151,19 +190,15 @@ pub(super) fn translate(kind: u32, address: Option<IpAddr>, port: Option<u16>) -
         attributes.push((sys::NFTNL_EXPR_NAT_REG_ADDR_MAX, U32(REG)));
         flags |= NF_NAT_RANGE_MAP_IPS;
     }
+
     if let Some(port) = port {
         let register = if address.is_some() { REG_DATA } else { REG };
-        code.push(Bytecode {
-            name: c"immediate",
-            attributes: vec![
-                (sys::NFTNL_EXPR_IMM_DREG, U32(register)),
-                (sys::NFTNL_EXPR_IMM_DATA, Bytes(port.to_be_bytes().to_vec())),
-            ],
-        });
+        code.push(immediate_into(Bytes(port.to_be_bytes().to_vec()), register));
         attributes.push((sys::NFTNL_EXPR_NAT_REG_PROTO_MIN, U32(register)));
         attributes.push((sys::NFTNL_EXPR_NAT_REG_PROTO_MAX, U32(register)));
         flags |= NF_NAT_RANGE_PROTO_SPECIFIED;
     }
+
     attributes.push((sys::NFTNL_EXPR_NAT_FLAGS, U32(flags)));
     code.push(Bytecode {
         name: c"nat",
@@ -291,11 +326,30 @@ pub(super) fn forward() -> Bytecode {
     }
 }
 
+/// Like [`forward`], but sends a copy.
+pub(super) fn duplicate() -> Bytecode {
+    Bytecode {
+        name: c"dup",
+        attributes: vec![(sys::NFTNL_EXPR_DUP_SREG_DEV, U32(REG))],
+    }
+}
+
+pub(super) fn without_attributes(name: &'static CStr) -> Bytecode {
+    Bytecode {
+        name,
+        attributes: Vec::new(),
+    }
+}
+
 pub(super) fn immediate(data: Attribute) -> Bytecode {
+    immediate_into(data, REG)
+}
+
+fn immediate_into(data: Attribute, register: u32) -> Bytecode {
     Bytecode {
         name: c"immediate",
         attributes: vec![
-            (sys::NFTNL_EXPR_IMM_DREG, U32(REG)),
+            (sys::NFTNL_EXPR_IMM_DREG, U32(register)),
             (sys::NFTNL_EXPR_IMM_DATA, data),
         ],
     }

@@ -9,6 +9,7 @@ impl Field {
     /// Returns the location of the field and the match that must precede loading it.
     pub(super) fn place(self) -> (RawField, Dependency) {
         use Base::{Link, Network, Transport};
+
         let (base, offset, len, needs) = match self {
             Self::EtherDaddr => (Link, 0, 6, Dependency::Ethernet),
             Self::EtherSaddr => (Link, 6, 6, Dependency::Ethernet),

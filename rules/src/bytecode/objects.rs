@@ -69,22 +69,17 @@ impl KeyType {
 impl Set {
     /// Returns the kernel flags for this set.
     pub(crate) fn flags(&self) -> u32 {
-        let timeout = if self.timeout == Timeout::Never {
-            0
-        } else {
-            libc::NFT_SET_TIMEOUT
-        };
-        let map = if self.data.is_some() {
-            libc::NFT_SET_MAP
-        } else {
-            0
-        };
-        let dynamic = if self.filled == ElementSource::ByCommits {
-            0
-        } else {
-            libc::NFT_SET_EVAL
-        };
-        (timeout | map | dynamic) as u32
+        let mut flags = 0;
+        if self.timeout != Timeout::Never {
+            flags |= libc::NFT_SET_TIMEOUT;
+        }
+        if self.data.is_some() {
+            flags |= libc::NFT_SET_MAP;
+        }
+        if self.filled != ElementSource::ByCommits {
+            flags |= libc::NFT_SET_EVAL;
+        }
+        flags as u32
     }
 }
 
