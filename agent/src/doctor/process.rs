@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::mem;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 
-use nix::libc;
+use nix::sys::socket::{getsockopt, sockopt};
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
 /// A process that owns a socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,37 +72,16 @@ pub fn owners(inodes: &BTreeSet<u64>) -> BTreeMap<u64, Owner> {
 fn receives_destination(pid: i32, descriptor: i32) -> Option<bool> {
     let socket = duplicate_fd(pid, descriptor)?;
     let options = [
-        (libc::IPPROTO_IP, libc::IP_PKTINFO),
-        (libc::IPPROTO_IP, libc::IP_RECVORIGDSTADDR),
-        (libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO),
+        getsockopt(&socket, sockopt::Ipv4PacketInfo),
+        getsockopt(&socket, sockopt::Ipv4OrigDstAddr),
+        getsockopt(&socket, sockopt::Ipv6RecvPacketInfo),
     ];
-    let is_set = |(level, option)| {
-        let (mut value, mut length) = (0i32, mem::size_of::<i32>() as libc::socklen_t);
-        // SAFETY: both pointers refer to local variables, and `length` is the size of `value`.
-        let result = unsafe {
-            libc::getsockopt(
-                socket.as_raw_fd(),
-                level,
-                option,
-                (&raw mut value).cast(),
-                &raw mut length,
-            )
-        };
-        result == 0 && value != 0
-    };
-    Some(options.into_iter().any(is_set))
+    Some(options.contains(&Ok(true)))
 }
 
 /// Duplicates a socket descriptor from another process without affecting that process
 /// (pidfd_getfd(2)).
 fn duplicate_fd(pid: i32, descriptor: i32) -> Option<OwnedFd> {
-    let own = |number: libc::c_long| {
-        let number = i32::try_from(number).ok().filter(|number| *number >= 0)?;
-        // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
-        Some(unsafe { OwnedFd::from_raw_fd(number) })
-    };
-    // SAFETY: the syscall takes only integers and returns a descriptor or an error.
-    let process = own(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })?;
-    // SAFETY: this syscall also takes only integers and returns a descriptor or an error.
-    own(unsafe { libc::syscall(libc::SYS_pidfd_getfd, process.as_raw_fd(), descriptor, 0) })
+    let process = pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()?;
+    pidfd_getfd(&process, descriptor, PidfdGetfdFlags::empty()).ok()
 }
