@@ -9,16 +9,19 @@ use nix::sys::socket::SockaddrStorage;
 pub const IPV6_MTU: u32 = 1280;
 
 pub fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
-    let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
-    v4.or(address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip())))
+    if let Some(v4) = address.as_sockaddr_in() {
+        return Some(IpAddr::V4(v4.ip()));
+    }
+    address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip()))
 }
 
 /// Returns the addresses of the given interface, or of all interfaces if `None`. The result is
 /// empty if they cannot be listed.
-pub fn list(device: Option<&str>) -> impl Iterator<Item = IpAddr> {
-    let all = nix::ifaddrs::getifaddrs().into_iter().flatten();
-    all.filter(move |it| device.is_none_or(|name| it.interface_name == name))
-        .filter_map(|it| ip(&it.address?))
+pub fn list(interface: Option<&str>) -> impl Iterator<Item = IpAddr> {
+    let entries = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    entries
+        .filter(move |entry| interface.is_none_or(|name| entry.interface_name == name))
+        .filter_map(|entry| ip(&entry.address?))
 }
 
 /// Opens a UDP socket in the address family of `to`.

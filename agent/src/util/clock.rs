@@ -28,7 +28,7 @@ impl AsRawFd for Timer {
 /// away.
 pub struct Alarm {
     timer: AsyncFd<Timer>,
-    set: Option<Time>,
+    armed_for: Option<Time>,
 }
 
 impl Alarm {
@@ -41,33 +41,33 @@ impl Alarm {
         let timer = unsafe { AsyncFd::register_with_interest(Timer(timer), Interest::READABLE) };
         Ok(Alarm {
             timer: timer.map_err(io::Error::from)?,
-            set: None,
+            armed_for: None,
         })
     }
 
     /// Waits until the given time.
     pub async fn wait(&mut self, until: Time) {
         while now() < until {
-            if self.set != Some(until) && self.set(until).is_err() {
+            if self.armed_for != Some(until) && self.arm(until).is_err() {
                 // This is only a fallback. Arming should not fail, since the kernel has already
                 // accepted this timer.
-                return tokio::time::sleep(until.since(now())).await;
+                tokio::time::sleep(until.since(now())).await;
+                return;
             }
-            let Ok(mut rung) = self.timer.readable().await else {
+
+            let Ok(mut readiness) = self.timer.readable().await else {
                 return;
             };
-            rung.clear_ready();
+            readiness.clear_ready();
         }
     }
 
     /// Rearms the timer, which also clears any earlier expiry.
-    fn set(&mut self, until: Time) -> nix::Result<()> {
-        let at = Expiration::OneShot(TimeSpec::from(Duration::from_nanos(until.0)));
-        self.timer
-            .get_ref()
-            .0
-            .set(at, TimerSetTimeFlags::TFD_TIMER_ABSTIME)?;
-        self.set = Some(until);
+    fn arm(&mut self, until: Time) -> nix::Result<()> {
+        let expiration = Expiration::OneShot(TimeSpec::from(Duration::from_nanos(until.0)));
+        let Timer(timer) = self.timer.get_ref();
+        timer.set(expiration, TimerSetTimeFlags::TFD_TIMER_ABSTIME)?;
+        self.armed_for = Some(until);
         Ok(())
     }
 }

@@ -7,7 +7,8 @@ use std::{env, fs};
 use nix::sys::statvfs::{FsFlags, statvfs};
 
 /// How to make the network sysctls writable.
-pub const WRITABLE_SYSCTLS: &str = "make /proc/sys/net writable: use `--security-opt unmask=/proc/sys` with Podman, \
+pub const WRITABLE_SYSCTLS: &str = "make /proc/sys/net writable: \
+    use `--security-opt unmask=/proc/sys` with Podman, \
      `--security-opt systempaths=unconfined` with Docker, a privileged container on Kubernetes, \
      or ReadWritePaths=/proc/sys/net in a systemd unit";
 
@@ -24,10 +25,12 @@ pub enum Environment {
 
 impl Environment {
     pub fn detect() -> Self {
-        match fs::read_to_string("/proc/self/uid_map") {
-            Ok(map) if !map.split_whitespace().eq(["0", "0", "4294967295"]) => Self::Unprivileged,
-            _ if is_application_container() => Self::Container,
-            _ => Self::Host,
+        if is_in_user_namespace() {
+            Self::Unprivileged
+        } else if is_application_container() {
+            Self::Container
+        } else {
+            Self::Host
         }
     }
 
@@ -61,16 +64,23 @@ impl Environment {
     }
 }
 
+/// The initial user namespace maps all user IDs to themselves.
+fn is_in_user_namespace() -> bool {
+    fs::read_to_string("/proc/self/uid_map")
+        .is_ok_and(|map| !map.split_whitespace().eq(["0", "0", "4294967295"]))
+}
+
 /// Returns whether this is a container that runs one application, as opposed to one that boots
 /// systemd.
 pub fn is_application_container() -> bool {
-    let is_marked = ["/.dockerenv", "/run/.containerenv"]
+    let has_marker_file = ["/.dockerenv", "/run/.containerenv"]
         .iter()
-        .any(|file| Path::new(file).exists())
-        || ["container", "KUBERNETES_SERVICE_HOST"]
-            .iter()
-            .any(|name| env::var_os(name).is_some());
-    is_marked && !Path::new("/run/systemd/system").exists()
+        .any(|file| Path::new(file).exists());
+    let has_marker_variable = ["container", "KUBERNETES_SERVICE_HOST"]
+        .iter()
+        .any(|name| env::var_os(name).is_some());
+
+    (has_marker_file || has_marker_variable) && !Path::new("/run/systemd/system").exists()
 }
 
 /// Returns whether this process is a container's main process, whose children are killed when it

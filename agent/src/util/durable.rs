@@ -28,7 +28,8 @@ pub struct OwnerNotKept {
 
 impl fmt::Display for OwnerNotKept {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (file, Self { uid, gid, .. }) = (self.file.display(), self);
+        let Self { file, uid, gid } = self;
+        let file = file.display();
         write!(
             f,
             "onemac is not allowed to keep the owner and group of {file}; run `chown {uid}:{gid} \
@@ -43,17 +44,26 @@ pub fn create(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     new.as_file_mut().write_all(bytes)?;
     new.as_file().sync_all()?;
     new.persist_noclobber(path)?;
-    sync_directory(parent(path)).inspect_err(|_| drop(fs::remove_file(path)))
+
+    let result = sync_directory(parent(path));
+    if result.is_err() {
+        let _ = fs::remove_file(path);
+    }
+    result
 }
 
 /// Creates a directory and any missing parents.
 pub fn create_directory(path: &Path) -> io::Result<()> {
-    let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
-    let missing: Vec<&Path> = path.ancestors().take_while(is_missing).collect();
+    let missing: Vec<&Path> = path
+        .ancestors()
+        .take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists())
+        .collect();
+
     fs::create_dir_all(path)?;
-    missing
-        .into_iter()
-        .try_for_each(|dir| sync_directory(parent(dir)))
+    for dir in missing {
+        sync_directory(parent(dir))?;
+    }
+    Ok(())
 }
 
 /// Replaces a file, or the target of a symlink, and keeps its mode, owner and group. A missing file
@@ -71,19 +81,24 @@ pub fn replace_like(
 ) -> io::Result<Option<OwnerNotKept>> {
     let mut new = temporary_file(path, PRIVATE)?;
     new.as_file_mut().write_all(bytes)?;
+
     let warning = match fs::metadata(original) {
-        Ok(original) if copy_access(new.as_file(), &original)? => None,
-        Ok(original) => Some(OwnerNotKept {
-            file: path.into(),
-            uid: original.uid(),
-            gid: original.gid(),
-        }),
+        Ok(original) => {
+            let is_owner_kept = copy_access(new.as_file(), &original)?;
+            (!is_owner_kept).then(|| OwnerNotKept {
+                file: path.into(),
+                uid: original.uid(),
+                gid: original.gid(),
+            })
+        }
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         Err(error) => return Err(error),
     };
+
     new.as_file().sync_all()?;
     new.persist(path)?;
-    sync_directory(parent(path)).map(|()| warning)
+    sync_directory(parent(path))?;
+    Ok(warning)
 }
 
 /// Removes a file.
@@ -98,10 +113,9 @@ pub fn sync(path: &Path) -> io::Result<()> {
     sync_if_supported(&File::open(&target)?)?;
     sync_directory(parent(&target))?;
     if path.is_symlink() {
-        sync_directory(parent(path))
-    } else {
-        Ok(())
+        sync_directory(parent(path))?;
     }
+    Ok(())
 }
 
 /// Creates a file such as `.cluster.yaml.Xa31bQ.tmp` next to `path`. It is deleted unless it is
@@ -112,6 +126,7 @@ fn temporary_file(path: &Path, mode: u32) -> io::Result<NamedTempFile> {
     prefix.push(".");
     let mut builder = tempfile::Builder::new();
     builder.prefix(&prefix).suffix(".tmp");
+
     // Unlike `tempfile_in`, this leaves the temporary name out of error messages.
     builder.make_in(parent(path), |name| {
         File::options()
@@ -144,17 +159,10 @@ fn sync_directory(path: &Path) -> io::Result<()> {
 
 /// Some file systems cannot sync a directory, and read-only ones have nothing to sync.
 fn sync_if_supported(file: &File) -> io::Result<()> {
-    match file.sync_all() {
-        Err(error)
-            if matches!(
-                error.kind(),
-                ErrorKind::InvalidInput | ErrorKind::ReadOnlyFilesystem
-            ) =>
-        {
-            Ok(())
-        }
-        result => result,
-    }
+    file.sync_all().or_else(|error| match error.kind() {
+        ErrorKind::InvalidInput | ErrorKind::ReadOnlyFilesystem => Ok(()),
+        _ => Err(error),
+    })
 }
 
 #[cfg(test)]

@@ -56,14 +56,13 @@ impl Failure {
 
     /// Returns the message to print to standard error, if any.
     pub fn message(&self) -> Option<String> {
-        // File errors get no prefix, because editors and scripts expect the line to start with the
-        // file name.
-        let name = if matches!(self, Failure::File(_)) {
-            ""
-        } else {
-            "onemac: "
-        };
-        (!matches!(self, Failure::AlreadyReported(_))).then(|| format!("{name}{self}"))
+        match self {
+            Failure::AlreadyReported(_) => None,
+            // File errors get no prefix, because editors and scripts expect the line to start with
+            // the file name.
+            Failure::File(_) => Some(self.to_string()),
+            _ => Some(format!("onemac: {self}")),
+        }
     }
 
     pub fn failed(what: impl Display) -> Self {

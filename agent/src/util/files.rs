@@ -15,17 +15,23 @@ use crate::util::error::Result;
 /// synced: see [`super::durable`] for files that must outlast a boot.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
-    let opened = fs::File::options()
+    let result = write_private(&new, bytes).and_then(|()| fs::rename(&new, path));
+
+    // Remove the temporary file on failure, since a partial file would keep a full disk full.
+    if result.is_err() {
+        let _ = fs::remove_file(&new);
+    }
+    result
+}
+
+fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = fs::File::options()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(0o600)
-        .open(&new);
-    let written = opened.and_then(|mut file| file.write_all(bytes));
-    // Remove the temporary file on failure, since a partial file would keep a full disk full.
-    written
-        .and_then(|()| fs::rename(&new, path))
-        .inspect_err(|_| drop(fs::remove_file(&new)))
+        .open(path)?;
+    file.write_all(bytes)
 }
 
 /// Atomically writes a value to a file as JSON.
@@ -65,41 +71,47 @@ impl Origin {
     /// Returns whether a file with this origin is still valid. Returns an error if it belongs to
     /// another network namespace that still exists.
     pub fn is_valid(&self, file: &Path) -> Result<bool> {
-        let (
-            Origin {
-                boot,
-                namespace: here,
-            },
-            namespace,
-        ) = (Origin::current(), &self.namespace);
-        if self.boot == boot && *namespace != here && namespace_exists(namespace) {
+        let current = Origin::current();
+        if self.boot != current.boot {
+            return Ok(false);
+        }
+
+        let namespace = &self.namespace;
+        let here = &current.namespace;
+        if namespace != here && namespace_exists(namespace) {
             let file = file.display();
             return Err(failed!(
                 "{file} belongs to an agent in another network namespace ({namespace}; this one \
                  is {here}); run the command in that namespace, or use a different --run-dir"
             ));
         }
-        Ok(self.boot == boot && *namespace == here)
+        Ok(namespace == here)
     }
 }
 
 /// Returns whether a network namespace still exists, meaning that it has a process or a name. Its
 /// settings disappear with it, for example when a container is killed and restarted.
 fn namespace_exists(namespace: &str) -> bool {
-    let entries = |dir: &str| {
-        fs::read_dir(dir)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|entry| entry.path())
-    };
-    // Assume that a process whose namespace cannot be read might be in it.
-    let has_it = |process: PathBuf| match fs::read_link(process.join("ns/net")) {
-        Ok(its) => its.display().to_string() == namespace,
+    entries("/proc").any(|process| may_be_in_namespace(&process, namespace))
+        || entries("/run/netns").any(|file| names_namespace(&file, namespace))
+}
+
+fn entries(dir: &str) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
+}
+
+fn may_be_in_namespace(process: &Path, namespace: &str) -> bool {
+    match fs::read_link(process.join("ns/net")) {
+        Ok(target) => target.display().to_string() == namespace,
+        // Assume that a process whose namespace cannot be read might be in it.
         Err(error) => error.kind() == ErrorKind::PermissionDenied,
-    };
-    let is_it = |name: PathBuf| {
-        fs::metadata(name).is_ok_and(|its| format!("net:[{}]", its.ino()) == namespace)
-    };
-    entries("/proc").any(has_it) || entries("/run/netns").any(is_it)
+    }
+}
+
+fn names_namespace(file: &Path, namespace: &str) -> bool {
+    fs::metadata(file).is_ok_and(|metadata| format!("net:[{}]", metadata.ino()) == namespace)
 }

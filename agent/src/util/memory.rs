@@ -12,20 +12,20 @@ use crate::util::container::Environment;
 /// Current pages, most importantly the binary itself, are faulted in immediately. Future pages are
 /// locked on first use, since each thread's stack would otherwise take up two MiB.
 pub fn lock() -> Result<(), String> {
-    let on_fault = MlockAllFlags::MCL_FUTURE | MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);
-    let lock = |flags| mlockall(flags).map_err(|error| format!("mlockall: {error}"));
+    check_lock_allowed()?;
 
-    check_lock_allowed()
-        .and_then(|()| lock(MlockAllFlags::MCL_CURRENT))
-        .and_then(|()| lock(on_fault))
+    let on_fault = MlockAllFlags::MCL_FUTURE | MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);
+    for flags in [MlockAllFlags::MCL_CURRENT, on_fault] {
+        mlockall(flags).map_err(|error| format!("mlockall: {error}"))?;
+    }
+    Ok(())
 }
 
 /// Returns an error if this process is not allowed to lock all of its memory.
 pub fn check_lock_allowed() -> Result<(), String> {
     // With a finite limit, some later allocation would fail, which is worse than a slow page fault.
-    let limit = getrlimit(Resource::RLIMIT_MEMLOCK)
-        .map_err(|e| e.to_string())?
-        .0;
+    let (limit, _) = getrlimit(Resource::RLIMIT_MEMLOCK).map_err(|error| error.to_string())?;
+
     // In a user namespace, the capability does not lift the limit.
     let is_exempt = has_cap_ipc_lock() && Environment::detect() != Environment::Unprivileged;
     if limit != RLIM_INFINITY && !is_exempt {

@@ -22,9 +22,12 @@ pub const NAMED_CONNECTIONS: usize = 3;
 
 /// Names the clients of some of `total` connections, as in " (from 192.0.2.7:4000 and 2 more)".
 pub fn format_clients(clients: &[std::net::SocketAddr], total: u32) -> String {
+    if clients.is_empty() {
+        return String::new();
+    }
+
     let names: Vec<String> = clients.iter().map(ToString::to_string).collect();
     match (total as usize).saturating_sub(names.len()) {
-        _ if names.is_empty() => String::new(),
         0 => format!(" (from {})", names.join(", ")),
         more => format!(" (from {} and {more} more)", names.join(", ")),
     }
@@ -58,21 +61,25 @@ pub fn format_age(seconds: u64) -> String {
 
 /// Returns a key for natural sort order, in which numbers within a name are compared by value.
 pub fn natural_sort_key(name: &str) -> Vec<(u64, String)> {
-    let mut parts = vec![(0_u64, String::new())];
+    // Each part is a number followed by some text, which may be empty.
+    let mut parts = Vec::new();
+    let mut number = 0_u64;
+    let mut text = String::new();
+
     for letter in name.chars() {
-        // Each part is a number followed by some text, which may be empty.
-        let last = parts.len() - 1;
         match letter.to_digit(10) {
-            Some(digit) if parts[last].1.is_empty() => {
-                parts[last].0 = parts[last]
-                    .0
-                    .saturating_mul(10)
-                    .saturating_add(digit.into());
+            Some(digit) if text.is_empty() => {
+                number = number.saturating_mul(10).saturating_add(digit.into());
             }
-            Some(digit) => parts.push((digit.into(), String::new())),
-            None => parts[last].1.push(letter),
+            Some(digit) => {
+                parts.push((number, std::mem::take(&mut text)));
+                number = digit.into();
+            }
+            None => text.push(letter),
         }
     }
+
+    parts.push((number, text));
     parts
 }
 
@@ -82,15 +89,19 @@ pub fn wrap_words<'a>(
     width: usize,
     indent: usize,
 ) -> Vec<String> {
-    let (mut rows, mut row) = (Vec::new(), words.next().unwrap_or_default().to_owned());
+    let mut rows = Vec::new();
+    let mut row = words.next().unwrap_or_default().to_owned();
+
     for word in words {
         if row.chars().count() + word.chars().count() >= width {
-            rows.push(std::mem::replace(&mut row, " ".repeat(indent)));
+            rows.push(row);
+            row = " ".repeat(indent);
         } else {
             row.push(' ');
         }
         row += word;
     }
+
     rows.push(row);
     rows
 }

@@ -41,6 +41,7 @@ pub fn without_realtime<T: Send>(work: impl Fn() -> T + Sync) -> T {
                 let _ = onemac_checks::drop_realtime_priority();
                 work()
             });
+
         match spawned {
             Ok(thread) => thread
                 .join()

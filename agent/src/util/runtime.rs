@@ -16,8 +16,6 @@ pub fn runtime() -> Result<tokio::runtime::Runtime> {
 /// Spawns a detached thread with the given name.
 pub fn thread(name: &str, run: impl FnOnce() + Send + 'static) -> Result<Thread> {
     let spawned = std::thread::Builder::new().name(name.into()).spawn(run);
-    Ok(spawned
-        .map_err(cannot!("start the thread `{name}`"))?
-        .thread()
-        .clone())
+    let handle = spawned.map_err(cannot!("start the thread `{name}`"))?;
+    Ok(handle.thread().clone())
 }

@@ -11,7 +11,9 @@ macro_rules! print {
 }
 
 macro_rules! println {
-    ($($text:tt)*) => { $crate::util::stdout::write(format_args!("{}\n", format_args!($($text)*))) };
+    ($($text:tt)*) => {
+        $crate::util::stdout::write(format_args!("{}\n", format_args!($($text)*)))
+    };
 }
 
 /// Writes all of the text, or exits with code 1 on failure.
@@ -25,9 +27,7 @@ pub fn write(text: fmt::Arguments<'_>) {
 
 /// Prints a value as JSON.
 pub fn print_json(value: &impl serde::Serialize) -> Result<()> {
-    println!(
-        "{}",
-        serde_json::to_string_pretty(value).map_err(Failure::failed)?
-    );
+    let json = serde_json::to_string_pretty(value).map_err(Failure::failed)?;
+    println!("{json}");
     Ok(())
 }
