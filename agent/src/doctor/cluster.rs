@@ -7,8 +7,18 @@ use crate::observe::conditions::switch_to_relay_mode;
 use crate::observe::summary::group_warnings;
 
 pub fn check(report: &mut Report, status: &Status) {
-    let program = &status.process;
-    if program.version == version_text() {
+    check_version(report, status);
+
+    // Report the agent's warnings first, because they explain any check that is missing below.
+    report_warnings(report, status);
+
+    note_untested_delivery(report, status);
+    report_view_and_lease(report, status);
+    report_heartbeats(report, status);
+}
+
+fn check_version(report: &mut Report, status: &Status) {
+    if status.process.version == version_text() {
         report.good(
             format!(
                 "the agent is running: host {} of cluster {}, {}",
@@ -20,14 +30,16 @@ pub fn check(report: &mut Report, status: &Status) {
         report.note(
             format!(
                 "the agent runs version {}, but this binary is version {}",
-                program.version,
+                status.process.version,
                 version_text()
             ),
             "the binary was replaced after the agent started",
             "run `onemac restart`",
         );
     }
-    // Report the agent's warnings first, because they explain any check that is missing below.
+}
+
+fn report_warnings(report: &mut Report, status: &Status) {
     for group in group_warnings(status) {
         let what = group.what.join("; ");
         report.bad(
@@ -36,9 +48,13 @@ pub fn check(report: &mut Report, status: &Status) {
             group.remedy,
         );
     }
+
     for note in &status.notes {
         report.note(&*note.what, "reported by the agent", &*note.advice);
     }
+}
+
+fn note_untested_delivery(report: &mut Report, status: &Status) {
     if status.receivers.is_none() && !status.has_seen_a_peer() {
         report.note(
             "whether the network delivers VIP traffic to this host is untested until a second \
@@ -48,16 +64,20 @@ pub fn check(report: &mut Report, status: &Status) {
             format!(
                 "start the agent on another host; if clients get no reply, use `link: relay`: {}, \
                  and also on hosts that join later",
-                switch_to_relay_mode(&program.config)
+                switch_to_relay_mode(&status.process.config)
             ),
         );
     }
+}
+
+fn report_view_and_lease(report: &mut Report, status: &Status) {
     if status.view.agreed {
         report.good(
             "the hosts agree on which of them are up",
             "a host takes over slices only after all hosts agree",
         );
     }
+
     if status.lease_ms > 0 {
         report.good(
             format!(
@@ -67,12 +87,16 @@ pub fn check(report: &mut Report, status: &Status) {
             "the kernel accepts VIP traffic only while the agent renews the lease",
         );
     }
+}
+
+fn report_heartbeats(report: &mut Report, status: &Status) {
     let heard: Vec<String> = status
         .hosts
         .iter()
         .filter(|host| host.alive && host.name != status.host)
         .filter_map(|host| Some(format!("{} {} ms ago", host.name, host.heard_ms?)))
         .collect();
+
     if !heard.is_empty() {
         report.good(
             format!(

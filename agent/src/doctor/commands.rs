@@ -8,7 +8,7 @@ use std::path::Path;
 
 use nix::net::if_::if_nametoindex;
 use onemac_checks::{is_unaffected, look_up_user};
-use onemac_config::{CheckKind, Service};
+use onemac_config::{Check, CheckKind, ClusterConfig, Service};
 use onemac_import::scripts::{
     Analysis, CannotRun, File, INSTALL_DROP_IN, IS_ACTIVE, analyse, without_env,
 };
@@ -20,23 +20,30 @@ use crate::config::instance::names;
 /// How much of a script is examined.
 const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 
+/// A role hook, or the `on_event` command.
+struct Hook<'a> {
+    /// How messages refer to the hook.
+    name: String,
+    command: &'a [String],
+    user: Option<&'a str>,
+}
+
 pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
-    let mut hooks = Vec::new();
+    let is_rehearsal = site.agent.is_none();
+
     for service in &site.config.services {
-        let name = &service.name;
-        check_health_checks(report, service, site.agent.is_none());
-        let hook = |hook: &'_ onemac_config::RoleHook| (hook.command.clone(), hook.user.clone());
-        hooks.extend(
-            service
-                .role_hooks
-                .iter()
-                .map(|it| (format!("a role hook of service {name}"), hook(it))),
-        );
-        for interface in service
-            .track_interfaces
-            .iter()
-            .filter(|it| if_nametoindex(it.as_str()).is_err())
-        {
+        check_health_checks(report, service, is_rehearsal);
+        check_tracked_interfaces(report, service);
+    }
+    for hook in hooks(site.config) {
+        check_hook(report, hook, unit, is_rehearsal);
+    }
+}
+
+fn check_tracked_interfaces(report: &mut Report, service: &Service) {
+    let name = &service.name;
+    for interface in &service.track_interfaces {
+        if if_nametoindex(interface.as_str()).is_err() {
             report.note(
                 format!("service {name} tracks the interface {interface}, which does not exist"),
                 "this host counts as unhealthy for the service until that interface is up",
@@ -44,115 +51,130 @@ pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
             );
         }
     }
-    if !site.config.on_event.is_empty() {
-        hooks.push((
-            "the `on_event` command".into(),
-            (site.config.on_event.clone(), None),
-        ));
+}
+
+fn hooks(config: &ClusterConfig) -> Vec<Hook<'_>> {
+    let mut hooks = Vec::new();
+    for service in &config.services {
+        for hook in &service.role_hooks {
+            hooks.push(Hook {
+                name: format!("a role hook of service {}", service.name),
+                command: &hook.command,
+                user: hook.user.as_deref(),
+            });
+        }
     }
-    for (name, (command, user)) in hooks {
-        let analysis = analyse(&command, Some(find_program));
-        if let Some((why, advice)) = start_problem(&analysis, user.as_deref()) {
-            report.bad(format!("{name} cannot run"), why, advice);
-            continue;
-        }
-        let program = without_env(&command).first().map_or("", String::as_str);
-        report.good(
-            format!("{program} exists, for {name}"),
-            "hooks are not run by this command",
+
+    if !config.on_event.is_empty() {
+        hooks.push(Hook {
+            name: "the `on_event` command".into(),
+            command: &config.on_event,
+            user: None,
+        });
+    }
+    hooks
+}
+
+fn check_hook(report: &mut Report, hook: Hook<'_>, unit: Option<&Unit>, is_rehearsal: bool) {
+    let name = hook.name;
+    let analysis = analyse(hook.command, Some(find_program));
+    if let Some((why, advice)) = start_problem(&analysis, hook.user) {
+        report.bad(format!("{name} cannot run"), why, advice);
+        return;
+    }
+
+    let program = without_env(hook.command).first().map_or("", String::as_str);
+    report.good(
+        format!("{program} exists, for {name}"),
+        "hooks are not run by this command",
+    );
+
+    let subject = format!("{name}, {program},");
+    report_address_search(report, &subject, &analysis, is_rehearsal);
+    if analysis.controls_keepalived {
+        let why = "that has no effect on onemac, and a keepalived that is started again would \
+                   compete for the VIPs";
+        report.note(
+            format!("{subject} stops or restarts keepalived"),
+            why,
+            "remove that command",
         );
-        report_address_search(
-            report,
-            &format!("{name}, {program},"),
-            &analysis,
-            site.agent.is_none(),
+    }
+
+    if unit.is_some_and(Unit::is_sandboxed) && !is_unaffected(hook.command) {
+        report_sandboxed_hook(report, &subject, &analysis, is_rehearsal);
+    }
+}
+
+fn report_sandboxed_hook(
+    report: &mut Report,
+    subject: &str,
+    analysis: &Analysis,
+    is_rehearsal: bool,
+) {
+    let what = format!("{subject} runs in the sandbox of the systemd unit");
+    if let Some(reason) = &analysis.needs_drop_in {
+        // A running agent reports the hooks that do fail, so a guess is not counted against it.
+        report.add(
+            is_rehearsal,
+            what,
+            format!("it {reason}, which the sandbox prevents"),
+            drop_in_advice(),
         );
-        if analysis.controls_keepalived {
-            let why = "that has no effect on onemac, and a keepalived that is started again would \
-                       compete for the VIPs";
-            report.note(
-                format!("{name}, {program}, stops or restarts keepalived"),
-                why,
-                "remove that command",
-            );
-        }
-        if !unit.is_some_and(Unit::is_sandboxed) || is_unaffected(&command) {
-            continue;
-        }
-        let what = format!("{name}, {program}, runs in the sandbox of the systemd unit");
-        match analysis.needs_drop_in {
-            // A running agent reports the hooks that do fail, so a guess is not counted against it.
-            Some(reason) => {
-                report.add(
-                    site.agent.is_none(),
-                    what,
-                    format!("it {reason}, which the sandbox prevents"),
-                    drop_in_advice(),
-                );
-            }
-            None if site.agent.is_none() => {
-                report.note(
-                    what,
-                    "a hook cannot write files, send mail, or use ssh or sudo there",
-                    format!("if it does, {}", drop_in_advice()),
-                );
-            }
-            None => {}
-        }
+    } else if is_rehearsal {
+        report.note(
+            what,
+            "a hook cannot write files, send mail, or use ssh or sudo there",
+            format!("if it does, {}", drop_in_advice()),
+        );
     }
 }
 
 fn check_health_checks(report: &mut Report, service: &Service, is_rehearsal: bool) {
-    let own = service
-        .check
-        .iter()
-        .enumerate()
-        .map(|(index, check)| (check_name(service, index), check));
-    let of_servers = service.backends.iter().flat_map(|backends| {
-        backends.check.iter().chain(
-            backends
-                .servers
-                .iter()
-                .filter_map(|server| server.check.as_ref()),
-        )
-    });
-    let of_servers = of_servers.map(|check| {
-        (
-            format!("a check for the real servers of service {}", service.name),
-            check,
-        )
-    });
-    for (name, check) in own.chain(of_servers) {
-        let CheckKind::Exec { command, user } = &check.kind else {
-            continue;
-        };
-        let analysis = analyse(command, Some(find_program));
-        if let Some((why, advice)) = start_problem(&analysis, user.as_deref()) {
-            report.bad(
-                format!("{name} cannot run"),
-                why,
-                format!("{advice}; or remove the check, which keepalived would ignore"),
-            );
-        } else if analysis.controls_keepalived {
-            report.bad(
-                format!(
-                    "{name} stops or restarts keepalived, which causes no failover under onemac"
-                ),
-                "only the exit status of a check counts",
-                "copy the script, replace that command with `exit 1`, and enter the copy as the \
-                 check's `command`",
-            );
-        } else if analysis.tests_keepalived {
-            report.add(
-                is_rehearsal,
-                format!("{name} tests whether keepalived is running"),
-                "without keepalived, it would fail on every host",
-                "remove that test",
-            );
-        }
-        if !check.active_only {
-            report_address_search(report, &name, &analysis, is_rehearsal);
-        }
+    for (index, check) in service.check.iter().enumerate() {
+        check_health_check(report, &check_name(service, index), check, is_rehearsal);
+    }
+
+    let Some(backends) = &service.backends else {
+        return;
+    };
+    let name = format!("a check for the real servers of service {}", service.name);
+    let server_checks = backends.servers.iter().flat_map(|server| &server.check);
+    for check in backends.check.iter().chain(server_checks) {
+        check_health_check(report, &name, check, is_rehearsal);
+    }
+}
+
+fn check_health_check(report: &mut Report, name: &str, check: &Check, is_rehearsal: bool) {
+    let CheckKind::Exec { command, user } = &check.kind else {
+        return;
+    };
+
+    let analysis = analyse(command, Some(find_program));
+    if let Some((why, advice)) = start_problem(&analysis, user.as_deref()) {
+        report.bad(
+            format!("{name} cannot run"),
+            why,
+            format!("{advice}; or remove the check, which keepalived would ignore"),
+        );
+    } else if analysis.controls_keepalived {
+        report.bad(
+            format!("{name} stops or restarts keepalived, which causes no failover under onemac"),
+            "only the exit status of a check counts",
+            "copy the script, replace that command with `exit 1`, and enter the copy as the \
+             check's `command`",
+        );
+    } else if analysis.tests_keepalived {
+        report.add(
+            is_rehearsal,
+            format!("{name} tests whether keepalived is running"),
+            "without keepalived, it would fail on every host",
+            "remove that test",
+        );
+    }
+
+    if !check.active_only {
+        report_address_search(report, name, &analysis, is_rehearsal);
     }
 }
 
@@ -206,10 +228,10 @@ fn start_problem(analysis: &Analysis, user: Option<&str>) -> Option<(String, &'s
             format!("`{file}` is not an executable file"),
             "make it executable with `chmod +x`",
         )),
-        None => Some((
-            look_up_user(user?).err()?,
-            "create the user, or correct `user`",
-        )),
+        None => {
+            let unknown_user = look_up_user(user?).err()?;
+            Some((unknown_user, "create the user, or correct `user`"))
+        }
     }
 }
 
@@ -227,23 +249,36 @@ fn inspect(path: &Path) -> Option<File> {
     let metadata = match fs::metadata(path) {
         Ok(metadata) => metadata,
         // An unprivileged user may be unable to look.
-        Err(error) => {
-            return (error.kind() == ErrorKind::PermissionDenied).then_some(File {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            return Some(File {
                 is_executable: true,
                 text: None,
             });
         }
+        Err(_) => return None,
     };
-    let mut bytes = Vec::new();
-    let is_read = metadata.is_file()
-        && fs::File::open(path)
-            .and_then(|file| file.take(MAX_SCRIPT_BYTES).read_to_end(&mut bytes))
-            .is_ok();
+
+    let text = if metadata.is_file() {
+        read_script(path)
+    } else {
+        None
+    };
     Some(File {
         is_executable: metadata.is_file() && metadata.permissions().mode() & 0o111 != 0,
-        text: (is_read && !bytes.contains(&0))
-            .then(|| String::from_utf8_lossy(&bytes).into_owned()),
+        text,
     })
+}
+
+/// Returns the beginning of a file, unless it is unreadable or binary.
+fn read_script(path: &Path) -> Option<String> {
+    let file = fs::File::open(path).ok()?;
+    let mut bytes = Vec::new();
+    file.take(MAX_SCRIPT_BYTES).read_to_end(&mut bytes).ok()?;
+
+    if bytes.contains(&0) {
+        return None;
+    }
+    Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 #[cfg(test)]

@@ -3,9 +3,10 @@
 
 use std::net::{IpAddr, UdpSocket};
 
-use onemac_config::{Backends, Engine};
-use onemac_core::delivery::{IpVersion, PerVersion};
+use onemac_config::{Engine, Link};
+use onemac_core::delivery::IpVersion;
 use onemac_ipvs::Ipvs;
+use onemac_rules::DesiredState;
 
 use super::site::Site;
 use super::unit::Unit;
@@ -16,22 +17,34 @@ use crate::config::setup;
 use crate::control::messages::Status;
 use crate::director::engine;
 use crate::director::initial_state;
-use crate::kernel::internal_interfaces::{self, ExternalNetwork};
+use crate::kernel::internal_interfaces;
 use crate::kernel::link::{Links, ServiceInterface};
 use crate::kernel::{conflict, describe_vip_conflict, ethtool, interface_modes, sysctl, trial};
 use crate::observe::conditions::KernelFault;
 use crate::observe::warnings::Warnings;
 use crate::util::addresses::{self, IPV6_MTU};
+use crate::util::error::Failure;
+
+/// Who uses the VIPs before the agent starts.
+enum VipUse {
+    Unused,
+    /// This machine serves a VIP with the cluster's MAC address.
+    ServedBy {
+        mac: String,
+    },
+    Conflict(Failure),
+    ProbeFailed(Failure),
+}
 
 /// Checks the config file that the running agent was started with.
 pub async fn check_running_agent(report: &mut Report, status: &Status) {
     let file = &status.process.config;
-    let read = setup::load_config(file);
-    let found = read.and_then(|config| {
+    let loaded = setup::load_config(file).and_then(|config| {
         let host = setup::pick_host(&config, Some(&status.host))?.clone();
         Ok((config, host))
     });
-    match found {
+
+    match loaded {
         Ok((config, host)) => {
             let site = Site {
                 file,
@@ -58,66 +71,93 @@ impl Site<'_> {
         files::check(report, self, unit.as_ref());
         self.check_ipvs(report);
         commands::check(report, self, unit.as_ref());
+
         if self.agent.is_none() {
             let is_migration = keepalived::manages(&self.config.vips);
             if is_migration && unit.is_some() {
                 keepalived::check_boot(report);
             }
             rehearsal::check(report, self, unit.as_ref(), is_migration).await;
+
             if is_migration && !keepalived::manages(&self.config.vips) {
-                return report.bad(
+                report.bad(
                     "keepalived has stopped while the health checks were being tried",
                     "a check script has probably stopped it, in a way that was not recognised",
                     "run `systemctl start keepalived` now; then give onemac a copy of the script \
                      that runs `exit 1` instead",
                 );
+                return;
             }
         }
-        if self
-            .config
-            .services
-            .iter()
-            .any(|service| service.cut_connections)
-        {
+
+        let services = &self.config.services;
+        if services.iter().any(|service| service.cut_connections) {
             machine::check_socket_destruction(report);
         }
+
         let links = match Links::open() {
             Ok(links) => links,
             Err(error) => {
-                return report.bad(
+                report.bad(
                     "the interfaces cannot be listed",
                     error.to_string(),
                     "this needs root",
                 );
+                return;
             }
         };
         self.check_gossip(report, &links).await;
-        let service = match self.agent {
+        if let Some(service) = self.find_service_interface(report, &links).await {
+            self.check_interface(report, &links, &service).await;
+        }
+
+        self.check_servers(report);
+
+        // A running agent reports these itself.
+        if self.agent.is_none() {
+            for note in self.config.notes() {
+                report.note(note.what, "this follows from the config file", note.advice);
+            }
+        }
+    }
+
+    /// Looks up the service interface, and reports it if that fails.
+    async fn find_service_interface(
+        &self,
+        report: &mut Report,
+        links: &Links,
+    ) -> Option<ServiceInterface> {
+        let lookup = if self.agent.is_some() {
             // The agent tracks a renamed interface itself, and warns about it.
-            Some(_) => links
-                .macvlan_parent(&names().vip_interface)
-                .await
-                .map(|device| device.and_then(|d| d.into_service_interface().ok())),
-            None => links
+            let parent = links.macvlan_parent(&names().vip_interface).await;
+            parent.map(|parent| parent?.into_service_interface().ok())
+        } else {
+            links
                 .service_interface(&self.host.interface)
                 .await
-                .map(Some),
+                .map(Some)
         };
-        match service {
-            Ok(Some(service)) => self.check_interface(report, &links, &service).await,
-            Ok(None) => {}
-            Err(error) => report.bad(
-                format!(
-                    "{} cannot be used as the service interface",
-                    self.host.interface
-                ),
-                error.to_string(),
-                format!(
-                    "correct `interface` of host {} in the config file, or fix the interface",
-                    self.host.name
-                ),
-            ),
+
+        match lookup {
+            Ok(service) => service,
+            Err(error) => {
+                report.bad(
+                    format!(
+                        "{} cannot be used as the service interface",
+                        self.host.interface
+                    ),
+                    error.to_string(),
+                    format!(
+                        "correct `interface` of host {} in the config file, or fix the interface",
+                        self.host.name
+                    ),
+                );
+                None
+            }
         }
+    }
+
+    fn check_servers(&self, report: &mut Report) {
         let pid = self.agent.map(|agent| agent.process.pid);
         for warning in super::check_servers(self.config, self.host, pid) {
             report.note(
@@ -126,6 +166,7 @@ impl Site<'_> {
                 warning.advice,
             );
         }
+
         if let Some(note) = super::unchecked_ports(self.config, self.host, pid) {
             report.note(
                 note.what,
@@ -133,24 +174,16 @@ impl Site<'_> {
                 note.advice,
             );
         }
-        // A running agent reports these itself.
-        for note in self
-            .config
-            .notes()
-            .into_iter()
-            .filter(|_| self.agent.is_none())
-        {
-            report.note(note.what, "this follows from the config file", note.advice);
-        }
     }
 
     /// Checks that the kernel supports IPVS, if the configuration needs it for real servers.
     fn check_ipvs(&self, report: &mut Report) {
         let services = self.config.services.iter();
-        let by_ipvs = |b: &&Backends| b.effective_engine() == Engine::Ipvs;
-        let Some(backends) = services.filter_map(|s| s.backends.as_ref()).find(by_ipvs) else {
+        let mut pools = services.filter_map(|service| service.backends.as_ref());
+        let Some(backends) = pools.find(|pool| pool.effective_engine() == Engine::Ipvs) else {
             return;
         };
+
         match Ipvs::open() {
             Ok(_) => report.good(
                 "the kernel supports IPVS",
@@ -170,9 +203,8 @@ impl Site<'_> {
 
     async fn check_gossip(&self, report: &mut Report, links: &Links) {
         let gossip = self.host.gossip;
-        let why = "the other hosts send their heartbeats to this address";
-        if !matches!(links.by_address(gossip.ip()).await, Ok(Some(_)) | Err(_)) {
-            return report.bad(
+        if let Ok(None) = links.by_address(gossip.ip()).await {
+            report.bad(
                 format!("this host does not have the address {}", gossip.ip()),
                 format!(
                     "the config file gives host {} the gossip address {gossip}",
@@ -181,24 +213,27 @@ impl Site<'_> {
                 "add the address or correct `gossip`; if this is a different host, name it with \
                  --host",
             );
+            return;
         }
-        match UdpSocket::bind(gossip) {
-            // If the VIP interface exists, the port is held by a running agent.
-            Err(error)
-                if self.agent.is_none()
-                    && !links.exists(&names().vip_interface).await.unwrap_or(false) =>
-            {
-                report.bad(
-                    format!("the agent cannot listen for gossip on {gossip}"),
-                    error.to_string(),
-                    format!(
-                        "find the process that uses the port with `ss -ulpn 'sport = :{}'`",
-                        gossip.port()
-                    ),
-                );
-            }
-            _ => report.good(format!("the gossip address {gossip} is available"), why),
+
+        // If the VIP interface exists, the port is held by a running agent.
+        if let Err(error) = UdpSocket::bind(gossip)
+            && self.agent.is_none()
+            && !links.exists(&names().vip_interface).await.unwrap_or(false)
+        {
+            report.bad(
+                format!("the agent cannot listen for gossip on {gossip}"),
+                error.to_string(),
+                format!(
+                    "find the process that uses the port with `ss -ulpn 'sport = :{}'`",
+                    gossip.port()
+                ),
+            );
+            return;
         }
+
+        let why = "the other hosts send their heartbeats to this address";
+        report.good(format!("the gossip address {gossip} is available"), why);
     }
 
     async fn check_interface(
@@ -207,82 +242,15 @@ impl Site<'_> {
         links: &Links,
         service: &ServiceInterface,
     ) {
-        let name = &service.name;
-        let why = "client traffic arrives on this interface";
-        match service.carrier {
-            true => report.good(format!("{name} is up, with MTU {}", service.mtu), why),
-            false => report.bad(
-                format!("{name} has no carrier"),
-                why,
-                "check the cable and the switch port",
-            ),
-        }
-        if service.mtu < IPV6_MTU {
-            report.bad(
-                format!("{name} has an MTU of {}", service.mtu),
-                format!("IPv6 and the frames between the hosts need an MTU of at least {IPV6_MTU}"),
-                format!(
-                    "run `ip link set {name} mtu 1500`, then restore the interface's IPv6 address"
-                ),
-            );
-        }
+        check_carrier_and_mtu(report, service);
         if self.config.router {
-            match sysctl::require_forwarding(name, &self.config.vips) {
-                Ok(()) => report.good(
-                    "IP forwarding is enabled",
-                    "clients use the VIPs as their gateway",
-                ),
-                Err(error) => report.bad(
-                    "IP forwarding is disabled",
-                    error.to_string(),
-                    "enable forwarding; until then, the other hosts forward the traffic of all \
-                     clients",
-                ),
-            }
+            self.check_forwarding(report, &service.name);
         }
-        match internal_interfaces::default_routes().await {
-            Ok(found) => self.report_default_routes(report, found),
-            Err(error) => report.note(
-                "the default route was not checked",
-                error.to_string(),
-                "check `ip route`",
-            ),
-        }
-        // In relay mode, the agent turns it off.
-        if self.config.link != onemac_config::Link::Relay && ethtool::is_enabled(name, ethtool::LRO)
-        {
-            report.note(
-                format!("{name} has large receive offload (LRO) enabled"),
-                "merged packets cannot be relayed to another host while a slice moves",
-                format!("run `ethtool -K {name} lro off`"),
-            );
-        }
-        let guests = links
-            .guest_interfaces(service.index)
-            .await
-            .unwrap_or_default();
-        if !guests.is_empty() {
-            report.note(
-                format!(
-                    "guests attached through {} cannot reach the VIPs",
-                    guests.join(", ")
-                ),
-                format!(
-                    "the kernel delivers frames between macvlan and ipvlan interfaces on {name}, \
-                     including {}, locally, so they never reach the other hosts",
-                    names().vip_interface
-                ),
-                "give the guest a second NIC on a bridge of this host, or use a bridge as \
-                 `interface` (see docs/reference/interfaces.md)",
-            );
-        }
-        for fault in interface_modes::check(name).iter().map(KernelFault::text) {
-            report.bad(
-                fault.what,
-                "clients of this host, or of all hosts, get no reply",
-                fault.advice,
-            );
-        }
+        self.check_default_routes(report).await;
+        self.check_lro(report, &service.name);
+        check_attached_guests(report, links, service).await;
+        check_interface_modes(report, &service.name);
+
         match self.agent {
             None => self.check_start(report, links, service).await,
             Some(agent) => {
@@ -291,6 +259,7 @@ impl Site<'_> {
                 super::relay::check(report, agent);
             }
         }
+
         if let Some(wanted) = self.desired_state(service) {
             super::service_addresses::check(report, self, links, &wanted).await;
         }
@@ -298,14 +267,49 @@ impl Site<'_> {
         super::guests::check(report, self, service, links).await;
     }
 
-    fn report_default_routes(&self, report: &mut Report, found: PerVersion<bool>) {
+    fn check_forwarding(&self, report: &mut Report, interface: &str) {
+        match sysctl::require_forwarding(interface, &self.config.vips) {
+            Ok(()) => report.good(
+                "IP forwarding is enabled",
+                "clients use the VIPs as their gateway",
+            ),
+            Err(error) => report.bad(
+                "IP forwarding is disabled",
+                error.to_string(),
+                "enable forwarding; until then, the other hosts forward the traffic of all \
+                 clients",
+            ),
+        }
+    }
+
+    fn check_lro(&self, report: &mut Report, name: &str) {
+        // In relay mode, the agent turns it off.
+        if self.config.link != Link::Relay && ethtool::is_enabled(name, ethtool::LRO) {
+            report.note(
+                format!("{name} has large receive offload (LRO) enabled"),
+                "merged packets cannot be relayed to another host while a slice moves",
+                format!("run `ethtool -K {name} lro off`"),
+            );
+        }
+    }
+
+    async fn check_default_routes(&self, report: &mut Report) {
+        let has_route = match internal_interfaces::default_routes().await {
+            Ok(has_route) => has_route,
+            Err(error) => {
+                report.note(
+                    "the default route was not checked",
+                    error.to_string(),
+                    "check `ip route`",
+                );
+                return;
+            }
+        };
+
         for (version, name) in [(IpVersion::V4, "IPv4"), (IpVersion::V6, "IPv6")] {
-            let is_shared = self
-                .config
-                .vips
-                .iter()
-                .any(|vip| vip.is_ipv6() == (version == IpVersion::V6));
-            if is_shared && !found.get(version) {
+            let is_ipv6 = version == IpVersion::V6;
+            let has_vip = self.config.vips.iter().any(|vip| vip.is_ipv6() == is_ipv6);
+            if has_vip && !has_route.get(version) {
                 report.note(
                     format!("this host has no {name} default route"),
                     "it can only reply to clients in networks for which it has a route",
@@ -330,21 +334,22 @@ impl Site<'_> {
         let (Some(wanted), Ok(mac)) = (self.desired_state(service), mac) else {
             return;
         };
-        let (vips, cluster_mac) = (agent.vips.clone(), mac.octets().into());
-        let wanted = onemac_rules::DesiredState {
-            vips,
-            cluster_mac,
+        let wanted = DesiredState {
+            vips: agent.vips.clone(),
+            cluster_mac: mac.octets().into(),
             ..wanted
         };
+
         match describe_vip_conflict(links, &wanted).await {
             Ok(None) => report.good(
                 "no other interface and no machine outside the cluster uses the VIPs",
                 "an address conflict would take clients away from the cluster",
             ),
             Err(error) => {
-                let advice = match nix::unistd::geteuid().is_root() {
-                    true => "check with `ip link` that the service interface is up",
-                    false => "run `onemac doctor` as root",
+                let advice = if nix::unistd::geteuid().is_root() {
+                    "check with `ip link` that the service interface is up"
+                } else {
+                    "run `onemac doctor` as root"
                 };
                 report.note(
                     "the VIPs were not checked for address conflicts",
@@ -362,13 +367,15 @@ impl Site<'_> {
     }
 
     /// Returns the kernel state that an agent would install on this host.
-    fn desired_state(&self, service: &ServiceInterface) -> Option<onemac_rules::DesiredState> {
-        let zeros = || Secrets::parse(&"0".repeat(64));
-        let secrets = Secrets::load(&setup::secret_path(self.file, self.config))
-            .ok()
-            .or_else(|| zeros().ok())?;
+    fn desired_state(&self, service: &ServiceInterface) -> Option<DesiredState> {
+        let secrets = match Secrets::load(&setup::secret_path(self.file, self.config)) {
+            Ok(secrets) => secrets,
+            // An unusable secret is reported separately, so carry on with a placeholder.
+            Err(_) => Secrets::parse(&"0".repeat(64)).ok()?,
+        };
+
         let wanted = initial_state(self.config, self.host, &secrets);
-        Some(onemac_rules::DesiredState {
+        Some(DesiredState {
             interface: service.name.clone(),
             interface_mac: service.mac,
             ..wanted
@@ -377,16 +384,9 @@ impl Site<'_> {
 
     /// Runs the same checks as an agent does at startup, in the same order.
     async fn check_start(&self, report: &mut Report, links: &Links, service: &ServiceInterface) {
-        let vips = &self.config.vips;
         let Some(wanted) = self.desired_state(service) else {
             return;
         };
-        let hosts: Vec<IpAddr> = self
-            .config
-            .hosts
-            .iter()
-            .map(|host| host.gossip.ip())
-            .collect();
 
         if let Err(error) = links.ensure_no_other_instance(service).await {
             report.bad(
@@ -395,38 +395,59 @@ impl Site<'_> {
                 "give each agent its own interface",
             );
         }
-        let there = links.exists(&names().vip_interface).await.unwrap_or(false);
-        let held = links.ensure_no_name_conflict(&names().vip_interface).await;
-        let held = match held {
-            Ok(()) => links.ensure_no_local_conflict(vips).await,
-            refused => refused,
-        };
+
+        let has_vip_interface = links.exists(&names().vip_interface).await.unwrap_or(false);
+        let vip_use = self.find_vip_use(links, &wanted).await;
+        self.report_vip_use(report, vip_use, has_vip_interface);
+
+        self.check_reverse_path_filter(report, service).await;
+        machine::report_trial(report, trial::run(wanted, self.host_addresses()));
+    }
+
+    /// Looks for the VIPs on this host, and then on the network.
+    async fn find_vip_use(&self, links: &Links, wanted: &DesiredState) -> VipUse {
+        if let Err(error) = links.ensure_no_name_conflict(&names().vip_interface).await {
+            return VipUse::Conflict(error);
+        }
+        if let Err(error) = links.ensure_no_local_conflict(&self.config.vips).await {
+            return VipUse::Conflict(error);
+        }
+
         // Skip the VIPs that this host already serves. Its peers would reply for them, possibly
         // with the MAC address of an earlier configuration.
         let served: Vec<IpAddr> = addresses::list(Some(&names().vip_interface)).collect();
-        let mut new = wanted.clone();
-        new.vips.retain(|vip| !served.contains(vip));
-        let (free, probe_failed) = match held {
-            Ok(()) if new.vips.is_empty() => (Ok(None), false),
-            Ok(()) => match conflict::holders(&new).await {
-                Ok(holders) => (holders.ensure_no_conflict(&wanted), false),
-                Err(error) => (Err(error), true),
-            },
-            Err(error) => (Err(error), false),
+        let mut unserved = wanted.clone();
+        unserved.vips.retain(|vip| !served.contains(vip));
+        if unserved.vips.is_empty() {
+            return VipUse::Unused;
+        }
+
+        let holders = match conflict::holders(&unserved).await {
+            Ok(holders) => holders,
+            Err(error) => return VipUse::ProbeFailed(error),
         };
-        let root = nix::unistd::geteuid().is_root();
-        match free {
-            Ok(_) if there => report.note(
+        match holders.ensure_no_conflict(wanted) {
+            Ok(None) => VipUse::Unused,
+            Ok(Some(mac)) => VipUse::ServedBy {
+                mac: mac.to_string(),
+            },
+            Err(error) => VipUse::Conflict(error),
+        }
+    }
+
+    fn report_vip_use(&self, report: &mut Report, vip_use: VipUse, has_vip_interface: bool) {
+        match vip_use {
+            VipUse::Unused | VipUse::ServedBy { .. } if has_vip_interface => report.note(
                 format!("interface {} already exists", names().vip_interface),
                 "an agent is running on this host, has stopped only seconds ago, or was killed",
                 "run `onemac doctor` without a file to check that agent, or `onemac clean` to \
                  remove what a killed agent has left behind",
             ),
-            Ok(None) => report.good(
+            VipUse::Unused => report.good(
                 "no other machine and no other interface uses the VIPs",
                 "an address conflict would take clients away from the cluster",
             ),
-            Ok(Some(mac)) => report.note(
+            VipUse::ServedBy { mac } => report.note(
                 format!(
                     "a VIP is already served with this cluster's MAC address, by the machine {mac}"
                 ),
@@ -436,57 +457,110 @@ impl Site<'_> {
                 "if no host of this cluster is running yet, look up the MAC address on the switch \
                  to find the machine, and give one of the clusters another VIP",
             ),
-            Err(error) if !root && probe_failed => {
+            VipUse::ProbeFailed(error) if !nix::unistd::geteuid().is_root() => {
                 report.note(
                     "the VIPs were not checked for address conflicts",
                     error.to_string(),
                     "run `onemac doctor` as root",
                 );
             }
-            Err(_) if !probe_failed && keepalived::manages(vips) => report.note(
+            VipUse::Conflict(_) if keepalived::manages(&self.config.vips) => report.note(
                 "the VIPs are in use, as is expected while keepalived runs",
                 "the agent does not start until keepalived has released them",
                 "once this command finds no problem on any host, cut over as \
                  docs/how-to/migrate-from-keepalived.md describes",
             ),
-            Err(error) => report.bad(
+            VipUse::Conflict(error) | VipUse::ProbeFailed(error) => report.bad(
                 "a VIP is already in use",
                 error.to_string(),
                 "choose an unused address as the VIP, or if this one is right, remove it there; \
                  only the agents may configure a VIP",
             ),
         }
+    }
 
+    async fn check_reverse_path_filter(&self, report: &mut Report, service: &ServiceInterface) {
         let warnings = Warnings::default();
-        let outside = ExternalNetwork {
-            service: service.index,
-            name: service.name.clone(),
-            vips: vips.clone(),
-            hosts: hosts.clone(),
-        };
-        if let Err(error) = internal_interfaces::check_routes(&outside, &warnings).await {
+        let network = self.external_network(service);
+        if let Err(error) = internal_interfaces::check_routes(&network, &warnings).await {
             report.note(
                 "the routes were not checked",
                 error.to_string(),
                 "check `ip route`",
             );
         }
-        match warnings.list() {
-            none if none.is_empty() => {
-                report.good(
-                    "reverse path filtering accepts client traffic",
-                    "strict filtering drops packets whose replies would leave through another \
-                     interface",
-                );
-            }
-            some => some.into_iter().for_each(|warning| {
-                report.bad(
-                    warning.what,
-                    "caused by the sysctl rp_filter",
-                    warning.advice,
-                );
-            }),
+
+        let warnings = warnings.list();
+        if warnings.is_empty() {
+            report.good(
+                "reverse path filtering accepts client traffic",
+                "strict filtering drops packets whose replies would leave through another \
+                 interface",
+            );
         }
-        machine::report_trial(report, trial::run(wanted, hosts));
+        for warning in warnings {
+            report.bad(
+                warning.what,
+                "caused by the sysctl rp_filter",
+                warning.advice,
+            );
+        }
+    }
+}
+
+fn check_carrier_and_mtu(report: &mut Report, service: &ServiceInterface) {
+    let name = &service.name;
+    let why = "client traffic arrives on this interface";
+    if service.carrier {
+        report.good(format!("{name} is up, with MTU {}", service.mtu), why);
+    } else {
+        report.bad(
+            format!("{name} has no carrier"),
+            why,
+            "check the cable and the switch port",
+        );
+    }
+
+    if service.mtu < IPV6_MTU {
+        report.bad(
+            format!("{name} has an MTU of {}", service.mtu),
+            format!("IPv6 and the frames between the hosts need an MTU of at least {IPV6_MTU}"),
+            format!("run `ip link set {name} mtu 1500`, then restore the interface's IPv6 address"),
+        );
+    }
+}
+
+/// Reports the guests that share the service interface through macvlan or ipvlan.
+async fn check_attached_guests(report: &mut Report, links: &Links, service: &ServiceInterface) {
+    let name = &service.name;
+    let guests = links
+        .guest_interfaces(service.index)
+        .await
+        .unwrap_or_default();
+
+    if !guests.is_empty() {
+        report.note(
+            format!(
+                "guests attached through {} cannot reach the VIPs",
+                guests.join(", ")
+            ),
+            format!(
+                "the kernel delivers frames between macvlan and ipvlan interfaces on {name}, \
+                 including {}, locally, so they never reach the other hosts",
+                names().vip_interface
+            ),
+            "give the guest a second NIC on a bridge of this host, or use a bridge as `interface` \
+             (see docs/reference/interfaces.md)",
+        );
+    }
+}
+
+fn check_interface_modes(report: &mut Report, name: &str) {
+    for fault in interface_modes::check(name).iter().map(KernelFault::text) {
+        report.bad(
+            fault.what,
+            "clients of this host, or of all hosts, get no reply",
+            fault.advice,
+        );
     }
 }

@@ -39,16 +39,17 @@ pub fn check(owner: &Owner, interface: &str, vips: &[IpAddr]) -> Option<ServerFa
     let (program, default_files) = BINARIES
         .into_iter()
         .find(|(name, _)| *name == owner.program)?;
+
     let process = PathBuf::from(format!("/proc/{}", owner.pid));
-    let mut settings = parse_command_line(&fs::read_to_string(process.join("cmdline")).ok()?);
+    let command_line = fs::read_to_string(process.join("cmdline")).ok()?;
+    let mut settings = parse_command_line(&command_line);
     if values(&settings, "conf-file").next().is_none() {
-        settings.extend(
-            default_files
-                .iter()
-                .map(|file| ("conf-file".into(), (*file).into())),
-        );
+        for &file in default_files {
+            settings.push(("conf-file".into(), file.into()));
+        }
     }
     read_included(&mut settings, &process.join("root"));
+
     let macvlan = &names().vip_interface;
     misses_vips(&settings, interface, macvlan, vips).then(|| ServerFault::RestrictedToInterface {
         program: program.into(),
@@ -58,15 +59,20 @@ pub fn check(owner: &Owner, interface: &str, vips: &[IpAddr]) -> Option<ServerFa
 }
 
 fn misses_vips(settings: &[Setting], interface: &str, macvlan: &str, vips: &[IpAddr]) -> bool {
-    let listens_on = |name: &str| {
-        values(settings, "interface").any(|it| {
-            it.strip_suffix('*')
-                .map_or(it == name, |start| name.starts_with(start))
-        })
-    };
-    let is_listed =
-        |vip: &IpAddr| values(settings, "listen-address").any(|it| it.parse() == Ok(*vip));
-    listens_on(interface) && !listens_on(macvlan) && !vips.iter().all(is_listed)
+    listens_on_interface(settings, interface)
+        && !listens_on_interface(settings, macvlan)
+        && !vips.iter().all(|vip| listens_on_address(settings, *vip))
+}
+
+fn listens_on_interface(settings: &[Setting], name: &str) -> bool {
+    values(settings, "interface").any(|pattern| match pattern.strip_suffix('*') {
+        Some(prefix) => name.starts_with(prefix),
+        None => name == pattern,
+    })
+}
+
+fn listens_on_address(settings: &[Setting], address: IpAddr) -> bool {
+    values(settings, "listen-address").any(|value| value.parse() == Ok(address))
 }
 
 fn values<'a>(settings: &'a [Setting], name: &'a str) -> impl Iterator<Item = &'a str> {
@@ -78,7 +84,9 @@ fn values<'a>(settings: &'a [Setting], name: &'a str) -> impl Iterator<Item = &'
 }
 
 fn parse_command_line(command_line: &str) -> Vec<Setting> {
-    let (mut words, mut settings) = (command_line.split('\0'), Vec::new());
+    let mut words = command_line.split('\0');
+    let mut settings = Vec::new();
+
     while let Some(word) = words.next() {
         for (short, long) in SHORT {
             let value = match word.strip_prefix("--") {
@@ -89,7 +97,9 @@ fn parse_command_line(command_line: &str) -> Vec<Setting> {
                 None if word == short => words.next(),
                 None => word.strip_prefix(short),
             };
-            settings.extend(value.map(|value| (long.to_owned(), value.to_owned())));
+            if let Some(value) = value {
+                settings.push((long.to_owned(), value.to_owned()));
+            }
         }
     }
     settings
@@ -105,48 +115,52 @@ fn parse_config_file(text: &str) -> impl Iterator<Item = Setting> {
 /// Appends the settings from all files included by `settings`. `root` is the root directory of the
 /// process.
 fn read_included(settings: &mut Vec<Setting>, root: &Path) {
-    let (mut next, mut files_left) = (0, FILES_MAX);
-    while let Some((key, value)) = settings.get(next).cloned() {
+    let mut files_left = FILES_MAX;
+
+    // The list grows during the loop, so nested includes are read too.
+    let mut next = 0;
+    while let Some(setting) = settings.get(next) {
         next += 1;
-        let mut parts = value.split(',');
-        let path = root.join(parts.next().unwrap_or_default().trim_start_matches('/'));
-        let files = match key.as_str() {
-            "conf-file" => vec![path],
-            "conf-dir" => list_conf_dir(&path, &parts.collect::<Vec<_>>()),
-            _ => continue,
-        };
-        for file in files
-            .into_iter()
-            .filter(|file| file.is_file())
-            .take(files_left)
-        {
+        let paths = included_paths(setting, root);
+        for file in paths.iter().filter(|path| path.is_file()).take(files_left) {
             files_left -= 1;
-            settings.extend(parse_config_file(
-                &fs::read_to_string(file).unwrap_or_default(),
-            ));
+            let text = fs::read_to_string(file).unwrap_or_default();
+            settings.extend(parse_config_file(&text));
         }
+    }
+}
+
+fn included_paths((key, value): &Setting, root: &Path) -> Vec<PathBuf> {
+    let mut parts = value.split(',');
+    let path = root.join(parts.next().unwrap_or_default().trim_start_matches('/'));
+    match key.as_str() {
+        "conf-file" => vec![path],
+        "conf-dir" => list_conf_dir(&path, &parts.collect::<Vec<_>>()),
+        _ => Vec::new(),
     }
 }
 
 /// Lists the files in a `conf-dir`. A suffix that starts with `*` includes matching files, and any
 /// other suffix excludes them.
-fn list_conf_dir(directory: &Path, endings: &[&str]) -> Vec<PathBuf> {
-    let selected: Vec<&str> = endings
-        .iter()
-        .filter_map(|ending| ending.strip_prefix('*'))
-        .collect();
-    let is_read = |name: &str| {
-        let has = |ending: &&str| name.ends_with(ending);
-        !name.starts_with('.')
-            && !name.ends_with('~')
-            && !endings.iter().any(has)
-            && (selected.is_empty() || selected.iter().any(has))
-    };
+fn list_conf_dir(directory: &Path, suffixes: &[&str]) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries
-        .filter(|entry| is_read(&entry.file_name().to_string_lossy()))
+        .filter(|entry| is_included(&entry.file_name().to_string_lossy(), suffixes))
         .map(|entry| entry.path())
         .collect()
+}
+
+fn is_included(name: &str, suffixes: &[&str]) -> bool {
+    let is_excluded = suffixes.iter().any(|suffix| name.ends_with(suffix));
+    if is_excluded || name.starts_with('.') || name.ends_with('~') {
+        return false;
+    }
+
+    let selected: Vec<&str> = suffixes
+        .iter()
+        .filter_map(|suffix| suffix.strip_prefix('*'))
+        .collect();
+    selected.is_empty() || selected.iter().any(|suffix| name.ends_with(suffix))
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
     let is_installed = std::path::absolute(site.file).is_ok_and(|file| file.starts_with(DIRECTORY));
     check_access(report, site.file, unit, is_installed);
     let is_readable = check_access(report, &secret, unit, is_installed);
+
     match Secrets::load(&secret) {
         Ok(_) if !is_readable => {}
         Ok(_) => report.good(
@@ -31,10 +32,7 @@ pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
             ),
             "anyone who knows the secret can join the cluster and take over clients",
         ),
-        Err(error)
-            if File::open(&secret)
-                .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) =>
-        {
+        Err(error) if is_permission_denied(&secret) => {
             report.note(
                 "the secret was not checked",
                 error.to_string(),
@@ -52,17 +50,22 @@ pub fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>) {
     }
 }
 
+fn is_permission_denied(file: &Path) -> bool {
+    File::open(file).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+}
+
 /// Reports why the unit cannot read a file, and returns `true` if it can. That is only a note
 /// unless the unit is known to use the file.
 fn check_access(report: &mut Report, file: &Path, unit: Option<&Unit>, is_installed: bool) -> bool {
-    let Ok(real) = file.canonicalize() else {
+    let Ok(target) = file.canonicalize() else {
         return true;
     };
     let is_used = is_installed && unit.is_some();
     let what = format!("the systemd unit cannot read {}", file.display());
-    if let Some(hidden) = unit
-        .filter(|_| is_used)
-        .and_then(|unit| unit.hidden_directory(&real))
+
+    if is_used
+        && let Some(unit) = unit
+        && let Some(hidden) = unit.hidden_directory(&target)
     {
         report.bad(
             what,
@@ -71,14 +74,18 @@ fn check_access(report: &mut Report, file: &Path, unit: Option<&Unit>, is_instal
         );
         return false;
     }
+
     if unit.is_some_and(|unit| !unit.is_restricted_root()) {
         return true;
     }
-    let mut paths = real.ancestors().filter(|path| is_used || *path == real);
+
+    // The directories above the file only matter if the unit reads it from there.
+    let mut paths = target.ancestors().filter(|path| is_used || *path == target);
     let Some(closed) = paths.find(|path| is_closed_to_root(path)) else {
         return true;
     };
-    let advice = if closed == real || closed.starts_with(DIRECTORY) {
+
+    let advice = if closed == target || closed.starts_with(DIRECTORY) {
         format!(
             "run `chown root:root {0}` and `chmod u+rX {0}`",
             closed.display()
@@ -96,15 +103,17 @@ fn check_access(report: &mut Report, file: &Path, unit: Option<&Unit>, is_instal
 
 /// Whether the permissions deny root reading a file, or entering a directory.
 fn is_closed_to_root(path: &Path) -> bool {
-    fs::metadata(path).is_ok_and(|metadata| {
-        let needed = if metadata.is_dir() { 0o111 } else { 0o444 };
-        let class = match (metadata.uid(), metadata.gid()) {
-            (0, _) => 0o700,
-            (_, 0) => 0o070,
-            _ => 0o007,
-        };
-        metadata.mode() & needed & class == 0
-    })
+    let Ok(metadata) = fs::metadata(path) else {
+        return false;
+    };
+
+    let needed = if metadata.is_dir() { 0o111 } else { 0o444 };
+    let class = match (metadata.uid(), metadata.gid()) {
+        (0, _) => 0o700,
+        (_, 0) => 0o070,
+        _ => 0o007,
+    };
+    metadata.mode() & needed & class == 0
 }
 
 #[cfg(test)]

@@ -15,14 +15,7 @@ use super::{Report, listeners};
 use crate::config::setup;
 use crate::kernel::link::{Links, ServiceInterface};
 use crate::observe::conditions::{DropDetails, FirewallFault, Traffic};
-use crate::util::error::Failure;
-
-/// IPv4 and IPv6 client addresses that no rule should mention, taken from the documentation ranges
-/// (RFC 5737 and 3849).
-const CLIENT: (Ipv4Addr, Ipv6Addr) = (
-    Ipv4Addr::new(203, 0, 113, 1),
-    Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1),
-);
+use crate::util::error::{Failure, Result};
 
 /// Limits [`Ports::InUse`] for each service and protocol, because the agent repeats its test every
 /// minute.
@@ -36,6 +29,9 @@ struct TestPacket {
     traffic: Traffic,
     packet: Packet,
 }
+
+/// An interface's index and name.
+type Interface = (u32, String);
 
 /// Which ports of each service to test.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -53,45 +49,32 @@ pub async fn check(
     links: &Links,
     ports: Ports,
 ) {
-    // Reading the ruleset can be slow, so avoid blocking the other tasks on this thread.
-    let read =
-        spawn_blocking(|| Netfilter::open().and_then(|mut netfilter| netfilter.firewall())).await;
-    let firewall = match read
-        .map_err(Failure::failed)
-        .and_then(|read| read.map_err(Failure::failed))
-    {
+    let firewall = match read_firewall().await {
         Ok(firewall) => firewall,
         Err(error) => {
             let advice = "run `onemac doctor` as root";
-            return report.note(
+            report.note(
                 "the firewall rules were not checked",
                 error.to_string(),
                 advice,
             );
+            return;
         }
     };
-    let gossip_device = match links.by_address(site.host.gossip.ip()).await {
-        Ok(Some(device)) => (device.index, device.name),
-        _ => (service.index, service.name.clone()),
+
+    let interface = (service.index, service.name.clone());
+    let gossip_interface = match links.by_address(site.host.gossip.ip()).await {
+        Ok(Some(link)) => (link.index, link.name),
+        _ => interface.clone(),
     };
-    let gossip = gossip(site, gossip_device);
-    let device = (service.index, service.name.clone());
-    let mut services = services(site, &device, ports);
+
+    let gossip = gossip_packets(site, &gossip_interface);
+    let mut requests = request_packets(site, &interface, ports);
     // Packets for a container's published port are forwarded, so the input rules do not apply to
     // them.
-    services.retain(|TestPacket { packet, .. }| {
-        let client = if packet.to.is_ipv4() {
-            CLIENT.0.into()
-        } else {
-            CLIENT.1.into()
-        };
-        !(packet.tracked
-            && firewall.translates(&Packet {
-                from: Some(client),
-                ..packet.clone()
-            }))
-    });
-    let replies = reply_packets(site, &device, &firewall, &services);
+    requests.retain(|test| !is_translated(&firewall, &test.packet));
+    let replies = reply_packets(site, &interface, &firewall, &requests);
+
     let why = "docs/reference/firewalls.md lists the ports that must be open";
     if report_drops(report, &firewall, &gossip) {
         report.good(
@@ -99,11 +82,42 @@ pub async fn check(
             why,
         );
     }
-    if !services.is_empty() && report_drops(report, &firewall, &services) {
+    if !requests.is_empty() && report_drops(report, &firewall, &requests) {
         report.good("no firewall rule on this host blocks a service", why);
     }
     report_drops(report, &firewall, &replies);
-    if let Some(chain) = services
+
+    check_packet_priority(report, &firewall, &requests);
+    check_published(report, site, &interface, &firewall);
+}
+
+async fn read_firewall() -> Result<Firewall> {
+    // Reading the ruleset can be slow, so avoid blocking the other tasks on this thread.
+    let task = spawn_blocking(|| Netfilter::open()?.firewall());
+    let firewall = task.await.map_err(Failure::failed)?;
+    firewall.map_err(Failure::failed)
+}
+
+/// Whether a DNAT rule applies to this packet when an arbitrary client sends it.
+fn is_translated(firewall: &Firewall, packet: &Packet) -> bool {
+    let from_client = Packet {
+        from: Some(client_address(packet.to)),
+        ..packet.clone()
+    };
+    packet.tracked && firewall.translates(&from_client)
+}
+
+/// Returns a client address in the VIP's family that no rule should mention, taken from the
+/// documentation ranges (RFC 5737 and 3849).
+fn client_address(vip: IpAddr) -> IpAddr {
+    match vip {
+        IpAddr::V4(_) => Ipv4Addr::new(203, 0, 113, 1).into(),
+        IpAddr::V6(_) => Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1).into(),
+    }
+}
+
+fn check_packet_priority(report: &mut Report, firewall: &Firewall, requests: &[TestPacket]) {
+    if let Some(chain) = requests
         .iter()
         .find_map(|test| firewall.classifying_chain(&test.packet))
     {
@@ -117,57 +131,65 @@ pub async fn check(
              iptables",
         );
     }
-    check_published(report, site, &device, &firewall);
 }
 
 /// Reports the packets that the firewall is certain to drop. Returns `true` if there are none.
 fn report_drops(report: &mut Report, firewall: &Firewall, tests: &[TestPacket]) -> bool {
-    let mut open = true;
-    let differ_in_port = |a: &TestPacket, b: &TestPacket| {
-        (&a.traffic, a.packet.protocol, a.packet.to) == (&b.traffic, b.packet.protocol, b.packet.to)
-    };
-    for group in tests.chunk_by(differ_in_port) {
-        let TestPacket { traffic, packet } = &group[0];
+    let mut is_open = true;
+    for group in tests.chunk_by(differ_only_in_port) {
         let outcomes: Vec<(u16, Outcome)> = group
             .iter()
             .map(|test| (test.packet.port, firewall.evaluate(&test.packet)))
             .collect();
-        for range in
-            outcomes.chunk_by(|(port, a), (next, b)| port.checked_add(1) == Some(*next) && a == b)
-        {
-            let [(port, Outcome::Dropped { by }), rest @ ..] = range else {
-                continue;
-            };
-            open = false;
-            let fault = FirewallFault::Drops {
-                traffic: traffic.clone(),
-                protocol: packet.protocol.name().into(),
-                to: (packet.to, *port),
-                interface: packet.interface.1.clone(),
-                tracked: packet.tracked,
-                details: DropDetails {
-                    last_port: rest.last().map(|(last, _)| *last),
-                    is_further_port: !packet.is_reply && *port != packet.port,
-                    is_firewalld: by.starts_with("inet firewalld "),
-                },
-            };
-            let way = if packet.is_reply { "out" } else { "in" };
-            report.firewall_fault(
-                fault,
-                format!("no rule in chain `{by}` lets these packets {way}"),
-            );
+
+        // Consecutive ports with the same outcome make one finding.
+        let ranges =
+            outcomes.chunk_by(|(port, a), (next, b)| port.checked_add(1) == Some(*next) && a == b);
+        for range in ranges {
+            if let [(first_port, Outcome::Dropped { by }), rest @ ..] = range {
+                let last_port = rest.last().map(|(port, _)| *port);
+                report_dropped_range(report, &group[0], *first_port, last_port, by);
+                is_open = false;
+            }
         }
     }
-    open
+    is_open
+}
+
+fn differ_only_in_port(a: &TestPacket, b: &TestPacket) -> bool {
+    a.traffic == b.traffic && a.packet.protocol == b.packet.protocol && a.packet.to == b.packet.to
+}
+
+/// Reports that a chain drops some ports of the group of packets that begins with `first_test`.
+fn report_dropped_range(
+    report: &mut Report,
+    first_test: &TestPacket,
+    first_port: u16,
+    last_port: Option<u16>,
+    chain: &str,
+) {
+    let TestPacket { traffic, packet } = first_test;
+    let fault = FirewallFault::Drops {
+        traffic: traffic.clone(),
+        protocol: packet.protocol.name().into(),
+        to: (packet.to, first_port),
+        interface: packet.interface.1.clone(),
+        tracked: packet.tracked,
+        details: DropDetails {
+            last_port,
+            is_further_port: !packet.is_reply && first_port != packet.port,
+            is_firewalld: chain.starts_with("inet firewalld "),
+        },
+    };
+
+    let direction = if packet.is_reply { "out" } else { "in" };
+    let why = format!("no rule in chain `{chain}` lets these packets {direction}");
+    report.firewall_fault(fault, why);
 }
 
 /// Returns whether conntrack, if enabled, sees all packets. When connections are followed or real
 /// servers reply through IPVS, the ruleset exempts packets that do not need tracking.
 fn all_tracked(config: &ClusterConfig) -> bool {
-    let replies_through_ipvs = |backends: &Backends| {
-        let by_gateway = backends.method == Method::Nat && backends.gateway.is_some();
-        by_gateway && backends.effective_engine() == Engine::Ipvs
-    };
     let mut backends = config
         .services
         .iter()
@@ -175,15 +197,28 @@ fn all_tracked(config: &ClusterConfig) -> bool {
     setup::connection_tracking(config).services.is_empty() && !backends.any(replies_through_ipvs)
 }
 
+fn replies_through_ipvs(backends: &Backends) -> bool {
+    let by_gateway = backends.method == Method::Nat && backends.gateway.is_some();
+    by_gateway && backends.effective_engine() == Engine::Ipvs
+}
+
 /// Returns whether conntrack sees a service's packets for the given protocol.
-fn is_tracked(config: &ClusterConfig, service: &str, protocol: Protocol) -> bool {
+fn is_tracked(config: &ClusterConfig, name: &str, protocol: Protocol) -> bool {
+    if all_tracked(config) {
+        return true;
+    }
+
     let services = setup::kernel_services(config);
     // Exemptions are by port, and a service for all traffic has no list of ports.
-    let is_it = |it: &&Service| {
-        it.name == service && it.ports.as_ref().is_some_and(|ports| !ports.is_empty())
-    };
-    match (services.iter().find(is_it), protocol) {
-        _ if all_tracked(config) => true,
+    let service = services.iter().find(|service| {
+        let has_ports = service
+            .ports
+            .as_ref()
+            .is_some_and(|ports| !ports.is_empty());
+        service.name == name && has_ports
+    });
+
+    match (service, protocol) {
         (Some(service), Protocol::Tcp) => service.tracked || service.cut,
         (Some(service), Protocol::Udp) => service.datagrams_tracked,
         (None, Protocol::Tcp) => true,
@@ -191,30 +226,32 @@ fn is_tracked(config: &ClusterConfig, service: &str, protocol: Protocol) -> bool
     }
 }
 
-fn gossip(site: &Site<'_>, device: (u32, String)) -> Vec<TestPacket> {
+/// Returns a heartbeat from each other host of the same address family.
+fn gossip_packets(site: &Site<'_>, interface: &Interface) -> Vec<TestPacket> {
     let to = site.host.gossip;
-    let others = site
-        .config
-        .hosts
-        .iter()
-        .filter(|host| host.name != site.host.name);
-    let of_same_family = others.filter(|host| host.gossip.is_ipv4() == to.is_ipv4());
-    let test = |host: &onemac_config::Host| TestPacket {
-        traffic: Traffic::Gossip {
-            host: host.name.clone(),
-            from: host.gossip.ip(),
-        },
-        packet: Packet {
-            is_reply: false,
-            interface: device.clone(),
-            from: Some(host.gossip.ip()),
-            to: to.ip(),
-            protocol: Protocol::Udp,
-            port: to.port(),
-            tracked: all_tracked(site.config),
-        },
-    };
-    of_same_family.map(test).collect()
+    let mut tests = Vec::new();
+    for host in &site.config.hosts {
+        if host.name == site.host.name || host.gossip.is_ipv4() != to.is_ipv4() {
+            continue;
+        }
+
+        tests.push(TestPacket {
+            traffic: Traffic::Gossip {
+                host: host.name.clone(),
+                from: host.gossip.ip(),
+            },
+            packet: Packet {
+                is_reply: false,
+                interface: interface.clone(),
+                from: Some(host.gossip.ip()),
+                to: to.ip(),
+                protocol: Protocol::Udp,
+                port: to.port(),
+                tracked: all_tracked(site.config),
+            },
+        });
+    }
+    tests
 }
 
 /// Returns whether a service's client traffic traverses this host's input rules.
@@ -227,81 +264,98 @@ fn uses_input_chain(service: &onemac_config::Service, host: &str) -> bool {
 }
 
 /// Returns the test packets for each service, protocol, address family and port, in this order.
-fn services(site: &Site<'_>, interface: &(u32, String), which: Ports) -> Vec<TestPacket> {
+fn request_packets(site: &Site<'_>, interface: &Interface, which: Ports) -> Vec<TestPacket> {
     let listening = (which == Ports::InUse).then(listeners::Listening::read);
+
     let mut tests = Vec::new();
-    for Service {
-        name, ports, vips, ..
-    } in setup::kernel_services(site.config)
-    {
-        if !site
-            .config
-            .service(&name)
-            .is_none_or(|service| uses_input_chain(service, &site.host.name))
-        {
-            continue;
-        }
-        let vips = if vips.is_empty() {
-            site.config.vips.clone()
-        } else {
-            vips
-        };
-        for protocol in [Protocol::Udp, Protocol::Tcp] {
-            let listed: Vec<u16> = ports
-                .iter()
-                .flatten()
-                .filter(|(of, _)| *of == protocol)
-                .map(|(_, port)| *port)
-                .collect();
-            if listed.is_empty() || listed.len() > CATCH_ALL_PORTS {
-                continue;
-            }
-            let tracked = is_tracked(site.config, &name, protocol);
-            for vip in first_of_each_family(&vips) {
-                let mut tested = listed.clone();
-                if let Some(listening) = &listening {
-                    let in_use = listening.ports(config_protocol(protocol), vip);
-                    tested.retain(|port| *port == listed[0] || in_use.contains(port));
-                    tested.truncate(MAX_PORTS_IN_USE);
-                }
-                tests.extend(tested.into_iter().map(|port| TestPacket {
-                    traffic: Traffic::Requests {
-                        service: name.clone(),
-                    },
-                    packet: Packet {
-                        is_reply: false,
-                        interface: interface.clone(),
-                        from: None,
-                        to: vip,
-                        protocol,
-                        port,
-                        tracked,
-                    },
-                }));
-            }
+    for service in setup::kernel_services(site.config) {
+        let configured = site.config.service(&service.name);
+        if configured.is_none_or(|service| uses_input_chain(service, &site.host.name)) {
+            tests.extend(service_requests(
+                site.config,
+                &service,
+                interface,
+                listening.as_ref(),
+            ));
         }
     }
     tests
+}
+
+/// Returns the test packets for one service. `listening` limits them to [`Ports::InUse`].
+fn service_requests(
+    config: &ClusterConfig,
+    service: &Service,
+    interface: &Interface,
+    listening: Option<&listeners::Listening>,
+) -> Vec<TestPacket> {
+    let vips = if service.vips.is_empty() {
+        &config.vips
+    } else {
+        &service.vips
+    };
+
+    let mut tests = Vec::new();
+    for protocol in [Protocol::Udp, Protocol::Tcp] {
+        let listed = listed_ports(service, protocol);
+        if listed.is_empty() || listed.len() > CATCH_ALL_PORTS {
+            continue;
+        }
+
+        let tracked = is_tracked(config, &service.name, protocol);
+        for vip in first_of_each_family(vips) {
+            let mut tested = listed.clone();
+            if let Some(listening) = listening {
+                let in_use = listening.ports(config_protocol(protocol), vip);
+                tested.retain(|port| *port == listed[0] || in_use.contains(port));
+                tested.truncate(MAX_PORTS_IN_USE);
+            }
+
+            tests.extend(tested.into_iter().map(|port| TestPacket {
+                traffic: Traffic::Requests {
+                    service: service.name.clone(),
+                },
+                packet: Packet {
+                    is_reply: false,
+                    interface: interface.clone(),
+                    from: None,
+                    to: vip,
+                    protocol,
+                    port,
+                    tracked,
+                },
+            }));
+        }
+    }
+    tests
+}
+
+fn listed_ports(service: &Service, protocol: Protocol) -> Vec<u16> {
+    let ports = service.ports.iter().flatten();
+    ports
+        .filter(|(port_protocol, _)| *port_protocol == protocol)
+        .map(|(_, port)| *port)
+        .collect()
 }
 
 /// Returns the replies to the test packets that the firewall accepts, plus replies from servers
 /// whose ports do not belong to any configured service.
 fn reply_packets(
     site: &Site<'_>,
-    interface: &(u32, String),
+    interface: &Interface,
     firewall: &Firewall,
     tests: &[TestPacket],
 ) -> Vec<TestPacket> {
     let mut packets: Vec<Packet> = tests.iter().map(|test| test.packet.clone()).collect();
+
     let agent = site.agent.map(|agent| agent.process.pid);
     for vip in first_of_each_family(&site.config.vips) {
         let protocol = Protocol::Udp;
         let tracked = is_tracked(site.config, setup::DEFAULT_SERVICE, protocol);
         for port in listeners::udp_server_ports(site.config, site.host, agent, vip) {
-            let interface = interface.clone();
             packets.push(Packet {
                 is_reply: false,
-                interface,
+                interface: interface.clone(),
                 from: None,
                 to: vip,
                 protocol,
@@ -310,15 +364,18 @@ fn reply_packets(
             });
         }
     }
+
     packets.retain(|packet| !matches!(firewall.evaluate(packet), Outcome::Dropped { .. }));
-    let reply = |packet: Packet| TestPacket {
-        traffic: Traffic::Replies,
-        packet: Packet {
-            is_reply: true,
-            ..packet
-        },
-    };
-    packets.into_iter().map(reply).collect()
+    packets
+        .into_iter()
+        .map(|packet| TestPacket {
+            traffic: Traffic::Replies,
+            packet: Packet {
+                is_reply: true,
+                ..packet
+            },
+        })
+        .collect()
 }
 
 /// Reports ports that have a DNAT rule, such as a container's published ports, but whose VIP
@@ -327,68 +384,90 @@ fn reply_packets(
 fn check_published(
     report: &mut Report,
     site: &Site<'_>,
-    interface: &(u32, String),
+    interface: &Interface,
     firewall: &Firewall,
 ) {
-    let config = site.config;
-    let (mut named, mut others) = (BTreeSet::new(), BTreeSet::new());
-    // Cache the result per service, since there are few services but possibly thousands of ports.
-    let mut tracked: BTreeMap<(&str, u8), bool> = BTreeMap::new();
-    let ports: Vec<u16> = firewall.translated_ports().into_iter().collect();
-    for protocol in [Protocol::Udp, Protocol::Tcp] {
-        for (vip, port) in
-            first_of_each_family(&config.vips).flat_map(|vip| ports.iter().map(move |p| (vip, *p)))
-        {
-            let name = setup::service_at(config, vip, config_protocol(protocol), port);
-            let service = config.service(name);
-            let is_tracked = tracked
-                .entry((name, protocol.number()))
-                .or_insert_with(|| is_tracked(config, name, protocol));
-            if *is_tracked || !service.is_none_or(|s| uses_input_chain(s, &site.host.name)) {
-                continue;
-            }
-            let from = Some(if vip.is_ipv4() {
-                CLIENT.0.into()
-            } else {
-                CLIENT.1.into()
-            });
-            let interface = interface.clone();
-            let packet = Packet {
-                is_reply: false,
-                interface,
-                from,
-                to: vip,
-                protocol,
-                port,
-                tracked: true,
-            };
-            if firewall.translates(&packet) {
-                let is_named = service.is_some_and(|service| !service.ports.is_empty());
-                let ports = if is_named { &mut named } else { &mut others };
-                ports.insert(format!("{port}/{}", protocol.name()));
-            }
-        }
-    }
-    let list = |ports: BTreeSet<String>| ports.into_iter().collect::<Vec<_>>().join(", ");
+    let UntrackedPorts { listed, unlisted } = untracked_published_ports(site, interface, firewall);
     let why = "these packets are untracked, so the DNAT rule does not apply to them";
-    if !named.is_empty() {
+
+    if !listed.is_empty() {
         report.firewall_fault(
             FirewallFault::PublishedPortsUntracked {
-                ports: Vec::from_iter(named),
+                ports: Vec::from_iter(listed),
             },
             why,
         );
     }
-    if !others.is_empty() {
+
+    if !unlisted.is_empty() {
         report.note(
             format!(
                 "the container that has published port {} is not reachable through the VIPs",
-                list(others)
+                Vec::from_iter(unlisted).join(", ")
             ),
             why,
             "if it should be, add a service with that port and `track: always` to the config file",
         );
     }
+}
+
+/// Published ports that bypass conntrack, such as `53/udp`.
+#[derive(Default)]
+struct UntrackedPorts {
+    /// Those that a service lists in its `ports`.
+    listed: BTreeSet<String>,
+    unlisted: BTreeSet<String>,
+}
+
+fn untracked_published_ports(
+    site: &Site<'_>,
+    interface: &Interface,
+    firewall: &Firewall,
+) -> UntrackedPorts {
+    let config = site.config;
+    let published = firewall.translated_ports();
+    // Cache the result per service, since there are few services but possibly thousands of ports.
+    let mut tracked: BTreeMap<(&str, u8), bool> = BTreeMap::new();
+    let mut untracked = UntrackedPorts::default();
+
+    for protocol in [Protocol::Udp, Protocol::Tcp] {
+        for vip in first_of_each_family(&config.vips) {
+            for &port in &published {
+                let name = setup::service_at(config, vip, config_protocol(protocol), port);
+                let service = config.service(name);
+                let is_tracked = tracked
+                    .entry((name, protocol.number()))
+                    .or_insert_with(|| is_tracked(config, name, protocol));
+                let bypasses_input =
+                    service.is_some_and(|service| !uses_input_chain(service, &site.host.name));
+                if *is_tracked || bypasses_input {
+                    continue;
+                }
+
+                // Find out whether the packet would be translated if it were tracked.
+                let packet = Packet {
+                    is_reply: false,
+                    interface: interface.clone(),
+                    from: Some(client_address(vip)),
+                    to: vip,
+                    protocol,
+                    port,
+                    tracked: true,
+                };
+                if !firewall.translates(&packet) {
+                    continue;
+                }
+
+                let label = format!("{port}/{}", protocol.name());
+                if service.is_some_and(|service| !service.ports.is_empty()) {
+                    untracked.listed.insert(label);
+                } else {
+                    untracked.unlisted.insert(label);
+                }
+            }
+        }
+    }
+    untracked
 }
 
 fn config_protocol(protocol: Protocol) -> onemac_config::Protocol {
@@ -399,8 +478,9 @@ fn config_protocol(protocol: Protocol) -> onemac_config::Protocol {
 }
 
 fn first_of_each_family(vips: &[IpAddr]) -> impl Iterator<Item = IpAddr> {
-    let first = |v6: bool| vips.iter().find(|vip| vip.is_ipv6() == v6).copied();
-    [first(false), first(true)].into_iter().flatten()
+    let ipv4 = vips.iter().copied().find(IpAddr::is_ipv4);
+    let ipv6 = vips.iter().copied().find(IpAddr::is_ipv6);
+    ipv4.into_iter().chain(ipv6)
 }
 
 #[cfg(test)]

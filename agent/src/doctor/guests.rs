@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::Report;
 use super::site::Site;
-use crate::kernel::internal_interfaces::{self, ExternalNetwork};
+use crate::kernel::internal_interfaces;
 use crate::kernel::link::{Links, ServiceInterface};
 use crate::kernel::sysctl;
 use crate::observe::conditions::codes::host::TC_FILTERS_UNAVAILABLE;
@@ -19,49 +19,35 @@ pub async fn check(
     service: &ServiceInterface,
     links: &Links,
 ) {
-    let outside = ExternalNetwork {
-        service: service.index,
-        name: service.name.clone(),
-        vips: site.config.vips.clone(),
-        hosts: site
-            .config
-            .hosts
-            .iter()
-            .map(|host| host.gossip.ip())
-            .collect(),
-    };
+    let network = site.external_network(service);
     let found = tokio::try_join!(
-        internal_interfaces::detect(&outside),
+        internal_interfaces::detect(&network),
         links.all(),
         links.all_addresses()
     );
     let (internal, interfaces, addresses) = match found {
         Ok(found) => found,
         Err(error) => {
-            return report.note(
+            report.note(
                 "the interfaces of containers were not checked",
                 error.to_string(),
                 "check `ip address`",
             );
+            return;
         }
     };
+
     let guests: Vec<String> = interfaces
         .into_iter()
-        .filter(|it| internal.contains(&it.index))
-        .map(|it| it.name)
+        .filter(|interface| internal.contains(&interface.index))
+        .map(|interface| interface.name)
         .collect();
+
     if site.config.vips.iter().any(IpAddr::is_ipv4) {
         check_ipv4(report, site, &guests);
     }
-    let is_global =
-        |address: &IpAddr| matches!(address, IpAddr::V6(v6) if !v6.is_unicast_link_local());
-    let has_ipv6 = |name: &str| {
-        addresses
-            .iter()
-            .any(|(address, of)| of == name && is_global(address))
-    };
-    if let Some(names) =
-        list(&guests, has_ipv6).filter(|_| site.config.vips.iter().any(IpAddr::is_ipv6))
+    if site.config.vips.iter().any(IpAddr::is_ipv6)
+        && let Some(names) = list(&guests, |name| has_global_ipv6(name, &addresses))
     {
         report.note(
             format!("guests behind {names} cannot reach another host through an IPv6 VIP"),
@@ -71,37 +57,46 @@ pub async fn check(
     }
 }
 
+fn has_global_ipv6(name: &str, addresses: &[(IpAddr, String)]) -> bool {
+    addresses.iter().any(|(address, interface)| {
+        interface == name && matches!(address, IpAddr::V6(v6) if !v6.is_unicast_link_local())
+    })
+}
+
 fn check_ipv4(report: &mut Report, site: &Site<'_>, guests: &[String]) {
-    let what = |names| {
-        format!("guests behind {names} cannot reach the VIP while this host is not serving")
-    };
-    let is_closed = |name: &str| {
-        matches!(
-            sysctl::read(&format!("net/ipv4/conf/{name}/forwarding")),
-            Ok(0)
-        )
-    };
-    if let Some(names) = list(guests, is_closed) {
+    if let Some(names) = list(guests, is_forwarding_disabled) {
         report.note(
-            what(names),
+            describe_unreachable(&names),
             "IPv4 forwarding is disabled, so their packets cannot be sent to another host",
             "if they use the VIP, run `sysctl -w net.ipv4.ip_forward=1`, and masquerade or route \
              their subnet",
         );
     }
+
     let lacks_filters = site.agent.is_some_and(|agent| {
         agent
             .warnings
             .iter()
-            .any(|it| it.code == TC_FILTERS_UNAVAILABLE.id)
+            .any(|warning| warning.code == TC_FILTERS_UNAVAILABLE.id)
     });
-    if let Some(names) = list(guests, |_| lacks_filters) {
+    if lacks_filters && let Some(names) = list(guests, |_| true) {
         report.note(
-            what(names),
+            describe_unreachable(&names),
             "without its tc filters, the agent cannot safely forward other hosts' replies",
             "run `modprobe -a sch_ingress cls_bpf`",
         );
     }
+}
+
+fn describe_unreachable(names: &str) -> String {
+    format!("guests behind {names} cannot reach the VIP while this host is not serving")
+}
+
+fn is_forwarding_disabled(name: &str) -> bool {
+    matches!(
+        sysctl::read(&format!("net/ipv4/conf/{name}/forwarding")),
+        Ok(0)
+    )
 }
 
 /// Names the selected interfaces, or returns `None` if there are none.
@@ -111,6 +106,7 @@ fn list(guests: &[String], is_selected: impl Fn(&str) -> bool) -> Option<String>
         .map(String::as_str)
         .filter(|name| is_selected(name))
         .collect();
+
     match names.len() {
         0 => None,
         1..=NAMES_MAX => Some(names.join(", ")),

@@ -17,25 +17,24 @@ const DEFAULT_CONFIG: &str = "/etc/keepalived/keepalived.conf";
 /// Whether keepalived runs in this network namespace, and is not known to manage only other
 /// addresses.
 pub fn manages(vips: &[IpAddr]) -> bool {
-    let own = fs::read_link("/proc/self/ns/net").ok();
-    let mut processes = fs::read_dir("/proc")
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path());
-    processes.any(|process| {
+    let own_namespace = fs::read_link("/proc/self/ns/net").ok();
+    let Ok(processes) = fs::read_dir("/proc") else {
+        return false;
+    };
+
+    processes.flatten().any(|entry| {
+        let process = entry.path();
         fs::read_to_string(process.join("comm")).is_ok_and(|name| name.trim() == "keepalived")
-            && fs::read_link(process.join("ns/net")).ok() == own
+            && fs::read_link(process.join("ns/net")).ok() == own_namespace
             && read_config(&process).is_none_or(|text| may_list(&text, vips))
     })
 }
 
 /// Reports whether a reboot before the cutover would start the agent beside keepalived.
 pub fn check_boot(report: &mut Report) {
-    let (unit, why) = (
-        &names().unit,
-        "after a reboot, keepalived and the agent would compete for the VIPs",
-    );
+    let unit = &names().unit;
+    let why = "after a reboot, keepalived and the agent would compete for the VIPs";
+
     if Unit::is_enabled() {
         let advice = format!("run `systemctl disable {unit}`; the cutover enables it again");
         report.bad(
@@ -57,6 +56,7 @@ fn read_config(process: &Path) -> Option<String> {
         .split(['\0', '='])
         .skip_while(|word| !matches!(*word, "-f" | "--use-file"));
     let path = words.nth(1).unwrap_or(DEFAULT_CONFIG).strip_prefix('/')?;
+
     let mut text = String::new();
     // keepalived may run in a container.
     let file = File::open(process.join("root").join(path)).ok()?;
@@ -70,13 +70,11 @@ fn read_config(process: &Path) -> Option<String> {
 fn may_list(config: &str, vips: &[IpAddr]) -> bool {
     // The address of a virtual server alone stays on the host when keepalived stops.
     let has_vips = config.contains("virtual_ipaddress");
-    config
-        .split(|c: char| c.is_whitespace() || "/{}".contains(c))
-        .any(|word| {
-            word.starts_with("include")
-                || word.starts_with('$')
-                || has_vips && word.parse().is_ok_and(|ip| vips.contains(&ip))
-        })
+    let mut words = config.split(|c: char| c.is_whitespace() || "/{}".contains(c));
+    words.any(|word| {
+        let is_vip = has_vips && word.parse().is_ok_and(|ip| vips.contains(&ip));
+        is_vip || word.starts_with("include") || word.starts_with('$')
+    })
 }
 
 #[cfg(test)]

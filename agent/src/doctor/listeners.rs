@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use onemac_config::{ClusterConfig, Host, Mode, Note, PortRange, Protocol};
+use onemac_config::{ClusterConfig, Host, Mode, Note, PortRange, Protocol, Service};
 
 use super::dnsmasq;
 use super::process::{self, Owner};
@@ -47,7 +47,12 @@ impl Listener {
     /// socket also accepts IPv4.
     fn accepts(&self, address: IpAddr) -> bool {
         self.address == address
-            || self.address.is_unspecified() && (self.address.is_ipv6() || address.is_ipv4())
+            || (self.address.is_unspecified() && (self.address.is_ipv6() || address.is_ipv4()))
+    }
+
+    /// Whether the socket is likely to belong to a server that replies to its clients.
+    fn is_server(&self) -> bool {
+        self.protocol == Protocol::Tcp || (self.port < EPHEMERAL && !ONE_WAY.contains(&self.port))
     }
 }
 
@@ -63,8 +68,8 @@ impl Listening {
     pub fn ports(&self, protocol: Protocol, vip: IpAddr) -> BTreeSet<u16> {
         self.0
             .iter()
-            .filter(|it| it.protocol == protocol && it.accepts(vip))
-            .map(|it| it.port)
+            .filter(|listener| listener.protocol == protocol && listener.accepts(vip))
+            .map(|listener| listener.port)
             .collect()
     }
 }
@@ -72,25 +77,29 @@ impl Listening {
 /// Returns a warning for each problem with this host's servers. `agent` is the PID of a process in
 /// their network namespace, or `None` for the current process.
 pub fn check(config: &ClusterConfig, host: &Host, agent: Option<u32>) -> Vec<ServerFault> {
-    let owners = |inodes: &BTreeSet<u64>| process::owners(inodes);
     let listeners = read(agent);
-    let of_dns: BTreeSet<u64> = listeners
+    let mut faults = Vec::from_iter(check_dnsmasq(config, host, &listeners));
+    faults.extend(check_listeners(config, host, &listeners, &process::owners));
+    faults
+}
+
+fn check_dnsmasq(
+    config: &ClusterConfig,
+    host: &Host,
+    listeners: &[Listener],
+) -> Option<ServerFault> {
+    let inodes: BTreeSet<u64> = listeners
         .iter()
-        .filter(|it| it.port == DNS)
-        .map(|it| it.inode)
+        .filter(|listener| listener.port == DNS)
+        .map(|listener| listener.inode)
         .collect();
-    let dns_servers = if of_dns.is_empty() {
-        BTreeMap::new()
-    } else {
-        owners(&of_dns)
-    };
-    let by_interface = dns_servers
+    if inodes.is_empty() {
+        return None;
+    }
+
+    process::owners(&inodes)
         .values()
-        .find_map(|owner| dnsmasq::check(owner, &host.interface, &config.vips));
-    by_interface
-        .into_iter()
-        .chain(check_listeners(config, host, &listeners, &owners))
-        .collect()
+        .find_map(|owner| dnsmasq::check(owner, &host.interface, &config.vips))
 }
 
 /// Returns the UDP ports on which servers receive datagrams for a VIP and that do not belong to any
@@ -101,20 +110,18 @@ pub fn udp_server_ports(
     agent: Option<u32>,
     vip: IpAddr,
 ) -> BTreeSet<u16> {
-    let serves = |it: &Listener| {
-        let service = setup::service_at(config, vip, Protocol::Udp, it.port);
-        let is_server =
-            it.port < EPHEMERAL && it.port != host.gossip.port() && !ONE_WAY.contains(&it.port);
-        it.protocol == Protocol::Udp
-            && it.accepts(vip)
-            && is_server
-            && service == setup::DEFAULT_SERVICE
-    };
-    read(agent)
-        .into_iter()
-        .filter(serves)
-        .map(|it| it.port)
-        .collect()
+    let mut ports = BTreeSet::new();
+    for listener in read(agent) {
+        let is_server = listener.is_server() && listener.port != host.gossip.port();
+        if listener.protocol != Protocol::Udp || !listener.accepts(vip) || !is_server {
+            continue;
+        }
+
+        if setup::service_at(config, vip, Protocol::Udp, listener.port) == setup::DEFAULT_SERVICE {
+            ports.insert(listener.port);
+        }
+    }
+    ports
 }
 
 /// Lists the ports that have a listener on a VIP but no health check. A healthy host has such
@@ -122,16 +129,22 @@ pub fn udp_server_ports(
 pub fn unchecked_ports(config: &ClusterConfig, host: &Host, agent: Option<u32>) -> Option<Note> {
     let ports = find_unchecked(config, host, &read(agent));
     let owners = process::owners(&ports.values().copied().collect());
-    let describe = |((port, protocol), inode): (&(u16, Protocol), &u64)| match owners.get(inode) {
-        Some(owner) => format!("{port}/{protocol} ({})", owner.program),
-        None => format!("{port}/{protocol}"),
-    };
-    let mut names: Vec<String> = ports.iter().take(MAX_LISTED_PORTS).map(describe).collect();
-    names.extend(
-        (ports.len() > MAX_LISTED_PORTS)
-            .then(|| format!("and {} more", ports.len() - MAX_LISTED_PORTS)),
-    );
-    (!ports.is_empty()).then(|| Note {
+    if ports.is_empty() {
+        return None;
+    }
+
+    let mut names = Vec::new();
+    for ((port, protocol), inode) in ports.iter().take(MAX_LISTED_PORTS) {
+        names.push(match owners.get(inode) {
+            Some(owner) => format!("{port}/{protocol} ({})", owner.program),
+            None => format!("{port}/{protocol}"),
+        });
+    }
+    if ports.len() > MAX_LISTED_PORTS {
+        names.push(format!("and {} more", ports.len() - MAX_LISTED_PORTS));
+    }
+
+    Some(Note {
         what: format!(
             "these ports have a listener on the VIP but no health check: {}",
             names.join(", ")
@@ -148,41 +161,43 @@ fn find_unchecked(
     host: &Host,
     listeners: &[Listener],
 ) -> BTreeMap<(u16, Protocol), u64> {
-    let own = [
+    let agent_ports = [
         Some(host.gossip.port()),
         Some(setup::probe_port(config)),
-        config.metrics.map(|it| it.listen.port()),
+        config.metrics.map(|metrics| metrics.listen.port()),
     ];
-    let is_unchecked = |it: &&Listener| {
-        let is_server =
-            it.protocol == Protocol::Tcp || it.port < EPHEMERAL && !ONE_WAY.contains(&it.port);
-        let lacks_check = |vip: &IpAddr| {
-            let service = config.service(setup::service_at(config, *vip, it.protocol, it.port));
-            // Services that are linked by `follows` move together.
-            let leader = service.and_then(|service| config.service(service.follows.as_deref()?));
-            service
-                .into_iter()
-                .chain(leader)
-                .all(|it| it.check.is_empty() && it.backends.is_none() && it.mode != Mode::Off)
-        };
-        is_server
-            && !own.contains(&Some(it.port))
-            && config
-                .vips
-                .iter()
-                .any(|vip| it.accepts(*vip) && lacks_check(vip))
-    };
-    listeners
-        .iter()
-        .filter(is_unchecked)
-        .map(|it| ((it.port, it.protocol), it.inode))
-        .collect()
+
+    let mut unchecked = BTreeMap::new();
+    for listener in listeners {
+        if !listener.is_server() || agent_ports.contains(&Some(listener.port)) {
+            continue;
+        }
+
+        let mut vips = config.vips.iter().copied();
+        if vips.any(|vip| listener.accepts(vip) && lacks_check(config, listener, vip)) {
+            unchecked.insert((listener.port, listener.protocol), listener.inode);
+        }
+    }
+    unchecked
+}
+
+/// Whether the clients of a socket would stay on this host if its server stopped.
+fn lacks_check(config: &ClusterConfig, listener: &Listener, vip: IpAddr) -> bool {
+    let name = setup::service_at(config, vip, listener.protocol, listener.port);
+    let service = config.service(name);
+    // Services that are linked by `follows` move together.
+    let leader = service.and_then(|service| config.service(service.follows.as_deref()?));
+
+    service.into_iter().chain(leader).all(|service| {
+        service.check.is_empty() && service.backends.is_none() && service.mode != Mode::Off
+    })
 }
 
 /// Reads the listening sockets in the network namespace of the given process, or of the current
 /// process if `None`.
 fn read(agent: Option<u32>) -> Vec<Listener> {
     let process = agent.map_or("self".to_owned(), |pid| pid.to_string());
+
     let mut listeners = Vec::new();
     for (name, protocol) in [
         ("tcp", Protocol::Tcp),
@@ -194,12 +209,16 @@ fn read(agent: Option<u32>) -> Vec<Listener> {
             continue;
         };
         let lines = BufReader::new(file).lines().skip(1).map_while(Result::ok);
+
         // Listening TCP sockets come first in the file, so stop before the potentially long list of
         // connections.
-        let listening = lines
-            .map(|line| listener(&line, protocol))
-            .take_while(|l| l.is_some() || protocol == Protocol::Udp);
-        listeners.extend(listening.flatten());
+        for line in lines {
+            match listener(&line, protocol) {
+                Some(listener) => listeners.push(listener),
+                None if protocol == Protocol::Tcp => break,
+                None => {}
+            }
+        }
     }
     listeners
 }
@@ -209,14 +228,16 @@ fn read(agent: Option<u32>) -> Vec<Listener> {
 fn listener(line: &str, protocol: Protocol) -> Option<Listener> {
     let words: Vec<&str> = line.split_whitespace().take(10).collect();
     let (address, port) = words.get(1)?.split_once(':')?;
-    let (_, other_port) = words.get(2)?.split_once(':')?;
+    let (_, remote_port) = words.get(2)?.split_once(':')?;
+
     // `0A` is TCP_LISTEN in the kernel's net/tcp_states.h. A connected UDP socket belongs to a
     // client.
     let listens = if protocol == Protocol::Tcp {
         words.get(3) == Some(&"0A")
     } else {
-        other_port == "0000"
+        remote_port == "0000"
     };
+
     let listener = Listener {
         protocol,
         address: self::address(address)?,
@@ -228,21 +249,21 @@ fn listener(line: &str, protocol: Protocol) -> Option<Listener> {
 
 /// Parses a hex-encoded address, which consists of 32-bit words in native byte order.
 fn address(hex: &str) -> Option<IpAddr> {
-    let word = |at: usize| {
-        Some(
-            u32::from_str_radix(hex.get(at * 8..at * 8 + 8)?, 16)
-                .ok()?
-                .to_ne_bytes(),
-        )
-    };
     match hex.len() {
-        8 => Some(Ipv4Addr::from(word(0)?).into()),
-        32 => {
-            let bytes = [word(0)?, word(1)?, word(2)?, word(3)?].concat();
-            Some(Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical())
-        }
+        8 => Some(Ipv4Addr::from(address_bytes::<4>(hex)?).into()),
+        32 => Some(Ipv6Addr::from(address_bytes::<16>(hex)?).to_canonical()),
         _ => None,
     }
+}
+
+fn address_bytes<const N: usize>(hex: &str) -> Option<[u8; N]> {
+    let mut bytes = [0; N];
+    for (index, chunk) in bytes.chunks_mut(4).enumerate() {
+        let digits = hex.get(index * 8..index * 8 + 8)?;
+        let word = u32::from_str_radix(digits, 16).ok()?;
+        chunk.copy_from_slice(&word.to_ne_bytes());
+    }
+    Some(bytes)
 }
 
 /// Returns the warnings for these sockets. `owners` looks up the processes that own them.
@@ -252,157 +273,194 @@ fn check_listeners(
     listeners: &[Listener],
     owners: &dyn Fn(&BTreeSet<u64>) -> BTreeMap<u64, Owner>,
 ) -> Vec<ServerFault> {
-    let agents = [
-        Some(host.gossip.port()),
-        config.metrics.map(|metrics| metrics.listen.port()),
-    ];
-    let mut by_port: BTreeMap<(Protocol, u16), Vec<&Listener>> = BTreeMap::new();
-    for listener in listeners
-        .iter()
-        .filter(|listener| !agents.contains(&Some(listener.port)))
-    {
-        by_port
-            .entry((listener.protocol, listener.port))
-            .or_default()
-            .push(listener);
-    }
-    let (mut missed, mut wild) = (Vec::new(), Vec::new());
-    for ((protocol, port), here) in &by_port {
-        for vip in &config.vips {
-            let service = config.service(setup::service_at(config, *vip, *protocol, *port));
-            let elsewhere = |service: &onemac_config::Service| {
-                service.backends.is_some()
-                    || service.mode == Mode::Off
-                    || !service.allows_host(&host.name)
-            };
-            if service.is_some_and(elsewhere) {
-                continue;
-            }
-            // A service for all ports does not say which servers are meant for VIP clients.
-            let is_listed = |range: &PortRange| {
-                range.contains(*port)
-                    && *range
-                        != PortRange {
-                            first: 1,
-                            last: u16::MAX,
-                        }
-            };
-            let is_named = service.is_some_and(|service| service.ports.iter().any(is_listed));
-            let same: Vec<&Listener> = here
-                .iter()
-                .copied()
-                .filter(|it| it.address.is_ipv4() == vip.is_ipv4())
-                .collect();
-            if !here.iter().any(|listener| listener.accepts(*vip)) {
-                // If the port belongs to no configured service, assume that the server is meant for
-                // VIP clients only if it binds every existing address.
-                let binds_all = same.len() > 1 && same.iter().any(|it| !it.address.is_loopback());
-                if !same.is_empty() && (is_named || binds_all) {
-                    missed.push((*vip, same));
-                }
-            } else if *protocol == Protocol::Udp
-                && !here.iter().any(|listener| listener.address == *vip)
-                && !ONE_WAY.contains(port)
-                && (is_named || *port < EPHEMERAL)
-            {
-                wild.extend(
-                    here.iter()
-                        .copied()
-                        .find(|it| it.accepts(*vip))
-                        .map(|listener| (*vip, listener)),
-                );
+    let mut suspects = Suspects::default();
+    for ((protocol, port), sockets) in group_by_port(config, host, listeners) {
+        for &vip in &config.vips {
+            let service = config.service(setup::service_at(config, vip, protocol, port));
+            if service.is_none_or(|service| is_served_locally(service, host)) {
+                let is_listed = service.is_some_and(|service| lists_port(service, port));
+                suspects.examine_port(vip, &sockets, is_listed);
             }
         }
     }
-    let inodes = missed
-        .iter()
-        .flat_map(|(_, at)| at.iter().map(|it| it.inode));
-    let inodes: BTreeSet<u64> = inodes
-        .chain(wild.iter().map(|(_, listener)| listener.inode))
-        .collect();
-    let owners = if inodes.is_empty() {
-        BTreeMap::new()
-    } else {
-        owners(&inodes)
-    };
-    let name = |listener: &Listener| {
-        owners
-            .get(&listener.inode)
-            .map_or("a server", |owner| owner.program.as_str())
-    };
 
-    // Combine all ports of a process into one warning.
-    let mut absent = BTreeMap::<_, Vec<(u16, Protocol)>>::new();
-    for (vip, at) in &missed {
-        let addresses: BTreeSet<IpAddr> = at.iter().map(|listener| listener.address).collect();
-        absent
-            .entry((*vip, name(at[0]), Vec::from_iter(addresses)))
-            .or_default()
-            .push((at[0].port, at[0].protocol));
+    let inodes = suspects.inodes();
+    if inodes.is_empty() {
+        return Vec::new();
     }
-    let mut warnings: Vec<ServerFault> = absent
-        .into_iter()
-        .map(|((vip, program, addresses), ports)| ServerFault::NotOnVip {
-            program: program.into(),
-            vip,
-            addresses,
-            ports,
-        })
-        .collect();
-    let wrong_source = wild.iter().filter(|(_, it)| {
-        let owner = owners
-            .get(&it.inode)
-            .filter(|owner| !PORT_HOLDERS.contains(&owner.program.as_str()));
-        owner.is_some_and(|owner| owner.receives_destination == Some(false))
-    });
-    let mut reported = BTreeSet::new();
-    warnings.extend(wrong_source.filter(|(_, it)| reported.insert(it.port)).map(
-        |(vip, listener)| ServerFault::WrongSource {
-            program: name(listener).into(),
-            vip: *vip,
-            port: listener.port,
-        },
-    ));
-    warnings
+    let owners = owners(&inodes);
+
+    let mut faults = suspects.not_on_vip_faults(&owners);
+    faults.extend(suspects.wrong_source_faults(&owners));
+    faults
+}
+
+/// Groups the sockets by protocol and port, leaving out the agent's own ports.
+fn group_by_port<'a>(
+    config: &ClusterConfig,
+    host: &Host,
+    listeners: &'a [Listener],
+) -> BTreeMap<(Protocol, u16), Vec<&'a Listener>> {
+    let agent_ports = [
+        Some(host.gossip.port()),
+        config.metrics.map(|metrics| metrics.listen.port()),
+    ];
+
+    let mut by_port: BTreeMap<(Protocol, u16), Vec<&Listener>> = BTreeMap::new();
+    for listener in listeners {
+        if !agent_ports.contains(&Some(listener.port)) {
+            by_port
+                .entry((listener.protocol, listener.port))
+                .or_default()
+                .push(listener);
+        }
+    }
+    by_port
+}
+
+fn is_served_locally(service: &Service, host: &Host) -> bool {
+    service.backends.is_none() && service.mode != Mode::Off && service.allows_host(&host.name)
+}
+
+fn lists_port(service: &Service, port: u16) -> bool {
+    // A service for all ports does not say which servers are meant for VIP clients.
+    let all_ports = PortRange {
+        first: 1,
+        last: u16::MAX,
+    };
+    service
+        .ports
+        .iter()
+        .any(|range| range.contains(port) && *range != all_ports)
+}
+
+/// Sockets that may fail the clients of a VIP, each with that VIP.
+#[derive(Default)]
+struct Suspects<'a> {
+    /// The sockets of a port that is bound only on other addresses. No list is empty.
+    not_on_vip: Vec<(IpAddr, Vec<&'a Listener>)>,
+    /// UDP sockets on the wildcard address, which may reply from the host's own address.
+    wildcard: Vec<(IpAddr, &'a Listener)>,
+}
+
+impl<'a> Suspects<'a> {
+    /// Examines all sockets of one protocol and port. `is_listed` says whether a service lists it.
+    fn examine_port(&mut self, vip: IpAddr, sockets: &[&'a Listener], is_listed: bool) {
+        let Some(receiver) = sockets.iter().find(|socket| socket.accepts(vip)) else {
+            self.examine_port_without_vip(vip, sockets, is_listed);
+            return;
+        };
+
+        let binds_vip = sockets.iter().any(|socket| socket.address == vip);
+        let replies = !ONE_WAY.contains(&receiver.port) && (is_listed || receiver.port < EPHEMERAL);
+        if receiver.protocol == Protocol::Udp && !binds_vip && replies {
+            self.wildcard.push((vip, receiver));
+        }
+    }
+
+    fn examine_port_without_vip(&mut self, vip: IpAddr, sockets: &[&'a Listener], is_listed: bool) {
+        let mut same_family = sockets.to_vec();
+        same_family.retain(|socket| socket.address.is_ipv4() == vip.is_ipv4());
+
+        // If the port belongs to no configured service, assume that the server is meant for
+        // VIP clients only if it binds every existing address.
+        let binds_all = same_family.len() > 1
+            && same_family
+                .iter()
+                .any(|socket| !socket.address.is_loopback());
+        if !same_family.is_empty() && (is_listed || binds_all) {
+            self.not_on_vip.push((vip, same_family));
+        }
+    }
+
+    fn inodes(&self) -> BTreeSet<u64> {
+        let not_on_vip = self.not_on_vip.iter().flat_map(|(_, sockets)| sockets);
+        let wildcard = self.wildcard.iter().map(|(_, socket)| socket);
+        not_on_vip
+            .chain(wildcard)
+            .map(|socket| socket.inode)
+            .collect()
+    }
+
+    fn not_on_vip_faults(&self, owners: &BTreeMap<u64, Owner>) -> Vec<ServerFault> {
+        // Combine all ports of a process into one warning.
+        let mut ports_by_server = BTreeMap::<_, Vec<(u16, Protocol)>>::new();
+        for (vip, sockets) in &self.not_on_vip {
+            let first = sockets[0];
+            let owner = owners.get(&first.inode);
+            let program = owner.map_or("a server", |owner| owner.program.as_str());
+            let addresses: BTreeSet<IpAddr> = sockets.iter().map(|socket| socket.address).collect();
+
+            ports_by_server
+                .entry((*vip, program, Vec::from_iter(addresses)))
+                .or_default()
+                .push((first.port, first.protocol));
+        }
+
+        ports_by_server
+            .into_iter()
+            .map(|((vip, program, addresses), ports)| ServerFault::NotOnVip {
+                program: program.into(),
+                vip,
+                addresses,
+                ports,
+            })
+            .collect()
+    }
+
+    fn wrong_source_faults(&self, owners: &BTreeMap<u64, Owner>) -> Vec<ServerFault> {
+        let mut faults = Vec::new();
+        let mut reported_ports = BTreeSet::new();
+
+        for &(vip, socket) in &self.wildcard {
+            let Some(owner) = owners.get(&socket.inode) else {
+                continue;
+            };
+            let has_wrong_source = owner.receives_destination == Some(false)
+                && !PORT_HOLDERS.contains(&owner.program.as_str());
+            if has_wrong_source && reported_ports.insert(socket.port) {
+                faults.push(ServerFault::WrongSource {
+                    program: owner.program.clone(),
+                    vip,
+                    port: socket.port,
+                });
+            }
+        }
+        faults
+    }
 }
 
 /// Warns about conntrack timeouts that are too short for the connections or sessions being
 /// followed.
 pub fn check_timeouts(config: &ClusterConfig) -> Vec<ServerFault> {
-    let follow = setup::connection_tracking(config);
-    let keepalive = sysctl::read("net/ipv4/tcp_keepalive_time").unwrap_or_default();
-    let timeouts = [
-        (
-            &follow.services,
-            Protocol::Tcp,
-            "tcp_timeout_established",
-            keepalive + 1,
-            432_000,
-        ),
-        (
-            &follow.sessions,
-            Protocol::Udp,
-            "udp_timeout_stream",
-            SESSION_PAUSE_S,
-            120,
-        ),
-    ];
-    let too_short =
-        timeouts
-            .into_iter()
-            .filter_map(|(followed, protocol, setting, least_s, usual_s)| {
-                let timeout_s =
-                    sysctl::read(&format!("net/netfilter/nf_conntrack_{setting}")).ok()?;
-                let fault = ServerFault::ConntrackTimeoutTooShort {
-                    protocol,
-                    setting,
-                    timeout_s,
-                    least_s,
-                    usual_s,
-                };
-                (!followed.is_empty() && timeout_s < least_s).then_some(fault)
-            });
-    too_short.collect()
+    let followed = setup::connection_tracking(config);
+    let keepalive_s = sysctl::read("net/ipv4/tcp_keepalive_time").unwrap_or_default();
+
+    let mut faults = Vec::new();
+    if !followed.services.is_empty() {
+        faults.extend(check_timeout(Protocol::Tcp, keepalive_s + 1));
+    }
+    if !followed.sessions.is_empty() {
+        faults.extend(check_timeout(Protocol::Udp, SESSION_PAUSE_S));
+    }
+    faults
+}
+
+fn check_timeout(protocol: Protocol, least_s: u32) -> Option<ServerFault> {
+    let (setting, usual_s) = match protocol {
+        Protocol::Tcp => ("tcp_timeout_established", 432_000),
+        Protocol::Udp => ("udp_timeout_stream", 120),
+    };
+    let timeout_s = sysctl::read(&format!("net/netfilter/nf_conntrack_{setting}")).ok()?;
+
+    let fault = ServerFault::ConntrackTimeoutTooShort {
+        protocol,
+        setting,
+        timeout_s,
+        least_s,
+        usual_s,
+    };
+    (timeout_s < least_s).then_some(fault)
 }
 
 #[cfg(test)]

@@ -19,19 +19,10 @@ pub fn check(report: &mut Report, agent: Option<&Status>) {
     check_priority(report, agent);
     if agent.is_none() {
         check_sysctls(report);
-        match memory::check_lock_allowed() {
-            Ok(()) => report.good(
-                "the agent can lock its memory",
-                "a slow page fault could make the lease expire",
-            ),
-            Err(why) => report.note(
-                format!("this process cannot lock its memory: {why}"),
-                "the lease may expire when the host is short of memory",
-                Environment::detect().memory_lock_advice(),
-            ),
-        }
+        check_memory_lock(report);
     }
     check_clock(report);
+
     // A full table is already covered by the agent's own warning earlier in the report.
     if let Some(table) = conntrack::table() {
         report.good(
@@ -41,6 +32,20 @@ pub fn check(report: &mut Report, agent: Option<&Status>) {
             ),
             "the kernel drops new connections when the table is full",
         );
+    }
+}
+
+fn check_memory_lock(report: &mut Report) {
+    match memory::check_lock_allowed() {
+        Ok(()) => report.good(
+            "the agent can lock its memory",
+            "a slow page fault could make the lease expire",
+        ),
+        Err(why) => report.note(
+            format!("this process cannot lock its memory: {why}"),
+            "the lease may expire when the host is short of memory",
+            Environment::detect().memory_lock_advice(),
+        ),
     }
 }
 
@@ -80,6 +85,7 @@ pub fn check_kernel_features(report: &mut Report) {
                         hosts: [{ name: here, gossip: \"192.0.2.11:7946\", interface: eth0 }]\n";
     let config = onemac_config::parse("trial", TEXT);
     let secrets = Secrets::parse(&"0".repeat(64));
+
     if let (Ok(config), Ok(secrets)) = (config, secrets) {
         let wanted = initial_state(&config, &config.hosts[0], &secrets);
         report_trial(report, trial::run(wanted, Vec::<IpAddr>::new()));
@@ -107,9 +113,10 @@ pub fn report_trial(report: &mut Report, trial: Trial) {
              nft_fwd_netdev nft_numgen`), or use a kernel that has it, such as Linux 5.17 or later",
         ),
         Trial::Skipped(why) => {
-            let advice = match nix::unistd::geteuid().is_root() {
-                true => "start the agent, which names any feature that the kernel lacks",
-                false => "run `onemac doctor` as root",
+            let advice = if nix::unistd::geteuid().is_root() {
+                "start the agent, which names any feature that the kernel lacks"
+            } else {
+                "run `onemac doctor` as root"
             };
             report.note("the kernel's features were not tested", why, advice);
         }
@@ -117,31 +124,39 @@ pub fn report_trial(report: &mut Report, trial: Trial) {
 }
 
 fn check_priority(report: &mut Report, agent: Option<&Status>) {
-    let real_time = match agent {
-        // SAFETY: the call takes no pointers and only reads the scheduling policy of a process.
-        Some(status) => {
-            match unsafe { libc::sched_getscheduler(status.process.pid as libc::pid_t) } {
-                policy if policy < 0 => return,
-                policy => matches!(
-                    policy & !libc::SCHED_RESET_ON_FORK,
-                    libc::SCHED_RR | libc::SCHED_FIFO
-                ),
-            }
-        }
-        // Use a temporary thread so that the raised priority does not outlive the check.
-        None => std::thread::spawn(|| priority::raise().is_ok())
-            .join()
-            .unwrap_or(false),
+    let is_real_time = match agent {
+        Some(status) => has_real_time_priority(status.process.pid),
+        None => Some(can_raise_priority()),
     };
+
     let why = "on a busy host, the lease expires if the agent is not scheduled in time";
-    match real_time {
-        true => report.good("the agent has real-time priority", why),
-        false => report.note(
+    match is_real_time {
+        Some(true) => report.good("the agent has real-time priority", why),
+        Some(false) => report.note(
             "the agent has no real-time priority",
             why,
             Environment::detect().priority_advice(),
         ),
+        None => {}
     }
+}
+
+/// Returns `None` if the scheduling policy of the process cannot be read.
+fn has_real_time_priority(pid: u32) -> Option<bool> {
+    // SAFETY: the call takes no pointers and only reads the scheduling policy of a process.
+    let policy = unsafe { libc::sched_getscheduler(pid as libc::pid_t) };
+    if policy < 0 {
+        return None;
+    }
+
+    let policy = policy & !libc::SCHED_RESET_ON_FORK;
+    Some(matches!(policy, libc::SCHED_RR | libc::SCHED_FIFO))
+}
+
+fn can_raise_priority() -> bool {
+    // Use a temporary thread so that the raised priority does not outlive the check.
+    let thread = std::thread::spawn(|| priority::raise().is_ok());
+    thread.join().unwrap_or(false)
 }
 
 /// Checks that the clock is synchronised. Hosts do not compare clocks, but the kernel uses this
@@ -149,18 +164,20 @@ fn check_priority(report: &mut Report, agent: Option<&Status>) {
 fn check_clock(report: &mut Report) {
     // SAFETY: `timex` contains only integers, so all zeros is a valid value. It requests no clock
     // adjustment.
-    let state = unsafe {
+    let is_synchronised = unsafe {
         let mut clock: libc::timex = std::mem::zeroed();
-        (libc::adjtimex(&raw mut clock) >= 0).then_some(clock.status & libc::STA_UNSYNC == 0)
+        libc::adjtimex(&raw mut clock) >= 0 && clock.status & libc::STA_UNSYNC == 0
     };
+
     let why = "the hosts' clocks need not agree, but a clock that jumps forward stops this host \
                from serving for a moment";
-    match state {
-        Some(true) => report.good("the clock is synchronised", why),
-        _ => report.note(
+    if is_synchronised {
+        report.good("the clock is synchronised", why);
+    } else {
+        report.note(
             "the kernel reports that the clock is not synchronised",
             why,
             "run chrony or systemd-timesyncd, and let it slew the clock instead of stepping it",
-        ),
+        );
     }
 }

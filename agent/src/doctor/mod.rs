@@ -85,14 +85,14 @@ impl Report {
         why: impl Into<String>,
         advice: impl Into<String>,
     ) {
-        let (what, why, advice) = (what.into(), why.into(), advice.into());
         let finding = Finding {
-            what,
+            what: what.into(),
             bad,
-            why,
-            advice,
+            why: why.into(),
+            advice: advice.into(),
             firewall: None,
         };
+
         // Several hooks often run the same script.
         if !self.findings.contains(&finding) {
             self.findings.push(finding);
@@ -188,15 +188,15 @@ async fn check_file(
         ),
         "the agent does not start with an invalid config file",
     );
+
     machine::check(report, None);
-    Site {
+    let site = Site {
         file,
         config,
         host,
         agent: None,
-    }
-    .check(report)
-    .await;
+    };
+    site.check(report).await;
     Ok(())
 }
 
@@ -204,12 +204,11 @@ async fn check_file(
 async fn check_without_agent(run_dir: &Path, why: String) -> Report {
     let mut report = Report::default();
     let Names { unit, suffix, .. } = names();
-    let file = PathBuf::from(format!(
-        "/etc/onemac/{}.yaml",
-        suffix.strip_prefix('-').unwrap_or("cluster")
-    ));
+    let file_stem = suffix.strip_prefix('-').unwrap_or("cluster");
+    let file = PathBuf::from(format!("/etc/onemac/{file_stem}.yaml"));
     // An agent that is started by hand may use any file.
     let is_unit = run_dir == Path::new("/run").join(unit);
+
     let config = setup::load_config(&file);
     let advice = match &config {
         Ok(config) if keepalived::manages(&config.vips) => format!(
@@ -224,42 +223,62 @@ async fn check_without_agent(run_dir: &Path, why: String) -> Report {
         ),
     };
     report.bad("no agent is running on this host", why, advice);
-    let result = match config {
+
+    match config {
         Ok(config) if is_unit => match check_file(&mut report, &file, &config, None).await {
+            // The machine has been checked along with the file.
             Ok(()) => return report,
-            Err(error) => Err(error),
+            Err(error) => report_unusable_file(&mut report, &file, &error, is_unit),
         },
-        other => other.map(drop),
-    };
-    match result {
-        Ok(()) => {}
-        Err(_) if file.try_exists().is_ok_and(|exists| !exists) => report.add(
-            is_unit,
+        Ok(_) => {}
+        Err(error) => report_unusable_file(&mut report, &file, &error, is_unit),
+    }
+
+    machine::check(&mut report, None);
+    machine::check_kernel_features(&mut report);
+    report
+}
+
+fn report_unusable_file(report: &mut Report, file: &Path, error: &Failure, is_bad: bool) {
+    if matches!(file.try_exists(), Ok(false)) {
+        report.add(
+            is_bad,
             format!("the config file {} does not exist", file.display()),
             "the systemd unit does not start without it",
             "create a cluster with `onemac init`, enter an existing one with `onemac join`, or \
              convert keepalived.conf with `onemac import`",
-        ),
-        Err(error) => report.add(
-            is_unit,
+        );
+    } else {
+        report.add(
+            is_bad,
             format!("the agent cannot start with {}", file.display()),
             error.to_string(),
             format!(
                 "correct the file, and test it with `onemac check {}`",
                 file.display()
             ),
-        ),
+        );
     }
+}
+
+fn check_unresponsive_agent(why: String) -> Report {
+    let restart = format!("run `systemctl restart {}`", names().unit);
+    let advice = if geteuid().is_root() {
+        &restart
+    } else {
+        "run this command as root"
+    };
+
+    let mut report = Report::default();
+    report.bad("the agent does not respond", why, advice);
     machine::check(&mut report, None);
-    machine::check_kernel_features(&mut report);
     report
 }
 
 /// Checks the agent that uses this run directory, and its environment.
 pub async fn check_running_agent(run_dir: &Path) -> Result<Diagnosis> {
-    let mut report = Report::default();
-    let answer: Value = match client::get(run_dir, "/status").await {
-        Ok(answer) => answer,
+    let reply: Value = match client::get(run_dir, "/status").await {
+        Ok(reply) => reply,
         Err(Failure::NoAgent(why)) => {
             return Ok(Diagnosis {
                 report: check_without_agent(run_dir, why).await,
@@ -267,27 +286,20 @@ pub async fn check_running_agent(run_dir: &Path) -> Result<Diagnosis> {
             });
         }
         Err(Failure::Failed(why) | Failure::Unconfirmed(why)) => {
-            let restart = format!("run `systemctl restart {}`", names().unit);
-            let advice = if geteuid().is_root() {
-                &restart
-            } else {
-                "run this command as root"
-            };
-            report.bad("the agent does not respond", why, advice);
-            machine::check(&mut report, None);
             return Ok(Diagnosis {
-                report,
+                report: check_unresponsive_agent(why),
                 agent_missing: false,
             });
         }
         Err(error) => return Err(error),
     };
-    report.probe_ages = answer
-        .get("sees")
-        .and_then(Value::as_object)
-        .cloned()
-        .unwrap_or_default();
-    let mut status: Status = serde_json::from_value(answer).map_err(|error| {
+
+    let mut report = Report::default();
+    if let Some(Value::Object(probe_ages)) = reply.get("sees") {
+        report.probe_ages = probe_ages.clone();
+    }
+
+    let mut status: Status = serde_json::from_value(reply).map_err(|error| {
         failed!(
             "cannot parse the agent's reply: {error}; if the agent runs another version than this \
              binary, `onemac restart` upgrades it"
@@ -296,6 +308,7 @@ pub async fn check_running_agent(run_dir: &Path) -> Result<Diagnosis> {
     report.vips.clone_from(&status.vips);
     let drift = crate::control::config_drift::note(run_dir, &status).await;
     status.notes.extend(drift);
+
     cluster::check(&mut report, &status);
     machine::check(&mut report, Some(&status));
     config::check_running_agent(&mut report, &status).await;

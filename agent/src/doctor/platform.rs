@@ -26,7 +26,8 @@ pub enum Network {
 /// Returns the platform behind an interface, if it is known not to flood.
 pub fn detect(interface: &str) -> Option<&'static Platform> {
     let sys = Path::new("/sys");
-    detect_in(sys, interface).filter(|_| is_in_sysfs(sys, interface))
+    let platform = detect_in(sys, interface)?;
+    is_in_sysfs(sys, interface).then_some(platform)
 }
 
 /// The contents of a file in `/sys/class/dmi/id` that identify a platform.
@@ -34,6 +35,17 @@ struct Signature {
     platform: Platform,
     file: &'static str,
     pattern: Pattern,
+}
+
+impl Signature {
+    fn matches(&self, sys: &Path) -> bool {
+        let path = sys.join("class/dmi/id").join(self.file);
+        let text = fs::read_to_string(path).unwrap_or_default();
+        match self.pattern {
+            Prefix(start) => text.starts_with(start),
+            Suffix(end) => text.trim_end().ends_with(end),
+        }
+    }
 }
 
 enum Pattern {
@@ -162,18 +174,9 @@ fn detect_in(sys: &Path, interface: &str) -> Option<&'static Platform> {
     if nics.iter().all(|nic| is_wireless(nic)) {
         return Some(&WIFI);
     }
-    let matches = |signature: &&Signature| {
-        let text =
-            fs::read_to_string(sys.join("class/dmi/id").join(signature.file)).unwrap_or_default();
-        match signature.pattern {
-            Prefix(start) => text.starts_with(start),
-            Suffix(end) => text.trim_end().ends_with(end),
-        }
-    };
-    SIGNATURES
-        .iter()
-        .find(matches)
-        .map(|signature| &signature.platform)
+
+    let signature = SIGNATURES.iter().find(|signature| signature.matches(sys))?;
+    Some(&signature.platform)
 }
 
 /// Returns the interface itself if it is a NIC, or else the NICs below a bond, VLAN or bridge.
@@ -181,6 +184,7 @@ fn nics(interface: &Path) -> Vec<PathBuf> {
     if interface.join("device").exists() || is_wireless(interface) {
         return vec![interface.into()];
     }
+
     let entries = fs::read_dir(interface).into_iter().flatten().flatten();
     let lower = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("lower_"));
     lower.flat_map(|entry| nics(&entry.path())).collect()
@@ -195,14 +199,14 @@ fn is_wireless(interface: &Path) -> bool {
 /// Returns whether sysfs describes this interface. It does not if the process has entered another
 /// network namespace without mounting sysfs again.
 fn is_in_sysfs(sys: &Path, interface: &str) -> bool {
-    let listed = fs::read_to_string(sys.join("class/net").join(interface).join("address"))
-        .unwrap_or_default();
-    let mut own = nix::ifaddrs::getifaddrs()
-        .into_iter()
-        .flatten()
-        .filter(|it| it.interface_name == interface);
-    own.find_map(|it| it.address?.as_link_addr().map(ToString::to_string))
-        .is_some_and(|mac| mac == listed.trim())
+    let path = sys.join("class/net").join(interface).join("address");
+    let sysfs_mac = fs::read_to_string(path).unwrap_or_default();
+
+    let entries = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    let actual_mac = entries
+        .filter(|entry| entry.interface_name == interface)
+        .find_map(|entry| entry.address?.as_link_addr().map(ToString::to_string));
+    actual_mac.is_some_and(|mac| mac == sysfs_mac.trim())
 }
 
 #[cfg(test)]

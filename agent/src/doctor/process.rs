@@ -23,49 +23,48 @@ pub fn owners(inodes: &BTreeSet<u64>) -> BTreeMap<u64, Owner> {
     let mut owners = BTreeMap::new();
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
+
     for pid in pids {
-        for descriptor in fs::read_dir(format!("/proc/{pid}/fd"))
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
-            let target = fs::read_link(descriptor.path()).ok();
-            let inode = target.as_ref().and_then(|target| {
-                target
-                    .to_str()?
-                    .strip_prefix("socket:[")?
-                    .strip_suffix(']')?
-                    .parse::<u64>()
-                    .ok()
-            });
-            let Some(inode) =
-                inode.filter(|inode| inodes.contains(inode) && !owners.contains_key(inode))
-            else {
+        let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else {
+            continue;
+        };
+        for descriptor in descriptors.flatten() {
+            let Some(inode) = socket_inode(&descriptor) else {
                 continue;
             };
-            let number = descriptor
-                .file_name()
-                .to_str()
-                .and_then(|name| name.parse::<i32>().ok());
-            let program = fs::read_to_string(format!("/proc/{pid}/comm"))
-                .unwrap_or_default()
-                .trim()
-                .to_owned();
-            let receives_destination = number.and_then(|number| receives_destination(pid, number));
-            owners.insert(
-                inode,
-                Owner {
-                    pid,
-                    program,
-                    receives_destination,
-                },
-            );
+            if !inodes.contains(&inode) || owners.contains_key(&inode) {
+                continue;
+            }
+
+            owners.insert(inode, read_owner(pid, &descriptor));
             if owners.len() == inodes.len() {
                 return owners;
             }
         }
     }
     owners
+}
+
+/// Returns the inode behind an entry of `/proc/PID/fd`, if it is a socket.
+fn socket_inode(descriptor: &fs::DirEntry) -> Option<u64> {
+    let target = fs::read_link(descriptor.path()).ok()?;
+    let digits = target
+        .to_str()?
+        .strip_prefix("socket:[")?
+        .strip_suffix(']')?;
+    digits.parse().ok()
+}
+
+fn read_owner(pid: i32, descriptor: &fs::DirEntry) -> Owner {
+    let file_name = descriptor.file_name();
+    let number = file_name.to_str().and_then(|name| name.parse().ok());
+    let program = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+
+    Owner {
+        pid,
+        program: program.trim().to_owned(),
+        receives_destination: number.and_then(|number| receives_destination(pid, number)),
+    }
 }
 
 /// Whether a socket has an option that reports the destination of each datagram (ip(7), ipv6(7)).

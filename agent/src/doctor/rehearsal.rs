@@ -32,92 +32,116 @@ pub async fn check(report: &mut Report, site: &Site<'_>, unit: Option<&Unit>, is
     let own_command_line = std::fs::read_to_string("/proc/self/cmdline")
         .unwrap_or_default()
         .replace('\0', " ");
+
     if is_migration {
         master::check(report, site, &local);
     }
     network::check(report, site, &local, is_migration).await;
     cron::check(report, Path::new("/"), is_migration);
-    for service in site
-        .config
-        .services
-        .iter()
-        .filter(|service| check_applies_to_host(service))
-    {
+
+    for service in &site.config.services {
+        if !check_applies_to_host(service) {
+            continue;
+        }
         for job in Job::for_service(site.config, service, base) {
             let name = check_name(service, job.index);
-            let is_master = job.target.addresses.iter().all(|vip| local.contains(vip));
-            let is_command = matches!(job.check.kind, CheckKind::Exec { .. });
-            let skip = |report: &mut Report, why: &str, advice: &str| {
-                report.note(format!("{name} was not run"), why, advice)
-            };
-            match &job.check.kind {
-                // That has been reported, and running the script could make keepalived fail over.
-                CheckKind::Exec { command, user }
-                    if !commands::can_be_tried(command, user.as_deref()) => {}
-                CheckKind::Exec { .. } if !nix::unistd::geteuid().is_root() => {
-                    skip(
-                        report,
-                        "only root can run it as the agent does",
-                        "run `onemac doctor` as root",
-                    );
+            match plan(&job, &local, &own_command_line, is_migration) {
+                Plan::Run => run(report, &name, &job, unit, is_migration).await,
+                Plan::Skip { why, advice } => {
+                    report.note(format!("{name} was not run"), why, advice);
                 }
-                CheckKind::Exec { command, .. } if matches_process(command, &own_command_line) => {
-                    skip(
-                        report,
-                        "its pattern matches this command, so it would pass without the server, \
-                         as it may for the agent",
-                        "anchor the pattern with `^`, or use `pgrep -x`",
-                    )
-                }
-                _ if !is_master && (job.check.active_only || !is_command) => {
-                    if is_migration {
-                        skip(
-                            report,
-                            "it can only pass on the host that has the VIPs",
-                            "run this command on keepalived's master too",
-                        );
-                    }
-                }
-                _ => run(report, &name, &job, unit, is_migration).await,
+                Plan::SkipSilently => {}
             }
         }
     }
 }
 
-async fn run(report: &mut Report, name: &str, job: &Job, unit: Option<&Unit>, is_migration: bool) {
-    let directly = async || {
-        check_once(&job.check.kind, &job.target)
-            .await
-            .map_err(|failure| failure.to_string())
-    };
-    let why = "a host serves clients only while its checks pass";
-    let error = match (&job.check.kind, unit) {
-        (CheckKind::Exec { command, user }, Some(unit)) => {
-            let Err(error) = run_in_unit(command, user.as_deref(), &job.target, unit).await else {
-                return report.good(
-                    format!("{name} passes with the restrictions of the systemd unit"),
-                    why,
-                );
+/// What the rehearsal does with a health check.
+enum Plan {
+    Run,
+    Skip {
+        why: &'static str,
+        advice: &'static str,
+    },
+    SkipSilently,
+}
+
+/// `local` has this host's addresses.
+fn plan(job: &Job, local: &[IpAddr], own_command_line: &str, is_migration: bool) -> Plan {
+    if let CheckKind::Exec { command, user } = &job.check.kind {
+        if !commands::can_be_tried(command, user.as_deref()) {
+            // That has been reported, and running the script could make keepalived fail over.
+            return Plan::SkipSilently;
+        }
+        if !nix::unistd::geteuid().is_root() {
+            return Plan::Skip {
+                why: "only root can run it as the agent does",
+                advice: "run `onemac doctor` as root",
             };
-            if unit.is_sandboxed() && directly().await.is_ok() {
+        }
+        if matches_process(command, own_command_line) {
+            return Plan::Skip {
+                why: "its pattern matches this command, so it would pass without the server, as it \
+                      may for the agent",
+                advice: "anchor the pattern with `^`, or use `pgrep -x`",
+            };
+        }
+    }
+
+    let is_master = job.target.addresses.iter().all(|vip| local.contains(vip));
+    let is_command = matches!(job.check.kind, CheckKind::Exec { .. });
+    let needs_vips = job.check.active_only || !is_command;
+    if is_master || !needs_vips {
+        Plan::Run
+    } else if is_migration {
+        Plan::Skip {
+            why: "it can only pass on the host that has the VIPs",
+            advice: "run this command on keepalived's master too",
+        }
+    } else {
+        Plan::SkipSilently
+    }
+}
+
+async fn run(report: &mut Report, name: &str, job: &Job, unit: Option<&Unit>, is_migration: bool) {
+    let why = "a host serves clients only while its checks pass";
+
+    if let CheckKind::Exec { command, user } = &job.check.kind
+        && let Some(unit) = unit
+    {
+        match run_in_unit(command, user.as_deref(), &job.target, unit).await {
+            Ok(()) => report.good(
+                format!("{name} passes with the restrictions of the systemd unit"),
+                why,
+            ),
+            Err(error) if unit.is_sandboxed() && run_directly(job).await.is_ok() => {
                 let what = format!(
                     "{name} passes in a shell, but fails in the sandbox of the systemd unit"
                 );
-                return report.bad(what, error, drop_in_advice());
+                report.bad(what, error, drop_in_advice());
             }
-            error
+            Err(error) => report_failure(report, name, job, error, is_migration),
         }
-        (kind, _) => match directly().await {
-            Ok(()) if matches!(kind, CheckKind::Exec { .. }) => {
-                return report.good(
-                    format!("{name} passes (without a sandbox, because no systemd unit was found)"),
-                    why,
-                );
-            }
-            Ok(()) => return report.good(format!("{name} passes"), why),
-            Err(error) => error,
-        },
-    };
+        return;
+    }
+
+    match run_directly(job).await {
+        Ok(()) if matches!(job.check.kind, CheckKind::Exec { .. }) => report.good(
+            format!("{name} passes (without a sandbox, because no systemd unit was found)"),
+            why,
+        ),
+        Ok(()) => report.good(format!("{name} passes"), why),
+        Err(error) => report_failure(report, name, job, error, is_migration),
+    }
+}
+
+async fn run_directly(job: &Job) -> Result<(), String> {
+    check_once(&job.check.kind, &job.target)
+        .await
+        .map_err(|failure| failure.to_string())
+}
+
+fn report_failure(report: &mut Report, name: &str, job: &Job, error: String, is_migration: bool) {
     let what = format!("{name} fails on this host");
     if job.check.role {
         report.note(
@@ -147,6 +171,55 @@ async fn run_in_unit(
     target: &Target,
     unit: &Unit,
 ) -> Result<(), String> {
+    let command = as_agent_runs_it(command, user, target, unit)?;
+    let kind = CheckKind::Exec {
+        command: in_transient_unit(&command, target.timeout, unit),
+        user: Some("root".into()),
+    };
+    let outer_target = Target {
+        timeout: target.timeout + SYSTEMD_TIMEOUT,
+        ..target.clone()
+    };
+
+    let start = Instant::now();
+    let result = check_once(&kind, &outer_target).await;
+    result.map_err(|failure| {
+        if failure.exit_code() == Some(TIMED_OUT) && start.elapsed() >= target.timeout {
+            format!("did not finish within {} ms", target.timeout.as_millis())
+        } else {
+            failure.to_string()
+        }
+    })
+}
+
+/// Wraps a check's command so that it gets the environment and user that the agent would give it.
+fn as_agent_runs_it(
+    command: &[String],
+    user: Option<&str>,
+    target: &Target,
+    unit: &Unit,
+) -> Result<Vec<String>, String> {
+    let mut words = vec!["/usr/bin/env".to_owned(), "-i".to_owned()];
+    for (name, value) in command_environment(user, search_path()) {
+        words.push(format!("{name}={value}"));
+    }
+    if let Some(address) = target.addresses.first() {
+        words.push(format!("SERVER_ADDRESS={address}"));
+    }
+    words.push(format!("SERVER_PORT={}", target.port));
+
+    let launch = Launch {
+        user,
+        is_check: true,
+        is_unrestricted: unit.has_drop_in,
+    };
+    words.extend(launch.prefix()?);
+    words.extend_from_slice(command);
+    Ok(words)
+}
+
+/// Wraps a command in systemd-run(1) and timeout(1).
+fn in_transient_unit(command: &[String], timeout: Duration, unit: &Unit) -> Vec<String> {
     let mut words: Vec<String> = [
         "systemd-run",
         "--quiet",
@@ -157,62 +230,16 @@ async fn run_in_unit(
     ]
     .map(String::from)
     .into();
-    words.extend(
-        unit.restrictions
-            .iter()
-            .map(|setting| format!("--property={setting}")),
-    );
-    let mut inner: Vec<String> = ["/usr/bin/env", "-i"].map(String::from).into();
-    inner.extend(
-        command_environment(user, search_path()).map(|(name, value)| format!("{name}={value}")),
-    );
-    inner.extend(
-        target
-            .addresses
-            .first()
-            .map(|address| format!("SERVER_ADDRESS={address}")),
-    );
-    inner.push(format!("SERVER_PORT={}", target.port));
-    inner.extend(
-        Launch {
-            user,
-            is_check: true,
-            is_unrestricted: unit.has_drop_in,
-        }
-        .prefix()?,
-    );
-    inner.extend_from_slice(command);
-    words.extend(
-        [
-            "--",
-            "timeout",
-            "--kill-after=1",
-            &target.timeout.as_secs_f64().to_string(),
-        ]
-        .map(String::from),
-    );
+    for setting in &unit.restrictions {
+        words.push(format!("--property={setting}"));
+    }
+
+    let seconds = timeout.as_secs_f64().to_string();
+    words.extend(["--", "timeout", "--kill-after=1", &seconds].map(String::from));
+
     // systemd would expand variables in the arguments.
-    words.extend(encoded(&inner).map(|word| word.replace('$', "$$")));
-    let kind = CheckKind::Exec {
-        command: words,
-        user: Some("root".into()),
-    };
-    let start = Instant::now();
-    let result = check_once(
-        &kind,
-        &Target {
-            timeout: target.timeout + SYSTEMD_TIMEOUT,
-            ..target.clone()
-        },
-    )
-    .await;
-    result.map_err(|failure| {
-        if failure.exit_code() == Some(TIMED_OUT) && start.elapsed() >= target.timeout {
-            format!("did not finish within {} ms", target.timeout.as_millis())
-        } else {
-            failure.to_string()
-        }
-    })
+    words.extend(encoded(command).map(|word| word.replace('$', "$$")));
+    words
 }
 
 /// Returns a command that turns into the given one, but has its words only as octal escapes.
@@ -228,6 +255,7 @@ fn encoded(command: &[String]) -> [String; 4] {
         .bytes()
         .map(|byte| format!(r"\{byte:03o}"))
         .collect();
+
     [
         "/bin/sh".into(),
         "-c".into(),
@@ -239,7 +267,10 @@ fn encoded(command: &[String]) -> [String; 4] {
 /// Whether a command is `pgrep -f` with a pattern that occurs in this command line, for example in
 /// a config file's name.
 fn matches_process(command: &[String], command_line: &str) -> bool {
-    matches!(without_env(command), [program, option, pattern] if program.ends_with("pgrep") && option == "-f" && command_line.contains(pattern))
+    let [program, option, pattern] = without_env(command) else {
+        return false;
+    };
+    program.ends_with("pgrep") && option == "-f" && command_line.contains(pattern)
 }
 
 #[cfg(test)]

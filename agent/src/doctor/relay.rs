@@ -22,20 +22,17 @@ pub fn check(report: &mut Report, status: &Status) {
     if status.receivers.is_none() || peers.is_empty() || is_reported {
         return;
     }
-    let with_result = |result: Option<&str>| -> Vec<String> {
-        let hosts = peers
-            .iter()
-            .filter(|host| host.relay_test.as_deref() == result);
-        hosts.map(|host| host.name.clone()).collect()
-    };
-    if with_result(Some("passed")).len() == peers.len() {
-        return report.good(
+
+    if names_with_result(&peers, Some("passed")).len() == peers.len() {
+        report.good(
             "the network does not filter the packets that other hosts relay to this one",
             "relayed packets keep the client's source address, and their replies take another path",
         );
+        return;
     }
+
     for cause in Cause::ALL {
-        let mut hosts = with_result(Some(cause.as_str()));
+        let mut hosts = names_with_result(&peers, Some(cause.as_str()));
         if !hosts.is_empty() {
             hosts.push(status.host.clone());
             hosts.sort();
@@ -44,7 +41,8 @@ pub fn check(report: &mut Report, status: &Status) {
             report.note(what, consequence(cause), advice);
         }
     }
-    let untested = with_result(None);
+
+    let untested = names_with_result(&peers, None);
     if !untested.is_empty() {
         report.note(
             format!("relaying from {} has not been tested", untested.join(", ")),
@@ -53,6 +51,13 @@ pub fn check(report: &mut Report, status: &Status) {
             "run `onemac doctor` again later",
         );
     }
+}
+
+fn names_with_result(peers: &[&Host], result: Option<&str>) -> Vec<String> {
+    let hosts = peers
+        .iter()
+        .filter(|host| host.relay_test.as_deref() == result);
+    hosts.map(|host| host.name.clone()).collect()
 }
 
 fn consequence(cause: Cause) -> &'static str {

@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use onemac_config::Service;
 use onemac_rules::{DesiredState, ServiceAddress};
 
 use super::{Report, Site, keepalived};
@@ -14,23 +13,26 @@ use crate::observe::conditions::{AddressFault, Text};
 use crate::util::error::Result;
 
 pub async fn check(report: &mut Report, site: &Site<'_>, links: &Links, wanted: &DesiredState) {
-    let may_serve = |service: &Service| service.allows_host(&site.host.name);
-    for entry in wanted
-        .addresses
-        .iter()
-        .filter(|it| site.config.service(&it.service).is_some_and(may_serve))
-    {
-        check_interface(report, links, entry).await;
+    for entry in &wanted.addresses {
+        let service = site.config.service(&entry.service);
+        if service.is_some_and(|service| service.allows_host(&site.host.name)) {
+            check_interface(report, links, entry).await;
+        }
     }
+
     // A running agent reports conflicts itself.
-    if site.agent.is_some() || wanted.addresses.is_empty() {
-        return;
+    if site.agent.is_none() && !wanted.addresses.is_empty() {
+        check_conflicts(report, links, wanted).await;
     }
-    let addresses: Vec<IpAddr> = wanted.addresses.iter().map(|it| it.address).collect();
+}
+
+async fn check_conflicts(report: &mut Report, links: &Links, wanted: &DesiredState) {
+    let addresses: Vec<IpAddr> = wanted.addresses.iter().map(|entry| entry.address).collect();
     let why = "the agent does not start while something else uses one of them";
+
     match find_conflicts(links, wanted).await {
         Ok(found) if found.is_empty() => {
-            report.good("no conflict was found for the services' `addresses`", why)
+            report.good("no conflict was found for the services' `addresses`", why);
         }
         Ok(_) if keepalived::manages(&addresses) => {
             report.good(
@@ -69,8 +71,7 @@ async fn check_interface(report: &mut Report, links: &Links, entry: &ServiceAddr
         ..
     } = entry;
     let why = format!("the active host of service {service} needs {entry}");
-    let lacks_ipv6 =
-        || !sysctl::read(&format!("net/ipv6/conf/{name}/disable_ipv6")).is_ok_and(|it| it == 0);
+
     match links.by_name(name).await {
         Err(error) => report.note(
             format!("{name} was not checked"),
@@ -93,14 +94,19 @@ async fn check_interface(report: &mut Report, links: &Links, entry: &ServiceAddr
             why,
             "check the cable and the switch port",
         ),
-        Ok(Some(_)) if address.is_ipv6() && lacks_ipv6() => {
-            let Text { what, advice } = AddressFault::Ipv6Disabled {
+        Ok(Some(_)) if address.is_ipv6() && !is_ipv6_enabled(name) => {
+            let fault = AddressFault::Ipv6Disabled {
                 address: *address,
                 interface: name.clone(),
-            }
-            .text();
+            };
+            let Text { what, advice } = fault.text();
             report.bad(what, why, advice);
         }
         Ok(Some(_)) => report.good(format!("{name} is ready for the address {address}"), why),
     }
+}
+
+fn is_ipv6_enabled(name: &str) -> bool {
+    let disabled = sysctl::read(&format!("net/ipv6/conf/{name}/disable_ipv6"));
+    matches!(disabled, Ok(0))
 }

@@ -1,10 +1,13 @@
 //! The target of the checks, which is one configured host on this machine.
 
+use std::net::IpAddr;
 use std::path::Path;
 
 use onemac_config::{ClusterConfig, Host};
 
 use crate::control::messages::Status;
+use crate::kernel::internal_interfaces::ExternalNetwork;
+use crate::kernel::link::ServiceInterface;
 
 /// The configured host that this machine is meant to run as.
 pub struct Site<'a> {
@@ -13,4 +16,24 @@ pub struct Site<'a> {
     pub host: &'a Host,
     /// Status of the agent running as this host, if any.
     pub agent: Option<&'a Status>,
+}
+
+impl Site<'_> {
+    /// Returns the gossip address of every host.
+    pub(super) fn host_addresses(&self) -> Vec<IpAddr> {
+        self.config
+            .hosts
+            .iter()
+            .map(|host| host.gossip.ip())
+            .collect()
+    }
+
+    pub(super) fn external_network(&self, service: &ServiceInterface) -> ExternalNetwork {
+        ExternalNetwork {
+            service: service.index,
+            name: service.name.clone(),
+            vips: self.config.vips.clone(),
+            hosts: self.host_addresses(),
+        }
+    }
 }

@@ -62,10 +62,16 @@ pub struct Unit {
 /// from this shell.
 pub fn search_path() -> &'static str {
     static PATH: LazyLock<String> = LazyLock::new(|| {
-        let default = || assigned_path(systemctl(&["show-environment"])?.lines());
-        command_path(Unit::read().map(|unit| unit.path.or_else(default).unwrap_or_default()))
+        let unit_path =
+            Unit::read().map(|unit| unit.path.or_else(systemd_path).unwrap_or_default());
+        command_path(unit_path)
     });
     &PATH
+}
+
+/// Returns the `PATH` of a unit that does not set its own.
+fn systemd_path() -> Option<String> {
+    assigned_path(systemctl(&["show-environment"])?.lines())
 }
 
 impl Unit {
@@ -73,11 +79,13 @@ impl Unit {
     /// namespace.
     pub fn read() -> Option<Self> {
         let is_booted = Path::new("/run/systemd/system").exists();
-        let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/net")).ok();
-        let is_elsewhere = namespace("1").is_some_and(|init| Some(init) != namespace("self"));
-        (is_booted && !is_elsewhere)
-            .then(|| query_unit("cat"))?
-            .map(|text| Self::parse(&text))
+        let is_other_namespace = fs::read_link("/proc/1/ns/net")
+            .is_ok_and(|init| Some(init) != fs::read_link("/proc/self/ns/net").ok());
+        if !is_booted || is_other_namespace {
+            return None;
+        }
+
+        Some(Self::parse(&query_unit("cat")?))
     }
 
     /// Whether the unit starts at boot.
@@ -92,15 +100,16 @@ impl Unit {
 
     /// Whether the agent runs as root, but without the capabilities that override file permissions.
     pub fn is_restricted_root(&self) -> bool {
-        let sets = || {
-            self.restrictions
-                .iter()
-                .filter_map(|it| it.strip_prefix("CapabilityBoundingSet="))
-        };
-        let allowed = || sets().filter(|set| !set.starts_with('~'));
-        !self.has_other_user
-            && allowed().next().is_some()
-            && !allowed().any(|set| set.contains("CAP_DAC_"))
+        let allow_lists: Vec<&str> = self
+            .restrictions
+            .iter()
+            .filter_map(|setting| setting.strip_prefix("CapabilityBoundingSet="))
+            .filter(|set| !set.starts_with('~'))
+            .collect();
+        let overrides_permissions =
+            allow_lists.is_empty() || allow_lists.iter().any(|set| set.contains("CAP_DAC_"));
+
+        !self.has_other_user && !overrides_permissions
     }
 
     /// Returns the directory above a file that the sandbox of the shipped unit hides, unless that
@@ -108,52 +117,61 @@ impl Unit {
     pub fn hidden_directory(&self, file: &Path) -> Option<&'static str> {
         let in_effect = HIDDEN
             .iter()
-            .filter(|(setting, _)| self.restrictions.iter().any(|it| it == setting));
+            .filter(|(setting, _)| self.restrictions.iter().any(|active| active == setting));
         in_effect
             .flat_map(|(_, directories)| directories.iter().copied())
-            .find(|it| file.starts_with(it))
+            .find(|directory| file.starts_with(directory))
     }
 
     pub(super) fn parse(text: &str) -> Self {
-        let (mut unit, mut environment_files) = (Unit::default(), String::new());
+        let mut unit = Unit::default();
+        let mut environment_files = String::new();
+
         for (key, value) in text.lines().filter_map(|line| line.split_once('=')) {
-            let (key, value) = (key.trim(), value.trim());
-            unit.has_drop_in |= key == "Environment"
-                && value.contains(&format!("{}={}", UNRESTRICTED.0, UNRESTRICTED.1));
-            if key == "Environment" {
-                unit.path = assigned_path(value.split_whitespace()).or(unit.path);
-            } else if key == "User" {
-                unit.has_other_user = !matches!(value, "" | "root" | "0");
-            } else if key == "EnvironmentFile" {
-                environment_files +=
-                    &(fs::read_to_string(value.trim_start_matches('-')).unwrap_or_default() + "\n");
-            }
-            if !SANDBOX.iter().any(|start| key.starts_with(start)) {
-                continue;
-            }
-            let is_list = LISTS.iter().any(|end| key.ends_with(end));
-            if !is_list || value.is_empty() || value == "~" {
-                unit.restrictions
-                    .retain(|earlier| earlier.split('=').next() != Some(key));
-            }
-            // An empty bounding set is a restriction, whereas other empty values restore the
-            // default.
-            if value != "~" && (!value.is_empty() || key == "CapabilityBoundingSet") {
-                unit.restrictions.push(format!("{key}={value}"));
+            let value = value.trim();
+            match key.trim() {
+                "Environment" => {
+                    let drop_in_marker = format!("{}={}", UNRESTRICTED.0, UNRESTRICTED.1);
+                    unit.has_drop_in |= value.contains(&drop_in_marker);
+                    unit.path = assigned_path(value.split_whitespace()).or(unit.path);
+                }
+                "EnvironmentFile" => {
+                    let path = value.trim_start_matches('-');
+                    environment_files += &fs::read_to_string(path).unwrap_or_default();
+                    environment_files += "\n";
+                }
+                "User" => unit.has_other_user = !matches!(value, "" | "root" | "0"),
+                key if SANDBOX.iter().any(|start| key.starts_with(start)) => {
+                    unit.apply_sandbox_setting(key, value);
+                }
+                _ => {}
             }
         }
+
         unit.path = assigned_path(environment_files.lines()).or(unit.path);
         unit
+    }
+
+    fn apply_sandbox_setting(&mut self, key: &str, value: &str) {
+        let is_list = LISTS.iter().any(|end| key.ends_with(end));
+        if !is_list || value.is_empty() || value == "~" {
+            self.restrictions
+                .retain(|earlier| earlier.split('=').next() != Some(key));
+        }
+
+        // An empty bounding set is a restriction, whereas other empty values restore the
+        // default.
+        if value != "~" && (!value.is_empty() || key == "CapabilityBoundingSet") {
+            self.restrictions.push(format!("{key}={value}"));
+        }
     }
 }
 
 /// Returns the last value that these assignments give to `PATH`.
 fn assigned_path<'a>(assignments: impl DoubleEndedIterator<Item = &'a str>) -> Option<String> {
-    assignments.rev().find_map(|it| {
-        it.replace(['"', '\''], "")
-            .trim()
-            .strip_prefix("PATH=")
-            .map(Into::into)
+    assignments.rev().find_map(|assignment| {
+        let unquoted = assignment.replace(['"', '\''], "");
+        unquoted.trim().strip_prefix("PATH=").map(Into::into)
     })
 }
 
@@ -164,10 +182,10 @@ fn query_unit(verb: &str) -> Option<String> {
 /// Runs systemctl, and returns its output if it succeeds.
 fn systemctl(arguments: &[&str]) -> Option<String> {
     let output = Command::new("systemctl").args(arguments).output().ok()?;
-    output
-        .status
-        .success()
-        .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+    if !output.status.success() {
+        return None;
+    }
+    Some(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 #[cfg(test)]

@@ -29,6 +29,7 @@ pub fn check(report: &mut Report, root: &Path, is_migration: bool) {
     for (place, analysis) in jobs(root) {
         let name = format!("the cron job in {place}");
         report_address_search(report, &name, &analysis, is_migration);
+
         if is_migration && (analysis.controls_keepalived || analysis.tests_keepalived) {
             report.add(
                 analysis.controls_keepalived,
@@ -49,23 +50,25 @@ fn jobs(root: &Path) -> Vec<(String, Analysis)> {
             .and_then(|file| file.text)
             .unwrap_or_default();
         for (number, line) in (1..).zip(text.lines()) {
-            if line
-                .trim_start()
-                .starts_with(|c: char| c.is_ascii_digit() || "*@".contains(c))
-            {
+            if is_job(line) {
                 // The schedule and the user do not disturb the search.
                 let command = ["/bin/sh", "-c", line].map(String::from);
-                jobs.push((
-                    format!("{path}:{number}"),
-                    analyse(&command, Some(find_program)),
-                ));
+                let analysis = analyse(&command, Some(find_program));
+                jobs.push((format!("{path}:{number}"), analysis));
             }
         }
     }
+
     for path in SCRIPTS.iter().flat_map(|path| files(root.join(path))) {
         jobs.push((path.clone(), analyse(&[path], Some(find_program))));
     }
     jobs
+}
+
+/// Whether a line of a crontab begins with a schedule.
+fn is_job(line: &str) -> bool {
+    line.trim_start()
+        .starts_with(|c: char| c.is_ascii_digit() || "*@".contains(c))
 }
 
 /// Returns the entries of a directory, or else the path itself.

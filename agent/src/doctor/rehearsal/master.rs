@@ -3,59 +3,77 @@
 
 use std::net::IpAddr;
 
-use onemac_config::{Mode, Service};
+use onemac_config::{ClusterConfig, Mode, Service};
 
 use crate::doctor::{Report, Site};
 
 /// `local` has this host's addresses, which include the VIPs for which it is the master.
 pub fn check(report: &mut Report, site: &Site<'_>, local: &[IpAddr]) {
-    let (config, me) = (site.config, &site.host.name);
-    let is_ordered =
-        |it: &&Service| it.mode == Mode::Single && it.follows.is_none() && !it.has_role_check();
-    for service in config.services.iter().filter(is_ordered) {
-        let mut vips = if service.vips.is_empty() {
-            config.vips.clone()
-        } else {
-            service.vips.clone()
-        };
-        // Beside services for each VIP, `default` only gets what is left, such as ping.
-        if service.ports.is_empty() && service.role_hooks.is_empty() {
-            vips.retain(|vip| {
-                !config
-                    .services
-                    .iter()
-                    .filter(is_ordered)
-                    .any(|other| other.vips.contains(vip))
-            });
+    for service in &site.config.services {
+        if starts_on_first_host(service) {
+            check_service(report, site, service, local);
         }
-        let mut hosts = service
-            .hosts
-            .iter()
-            .map(|it| &it.name)
-            .chain(config.hosts.iter().map(|it| &it.name));
-        let Some(first) = hosts.next().filter(|_| !vips.is_empty()) else {
-            continue;
-        };
-        let why = "the first host of a service becomes active, and runs its `active` hooks, which \
-                   may promote a replica";
-        let name = &service.name;
-        match vips.iter().find(|vip| local.contains(vip) != (first == me)) {
-            None => report.good(
-                format!("the cutover keeps this host's role in service {name}"),
+    }
+}
+
+fn starts_on_first_host(service: &Service) -> bool {
+    service.mode == Mode::Single && service.follows.is_none() && !service.has_role_check()
+}
+
+fn check_service(report: &mut Report, site: &Site<'_>, service: &Service, local: &[IpAddr]) {
+    let vips = vips_of(site.config, service);
+    if vips.is_empty() {
+        return;
+    }
+
+    let service_hosts = service.hosts.iter().map(|host| &host.name);
+    let cluster_hosts = site.config.hosts.iter().map(|host| &host.name);
+    let Some(first) = service_hosts.chain(cluster_hosts).next() else {
+        return;
+    };
+    let becomes_active = *first == site.host.name;
+    let moving_vip = vips
+        .iter()
+        .find(|vip| local.contains(vip) != becomes_active);
+
+    let why = "the first host of a service becomes active, and runs its `active` hooks, which may \
+               promote a replica";
+    let name = &service.name;
+    match moving_vip {
+        None => report.good(
+            format!("the cutover keeps this host's role in service {name}"),
+            why,
+        ),
+        Some(vip) => {
+            let from = if becomes_active {
+                "keepalived's current master"
+            } else {
+                &site.host.name
+            };
+            report.bad(
+                format!("the cutover would move {vip} from {from} to {first}"),
                 why,
-            ),
-            Some(vip) => {
-                let from = if first == me {
-                    "keepalived's current master"
-                } else {
-                    me
-                };
-                report.bad(
-                    format!("the cutover would move {vip} from {from} to {first}"),
-                    why,
-                    format!("list {from} first in the `hosts` of service {name}, on every host"),
-                );
+                format!("list {from} first in the `hosts` of service {name}, on every host"),
+            );
+        }
+    }
+}
+
+/// Returns the VIPs whose clients move with this service.
+fn vips_of(config: &ClusterConfig, service: &Service) -> Vec<IpAddr> {
+    let mut vips = if service.vips.is_empty() {
+        config.vips.clone()
+    } else {
+        service.vips.clone()
+    };
+
+    // Beside services for each VIP, `default` only gets what is left, such as ping.
+    if service.ports.is_empty() && service.role_hooks.is_empty() {
+        for other in &config.services {
+            if starts_on_first_host(other) {
+                vips.retain(|vip| !other.vips.contains(vip));
             }
         }
     }
+    vips
 }

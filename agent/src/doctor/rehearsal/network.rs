@@ -16,17 +16,25 @@ use crate::kernel::sysctl;
 /// `local` has this host's addresses. What is only likely to fail counts as a problem if
 /// `is_migration` is set, because the cutover would then end a working service.
 pub async fn check(report: &mut Report, site: &Site<'_>, local: &[IpAddr], is_migration: bool) {
-    let (config, interface) = (site.config, &site.host.interface);
+    let config = site.config;
+    let interface = &site.host.interface;
+
     if let Some(platform) = platform::detect(interface) {
         let names_link = fs::read_to_string(site.file)
-            .is_ok_and(|text| text.lines().any(|it| it.starts_with("link:")));
+            .is_ok_and(|text| text.lines().any(|line| line.starts_with("link:")));
         check_platform(report, config, platform, is_migration, names_link);
     }
-    if config.link != Link::Relay {
-        return;
+
+    if config.link == Link::Relay {
+        check_bridge_netfilter(report, config, interface).await;
+        check_vip_subnets(report, config, local, is_migration);
     }
+}
+
+async fn check_bridge_netfilter(report: &mut Report, config: &ClusterConfig, interface: &str) {
     if let Err(error) = sysctl::require_no_bridge_netfilter(interface, &config.vips)
-        && let (Ok(links), Ok(index)) = (Links::open(), if_nametoindex(interface.as_str()))
+        && let Ok(links) = Links::open()
+        && let Ok(index) = if_nametoindex(interface)
         && links.is_bridged(index).await.unwrap_or(false)
     {
         report.bad(
@@ -35,11 +43,19 @@ pub async fn check(report: &mut Report, site: &Site<'_>, local: &[IpAddr], is_mi
             "set `link: unicast` on every host, if the network floods",
         );
     }
+}
+
+fn check_vip_subnets(
+    report: &mut Report,
+    config: &ClusterConfig,
+    local: &[IpAddr],
+    is_migration: bool,
+) {
     for (vip, length) in config.vip_prefixes.iter().filter(|(vip, _)| vip.is_ipv4()) {
-        if !local
+        let has_own_address = local
             .iter()
-            .any(|own| !config.vips.contains(own) && common_bits(*vip, *own) >= *length)
-        {
+            .any(|own| !config.vips.contains(own) && common_bits(*vip, *own) >= *length);
+        if !has_own_address {
             report.add(
                 is_migration,
                 format!("this host has no address of its own in the subnet of {vip}/{length}"),
@@ -60,15 +76,13 @@ fn check_platform(
     names_link: bool,
 ) {
     let Platform { name, network } = platform;
-    let leaders = || {
-        config
-            .services
-            .iter()
-            .filter(|it| it.follows.is_none() && it.mode != Mode::Off)
-    };
-    let has_one_active_host = leaders().count() == 1 && leaders().all(|it| it.mode == Mode::Single);
-    let has_hook = config.services.iter().any(|it| !it.role_hooks.is_empty());
+    let has_one_active_host = has_one_active_host(config);
+    let has_hook = config
+        .services
+        .iter()
+        .any(|service| !service.role_hooks.is_empty());
     let is_relay = config.link == Link::Relay;
+
     if *network == Network::Routed && !(is_relay && has_one_active_host && has_hook) {
         report.add(
             is_migration && !(is_relay && has_one_active_host),
@@ -98,6 +112,16 @@ fn check_platform(
             "allow any source address on the hosts' ports (see docs/how-to/relay-mode.md)",
         );
     }
+}
+
+/// Whether all services are always active on the same single host.
+fn has_one_active_host(config: &ClusterConfig) -> bool {
+    let leaders: Vec<_> = config
+        .services
+        .iter()
+        .filter(|service| service.follows.is_none() && service.mode != Mode::Off)
+        .collect();
+    matches!(leaders[..], [leader] if leader.mode == Mode::Single)
 }
 
 #[cfg(test)]
