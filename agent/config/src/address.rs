@@ -6,25 +6,28 @@ use std::net::{IpAddr, Ipv4Addr};
 /// can.
 #[must_use]
 pub fn unreachable_reason(address: IpAddr) -> Option<&'static str> {
-    unusable(address).or_else(|| {
-        if address.is_loopback() {
-            Some("a loopback address")
-        } else if is_link_local(address) {
-            Some("a link-local address")
-        } else {
-            None
-        }
-    })
+    if let Some(reason) = unusable(address) {
+        Some(reason)
+    } else if address.is_loopback() {
+        Some("a loopback address")
+    } else if is_link_local(address) {
+        Some("a link-local address")
+    } else {
+        None
+    }
 }
 
 /// Like [`unreachable_reason`], but allows loopback addresses (for testing with all agents on one
 /// machine) and IPv4 link-local addresses (for a direct cable between two hosts). IPv6 link-local
 /// addresses are rejected because they need an interface name, which differs between hosts.
 pub(crate) fn invalid_gossip_reason(address: IpAddr) -> Option<&'static str> {
-    unusable(address).or_else(|| {
-        (address.is_ipv6() && is_link_local(address))
-            .then_some("an IPv6 link-local address, whose zone index differs from host to host")
-    })
+    if let Some(reason) = unusable(address) {
+        Some(reason)
+    } else if address.is_ipv6() && is_link_local(address) {
+        Some("an IPv6 link-local address, whose zone index differs from host to host")
+    } else {
+        None
+    }
 }
 
 fn unusable(address: IpAddr) -> Option<&'static str> {
@@ -34,6 +37,7 @@ fn unusable(address: IpAddr) -> Option<&'static str> {
     if address.is_multicast() {
         return Some("a multicast address");
     }
+
     match address {
         IpAddr::V4(v4) if v4 == Ipv4Addr::BROADCAST => Some("the broadcast address"),
         IpAddr::V4(v4) if v4.octets()[0] == 0 => Some("an address in the reserved range 0.0.0.0/8"),

@@ -13,6 +13,28 @@ struct Byte {
     mask: u8,
 }
 
+impl Byte {
+    /// Parses one or two digits.
+    fn parse(digits: &[u8]) -> Option<Self> {
+        // Start with an exact zero, which remains as the upper half if there is only one digit.
+        let mut byte = Byte {
+            value: 0,
+            mask: 0xff,
+        };
+
+        for &digit in digits {
+            byte.value <<= 4;
+            byte.mask <<= 4;
+            if !digit.eq_ignore_ascii_case(&b'x') {
+                let nibble = char::from(digit).to_digit(16)?;
+                byte.value |= u8::try_from(nibble).ok()?;
+                byte.mask |= 0xf;
+            }
+        }
+        Some(byte)
+    }
+}
+
 impl BytePattern {
     /// Parses pairs of hex digits, optionally separated by whitespace. An unpaired digit is a whole
     /// byte, and `x` matches any digit.
@@ -21,19 +43,7 @@ impl BytePattern {
         let mut bytes = Vec::new();
         for word in text.split_whitespace() {
             for pair in word.as_bytes().chunks(2) {
-                let mut byte = Byte { value: 0, mask: 0 };
-                for digit in pair {
-                    let known = char::from(*digit)
-                        .to_digit(16)
-                        .and_then(|digit| u8::try_from(digit).ok());
-                    if known.is_none() && !digit.eq_ignore_ascii_case(&b'x') {
-                        return None;
-                    }
-                    byte.value = byte.value << 4 | known.unwrap_or(0);
-                    byte.mask = byte.mask << 4 | if known.is_some() { 0xf } else { 0 };
-                }
-                byte.mask |= if pair.len() == 1 { 0xf0 } else { 0 };
-                bytes.push(byte);
+                bytes.push(Byte::parse(pair)?);
             }
         }
         Some(BytePattern(bytes))
@@ -72,15 +82,8 @@ impl BytePattern {
 
 impl From<&[u8]> for BytePattern {
     fn from(bytes: &[u8]) -> Self {
-        BytePattern(
-            bytes
-                .iter()
-                .map(|value| Byte {
-                    value: *value,
-                    mask: 0xff,
-                })
-                .collect(),
-        )
+        let exact = bytes.iter().map(|&value| Byte { value, mask: 0xff });
+        BytePattern(exact.collect())
     }
 }
 

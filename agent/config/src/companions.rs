@@ -27,6 +27,32 @@ struct Application {
     needs: Need,
 }
 
+impl Application {
+    fn is_served_by(&self, service: &Service) -> bool {
+        let has_protocol = self
+            .protocols
+            .iter()
+            .any(|protocol| service.protocols.contains(protocol));
+        has_protocol && service.ports.iter().any(|range| range.contains(self.port))
+    }
+
+    fn describe_need(&self) -> String {
+        let name = self.name;
+        match self.needs {
+            Need::Ports(what, _) => {
+                format!("{name} uses other ports for {what}, which belong to the service `default`")
+            }
+            Need::Tunnel(protocol) => {
+                let what = protocol.as_str().to_uppercase();
+                format!(
+                    "{name} also sends {what}, which has no ports and therefore belongs to the \
+                     service `default`"
+                )
+            }
+        }
+    }
+}
+
 enum Need {
     /// Ports that are chosen dynamically for each session.
     Ports(&'static str, Protocol),
@@ -97,101 +123,61 @@ impl ClusterConfig {
         if self.hosts.len() < 2 {
             return Vec::new();
         }
-        let has_some =
-            |service: &&Service| !service.ports.is_empty() && !service.matches_all_traffic();
-        let apart = self
-            .services
+
+        self.services
             .iter()
-            .filter(has_some)
-            .filter(|service| !self.is_colocated_with_default(service));
-        apart
+            .filter(|service| !service.ports.is_empty() && !service.matches_all_traffic())
+            .filter(|service| !self.is_colocated_with_default(service))
             .filter_map(|service| self.companion(service))
             .collect()
     }
 
     fn companion(&self, service: &Service) -> Option<Companion> {
-        let serves = service.mode != Mode::Off && service.backends.is_none();
-        let has = |program: &&Application| {
-            let protocol = program
-                .protocols
-                .iter()
-                .any(|protocol| service.protocols.contains(protocol));
-            protocol
-                && service
-                    .ports
-                    .iter()
-                    .any(|range| range.contains(program.port))
-        };
-        let missing = |program: &&Application| match program.needs {
-            Need::Ports(_, protocol) => !self.has_free_ports(service, protocol),
-            Need::Tunnel(protocol) => !self
-                .colocated_services(service)
-                .any(|other| other.portless.contains(&protocol)),
-        };
-        let program = APPLICATIONS.iter().filter(has).find(missing);
-        let why = match program {
-            Some(Application {
-                name,
-                needs: Need::Ports(what, _),
-                ..
-            }) => {
-                format!("{name} uses other ports for {what}, which belong to the service `default`")
-            }
-            Some(Application {
-                name,
-                needs: Need::Tunnel(protocol),
-                ..
-            }) => {
-                let what = protocol.as_str().to_uppercase();
-                format!(
-                    "{name} also sends {what}, which has no ports and therefore belongs to the \
-                     service `default`"
-                )
-            }
+        if service.mode == Mode::Off || service.backends.is_some() {
+            return None;
+        }
+
+        let application = APPLICATIONS.iter().find(|application| {
+            application.is_served_by(service) && !self.meets_need(service, &application.needs)
+        });
+        let why = match application {
+            Some(application) => application.describe_need(),
             None if service.mode == Mode::Single && service.protocols.contains(&Udp) => {
                 "large UDP datagrams arrive as IP fragments, which belong to the service `default`"
                     .to_owned()
             }
             None => return None,
         };
-        let name = &service.name;
-        // This sends `default` traffic to the single host that serves this service.
-        let advice = match (program, service.mode) {
-            (_, Mode::Single) => {
-                let track = if service.track == Track::Sessions {
-                    ", track: sessions"
-                } else {
-                    ""
-                };
-                format!("add `- {{ name: default, follows: {name}{track} }}` to `services`")
-            }
-            (
-                Some(Application {
-                    needs: Need::Tunnel(protocol),
-                    ..
-                }),
-                _,
-            ) => {
-                format!("add `{protocol}` to the `protocols` of {name}")
-            }
-            _ => format!("add `follows: default` to {name}"),
-        };
-        let why = format!("{why}, so that traffic may go to a different host");
-        serves.then(|| Companion {
-            service: name.clone(),
-            why,
-            advice,
+
+        Some(Companion {
+            service: service.name.clone(),
+            why: format!("{why}, so that traffic may go to a different host"),
+            advice: advice(service, application),
         })
+    }
+
+    /// Whether the additional traffic reaches the same host as the service does.
+    fn meets_need(&self, service: &Service, need: &Need) -> bool {
+        match *need {
+            Need::Ports(_, protocol) => self.has_free_ports(service, protocol),
+            Need::Tunnel(protocol) => self
+                .colocated_services(service)
+                .any(|other| other.portless.contains(&protocol)),
+        }
     }
 
     /// Returns whether every client reaches the same host for this service as for `default`.
     fn is_colocated_with_default(&self, service: &Service) -> bool {
-        let usual = Service::default();
-        let rest = self.service(&usual.name).unwrap_or(&usual);
-        let one_host = service.mode == Mode::Single && rest.mode == Mode::Single;
-        leader(service) == leader(rest)
-            || one_host && (&service.hosts, service.preempt) == (&rest.hosts, rest.preempt)
-            || service.hosts.len() == 1 && service.hosts == rest.hosts
+        let implicit = Service::default();
+        let default = self.service(&implicit.name).unwrap_or(&implicit);
+        if leader(service) == leader(default) {
+            return true;
+        }
+
+        let elect_same_host = service.mode == Mode::Single
+            && default.mode == Mode::Single
+            && service.preempt == default.preempt;
+        service.hosts == default.hosts && (elect_same_host || service.hosts.len() == 1)
     }
 
     /// Returns the service and all services that share its host assignment.
@@ -208,12 +194,32 @@ impl ClusterConfig {
             .colocated_services(service)
             .filter(|other| other.protocols.contains(&protocol))
             .flat_map(|other| &other.ports);
-        let well_known = |range: &PortRange| {
-            APPLICATIONS
-                .iter()
-                .any(|program| PortRange::single(program.port) == *range)
+        ports.any(|range| range.last >= 1024 && !is_well_known(*range))
+    }
+}
+
+fn is_well_known(range: PortRange) -> bool {
+    APPLICATIONS
+        .iter()
+        .any(|application| PortRange::single(application.port) == range)
+}
+
+fn advice(service: &Service, application: Option<&Application>) -> String {
+    let name = &service.name;
+    if service.mode == Mode::Single {
+        // This sends `default` traffic to the single host that serves this service.
+        let track = if service.track == Track::Sessions {
+            ", track: sessions"
+        } else {
+            ""
         };
-        ports.any(|range| range.last >= 1024 && !well_known(range))
+        format!("add `- {{ name: default, follows: {name}{track} }}` to `services`")
+    } else if let Some(application) = application
+        && let Need::Tunnel(protocol) = application.needs
+    {
+        format!("add `{protocol}` to the `protocols` of {name}")
+    } else {
+        format!("add `follows: default` to {name}")
     }
 }
 

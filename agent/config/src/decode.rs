@@ -1,5 +1,7 @@
 //! Converts the bytes of a file to text.
 
+use std::string::FromUtf8Error;
+
 use crate::problem::{Pos, Problems, Sink};
 
 /// Decodes a config file as UTF-8, or as UTF-16 if it has a byte order mark, which is how some
@@ -9,35 +11,39 @@ use crate::problem::{Pos, Problems, Sink};
 ///
 /// Returns the position of the first invalid byte if the file is in neither encoding.
 pub fn decode(file_name: &str, bytes: Vec<u8>) -> Result<String, Problems> {
-    let utf16 = |pair: fn([u8; 2]) -> u16| {
-        let units = bytes
-            .chunks(2)
-            .map(|two| pair([two[0], two.get(1).copied().unwrap_or_default()]));
-        char::decode_utf16(units)
-            .map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER))
-            .collect()
-    };
     match bytes[..] {
-        [0xff, 0xfe, ..] => return Ok(utf16(u16::from_le_bytes)),
-        [0xfe, 0xff, ..] => return Ok(utf16(u16::from_be_bytes)),
-        _ => {}
+        [0xff, 0xfe, ..] => Ok(decode_utf16(&bytes, u16::from_le_bytes)),
+        [0xfe, 0xff, ..] => Ok(decode_utf16(&bytes, u16::from_be_bytes)),
+        _ => String::from_utf8(bytes).map_err(|error| invalid_utf8(file_name, &error)),
     }
-    String::from_utf8(bytes).map_err(|error| {
-        let before = error.utf8_error().valid_up_to();
-        let text = String::from_utf8_lossy(error.as_bytes());
-        // Lossy conversion leaves the valid prefix unchanged.
-        let good = text.get(..before).unwrap_or_default();
-        let line_start = good.rfind('\n').map_or(0, |end| end + 1);
-        let at = Pos {
-            line: good.matches('\n').count() + 1,
-            column: good[line_start..].chars().count() + 1,
-            width: 1,
-        };
-        let mut sink = Sink::default();
-        sink.report(at, "this character is not valid UTF-8")
-            .hint("save the file as UTF-8, or replace the character");
-        sink.into_problems(file_name, &text)
-    })
+}
+
+fn decode_utf16(bytes: &[u8], to_unit: fn([u8; 2]) -> u16) -> String {
+    let units = bytes
+        .chunks(2)
+        .map(|pair| to_unit([pair[0], pair.get(1).copied().unwrap_or_default()]));
+    char::decode_utf16(units)
+        .map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER))
+        .collect()
+}
+
+fn invalid_utf8(file_name: &str, error: &FromUtf8Error) -> Problems {
+    let valid_bytes = error.utf8_error().valid_up_to();
+    let text = String::from_utf8_lossy(error.as_bytes());
+    // Lossy conversion leaves the valid prefix unchanged.
+    let valid = text.get(..valid_bytes).unwrap_or_default();
+
+    let line_start = valid.rfind('\n').map_or(0, |end| end + 1);
+    let at = Pos {
+        line: valid.matches('\n').count() + 1,
+        column: valid[line_start..].chars().count() + 1,
+        width: 1,
+    };
+
+    let mut sink = Sink::default();
+    sink.report(at, "this character is not valid UTF-8")
+        .hint("save the file as UTF-8, or replace the character");
+    sink.into_problems(file_name, &text)
 }
 
 #[cfg(test)]

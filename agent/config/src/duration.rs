@@ -45,17 +45,18 @@ const OTHER_UNITS: [(&str, &str); 17] = [
     ("hours", "h"),
 ];
 
-/// Parses a duration. The number of digits is limited so that the arithmetic cannot overflow.
+/// Parses a duration.
 pub(crate) fn parse(text: &str) -> Result<Duration, ParseDurationError> {
     let split = text
         .find(|c: char| !c.is_ascii_digit() && c != '.')
         .unwrap_or(text.len());
     let (number, unit) = text.split_at(split);
+
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let dotted = number.contains('.');
-    if whole.is_empty() || fraction.contains('.') || (dotted && fraction.is_empty()) {
+    if whole.is_empty() || fraction.contains('.') || number.ends_with('.') {
         return Err(ParseDurationError::NoNumber);
     }
+
     if unit.is_empty() {
         return Err(ParseDurationError::NoUnit);
     }
@@ -64,32 +65,39 @@ pub(crate) fn parse(text: &str) -> Result<Duration, ParseDurationError> {
             right: suggest_unit(number, unit),
         });
     };
+
+    from_decimal(whole, fraction, *unit_ms)
+}
+
+/// Converts the digits before and after the decimal point. Their number is limited so that the
+/// arithmetic cannot overflow.
+fn from_decimal(whole: &str, fraction: &str, unit_ms: u64) -> Result<Duration, ParseDurationError> {
     if whole.len() > 12 {
         return Ok(Duration::MAX);
     }
     if fraction.len() > 9 {
         return Err(ParseDurationError::TooFine);
     }
+
     let digits: u128 = format!("{whole}{fraction}")
         .parse()
         .map_err(|_| ParseDurationError::NoNumber)?;
     let scale = 10_u128.pow(u32::try_from(fraction.len()).unwrap_or(0));
-    let scaled = digits * u128::from(*unit_ms);
+    let scaled = digits * u128::from(unit_ms);
     if !scaled.is_multiple_of(scale) {
         return Err(ParseDurationError::TooFine);
     }
-    Ok(Duration::from_millis(
-        u64::try_from(scaled / scale).unwrap_or(u64::MAX),
-    ))
+
+    let ms = u64::try_from(scaled / scale).unwrap_or(u64::MAX);
+    Ok(Duration::from_millis(ms))
 }
 
 /// Appends each unit to a bare number and returns the resulting durations that `fits` accepts.
 pub(crate) fn with_units(number: &str, fits: impl Fn(Duration) -> bool) -> Vec<String> {
-    let complete = |(unit, _): &(&str, u64)| format!("{number}{unit}");
     UNITS
         .iter()
         .rev()
-        .map(complete)
+        .map(|(unit, _)| format!("{number}{unit}"))
         .filter(|text| parse(text).is_ok_and(&fits))
         .collect()
 }
@@ -100,6 +108,7 @@ fn suggest_unit(number: &str, unit: &str) -> Option<String> {
         let hours = number.parse::<u16>().ok()?.checked_mul(24)?;
         return Some(format!("{hours}h"));
     }
+
     let known = UNITS
         .iter()
         .map(|(name, _)| *name)
@@ -118,14 +127,14 @@ pub(crate) fn print(duration: Duration) -> String {
     if ms == 0 {
         return "0s".to_owned();
     }
-    let divides = |unit_ms: u64| ms.is_multiple_of(u128::from(unit_ms));
-    UNITS
-        .iter()
-        .find(|(_, unit_ms)| divides(*unit_ms))
-        .map_or_else(
-            || format!("{ms}ms"),
-            |(name, unit_ms)| format!("{}{name}", ms / u128::from(*unit_ms)),
-        )
+
+    for (name, unit_ms) in UNITS {
+        let unit_ms = u128::from(unit_ms);
+        if ms.is_multiple_of(unit_ms) {
+            return format!("{}{name}", ms / unit_ms);
+        }
+    }
+    format!("{ms}ms")
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use crate::contradictions::{Row, apply_rules};
+use crate::contradictions::{Rule, apply_rules, backend_keys};
 use crate::keywords::Method;
 use crate::model::{Backends, ClusterConfig};
 
@@ -24,27 +24,30 @@ impl fmt::Display for IneffectiveKey {
     }
 }
 
-const TABLE: &[Row] = &[
-    (
-        absent_hosts,
-        "this host is not in the top-level `hosts`; add it there, or remove the name",
-    ),
-    (
-        |d| without_nat(d, "gateway", |backends| backends.gateway.is_some()),
-        "a gateway only has an effect with `method: nat`; use that method, or remove the key",
-    ),
-    (
-        server_ports,
-        "only `method: nat` can change the destination port; use that method, or remove the key",
-    ),
-    (
-        |d| {
-            without_nat(d, "sorry.port", |backends| {
+const TABLE: &[Rule] = &[
+    Rule {
+        keys: absent_hosts,
+        message: "this host is not in the top-level `hosts`; add it there, or remove the name",
+    },
+    Rule {
+        keys: |config| without_nat(config, "gateway", |backends| backends.gateway.is_some()),
+        message: "a gateway only has an effect with `method: nat`; use that method, or remove the \
+                  key",
+    },
+    Rule {
+        keys: server_ports,
+        message: "only `method: nat` can change the destination port; use that method, or remove \
+                  the key",
+    },
+    Rule {
+        keys: |config| {
+            without_nat(config, "sorry.port", |backends| {
                 backends.sorry.is_some_and(|sorry| sorry.port.is_some())
             })
         },
-        "only `method: nat` can change the destination port; use that method, or remove the key",
-    ),
+        message: "only `method: nat` can change the destination port; use that method, or remove \
+                  the key",
+    },
 ];
 
 /// Finds service hosts that are missing from the top-level `hosts`. This is not an unimplemented
@@ -53,12 +56,11 @@ const TABLE: &[Row] = &[
 fn absent_hosts(config: &ClusterConfig) -> Vec<String> {
     let mut keys = Vec::new();
     for (i, service) in config.services.iter().enumerate() {
-        let absent = service
-            .hosts
-            .iter()
-            .enumerate()
-            .filter(|(_, host)| config.host(&host.name).is_none());
-        keys.extend(absent.map(|(j, _)| format!("services[{i}].hosts[{j}]")));
+        for (j, host) in service.hosts.iter().enumerate() {
+            if config.host(&host.name).is_none() {
+                keys.push(format!("services[{i}].hosts[{j}]"));
+            }
+        }
     }
     keys
 }
@@ -69,35 +71,27 @@ fn absent_hosts(config: &ClusterConfig) -> Vec<String> {
 fn server_ports(config: &ClusterConfig) -> Vec<String> {
     let mut keys = Vec::new();
     for (i, service) in config.services.iter().enumerate() {
-        let Some(backends) = service
-            .backends
-            .as_ref()
-            .filter(|backends| backends.method != Method::Nat)
-        else {
+        let Some(backends) = &service.backends else {
             continue;
         };
-        let with_port = backends
-            .servers
-            .iter()
-            .enumerate()
-            .filter(|(_, server)| server.port.is_some());
-        keys.extend(with_port.map(|(j, _)| format!("services[{i}].backends.servers[{j}].port")));
+        if backends.method == Method::Nat {
+            continue;
+        }
+
+        for (j, server) in backends.servers.iter().enumerate() {
+            if server.port.is_some() {
+                keys.push(format!("services[{i}].backends.servers[{j}].port"));
+            }
+        }
     }
     keys
 }
 
 /// Returns the paths of a NAT-only key in services that use another method.
 fn without_nat(config: &ClusterConfig, key: &str, uses: fn(&Backends) -> bool) -> Vec<String> {
-    let indexed = config.services.iter().enumerate();
-    indexed
-        .filter(|(_, service)| {
-            service
-                .backends
-                .as_ref()
-                .is_some_and(|backends| backends.method != Method::Nat && uses(backends))
-        })
-        .map(|(i, _)| format!("services[{i}].backends.{key}"))
-        .collect()
+    backend_keys(config, key, |_, backends| {
+        backends.method != Method::Nat && uses(backends)
+    })
 }
 
 impl ClusterConfig {

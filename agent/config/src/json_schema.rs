@@ -18,35 +18,48 @@ pub fn json_schema() -> String {
     root["$schema"] = json!("http://json-schema.org/draft-07/schema#");
     root["title"] = json!("onemac cluster configuration");
     root["definitions"] = json!({ "check": check() });
+
     let services = &mut root["properties"]["services"];
     services["minItems"] = json!(0);
     services["items"]["if"] = json!({ "properties": { "name": { "enum": ["default"] } } });
     services["items"]["else"] = json!({ "required": ["ports"] });
+
     format!("{root:#}\n")
 }
 
 fn object(section: &Section) -> Value {
     let mut properties = Map::new();
     for key in section.keys {
-        let (mut property, expected) = (value(&key.value), key.expected());
-        let (first, rest) = expected.split_at_checked(1).unwrap_or(("", &expected));
-        property["description"] = json!(format!("{}{rest}.", first.to_uppercase()));
+        let mut property = value(&key.value);
+        property["description"] = json!(as_sentence(&key.expected()));
         properties.insert(key.name.to_owned(), property);
     }
+
     let required: Vec<&str> = section
         .keys
         .iter()
         .filter(|key| key.required)
         .map(|key| key.name)
         .collect();
-    json!({ "type": "object", "properties": properties, "required": required, "additionalProperties": false })
+    json!({
+        "type": "object",
+        "properties": properties,
+        "required": required,
+        "additionalProperties": false,
+    })
 }
 
-fn value(of: &Type) -> Value {
+fn as_sentence(phrase: &str) -> String {
+    let (first, rest) = phrase.split_at_checked(1).unwrap_or(("", phrase));
+    format!("{}{rest}.", first.to_uppercase())
+}
+
+fn value(declared: &Type) -> Value {
     // The parser takes any scalar as written, so `007` or `-0` is text even though an editor reads
     // it as a number.
     let scalar = ["string", "number", "boolean"];
-    match of {
+
+    match declared {
         Type::Text => json!({ "type": scalar }),
         Type::Label => json!({ "type": scalar, "pattern": "^[a-z0-9-]{1,32}$" }),
         Type::Boolean => json!({ "type": "boolean" }),
@@ -72,23 +85,26 @@ fn value(of: &Type) -> Value {
 
 fn check() -> Value {
     let mut check = object(&schema::CHECK);
-    let rules = CheckType::ALL.iter().map(|kind| {
-        let foreign = CHECK_TYPE_KEYS
-            .iter()
-            .filter(|(_, types)| !types.contains(kind));
-        let forbidden: Map<_, _> = foreign
-            .map(|(key, _)| ((*key).to_owned(), json!(false)))
-            .collect();
-        let required = match kind {
-            CheckType::Dns => &["query"][..],
-            CheckType::Exec => &["command"],
-            _ => &[],
-        };
-        json!({
-            "if": { "properties": { "type": { "enum": [kind.as_str()] } }, "required": ["type"] },
-            "then": { "properties": forbidden, "required": required },
-        })
-    });
-    check["allOf"] = rules.collect();
+    check["allOf"] = CheckType::ALL.iter().map(check_type_rule).collect();
     check
+}
+
+/// Returns the rule that says which keys a type of check forbids and requires.
+fn check_type_rule(kind: &CheckType) -> Value {
+    let foreign = CHECK_TYPE_KEYS
+        .iter()
+        .filter(|(_, types)| !types.contains(kind));
+    let forbidden: Map<_, _> = foreign
+        .map(|(key, _)| ((*key).to_owned(), json!(false)))
+        .collect();
+    let required = match kind {
+        CheckType::Dns => &["query"][..],
+        CheckType::Exec => &["command"],
+        _ => &[],
+    };
+
+    json!({
+        "if": { "properties": { "type": { "enum": [kind.as_str()] } }, "required": ["type"] },
+        "then": { "properties": forbidden, "required": required },
+    })
 }

@@ -95,7 +95,8 @@ pub use read::GOSSIP_PLACEHOLDER;
 /// let config = onemac_config::parse("cluster.yaml", text)?;
 /// assert_eq!(config.hosts.len(), 2);
 ///
-/// let problems = onemac_config::parse("cluster.yaml", &text.replace("vips", "vip")).unwrap_err();
+/// let misspelled = text.replace("vips", "vip");
+/// let problems = onemac_config::parse("cluster.yaml", &misspelled).unwrap_err();
 /// assert!(problems.to_string().contains("cluster.yaml:4"));
 /// # Ok::<(), onemac_config::Problems>(())
 /// ```

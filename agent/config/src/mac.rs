@@ -56,6 +56,7 @@ impl MacAddr {
                 [a, b, c, d]
             }
         };
+
         Some(Self(match link {
             Link::Unicast | Link::Relay => [0x02, 0xbf, a, b, c, d],
             Link::Multicast => [0x03, 0xbf, a, b, c, d],
@@ -75,22 +76,21 @@ impl FromStr for MacAddr {
     type Err = MacParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let refuse = || MacParseError(text.to_owned());
-        let mut octets = [0; 6];
-        let mut pairs = text.split(':');
-        for octet in &mut octets {
-            let pair = pairs.next().ok_or_else(refuse)?;
-            if pair.len() != 2 || !pair.bytes().all(|b| b.is_ascii_hexdigit()) {
-                return Err(refuse());
-            }
-            *octet = u8::from_str_radix(pair, 16).map_err(|_| refuse())?;
-        }
-        pairs
-            .next()
-            .is_none()
-            .then_some(Self(octets))
-            .ok_or_else(refuse)
+        parse_octets(text)
+            .map(Self)
+            .ok_or_else(|| MacParseError(text.to_owned()))
     }
+}
+
+fn parse_octets(text: &str) -> Option<[u8; 6]> {
+    let mut octets = Vec::new();
+    for pair in text.split(':') {
+        if pair.len() != 2 || !pair.bytes().all(|b| b.is_ascii_hexdigit()) {
+            return None;
+        }
+        octets.push(u8::from_str_radix(pair, 16).ok()?);
+    }
+    octets.try_into().ok()
 }
 
 #[cfg(test)]

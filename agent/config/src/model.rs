@@ -69,6 +69,7 @@ impl ClusterConfig {
             .copied()
             .unwrap_or(crate::address::bits(vip))
     }
+
     /// Whether this is the gossip address of a host.
     #[must_use]
     pub fn is_host(&self, address: IpAddr) -> bool {
@@ -85,7 +86,7 @@ impl ClusterConfig {
     pub fn service_addresses(&self) -> impl Iterator<Item = (&Service, &ServiceAddress)> {
         self.services
             .iter()
-            .flat_map(|service| service.addresses.iter().map(move |it| (service, it)))
+            .flat_map(|service| service.addresses.iter().map(move |entry| (service, entry)))
     }
 
     /// Returns the host with this name, compared case-insensitively.
@@ -275,12 +276,13 @@ impl Service {
     /// requires all TCP and UDP ports.
     #[must_use]
     pub fn matches_all_traffic(&self) -> bool {
-        self.ports.contains(&PortRange {
+        let all_ports = PortRange {
             first: 1,
             last: u16::MAX,
-        }) && [Protocol::Tcp, Protocol::Udp]
-            .iter()
-            .all(|protocol| self.protocols.contains(protocol))
+        };
+        self.ports.contains(&all_ports)
+            && self.protocols.contains(&Protocol::Tcp)
+            && self.protocols.contains(&Protocol::Udp)
             && self.backends.is_none()
             && self.affinity != Affinity::ClientPort
     }
@@ -291,7 +293,7 @@ impl Service {
     pub fn required_interfaces(&self) -> BTreeSet<String> {
         self.track_interfaces
             .iter()
-            .chain(self.addresses.iter().map(|it| &it.interface))
+            .chain(self.addresses.iter().map(|entry| &entry.interface))
             .cloned()
             .collect()
     }
@@ -312,14 +314,16 @@ impl Service {
     /// the service, or else the first service port that a server might listen on. Returns `None`
     /// for a service without a port list.
     #[must_use]
-    pub fn probe_port(&self, of_check: Option<u16>) -> Option<u16> {
-        let has = |port: &u16| self.ports.iter().any(|range| range.contains(*port));
-        let mut ports = self.ports.iter().flat_map(|range| range.first..=range.last);
+    pub fn probe_port(&self, check_port: Option<u16>) -> Option<u16> {
+        if let Some(port) = check_port
+            && self.ports.iter().any(|range| range.contains(port))
+        {
+            return Some(port);
+        }
+
         let first = self.ports.first()?.first;
-        of_check
-            .filter(has)
-            .or_else(|| ports.find(|port| *port != FTP_DATA))
-            .or(Some(first))
+        let mut ports = self.ports.iter().flat_map(|range| range.first..=range.last);
+        Some(ports.find(|port| *port != FTP_DATA).unwrap_or(first))
     }
 }
 

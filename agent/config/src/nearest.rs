@@ -69,35 +69,41 @@ pub(crate) fn find_synonym<'a>(
 }
 
 /// Returns the name with the smallest edit distance (insertions, deletions, swaps). The distance
-/// may not exceed `most` or a limit proportional to the length: one typo for three letters, two for
-/// six.
+/// may not exceed `max_distance` or [`tolerated_typos`].
 pub(crate) fn find_within_distance<'a>(
     wrong: &str,
-    most: usize,
+    max_distance: usize,
     names: impl Iterator<Item = &'a str>,
 ) -> Option<&'a str> {
     let wrong = letters(wrong)?;
-    names
-        .filter_map(|name| {
-            let right = letters(name)?;
-            let distance = strsim::damerau_levenshtein(&wrong, &right);
-            let shorter = right.len().min(wrong.len());
-            // `of` is `off` with a letter missing.
-            let max_distance = if shorter == 2 && right.len() == 3 {
-                1
-            } else {
-                (shorter / 3).min(3)
-            };
-            (distance <= max_distance.min(most)).then_some((distance, name))
-        })
-        .min_by_key(|(distance, _)| *distance)
-        .map(|(_, name)| name)
+    let candidates = names.filter_map(|name| {
+        let right = letters(name)?;
+        let distance = strsim::damerau_levenshtein(&wrong, &right);
+        let limit = tolerated_typos(&wrong, &right).min(max_distance);
+        (distance <= limit).then_some((distance, name))
+    });
+
+    let (_, nearest) = candidates.min_by_key(|(distance, _)| *distance)?;
+    Some(nearest)
 }
 
+/// Returns a limit proportional to the length: one typo for three letters, two for six.
+fn tolerated_typos(wrong: &str, right: &str) -> usize {
+    let shorter = right.len().min(wrong.len());
+    // `of` is `off` with a letter missing.
+    if shorter == 2 && right.len() == 3 {
+        1
+    } else {
+        (shorter / 3).min(3)
+    }
+}
+
+/// Returns a name in lower case and without separators, or `None` if it is not worth comparing.
 fn letters(name: &str) -> Option<String> {
     if name.len() > LONGEST {
         return None;
     }
+
     let bare: String = name
         .chars()
         .filter(|c| !matches!(c, '-' | '_' | ' '))

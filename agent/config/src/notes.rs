@@ -30,15 +30,38 @@ const MAX_TESTED_SLICES: u32 = 64 * 1024;
 const MAX_TESTED_SERVERS: usize = 640;
 
 fn database(service: &Service) -> Option<&'static str> {
-    let has = |(port, _): &&(u16, &str)| service.ports.contains(&PortRange::single(*port));
-    DATABASES.iter().find(has).map(|(_, name)| *name)
+    let (_, name) = DATABASES
+        .iter()
+        .find(|(port, _)| service.ports.contains(&PortRange::single(*port)))?;
+    Some(name)
 }
 
-fn has_active_hook(service: &Service) -> bool {
+fn has_hook(service: &Service, role: Role) -> bool {
     service
         .role_hooks
         .iter()
-        .any(|hook| hook.when.contains(&Role::Active))
+        .any(|hook| hook.when.contains(&role))
+}
+
+fn has_check(service: &Service) -> bool {
+    !service.check.is_empty()
+        || service
+            .backends
+            .as_ref()
+            .is_some_and(|backends| backends.check.is_some())
+}
+
+/// Returns the program with which a command sends signal 0, if it does so.
+fn signalling_program(command: &[String]) -> Option<&str> {
+    let words = command
+        .iter()
+        .flat_map(|argument| argument.split_whitespace());
+    if !words.clone().any(|word| word == "-0") {
+        return None;
+    }
+
+    let mut programs = words.filter_map(|word| word.rsplit('/').next());
+    programs.find(|program| matches!(*program, "kill" | "killall" | "pkill"))
 }
 
 impl fmt::Display for Note {
@@ -54,13 +77,14 @@ impl ClusterConfig {
     #[must_use]
     pub fn notes(&self) -> Vec<Note> {
         let companions = self.companions().into_iter();
-        let companions = companions.map(|it| Note {
-            what: format!("service {}: {}", it.service, it.why),
-            advice: it.advice,
+        let companions = companions.map(|companion| Note {
+            what: format!("service {}: {}", companion.service, companion.why),
+            advice: companion.advice,
         });
+
         companions
             .chain(self.two_host_majority())
-            .chain(self.writers())
+            .chain(self.two_writers())
             .chain(self.writable_replicas())
             .chain(self.preempting_primaries())
             .chain(self.incomplete_role_hooks())
@@ -68,22 +92,27 @@ impl ClusterConfig {
             .chain(self.unchecked_active_servers())
             .chain(self.unprivileged_signals())
             .chain(self.unchecked_uplink())
-            .chain(self.size())
+            .chain(self.many_slices())
             .chain(self.many_servers())
             .collect()
+    }
+
+    fn can_fail_over(&self) -> bool {
+        self.hosts.len() > 1
     }
 
     /// A tie goes to the host whose name sorts first, so with two hosts the other one never has a
     /// quorum by itself.
     fn two_host_majority(&self) -> Option<Note> {
-        let ([a, b], Partition::Majority) = (&self.hosts[..], self.partition) else {
+        if self.partition != Partition::Majority {
+            return None;
+        }
+        let [a, b] = &self.hosts[..] else {
             return None;
         };
-        let (first, second) = if a.name < b.name {
-            (&a.name, &b.name)
-        } else {
-            (&b.name, &a.name)
-        };
+
+        let first = std::cmp::min(&a.name, &b.name);
+        let second = std::cmp::max(&a.name, &b.name);
         Some(Note {
             what: format!(
                 "`partition: majority` with two hosts cannot survive the loss of {first}, the \
@@ -97,9 +126,13 @@ impl ClusterConfig {
 
     /// Warns about too many slices. Each slice of each service is an element in the kernel, which
     /// examines all of them on every move.
-    fn size(&self) -> Option<Note> {
+    fn many_slices(&self) -> Option<Note> {
         let services = self.services.len() as u32;
-        (services * self.slices > MAX_TESTED_SLICES).then(|| Note {
+        if services * self.slices <= MAX_TESTED_SLICES {
+            return None;
+        }
+
+        Some(Note {
             what: format!(
                 "{services} services with {} slices each: moving that many slices takes the \
                  kernel several seconds, which delays failover",
@@ -120,7 +153,11 @@ impl ClusterConfig {
             .iter()
             .filter_map(|service| service.backends.as_ref());
         let servers: usize = backends.map(|backends| backends.servers.len()).sum();
-        (servers > MAX_TESTED_SERVERS).then(|| Note {
+        if servers <= MAX_TESTED_SERVERS {
+            return None;
+        }
+
+        Some(Note {
             what: format!(
                 "{servers} real servers across all services: onemac has only been tested with up \
                  to {MAX_TESTED_SERVERS}"
@@ -133,13 +170,17 @@ impl ClusterConfig {
 
     /// Warns about single-writer databases, recognised by their well-known ports, that could end up
     /// with two writers.
-    fn writers(&self) -> impl Iterator<Item = Note> {
-        let writer = |service: &Service| {
+    fn two_writers(&self) -> impl Iterator<Item = Note> {
+        self.services.iter().filter_map(|service| {
             let name = database(service)?;
-            let keeps = service.mode == Mode::Single
+            let keeps_connections = service.mode == Mode::Single
                 && !service.cut_connections
                 && service.backends.is_none();
-            (keeps && self.hosts.len() > 1).then(|| Note {
+            if !keeps_connections || !self.can_fail_over() {
+                return None;
+            }
+
+            Some(Note {
                 what: format!(
                     "service {}: when it moves to another host, {name} clients that are still \
                      connected keep writing to the old one",
@@ -147,41 +188,38 @@ impl ClusterConfig {
                 ),
                 advice: format!("add `cut_connections: true` to {}", service.name),
             })
-        };
-        self.services.iter().filter_map(writer)
+        })
     }
 
     /// With `all_failed: serve`, a check that passes only on the primary sends clients to a replica
     /// once it fails there.
     fn writable_replicas(&self) -> impl Iterator<Item = Note> {
-        let at_risk = |service: &&Service| {
+        self.services.iter().filter_map(|service| {
             // A connection test cannot tell a primary from a replica.
-            let can_select = service
+            let can_detect_primary = service
                 .check
                 .iter()
                 .any(|check| check.kind != CheckKind::Tcp && !check.active_only);
-            can_select
+            let is_at_risk = can_detect_primary
                 && service.mode == Mode::Single
                 && service.all_failed == AllFailed::Serve
-                && service.backends.is_none()
-        };
-        self.services
-            .iter()
-            .filter(at_risk)
-            .filter(|_| self.hosts.len() > 1)
-            .filter_map(|service| {
-                Some(Note {
-                    what: format!(
-                        "service {}: if its check fails on every host, {} clients may be sent to \
-                         a read-only replica",
-                        service.name,
-                        database(service)?
-                    ),
-                    advice: "if the check passes only on the primary, add `role: true` to it; \
-                             otherwise set `all_failed: silent`"
-                        .into(),
-                })
+                && service.backends.is_none();
+            if !is_at_risk || !self.can_fail_over() {
+                return None;
+            }
+
+            Some(Note {
+                what: format!(
+                    "service {}: if its check fails on every host, {} clients may be sent to a \
+                     read-only replica",
+                    service.name,
+                    database(service)?
+                ),
+                advice: "if the check passes only on the primary, add `role: true` to it; \
+                         otherwise set `all_failed: silent`"
+                    .into(),
             })
+        })
     }
 
     /// After a failover, the old primary may come back still believing that it is the primary.
@@ -202,16 +240,14 @@ impl ClusterConfig {
     /// A host can go from `active` straight to `fault` or `stopped`, which is easy to overlook.
     fn incomplete_role_hooks(&self) -> impl Iterator<Item = Note> {
         self.services.iter().filter_map(|service| {
-            let has = |role: &Role| {
-                service
-                    .role_hooks
-                    .iter()
-                    .any(|hook| hook.when.contains(role))
-            };
+            if !has_hook(service, Role::Standby) {
+                return None;
+            }
             let missing = [Role::Fault, Role::Stopped]
                 .into_iter()
-                .find(|role| !has(role))?;
-            has(&Role::Standby).then(|| Note {
+                .find(|role| !has_hook(service, *role))?;
+
+            Some(Note {
                 what: format!(
                     "service {}: no role hook runs when the active host's role changes to \
                      `{missing}`",
@@ -231,6 +267,7 @@ impl ClusterConfig {
             .services
             .iter()
             .flat_map(|service| service.check.iter().map(move |check| (service, check)));
+
         checks.filter_map(|(service, check)| {
             let CheckKind::Exec {
                 command,
@@ -239,15 +276,9 @@ impl ClusterConfig {
             else {
                 return None;
             };
-            let words = || {
-                command
-                    .iter()
-                    .flat_map(|argument| argument.split_whitespace())
-            };
-            let mut programs = words().filter_map(|word| word.rsplit('/').next());
-            let program =
-                programs.find(|program| matches!(*program, "kill" | "killall" | "pkill"))?;
-            words().any(|word| word == "-0").then(|| Note {
+            let program = signalling_program(command)?;
+
+            Some(Note {
                 what: format!(
                     "service {}: the check runs `{program} -0` as the user nobody, so it fails \
                      for a process of any other user",
@@ -265,12 +296,15 @@ impl ClusterConfig {
     fn unchecked_uplink(&self) -> Option<Note> {
         let is_checked = self.service("default").is_some_and(|service| {
             let leader = service.follows.as_ref().and_then(|name| self.service(name));
-            leader
-                .into_iter()
-                .chain([service])
-                .any(|it| !it.check.is_empty() || !it.required_interfaces().is_empty())
+            leader.into_iter().chain([service]).any(|service| {
+                !service.check.is_empty() || !service.required_interfaces().is_empty()
+            })
         });
-        (self.router && !is_checked && self.hosts.len() > 1).then(|| Note {
+        if !self.router || is_checked || !self.can_fail_over() {
+            return None;
+        }
+
+        Some(Note {
             what: "router: if a host loses its uplink, there is no failover and its clients \
                    cannot reach other networks"
                 .into(),
@@ -284,14 +318,15 @@ impl ClusterConfig {
     /// A server that a hook starts does not run on a standby, so an ordinary check is the wrong
     /// advice for it.
     fn unchecked_active_servers(&self) -> impl Iterator<Item = Note> {
-        let is_unchecked = |service: &&Service| {
-            !service.ports.is_empty() && service.check.is_empty() && service.backends.is_none()
-        };
-        let services = self
-            .services
-            .iter()
-            .filter(|service| self.hosts.len() > 1 && has_active_hook(service));
-        services.filter(is_unchecked).map(|service| Note {
+        let unchecked = self.services.iter().filter(|service| {
+            self.can_fail_over()
+                && has_hook(service, Role::Active)
+                && !service.ports.is_empty()
+                && service.check.is_empty()
+                && service.backends.is_none()
+        });
+
+        unchecked.map(|service| Note {
             what: format!(
                 "no health check for {}: if its server crashes on the active host, there is no \
                  failover",
@@ -306,13 +341,10 @@ impl ClusterConfig {
     /// Returns a single warning that lists all services without a health check. It is omitted for a
     /// single-host cluster, where a check could not trigger a failover.
     fn unchecked(&self) -> Option<Note> {
-        let has_check = |service: &Service| {
-            !service.check.is_empty()
-                || service
-                    .backends
-                    .as_ref()
-                    .is_some_and(|backends| backends.check.is_some())
-        };
+        if !self.can_fail_over() {
+            return None;
+        }
+
         let served = self
             .services
             .iter()
@@ -320,21 +352,25 @@ impl ClusterConfig {
         // Do not warn about an unchecked `default`, because the other services may cover all the
         // ports that matter.
         let unchecked = served.filter(|service| {
-            !service.ports.is_empty() && !has_check(service) && !has_active_hook(service)
+            !service.ports.is_empty() && !has_check(service) && !has_hook(service, Role::Active)
         });
         let names: Vec<&str> = unchecked.map(|service| service.name.as_str()).collect();
-        let (of, advice) = match names.is_empty() {
-            true if self.services.is_empty() && !self.router => (
+
+        let (services, advice) = if !names.is_empty() {
+            (names.join(", "), "add a `check` to each of these services")
+        } else if self.services.is_empty() && !self.router {
+            (
                 "any service".to_owned(),
                 "list your services under `services`, each with a `check`",
-            ),
-            true => return None,
-            false => (names.join(", "), "add a `check` to each of these services"),
+            )
+        } else {
+            return None;
         };
-        (self.hosts.len() > 1).then(|| Note {
+
+        Some(Note {
             what: format!(
-                "no health check for {of}: if the server stops on one host, there is no failover \
-                 and that host's clients get no response"
+                "no health check for {services}: if the server stops on one host, there is no \
+                 failover and that host's clients get no response"
             ),
             advice: advice.to_owned(),
         })

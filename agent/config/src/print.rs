@@ -6,12 +6,13 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use crate::address::bits;
+use crate::bytes::BytePattern;
 use crate::duration;
 use crate::keywords::{Affinity, AllFailed, Rcode, RecordType, Track, Xdp};
 use crate::model::{
     Backends, Check, CheckKind, ClusterConfig, Gateway, Host, IpvsTimeouts, Netmask, Quorum,
-    RoleHook, Server, ServerAddress, Service, ServiceAddress, ServiceHost, SorryServer, TlsOptions,
-    Tunnel,
+    RoleHook, Server, ServerAddress, Service, ServiceAddress, ServiceHost, SorryServer, Timing,
+    TlsOptions, Tunnel,
 };
 use crate::read::{ipv4_netmask, print_range};
 
@@ -21,18 +22,15 @@ impl ClusterConfig {
     /// newer keys are omitted when they have their default value.
     #[must_use]
     pub fn to_yaml(&self) -> String {
-        let mut out = Out::default();
+        let mut out = Block::default();
         out.line(0, "cluster", text(&self.cluster));
         out.line(0, "secret_file", text(&self.secret_file.to_string_lossy()));
-        out.line(
-            0,
-            "vips",
-            list(
-                self.vips
-                    .iter()
-                    .map(|ip| vip(*ip, self.vip_prefixes.get(ip).copied())),
-            ),
-        );
+
+        let vips = self
+            .vips
+            .iter()
+            .map(|ip| vip(*ip, self.vip_prefixes.get(ip).copied()));
+        out.line(0, "vips", list(vips));
         out.line(0, "mac", format!("\"{}\"", self.mac));
         out.line(0, "link", self.link);
         out.line(0, "slices", self.slices);
@@ -41,48 +39,14 @@ impl ClusterConfig {
         if self.router {
             out.line(0, "router", self.router);
         }
-        out.open(0, "timing");
-        out.line(2, "heartbeat", duration::print(self.timing.heartbeat));
-        out.line(2, "lease", duration::print(self.timing.lease));
-        out.line(
-            2,
-            "drain_timeout",
-            duration::print(self.timing.drain_timeout),
-        );
-        if self.timing.reset_after != crate::Timing::default().reset_after {
-            out.line(2, "reset_after", duration::print(self.timing.reset_after));
-        }
-        if let Some(stop_timeout) = self.timing.stop_timeout {
-            out.line(2, "stop_timeout", duration::print(stop_timeout));
-        }
+
+        out.timing(&self.timing);
         out.open(0, "hosts");
         for host in &self.hosts {
             out.host(host);
         }
-        if let Some(metrics) = &self.metrics {
-            out.line(
-                0,
-                "metrics",
-                format_args!("{{ listen: \"{}\" }}", metrics.listen),
-            );
-        }
-        if let Some(sync) = &self.sync {
-            let interface = text(&sync.interface);
-            out.line(
-                0,
-                "sync",
-                format_args!("{{ interface: {interface}, id: {} }}", sync.id),
-            );
-        }
-        if let Some(timeouts) = &self.ipvs_timeouts {
-            out.line(0, "ipvs_timeouts", ipvs_timeouts(timeouts));
-        }
-        if self.xdp != Xdp::Off {
-            out.line(0, "xdp", self.xdp);
-        }
-        if !self.on_event.is_empty() {
-            out.line(0, "on_event", words(&self.on_event));
-        }
+        out.optional_features(self);
+
         if !self.services.is_empty() {
             out.open(0, "services");
             out.0 += &services_to_yaml(&self.services, self.affinity);
@@ -94,23 +58,24 @@ impl ClusterConfig {
 /// Formats services as entries of the `services` list. `affinity` is the cluster-wide setting.
 #[must_use]
 pub fn services_to_yaml(services: &[Service], affinity: Affinity) -> String {
-    let mut out = Out::default();
+    let mut out = Block::default();
     for service in services {
         out.service(service, affinity);
     }
     out.0
 }
 
+/// Builds block style YAML, with one key on each line.
 #[derive(Default)]
-struct Out(String);
+struct Block(String);
 
-impl Out {
+impl Block {
     fn line(&mut self, indent: usize, key: &str, value: impl std::fmt::Display) {
         // Writing to a `String` cannot fail.
         let _ = writeln!(self.0, "{:indent$}{key}: {value}", "");
     }
 
-    fn some(&mut self, indent: usize, key: &str, value: Option<impl std::fmt::Display>) {
+    fn optional(&mut self, indent: usize, key: &str, value: Option<impl std::fmt::Display>) {
         if let Some(value) = value {
             self.line(indent, key, value);
         }
@@ -133,32 +98,56 @@ impl Out {
         }
     }
 
+    fn timing(&mut self, timing: &Timing) {
+        self.open(0, "timing");
+        self.line(2, "heartbeat", duration::print(timing.heartbeat));
+        self.line(2, "lease", duration::print(timing.lease));
+        self.line(2, "drain_timeout", duration::print(timing.drain_timeout));
+
+        if timing.reset_after != Timing::default().reset_after {
+            self.line(2, "reset_after", duration::print(timing.reset_after));
+        }
+        self.optional(2, "stop_timeout", timing.stop_timeout.map(duration::print));
+    }
+
+    /// Writes the top-level keys of the features that are off by default.
+    fn optional_features(&mut self, config: &ClusterConfig) {
+        if let Some(metrics) = &config.metrics {
+            let mapping = format!("{{ listen: \"{}\" }}", metrics.listen);
+            self.line(0, "metrics", mapping);
+        }
+
+        if let Some(sync) = &config.sync {
+            let interface = text(&sync.interface);
+            let mapping = format!("{{ interface: {interface}, id: {} }}", sync.id);
+            self.line(0, "sync", mapping);
+        }
+        if let Some(timeouts) = &config.ipvs_timeouts {
+            self.line(0, "ipvs_timeouts", ipvs_timeouts(timeouts));
+        }
+
+        if config.xdp != Xdp::Off {
+            self.line(0, "xdp", config.xdp);
+        }
+        if !config.on_event.is_empty() {
+            self.line(0, "on_event", words(&config.on_event));
+        }
+    }
+
     fn host(&mut self, host: &Host) {
         self.entry(2, "name", &text(&host.name));
         self.line(4, "gossip", format_args!("\"{}\"", host.gossip));
         self.line(4, "interface", text(&host.interface));
         self.line(4, "weight", host.weight);
-        self.some(4, "accept_apply", (!host.accept_apply).then_some(false));
+        if !host.accept_apply {
+            self.line(4, "accept_apply", false);
+        }
     }
 
     fn service(&mut self, service: &Service, affinity: Affinity) {
         self.entry(2, "name", &text(&service.name));
-        if !service.ports.is_empty() {
-            self.line(
-                4,
-                "ports",
-                list(service.ports.iter().map(|range| print_range(*range))),
-            );
-        }
-        if !service.protocols.is_empty() {
-            let portless = service.portless.iter().map(ToString::to_string);
-            let protocols = service
-                .protocols
-                .iter()
-                .map(ToString::to_string)
-                .chain(portless);
-            self.line(4, "protocols", list(protocols));
-        }
+        self.ports_and_protocols(service);
+
         match &service.follows {
             Some(leader) => self.line(4, "follows", text(leader)),
             None => self.distribution(service, affinity),
@@ -167,23 +156,22 @@ impl Out {
             self.line(4, "track", service.track);
         }
         if !service.vips.is_empty() {
-            self.line(
-                4,
-                "vips",
-                list(service.vips.iter().map(|vip| address(*vip))),
-            );
+            let vips = service.vips.iter().copied().map(address);
+            self.line(4, "vips", list(vips));
         }
+
         if service.all_failed != AllFailed::Serve {
             self.line(4, "all_failed", service.all_failed);
         }
         match &service.check[..] {
             [] => {}
-            [check] => self.line(4, "check", inline(check)),
-            several => self.entries("check", several.iter().map(inline)),
+            [check] => self.line(4, "check", health_check(check)),
+            several => self.entries("check", several.iter().map(health_check)),
         }
         if !service.track_interfaces.is_empty() {
             self.line(4, "track_interfaces", words(&service.track_interfaces));
         }
+
         if !service.addresses.is_empty() {
             self.entries("addresses", service.addresses.iter().map(service_address));
         }
@@ -195,6 +183,19 @@ impl Out {
         }
     }
 
+    fn ports_and_protocols(&mut self, service: &Service) {
+        if !service.ports.is_empty() {
+            let ports = service.ports.iter().copied().map(print_range);
+            self.line(4, "ports", list(ports));
+        }
+
+        if !service.protocols.is_empty() {
+            let with_ports = service.protocols.iter().map(ToString::to_string);
+            let portless = service.portless.iter().map(ToString::to_string);
+            self.line(4, "protocols", list(with_ports.chain(portless)));
+        }
+    }
+
     /// Writes the keys that control which hosts serve a service and how clients are distributed
     /// among them.
     fn distribution(&mut self, service: &Service, affinity: Affinity) {
@@ -202,19 +203,17 @@ impl Out {
         if !service.hosts.is_empty() {
             self.line(4, "hosts", list(service.hosts.iter().map(service_host)));
         }
+
         if service.preempt {
             self.line(4, "preempt", service.preempt);
         }
-        self.some(
-            4,
-            "preempt_delay",
-            service.preempt_delay.map(duration::print),
-        );
-        self.some(
-            4,
-            "cut_connections",
-            service.cut_connections.then_some(true),
-        );
+        if let Some(delay) = service.preempt_delay {
+            self.line(4, "preempt_delay", duration::print(delay));
+        }
+        if service.cut_connections {
+            self.line(4, "cut_connections", true);
+        }
+
         if service.affinity != affinity {
             self.line(4, "affinity", service.affinity);
         }
@@ -223,36 +222,37 @@ impl Out {
     fn backends(&mut self, backends: &Backends) {
         self.open(4, "backends");
         self.line(6, "method", backends.method);
-        self.some(6, "tunnel", tunnel(backends.tunnel));
+        self.optional(6, "tunnel", tunnel(backends.tunnel));
         self.line(6, "engine", backends.engine);
+
         self.line(6, "scheduler", backends.scheduler);
         if !backends.flags.is_empty() {
-            self.line(
-                6,
-                "flags",
-                list(backends.flags.iter().map(ToString::to_string)),
-            );
+            let flags = backends.flags.iter().map(ToString::to_string);
+            self.line(6, "flags", list(flags));
         }
-        self.some(6, "persistence", backends.persistence.map(duration::print));
-        self.some(6, "netmask", backends.netmask.map(netmask));
-        self.some(6, "fwmark", backends.fwmark);
-        self.some(6, "gateway", backends.gateway.as_ref().map(gateway));
-        self.some(6, "snat", backends.snat.then_some(true));
-        self.some(6, "test_client", backends.test_client.map(address));
-        self.some(6, "quorum", quorum(backends.quorum));
-        self.some(6, "sorry", backends.sorry.as_ref().map(sorry));
-        self.some(6, "slow_start", backends.slow_start.map(duration::print));
-        self.some(
-            6,
-            "inhibit_on_failure",
-            (!backends.inhibit_on_failure).then_some(false),
-        );
+        self.optional(6, "persistence", backends.persistence.map(duration::print));
+        self.optional(6, "netmask", backends.netmask.map(netmask));
+        self.optional(6, "fwmark", backends.fwmark);
+
+        self.optional(6, "gateway", backends.gateway.as_ref().map(gateway));
+        if backends.snat {
+            self.line(6, "snat", true);
+        }
+        self.optional(6, "test_client", backends.test_client.map(address));
+
+        self.optional(6, "quorum", quorum(backends.quorum));
+        self.optional(6, "sorry", backends.sorry.as_ref().map(sorry));
+        self.optional(6, "slow_start", backends.slow_start.map(duration::print));
+        if !backends.inhibit_on_failure {
+            self.line(6, "inhibit_on_failure", false);
+        }
+
         self.open(6, "servers");
         for entry in &backends.servers {
             let _ = writeln!(self.0, "        - {}", server(entry));
         }
         if let Some(check) = &backends.check {
-            self.line(6, "check", inline(check));
+            self.line(6, "check", health_check(check));
         }
     }
 }
@@ -287,7 +287,8 @@ fn service_host(host: &ServiceHost) -> String {
 }
 
 fn service_address(entry: &ServiceAddress) -> String {
-    let prefix_length = Some(entry.prefix_length).filter(|length| *length < bits(entry.address));
+    let is_subnet = entry.prefix_length < bits(entry.address);
+    let prefix_length = is_subnet.then_some(entry.prefix_length);
     format!(
         "{{ address: {}, interface: {} }}",
         vip(entry.address, prefix_length),
@@ -299,22 +300,30 @@ fn role_hook(hook: &RoleHook) -> String {
     let mut out = Flow::default();
     out.key("when", list(hook.when.iter().map(ToString::to_string)));
     out.key("command", words(&hook.command));
-    out.some("user", hook.user.as_deref().map(text));
+    out.optional("user", hook.user.as_deref().map(text));
     out.key("timeout", duration::print(hook.timeout));
-    out.some("repeat", (!hook.repeat).then_some(false));
+    if !hook.repeat {
+        out.key("repeat", false);
+    }
     out.end()
 }
 
-fn inline(check: &Check) -> String {
+fn health_check(check: &Check) -> String {
     let mut out = Flow::default();
     kind(&mut out, &check.kind);
-    out.some("port", check.port);
+    out.optional("port", check.port);
+
     out.key("interval", duration::print(check.interval));
     out.key("timeout", duration::print(check.timeout));
     out.key("fall", check.fall);
     out.key("rise", check.rise);
-    out.some("feedback", check.feedback.then_some(true));
-    out.some("role", check.role.then_some(true));
+
+    if check.feedback {
+        out.key("feedback", true);
+    }
+    if check.role {
+        out.key("role", true);
+    }
     if check.active_only {
         out.key("active_only", true);
         out.key("start_period", duration::print(check.start_period));
@@ -327,7 +336,7 @@ fn kind(out: &mut Flow, kind: &CheckKind) {
         CheckKind::Tcp => out.key("type", "tcp"),
         CheckKind::Tls { tls } => {
             out.key("type", "tls");
-            out.some("host", tls.name.as_deref().map(quoted));
+            out.optional("host", tls.name.as_deref().map(quoted));
             out.tls(tls);
         }
         CheckKind::Http {
@@ -341,16 +350,14 @@ fn kind(out: &mut Flow, kind: &CheckKind) {
         } => {
             out.key("type", if tls.is_some() { "https" } else { "http" });
             out.key("path", quoted(path));
-            out.some("host", host.as_deref().map(quoted));
-            out.some("status", one_or_more(status, status_range));
-            out.some(
-                "header",
-                header
-                    .as_ref()
-                    .map(|(name, value)| quoted(&format!("{name}: {value}"))),
-            );
-            out.some("body", body.as_deref().map(quoted));
-            out.some("digest", digest.as_deref().map(quoted));
+            out.optional("host", host.as_deref().map(quoted));
+
+            out.optional("status", one_or_more(status, status_range));
+            if let Some((name, value)) = header {
+                out.key("header", quoted(&format!("{name}: {value}")));
+            }
+            out.optional("body", body.as_deref().map(quoted));
+            out.optional("digest", digest.as_deref().map(quoted));
             if let Some(tls) = tls {
                 out.tls(tls);
             }
@@ -363,38 +370,38 @@ fn kind(out: &mut Flow, kind: &CheckKind) {
         } => {
             out.key("type", "dns");
             out.key("query", quoted(query));
-            out.some("record", (*record != RecordType::A).then_some(record));
-            out.some(
-                "rcode",
-                one_or_more(rcode, Rcode::to_string).filter(|_| *rcode != [Rcode::NoError]),
-            );
-            out.some("answer", answer.as_deref().map(quoted));
+            if *record != RecordType::A {
+                out.key("record", record);
+            }
+            if *rcode != [Rcode::NoError] {
+                out.optional("rcode", one_or_more(rcode, Rcode::to_string));
+            }
+            out.optional("answer", answer.as_deref().map(quoted));
         }
         CheckKind::Udp { send, reply } => {
             out.key("type", "udp");
-            out.some(
-                "send",
-                Some(send)
-                    .filter(|send| !send.is_empty())
-                    .map(|send| quoted(&send.to_string())),
-            );
-            out.some(
-                "reply",
-                reply.as_ref().map(|reply| match reply.is_empty() {
-                    true => "any".to_owned(),
-                    false => quoted(&reply.to_string()),
-                }),
-            );
+            if !send.is_empty() {
+                out.key("send", quoted(&send.to_string()));
+            }
+            out.optional("reply", reply.as_ref().map(udp_reply));
         }
         CheckKind::Smtp { host } => {
             out.key("type", "smtp");
-            out.some("host", host.as_deref().map(quoted));
+            out.optional("host", host.as_deref().map(quoted));
         }
         CheckKind::Exec { command, user } => {
             out.key("type", "exec");
             out.key("command", words(command));
-            out.some("user", user.as_deref().map(text));
+            out.optional("user", user.as_deref().map(text));
         }
+    }
+}
+
+fn udp_reply(reply: &BytePattern) -> String {
+    if reply.is_empty() {
+        "any".to_owned()
+    } else {
+        quoted(&reply.to_string())
     }
 }
 
@@ -425,21 +432,23 @@ impl Flow {
         let _ = write!(self.0, "{opening} {key}: {value}");
     }
 
-    fn some(&mut self, key: &str, value: Option<impl std::fmt::Display>) {
+    fn optional(&mut self, key: &str, value: Option<impl std::fmt::Display>) {
         if let Some(value) = value {
             self.key(key, value);
         }
     }
 
     fn tls(&mut self, tls: &TlsOptions) {
-        self.some("ca", tls.ca.as_ref().map(|ca| text(&ca.to_string_lossy())));
-        self.some("verify", (!tls.verify).then_some(false));
+        self.optional("ca", tls.ca.as_ref().map(|ca| text(&ca.to_string_lossy())));
+        if !tls.verify {
+            self.key("verify", false);
+        }
+
         if let Some(client) = &tls.client {
             self.key("client_cert", text(&client.cert.to_string_lossy()));
-            self.some(
-                "client_key",
-                client.key.as_ref().map(|key| text(&key.to_string_lossy())),
-            );
+            if let Some(key) = &client.key {
+                self.key("client_key", text(&key.to_string_lossy()));
+            }
         }
     }
 
@@ -458,7 +467,7 @@ fn netmask(mask: Netmask) -> String {
 fn ipvs_timeouts(IpvsTimeouts { tcp, tcpfin, udp }: &IpvsTimeouts) -> String {
     let mut out = Flow::default();
     for (key, timeout) in [("tcp", tcp), ("tcpfin", tcpfin), ("udp", udp)] {
-        out.some(key, timeout.map(duration::print));
+        out.optional(key, timeout.map(duration::print));
     }
     out.end()
 }
@@ -473,24 +482,24 @@ fn gateway(gateway: &Gateway) -> String {
 fn sorry(sorry: &SorryServer) -> String {
     let mut out = Flow::default();
     out.key("address", server_address(sorry.address));
-    out.some("port", sorry.port);
+    out.optional("port", sorry.port);
     out.end()
 }
 
 fn server(server: &Server) -> String {
     let mut out = Flow::default();
     out.key("address", server_address(server.address));
-    out.some("port", server.port);
+    out.optional("port", server.port);
     out.key("weight", server.weight);
-    out.some(
-        "u_threshold",
-        (server.u_threshold != 0).then_some(server.u_threshold),
-    );
-    out.some(
-        "l_threshold",
-        (server.l_threshold != 0).then_some(server.l_threshold),
-    );
-    out.some("check", server.check.as_ref().map(inline));
+
+    if server.u_threshold != 0 {
+        out.key("u_threshold", server.u_threshold);
+    }
+    if server.l_threshold != 0 {
+        out.key("l_threshold", server.l_threshold);
+    }
+
+    out.optional("check", server.check.as_ref().map(health_check));
     out.end()
 }
 
@@ -529,12 +538,18 @@ fn address(address: IpAddr) -> String {
 /// string.
 fn text(text: &str) -> String {
     const RESERVED: [&str; 9] = ["null", "true", "false", "yes", "no", "on", "off", "y", "n"];
-    let starts = |c: char| c.is_ascii_alphabetic() || c == '/';
-    let goes_on = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/');
-    let plain = text.starts_with(starts)
-        && text.chars().all(goes_on)
-        && !RESERVED.iter().any(|word| word.eq_ignore_ascii_case(text));
-    if plain { text.to_owned() } else { quoted(text) }
+
+    let has_plain_start = text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '/');
+    let has_plain_characters = text
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/'));
+    let is_reserved = RESERVED.iter().any(|word| word.eq_ignore_ascii_case(text));
+
+    if has_plain_start && has_plain_characters && !is_reserved {
+        text.to_owned()
+    } else {
+        quoted(text)
+    }
 }
 
 /// Formats a double-quoted string. Validated strings contain no control characters. All non-ASCII

@@ -124,6 +124,15 @@ pub(crate) struct Draft {
 }
 
 impl Draft {
+    fn new(at: Pos, what: impl Into<String>) -> Self {
+        Self {
+            at,
+            what: what.into(),
+            expected: None,
+            hint: None,
+        }
+    }
+
     pub(crate) fn expected(&mut self, expected: impl Into<String>) -> &mut Self {
         self.expected = Some(expected.into());
         self
@@ -134,8 +143,11 @@ impl Draft {
         self
     }
 
-    pub(crate) fn did_you_mean(&mut self, right: impl fmt::Display) -> &mut Self {
-        self.hint(format!("did you mean {}?", quote_value(&right.to_string())))
+    pub(crate) fn did_you_mean(&mut self, suggestion: impl fmt::Display) -> &mut Self {
+        self.hint(format!(
+            "did you mean {}?",
+            quote_value(&suggestion.to_string())
+        ))
     }
 }
 
@@ -151,12 +163,7 @@ impl Sink {
     pub(crate) fn report(&mut self, at: Pos, what: impl Into<String>) -> &mut Draft {
         let i = self.drafts.len();
         self.positions.insert(at);
-        self.drafts.push(Draft {
-            at,
-            what: what.into(),
-            expected: None,
-            hint: None,
-        });
+        self.drafts.push(Draft::new(at, what));
         &mut self.drafts[i]
     }
 
@@ -179,6 +186,7 @@ impl Sink {
         let mut drafts = self.drafts;
         drafts.sort_by_key(|draft| (draft.at.line, draft.at.column));
         drafts.dedup();
+
         if drafts.len() > MAX_PROBLEMS + 1 {
             let what = format!("{} more errors are not listed", drafts.len() - MAX_PROBLEMS);
             let at = Pos {
@@ -186,27 +194,20 @@ impl Sink {
                 ..drafts[MAX_PROBLEMS].at
             };
             drafts.truncate(MAX_PROBLEMS);
-            drafts.push(Draft {
-                at,
-                what,
-                expected: None,
-                hint: None,
-            });
+            drafts.push(Draft::new(at, what));
         }
+
         if drafts.is_empty() {
             // This only happens if a reader failed without reporting why. Report that rather than
             // accept the config.
-            drafts.push(Draft {
-                at: Pos::FILE,
-                what: "the configuration could not be parsed for an unknown reason".to_owned(),
-                expected: None,
-                hint: Some(
-                    "this is a bug in onemac; please report it and attach the file".to_owned(),
-                ),
-            });
+            let what = "the configuration could not be parsed for an unknown reason";
+            let mut draft = Draft::new(Pos::FILE, what);
+            draft.hint("this is a bug in onemac; please report it and attach the file");
+            drafts.push(draft);
         }
+
         let lines: Vec<&str> = text.lines().collect();
-        let finish = |draft: Draft| Problem {
+        let problems = drafts.into_iter().map(|draft| Problem {
             file: file.to_owned(),
             line: draft.at.line,
             column: draft.at.column,
@@ -214,8 +215,8 @@ impl Sink {
             what: draft.what,
             expected: draft.expected,
             hint: draft.hint,
-        };
-        Problems(drafts.into_iter().map(finish).collect())
+        });
+        Problems(problems.collect())
     }
 }
 
@@ -226,62 +227,66 @@ const EXCERPT_WIDTH: usize = 96;
 /// blank. Long lines are truncated around the position, and control characters are replaced so that
 /// they never reach a terminal.
 fn excerpt(lines: &[&str], at: Pos) -> String {
-    let line = lines
-        .get(at.line.saturating_sub(1))
-        .filter(|line| at.width > 0 && !line.trim().is_empty());
-    let Some(line) = line else {
+    let Some(line) = lines.get(at.line.saturating_sub(1)) else {
         return String::new();
     };
+    if at.width == 0 || line.trim().is_empty() {
+        return String::new();
+    }
     let line = if at.line == 1 {
         line.trim_start_matches('\u{feff}')
     } else {
         line
     };
-    let place = at.column.saturating_sub(1);
-    let length = line.chars().count();
-    let first = place
-        .saturating_sub(EXCERPT_WIDTH / 2)
-        .min(length.saturating_sub(EXCERPT_WIDTH));
+
+    // Centre the excerpt on the position, unless it would then run past the end of the line.
+    let offset = at.column.saturating_sub(1);
+    let latest_start = line.chars().count().saturating_sub(EXCERPT_WIDTH);
+    let start = offset.saturating_sub(EXCERPT_WIDTH / 2).min(latest_start);
     let shown: String = line
         .chars()
-        .skip(first)
+        .skip(start)
         .take(EXCERPT_WIDTH)
-        .map(|c| {
-            if c.is_control() || is_format(c) {
-                ' '
-            } else {
-                c
-            }
-        })
+        .map(|c| if is_unprintable(c) { ' ' } else { c })
         .collect();
-    let before = place - first;
-    let room = shown.chars().count().saturating_sub(before).max(1);
+
+    let mark_offset = offset - start;
+    let room = shown.chars().count().saturating_sub(mark_offset).max(1);
     let mark = "^".repeat(at.width.clamp(1, room));
+
     let number = at.line.to_string();
     let margin = " ".repeat(number.len());
     format!(
         "\n  {number} | {}\n  {margin} | {}{mark}",
         shown.trim_end(),
-        " ".repeat(before)
+        " ".repeat(mark_offset)
     )
+}
+
+fn is_unprintable(c: char) -> bool {
+    c.is_control() || is_format(c)
 }
 
 /// Whether the character affects how a terminal displays other characters.
 fn is_format(c: char) -> bool {
-    matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
+    matches!(
+        c,
+        '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}'
+    )
 }
 
 /// Formats a value for an error message: truncated, in backticks, and with terminal control
 /// characters escaped.
 pub(crate) fn quote_value(text: &str) -> String {
-    const MOST: usize = 64;
+    const MAX_CHARS: usize = 64;
+
     let mut short = String::new();
     for (i, c) in text.chars().enumerate() {
-        if i == MOST {
+        if i == MAX_CHARS {
             short.push('…');
             break;
         }
-        if c.is_control() || is_format(c) {
+        if is_unprintable(c) {
             short.extend(c.escape_unicode());
         } else {
             short.push(c);

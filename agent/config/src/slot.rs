@@ -82,6 +82,7 @@ impl<'n> Slot<'n> {
         self.scalar(sink).map(|(text, _)| text)
     }
 
+    /// Reads the text of a scalar, and whether it is quoted.
     fn scalar(&self, sink: &mut Sink) -> Option<(&'n str, bool)> {
         match &self.node.value {
             Value::Scalar { text, quoted } => return Some((text, *quoted)),
@@ -114,6 +115,7 @@ impl<'n> Slot<'n> {
         let decimal = !text.is_empty()
             && text.bytes().all(|b| b.is_ascii_digit())
             && (text == "0" || !text.starts_with('0'));
+
         if quoted {
             let draft =
                 self.report_invalid(sink, format_args!("is the string {}", quote_value(text)));
@@ -122,14 +124,15 @@ impl<'n> Slot<'n> {
             }
             return None;
         }
-        let number = decimal
-            .then(|| text.parse().ok())
-            .flatten()
-            .filter(|n| range.contains(n));
-        if number.is_none() {
-            self.report_invalid_text(sink, text);
+
+        if decimal
+            && let Ok(number) = text.parse()
+            && range.contains(&number)
+        {
+            return Some(number);
         }
-        number
+        self.report_invalid_text(sink, text);
+        None
     }
 
     /// Reads `true` or `false`. As in YAML, spellings such as `True` and `TRUE` are accepted too.
@@ -140,23 +143,24 @@ impl<'n> Slot<'n> {
             "False" | "FALSE" => "false",
             other => other,
         };
-        let right = match text.to_ascii_lowercase().as_str() {
+
+        if let Ok(value) = text.parse::<bool>() {
+            if !quoted {
+                return Some(value);
+            }
+            self.report_invalid(sink, format_args!("is the string {}", quote_value(text)))
+                .hint("remove the quotes");
+            return None;
+        }
+
+        let suggestion = match text.to_ascii_lowercase().as_str() {
             "true" | "yes" | "on" => Some(true),
             "false" | "no" | "off" => Some(false),
             _ => None,
         };
-        match (text, quoted) {
-            ("true" | "false", false) => return right,
-            ("true" | "false", true) => {
-                self.report_invalid(sink, format_args!("is the string {}", quote_value(text)))
-                    .hint("remove the quotes");
-            }
-            _ => {
-                let draft = self.report_invalid_text(sink, text);
-                if let Some(right) = right {
-                    draft.did_you_mean(right);
-                }
-            }
+        let draft = self.report_invalid_text(sink, text);
+        if let Some(suggestion) = suggestion {
+            draft.did_you_mean(suggestion);
         }
         None
     }
@@ -169,14 +173,15 @@ impl<'n> Slot<'n> {
     /// Reads one of the keywords of `W`.
     pub(crate) fn keyword<W: Keyword>(&self, sink: &mut Sink) -> Option<W> {
         let text = self.text(sink)?;
-        let found = W::ALL.iter().find(|word| word.as_str() == text).copied();
-        if found.is_none() {
-            let draft = self.report_invalid_text(sink, text);
-            if let Some(right) = nearest(text, W::ALL.iter().map(|word| word.as_str())) {
-                draft.did_you_mean(right);
-            }
+        if let Some(word) = W::ALL.iter().find(|word| word.as_str() == text) {
+            return Some(*word);
         }
-        found
+
+        let draft = self.report_invalid_text(sink, text);
+        if let Some(suggestion) = nearest(text, W::ALL.iter().map(|word| word.as_str())) {
+            draft.did_you_mean(suggestion);
+        }
+        None
     }
 
     /// Reads a duration that must be a whole number of seconds, which is the unit that the kernel
@@ -199,12 +204,29 @@ impl<'n> Slot<'n> {
         );
         let range = self.declared.durations()?;
         let text = self.text(sink)?;
+
         match duration::parse(text) {
             Ok(duration) if range.contains(&duration) => return Some(duration),
-            Ok(_) | Err(ParseDurationError::NoNumber) => {
+            Ok(_) => {
                 self.report_invalid_text(sink, text);
             }
-            Err(ParseDurationError::NoUnit) => {
+            Err(error) => self.report_malformed_duration(text, error, &range, sink),
+        }
+        None
+    }
+
+    fn report_malformed_duration(
+        &self,
+        text: &str,
+        error: ParseDurationError,
+        range: &RangeInclusive<Duration>,
+        sink: &mut Sink,
+    ) {
+        match error {
+            ParseDurationError::NoNumber => {
+                self.report_invalid_text(sink, text);
+            }
+            ParseDurationError::NoUnit => {
                 let fits = duration::with_units(text, |duration| range.contains(&duration));
                 let draft = self.report_invalid(
                     sink,
@@ -216,7 +238,7 @@ impl<'n> Slot<'n> {
                     draft.hint(format!("did you mean `{}`?", fits.join("` or `")));
                 }
             }
-            Err(ParseDurationError::TooFine) => {
+            ParseDurationError::TooFine => {
                 self.report_invalid(
                     sink,
                     format_args!(
@@ -225,7 +247,7 @@ impl<'n> Slot<'n> {
                     ),
                 );
             }
-            Err(ParseDurationError::Unit { right }) => {
+            ParseDurationError::Unit { right: suggestion } => {
                 let draft = self.report_invalid(
                     sink,
                     format_args!(
@@ -233,32 +255,32 @@ impl<'n> Slot<'n> {
                         quote_value(text)
                     ),
                 );
-                if let Some(right) = right {
-                    draft.did_you_mean(right);
+                if let Some(suggestion) = suggestion {
+                    draft.did_you_mean(suggestion);
                 }
             }
         }
-        None
     }
 
     /// Reads an IP address without a prefix length, port or zone.
     pub(crate) fn address(&self, sink: &mut Sink) -> Option<IpAddr> {
         let text = self.text(sink)?;
-        let Ok(address) = text.parse::<IpAddr>() else {
-            let draft = self.report_invalid_text(sink, text);
-            if let Some(right) = bare_address(text) {
-                match address::unreachable_reason(right) {
-                    None => draft.did_you_mean(right),
-                    Some(fault) => draft.hint(format!(
-                        "`{right}` cannot be used either, because it is {fault}"
-                    )),
-                };
-            } else if looks_like_a_name(text) {
-                draft.hint("host names are not resolved, so use the IP address");
-            }
-            return None;
-        };
-        Some(address)
+        if let Ok(address) = text.parse::<IpAddr>() {
+            return Some(address);
+        }
+
+        let draft = self.report_invalid_text(sink, text);
+        if let Some(suggestion) = bare_address(text) {
+            match address::unreachable_reason(suggestion) {
+                None => draft.did_you_mean(suggestion),
+                Some(fault) => draft.hint(format!(
+                    "`{suggestion}` cannot be used either, because it is {fault}"
+                )),
+            };
+        } else if looks_like_a_name(text) {
+            draft.hint("host names are not resolved, so use the IP address");
+        }
+        None
     }
 
     /// Reads a non-empty list and returns its entries as slots labelled "an entry of …". No more
@@ -273,47 +295,53 @@ impl<'n> Slot<'n> {
             "{} is not declared as a list",
             self.label
         );
-        let (declared, most) = self.declared.entries()?;
-        let items = match &self.node.value {
-            Value::List(items) => items,
-            Value::Null => {
-                self.report_invalid(sink, "has no value");
-                return None;
-            }
-            Value::Scalar { text, .. } => {
-                let draft = self.report_invalid_text(sink, text);
-                let one_word =
-                    |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | ':' | '/');
-                if text.len() < 64 && text.chars().all(one_word) {
-                    let quotes = if text.contains(':') { "\"" } else { "" };
-                    draft.hint(format!("write it as a list: `[{quotes}{text}{quotes}]`"));
-                }
-                return None;
-            }
-            Value::Mapping(_) => {
-                self.report_invalid(sink, "is a mapping")
-                    .hint("start each list entry with `- `");
-                return None;
-            }
-        };
+        let (declared, limit) = self.declared.entries()?;
+
+        let items = self.list_items(sink)?;
         if items.is_empty() {
             self.report_invalid(sink, "is an empty list");
             return None;
         }
-        if items.len() > most {
+        if items.len() > limit {
             self.report_invalid(
                 sink,
-                format_args!("has {} entries, but the limit is {most}", items.len()),
+                format_args!("has {} entries, but the limit is {limit}", items.len()),
             );
         }
-        let slot = |node: &'n Node| Slot {
+
+        let slots = items.iter().take(limit).map(|node| Slot {
             label: format!("an entry of {}", self.label),
             expected: declared.describe(entry_expected),
             declared,
             at: node.at,
             node,
-        };
-        Some(items.iter().take(most).map(slot).collect())
+        });
+        Some(slots.collect())
+    }
+
+    /// Returns the nodes of a list, or reports that the value is something else.
+    fn list_items(&self, sink: &mut Sink) -> Option<&'n [Node]> {
+        match &self.node.value {
+            Value::List(items) => return Some(items),
+            Value::Null => {
+                self.report_invalid(sink, "has no value");
+            }
+            Value::Scalar { text, .. } => {
+                let draft = self.report_invalid_text(sink, text);
+                let is_one_word = text
+                    .chars()
+                    .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | ':' | '/'));
+                if text.len() < 64 && is_one_word {
+                    let quotes = if text.contains(':') { "\"" } else { "" };
+                    draft.hint(format!("write it as a list: `[{quotes}{text}{quotes}]`"));
+                }
+            }
+            Value::Mapping(_) => {
+                self.report_invalid(sink, "is a mapping")
+                    .hint("start each list entry with `- `");
+            }
+        }
+        None
     }
 }
 
@@ -327,23 +355,13 @@ pub(crate) fn looks_like_a_name(text: &str) -> bool {
 
 /// Detects an unquoted address such as `fe80::`, which YAML parses as a key without a value.
 fn address_with_final_colon(entries: &[(Node, Node)]) -> Option<String> {
-    match entries {
-        [
-            (
-                Node {
-                    value: Value::Scalar { text, .. },
-                    ..
-                },
-                Node {
-                    value: Value::Null, ..
-                },
-            ),
-        ] => {
-            let address = format!("{text}:");
-            address.parse::<IpAddr>().is_ok().then_some(address)
-        }
-        _ => None,
-    }
+    let [(key, value)] = entries else { return None };
+    let (Value::Scalar { text, .. }, Value::Null) = (&key.value, &value.value) else {
+        return None;
+    };
+
+    let address = format!("{text}:");
+    address.parse::<IpAddr>().is_ok().then_some(address)
 }
 
 /// Extracts the address from text that has a prefix length, port, brackets, zone or leading zeros.
@@ -353,6 +371,7 @@ fn bare_address(text: &str) -> Option<IpAddr> {
     if let Ok(socket) = text.parse::<std::net::SocketAddr>() {
         return Some(socket.ip());
     }
+
     let text = text.trim_matches(['[', ']', ' ']);
     let octets: Vec<&str> = text.split('.').collect();
     if octets.len() == 4 {

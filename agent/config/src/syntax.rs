@@ -14,6 +14,7 @@ pub(crate) fn report(error: &ScanError, unclosed: Option<Pos>, text: &str, sink:
         column: mark.col() + 1,
         width: 1,
     };
+
     let (what, expected) = describe(error.kind());
     let draft = sink.report(at, what);
     if let Some(expected) = expected {
@@ -29,52 +30,61 @@ pub(crate) fn report(error: &ScanError, unclosed: Option<Pos>, text: &str, sink:
 fn hint(kind: &ErrorKind, at: Pos, unclosed: Option<Pos>, text: &str) -> Option<String> {
     let lines: Vec<&str> = text.lines().take(at.line).collect();
     let (line, before) = lines.split_last()?;
+
     if line.contains("]:") && !line.contains("\"[") && !line.contains("'[") {
         return Some(
             "an IPv6 address with a port needs quotes: `\"[2001:db8::11]:7953\"`".to_owned(),
         );
     }
-    if let Some(open) = unclosed.filter(|open| open.line < at.line) {
+
+    if let Some(open) = unclosed
+        && open.line < at.line
+    {
         return Some(format!(
             "the bracket on line {} is still open here; check for a missing closing bracket or \
              quote",
             open.line
         ));
     }
-    if matches!(
-        kind,
-        ErrorKind::InvalidTrailingDoubleQuotedScalar | ErrorKind::InvalidTrailingSingleQuotedScalar
-    ) && line
-        .chars()
-        .take(at.column - 1)
-        .filter(|c| matches!(c, '"' | '\''))
-        .count()
-        == 1
-    {
-        return Some(
-            "the string starts on an earlier line; check for a missing quote there".to_owned(),
-        );
+
+    match kind {
+        ErrorKind::InvalidTrailingDoubleQuotedScalar
+        | ErrorKind::InvalidTrailingSingleQuotedScalar => unclosed_quote_hint(line, at.column),
+        ErrorKind::MappingValueNotAllowed
+        | ErrorKind::InvalidSimpleKey
+        | ErrorKind::SimpleKeyExpected => missing_colon_hint(line, before),
+        _ => None,
     }
-    let is_pair = |line: &str| {
-        line.contains(": ") || line.ends_with(':') || line.trim_start().starts_with("- ")
-    };
+}
+
+/// A single quote before the error must close a string that was opened on an earlier line.
+fn unclosed_quote_hint(line: &str, column: usize) -> Option<String> {
+    let before_error = line.chars().take(column - 1);
+    let quotes = before_error.filter(|c| matches!(c, '"' | '\'')).count();
+    if quotes != 1 {
+        return None;
+    }
+    Some("the string starts on an earlier line; check for a missing quote there".to_owned())
+}
+
+/// `before` has the lines above the one with the error.
+fn missing_colon_hint(line: &str, before: &[&str]) -> Option<String> {
     let previous = before
         .iter()
         .map(|line| line.trim_end())
         .rfind(|line| !line.is_empty() && !line.trim_start().starts_with('#'))?;
-    if matches!(
-        kind,
-        ErrorKind::MappingValueNotAllowed
-            | ErrorKind::InvalidSimpleKey
-            | ErrorKind::SimpleKeyExpected
-    ) && line.matches(": ").count() < 2
-        && !is_pair(previous)
-    {
-        return Some("the previous line is not `key: value`; check for a missing `: `".to_owned());
+
+    let is_previous_valid = previous.contains(": ")
+        || previous.ends_with(':')
+        || previous.trim_start().starts_with("- ");
+    let has_several_keys = line.matches(": ").count() >= 2;
+    if is_previous_valid || has_several_keys {
+        return None;
     }
-    None
+    Some("the previous line is not `key: value`; check for a missing `: `".to_owned())
 }
 
+/// Returns what is wrong, and what was expected instead.
 fn describe(kind: &ErrorKind) -> (String, Option<&'static str>) {
     use ErrorKind as E;
     let (what, expected) = match kind {

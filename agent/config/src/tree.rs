@@ -11,6 +11,9 @@ use crate::limits::{MAX_DEPTH, MAX_EXPANDED_BYTES, MAX_NODES, MAX_TEXT_BYTES};
 use crate::problem::{Pos, Sink, quote_value};
 use crate::syntax;
 
+/// The parser's anchor ID for a value that has no anchor.
+const NO_ANCHOR: usize = 0;
+
 /// A YAML value with its position in the file.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
@@ -38,6 +41,7 @@ pub(crate) fn build(text: &str, sink: &mut Sink) -> Option<Node> {
             .expected(format!("at most {MAX_TEXT_BYTES} bytes"));
         return None;
     }
+
     let mut options = Options::default();
     options.set_emit_comments(false);
     options.flow_nesting_limit = MAX_DEPTH;
@@ -63,9 +67,10 @@ pub(crate) fn build(text: &str, sink: &mut Sink) -> Option<Node> {
                     break;
                 }
             }
-            Ok((event, span)) => builder.take(event, span, sink)?,
+            Ok((event, span)) => builder.handle_event(event, span, sink)?,
         }
     }
+
     match builder.root {
         Some(root) if !matches!(root.value, Value::Null) => Some(root),
         _ => {
@@ -77,14 +82,15 @@ pub(crate) fn build(text: &str, sink: &mut Sink) -> Option<Node> {
 }
 
 /// A list or mapping whose end has not been read yet.
-struct Open {
+struct OpenCollection {
     node: Node,
     anchor: usize,
+    /// In a mapping, the key whose value comes next.
     key: Option<Node>,
     style: StructureStyle,
 }
 
-impl Open {
+impl OpenCollection {
     const fn new(at: Pos, value: Value, anchor: usize, style: StructureStyle) -> Self {
         Self {
             node: Node { at, value },
@@ -97,7 +103,7 @@ impl Open {
 
 #[derive(Default)]
 struct Builder {
-    open: Vec<Open>,
+    open: Vec<OpenCollection>,
     anchors: HashMap<usize, (Node, Size)>,
     nodes: usize,
     bytes: usize,
@@ -115,66 +121,66 @@ impl Builder {
 
     /// Processes one parser event. Returns `None` if parsing must stop, for example because a limit
     /// is exceeded.
-    fn take(&mut self, event: Event<'_>, span: Span, sink: &mut Sink) -> Option<()> {
+    fn handle_event(&mut self, event: Event<'_>, span: Span, sink: &mut Sink) -> Option<()> {
         let at = position(span);
-        if let Event::Scalar(_, _, _, Some(tag))
-        | Event::SequenceStart(_, _, Some(tag))
-        | Event::MappingStart(_, _, Some(tag)) = &event
-        {
-            let place = span.tag_span().map_or(at, position);
-            sink.report(
-                place,
-                format!(
-                    "the YAML tag {} is not supported",
-                    quote_value(&tag.original())
-                ),
-            )
-            .expected("plain values")
-            .hint("remove the tag");
-        }
+        reject_tag(&event, span, sink);
+
         match event {
             Event::Scalar(text, style, anchor, _) => {
                 let node = Node {
                     at,
                     value: scalar(text.into_owned(), style),
                 };
-                self.spend(Size::of(&node), at, sink)?;
-                self.place(node, anchor, sink)?;
+                self.count_against_limits(Size::of(&node), at, sink)?;
+                self.attach(node, anchor, sink)?;
             }
             Event::SequenceStart(style, anchor, _) => {
-                self.spend(Size::EMPTY, at, sink)?;
-                self.open
-                    .push(Open::new(at, Value::List(Vec::new()), anchor, style));
+                self.count_against_limits(Size::EMPTY, at, sink)?;
+                self.open.push(OpenCollection::new(
+                    at,
+                    Value::List(Vec::new()),
+                    anchor,
+                    style,
+                ));
             }
             Event::MappingStart(style, anchor, _) => {
-                self.spend(Size::EMPTY, at, sink)?;
-                self.open
-                    .push(Open::new(at, Value::Mapping(Vec::new()), anchor, style));
+                self.count_against_limits(Size::EMPTY, at, sink)?;
+                self.open.push(OpenCollection::new(
+                    at,
+                    Value::Mapping(Vec::new()),
+                    anchor,
+                    style,
+                ));
             }
             Event::SequenceEnd | Event::MappingEnd => {
                 if let Some(done) = self.open.pop() {
-                    self.place(done.node, done.anchor, sink)?;
+                    self.attach(done.node, done.anchor, sink)?;
                 }
             }
-            Event::Alias(anchor) => {
-                let Some(&(_, size)) = self.anchors.get(&anchor) else {
-                    sink.report(at, "this alias refers to the value that contains it")
-                        .expected("an alias of a value that ends before it");
-                    return None;
-                };
-                self.spend(size, at, sink)?;
-                let value = self.anchors.get(&anchor)?.0.value.clone();
-                self.place(Node { at, value }, 0, sink)?;
-            }
+            Event::Alias(anchor) => self.expand_alias(anchor, at, sink)?,
             _ => {}
         }
         Some(())
     }
 
+    fn expand_alias(&mut self, anchor: usize, at: Pos, sink: &mut Sink) -> Option<()> {
+        let Some(&(_, size)) = self.anchors.get(&anchor) else {
+            sink.report(at, "this alias refers to the value that contains it")
+                .expected("an alias of a value that ends before it");
+            return None;
+        };
+        self.count_against_limits(size, at, sink)?;
+
+        let (original, _) = self.anchors.get(&anchor)?;
+        let value = original.value.clone();
+        self.attach(Node { at, value }, NO_ANCHOR, sink)
+    }
+
     /// Counts a value against the limits, before it is copied.
-    fn spend(&mut self, size: Size, at: Pos, sink: &mut Sink) -> Option<()> {
+    fn count_against_limits(&mut self, size: Size, at: Pos, sink: &mut Sink) -> Option<()> {
         self.nodes += size.nodes;
         self.bytes += size.bytes;
+
         let excess = if self.nodes > MAX_NODES {
             format!("has more than {MAX_NODES} values")
         } else if self.bytes > MAX_EXPANDED_BYTES {
@@ -184,6 +190,7 @@ impl Builder {
         } else {
             return Some(());
         };
+
         sink.report(at, format!("the file {excess} once aliases are expanded"))
             .expected("a configuration of reasonable size");
         None
@@ -191,12 +198,13 @@ impl Builder {
 
     /// Adds a finished node to its parent. The copy stored for an anchor counts towards the limits
     /// too, because nested anchors store nested copies.
-    fn place(&mut self, node: Node, anchor: usize, sink: &mut Sink) -> Option<()> {
-        if anchor != 0 {
+    fn attach(&mut self, node: Node, anchor: usize, sink: &mut Sink) -> Option<()> {
+        if anchor != NO_ANCHOR {
             let size = Size::of(&node);
-            self.spend(size, node.at, sink)?;
+            self.count_against_limits(size, node.at, sink)?;
             self.anchors.insert(anchor, (node.clone(), size));
         }
+
         let Some(parent) = self.open.last_mut() else {
             self.root.get_or_insert(node);
             return Some(());
@@ -210,6 +218,24 @@ impl Builder {
             Value::Null | Value::Scalar { .. } => {}
         }
         Some(())
+    }
+}
+
+fn reject_tag(event: &Event<'_>, span: Span, sink: &mut Sink) {
+    if let Event::Scalar(_, _, _, Some(tag))
+    | Event::SequenceStart(_, _, Some(tag))
+    | Event::MappingStart(_, _, Some(tag)) = event
+    {
+        let at = position(span.tag_span().unwrap_or(span));
+        sink.report(
+            at,
+            format!(
+                "the YAML tag {} is not supported",
+                quote_value(&tag.original())
+            ),
+        )
+        .expected("plain values")
+        .hint("remove the tag");
     }
 }
 
@@ -245,15 +271,11 @@ impl Size {
     }
 
     fn with_child(self, child: &Node) -> Self {
-        let Self {
-            nodes,
-            bytes,
-            depth,
-        } = Self::of(child);
+        let child = Self::of(child);
         Self {
-            nodes: self.nodes + nodes,
-            bytes: self.bytes + bytes,
-            depth: self.depth.max(depth + 1),
+            nodes: self.nodes + child.nodes,
+            bytes: self.bytes + child.bytes,
+            depth: self.depth.max(child.depth + 1),
         }
     }
 }
@@ -267,7 +289,7 @@ fn scalar(text: String, style: ScalarStyle) -> Value {
 }
 
 fn position(span: Span) -> Pos {
-    let (start, end) = (span.start, span.end);
+    let Span { start, end, .. } = span;
     let width = if start.line() == end.line() {
         end.col().saturating_sub(start.col())
     } else {

@@ -83,25 +83,19 @@ impl Backends {
     /// Returns the first setting that only IPVS supports, as it is written in the config.
     #[must_use]
     pub fn ipvs_only_setting(&self) -> Option<String> {
-        let settings = [
-            (self.method == Method::Tunnel, "method: tunnel".to_owned()),
-            (
-                counts_connections(self.scheduler),
-                format!("scheduler: {}", self.scheduler),
-            ),
-            (self.flags.contains(&Flag::Ops), "flags: [ops]".to_owned()),
-            (
-                self.servers.iter().any(|server| server.u_threshold > 0),
-                "u_threshold".to_owned(),
-            ),
-            (
-                self.netmask.is_some_and(|mask| !mask.is_supported_by_nft()),
-                "netmask".to_owned(),
-            ),
-        ];
-        settings
-            .into_iter()
-            .find_map(|(is_set, setting)| is_set.then_some(setting))
+        if self.method == Method::Tunnel {
+            Some("method: tunnel".to_owned())
+        } else if counts_connections(self.scheduler) {
+            Some(format!("scheduler: {}", self.scheduler))
+        } else if self.flags.contains(&Flag::Ops) {
+            Some("flags: [ops]".to_owned())
+        } else if self.servers.iter().any(|server| server.u_threshold > 0) {
+            Some("u_threshold".to_owned())
+        } else if self.netmask.is_some_and(|mask| !mask.is_supported_by_nft()) {
+            Some("netmask".to_owned())
+        } else {
+            None
+        }
     }
 }
 

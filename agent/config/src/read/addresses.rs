@@ -5,7 +5,7 @@ use crate::address::bits;
 use crate::fields::Fields;
 use crate::model::ServiceAddress;
 use crate::problem::Sink;
-use crate::read::{name, vips};
+use crate::read::{name, read_each, vips};
 use crate::schema;
 use crate::slot::Slot;
 use crate::tree::Value;
@@ -15,8 +15,7 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<ServiceAddres
         "a mapping such as `{ address: 203.0.113.80/24, interface: eth1 }`",
         sink,
     )?;
-    let addresses: Vec<ServiceAddress> = entries.iter().filter_map(|it| entry(it, sink)).collect();
-    (addresses.len() == entries.len()).then_some(addresses)
+    read_each(&entries, entry, sink)
 }
 
 fn entry(slot: &Slot<'_>, sink: &mut Sink) -> Option<ServiceAddress> {
@@ -25,13 +24,11 @@ fn entry(slot: &Slot<'_>, sink: &mut Sink) -> Option<ServiceAddress> {
             .hint("an address on the service interface belongs in `vips`");
         return None;
     }
+
     let fields = Fields::open(slot, &schema::SERVICE_ADDRESS, sink)?;
-    let address = fields
-        .get("address")
-        .and_then(|slot| vips::reachable(slot, sink));
-    let interface = fields
-        .get("interface")
-        .and_then(|slot| name::interface(slot, sink))?;
+    let address = fields.required("address", |slot| vips::reachable(slot, sink));
+    let interface = fields.required("interface", |slot| name::interface(slot, sink))?;
+
     let (address, prefix_length) = address?;
     Some(ServiceAddress {
         address,

@@ -10,46 +10,46 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<String>> {
     if let Value::Scalar { text, .. } = &slot.node.value
         && text.starts_with('/')
     {
-        let words: Vec<&str> = text.split_whitespace().collect();
-        slot.report_invalid_text(sink, text)
-            .hint(match plain(&words) {
-                true => format!("write it as a list: `[{}]`", words.join(", ")),
-                false => {
-                    "write it as a list of arguments, because it is not run by a shell".to_owned()
-                }
-            });
+        slot.report_invalid_text(sink, text).hint(list_hint(text));
         return None;
     }
+
     let entries = slot.list("a command argument", sink)?;
     let mut words = Vec::new();
     for (i, entry) in entries.iter().enumerate() {
         let Some(text) = entry.text(sink) else {
             continue;
         };
-        if text
-            .chars()
-            .any(|c| c.is_control() && !matches!(c, '\n' | '\t'))
-        {
+
+        if text.contains(|c: char| c.is_control() && !matches!(c, '\n' | '\t')) {
             entry
                 .report_invalid_text(sink, text)
                 .expected("a string without control characters");
-            continue;
-        }
-        if i == 0 && (!text.starts_with('/') || text.ends_with('/')) {
+        } else if i == 0 && (!text.starts_with('/') || text.ends_with('/')) {
             entry
                 .report_invalid_text(sink, text)
                 .expected("the absolute path of an executable as the first entry");
-            continue;
+        } else {
+            words.push(text.to_owned());
         }
-        words.push(text.to_owned());
     }
     (words.len() == entries.len()).then_some(words)
 }
 
-/// Whether the words can appear unquoted in a YAML flow sequence.
-fn plain(words: &[&str]) -> bool {
-    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/' | '=');
-    words
-        .iter()
-        .all(|word| word.chars().all(fits) && !word.starts_with('='))
+/// Returns the advice for a command that is written as a single string.
+fn list_hint(text: &str) -> String {
+    let words: Vec<&str> = text.split_whitespace().collect();
+    if words.iter().all(|word| is_plain(word)) {
+        format!("write it as a list: `[{}]`", words.join(", "))
+    } else {
+        "write it as a list of arguments, because it is not run by a shell".to_owned()
+    }
+}
+
+/// Whether the word can appear unquoted in a YAML flow sequence.
+fn is_plain(word: &str) -> bool {
+    !word.starts_with('=')
+        && word
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/' | '='))
 }

@@ -10,7 +10,7 @@ use crate::model::{Backends, Gateway, Netmask, Quorum, Server, Tunnel};
 use crate::problem::Sink;
 use crate::read::backends_context::Context;
 use crate::read::check::{self, CheckOwner};
-use crate::read::{name, optional, servers};
+use crate::read::{name, servers};
 use crate::schema;
 use crate::slot::Slot;
 use crate::tree::Value;
@@ -27,23 +27,15 @@ pub(super) fn read(
     sink: &mut Sink,
 ) -> Option<Backends> {
     let fields = Fields::open(slot, &schema::BACKENDS, sink)?;
-    let method = fields.get("method").and_then(|slot| slot.keyword(sink));
-    let tunnel = optional(fields.get("tunnel"), Tunnel::Ipip, |slot| {
-        tunnel(slot, method, sink)
-    });
-    let engine = optional(fields.get("engine"), Engine::Auto, |slot| {
-        engine(slot, method, sink)
-    });
-    let scheduler = optional(fields.get("scheduler"), Scheduler::Mh, |slot| {
-        slot.keyword(sink)
-    });
-    let flags = optional(fields.get("flags"), Vec::new(), |slot| {
-        flags(slot, scheduler, sink)
-    });
-    let persistence = optional(fields.get("persistence"), None, |slot| {
-        slot.seconds(sink).map(Some)
-    });
-    let netmask = optional(fields.get("netmask"), None, |slot| {
+
+    let method = fields.required("method", |slot| slot.keyword(sink));
+    let tunnel = fields.read_or("tunnel", Tunnel::Ipip, |slot| tunnel(slot, method, sink));
+    let engine = fields.read_or("engine", Engine::Auto, |slot| engine(slot, method, sink));
+
+    let scheduler = fields.keyword_or("scheduler", Scheduler::Mh, sink);
+    let flags = fields.read_or("flags", Vec::new(), |slot| flags(slot, scheduler, sink));
+    let persistence = fields.optional("persistence", |slot| slot.seconds(sink));
+    let netmask = fields.optional("netmask", |slot| {
         if fields.get("persistence").is_none() {
             slot.conflict(sink, "has no effect without `persistence`")
                 .hint(
@@ -51,40 +43,32 @@ pub(super) fn read(
                      remove `netmask`",
                 );
         }
-        netmask(slot, context, sink).map(Some)
+        netmask(slot, context, sink)
     });
-    let fwmark = optional(fields.get("fwmark"), None, |slot| {
-        fwmark(slot, marks, sink).map(Some)
+    let fwmark = fields.optional("fwmark", |slot| fwmark(slot, marks, sink));
+
+    let gateway = fields.optional("gateway", |slot| gateway(slot, context, sink));
+    let snat = fields.read_or("snat", false, |slot| snat(slot, method, sink));
+    let test_client = fields.optional("test_client", |slot| {
+        test_client(slot, context, method, snat, sink)
     });
-    let gateway = optional(fields.get("gateway"), None, |slot| {
-        gateway(slot, context, sink).map(Some)
-    });
-    let snat = optional(fields.get("snat"), false, |slot| snat(slot, method, sink));
-    let test_client = optional(fields.get("test_client"), None, |slot| {
-        test_client(slot, context, (method, snat), sink).map(Some)
-    });
-    let sorry = optional(fields.get("sorry"), None, |slot| {
-        servers::sorry(slot, context, sink).map(Some)
-    });
-    let slow_start = optional(fields.get("slow_start"), None, |slot| {
-        slot.duration(sink).map(Some)
-    });
-    let inhibit = optional(fields.get("inhibit_on_failure"), true, |slot| {
-        slot.boolean(sink)
-    });
-    let problems = sink.len();
+
+    let sorry = fields.optional("sorry", |slot| servers::sorry(slot, context, sink));
+    let slow_start = fields.optional("slow_start", |slot| slot.duration(sink));
+    let inhibit = fields.boolean_or("inhibit_on_failure", true, sink);
+
+    let earlier_problems = sink.len();
     let servers = fields
         .get("servers")
         .map(|slot| servers::read(slot, context, sink))
         .unwrap_or_default();
     // If any server is invalid, the final number of servers is unknown.
-    let known = (problems == sink.len()).then_some(servers.as_slice());
-    let quorum = optional(fields.get("quorum"), Quorum::Servers(1), |slot| {
-        quorum(slot, known, sink)
+    let valid_servers = (earlier_problems == sink.len()).then_some(servers.as_slice());
+    let quorum = fields.read_or("quorum", Quorum::Servers(1), |slot| {
+        quorum(slot, valid_servers, sink)
     });
-    let check = optional(fields.get("check"), None, |slot| {
-        check::read(slot, CheckOwner::Servers, sink).map(Some)
-    });
+    let check = fields.optional("check", |slot| check::read(slot, CheckOwner::Servers, sink));
+
     Some(Backends {
         method: method?,
         tunnel: tunnel?,
@@ -119,13 +103,16 @@ fn engine(slot: &Slot<'_>, method: Option<Method>, sink: &mut Sink) -> Option<En
 }
 
 fn tunnel(slot: &Slot<'_>, method: Option<Method>, sink: &mut Sink) -> Option<Tunnel> {
-    if let Some(method) = method.filter(|method| *method != Method::Tunnel) {
+    if let Some(method) = method
+        && method != Method::Tunnel
+    {
         slot.conflict(sink, format_args!("has no effect with `method: {method}`"))
             .hint("use `method: tunnel`, or remove `tunnel`");
     }
+
     let fields = Fields::open(slot, &schema::TUNNEL, sink)?;
-    let port = fields.get("port");
-    match (fields.get("type")?.keyword::<TunnelType>(sink)?, port) {
+    let kind = fields.get("type")?.keyword::<TunnelType>(sink)?;
+    match (kind, fields.get("port")) {
         (TunnelType::Gue, Some(port)) => port.port(sink).map(|port| Tunnel::Gue { port }),
         (TunnelType::Gue, None) => {
             slot.report_invalid(sink, "has no `port`")
@@ -149,13 +136,16 @@ fn flags(slot: &Slot<'_>, scheduler: Option<Scheduler>, sink: &mut Sink) -> Opti
         let Some(flag) = entry.keyword::<Flag>(sink) else {
             continue;
         };
+
         if flags.contains(&flag) {
             entry
                 .conflict(sink, format_args!("repeats `{flag}`"))
                 .hint("remove the duplicate");
             continue;
         }
-        if let Some(scheduler) = scheduler.filter(|scheduler| !fits(flag, *scheduler)) {
+        if let Some(scheduler) = scheduler
+            && !fits(flag, scheduler)
+        {
             entry
                 .conflict(
                     sink,
@@ -166,6 +156,7 @@ fn flags(slot: &Slot<'_>, scheduler: Option<Scheduler>, sink: &mut Sink) -> Opti
         }
         flags.push(flag);
     }
+
     flags.sort_unstable();
     (flags.len() == entries.len()).then_some(flags)
 }
@@ -184,15 +175,11 @@ fn fits(flag: Flag, scheduler: Scheduler) -> bool {
 /// Reads a netmask as ipvsadm does: a mask for IPv4, a prefix length for IPv6.
 fn netmask(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Netmask> {
     let text = slot.text(sink)?;
-    let mask = match (text.parse::<Ipv4Addr>(), text.parse::<u8>()) {
-        (Ok(mask), _) => prefix_length(mask).map(Netmask::V4),
-        (_, Ok(length @ 1..=128)) if !text.starts_with(['0', '+']) => Some(Netmask::V6(length)),
-        _ => None,
-    };
-    let Some(mask) = mask else {
+    let Some(mask) = parse_netmask(text) else {
         slot.report_invalid_text(sink, text);
         return None;
     };
+
     let (network, family) = match mask {
         Netmask::V4(_) => (IpAddr::V4(Ipv4Addr::UNSPECIFIED), "IPv4"),
         Netmask::V6(_) => (IpAddr::V6(std::net::Ipv6Addr::UNSPECIFIED), "IPv6"),
@@ -213,21 +200,30 @@ fn netmask(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Ne
     Some(mask)
 }
 
+fn parse_netmask(text: &str) -> Option<Netmask> {
+    if let Ok(mask) = text.parse::<Ipv4Addr>() {
+        return prefix_length(mask).map(Netmask::V4);
+    }
+    match text.parse::<u8>() {
+        Ok(length @ 1..=128) if !text.starts_with(['0', '+']) => Some(Netmask::V6(length)),
+        _ => None,
+    }
+}
+
 /// Returns the prefix length of a netmask, or `None` if the mask is zero or not contiguous.
 pub(super) fn prefix_length(mask: Ipv4Addr) -> Option<u8> {
     let ones = mask.to_bits().leading_ones();
-    (ones + mask.to_bits().trailing_zeros() == 32 && ones > 0)
-        .then(|| u8::try_from(ones).ok())
-        .flatten()
+    let zeros = mask.to_bits().trailing_zeros();
+    if ones == 0 || ones + zeros != 32 {
+        return None;
+    }
+    u8::try_from(ones).ok()
 }
 
 /// Returns the IPv4 netmask for a prefix length.
 pub(crate) fn ipv4_netmask(length: u8) -> Ipv4Addr {
-    Ipv4Addr::from_bits(
-        u32::MAX
-            .checked_shl(32 - u32::from(length.min(32)))
-            .unwrap_or(0),
-    )
+    let host_bits = 32 - u32::from(length.min(32));
+    Ipv4Addr::from_bits(u32::MAX.checked_shl(host_bits).unwrap_or(0))
 }
 
 fn fwmark(slot: &Slot<'_>, marks: &mut HashMap<u32, usize>, sink: &mut Sink) -> Option<u32> {
@@ -244,25 +240,28 @@ fn fwmark(slot: &Slot<'_>, marks: &mut HashMap<u32, usize>, sink: &mut Sink) -> 
 
 fn gateway(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Gateway> {
     let fields = Fields::open(slot, &schema::GATEWAY, sink)?;
-    let interface = fields
-        .get("interface")
-        .and_then(|slot| name::interface(slot, sink));
+    let interface = fields.required("interface", |slot| name::interface(slot, sink));
+
     let slot = fields.get("address")?;
     let address = slot.address(sink)?;
-    let Some(taken) = context.taken(address) else {
-        return Some(Gateway {
-            address,
-            interface: interface?,
-        });
-    };
-    slot.report_invalid(sink, format_args!("is `{address}`, {taken}"))
-        .expected("an unused address for the real servers to use as their gateway");
-    None
+    if let Some(taken) = context.taken(address) {
+        slot.report_invalid(sink, format_args!("is `{address}`, {taken}"))
+            .expected("an unused address for the real servers to use as their gateway");
+        return None;
+    }
+
+    Some(Gateway {
+        address,
+        interface: interface?,
+    })
 }
 
 fn snat(slot: &Slot<'_>, method: Option<Method>, sink: &mut Sink) -> Option<bool> {
     let snat = slot.boolean(sink)?;
-    if let Some(method) = method.filter(|method| snat && *method != Method::Nat) {
+    if snat
+        && let Some(method) = method
+        && method != Method::Nat
+    {
         slot.conflict(sink, format_args!("has no effect with `method: {method}`"))
             .hint("use `method: nat`, or remove `snat`");
     }
@@ -272,23 +271,23 @@ fn snat(slot: &Slot<'_>, method: Option<Method>, sink: &mut Sink) -> Option<bool
 fn test_client(
     slot: &Slot<'_>,
     context: &Context<'_>,
-    (method, snat): (Option<Method>, Option<bool>),
+    method: Option<Method>,
+    snat: Option<bool>,
     sink: &mut Sink,
 ) -> Option<IpAddr> {
     let address = slot.address(sink)?;
-    let wrong = match (method, snat) {
-        (Some(method @ (Method::Direct | Method::Tunnel)), _) => {
-            Some(format!("has no effect with `method: {method}`"))
-        }
-        (_, Some(true)) => Some("has no effect with `snat: true`".to_owned()),
-        _ => context
-            .taken(address)
-            .map(|taken| format!("is `{address}`, {taken}")),
-    };
-    let Some(wrong) = wrong else {
+
+    let problem = if let Some(method @ (Method::Direct | Method::Tunnel)) = method {
+        format!("has no effect with `method: {method}`")
+    } else if snat == Some(true) {
+        "has no effect with `snat: true`".to_owned()
+    } else if let Some(taken) = context.taken(address) {
+        format!("is `{address}`, {taken}")
+    } else {
         return Some(address);
     };
-    slot.report_invalid(sink, wrong)
+
+    slot.report_invalid(sink, problem)
         .expected("an unused address, and only with `method: nat` and no `snat`");
     None
 }
@@ -298,8 +297,11 @@ fn quorum(slot: &Slot<'_>, servers: Option<&[Server]>, sink: &mut Sink) -> Optio
     if matches!(slot.node.value, Value::Mapping(_)) {
         return by_weight(slot, sink);
     }
+
     let quorum = u16::try_from(slot.number(sink)?).ok()?;
-    if let Some(servers) = servers.filter(|servers| servers.len() < usize::from(quorum)) {
+    if let Some(servers) = servers
+        && servers.len() < usize::from(quorum)
+    {
         slot.report_invalid(
             sink,
             format_args!(
@@ -314,10 +316,11 @@ fn quorum(slot: &Slot<'_>, servers: Option<&[Server]>, sink: &mut Sink) -> Optio
 fn by_weight(slot: &Slot<'_>, sink: &mut Sink) -> Option<Quorum> {
     let fields = Fields::open(slot, &schema::QUORUM, sink)?;
     let weight = fields.get("weight")?.number(sink);
-    let hysteresis = optional(fields.get("hysteresis"), 0, |slot| match weight {
+    let hysteresis = fields.read_or("hysteresis", 0, |slot| match weight {
         Some(weight) => slot.number_within(0..=weight - 1, sink),
         None => slot.number(sink),
     });
+
     Some(Quorum::Weight {
         weight: weight?,
         hysteresis: hysteresis?,

@@ -19,24 +19,28 @@ impl Context<'_> {
     /// Whether the service has a VIP in the same address family. Returns true if the VIPs are
     /// unknown.
     pub(super) fn has_family_of(&self, address: IpAddr) -> bool {
-        let same = |vip: &IpAddr| vip.is_ipv4() == address.is_ipv4();
+        let is_ipv4 = address.is_ipv4();
         if self.served.is_empty() {
-            self.vips.is_empty() || self.vips.iter().any(|vip| same(&vip.value))
+            self.vips.is_empty() || self.vips.iter().any(|vip| vip.value.is_ipv4() == is_ipv4)
         } else {
-            self.served.iter().any(same)
+            self.served.iter().any(|vip| vip.is_ipv4() == is_ipv4)
         }
     }
 
     /// Describes why an address is not available, or returns `None` if it is free.
     pub(super) fn taken(&self, address: IpAddr) -> Option<String> {
-        let vip = self.vips.iter().find(|vip| vip.value == address);
-        let host = self.gossip.iter().find(|host| host.value.ip() == address);
-        unreachable_reason(address)
-            .map(str::to_owned)
-            .or_else(|| vip.map(|vip| format!("a VIP of this cluster (line {})", vip.at.line)))
-            .or_else(|| {
-                host.map(|host| format!("the gossip address of a host (line {})", host.at.line))
-            })
+        if let Some(reason) = unreachable_reason(address) {
+            return Some(reason.to_owned());
+        }
+        if let Some(vip) = self.vips.iter().find(|vip| vip.value == address) {
+            return Some(format!("a VIP of this cluster (line {})", vip.at.line));
+        }
+
+        let host = self.gossip.iter().find(|host| host.value.ip() == address)?;
+        Some(format!(
+            "the gossip address of a host (line {})",
+            host.at.line
+        ))
     }
 
     /// Returns the term for the addresses that [`Self::has_family_of`] compares, for use after "no"

@@ -34,66 +34,84 @@ pub(super) fn resolve(
     affinity: Affinity,
     sink: &mut Sink,
 ) {
-    for (follower, slot) in followers {
-        let Some(name) = services[*follower].follows.clone() else {
+    let implicit_default = Service {
+        affinity,
+        ..Service::default()
+    };
+
+    for (index, slot) in followers {
+        let follower = &services[*index];
+        let Some(name) = &follower.follows else {
             continue;
         };
-        let rest = Service {
-            affinity,
-            ..Service::default()
-        };
+
         let leader = services
             .iter()
-            .find(|service| service.name == name)
-            .or((name == rest.name).then_some(&rest));
+            .chain([&implicit_default])
+            .find(|service| service.name == *name);
         let Some(leader) = leader else {
             // If the service exists but failed to parse, its errors have already been reported.
-            if !names.contains_key(&name) {
-                let draft = slot.report_invalid(
-                    sink,
-                    format_args!("is `{name}`, but there is no such service"),
-                );
-                if let Some(right) = find_within_distance(
-                    &name,
-                    usize::MAX,
-                    names.keys().map(String::as_str).chain([rest.name.as_str()]),
-                ) {
-                    draft.did_you_mean(right);
-                }
+            if !names.contains_key(name) {
+                let known = names.keys().chain([&implicit_default.name]);
+                report_unknown_leader(slot, name, known.map(String::as_str), sink);
             }
             continue;
         };
-        if leader.name == services[*follower].name {
-            slot.report_invalid(sink, "refers to the service itself");
-        } else if let Some(first) = &leader.follows {
-            slot.report_invalid(
-                sink,
-                format_args!("is `{name}`, which in turn follows `{first}`"),
-            )
-            .did_you_mean(first);
-        } else if leader.affinity == Affinity::ClientPort {
-            slot.conflict(
-                sink,
-                format_args!(
-                    "is `{name}`, which has `affinity: client-port` and therefore does not keep a \
-                     client on one host"
-                ),
-            )
-            .hint("use `affinity: client` or `network` for that service");
-        } else {
-            let (mode, hosts, preempt, affinity) = (
-                leader.mode,
-                leader.hosts.clone(),
-                leader.preempt,
-                leader.affinity,
-            );
-            let follower = &mut services[*follower];
-            (
-                follower.mode,
-                follower.hosts,
-                follower.preempt,
-                follower.affinity,
-            ) = (mode, hosts, preempt, affinity);
+
+        if validate_leader(slot, follower, leader, sink) {
+            services[*index] = Service {
+                mode: leader.mode,
+                hosts: leader.hosts.clone(),
+                preempt: leader.preempt,
+                affinity: leader.affinity,
+                ..follower.clone()
+            };
         }
     }
+}
+
+fn report_unknown_leader<'a>(
+    slot: &Slot<'_>,
+    name: &str,
+    known: impl Iterator<Item = &'a str>,
+    sink: &mut Sink,
+) {
+    let draft = slot.report_invalid(
+        sink,
+        format_args!("is `{name}`, but there is no such service"),
+    );
+    if let Some(suggestion) = find_within_distance(name, usize::MAX, known) {
+        draft.did_you_mean(suggestion);
+    }
+}
+
+/// Returns whether `leader` can be followed, and reports the reason if not.
+fn validate_leader(slot: &Slot<'_>, follower: &Service, leader: &Service, sink: &mut Sink) -> bool {
+    let name = &leader.name;
+    if *name == follower.name {
+        slot.report_invalid(sink, "refers to the service itself");
+        return false;
+    }
+
+    if let Some(first) = &leader.follows {
+        slot.report_invalid(
+            sink,
+            format_args!("is `{name}`, which in turn follows `{first}`"),
+        )
+        .did_you_mean(first);
+        return false;
+    }
+
+    if leader.affinity == Affinity::ClientPort {
+        slot.conflict(
+            sink,
+            format_args!(
+                "is `{name}`, which has `affinity: client-port` and therefore does not keep a \
+                 client on one host"
+            ),
+        )
+        .hint("use `affinity: client` or `network` for that service");
+        return false;
+    }
+    true
 }

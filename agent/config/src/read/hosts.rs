@@ -7,8 +7,8 @@ use crate::address::{family, invalid_gossip_reason};
 use crate::fields::Fields;
 use crate::limits::GOSSIP_PORT;
 use crate::model::Host;
-use crate::problem::Sink;
-use crate::read::{name, optional};
+use crate::problem::{Draft, Sink};
+use crate::read::name;
 use crate::schema;
 use crate::slot::{Located, Slot, looks_like_a_name};
 
@@ -34,52 +34,36 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Hosts {
     let entries = slot
         .list("a mapping with `name`, `gossip` and `interface`", sink)
         .unwrap_or_default();
-    let mut read = Hosts {
+    let mut hosts = Hosts {
         count: entries.len(),
         ..Hosts::default()
     };
-    let mut names: HashMap<String, usize> = HashMap::new();
+
+    let mut name_lines = HashMap::new();
     let mut weights = Vec::new();
     for entry in &entries {
-        let Some(host) = Fields::open(entry, &schema::HOST, sink) else {
+        let Some(fields) = Fields::open(entry, &schema::HOST, sink) else {
             continue;
         };
-        let name = host.get("name").and_then(|slot| {
-            let name = name::host(slot, sink)?;
-            // Host names are case-insensitive (RFC 4343).
-            match names.get(&name.to_ascii_lowercase()) {
-                None => {
-                    names.insert(name.to_ascii_lowercase(), slot.at.line);
-                }
-                Some(line) => {
-                    slot.report_invalid(sink, format_args!("repeats `{name}`"))
-                        .expected("a unique name for each host")
-                        .hint(format!("the first one is on line {line}"));
-                }
-            }
-            read.names.push(name.clone());
-            Some(name)
-        });
-        let gossip = host
-            .get("gossip")
-            .and_then(|slot| socket(slot, sink).map(|value| slot.with_position(value)));
-        if let Some(gossip) = gossip {
-            validate_gossip_address(gossip, &read.gossip, sink);
-            read.gossip.push(gossip);
-        }
-        let interface = host
-            .get("interface")
-            .and_then(|slot| name::interface(slot, sink));
-        let weight = optional(host.get("weight"), 1, |slot| {
-            slot.number(sink)
-                .and_then(|weight| u8::try_from(weight).ok())
-        });
+
+        let name = fields.required("name", |slot| unique_name(slot, &mut name_lines, sink));
+        let gossip = fields.required("gossip", |slot| gossip(slot, &hosts.gossip, sink));
+        let interface = fields.required("interface", |slot| name::interface(slot, sink));
+        let weight = fields.number_or("weight", 1, sink);
+        let accept_apply = fields.boolean_or("accept_apply", true, sink);
+
+        // The valid parts of an invalid host still take part in later checks.
+        hosts.names.extend(name.clone());
+        hosts.gossip.extend(gossip);
         weights.push(weight);
-        let accept_apply = optional(host.get("accept_apply"), true, |slot| slot.boolean(sink));
-        if let (Some(name), Some(gossip), Some(interface), Some(weight), Some(accept_apply)) =
-            (name, gossip, interface, weight, accept_apply)
+
+        if let Some(name) = name
+            && let Some(gossip) = gossip
+            && let Some(interface) = interface
+            && let Some(weight) = weight
+            && let Some(accept_apply) = accept_apply
         {
-            read.hosts.push(Host {
+            hosts.hosts.push(Host {
                 name,
                 gossip: gossip.value,
                 interface,
@@ -88,6 +72,43 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Hosts {
             });
         }
     }
+
+    reject_zero_weights(slot, &weights, sink);
+    hosts
+}
+
+/// Reads a host's name, and reports a duplicate. `lines` has the line of each earlier name.
+fn unique_name(
+    slot: &Slot<'_>,
+    lines: &mut HashMap<String, usize>,
+    sink: &mut Sink,
+) -> Option<String> {
+    let name = name::host(slot, sink)?;
+
+    // Host names are case-insensitive (RFC 4343).
+    let lowercase = name.to_ascii_lowercase();
+    if let Some(line) = lines.get(&lowercase) {
+        slot.report_invalid(sink, format_args!("repeats `{name}`"))
+            .expected("a unique name for each host")
+            .hint(format!("the first one is on line {line}"));
+    } else {
+        lines.insert(lowercase, slot.at.line);
+    }
+    Some(name)
+}
+
+fn gossip(
+    slot: &Slot<'_>,
+    earlier: &[Located<SocketAddr>],
+    sink: &mut Sink,
+) -> Option<Located<SocketAddr>> {
+    let gossip = slot.with_position(socket(slot, sink)?);
+    validate_gossip_address(gossip, earlier, sink);
+    Some(gossip)
+}
+
+/// Reports a cluster in which no host would serve. An invalid weight is `None`.
+fn reject_zero_weights(slot: &Slot<'_>, weights: &[Option<u8>], sink: &mut Sink) {
     if !weights.is_empty() && weights.iter().all(|weight| *weight == Some(0)) {
         let what = if weights.len() == 1 {
             "has only one host, and its weight is 0"
@@ -97,7 +118,6 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Hosts {
         slot.report_invalid(sink, what)
             .expected("at least one host with a weight of 1 or more");
     }
-    read
 }
 
 /// The start of the text that `onemac import` writes in place of a gossip address that it does not
@@ -109,28 +129,10 @@ fn socket(slot: &Slot<'_>, sink: &mut Sink) -> Option<SocketAddr> {
     let text = slot.text(sink)?;
     let Ok(socket) = text.parse::<SocketAddr>() else {
         let draft = slot.report_invalid_text(sink, text);
-        let address = text.trim_matches(['[', ']']).parse::<IpAddr>().ok();
-        let unbracketed = unbracketed(text)
-            .filter(|socket| address.is_none() || USUAL_PORTS.contains(&socket.port()));
-        if let Some(right) = unbracketed {
-            draft.did_you_mean(format_args!("\"{right}\""));
-        } else if let Some(address) = address {
-            draft.hint(format!(
-                "the port is missing; did you mean `{}`?",
-                SocketAddr::new(address, GOSSIP_PORT)
-            ));
-        } else if text.starts_with(GOSSIP_PLACEHOLDER) {
-            draft.hint(
-                "`onemac import` could not find this host's own IP address, so enter it here",
-            );
-        } else if text
-            .rsplit_once(':')
-            .is_some_and(|(name, port)| looks_like_a_name(name) && port.parse::<u16>().is_ok())
-        {
-            draft.hint("use an IP address, because gossip has to work when DNS is down");
-        }
+        add_socket_hint(draft, text);
         return None;
     };
+
     if socket.port() == 0 {
         slot.report_invalid(
             sink,
@@ -144,6 +146,29 @@ fn socket(slot: &Slot<'_>, sink: &mut Sink) -> Option<SocketAddr> {
         return None;
     }
     Some(socket)
+}
+
+/// Guesses why the text is not an address with a port.
+fn add_socket_hint(draft: &mut Draft, text: &str) {
+    let address = text.trim_matches(['[', ']']).parse::<IpAddr>().ok();
+    let unbracketed = unbracketed(text)
+        .filter(|socket| address.is_none() || USUAL_PORTS.contains(&socket.port()));
+
+    if let Some(suggestion) = unbracketed {
+        draft.did_you_mean(format_args!("\"{suggestion}\""));
+    } else if let Some(address) = address {
+        draft.hint(format!(
+            "the port is missing; did you mean `{}`?",
+            SocketAddr::new(address, GOSSIP_PORT)
+        ));
+    } else if text.starts_with(GOSSIP_PLACEHOLDER) {
+        draft.hint("`onemac import` could not find this host's own IP address, so enter it here");
+    } else if let Some((name, port)) = text.rsplit_once(':')
+        && looks_like_a_name(name)
+        && port.parse::<u16>().is_ok()
+    {
+        draft.hint("use an IP address, because gossip has to work when DNS is down");
+    }
 }
 
 /// Interprets text such as `2001:db8::1:7946` as an address and a port. It is a valid IPv6 address,
@@ -166,15 +191,16 @@ fn validate_gossip_address(
 ) {
     let ip = gossip.value.ip();
     let loopback = ip.is_loopback();
+
     // Several agents may share a loopback address, for testing on a single machine.
-    let same = |other: &&Located<SocketAddr>| {
+    let duplicate = others.iter().find(|other| {
         if loopback {
             other.value == gossip.value
         } else {
             other.value.ip() == ip
         }
-    };
-    if let Some(first) = others.iter().find(same) {
+    });
+    if let Some(first) = duplicate {
         sink.report(
             gossip.at,
             format!(
@@ -186,6 +212,7 @@ fn validate_gossip_address(
         .hint(format!("the first one is on line {}", first.at.line));
         return;
     }
+
     let Some(first) = others.first() else { return };
     let first_ip = first.value.ip();
     if first_ip.is_ipv4() != ip.is_ipv4() {

@@ -3,15 +3,16 @@
 use crate::fields::Fields;
 use crate::model::IpvsTimeouts;
 use crate::problem::Sink;
-use crate::read::optional;
 use crate::schema;
 use crate::slot::Slot;
 
 /// Reads `ipvs_timeouts`.
 pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<IpvsTimeouts> {
     let fields = Fields::open(slot, &schema::IPVS_TIMEOUTS, sink)?;
-    let mut timeout = |key| optional(fields.get(key), None, |slot| slot.seconds(sink).map(Some));
-    let (tcp, tcpfin, udp) = (timeout("tcp"), timeout("tcpfin"), timeout("udp"));
+    let tcp = fields.optional("tcp", |slot| slot.seconds(sink));
+    let tcpfin = fields.optional("tcpfin", |slot| slot.seconds(sink));
+    let udp = fields.optional("udp", |slot| slot.seconds(sink));
+
     let timeouts = IpvsTimeouts {
         tcp: tcp?,
         tcpfin: tcpfin?,

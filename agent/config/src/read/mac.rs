@@ -17,24 +17,28 @@ pub(super) fn read(
 ) -> Option<MacAddr> {
     let vips: Vec<IpAddr> = vips.iter().map(|vip| vip.value).collect();
     let auto = link.and_then(|link| MacAddr::auto(link, &vips));
+
     let Some(slot) = slot else { return auto };
     let text = slot.text(sink)?;
     if text == "auto" {
         return auto;
     }
+
     let Ok(mac) = text.parse::<MacAddr>() else {
         let draft = slot.report_invalid_text(sink, text);
         if text.eq_ignore_ascii_case("auto") {
             draft.did_you_mean("auto");
-        } else if let Some(right) = parse_with_other_separators(text) {
-            draft.did_you_mean(right);
+        } else if let Some(suggestion) = parse_with_other_separators(text) {
+            draft.did_you_mean(suggestion);
         }
         return None;
     };
+
     let link = link?;
-    let Some(expected) = unfit(mac, link) else {
+    let Some(expected) = unmet_requirement(mac, link) else {
         return Some(mac);
     };
+
     let draft = slot.report_invalid(
         sink,
         format_args!("is `{mac}`, which cannot be used with `link: {link}`"),
@@ -48,23 +52,29 @@ pub(super) fn read(
 
 /// If the link mode does not allow this address, returns a description of the addresses that it
 /// does allow.
-fn unfit(mac: MacAddr, link: Link) -> Option<&'static str> {
+fn unmet_requirement(mac: MacAddr, link: Link) -> Option<&'static str> {
     let octets = mac.octets();
+    let is_local_unicast = mac.is_local() && !mac.is_multicast();
+    // Universally administered multicast ranges include addresses that switches consume
+    // (01:80:c2:…) or handle with IGMP snooping (01:00:5e:…). 33:33 is reserved for IPv6, and
+    // broadcast reaches every machine.
+    let is_usable_multicast = mac.is_local()
+        && mac.is_multicast()
+        && !octets.starts_with(&[0x33, 0x33])
+        && octets != [0xff; 6];
+
     match link {
-        Link::Unicast | Link::Relay => (mac.is_multicast() || !mac.is_local())
-            .then_some("a locally administered unicast address (second hex digit 2, 6, a or e)"),
-        // Universally administered multicast ranges include addresses that switches consume
-        // (01:80:c2:…) or handle with IGMP snooping (01:00:5e:…). 33:33 is reserved for IPv6, and
-        // broadcast reaches every machine.
-        Link::Multicast => (!mac.is_multicast()
-            || !mac.is_local()
-            || octets.starts_with(&[0x33, 0x33])
-            || octets == [0xff; 6])
-            .then_some(
-                "a locally administered multicast address (second hex digit 3, 7, b or f) other \
-                 than `33:33:…` and broadcast",
-            ),
-        Link::Igmp => (!octets.starts_with(&[0x01, 0x00, 0x5e, 0x7f])).then_some(
+        Link::Unicast | Link::Relay if is_local_unicast => None,
+        Link::Unicast | Link::Relay => {
+            Some("a locally administered unicast address (second hex digit 2, 6, a or e)")
+        }
+        Link::Multicast if is_usable_multicast => None,
+        Link::Multicast => Some(
+            "a locally administered multicast address (second hex digit 3, 7, b or f) other than \
+             `33:33:…` and broadcast",
+        ),
+        Link::Igmp if octets.starts_with(&[0x01, 0x00, 0x5e, 0x7f]) => None,
+        Link::Igmp => Some(
             "an address that starts with `01:00:5e:7f`, so that switches can learn it by IGMP \
              snooping",
         ),
@@ -80,6 +90,7 @@ fn parse_with_other_separators(text: &str) -> Option<MacAddr> {
     if bare.len() != 12 || !bare.bytes().all(|b| b.is_ascii_hexdigit()) {
         return None;
     }
+
     let digits: Vec<char> = bare.chars().collect();
     let pairs: Vec<String> = digits.chunks(2).map(|pair| pair.iter().collect()).collect();
     pairs.join(":").parse().ok()

@@ -14,10 +14,8 @@ const USUAL_PORT: u16 = 9946;
 /// Reads `metrics`.
 pub(super) fn read(slot: &Slot<'_>, vips: &[Located<IpAddr>], sink: &mut Sink) -> Option<Metrics> {
     let fields = Fields::open(slot, &schema::METRICS, sink)?;
-    fields
-        .get("listen")
-        .and_then(|slot| listen(slot, vips, sink))
-        .map(|listen| Metrics { listen })
+    let listen = fields.required("listen", |slot| listen(slot, vips, sink))?;
+    Some(Metrics { listen })
 }
 
 fn listen(slot: &Slot<'_>, vips: &[Located<IpAddr>], sink: &mut Sink) -> Option<SocketAddr> {
@@ -34,10 +32,12 @@ fn listen(slot: &Slot<'_>, vips: &[Located<IpAddr>], sink: &mut Sink) -> Option<
         }
         return None;
     };
+
     if listen.port() == 0 || listen.ip().is_multicast() {
         slot.report_invalid_text(sink, text);
         return None;
     }
+
     if let Some(vip) = vips.iter().find(|vip| vip.value == listen.ip()) {
         slot.report_invalid(
             sink,

@@ -45,61 +45,46 @@ use crate::tree::Node;
 
 /// Reads the whole config.
 pub(crate) fn config(root: &Node, sink: &mut Sink) -> Option<ClusterConfig> {
-    let slot = Slot {
-        label: "the configuration".to_owned(),
-        expected: "a mapping with at least `cluster`, `secret_file`, `vips` and `hosts`".into(),
-        declared: &schema::Type::Text,
-        at: root.at,
-        node: root,
-    };
-    let top = Fields::open(&slot, &schema::TOP, sink)?;
-    let cluster = top.get("cluster").and_then(|slot| name::label(slot, sink));
-    let secret_file = top.get("secret_file").and_then(|slot| path(slot, sink));
+    let top = Fields::open(&root_slot(root), &schema::TOP, sink)?;
+
+    let cluster = top.required("cluster", |slot| name::label(slot, sink));
+    let secret_file = top.required("secret_file", |slot| path(slot, sink));
     let (vips, vip_prefixes) = top
         .get("vips")
         .map(|slot| vips::read(slot, sink))
         .unwrap_or_default();
-    let link = optional(top.get("link"), Link::Unicast, |slot| slot.keyword(sink));
+    let link = top.keyword_or("link", Link::Unicast, sink);
     let mac = mac::read(top.get("mac"), link, &vips, sink);
-    let slices = optional(top.get("slices"), DEFAULT_SLICES, |slot| slices(slot, sink));
-    let affinity = optional(top.get("affinity"), Affinity::Client, |slot| {
-        slot.keyword(sink)
-    });
-    let partition = optional(top.get("partition"), Partition::Serve, |slot| {
-        slot.keyword(sink)
-    });
-    let router = optional(top.get("router"), false, |slot| slot.boolean(sink));
+
+    let slices = top.read_or("slices", DEFAULT_SLICES, |slot| slices(slot, sink));
+    let affinity = top.keyword_or("affinity", Affinity::Client, sink);
+    let partition = top.keyword_or("partition", Partition::Serve, sink);
+    let router = top.boolean_or("router", false, sink);
     let timing = timing::read(top.get("timing"), sink);
     let hosts = top
         .get("hosts")
         .map(|slot| hosts::read(slot, sink))
         .unwrap_or_default();
-    let metrics = optional(top.get("metrics"), None, |slot| {
-        metrics::read(slot, &vips, sink).map(Some)
-    });
-    let sync = optional(top.get("sync"), None, |slot| {
-        sync::read(slot, sink).map(Some)
-    });
-    let ipvs_timeouts = optional(top.get("ipvs_timeouts"), None, |slot| {
-        ipvs_timeouts::read(slot, sink).map(Some)
-    });
-    let xdp = optional(top.get("xdp"), Xdp::Off, |slot| slot.keyword(sink));
-    let on_event = optional(top.get("on_event"), Vec::new(), |slot| {
-        argv::read(slot, sink)
-    });
+
+    let metrics = top.optional("metrics", |slot| metrics::read(slot, &vips, sink));
+    let sync = top.optional("sync", |slot| sync::read(slot, sink));
+    let ipvs_timeouts = top.optional("ipvs_timeouts", |slot| ipvs_timeouts::read(slot, sink));
+    let xdp = top.keyword_or("xdp", Xdp::Off, sink);
+    let on_event = top.read_or("on_event", Vec::new(), |slot| argv::read(slot, sink));
+
     let context = services::Context {
         vips: &vips,
         hosts: &hosts,
         affinity: affinity.unwrap_or(Affinity::Client),
     };
-    let services = top
-        .get("services")
-        .map_or_else(services::Services::none, |slot| {
-            services::read(slot, &context, sink)
-        });
+    let services = match top.get("services") {
+        Some(slot) => services::read(slot, &context, sink),
+        None => services::Services::none(),
+    };
 
     vips::reject_host_addresses(&vips, &hosts.gossip, sink);
-    if let (Some(slot), Some(slices)) = (top.get("slices"), slices)
+    if let Some(slot) = top.get("slices")
+        && let Some(slices) = slices
         && hosts.count > slices as usize
     {
         slot.report_invalid(
@@ -108,46 +93,78 @@ pub(crate) fn config(root: &Node, sink: &mut Sink) -> Option<ClusterConfig> {
         )
         .expected("at least one slice per host");
     }
+
     // Errors in individual values have already been reported. Substitute placeholders for them so
     // that the config can still be checked as a whole.
-    let mut whole = true;
+    let mut placeholders = Placeholders::default();
     let config = ClusterConfig {
-        cluster: or(cluster, String::new(), &mut whole),
-        secret_file: or(secret_file, PathBuf::new(), &mut whole),
+        cluster: placeholders.fill(cluster, String::new()),
+        secret_file: placeholders.fill(secret_file, PathBuf::new()),
         vips: vips.into_iter().map(|vip| vip.value).collect(),
         vip_prefixes,
-        mac: or(mac, MacAddr::new([0; 6]), &mut whole),
-        link: or(link, Link::Unicast, &mut whole),
-        slices: or(slices, DEFAULT_SLICES, &mut whole),
-        affinity: or(affinity, Affinity::Client, &mut whole),
-        partition: or(partition, Partition::Serve, &mut whole),
-        router: or(router, false, &mut whole),
-        timing: or(timing, Timing::default(), &mut whole),
-        metrics: or(metrics, None, &mut whole),
-        sync: or(sync, None, &mut whole),
-        ipvs_timeouts: or(ipvs_timeouts, None, &mut whole),
-        xdp: or(xdp, Xdp::Off, &mut whole),
-        on_event: or(on_event, Vec::new(), &mut whole),
+        mac: placeholders.fill(mac, MacAddr::new([0; 6])),
+        link: placeholders.fill(link, Link::Unicast),
+        slices: placeholders.fill(slices, DEFAULT_SLICES),
+        affinity: placeholders.fill(affinity, Affinity::Client),
+        partition: placeholders.fill(partition, Partition::Serve),
+        router: placeholders.fill(router, false),
+        timing: placeholders.fill(timing, Timing::default()),
+        metrics: placeholders.fill(metrics, None),
+        sync: placeholders.fill(sync, None),
+        ipvs_timeouts: placeholders.fill(ipvs_timeouts, None),
+        xdp: placeholders.fill(xdp, Xdp::Off),
+        on_event: placeholders.fill(on_event, Vec::new()),
         hosts: hosts.hosts,
         services: services.services,
     };
-    contradictions::report(&config, root, (&services.places, services.whole), sink);
-    whole.then_some(config)
+
+    contradictions::report(
+        &config,
+        root,
+        &services.file_indices,
+        services.is_complete,
+        sink,
+    );
+    if placeholders.are_used {
+        return None;
+    }
+    Some(config)
 }
 
-/// Returns the parsed value if there is one. Otherwise, clears `whole` and returns the placeholder.
-fn or<T>(read: Option<T>, other: T, whole: &mut bool) -> T {
-    *whole &= read.is_some();
-    read.unwrap_or(other)
+fn root_slot(root: &Node) -> Slot<'_> {
+    Slot {
+        label: "the configuration".to_owned(),
+        expected: "a mapping with at least `cluster`, `secret_file`, `vips` and `hosts`".into(),
+        declared: &schema::Type::Text,
+        at: root.at,
+        node: root,
+    }
 }
 
-/// Returns the default if the key is absent, else the result of `read`.
-fn optional<'a, 'n, T>(
-    slot: Option<&'a Slot<'n>>,
-    default: T,
-    read: impl FnOnce(&'a Slot<'n>) -> Option<T>,
-) -> Option<T> {
-    slot.map_or(Some(default), read)
+/// Substitutes placeholders for invalid values, and remembers whether any was needed.
+#[derive(Default)]
+struct Placeholders {
+    are_used: bool,
+}
+
+impl Placeholders {
+    fn fill<T>(&mut self, value: Option<T>, placeholder: T) -> T {
+        self.are_used |= value.is_none();
+        value.unwrap_or(placeholder)
+    }
+}
+
+/// Reads every entry of a list, so that all errors are reported. Returns `None` if there are any.
+fn read_each<T>(
+    entries: &[Slot<'_>],
+    read: impl Fn(&Slot<'_>, &mut Sink) -> Option<T>,
+    sink: &mut Sink,
+) -> Option<Vec<T>> {
+    let values: Vec<T> = entries
+        .iter()
+        .filter_map(|entry| read(entry, sink))
+        .collect();
+    (values.len() == entries.len()).then_some(values)
 }
 
 fn path(slot: &Slot<'_>, sink: &mut Sink) -> Option<PathBuf> {
@@ -156,6 +173,7 @@ fn path(slot: &Slot<'_>, sink: &mut Sink) -> Option<PathBuf> {
         slot.report_invalid_text(sink, text);
         return None;
     }
+
     if text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit()) {
         slot.report_invalid(sink, "looks like the secret itself")
             .hint(
@@ -172,14 +190,19 @@ fn slices(slot: &Slot<'_>, sink: &mut Sink) -> Option<u32> {
     if (MIN_SLICES..=MAX_SLICES).contains(&slices) && slices.is_power_of_two() {
         return Some(slices);
     }
-    let within = slices.clamp(MIN_SLICES, MAX_SLICES);
-    let above = within.next_power_of_two();
-    let nearest = if above - within <= within - above / 2 {
-        above
-    } else {
-        above / 2
-    };
+
+    let nearest = nearest_power_of_two(slices.clamp(MIN_SLICES, MAX_SLICES));
     slot.report_invalid(sink, format_args!("is {slices}"))
         .did_you_mean(nearest);
     None
+}
+
+fn nearest_power_of_two(number: u32) -> u32 {
+    let above = number.next_power_of_two();
+    let below = above / 2;
+    if above - number <= number - below {
+        above
+    } else {
+        below
+    }
 }

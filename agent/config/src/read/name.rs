@@ -14,59 +14,62 @@ const INTERFACE_MAX: usize = 15;
 /// Reads a name of 1 to 32 characters from `[a-z0-9-]`.
 pub(super) fn label(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
-    let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    if (1..=LABEL_MAX).contains(&text.chars().count()) && text.chars().all(fits) {
+    if (1..=LABEL_MAX).contains(&text.chars().count()) && has_label_syntax(text) {
         return Some(text.to_owned());
     }
-    let likely: String = text
+
+    let corrected = text
         .trim()
-        .chars()
-        .map(|c| c.to_ascii_lowercase())
-        .map(|c| {
-            if matches!(c, '_' | '.' | ' ' | '/') {
-                '-'
-            } else {
-                c
-            }
-        })
-        .collect();
-    complain(
-        slot,
-        text,
-        LABEL_MAX,
-        likely.chars().all(fits).then_some(likely),
-        sink,
-    );
+        .to_ascii_lowercase()
+        .replace(['_', '.', ' ', '/'], "-");
+    let suggestion = has_label_syntax(&corrected).then_some(corrected);
+    report_invalid_name(slot, text, LABEL_MAX, suggestion, sink);
     None
+}
+
+fn has_label_syntax(text: &str) -> bool {
+    text.chars()
+        .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-')
 }
 
 /// Reads a host name.
 pub(super) fn host(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
-    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.');
-    let labels_fit = |text: &str| {
-        text.split('.')
-            .all(|label| !label.is_empty() && !label.starts_with('-') && !label.ends_with('-'))
-    };
-    if text.len() <= HOST_MAX && text.chars().all(fits) && labels_fit(text) {
+    if text.len() <= HOST_MAX && has_host_syntax(text) {
         return Some(text.to_owned());
     }
-    let likely = text.trim().trim_end_matches('.').replace('_', "-");
-    let likely = (likely.chars().all(fits) && labels_fit(&likely)).then_some(likely);
-    complain(slot, text, HOST_MAX, likely, sink);
+
+    let corrected = text.trim().trim_end_matches('.').replace('_', "-");
+    let suggestion = has_host_syntax(&corrected).then_some(corrected);
+    report_invalid_name(slot, text, HOST_MAX, suggestion, sink);
     None
 }
 
-fn complain(slot: &Slot<'_>, text: &str, most: usize, likely: Option<String>, sink: &mut Sink) {
+fn has_host_syntax(text: &str) -> bool {
+    text.split('.').all(|label| {
+        !label.is_empty()
+            && !label.starts_with('-')
+            && !label.ends_with('-')
+            && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+    })
+}
+
+fn report_invalid_name(
+    slot: &Slot<'_>,
+    text: &str,
+    max_length: usize,
+    suggestion: Option<String>,
+    sink: &mut Sink,
+) {
     let length = text.chars().count();
     if length == 0 {
         slot.report_invalid(sink, "is empty");
-    } else if length > most {
+    } else if length > max_length {
         slot.report_invalid(sink, format_args!("is {length} characters long"));
     } else {
         let draft = slot.report_invalid_text(sink, text);
-        if let Some(likely) = likely {
-            draft.did_you_mean(likely);
+        if let Some(suggestion) = suggestion {
+            draft.did_you_mean(suggestion);
         }
     }
 }
@@ -80,8 +83,30 @@ fn complain(slot: &Slot<'_>, text: &str, most: usize, likely: Option<String>, si
 /// interface, and `all` and `default` are reserved under /proc/sys/net.
 pub(super) fn interface(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
-    let odd =
-        |c: char| !c.is_ascii_graphic() || matches!(c, '/' | ':' | '@' | '%' | '"' | '\\' | '*');
+    if let Some(what) = unusable_interface(text) {
+        slot.report_invalid(sink, what);
+        return None;
+    }
+
+    if matches!(text, "." | "..") || text.contains(is_forbidden_in_interface) {
+        let draft = slot.report_invalid_text(sink, text);
+        if let Some((base, _)) = text.split_once([':', '@'])
+            && !base.is_empty()
+            && !base.contains(is_forbidden_in_interface)
+        {
+            draft.did_you_mean(base);
+        }
+        return None;
+    }
+    Some(text.to_owned())
+}
+
+fn is_forbidden_in_interface(c: char) -> bool {
+    !c.is_ascii_graphic() || matches!(c, '/' | ':' | '@' | '%' | '"' | '\\' | '*')
+}
+
+/// Describes the problem if an interface name has the wrong length or is reserved.
+fn unusable_interface(text: &str) -> Option<String> {
     let what = if text.is_empty() {
         "is empty".to_owned()
     } else if text.len() > INTERFACE_MAX {
@@ -95,18 +120,10 @@ pub(super) fn interface(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
         "is `lo`, which receives no client traffic".to_owned()
     } else if matches!(text, "all" | "default") {
         format!("is `{text}`, a reserved name that no interface can have")
-    } else if matches!(text, "." | "..") || text.contains(odd) {
-        let draft = slot.report_invalid_text(sink, text);
-        let device = text.split([':', '@']).next().unwrap_or_default();
-        if device.len() < text.len() && !device.is_empty() && !device.contains(odd) {
-            draft.did_you_mean(device);
-        }
-        return None;
     } else {
-        return Some(text.to_owned());
+        return None;
     };
-    slot.report_invalid(sink, what);
-    None
+    Some(what)
 }
 
 /// Reads a domain name for a query.
@@ -124,11 +141,12 @@ pub(super) fn domain(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
 /// underscore is allowed for service names.
 pub(super) fn is_domain(text: &str) -> bool {
     let bare = text.strip_suffix('.').unwrap_or(text);
-    let label_fits = |label: &str| {
-        (1..=63).contains(&label.len())
-            && label
-                .bytes()
-                .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
-    };
-    text == "." || (bare.len() <= 253 && bare.split('.').all(label_fits))
+    text == "." || (bare.len() <= 253 && bare.split('.').all(is_domain_label))
+}
+
+fn is_domain_label(label: &str) -> bool {
+    (1..=63).contains(&label.len())
+        && label
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
 }

@@ -10,29 +10,21 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Vec<Located<PortRange>> 
         "a port from {min} to {max}, or a range such as `8000-8010`",
         sink,
     );
+
     let mut ports: Vec<Located<PortRange>> = Vec::new();
     for entry in entries.unwrap_or_default() {
-        let Some(text) = entry.text(sink) else {
+        let Some(range) = read_range(&entry, sink) else {
             continue;
         };
-        let Some(range) = range(text) else {
-            let draft = entry.report_invalid_text(sink, text);
-            if let Some(right) = reversed(text) {
-                draft.did_you_mean(right);
-            } else if let Some(port) = text.split_once('/').and_then(|(port, _)| number(port)) {
-                draft.hint(format!(
-                    "write `{port}` here and the protocol under `protocols`"
-                ));
-            }
-            continue;
-        };
+
         if let Some(other) = ports.iter().find(|other| other.value.overlaps(range)) {
-            let (held, holder) = (print(range), print(other.value));
+            let ours = print(range);
+            let theirs = print(other.value);
             entry
                 .report_invalid(
                     sink,
                     format_args!(
-                        "is `{held}`, which overlaps `{holder}` on line {}",
+                        "is `{ours}`, which overlaps `{theirs}` on line {}",
                         other.at.line
                     ),
                 )
@@ -42,6 +34,23 @@ pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Vec<Located<PortRange>> 
         ports.push(entry.with_position(range));
     }
     ports
+}
+
+fn read_range(entry: &Slot<'_>, sink: &mut Sink) -> Option<PortRange> {
+    let text = entry.text(sink)?;
+    if let Some(range) = range(text) {
+        return Some(range);
+    }
+
+    let draft = entry.report_invalid_text(sink, text);
+    if let Some(suggestion) = reversed(text) {
+        draft.did_you_mean(suggestion);
+    } else if let Some(port) = text.split_once('/').and_then(|(port, _)| number(port)) {
+        draft.hint(format!(
+            "write `{port}` here and the protocol under `protocols`"
+        ));
+    }
+    None
 }
 
 /// Formats a range as it is written in the config file.
@@ -62,9 +71,11 @@ fn range(text: &str) -> Option<PortRange> {
     (range.first <= range.last).then_some(range)
 }
 
+/// Corrects a range that is written backwards or with spaces.
 fn reversed(text: &str) -> Option<String> {
     let (first, last) = text.split_once('-')?;
-    let (first, last) = (number(first.trim())?, number(last.trim())?);
+    let first = number(first.trim())?;
+    let last = number(last.trim())?;
     Some(print(PortRange {
         first: first.min(last),
         last: first.max(last),
@@ -73,5 +84,8 @@ fn reversed(text: &str) -> Option<String> {
 
 fn number(text: &str) -> Option<u16> {
     let decimal = text.bytes().all(|b| b.is_ascii_digit()) && !text.starts_with('0');
-    decimal.then(|| text.parse().ok()).flatten()
+    if !decimal {
+        return None;
+    }
+    text.parse().ok()
 }

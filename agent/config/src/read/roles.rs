@@ -7,7 +7,7 @@ use crate::keywords::Role;
 use crate::model::RoleHook;
 use crate::problem::Sink;
 use crate::read::check::kind::user;
-use crate::read::{argv, name, optional};
+use crate::read::{argv, name, read_each};
 use crate::schema;
 use crate::slot::Slot;
 
@@ -18,27 +18,21 @@ pub(super) fn interfaces(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<String>
 
 pub(super) fn hooks(slot: &Slot<'_>, sink: &mut Sink) -> Option<Vec<RoleHook>> {
     let entries = slot.list("a mapping with `when` and `command`", sink)?;
-    let hooks: Vec<RoleHook> = entries
-        .iter()
-        .filter_map(|entry| hook(entry, sink))
-        .collect();
-    (hooks.len() == entries.len()).then_some(hooks)
+    read_each(&entries, hook, sink)
 }
 
 fn hook(entry: &Slot<'_>, sink: &mut Sink) -> Option<RoleHook> {
     let fields = Fields::open(entry, &schema::ROLE_HOOK, sink)?;
-    let when = fields.get("when").and_then(|slot| {
+
+    let when = fields.required("when", |slot| {
         let entries = slot.list("`active`, `standby`, `fault` or `stopped`", sink)?;
         distinct(&entries, |entry, sink| entry.keyword::<Role>(sink), sink)
     });
-    let command = fields
-        .get("command")
-        .and_then(|slot| argv::read(slot, sink));
-    let user = optional(fields.get("user"), None, |slot| user(slot, sink).map(Some));
-    let timeout = optional(fields.get("timeout"), RoleHook::TIMEOUT, |slot| {
-        slot.duration(sink)
-    });
-    let repeat = optional(fields.get("repeat"), true, |slot| slot.boolean(sink));
+    let command = fields.required("command", |slot| argv::read(slot, sink));
+    let user = fields.optional("user", |slot| user(slot, sink));
+    let timeout = fields.duration_or("timeout", RoleHook::TIMEOUT, sink);
+    let repeat = fields.boolean_or("repeat", true, sink);
+
     Some(RoleHook {
         when: when?,
         command: command?,
@@ -67,6 +61,7 @@ fn distinct<T: Display + Ord>(
             values.push(value);
         }
     }
+
     values.sort_unstable();
     (values.len() == entries.len()).then_some(values)
 }

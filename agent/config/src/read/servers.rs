@@ -10,7 +10,6 @@ use crate::nearest::find_within_distance;
 use crate::problem::Sink;
 use crate::read::backends_context::Context;
 use crate::read::check::{self, CheckOwner};
-use crate::read::optional;
 use crate::schema;
 use crate::slot::Slot;
 use crate::tree::Value;
@@ -23,30 +22,22 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> V
     let entries = slot
         .list("a mapping with at least `address`", sink)
         .unwrap_or_default();
+
     let mut first_lines: HashMap<(ServerAddress, Option<u16>), usize> = HashMap::new();
     let mut weights = Vec::new();
     let mut servers = Vec::new();
     for entry in &entries {
-        if let Value::Scalar { text, .. } = &entry.node.value
-            && (text == LOCAL || text.parse::<IpAddr>().is_ok())
-        {
-            entry
-                .report_invalid_text(sink, text)
-                .did_you_mean(format_args!("{{ address: {text} }}"));
-            continue;
-        }
-        let Some(fields) = Fields::open(entry, &schema::SERVER, sink) else {
+        let Some(fields) = open_entry(entry, sink) else {
             continue;
         };
-        let weight = optional(fields.get("weight"), 1, |slot| {
-            slot.number(sink)
-                .and_then(|weight| u16::try_from(weight).ok())
-        });
+        let weight = fields.number_or("weight", 1, sink);
         weights.push(weight);
         let Some(server) = server(&fields, weight, context, sink) else {
             continue;
         };
-        if let Some(line) = first_lines.insert((server.address, server.port), entry.at.line) {
+
+        let endpoint = (server.address, server.port);
+        if let Some(line) = first_lines.get(&endpoint) {
             entry
                 .report_invalid(
                     sink,
@@ -54,11 +45,12 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> V
                 )
                 .expected("each server only once (use `weight` to give it a larger share)")
                 .hint(format!("the first one is on line {line}"));
-            first_lines.insert((server.address, server.port), line);
             continue;
         }
+        first_lines.insert(endpoint, entry.at.line);
         servers.push(server);
     }
+
     if !weights.is_empty() && weights.iter().all(|weight| *weight == Some(0)) {
         slot.report_invalid(sink, "contains only servers with weight 0")
             .expected("at least one server with a weight of 1 or more")
@@ -67,19 +59,33 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> V
     servers
 }
 
+/// Opens an entry of `servers`, with a suggestion if it is a bare address.
+fn open_entry<'n>(entry: &Slot<'n>, sink: &mut Sink) -> Option<Fields<'n>> {
+    if let Value::Scalar { text, .. } = &entry.node.value
+        && (text == LOCAL || text.parse::<IpAddr>().is_ok())
+    {
+        entry
+            .report_invalid_text(sink, text)
+            .did_you_mean(format_args!("{{ address: {text} }}"));
+        return None;
+    }
+    Fields::open(entry, &schema::SERVER, sink)
+}
+
 fn server(
     fields: &Fields<'_>,
     weight: Option<u16>,
     context: &Context<'_>,
     sink: &mut Sink,
 ) -> Option<Server> {
-    let address = fields
-        .get("address")
-        .and_then(|slot| address(slot, context, sink));
-    let port = optional(fields.get("port"), None, |slot| slot.port(sink).map(Some));
-    let mut threshold = |key| optional(fields.get(key), 0, |slot| slot.number(sink));
-    let (upper, lower) = (threshold("u_threshold"), threshold("l_threshold"));
-    if let (Some(slot), Some(upper), Some(lower)) = (fields.get("l_threshold"), upper, lower)
+    let address = fields.required("address", |slot| address(slot, context, sink));
+    let port = fields.optional("port", |slot| slot.port(sink));
+
+    let upper = fields.number_or("u_threshold", 0, sink);
+    let lower = fields.number_or("l_threshold", 0, sink);
+    if let Some(slot) = fields.get("l_threshold")
+        && let Some(upper) = upper
+        && let Some(lower) = lower
         && lower > upper
     {
         let above = if fields.get("u_threshold").is_some() {
@@ -92,9 +98,8 @@ fn server(
              resumes below `l_threshold`)",
         );
     }
-    let check = optional(fields.get("check"), None, |slot| {
-        check::read(slot, CheckOwner::Servers, sink).map(Some)
-    });
+
+    let check = fields.optional("check", |slot| check::read(slot, CheckOwner::Servers, sink));
     Some(Server {
         address: address?,
         port: port?,
@@ -112,10 +117,8 @@ pub(super) fn sorry(
     sink: &mut Sink,
 ) -> Option<SorryServer> {
     let fields = Fields::open(slot, &schema::SORRY, sink)?;
-    let address = fields
-        .get("address")
-        .and_then(|slot| address(slot, context, sink));
-    let port = optional(fields.get("port"), None, |slot| slot.port(sink).map(Some));
+    let address = fields.required("address", |slot| address(slot, context, sink));
+    let port = fields.optional("port", |slot| slot.port(sink));
     Some(SorryServer {
         address: address?,
         port: port?,
@@ -133,21 +136,23 @@ fn print(address: ServerAddress) -> String {
 /// Reads an address that a director can forward to. It may be a cluster host's own address, which
 /// makes that host a real server.
 fn address(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<ServerAddress> {
-    if matches!(&slot.node.value, Value::Scalar { text, .. } if text == LOCAL) {
-        return Some(ServerAddress::Local);
+    if let Value::Scalar { text, .. } = &slot.node.value {
+        if text == LOCAL {
+            return Some(ServerAddress::Local);
+        }
+        if find_within_distance(text, usize::MAX, [LOCAL].into_iter()).is_some() {
+            slot.report_invalid_text(sink, text).did_you_mean(LOCAL);
+            return None;
+        }
     }
-    if let Value::Scalar { text, .. } = &slot.node.value
-        && find_within_distance(text, usize::MAX, [LOCAL].into_iter()).is_some()
-    {
-        slot.report_invalid_text(sink, text).did_you_mean(LOCAL);
-        return None;
-    }
+
     let address = slot.address(sink)?;
     if let Some(fault) = unreachable_reason(address) {
         slot.report_invalid(sink, format_args!("is `{address}`, {fault}"))
             .expected("an address at which the hosts can reach the server");
         return None;
     }
+
     if let Some(vip) = context.vips.iter().find(|vip| vip.value == address) {
         slot.report_invalid(
             sink,
@@ -159,6 +164,7 @@ fn address(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> Option<Se
         .expected("the server's own address, because forwarding to a VIP would loop");
         return None;
     }
+
     if !context.has_family_of(address) {
         slot.report_invalid(
             sink,

@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use crate::fields::Fields;
 use crate::keywords::{Affinity, AllFailed, Keyword, Mode, Portless, Protocol, Track};
-use crate::model::{PortRange, Service};
+use crate::model::{Check, PortRange, Service};
 use crate::nearest::find_within_distance;
 use crate::problem::Sink;
 use crate::read::check::CheckOwner;
 use crate::read::hosts::Hosts;
 use crate::read::{
-    addresses, backends, backends_context, check, follows, name, optional, ports, roles,
-    service_hosts,
+    addresses, backends, backends_context, check, follows, name, ports, roles, service_hosts,
 };
 use crate::schema;
 use crate::slot::{Located, Slot};
@@ -34,8 +33,7 @@ pub(super) struct Context<'a> {
 #[derive(Default)]
 struct Taken {
     ports: Vec<TakenPort>,
-    /// Portless protocols in use, as tuples of service name, protocol and VIPs.
-    portless: Vec<(String, Located<Portless>, Vec<IpAddr>)>,
+    portless: Vec<TakenProtocol>,
     /// Maps each firewall mark to the line where it is set.
     marks: HashMap<u32, usize>,
 }
@@ -49,21 +47,43 @@ struct TakenPort {
     vips: Vec<IpAddr>,
 }
 
+/// A portless protocol that is in use by a service.
+struct TakenProtocol {
+    service: String,
+    protocol: Located<Portless>,
+    /// The VIPs on which the protocol is in use. An empty list means all VIPs.
+    vips: Vec<IpAddr>,
+}
+
+/// The packets that a service matches.
+struct Traffic {
+    ports: Vec<Located<PortRange>>,
+    protocols: Protocols,
+    /// `None` if the list is invalid.
+    vips: Option<Vec<IpAddr>>,
+}
+
+#[derive(Default)]
+struct Protocols {
+    with_ports: Vec<Protocol>,
+    portless: Vec<Located<Portless>>,
+}
+
 /// The services that were parsed successfully.
 #[derive(Default)]
 pub(super) struct Services {
     pub(super) services: Vec<Service>,
     /// The index of each service in the file's list.
-    pub(super) places: Vec<usize>,
+    pub(super) file_indices: Vec<usize>,
     /// Whether every service was parsed successfully.
-    pub(super) whole: bool,
+    pub(super) is_complete: bool,
 }
 
 impl Services {
     /// Returns the empty result, used when the config has no `services` key.
     pub(super) fn none() -> Self {
         Services {
-            whole: true,
+            is_complete: true,
             ..Services::default()
         }
     }
@@ -77,44 +97,53 @@ pub(super) fn read(slot: &Slot<'_>, context: &Context<'_>, sink: &mut Sink) -> S
     let entries = slot
         .list("a mapping with `name` and `ports`", sink)
         .unwrap_or_default();
+
     let mut names: HashMap<String, usize> = HashMap::new();
     let mut taken = Taken::default();
-    let mut read = Services::default();
+    let mut parsed = Services::default();
     let mut followers = Vec::new();
-    for (place, entry) in entries.iter().enumerate() {
+    for (file_index, entry) in entries.iter().enumerate() {
         let Some(fields) = Fields::open(entry, &schema::SERVICE, sink) else {
             continue;
         };
-        let name = fields.get("name").and_then(|slot| {
-            let name = name::label(slot, sink)?;
-            if let Some(line) = names.get(&name) {
-                slot.report_invalid(sink, format_args!("repeats `{name}`"))
-                    .expected("a unique name for each service")
-                    .hint(format!("the first one is on line {line}"));
-            } else {
-                names.insert(name.clone(), slot.at.line);
-            }
-            Some(name)
-        });
-        if let Some(service) = service(&fields, name, context, &mut taken, sink) {
-            followers.extend(
-                fields
-                    .get("follows")
-                    .map(|slot| (read.services.len(), slot.clone())),
-            );
-            read.services.push(service);
-            read.places.push(place);
+        let name = fields.required("name", |slot| unique_name(slot, &mut names, sink));
+        let Some(service) = service(&fields, name, context, &mut taken, sink) else {
+            continue;
+        };
+
+        if let Some(slot) = fields.get("follows") {
+            followers.push((parsed.services.len(), slot.clone()));
         }
+        parsed.services.push(service);
+        parsed.file_indices.push(file_index);
     }
+
     follows::resolve(
-        &mut read.services,
+        &mut parsed.services,
         &followers,
         &names,
         context.affinity,
         sink,
     );
-    read.whole = !entries.is_empty() && read.places.len() == entries.len();
-    read
+    parsed.is_complete = !entries.is_empty() && parsed.services.len() == entries.len();
+    parsed
+}
+
+/// Reads a service's name, and reports a duplicate. `names` has the line of each earlier name.
+fn unique_name(
+    slot: &Slot<'_>,
+    names: &mut HashMap<String, usize>,
+    sink: &mut Sink,
+) -> Option<String> {
+    let name = name::label(slot, sink)?;
+    if let Some(line) = names.get(&name) {
+        slot.report_invalid(sink, format_args!("repeats `{name}`"))
+            .expected("a unique name for each service")
+            .hint(format!("the first one is on line {line}"));
+    } else {
+        names.insert(name.clone(), slot.at.line);
+    }
+    Some(name)
 }
 
 fn service(
@@ -125,119 +154,69 @@ fn service(
     sink: &mut Sink,
 ) -> Option<Service> {
     let is_default = name.as_deref() == Some(DEFAULT);
-    let (ports, (protocols, portless), vips) = if is_default {
-        reject_match_keys(fields, sink);
-        (Vec::new(), Default::default(), Some(Vec::new()))
+    let Traffic {
+        ports,
+        protocols,
+        vips,
+    } = if is_default {
+        default_traffic(fields, sink)
     } else {
-        let (ports, protocols) = transport(fields, sink);
-        let vips = optional(fields.get("vips"), Vec::new(), |slot| {
-            vips(slot, context.vips, sink)
-        });
-        (ports, protocols, vips)
+        traffic(fields, context, sink)
     };
     if let Some(vips) = &vips {
-        take(
-            name.as_deref(),
-            &ports,
-            &protocols,
-            vips,
-            &mut taken.ports,
-            sink,
-        );
-        take_portless(name.as_deref(), &portless, vips, &mut taken.portless, sink);
+        let name = name.as_deref().unwrap_or("(unnamed)");
+        taken.reserve_ports(name, &ports, &protocols.with_ports, vips, sink);
+        taken.reserve_portless(name, &protocols.portless, vips, sink);
     }
-    let mode = optional(fields.get("mode"), Mode::Shared, |slot| slot.keyword(sink));
-    let hosts = optional(fields.get("hosts"), Vec::new(), |slot| {
+
+    let mode = fields.keyword_or("mode", Mode::Shared, sink);
+    let hosts = fields.read_or("hosts", Vec::new(), |slot| {
         service_hosts::read(slot, context.hosts, sink)
     });
-    let preempt = optional(fields.get("preempt"), false, |slot| {
-        single_mode_flag(slot, mode, sink)
+    let preempt = fields.read_or("preempt", false, |slot| single_mode_flag(slot, mode, sink));
+    let cut_connections = fields.read_or("cut_connections", false, |slot| {
+        cut_connections(slot, mode, is_default, sink)
     });
-    let cut_connections = optional(fields.get("cut_connections"), false, |slot| {
-        let cuts = single_mode_flag(slot, mode, sink)?;
-        if cuts && is_default {
-            slot.conflict(
-                sink,
-                "cannot be used for the service `default`, which has no ports",
-            )
-            .hint(
-                "set it on a service with `ports`; `ports: [1-65535]` with `protocols: [tcp, \
-                 udp]` covers all traffic",
-            );
-        }
-        Some(cuts)
-    });
-    let follows = optional(fields.get("follows"), None, |slot| {
-        follows::read(slot, fields, sink).map(Some)
-    });
-    let preempt_delay = optional(fields.get("preempt_delay"), None, |slot| {
-        preempt_delay(slot, preempt, sink).map(Some)
-    });
-    let affinity = optional(fields.get("affinity"), context.affinity, |slot| {
-        slot.keyword(sink)
-    });
-    if let Some(Located {
-        value: protocol,
-        at,
-    }) = portless.first()
-    {
-        let why = match affinity {
-            Some(Affinity::ClientPort) => {
-                Some("`affinity: client-port`, which needs a port in each packet")
-            }
-            _ => fields
-                .get("backends")
-                .map(|_| "`backends`, which only forwards TCP and UDP"),
-        };
-        if let Some(why) = why {
-            sink.report(
-                *at,
-                format!(
-                    "an entry of `protocols` is `{protocol}`, which cannot be combined with {why}"
-                ),
-            )
-            .hint("move the protocol to another service");
-        }
+    let follows = fields.optional("follows", |slot| follows::read(slot, fields, sink));
+    let preempt_delay = fields.optional("preempt_delay", |slot| preempt_delay(slot, preempt, sink));
+
+    let affinity = fields.keyword_or("affinity", context.affinity, sink);
+    if let Some(protocol) = protocols.portless.first() {
+        reject_portless_conflicts(protocol, affinity, fields, sink);
     }
-    let track = optional(fields.get("track"), Track::Auto, |slot| slot.keyword(sink));
+    let track = fields.keyword_or("track", Track::Auto, sink);
+
     let check_owner = if is_default {
         CheckOwner::DefaultService
     } else {
         CheckOwner::Service
     };
-    let check = optional(fields.get("check"), Vec::new(), |slot| {
+    let check = fields.read_or("check", Vec::new(), |slot| {
         check::read_all(slot, check_owner, sink)
     });
-    // A host that fails a role check must not serve, even if it is the last one.
-    let has_role_check = check.iter().flatten().any(|check| check.role);
-    let usual = if has_role_check {
-        AllFailed::Silent
-    } else {
-        AllFailed::Serve
-    };
-    let all_failed = optional(fields.get("all_failed"), usual, |slot| slot.keyword(sink));
-    let track_interfaces = optional(fields.get("track_interfaces"), Vec::new(), |slot| {
+    let all_failed = all_failed(fields, check.as_deref().unwrap_or_default(), sink);
+    let track_interfaces = fields.read_or("track_interfaces", Vec::new(), |slot| {
         roles::interfaces(slot, sink)
     });
-    let addresses = optional(fields.get("addresses"), Vec::new(), |slot| {
-        addresses::read(slot, sink)
-    });
-    let role_hooks = optional(fields.get("role_hooks"), Vec::new(), |slot| {
-        roles::hooks(slot, sink)
-    });
+
+    let addresses = fields.read_or("addresses", Vec::new(), |slot| addresses::read(slot, sink));
+    let role_hooks = fields.read_or("role_hooks", Vec::new(), |slot| roles::hooks(slot, sink));
+
     let director = backends_context::Context {
         vips: context.vips,
         served: vips.as_deref().unwrap_or_default(),
         gossip: &context.hosts.gossip,
     };
-    let backends = optional(fields.get("backends"), None, |slot| {
-        backends::read(slot, &director, &mut taken.marks, sink).map(Some)
+    let backends = fields.optional("backends", |slot| {
+        backends::read(slot, &director, &mut taken.marks, sink)
     });
+
     Some(Service {
         name: name?,
         ports: ports.into_iter().map(|range| range.value).collect(),
-        protocols,
-        portless: portless
+        protocols: protocols.with_ports,
+        portless: protocols
+            .portless
             .into_iter()
             .map(|protocol| protocol.value)
             .collect(),
@@ -259,10 +238,66 @@ fn service(
     })
 }
 
+fn cut_connections(
+    slot: &Slot<'_>,
+    mode: Option<Mode>,
+    is_default: bool,
+    sink: &mut Sink,
+) -> Option<bool> {
+    let cuts = single_mode_flag(slot, mode, sink)?;
+    if cuts && is_default {
+        slot.conflict(
+            sink,
+            "cannot be used for the service `default`, which has no ports",
+        )
+        .hint(
+            "set it on a service with `ports`; `ports: [1-65535]` with `protocols: [tcp, udp]` \
+             covers all traffic",
+        );
+    }
+    Some(cuts)
+}
+
+/// Reports a setting that needs ports in a service that has this portless protocol.
+fn reject_portless_conflicts(
+    portless: &Located<Portless>,
+    affinity: Option<Affinity>,
+    fields: &Fields<'_>,
+    sink: &mut Sink,
+) {
+    let why = if affinity == Some(Affinity::ClientPort) {
+        "`affinity: client-port`, which needs a port in each packet"
+    } else if fields.get("backends").is_some() {
+        "`backends`, which only forwards TCP and UDP"
+    } else {
+        return;
+    };
+
+    let protocol = portless.value;
+    sink.report(
+        portless.at,
+        format!("an entry of `protocols` is `{protocol}`, which cannot be combined with {why}"),
+    )
+    .hint("move the protocol to another service");
+}
+
+fn all_failed(fields: &Fields<'_>, checks: &[Check], sink: &mut Sink) -> Option<AllFailed> {
+    // A host that fails a role check must not serve, even if it is the last one.
+    let default = if checks.iter().any(|check| check.role) {
+        AllFailed::Silent
+    } else {
+        AllFailed::Serve
+    };
+    fields.keyword_or("all_failed", default, sink)
+}
+
 /// Reads a flag that only has an effect with `mode: single`.
 fn single_mode_flag(slot: &Slot<'_>, mode: Option<Mode>, sink: &mut Sink) -> Option<bool> {
     let is_on = slot.boolean(sink)?;
-    if let Some(mode) = mode.filter(|mode| is_on && *mode != Mode::Single) {
+    if is_on
+        && let Some(mode) = mode
+        && mode != Mode::Single
+    {
         slot.conflict(sink, format_args!("has no effect with `mode: {mode}`"))
             .hint("use `mode: single`, or remove the key");
     }
@@ -279,29 +314,17 @@ fn preempt_delay(slot: &Slot<'_>, preempt: Option<bool>, sink: &mut Sink) -> Opt
 
 /// Reads the VIPs of a service, in the order of the top-level `vips`. A list of all VIPs is
 /// normalised to an empty list.
-fn vips(slot: &Slot<'_>, shared: &[Located<IpAddr>], sink: &mut Sink) -> Option<Vec<IpAddr>> {
+fn vips(slot: &Slot<'_>, cluster_vips: &[Located<IpAddr>], sink: &mut Sink) -> Option<Vec<IpAddr>> {
+    let mut vips: Vec<IpAddr> = cluster_vips.iter().map(|vip| vip.value).collect();
     let entries = slot.list("one of the cluster's VIPs, without a prefix length", sink)?;
+
     let mut lines: HashMap<IpAddr, usize> = HashMap::new();
     for entry in &entries {
         let Some(vip) = entry.address(sink) else {
             continue;
         };
-        if !shared.iter().any(|shared| shared.value == vip) {
-            let names: Vec<String> = shared
-                .iter()
-                .map(|shared| shared.value.to_string())
-                .collect();
-            let draft = entry.report_invalid(
-                sink,
-                format_args!("is `{vip}`, which is not in the top-level `vips`"),
-            );
-            if let Some(right) = find_within_distance(
-                &vip.to_string(),
-                usize::MAX,
-                names.iter().map(String::as_str),
-            ) {
-                draft.did_you_mean(right);
-            }
+        if !vips.contains(&vip) {
+            report_unknown_vip(entry, vip, &vips, sink);
         } else if let Some(line) = lines.insert(vip, entry.at.line) {
             entry
                 .report_invalid(sink, format_args!("repeats `{vip}`"))
@@ -309,23 +332,33 @@ fn vips(slot: &Slot<'_>, shared: &[Located<IpAddr>], sink: &mut Sink) -> Option<
                 .hint(format!("the first one is on line {line}"));
         }
     }
+
     if lines.len() < entries.len() {
         return None;
     }
-    if lines.len() == shared.len() {
+    if lines.len() == vips.len() {
         return Some(Vec::new());
     }
-    Some(
-        shared
-            .iter()
-            .map(|shared| shared.value)
-            .filter(|vip| lines.contains_key(vip))
-            .collect(),
-    )
+    vips.retain(|vip| lines.contains_key(vip));
+    Some(vips)
 }
 
-/// Rejects the keys that `default` cannot have, because it handles all remaining traffic.
-fn reject_match_keys(fields: &Fields<'_>, sink: &mut Sink) {
+fn report_unknown_vip(entry: &Slot<'_>, vip: IpAddr, known: &[IpAddr], sink: &mut Sink) {
+    let draft = entry.report_invalid(
+        sink,
+        format_args!("is `{vip}`, which is not in the top-level `vips`"),
+    );
+
+    let known: Vec<String> = known.iter().map(ToString::to_string).collect();
+    let candidates = known.iter().map(String::as_str);
+    if let Some(suggestion) = find_within_distance(&vip.to_string(), usize::MAX, candidates) {
+        draft.did_you_mean(suggestion);
+    }
+}
+
+/// Returns the empty lists of `default`. It handles all remaining traffic, so the keys that select
+/// traffic are rejected.
+fn default_traffic(fields: &Fields<'_>, sink: &mut Sink) -> Traffic {
     for key in ["ports", "protocols", "vips"] {
         if let Some(slot) = fields.get(key) {
             slot.conflict(
@@ -336,75 +369,89 @@ fn reject_match_keys(fields: &Fields<'_>, sink: &mut Sink) {
             .hint("remove the key, or rename the service");
         }
     }
+
+    Traffic {
+        ports: Vec::new(),
+        protocols: Protocols::default(),
+        vips: Some(Vec::new()),
+    }
 }
 
-/// The protocols with ports, and the portless protocols with their positions in the file.
-type Protocols = (Vec<Protocol>, Vec<Located<Portless>>);
-
-fn transport(fields: &Fields<'_>, sink: &mut Sink) -> (Vec<Located<PortRange>>, Protocols) {
-    let ports = match (fields.get("ports"), fields.key("ports")) {
-        (Some(slot), _) => ports::read(slot, sink),
-        (None, Some(key)) => {
-            fields.missing(key, sink);
+fn traffic(fields: &Fields<'_>, context: &Context<'_>, sink: &mut Sink) -> Traffic {
+    let ports = match fields.get("ports") {
+        Some(slot) => ports::read(slot, sink),
+        None => {
+            fields.report_missing("ports", sink);
             Vec::new()
         }
-        (None, None) => Vec::new(),
     };
-    let protocols = fields.get("protocols").map_or_else(
-        || (vec![Protocol::Tcp], Vec::new()),
-        |slot| protocols(slot, sink),
-    );
-    (ports, protocols)
+    let protocols = match fields.get("protocols") {
+        Some(slot) => protocols(slot, sink),
+        None => Protocols {
+            with_ports: vec![Protocol::Tcp],
+            portless: Vec::new(),
+        },
+    };
+    let vips = fields.read_or("vips", Vec::new(), |slot| vips(slot, context.vips, sink));
+
+    Traffic {
+        ports,
+        protocols,
+        vips,
+    }
 }
 
 fn protocols(slot: &Slot<'_>, sink: &mut Sink) -> Protocols {
-    let (mut protocols, mut portless) = (Vec::<Protocol>::new(), Vec::<Located<Portless>>::new());
     let entries = slot
         .list("`tcp`, `udp`, `ah`, `esp`, `gre` or `l2tp`", sink)
         .unwrap_or_default();
+
+    let mut protocols = Protocols::default();
     for entry in &entries {
-        if let Value::Scalar { text, .. } = &entry.node.value
-            && let Some(why) = unsupported(&text.to_ascii_lowercase())
-        {
-            entry.report_invalid_text(sink, text).hint(why);
-            continue;
-        }
-        let named = |text: &str| {
-            Portless::ALL
-                .iter()
-                .find(|protocol| protocol.as_str() == text)
-                .copied()
-        };
-        if let Value::Scalar { text, .. } = &entry.node.value
-            && let Some(protocol) = named(text)
-        {
-            if portless.iter().any(|other| other.value == protocol) {
-                entry
-                    .report_invalid(sink, format_args!("repeats `{protocol}`"))
-                    .expected("each protocol only once");
-            } else {
-                portless.push(entry.with_position(protocol));
-            }
-            continue;
-        }
-        let Some(protocol) = entry.keyword::<Protocol>(sink) else {
-            continue;
-        };
-        if protocols.contains(&protocol) {
-            entry
-                .report_invalid(sink, format_args!("repeats `{protocol}`"))
-                .expected("each protocol only once");
-            continue;
-        }
-        protocols.push(protocol);
+        add_protocol(&mut protocols, entry, sink);
     }
-    protocols.sort_unstable();
-    portless.sort_unstable_by_key(|protocol| protocol.value);
-    if protocols.is_empty() && !portless.is_empty() {
+    protocols.with_ports.sort_unstable();
+    protocols
+        .portless
+        .sort_unstable_by_key(|protocol| protocol.value);
+
+    if protocols.with_ports.is_empty() && !protocols.portless.is_empty() {
         slot.report_invalid(sink, "has no protocol that uses `ports`")
             .expected("`tcp` or `udp` as well");
     }
-    (protocols, portless)
+    protocols
+}
+
+fn add_protocol(protocols: &mut Protocols, entry: &Slot<'_>, sink: &mut Sink) {
+    let Some(text) = entry.text(sink) else { return };
+    if let Some(why) = unsupported(&text.to_ascii_lowercase()) {
+        entry.report_invalid_text(sink, text).hint(why);
+        return;
+    }
+
+    if let Some(&protocol) = Portless::ALL.iter().find(|known| known.as_str() == text) {
+        if protocols
+            .portless
+            .iter()
+            .any(|other| other.value == protocol)
+        {
+            report_repeated_protocol(entry, text, sink);
+        } else {
+            protocols.portless.push(entry.with_position(protocol));
+        }
+    } else if let Some(protocol) = entry.keyword::<Protocol>(sink) {
+        if protocols.with_ports.contains(&protocol) {
+            report_repeated_protocol(entry, text, sink);
+        } else {
+            protocols.with_ports.push(protocol);
+        }
+    }
+}
+
+fn report_repeated_protocol(entry: &Slot<'_>, protocol: &str, sink: &mut Sink) {
+    entry
+        .report_invalid(sink, format_args!("repeats `{protocol}`"))
+        .expected("each protocol only once");
 }
 
 fn unsupported(protocol: &str) -> Option<&'static str> {
@@ -419,79 +466,90 @@ fn unsupported(protocol: &str) -> Option<&'static str> {
     }
 }
 
-/// Reserves portless protocols for a service and reports any that another service already uses.
-fn take_portless(
-    name: Option<&str>,
-    portless: &[Located<Portless>],
-    vips: &[IpAddr],
-    taken: &mut Vec<(String, Located<Portless>, Vec<IpAddr>)>,
-    sink: &mut Sink,
-) {
-    for protocol in portless {
-        let clash = taken
-            .iter()
-            .find(|(_, other, theirs)| other.value == protocol.value && vips_overlap(vips, theirs));
-        if let Some((service, other, _)) = clash {
-            let (protocol, at, line) = (protocol.value, protocol.at, other.at.line);
-            let what = format!(
-                "an entry of `protocols` is `{protocol}`, which the service `{service}` already \
-                 uses on line {line}"
-            );
-            sink.report(at, what)
-                .hint("services can only share a protocol if they have different `vips`");
+impl Taken {
+    /// Reserves ports for a service and reports any that another service already uses. Each
+    /// combination of address, protocol and port belongs to only one service.
+    fn reserve_ports(
+        &mut self,
+        name: &str,
+        ports: &[Located<PortRange>],
+        protocols: &[Protocol],
+        vips: &[IpAddr],
+        sink: &mut Sink,
+    ) {
+        let earlier = self.ports.len();
+        for range in ports {
+            for protocol in protocols {
+                let clash = self.ports[..earlier].iter().find(|other| {
+                    other.protocol == *protocol
+                        && other.range.value.overlaps(range.value)
+                        && vips_overlap(vips, &other.vips)
+                });
+                if let Some(other) = clash {
+                    report_port_clash(range, other, sink);
+                }
+
+                self.ports.push(TakenPort {
+                    service: name.to_owned(),
+                    protocol: *protocol,
+                    range: *range,
+                    vips: vips.to_vec(),
+                });
+            }
         }
-        taken.push((
-            name.unwrap_or("(unnamed)").to_owned(),
-            *protocol,
-            vips.to_vec(),
-        ));
     }
+
+    /// Reserves portless protocols for a service and reports any that another service already uses.
+    fn reserve_portless(
+        &mut self,
+        name: &str,
+        portless: &[Located<Portless>],
+        vips: &[IpAddr],
+        sink: &mut Sink,
+    ) {
+        for protocol in portless {
+            let clash = self.portless.iter().find(|other| {
+                other.protocol.value == protocol.value && vips_overlap(vips, &other.vips)
+            });
+            if let Some(other) = clash {
+                report_protocol_clash(protocol, other, sink);
+            }
+
+            self.portless.push(TakenProtocol {
+                service: name.to_owned(),
+                protocol: *protocol,
+                vips: vips.to_vec(),
+            });
+        }
+    }
+}
+
+fn report_port_clash(range: &Located<PortRange>, other: &TakenPort, sink: &mut Sink) {
+    let protocol = other.protocol;
+    let what = format!(
+        "an entry of `ports` is `{}` ({protocol}), which the service `{}` already uses on line {}",
+        ports::print(range.value),
+        other.service,
+        other.range.at.line
+    );
+    sink.report(range.at, what)
+        .hint("services can only share a port if they have different `protocols` or `vips`");
+}
+
+fn report_protocol_clash(entry: &Located<Portless>, other: &TakenProtocol, sink: &mut Sink) {
+    let protocol = entry.value;
+    let service = &other.service;
+    let line = other.protocol.at.line;
+
+    let what = format!(
+        "an entry of `protocols` is `{protocol}`, which the service `{service}` already uses on \
+         line {line}"
+    );
+    sink.report(entry.at, what)
+        .hint("services can only share a protocol if they have different `vips`");
 }
 
 /// Whether two services have a VIP in common. An empty list means all VIPs.
 fn vips_overlap(vips: &[IpAddr], other: &[IpAddr]) -> bool {
     vips.is_empty() || other.is_empty() || vips.iter().any(|vip| other.contains(vip))
-}
-
-/// Reserves ports for a service and reports any that another service already uses. Each combination
-/// of address, protocol and port belongs to only one service.
-fn take(
-    name: Option<&str>,
-    ports: &[Located<PortRange>],
-    protocols: &[Protocol],
-    vips: &[IpAddr],
-    taken: &mut Vec<TakenPort>,
-    sink: &mut Sink,
-) {
-    let earlier = taken.len();
-    for range in ports {
-        for protocol in protocols {
-            let clash = taken[..earlier].iter().find(|other| {
-                other.protocol == *protocol
-                    && other.range.value.overlaps(range.value)
-                    && vips_overlap(vips, &other.vips)
-            });
-            if let Some(other) = clash {
-                sink.report(
-                    range.at,
-                    format!(
-                        "an entry of `ports` is `{}` ({protocol}), which the service `{}` already \
-                         uses on line {}",
-                        ports::print(range.value),
-                        other.service,
-                        other.range.at.line
-                    ),
-                )
-                .hint(
-                    "services can only share a port if they have different `protocols` or `vips`",
-                );
-            }
-            taken.push(TakenPort {
-                service: name.unwrap_or("(unnamed)").to_owned(),
-                protocol: *protocol,
-                range: *range,
-                vips: vips.to_vec(),
-            });
-        }
-    }
 }

@@ -10,11 +10,10 @@ use crate::slot::Slot;
 /// Reads `sync`.
 pub(super) fn read(slot: &Slot<'_>, sink: &mut Sink) -> Option<ConnectionSync> {
     let fields = Fields::open(slot, &schema::SYNC, sink)?;
-    let interface = fields
-        .get("interface")
-        .and_then(|slot| name::interface(slot, sink));
+    let interface = fields.required("interface", |slot| name::interface(slot, sink));
     // The kernel treats ID 0 as matching all groups.
-    let id = fields.get("id").and_then(|slot| slot.number(sink));
+    let id = fields.required("id", |slot| slot.number(sink));
+
     Some(ConnectionSync {
         interface: interface?,
         id: u8::try_from(id?).ok()?,

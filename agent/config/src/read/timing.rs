@@ -6,7 +6,6 @@ use crate::duration::print;
 use crate::fields::Fields;
 use crate::model::Timing;
 use crate::problem::Sink;
-use crate::read::optional;
 use crate::schema;
 use crate::slot::Slot;
 
@@ -22,34 +21,31 @@ pub(super) fn read(slot: Option<&Slot<'_>>, sink: &mut Sink) -> Option<Timing> {
     let Some(slot) = slot else {
         return Some(default);
     };
-    let timing = Fields::open(slot, &schema::TIMING, sink)?;
-    let (heartbeat, lease) = (timing.get("heartbeat"), timing.get("lease"));
-    let heartbeat_value = optional(heartbeat, None, |slot| slot.duration(sink).map(Some));
+
+    let fields = Fields::open(slot, &schema::TIMING, sink)?;
+    let heartbeat = fields.optional("heartbeat", |slot| slot.duration(sink));
     // The lower bound depends on the heartbeat, so it is checked below with its own explanation.
-    let lease_value = optional(lease, None, |slot| slot.duration(sink).map(Some));
-    let drain_timeout = optional(timing.get("drain_timeout"), default.drain_timeout, |slot| {
-        slot.duration(sink)
-    });
-    let reset_after = optional(timing.get("reset_after"), default.reset_after, |slot| {
-        slot.duration(sink)
-    });
-    let stop_timeout = optional(timing.get("stop_timeout"), None, |slot| {
-        slot.duration(sink).map(Some)
-    });
-    let (heartbeat_value, lease_value) = fitting(heartbeat_value?, lease_value?, &default);
-    let least = heartbeat_value * LEASE_HEARTBEATS;
-    if let Some(lease) = lease.filter(|_| lease_value < least) {
-        lease
-            .report_invalid(sink, format_args!("is {}", print(lease_value)))
+    let lease = fields.optional("lease", |slot| slot.duration(sink));
+    let drain_timeout = fields.duration_or("drain_timeout", default.drain_timeout, sink);
+    let reset_after = fields.duration_or("reset_after", default.reset_after, sink);
+    let stop_timeout = fields.optional("stop_timeout", |slot| slot.duration(sink));
+
+    let (heartbeat, lease) = heartbeat_and_lease(heartbeat?, lease?, &default);
+    let min_lease = heartbeat * LEASE_HEARTBEATS;
+    if lease < min_lease
+        && let Some(slot) = fields.get("lease")
+    {
+        slot.report_invalid(sink, format_args!("is {}", print(lease)))
             .expected(format!(
                 "at least {} (five heartbeats), so that a few lost heartbeats do not make a \
                  running host appear down",
-                print(least)
+                print(min_lease)
             ));
     }
+
     let mut timing = Timing {
-        heartbeat: heartbeat_value,
-        lease: lease_value,
+        heartbeat,
+        lease,
         drain_timeout: drain_timeout?,
         reset_after: reset_after?,
         stop_timeout: None,
@@ -61,24 +57,21 @@ pub(super) fn read(slot: Option<&Slot<'_>>, sink: &mut Sink) -> Option<Timing> {
 
 /// Returns the heartbeat and the lease. A missing value gets its default, or is derived from the
 /// other value if the default is incompatible with it.
-fn fitting(
+fn heartbeat_and_lease(
     heartbeat: Option<Duration>,
     lease: Option<Duration>,
     default: &Timing,
 ) -> (Duration, Duration) {
-    let fits = |heartbeat: Duration, lease: Duration| heartbeat * LEASE_HEARTBEATS <= lease;
     match (heartbeat, lease) {
-        (Some(heartbeat), None) if !fits(heartbeat, default.lease) => (
-            heartbeat,
-            (heartbeat * DEFAULT_LEASE_HEARTBEATS).min(Duration::from_millis(schema::MAX_LEASE_MS)),
-        ),
-        (None, Some(lease)) if !fits(default.heartbeat, lease) => {
-            let whole =
-                Duration::from_millis((lease / DEFAULT_LEASE_HEARTBEATS).as_millis() as u64);
-            (
-                whole.max(Duration::from_millis(schema::MIN_HEARTBEAT_MS)),
-                lease,
-            )
+        (Some(heartbeat), None) if heartbeat * LEASE_HEARTBEATS > default.lease => {
+            let max_lease = Duration::from_millis(schema::MAX_LEASE_MS);
+            let lease = (heartbeat * DEFAULT_LEASE_HEARTBEATS).min(max_lease);
+            (heartbeat, lease)
+        }
+        (None, Some(lease)) if default.heartbeat * LEASE_HEARTBEATS > lease => {
+            let heartbeat_ms = (lease / DEFAULT_LEASE_HEARTBEATS).as_millis() as u64;
+            let heartbeat = Duration::from_millis(heartbeat_ms.max(schema::MIN_HEARTBEAT_MS));
+            (heartbeat, lease)
         }
         _ => (
             heartbeat.unwrap_or(default.heartbeat),

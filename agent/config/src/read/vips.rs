@@ -18,8 +18,10 @@ pub(super) fn read(
         "an IP address such as `192.0.2.53`, `192.0.2.53/24` or `\"2001:db8::53\"`",
         sink,
     );
+
     let mut first_lines: HashMap<IpAddr, usize> = HashMap::new();
-    let (mut vips, mut prefixes) = (Vec::new(), BTreeMap::new());
+    let mut vips = Vec::new();
+    let mut prefixes = BTreeMap::new();
     for entry in entries.unwrap_or_default() {
         let Some((vip, prefix_length)) = reachable(&entry, sink) else {
             continue;
@@ -31,9 +33,12 @@ pub(super) fn read(
                 .hint(format!("the first one is on line {line}"));
             continue;
         }
+
         first_lines.insert(vip, entry.at.line);
         vips.push(entry.with_position(vip));
-        prefixes.extend(prefix_length.map(|length| (vip, length)));
+        if let Some(length) = prefix_length {
+            prefixes.insert(vip, length);
+        }
     }
     (vips, prefixes)
 }
@@ -64,11 +69,8 @@ fn with_prefix(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Option<u8>)
     let Some((vip, written)) = parts else {
         return Some((entry.address(sink)?, None));
     };
-    let length = written
-        .parse::<u8>()
-        .ok()
-        .filter(|_| !written.starts_with(['0', '+']));
-    let Some(length) = length.filter(|length| *length <= bits(vip)) else {
+
+    let Some(length) = parse_prefix_length(written, vip) else {
         let draft = entry.report_invalid_text(sink, text);
         draft.expected(format!(
             "a prefix length from 1 to {} after the `/`",
@@ -79,11 +81,8 @@ fn with_prefix(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Option<u8>)
         }
         return None;
     };
-    // A /31 has no broadcast address (RFC 3021).
-    if let IpAddr::V4(v4) = vip
-        && length < 31
-        && v4.to_bits().trailing_ones() >= u32::from(32 - length)
-    {
+
+    if is_broadcast(vip, length) {
         entry
             .report_invalid(
                 sink,
@@ -92,7 +91,22 @@ fn with_prefix(entry: &Slot<'_>, sink: &mut Sink) -> Option<(IpAddr, Option<u8>)
             .expected("a host address within the subnet");
         return None;
     }
-    Some((vip, Some(length).filter(|length| *length < bits(vip))))
+
+    let is_subnet = length < bits(vip);
+    Some((vip, is_subnet.then_some(length)))
+}
+
+fn parse_prefix_length(text: &str, vip: IpAddr) -> Option<u8> {
+    if text.starts_with(['0', '+']) {
+        return None;
+    }
+    text.parse().ok().filter(|length| *length <= bits(vip))
+}
+
+fn is_broadcast(vip: IpAddr, length: u8) -> bool {
+    let IpAddr::V4(v4) = vip else { return false };
+    // A /31 has no broadcast address (RFC 3021).
+    length < 31 && v4.to_bits().trailing_ones() >= u32::from(32 - length)
 }
 
 /// Reports VIPs that are also a host's own address. Such a host would either answer for the VIP

@@ -42,7 +42,7 @@ impl Type {
     }
 
     pub(crate) fn integers(&self) -> Option<RangeInclusive<u32>> {
-        self.alternatives().find_map(|it| match it {
+        self.alternatives().find_map(|declared| match declared {
             Self::Integer(min, max) | Self::PowerOfTwo(min, max) => Some(*min..=*max),
             _ => None,
         })
@@ -57,7 +57,7 @@ impl Type {
 
     /// Returns the type of a list's entries, and their maximum number.
     pub(crate) fn entries(&self) -> Option<(&'static Type, usize)> {
-        self.alternatives().find_map(|it| match it {
+        self.alternatives().find_map(|declared| match declared {
             Self::List(entry, max) => Some((*entry, *max)),
             _ => None,
         })
@@ -65,15 +65,19 @@ impl Type {
 
     /// Replaces `{min}` and `{max}` in a description with the limits of this type.
     pub(crate) fn describe(&self, description: &str) -> String {
-        let (min, max) = match (self.integers(), self.durations(), self.entries()) {
-            (Some(range), ..) => (range.start().to_string(), range.end().to_string()),
-            (_, Some(range), _) => (
+        let (min, max) = if let Some(range) = self.integers() {
+            (range.start().to_string(), range.end().to_string())
+        } else if let Some(range) = self.durations() {
+            (
                 duration::print(*range.start()),
                 duration::print(*range.end()),
-            ),
-            (.., Some((_, max))) => ("1".into(), max.to_string()),
-            _ => return description.into(),
+            )
+        } else if let Some((_, max)) = self.entries() {
+            ("1".into(), max.to_string())
+        } else {
+            return description.into();
         };
+
         description.replace("{min}", &min).replace("{max}", &max)
     }
 }

@@ -1,6 +1,6 @@
 //! Parses the keys that are specific to certain check types.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use crate::fields::Fields;
 use crate::keywords::{Keyword, Rcode, RecordType};
 use crate::model::{CheckKind, ClientCertificate, TlsOptions};
 use crate::problem::Sink;
-use crate::read::{argv, name, optional, path};
+use crate::read::{argv, name, path};
 use crate::schema::RCODE_NAMES;
 use crate::slot::Slot;
 use crate::tree::Value;
@@ -97,32 +97,17 @@ const USER_MAX: usize = 32;
 /// keys are reported too.
 pub(super) fn read(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<CheckKind> {
     if let Some(kind) = kind {
-        only_own_keys(check, kind, sink);
+        reject_keys_of_other_types(check, kind, sink);
     }
-    let http = http(check, kind, sink);
+
+    let http = http(check, sink);
     let dns = dns(check, kind, sink);
-    let tls = tls(check, kind, sink);
-    let host = optional(check.get("host"), None, |slot| {
-        host(slot, kind, sink).map(Some)
-    });
-    let send = optional(check.get("send"), BytePattern::default(), |slot| {
-        bytes(slot, sink)
-    });
-    if let (Some(slot), Some(send)) = (check.get("send"), &send)
-        && send.exact().is_none()
-    {
-        slot.conflict(
-            sink,
-            "contains the wildcard `x`, which is only allowed in `reply`",
-        )
-        .hint("use hexadecimal digits");
-    }
-    let reply = optional(check.get("reply"), None, |slot| match slot.text(sink)? {
-        "any" => Some(Some(BytePattern::default())),
-        _ => bytes(slot, sink).map(Some),
-    });
+    let tls = tls(check, sink);
+    let host = check.optional("host", |slot| host(slot, kind, sink));
+    let udp = udp(check, sink);
     let command = required(check, "command", kind == Some(Type::Exec), argv::read, sink);
-    let user = optional(check.get("user"), None, |slot| user(slot, sink).map(Some));
+    let user = check.optional("user", |slot| user(slot, sink));
+
     Some(match kind? {
         Type::Tcp => CheckKind::Tcp,
         Type::Tls => CheckKind::Tls {
@@ -131,52 +116,14 @@ pub(super) fn read(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> O
                 ..tls?
             },
         },
-        Type::Http => {
-            let Http {
-                path,
-                status,
-                header,
-                body,
-                digest,
-            } = http?;
-            CheckKind::Http {
-                tls: None,
-                path,
-                host: host?,
-                status,
-                header,
-                body,
-                digest,
-            }
-        }
+        Type::Http => http?.into_check(host?, None),
         Type::Https => {
-            let (
-                Http {
-                    path,
-                    status,
-                    header,
-                    body,
-                    digest,
-                },
-                host,
-            ) = (http?, host?);
+            let host = host?;
             let name = host.as_deref().map(|host| without_port(host).to_owned());
-            let tls = Some(TlsOptions { name, ..tls? });
-            CheckKind::Http {
-                tls,
-                path,
-                host,
-                status,
-                header,
-                body,
-                digest,
-            }
+            http?.into_check(host, Some(TlsOptions { name, ..tls? }))
         }
         Type::Dns => dns?,
-        Type::Udp => CheckKind::Udp {
-            send: send?,
-            reply: reply?,
-        },
+        Type::Udp => udp?,
         Type::Smtp => CheckKind::Smtp { host: host? },
         Type::Exec => CheckKind::Exec {
             command: command?,
@@ -185,7 +132,7 @@ pub(super) fn read(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> O
     })
 }
 
-fn only_own_keys(check: &Fields<'_>, kind: Type, sink: &mut Sink) {
+fn reject_keys_of_other_types(check: &Fields<'_>, kind: Type, sink: &mut Sink) {
     for (key, owners) in TYPE_SPECIFIC_KEYS {
         if !owners.contains(&kind)
             && let Some(slot) = check.get(key)
@@ -220,10 +167,11 @@ fn required<T>(
     read: impl FnOnce(&Slot<'_>, &mut Sink) -> Option<T>,
     sink: &mut Sink,
 ) -> Option<T> {
-    match (check.get(key), check.key(key)) {
-        (Some(slot), _) => return read(slot, sink),
-        (None, Some(key)) if needed => check.missing(key, sink),
-        (None, _) => {}
+    if let Some(slot) = check.get(key) {
+        return read(slot, sink);
+    }
+    if needed {
+        check.report_missing(key, sink);
     }
     None
 }
@@ -236,11 +184,23 @@ struct Http {
     digest: Option<String>,
 }
 
-fn http(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<Http> {
-    let path = optional(check.get("path"), "/".to_owned(), |slot| {
-        url_path(slot, sink)
-    });
-    let status = optional(check.get("status"), Vec::new(), |slot| {
+impl Http {
+    fn into_check(self, host: Option<String>, tls: Option<TlsOptions>) -> CheckKind {
+        CheckKind::Http {
+            tls,
+            path: self.path,
+            host,
+            status: self.status,
+            header: self.header,
+            body: self.body,
+            digest: self.digest,
+        }
+    }
+}
+
+fn http(check: &Fields<'_>, sink: &mut Sink) -> Option<Http> {
+    let path = check.read_or("path", "/".to_owned(), |slot| url_path(slot, sink));
+    let status = check.read_or("status", Vec::new(), |slot| {
         one_or_more(
             slot,
             "a status from {min} to {max}, or a range such as `200-299`",
@@ -248,23 +208,18 @@ fn http(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<Http>
             sink,
         )
     });
-    let header = optional(check.get("header"), None, |slot| {
-        header(slot, sink).map(Some)
-    });
-    let body = optional(check.get("body"), None, |slot| {
-        line_of_text(slot, sink).map(Some)
-    });
-    let digest = optional(check.get("digest"), None, |slot| {
-        digest(slot, sink).map(Some)
-    });
-    let http = Http {
+
+    let header = check.optional("header", |slot| header(slot, sink));
+    let body = check.optional("body", |slot| line_of_text(slot, sink));
+    let digest = check.optional("digest", |slot| digest(slot, sink));
+
+    Some(Http {
         path: path?,
         status: status?,
         header: header?,
         body: body?,
         digest: digest?,
-    };
-    matches!(kind, Some(Type::Http | Type::Https)).then_some(http)
+    })
 }
 
 /// Reads an MD5 digest in the format printed by `md5sum`.
@@ -275,6 +230,30 @@ fn digest(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     }
     slot.report_invalid_text(sink, text);
     None
+}
+
+fn udp(check: &Fields<'_>, sink: &mut Sink) -> Option<CheckKind> {
+    let send = check.read_or("send", BytePattern::default(), |slot| bytes(slot, sink));
+    if let Some(slot) = check.get("send")
+        && let Some(send) = &send
+        && send.exact().is_none()
+    {
+        slot.conflict(
+            sink,
+            "contains the wildcard `x`, which is only allowed in `reply`",
+        )
+        .hint("use hexadecimal digits");
+    }
+
+    let reply = check.optional("reply", |slot| match slot.text(sink)? {
+        "any" => Some(BytePattern::default()),
+        _ => bytes(slot, sink),
+    });
+
+    Some(CheckKind::Udp {
+        send: send?,
+        reply: reply?,
+    })
 }
 
 /// Reads a non-empty datagram payload.
@@ -292,12 +271,8 @@ fn status(slot: &Slot<'_>, sink: &mut Sink) -> Option<RangeInclusive<u16>> {
     if let Value::Scalar { text, .. } = &slot.node.value
         && let Some((first, last)) = text.split_once('-')
     {
-        let number = |text: &str| {
-            text.parse()
-                .ok()
-                .filter(|status| (100..=599).contains(status) && text.len() == 3)
-        };
-        if let (Some(first), Some(last)) = (number(first), number(last))
+        if let Some(first) = parse_status(first)
+            && let Some(last) = parse_status(last)
             && first <= last
         {
             return Some(first..=last);
@@ -305,24 +280,28 @@ fn status(slot: &Slot<'_>, sink: &mut Sink) -> Option<RangeInclusive<u16>> {
         slot.report_invalid_text(sink, text);
         return None;
     }
-    let status = slot
-        .number(sink)
-        .and_then(|status| u16::try_from(status).ok())?;
+
+    let status = u16::try_from(slot.number(sink)?).ok()?;
     Some(status..=status)
+}
+
+fn parse_status(text: &str) -> Option<u16> {
+    match text.parse() {
+        Ok(status @ 100..=599) if text.len() == 3 => Some(status),
+        _ => None,
+    }
 }
 
 /// Reads a path that is valid in an HTTP request line.
 fn url_path(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
-    if text.starts_with('/') && text.len() <= 1024 && text.bytes().all(|b| b.is_ascii_graphic()) {
+    let is_visible_ascii = text.bytes().all(|b| b.is_ascii_graphic());
+    if text.starts_with('/') && text.len() <= 1024 && is_visible_ascii {
         return Some(text.to_owned());
     }
+
     let draft = slot.report_invalid_text(sink, text);
-    if !text.is_empty()
-        && !text.contains("://")
-        && text.bytes().all(|b| b.is_ascii_graphic())
-        && !text.starts_with('/')
-    {
+    if !text.is_empty() && !text.contains("://") && is_visible_ascii && !text.starts_with('/') {
         draft.did_you_mean(format_args!("/{text}"));
     }
     None
@@ -332,18 +311,22 @@ fn url_path(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
 /// and spaces.
 fn header(slot: &Slot<'_>, sink: &mut Sink) -> Option<(String, String)> {
     let text = slot.text(sink)?;
-    let token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
     if let Some((name, value)) = text.split_once(':')
         && text.len() <= TEXT_MAX
         && !name.is_empty()
-        && name.bytes().all(token)
+        && name.bytes().all(is_token_byte)
         && !value.trim().is_empty()
         && value.bytes().all(|b| b == b' ' || b.is_ascii_graphic())
     {
         return Some((name.to_owned(), value.trim().to_owned()));
     }
+
     slot.report_invalid_text(sink, text);
     None
+}
+
+fn is_token_byte(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
 }
 
 fn line_of_text(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
@@ -357,30 +340,31 @@ fn line_of_text(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
 
 fn dns(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<CheckKind> {
     let query = required(check, "query", kind == Some(Type::Dns), name::domain, sink);
-    let record = optional(check.get("record"), RecordType::A, |slot| {
-        slot.keyword(sink)
-    });
-    if let (Some(slot), Some(query), Some(RecordType::Ptr)) = (check.get("query"), &query, record)
+    let record = check.keyword_or("record", RecordType::A, sink);
+
+    // A reverse lookup needs the address's name in in-addr.arpa.
+    if record == Some(RecordType::Ptr)
+        && let Some(slot) = check.get("query")
+        && let Some(query) = &query
         && let Ok(address) = query.parse::<Ipv4Addr>()
     {
         let [a, b, c, d] = address.octets();
         slot.report_invalid_text(sink, query)
             .did_you_mean(format_args!("{d}.{c}.{b}.{a}.in-addr.arpa"));
     }
-    let rcode = optional(check.get("rcode"), vec![Rcode::NoError], |slot| {
+
+    let rcode = check.read_or("rcode", vec![Rcode::NoError], |slot| {
         one_or_more(slot, RCODE_NAMES, |slot, sink| slot.keyword(sink), sink)
     });
-    let answer = optional(check.get("answer"), None, |slot| {
-        if let Some(rcode) = rcode
-            .iter()
-            .flatten()
-            .find(|rcode| **rcode != Rcode::NoError)
-        {
+    let answer = check.optional("answer", |slot| {
+        let mut accepted = rcode.iter().flatten();
+        if let Some(rcode) = accepted.find(|rcode| **rcode != Rcode::NoError) {
             slot.conflict(sink, format_args!("has no effect with `rcode: {rcode}`"))
                 .hint("use `rcode: NOERROR`, or remove `answer`");
         }
-        answer(slot, record, sink).map(Some)
+        answer(slot, record, sink)
     });
+
     Some(CheckKind::Dns {
         query: query?,
         record: record?,
@@ -392,57 +376,50 @@ fn dns(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<CheckK
 /// Reads the expected record data. Addresses are validated and converted to their canonical form.
 fn answer(slot: &Slot<'_>, record: Option<RecordType>, sink: &mut Sink) -> Option<String> {
     let text = line_of_text(slot, sink)?;
-    let (address, expected) = match record {
-        Some(RecordType::A) => (
-            text.parse::<Ipv4Addr>().ok().map(IpAddr::V4),
-            "an IPv4 address",
-        ),
-        Some(RecordType::Aaaa) => (
-            text.parse::<Ipv6Addr>().ok().map(IpAddr::V6),
-            "an IPv6 address",
-        ),
+    let (expected, other) = match record {
+        Some(RecordType::A) => ("an IPv4 address", RecordType::Aaaa),
+        Some(RecordType::Aaaa) => ("an IPv6 address", RecordType::A),
         _ => return Some(text),
     };
-    if address.is_none() {
-        let other = if record == Some(RecordType::A) {
-            RecordType::Aaaa
-        } else {
-            RecordType::A
-        };
-        let draft = slot.report_invalid_text(sink, &text);
-        draft.expected(format!("{expected}, to match the type in `record`"));
-        if text.parse::<IpAddr>().is_ok() {
-            draft.hint(format!("to query for this address, use `record: {other}`"));
-        }
+
+    let needs_ipv4 = record == Some(RecordType::A);
+    let address = text.parse::<IpAddr>().ok();
+    if let Some(address) = address
+        && address.is_ipv4() == needs_ipv4
+    {
+        return Some(address.to_string());
     }
-    address.map(|address| address.to_string())
+
+    let draft = slot.report_invalid_text(sink, &text);
+    draft.expected(format!("{expected}, to match the type in `record`"));
+    if address.is_some() {
+        draft.hint(format!("to query for this address, use `record: {other}`"));
+    }
+    None
 }
 
 /// Reads the TLS options except the server name, which the caller adds.
-fn tls(check: &Fields<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<TlsOptions> {
-    let verify = optional(check.get("verify"), true, |slot| slot.boolean(sink));
-    let ca = optional(check.get("ca"), None, |slot| {
-        ca(slot, verify, sink).map(Some)
-    });
-    let cert = optional(check.get("client_cert"), None, |slot| {
-        path(slot, sink).map(Some)
-    });
-    let key = optional(check.get("client_key"), None, |slot| {
+fn tls(check: &Fields<'_>, sink: &mut Sink) -> Option<TlsOptions> {
+    let verify = check.boolean_or("verify", true, sink);
+    let ca = check.optional("ca", |slot| ca(slot, verify, sink));
+
+    let cert = check.optional("client_cert", |slot| path(slot, sink));
+    let key = check.optional("client_key", |slot| {
         if check.get("client_cert").is_none() {
             slot.conflict(sink, "has no effect without `client_cert`")
                 .hint("add `client_cert` with the path of the certificate, or remove `client_key`");
         }
-        path(slot, sink).map(Some)
+        path(slot, sink)
     });
+
     let key = key?;
     let client = cert?.map(|cert| ClientCertificate { cert, key });
-    let options = TlsOptions {
+    Some(TlsOptions {
         name: None,
         ca: ca?,
         verify: verify?,
         client,
-    };
-    matches!(kind, Some(Type::Tls | Type::Https)).then_some(options)
+    })
 }
 
 fn ca(slot: &Slot<'_>, verify: Option<bool>, sink: &mut Sink) -> Option<PathBuf> {
@@ -459,22 +436,27 @@ fn ca(slot: &Slot<'_>, verify: Option<bool>, sink: &mut Sink) -> Option<PathBuf>
 /// Reads the server name for the `Host` header, TLS or EHLO.
 fn host(slot: &Slot<'_>, kind: Option<Type>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
-    let fits =
-        |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_' | b':' | b'[' | b']');
-    let in_header = (1..=255).contains(&text.len()) && text.bytes().all(fits);
-    let right = match kind {
+    let is_valid = match kind {
         Some(Type::Tls) => in_certificate(text),
-        Some(Type::Https) => in_header && in_certificate(without_port(text)),
-        _ => in_header,
+        Some(Type::Https) => is_valid_in_header(text) && in_certificate(without_port(text)),
+        _ => is_valid_in_header(text),
     };
-    if right {
+    if is_valid {
         return Some(text.to_owned());
     }
+
     let draft = slot.report_invalid_text(sink, text);
     if kind == Some(Type::Tls) && in_certificate(without_port(text)) {
         draft.hint("remove the port here and set it with `port`");
     }
     None
+}
+
+fn is_valid_in_header(host: &str) -> bool {
+    (1..=255).contains(&host.len())
+        && host
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || b"-._:[]".contains(&b))
 }
 
 /// Whether the text can appear in a certificate, that is, whether it is an IP address or a domain
@@ -497,16 +479,17 @@ fn without_port(text: &str) -> &str {
 /// Reads a user name or UID.
 pub(in crate::read) fn user(slot: &Slot<'_>, sink: &mut Sink) -> Option<String> {
     let text = slot.text(sink)?;
-    let fits = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.' | b'$');
+
     // The kernel treats the largest UID as "no user".
-    if text.bytes().all(|b| b.is_ascii_digit()) && text.parse().unwrap_or(u32::MAX) == u32::MAX {
-        slot.report_invalid_text(sink, text);
-        return None;
-    }
-    if (1..=USER_MAX).contains(&text.len())
-        && text.bytes().all(fits)
-        && !text.starts_with(['-', '.', '$'])
-    {
+    let is_invalid_uid =
+        text.bytes().all(|b| b.is_ascii_digit()) && text.parse().unwrap_or(u32::MAX) == u32::MAX;
+    let is_well_formed = (1..=USER_MAX).contains(&text.len())
+        && text
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.' | b'$'))
+        && !text.starts_with(['-', '.', '$']);
+
+    if is_well_formed && !is_invalid_uid {
         return Some(text.to_owned());
     }
     slot.report_invalid_text(sink, text);

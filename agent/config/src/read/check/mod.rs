@@ -2,13 +2,11 @@
 
 pub(super) mod kind;
 
-use std::time::Duration;
-
 use crate::fields::Fields;
 use crate::keywords::Keyword;
 use crate::model::{Check, CheckKind};
 use crate::problem::Sink;
-use crate::read::optional;
+use crate::read::read_each;
 use crate::schema;
 use crate::slot::Slot;
 use crate::tree::Value;
@@ -48,11 +46,7 @@ fn one_or_more<T>(
         return read(slot, sink).map(|value| vec![value]);
     }
     let entries = slot.list(expected, sink)?;
-    let values: Vec<T> = entries
-        .iter()
-        .filter_map(|entry| read(entry, sink))
-        .collect();
-    (values.len() == entries.len()).then_some(values)
+    read_each(&entries, read, sink)
 }
 
 /// Reads one check.
@@ -64,33 +58,37 @@ pub(super) fn read(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Optio
             .did_you_mean(format_args!("{{ type: {text} }}"));
         return None;
     }
+
     let check = Fields::open(slot, &schema::CHECK, sink)?;
-    let kind = check
-        .get("type")
-        .and_then(|slot| slot.keyword::<Type>(sink));
-    let port = optional(check.get("port"), None, |slot| slot.port(sink).map(Some));
+    let kind = check.required("type", |slot| slot.keyword::<Type>(sink));
+
+    let port = check.optional("port", |slot| slot.port(sink));
     let has_port = check.get("port").is_some();
     if owner == CheckOwner::DefaultService && !has_port && kind.is_none_or(Type::has_port) {
         sink.report(check.at, "the key `port` is missing under `check`")
             .expected("the port to check, because the service `default` has no `ports`");
     }
-    let (interval, timeout) = times(&check, sink);
-    let fall = count(check.get("fall"), DEFAULT.fall, sink);
-    let rise = count(check.get("rise"), DEFAULT.rise, sink);
-    let feedback = optional(check.get("feedback"), false, |slot| {
-        feedback(slot, owner, sink)
-    });
-    let role = optional(check.get("role"), false, |slot| role(slot, owner, sink));
-    let active_only = optional(check.get("active_only"), false, |slot| {
+
+    let interval = check.duration_or("interval", DEFAULT.interval, sink);
+    // The default timeout is at most the interval.
+    let default_timeout = DEFAULT.timeout.min(interval.unwrap_or(DEFAULT.timeout));
+    let timeout = check.duration_or("timeout", default_timeout, sink);
+    let fall = check.number_or("fall", DEFAULT.fall, sink);
+    let rise = check.number_or("rise", DEFAULT.rise, sink);
+
+    let feedback = check.read_or("feedback", false, |slot| feedback(slot, owner, sink));
+    let role = check.read_or("role", false, |slot| role(slot, owner, sink));
+    let active_only = check.read_or("active_only", false, |slot| {
         active_only(slot, owner, role, sink)
     });
-    let start_period = optional(check.get("start_period"), DEFAULT.start_period, |slot| {
+    let start_period = check.read_or("start_period", DEFAULT.start_period, |slot| {
         if active_only == Some(false) {
             slot.conflict(sink, "has no effect without `active_only: true`")
                 .hint("add `active_only: true`, or remove `start_period`");
         }
         slot.duration(sink)
     });
+
     let kind = kind::read(&check, kind, sink);
     Some(Check {
         kind: kind?,
@@ -104,19 +102,6 @@ pub(super) fn read(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Optio
         active_only: active_only?,
         start_period: start_period?,
     })
-}
-
-/// Reads the interval and the timeout, whose default is at most the interval.
-fn times(check: &Fields<'_>, sink: &mut Sink) -> (Option<Duration>, Option<Duration>) {
-    let interval = optional(check.get("interval"), DEFAULT.interval, |slot| {
-        slot.duration(sink)
-    });
-    let timeout = optional(
-        check.get("timeout"),
-        DEFAULT.timeout.min(interval.unwrap_or(DEFAULT.timeout)),
-        |slot| slot.duration(sink),
-    );
-    (interval, timeout)
 }
 
 fn feedback(slot: &Slot<'_>, owner: CheckOwner, sink: &mut Sink) -> Option<bool> {
@@ -145,6 +130,7 @@ fn active_only(
     sink: &mut Sink,
 ) -> Option<bool> {
     let is_on = slot.boolean(sink)?;
+
     if is_on && owner == CheckOwner::Servers {
         slot.conflict(sink, "does not apply to real servers")
             .hint("remove `active_only`");
@@ -159,10 +145,4 @@ fn active_only(
         return None;
     }
     Some(is_on)
-}
-
-fn count(slot: Option<&Slot<'_>>, default: u8, sink: &mut Sink) -> Option<u8> {
-    optional(slot, default, |slot| {
-        slot.number(sink).and_then(|count| u8::try_from(count).ok())
-    })
 }
