@@ -51,7 +51,7 @@ pub(crate) struct Peers {
     /// Whether it hears all of them, and they have been acknowledging it in time for a while.
     pub are_steady: bool,
     /// Whether it is out of the view, and their acknowledgements are still missing.
-    pub is_cut_off: bool,
+    pub is_unacknowledged: bool,
 }
 
 /// The probes of one host and their results.

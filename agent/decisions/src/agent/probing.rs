@@ -62,7 +62,7 @@ impl Agent {
             miss_frames: self.exchange.peers_miss_frames(),
             miss_probes: self.peer_misses_our_probes(),
             are_steady: self.reaches_all_peers(now),
-            is_cut_off: self.is_isolated() && !self.is_acknowledged(now),
+            is_unacknowledged: self.is_isolated() && !self.is_acknowledged(now),
         }
     }
 }

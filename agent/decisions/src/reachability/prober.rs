@@ -243,7 +243,7 @@ impl Prober {
         self.targets[index].record(is_answered);
         let (was_silent, was_failing) = (self.history.is_silent(), self.history.is_failing);
         if index == 0 {
-            self.history.record(is_answered, peers.is_cut_off);
+            self.history.record(is_answered, peers.is_unacknowledged);
             self.is_outdated &= !is_answered;
             (self.has_answered, self.has_retried) = (
                 self.has_answered || is_answered,

@@ -19,12 +19,12 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Records the result of a probe. `is_cut_off` means that other evidence contradicts a reply,
+    /// Records the result of a probe. `is_unacknowledged` means that other evidence contradicts a reply,
     /// so that only a whole window of them ends a failure.
-    pub fn record(&mut self, is_answered: bool, is_cut_off: bool) {
+    pub fn record(&mut self, is_answered: bool, is_unacknowledged: bool) {
         self.losses = self.losses << 1 | u32::from(!is_answered);
         let lost = self.lost_of_last(WINDOW);
-        let has_recovered = lost == 0 || self.was_interruption() && !is_cut_off;
+        let has_recovered = lost == 0 || self.was_interruption() && !is_unacknowledged;
         self.is_failing = if self.is_failing {
             !has_recovered
         } else {

@@ -11,7 +11,7 @@ const HEALTHY: Peers = Peers {
     miss_frames: false,
     miss_probes: false,
     are_steady: true,
-    is_cut_off: false,
+    is_unacknowledged: false,
 };
 const SILENT: Peers = Peers {
     unresponsive: 1,
@@ -20,7 +20,7 @@ const SILENT: Peers = Peers {
 };
 const CUT_OFF: Peers = Peers {
     are_steady: false,
-    is_cut_off: true,
+    is_unacknowledged: true,
     ..HEALTHY
 };
 
