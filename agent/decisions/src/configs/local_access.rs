@@ -1,10 +1,16 @@
 //! Keeps a config from another host away from this host's programs and files. Otherwise, anyone
 //! with the secret on one host could run any command and use any private key on all of them.
+//!
+//! The structs and check types of the config are matched without `..` or a wildcard arm. A new
+//! field or type does not compile until it has been classified as a command, a file or neither.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use onemac_config::{Check, CheckKind, ClientCertificate, ClusterConfig, TlsOptions};
+use onemac_config::{
+    Backends, Check, CheckKind, ClientCertificate, ClusterConfig, ConnectionSync, Gateway, Host,
+    Metrics, RoleHook, Server, Service, ServiceAddress, ServiceHost, SorryServer, TlsOptions,
+};
 
 const ADVICE: &str = "For security, a host does not accept that from another host; copy the file \
                       to every host and run `onemac reload` on each";
@@ -12,14 +18,18 @@ const ADVICE: &str = "For security, a host does not accept that from another hos
 /// Rejects a config with a command or a file that the active config does not already use in the
 /// same way.
 pub fn ensure_nothing_new(active: &ClusterConfig, new: &ClusterConfig) -> Result<(), String> {
+    let allowed = LocalAccess::of(active);
+    let wanted = LocalAccess::of(new);
+
     // The arguments are left out, because they may hold credentials.
-    if let Some(([program, ..], _)) = commands(new).difference(&commands(active)).next() {
+    if let Some(([program, ..], _)) = wanted.commands.difference(&allowed.commands).next() {
         return Err(format!(
             "the config has a new command, `{program}`, or runs it with other arguments or other \
              privileges. {ADVICE}"
         ));
     }
-    match files(new).difference(&files(active)).next() {
+
+    match wanted.files.difference(&allowed.files).next() {
         Some((key, path)) => Err(format!(
             "the config names a new file in `{key}`, {}. {ADVICE}",
             path.display()
@@ -39,68 +49,228 @@ enum Usage<'a> {
     RoleHook(Option<&'a String>, &'a [onemac_config::Role]),
 }
 
-/// Returns all commands in a config.
-fn commands(config: &ClusterConfig) -> BTreeSet<(&[String], Usage<'_>)> {
-    let commands = checks(config).filter_map(|check| match &check.kind {
-        CheckKind::Exec { command, user, .. } => {
-            Some((command.as_slice(), Usage::Check(user.as_ref())))
-        }
-        _ => None,
-    });
-    let hooks = config
-        .services
-        .iter()
-        .flat_map(|service| &service.role_hooks);
-    commands
-        .chain(hooks.map(|hook| {
-            (
-                hook.command.as_slice(),
-                Usage::RoleHook(hook.user.as_ref(), &hook.when),
-            )
-        }))
-        .chain([(config.on_event.as_slice(), Usage::Hook)])
-        .filter(|(command, _)| !command.is_empty())
-        .collect()
+/// The commands that a config runs and the files that it names.
+#[derive(Default)]
+struct LocalAccess<'a> {
+    /// Command lines, none of which is empty.
+    commands: BTreeSet<(&'a [String], Usage<'a>)>,
+    /// Files, each with its config key.
+    files: BTreeSet<(&'static str, &'a Path)>,
 }
 
-/// Returns all files that a config names, each with its key.
-fn files(config: &ClusterConfig) -> BTreeSet<(&'static str, &Path)> {
-    let mut files = BTreeSet::from([("secret_file", config.secret_file.as_path())]);
-    for check in checks(config) {
-        let (CheckKind::Tls { tls } | CheckKind::Http { tls: Some(tls), .. }) = &check.kind else {
-            continue;
-        };
-        // Every field is listed, so that a new one cannot be overlooked.
+impl<'a> LocalAccess<'a> {
+    fn of(config: &'a ClusterConfig) -> Self {
+        let ClusterConfig {
+            secret_file,
+            on_event,
+            services,
+            hosts,
+            cluster: _,
+            vips: _,
+            vip_prefixes: _,
+            mac: _,
+            link: _,
+            slices: _,
+            affinity: _,
+            partition: _,
+            router: _,
+            timing: _,
+            metrics: None | Some(Metrics { listen: _ }),
+            sync:
+                None
+                | Some(ConnectionSync {
+                    interface: _,
+                    id: _,
+                }),
+            ipvs_timeouts: _,
+            xdp: _,
+        } = config;
+        for host in hosts {
+            let Host {
+                name: _,
+                gossip: _,
+                interface: _,
+                weight: _,
+                accept_apply: _,
+            } = host;
+        }
+
+        let mut access = LocalAccess::default();
+        access.files.insert(("secret_file", secret_file));
+        access.add_command(on_event, Usage::Hook);
+        for service in services {
+            access.add_service(service);
+        }
+        access
+    }
+
+    fn add_service(&mut self, service: &'a Service) {
+        let Service {
+            check: checks,
+            role_hooks,
+            backends,
+            hosts,
+            addresses,
+            name: _,
+            ports: _,
+            protocols: _,
+            portless: _,
+            mode: _,
+            preempt: _,
+            follows: _,
+            preempt_delay: _,
+            cut_connections: _,
+            affinity: _,
+            track: _,
+            vips: _,
+            all_failed: _,
+            track_interfaces: _,
+        } = service;
+        for host in hosts {
+            let ServiceHost { name: _, weight: _ } = host;
+        }
+        for address in addresses {
+            let ServiceAddress {
+                address: _,
+                prefix_length: _,
+                interface: _,
+            } = address;
+        }
+
+        for check in checks {
+            self.add_check(check);
+        }
+        for hook in role_hooks {
+            let RoleHook {
+                command,
+                user,
+                when,
+                timeout: _,
+                repeat: _,
+            } = hook;
+            self.add_command(command, Usage::RoleHook(user.as_ref(), when));
+        }
+        if let Some(backends) = backends {
+            self.add_backends(backends);
+        }
+    }
+
+    fn add_backends(&mut self, backends: &'a Backends) {
+        let Backends {
+            check,
+            servers,
+            method: _,
+            tunnel: _,
+            engine: _,
+            scheduler: _,
+            flags: _,
+            persistence: _,
+            netmask: _,
+            fwmark: _,
+            gateway:
+                None
+                | Some(Gateway {
+                    address: _,
+                    interface: _,
+                }),
+            snat: _,
+            test_client: _,
+            quorum: _,
+            sorry:
+                None
+                | Some(SorryServer {
+                    address: _,
+                    port: _,
+                }),
+            slow_start: _,
+            inhibit_on_failure: _,
+        } = backends;
+
+        if let Some(check) = check {
+            self.add_check(check);
+        }
+        for server in servers {
+            let Server {
+                check,
+                address: _,
+                port: _,
+                weight: _,
+                u_threshold: _,
+                l_threshold: _,
+            } = server;
+            if let Some(check) = check {
+                self.add_check(check);
+            }
+        }
+    }
+
+    fn add_check(&mut self, check: &'a Check) {
+        let Check {
+            kind,
+            port: _,
+            interval: _,
+            timeout: _,
+            fall: _,
+            rise: _,
+            feedback: _,
+            role: _,
+            active_only: _,
+            start_period: _,
+        } = check;
+
+        match kind {
+            CheckKind::Exec { command, user } => {
+                self.add_command(command, Usage::Check(user.as_ref()));
+            }
+            CheckKind::Tls { tls } => self.add_tls(tls),
+            CheckKind::Http {
+                tls,
+                path: _,
+                host: _,
+                status: _,
+                header: _,
+                body: _,
+                digest: _,
+            } => {
+                if let Some(tls) = tls {
+                    self.add_tls(tls);
+                }
+            }
+            CheckKind::Tcp
+            | CheckKind::Udp { send: _, reply: _ }
+            | CheckKind::Smtp { host: _ }
+            | CheckKind::Dns {
+                query: _,
+                record: _,
+                rcode: _,
+                answer: _,
+            } => {}
+        }
+    }
+
+    fn add_tls(&mut self, tls: &'a TlsOptions) {
         let TlsOptions {
             ca,
             client,
             name: _,
             verify: _,
         } = tls;
-        files.extend(ca.as_deref().map(|ca| ("ca", ca)));
+
+        if let Some(ca) = ca {
+            self.files.insert(("ca", ca));
+        }
         if let Some(ClientCertificate { cert, key }) = client {
-            files.extend([
-                ("client_cert", cert.as_path()),
-                ("client_key", key.as_deref().unwrap_or(cert)),
-            ]);
+            self.files.insert(("client_cert", cert));
+            self.files
+                .insert(("client_key", key.as_deref().unwrap_or(cert)));
         }
     }
-    files
-}
 
-/// Returns the health checks of all services and real servers.
-fn checks(config: &ClusterConfig) -> impl Iterator<Item = &Check> {
-    config.services.iter().flat_map(|service| {
-        let of_servers = service.backends.iter().flat_map(|backends| {
-            backends.check.iter().chain(
-                backends
-                    .servers
-                    .iter()
-                    .filter_map(|server| server.check.as_ref()),
-            )
-        });
-        service.check.iter().chain(of_servers)
-    })
+    fn add_command(&mut self, command: &'a [String], usage: Usage<'a>) {
+        if !command.is_empty() {
+            self.commands.insert((command, usage));
+        }
+    }
 }
 
 #[cfg(test)]
