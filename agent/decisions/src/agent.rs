@@ -4,7 +4,7 @@
 mod probing;
 mod requests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::mem::take;
 use std::ops::Deref;
 use std::time::Duration;
@@ -35,7 +35,7 @@ use crate::roles::{SplitBrains, holds};
 /// Minimum interval between two [`Output::Ignored`] outputs.
 const IGNORED_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// While no slices are moving, heartbeats that arrive within `1 / TOGETHER` of a heartbeat interval
+/// While no slices are moving, heartbeats that arrive within this fraction of a heartbeat interval
 /// are read as one batch.
 const BATCH_WINDOW_DIVISOR: u32 = 16;
 
@@ -127,6 +127,7 @@ impl Agent {
         let timing = core_config::timing(configs.active());
         let mut exchange = Exchange::new(&configs.me.name, run, timing, now);
         exchange.set_hosts(configs.peers().into_values(), timing);
+
         Agent {
             reachability: Reachability::new(timing),
             node,
@@ -154,16 +155,16 @@ impl Agent {
     ///
     /// If the incarnation is resumed, this restores the lease and the known service health.
     /// Otherwise it restores the operator's overrides.
-    pub fn restore(&mut self, now: Time, lease_until: Option<Time>, decided: OperatorOverrides) {
+    pub fn restore(&mut self, now: Time, lease_until: Option<Time>, overrides: OperatorOverrides) {
         self.publish_generation(now);
-        let unhealthy = (self.state() != HostState::Joining).then(|| self.as_member().unhealthy);
-        self.sync_health(now, unhealthy.as_ref(), unhealthy.as_ref());
-        match unhealthy {
-            Some(_) => self.lease_until = lease_until,
-            None => decided
-                .into_inputs(&self.configs)
-                .into_iter()
-                .for_each(|input| self.handle(now, input)),
+
+        if self.state() == HostState::Joining {
+            self.sync_health(now, None, None);
+            self.handle_all(now, overrides.into_inputs(&self.configs));
+        } else {
+            let unhealthy = self.as_member().unhealthy;
+            self.sync_health(now, Some(&unhealthy), Some(&unhealthy));
+            self.lease_until = lease_until;
         }
     }
 
@@ -191,12 +192,11 @@ impl Agent {
     /// Passes an input to the core.
     pub fn handle(&mut self, now: Time, mut input: Input) {
         self.requests.record_step(now);
+
         match &mut input {
             Input::Tick if self.healths.next_deadline().is_some_and(|due| due <= now) => {
-                self.healths
-                    .tick(now)
-                    .into_iter()
-                    .for_each(|input| self.handle(now, input));
+                let inputs = self.healths.tick(now);
+                self.handle_all(now, inputs);
             }
             // One of a service's checks may succeed while another one fails.
             Input::Health {
@@ -214,10 +214,17 @@ impl Agent {
             Input::Mac(mac) => self.frames.set_mac(*mac),
             _ => {}
         }
+
         if let Some(record) = &mut self.record {
             record.push((now, input.clone()));
         }
         self.node.handle(now, input);
+    }
+
+    fn handle_all(&mut self, now: Time, inputs: Vec<Input>) {
+        for input in inputs {
+            self.handle(now, input);
+        }
     }
 
     /// Records the result of a health check that finished at `at`. `check` is the service and the
@@ -241,10 +248,8 @@ impl Agent {
         service: String,
         unhealthy: Option<String>,
     ) {
-        if let Some(input) = self
-            .healths
-            .set_forwarding_error(service, unhealthy.map(Unhealthy::from))
-        {
+        let error = unhealthy.map(Unhealthy::from);
+        if let Some(input) = self.healths.set_forwarding_error(service, error) {
             self.handle(now, input);
         }
     }
@@ -252,10 +257,8 @@ impl Agent {
     /// Records which of this host's interfaces are up. This is only needed if a service has
     /// `track_interfaces`.
     pub fn set_links(&mut self, now: Time, up: BTreeSet<String>) {
-        self.healths
-            .set_links(now, up)
-            .into_iter()
-            .for_each(|input| self.handle(now, input));
+        let inputs = self.healths.set_links(now, up);
+        self.handle_all(now, inputs);
     }
 
     /// Returns the services whose connections in moved slices must be given up, because this host
@@ -282,23 +285,20 @@ impl Agent {
                 continue;
             };
             self.unicasts.extend(received.unicasts);
-            if let Some(host) = received
-                .incomplete_from
-                .filter(|_| self.node.own_grade().has_failed())
+            if let Some(host) = received.incomplete_from
+                && self.node.own_grade().has_failed()
             {
                 self.handle(now, Input::IncompleteReport { host });
             }
+
             let Some(message) = received.message else {
                 continue;
             };
             let host = message.host();
             let is_member = self.configs.is_known_host(host);
-            // The first digest is that of the cluster name.
-            let is_ours = |it: &Details| {
-                is_member
-                    || it.config_keys.first() == self.configs.active_with_digests().keys.first()
-            };
-            if let Some(details) = received.details.filter(is_ours) {
+            if let Some(details) = received.details
+                && (is_member || self.is_same_cluster(&details))
+            {
                 let details = Box::new(self.emulate(details));
                 self.handle(
                     now,
@@ -308,14 +308,13 @@ impl Agent {
                     },
                 );
             }
+
             // A host that no local config lists may have a newer config.
             if !is_member && !self.supports(host, Capability::UnlistedHosts) {
-                if now >= self.ignored_due {
-                    self.ignored_due = now + IGNORED_REPORT_INTERVAL;
-                    self.outputs.push_back(Output::Ignored(host.into()));
-                }
+                self.report_ignored_host(now, host);
                 continue;
             }
+
             match message {
                 Message::Report(report) => {
                     self.split_brains
@@ -325,8 +324,21 @@ impl Agent {
                 other => self.handle(now, other.into_input()),
             }
         }
+
         if !reports.is_empty() {
             self.handle(now, Input::ReportsReceived(reports));
+        }
+    }
+
+    fn is_same_cluster(&self, details: &Details) -> bool {
+        // The first digest is that of the cluster name.
+        details.config_keys.first() == self.configs.active_with_digests().keys.first()
+    }
+
+    fn report_ignored_host(&mut self, now: Time, host: &str) {
+        if now >= self.ignored_due {
+            self.ignored_due = now + IGNORED_REPORT_INTERVAL;
+            self.outputs.push_back(Output::Ignored(host.into()));
         }
     }
 
@@ -353,38 +365,35 @@ impl Agent {
 
     /// Returns the next action to execute, or `None` if there are no more.
     pub fn poll(&mut self, now: Time) -> Option<Output> {
-        self.next(now).or_else(|| {
-            self.finish_step(now);
-            self.next(now)
-        })
+        if let Some(output) = self.next_output(now) {
+            return Some(output);
+        }
+
+        self.finish_step(now);
+        self.next_output(now)
     }
 
-    fn next(&mut self, now: Time) -> Option<Output> {
+    fn next_output(&mut self, now: Time) -> Option<Output> {
         if let Some(unicast) = self.unicasts.pop_front() {
             return Some(Output::Unicast(unicast));
         }
         let Some(action) = self.node.poll_action() else {
             return self.outputs.pop_front();
         };
+        if action.is_outdated_by_stall() && self.has_stalled(now) {
+            return self.next_output(now);
+        }
+
         match action {
-            _ if action.is_outdated_by_stall() && self.has_stalled(now) => return self.next(now),
             Action::Publish { report, to } => {
                 let details = self.details();
-                let outgoing = self.exchange.send(now, (&report, &details), &to);
-                return Some(outgoing.map_or(Output::TooLarge, |outgoing| {
-                    Output::Report(report, outgoing)
-                }));
+                return match self.exchange.send(now, (&report, &details), &to) {
+                    Some(outgoing) => Some(Output::Report(report, outgoing)),
+                    None => Some(Output::TooLarge),
+                };
             }
             Action::ConfigApplied(staged) => {
-                self.configs.activate_staged(&self.node);
-                self.requests
-                    .persistent_drain
-                    .follow(self.node.as_member().drained, &staged.sources);
-                self.publish_generation(now);
-                self.sync_peers();
-                // Services that are already being served count as healthy until their checks fail.
-                let none = (self.state() != HostState::Joining).then(BTreeSet::new);
-                self.sync_health(now, None, none.as_ref());
+                self.activate_staged_config(now, &staged.sources);
                 return Some(Output::ConfigApplied(Some(staged.sources)));
             }
             Action::EmitEvent(Event::Paused { .. }) => self.reachability.handle_stall(),
@@ -395,62 +404,86 @@ impl Agent {
         Some(Output::Action(action))
     }
 
+    /// Switches to the staged config, after the core has done so.
+    fn activate_staged_config(&mut self, now: Time, sources: &Sources) {
+        self.configs.activate_staged(&self.node);
+
+        let drained = self.node.as_member().drained;
+        self.requests.persistent_drain.follow(drained, sources);
+        self.publish_generation(now);
+        self.sync_peers();
+
+        // Services that are already being served count as healthy until their checks fail.
+        let known_unhealthy = (self.state() != HostState::Joining).then(BTreeSet::new);
+        self.sync_health(now, None, known_unhealthy.as_ref());
+    }
+
     /// Runs the follow-up work at the end of a step.
     fn finish_step(&mut self, now: Time) {
         if self.agreed() {
             self.last_agreed = now;
         }
+
+        self.report_other_secret_hosts(now);
+        self.reconcile_configs(now);
+        self.update_health(now);
+        self.send_commands(now);
+    }
+
+    /// Tells the core which configured hosts claim to serve with a different secret.
+    fn report_other_secret_hosts(&mut self, now: Time) {
         // Check only once per heartbeat, because anyone can send such frames.
-        let apart = if now >= self.other_secret_due {
-            self.frames.take_other_secret_hosts()
-        } else {
-            BTreeMap::new()
-        };
-        for (host, part) in apart {
+        if now < self.other_secret_due {
+            return;
+        }
+
+        for (host, role) in self.frames.take_other_secret_hosts() {
             if self.configs.active().host(&host).is_some() {
                 self.other_secret_due = now + self.configs.active().timing.heartbeat;
-                let input = match part {
+                let input = match role {
                     ServingRole::Serving => Input::ServingWithOtherSecret { host },
                     _ => Input::CandidateWithOtherSecret { host },
                 };
                 self.handle(now, input);
             }
         }
+    }
+
+    /// Forgets removed hosts that are down, and adopts the peers' config ID and generation.
+    fn reconcile_configs(&mut self, now: Time) {
         // An agent that has just started has received no messages yet.
-        let listening = core_config::timing(self.configs.active()).expiry() * 2;
-        if now.since(self.started) >= listening && self.configs.prune_down_hosts(&self.node) {
+        let expiry = core_config::timing(self.configs.active()).expiry();
+        let knows_live_hosts = now.since(self.started) >= expiry * 2;
+        if knows_live_hosts && self.configs.prune_down_hosts(&self.node) {
             self.sync_peers();
             self.outputs.push_back(Output::SavedStateChanged);
         }
+
         if let Some(input) = self.configs.reconcile_id(now, &self.node) {
             self.handle(now, input);
         }
+
         if self.configs.adopt_generation(&self.node) {
             self.publish_generation(now);
             self.outputs.push_back(Output::SavedStateChanged);
         }
+    }
+
+    /// Applies the changes of service health that follow from the state of the cluster.
+    fn update_health(&mut self, now: Time) {
         let mut claims = None;
-        let is_active = |service: &str| {
-            holds(
-                claims.get_or_insert_with(|| self.node.own_claims()),
-                service,
-            )
-        };
-        self.healths
-            .follow_roles(now, is_active)
-            .into_iter()
-            .for_each(|input| self.handle(now, input));
-        self.healths
-            .end_damping(now, &self.node)
-            .into_iter()
-            .for_each(|input| self.handle(now, input));
-        let returns = self
-            .healths
-            .update_preempt_delays(now, &self.node, self.configs.active());
-        returns
-            .into_iter()
-            .for_each(|input| self.handle(now, input));
-        self.send_commands(now);
+        let inputs = self.healths.follow_roles(now, |service| {
+            let claims = claims.get_or_insert_with(|| self.node.own_claims());
+            holds(claims, service)
+        });
+        self.handle_all(now, inputs);
+
+        let inputs = self.healths.end_damping(now, &self.node);
+        self.handle_all(now, inputs);
+
+        let config = self.configs.active();
+        let inputs = self.healths.update_preempt_delays(now, &self.node, config);
+        self.handle_all(now, inputs);
     }
 
     fn publish_generation(&mut self, now: Time) {
@@ -471,14 +504,10 @@ impl Agent {
         forwarded: Option<&BTreeSet<String>>,
         checked: Option<&BTreeSet<String>>,
     ) {
-        let mut inputs = self
-            .healths
-            .sync_forwarded_services(self.configs.active(), forwarded);
-        inputs.extend(
-            self.healths
-                .sync_checks(now, self.configs.active(), checked),
-        );
-        inputs.into_iter().for_each(|input| self.handle(now, input));
+        let config = self.configs.active();
+        let mut inputs = self.healths.sync_forwarded_services(config, forwarded);
+        inputs.extend(self.healths.sync_checks(now, config, checked));
+        self.handle_all(now, inputs);
     }
 
     /// Returns the details for this host's reports.

@@ -70,6 +70,7 @@ impl fmt::Display for AdminCommand {
             AdminCommand::Apply { .. } => return f.write_str("apply a configuration"),
             AdminCommand::Rollback { .. } => return f.write_str("roll back a configuration"),
         };
+
         match service {
             Some(service) => write!(f, "{what} --service {service}"),
             None => f.write_str(what),
@@ -103,21 +104,29 @@ pub(crate) fn target(
     wanted: Option<&str>,
     command: &AdminCommand,
 ) -> Result<String, Refusal> {
-    let (me, config) = (configs.me.name.as_str(), configs.active());
-    let unknown = |name| Refusal::Usage(unknown_host_message(config, &format!("`{name}`")));
+    let me = configs.me.name.as_str();
+    let config = configs.active();
     let host = match wanted {
         None => me,
         // A removed host can still be sent a config that adds it back.
         Some(name) if configs.is_known_host(name) => name,
-        Some(name) => &find_host(config, name).ok_or_else(|| unknown(name))?.name,
+        Some(name) => match find_host(config, name) {
+            Some(host) => &host.name,
+            None => {
+                let message = unknown_host_message(config, &format!("`{name}`"));
+                return Err(Refusal::Usage(message));
+            }
+        },
     };
     check_service(configs, command).map_err(Refusal::Usage)?;
+
     if host != me && !node.is_peer_alive(host) {
         return Err(Refusal::Failed(format!(
             "cannot send the command to {host} because it is down or unreachable; other hosts are \
              serving its clients"
         )));
     }
+
     let is_persistent = matches!(command, AdminCommand::PersistentDrain { .. });
     if is_persistent && host != me && !node.supports(host, Capability::PersistentDrain) {
         return Err(Refusal::Failed(format!(
@@ -153,61 +162,68 @@ pub(crate) fn execute(
     is_own: bool,
 ) -> Result<Effect, String> {
     check_service(configs, &command)?;
-    let me = configs.me.name.clone();
-    let of = |service: &Option<String>| service.clone().unwrap_or_else(|| "all services".into());
-    Ok(match command {
+
+    match command {
         AdminCommand::Drain { service } | AdminCommand::PersistentDrain { service } => {
-            let name = service.as_deref();
-            let unserved = ensure_other_host_serves(configs, node, now, name)?;
-            let along =
-                describe_linked_services(configs, name) + &describe_broken_sessions(configs, name);
-            let reply = format!(
-                "{me} is drained ({}) and accepts no new connections{unserved}{along}",
-                of(&service)
-            );
-            Effect::Core(Input::Drain { service }, reply)
+            drain(configs, node, now, service)
         }
-        AdminCommand::Resume { service } => {
-            configs.ensure_member()?;
-            let weightless = match node.as_member().weight {
-                0 => {
-                    format!(
-                        "; it still gets no clients because its weight is 0 (run `onemac weight \
-                         {me} 1`)"
-                    )
-                }
-                _ => String::new(),
-            };
-            let reply = format!("{me} is back in service ({}){weightless}", of(&service));
-            Effect::Core(Input::Resume { service }, reply)
-        }
-        AdminCommand::Weight { weight } if weight > 100 => {
-            return Err(format!("the weight must be from 0 to 100, not {weight}"));
-        }
-        AdminCommand::Weight { weight } => {
-            let cost = match weight {
-                0 => {
-                    ensure_other_host_serves(configs, node, now, None)?
-                        + &describe_broken_sessions(configs, None)
-                }
-                _ => String::new(),
-            };
-            Effect::Core(
-                Input::Weight(weight),
-                format!("{me} now has weight {weight}{cost}"),
-            )
-        }
+        AdminCommand::Resume { service } => resume(configs, node, service),
+        AdminCommand::Weight { weight } => set_weight(configs, node, now, weight),
         AdminCommand::Apply { config, force } => {
             configs.admit_text(node, &config, force, is_own)?;
-            Effect::Edit(Edit::Replace(config))
+            Ok(Effect::Edit(Edit::Replace(config)))
         }
         AdminCommand::Rollback { config } => {
             if !is_own {
                 configs.ensure_accepts_apply()?;
             }
-            Effect::Edit(Edit::Rollback(config))
+            Ok(Effect::Edit(Edit::Rollback(config)))
         }
-    })
+    }
+}
+
+fn drain(
+    configs: &Configs,
+    node: &Node,
+    now: Time,
+    service: Option<String>,
+) -> Result<Effect, String> {
+    let name = service.as_deref();
+    let unserved = ensure_other_host_serves(configs, node, now, name)?;
+
+    let me = &configs.me.name;
+    let scope = name.unwrap_or("all services");
+    let mut reply = format!("{me} is drained ({scope}) and accepts no new connections{unserved}");
+    reply += &describe_linked_services(configs, name);
+    reply += &describe_broken_sessions(configs, name);
+    Ok(Effect::Core(Input::Drain { service }, reply))
+}
+
+fn resume(configs: &Configs, node: &Node, service: Option<String>) -> Result<Effect, String> {
+    configs.ensure_member()?;
+
+    let me = &configs.me.name;
+    let scope = service.as_deref().unwrap_or("all services");
+    let mut reply = format!("{me} is back in service ({scope})");
+    if node.as_member().weight == 0 {
+        reply += &format!(
+            "; it still gets no clients because its weight is 0 (run `onemac weight {me} 1`)"
+        );
+    }
+    Ok(Effect::Core(Input::Resume { service }, reply))
+}
+
+fn set_weight(configs: &Configs, node: &Node, now: Time, weight: u8) -> Result<Effect, String> {
+    if weight > 100 {
+        return Err(format!("the weight must be from 0 to 100, not {weight}"));
+    }
+
+    let mut reply = format!("{} now has weight {weight}", configs.me.name);
+    if weight == 0 {
+        reply += &ensure_other_host_serves(configs, node, now, None)?;
+        reply += &describe_broken_sessions(configs, None);
+    }
+    Ok(Effect::Core(Input::Weight(weight), reply))
 }
 
 /// Describes the linked services that move off the host together with a drained service.
@@ -220,6 +236,7 @@ fn describe_linked_services(configs: &Configs, service: Option<&str>) -> String 
     let names: Vec<&str> = companions
         .map(|companion| companion.name.as_str())
         .collect();
+
     if names.is_empty() {
         String::new()
     } else {
@@ -235,48 +252,52 @@ const MULTI_CONNECTION_PORTS: [u16; 3] = [21, 990, 5432];
 
 /// Describes the sessions that draining or setting weight 0 will break. Their state stays on this
 /// host, while their datagrams or new connections go to another one.
-fn describe_broken_sessions(configs: &Configs, service: Option<&str>) -> String {
-    let names = |protocol, ports: &[u16], is_safe: fn(&Service) -> bool| {
-        let breaks = |s: &&Service| {
-            let has = |port: &u16| {
-                !s.matches_all_traffic() && s.ports.iter().any(|range| range.contains(*port))
-            };
-            s.backends.is_none()
-                && !is_safe(s)
-                && s.protocols.contains(&protocol)
-                && ports.iter().any(has)
-        };
-        let drained = configs
-            .active()
-            .services
-            .iter()
-            .filter(|s| service.is_none_or(|name| name == s.name));
-        let names: Vec<&str> = drained
-            .filter(breaks)
-            .map(|service| service.name.as_str())
-            .collect();
-        (!names.is_empty()).then(|| names.join(", "))
-    };
-    let me = &configs.me.name;
-    let by_udp = names(Protocol::Udp, &UDP_SESSION_PORTS, |s| {
-        s.track == Track::Sessions
-    })
-    .map(|names| {
-        format!(
+fn describe_broken_sessions(configs: &Configs, drained: Option<&str>) -> String {
+    let mut udp_services = Vec::new();
+    let mut tcp_services = Vec::new();
+    for service in &configs.active().services {
+        let is_drained = drained.is_none_or(|name| name == service.name);
+        if !is_drained || service.backends.is_some() {
+            continue;
+        }
+
+        if service.track != Track::Sessions
+            && lists_any_port(service, Protocol::Udp, &UDP_SESSION_PORTS)
+        {
+            udp_services.push(service.name.as_str());
+        }
+        if !service.cut_connections
+            && lists_any_port(service, Protocol::Tcp, &MULTI_CONNECTION_PORTS)
+        {
+            tcp_services.push(service.name.as_str());
+        }
+    }
+
+    let mut text = String::new();
+    if !udp_services.is_empty() {
+        let me = &configs.me.name;
+        let names = udp_services.join(", ");
+        text += &format!(
             "; UDP sessions ({names}) are kept only with `track: sessions`, so restart the server \
              on {me} to make its clients reconnect immediately"
-        )
-    });
-    let by_tcp = names(Protocol::Tcp, &MULTI_CONNECTION_PORTS, |s| {
-        s.cut_connections
-    })
-    .map(|names| {
-        format!(
+        );
+    }
+    if !tcp_services.is_empty() {
+        let names = tcp_services.join(", ");
+        text += &format!(
             "; related connections of open sessions ({names}), such as passive FTP transfers or \
              query cancellations, now go to another host, so those clients must reconnect"
-        )
-    });
-    by_udp.into_iter().chain(by_tcp).collect()
+        );
+    }
+    text
+}
+
+fn lists_any_port(service: &Service, protocol: Protocol, ports: &[u16]) -> bool {
+    service.protocols.contains(&protocol)
+        && !service.matches_all_traffic()
+        && ports
+            .iter()
+            .any(|port| service.ports.iter().any(|range| range.contains(*port)))
 }
 
 /// Returns an error if this is the last host that serves a service.
@@ -289,55 +310,81 @@ fn ensure_other_host_serves(
     now: Time,
     service: Option<&str>,
 ) -> Result<String, String> {
-    let (status, me) = (node.status(now), &configs.me.name);
-    let mut alone = Vec::new();
-    let wanted = service.map_or_else(
-        || core_config::services(configs.active()),
-        |name| vec![name.to_owned()],
-    );
-    for name in wanted {
-        let may = |h: &HostStatus| match h.ineligible.get(&name) {
-            Some(Ineligible::NotListed | Ineligible::Off) => false,
-            // A weight of 0 excludes a host if it comes from the config, but not if an operator set
-            // it.
-            Some(Ineligible::NoWeight) => h.report.weight == 0,
-            _ => true,
-        };
-        let able: Vec<&HostStatus> = status.hosts.iter().filter(|h| may(h)).collect();
-        let Some(here) = able.iter().find(|h| h.name == *me) else {
+    let hosts = node.status(now).hosts;
+    let drained = match service {
+        Some(name) => vec![name.to_owned()],
+        None => core_config::services(configs.active()),
+    };
+
+    let mut only_here = Vec::new();
+    for name in drained {
+        let configured: Vec<&HostStatus> = hosts
+            .iter()
+            .filter(|host| is_configured_for(host, &name))
+            .collect();
+        let Some(local) = configured.iter().find(|host| host.name == configs.me.name) else {
             continue;
         };
-        if service.is_none() && status.hosts.len() > 1 && able.len() == 1 {
-            alone.push(name);
-            continue;
-        }
-        let is_healthy =
-            |h: &HostStatus| !h.report.no_delivery && !h.report.health_failures.contains_key(&name);
-        let serves =
-            |h: &HostStatus| h.report.state.is_serving() && !h.report.drained.contains(&name);
-        let would = |h: &&&HostStatus| h.name != *me && h.alive && h.report.weight > 0 && serves(h);
-        let others: Vec<&HostStatus> = able.iter().filter(would).copied().collect();
-        if others.is_empty() {
-            return Err(format!(
-                "{me} is the last one serving {name}, and no other host could take over; start or \
-                 resume another host first"
-            ));
-        }
-        // If no host is healthy, all hosts serve.
-        if is_healthy(here) && !others.iter().any(|h| is_healthy(h)) {
-            let others: Vec<&str> = others.iter().map(|h| h.name.as_str()).collect();
-            return Err(format!(
-                "no other host can serve {name}: VIP traffic does not reach {others}, or the \
-                 service is unhealthy there; fix that first (see `onemac status`)",
-                others = others.join(", ")
-            ));
+
+        if service.is_none() && hosts.len() > 1 && configured.len() == 1 {
+            only_here.push(name);
+        } else {
+            ensure_successor(local, &configured, &name)?;
         }
     }
-    Ok(match alone.is_empty() {
-        true => String::new(),
-        false => format!(
-            "; no other host is configured to serve {}",
-            alone.join(", ")
-        ),
-    })
+
+    if only_here.is_empty() {
+        return Ok(String::new());
+    }
+    let names = only_here.join(", ");
+    Ok(format!("; no other host is configured to serve {names}"))
+}
+
+/// Returns an error unless one of the `configured` hosts can take a service over from `local`.
+fn ensure_successor(
+    local: &HostStatus,
+    configured: &[&HostStatus],
+    service: &str,
+) -> Result<(), String> {
+    let me = &local.name;
+    let mut others = configured.to_vec();
+    others.retain(|host| host.name != *me && accepts_clients(host, service));
+    if others.is_empty() {
+        return Err(format!(
+            "{me} is the last one serving {service}, and no other host could take over; start or \
+             resume another host first"
+        ));
+    }
+
+    // If no host is healthy, all hosts serve.
+    if is_healthy(local, service) && !others.iter().any(|host| is_healthy(host, service)) {
+        let others: Vec<&str> = others.iter().map(|host| host.name.as_str()).collect();
+        return Err(format!(
+            "no other host can serve {service}: VIP traffic does not reach {others}, or the \
+             service is unhealthy there; fix that first (see `onemac status`)",
+            others = others.join(", ")
+        ));
+    }
+    Ok(())
+}
+
+fn is_configured_for(host: &HostStatus, service: &str) -> bool {
+    match host.ineligible.get(service) {
+        Some(Ineligible::NotListed | Ineligible::Off) => false,
+        // A weight of 0 excludes a host if it comes from the config, but not if an operator set it.
+        Some(Ineligible::NoWeight) => host.report.weight == 0,
+        _ => true,
+    }
+}
+
+fn accepts_clients(host: &HostStatus, service: &str) -> bool {
+    let report = &host.report;
+    host.alive
+        && report.weight > 0
+        && report.state.is_serving()
+        && !report.drained.contains(service)
+}
+
+fn is_healthy(host: &HostStatus, service: &str) -> bool {
+    !host.report.no_delivery && !host.report.health_failures.contains_key(service)
 }

@@ -30,11 +30,13 @@ pub struct OperatorOverrides {
 impl OperatorOverrides {
     /// Returns the overrides that are currently in effect.
     pub(crate) fn current(node: &Node, configs: &Configs) -> Self {
-        let (me, defined) = (node.as_member(), configs.me.weight);
-        let weight = (me.weight != defined).then_some((me.weight, defined));
+        let me = node.as_member();
+        let configured = configs.me.weight;
+        let weight = (me.weight != configured).then_some((me.weight, configured));
         let all = services(configs.active())
             .iter()
             .all(|service| me.drained.contains(service));
+
         OperatorOverrides {
             of: cluster_and_host(configs),
             drained: me.drained,
@@ -48,26 +50,26 @@ impl OperatorOverrides {
         if self.of != cluster_and_host(configs) {
             return Vec::new();
         }
-        let weight = self
-            .weight
-            .filter(|(_, defined)| *defined == configs.me.weight);
-        let weight = weight.map(|(weight, _)| Input::Weight(weight));
-        if self.all {
-            return weight
-                .into_iter()
-                .chain([Input::Drain { service: None }])
-                .collect();
+
+        let mut inputs = Vec::new();
+        if let Some((weight, configured)) = self.weight
+            && configured == configs.me.weight
+        {
+            inputs.push(Input::Weight(weight));
         }
-        let there = self
-            .drained
-            .into_iter()
-            .filter(|service| check_service(configs.active(), service).is_ok());
-        weight
-            .into_iter()
-            .chain(there.map(|service| Input::Drain {
-                service: Some(service),
-            }))
-            .collect()
+
+        if self.all {
+            inputs.push(Input::Drain { service: None });
+            return inputs;
+        }
+        for service in self.drained {
+            if check_service(configs.active(), &service).is_ok() {
+                inputs.push(Input::Drain {
+                    service: Some(service),
+                });
+            }
+        }
+        inputs
     }
 }
 
@@ -102,9 +104,14 @@ impl PersistentDrain {
 
     /// Removes one service, or all if `service` is `None`.
     pub(crate) fn remove(&mut self, configs: &Configs, service: Option<&str>) {
-        let kept = services(configs.active()).into_iter();
-        self.services = kept
-            .filter(|name| self.covers(name) && service.is_some_and(|it| it != name))
+        let Some(resumed) = service else {
+            *self = Self::default();
+            return;
+        };
+
+        self.services = services(configs.active())
+            .into_iter()
+            .filter(|name| self.covers(name) && name != resumed)
             .collect();
         self.all = false;
         if self.is_empty() {
@@ -114,11 +121,12 @@ impl PersistentDrain {
 
     /// Follows a config change, after which the core has the services in `drained` drained. A drain
     /// that a new service has inherited outlasts a reboot if the original did.
-    pub(crate) fn follow(&mut self, drained: BTreeSet<String>, sources: &Sources) {
-        let stays = |name: &String| {
+    pub(crate) fn follow(&mut self, mut drained: BTreeSet<String>, sources: &Sources) {
+        drained.retain(|name| {
             self.services.contains(name) || inherits_drain(sources, name, &self.services)
-        };
-        self.services = drained.into_iter().filter(stays).collect();
+        });
+        self.services = drained;
+
         if self.is_empty() {
             *self = Self::default();
         }
@@ -136,6 +144,7 @@ impl PersistentDrain {
         if self.all {
             return vec![Input::Drain { service: None }];
         }
+
         let drained = services(configs.active())
             .into_iter()
             .filter(|service| self.covers(service));

@@ -27,16 +27,17 @@ impl Agent {
     /// Returns the probes to send now and passes the results so far to the core. All received
     /// replies must first be passed to [`Self::reachability`].
     pub fn probe(&mut self, now: Time) -> Vec<Probe> {
-        if let Some(is_from_target) = self
-            .reachability
-            .take_contact()
-            .filter(|_| self.own_grade().has_failed())
+        if let Some(is_from_target) = self.reachability.take_contact()
+            && self.own_grade().has_failed()
         {
             self.handle(now, Input::OutsideFrame { is_from_target });
         }
+
         let probes = self.reachability.poll(now, self.peers(now));
+
         let state = self.current_probe_state();
-        if std::mem::replace(&mut self.probe_state, state) != state {
+        if state != self.probe_state {
+            self.probe_state = state;
             self.handle(now, Input::Probes(state));
         }
         probes
@@ -52,13 +53,15 @@ impl Agent {
     }
 
     fn peers(&self, now: Time) -> Peers {
+        // A burst of probes after every pause could exhaust the router's rate limit.
+        let unresponsive = if self.has_just_resumed(now) {
+            0
+        } else {
+            self.unresponsive_peers(now)
+        };
+
         Peers {
-            // A burst of probes after every pause could exhaust the router's rate limit.
-            unresponsive: if self.has_just_resumed(now) {
-                0
-            } else {
-                self.unresponsive_peers(now)
-            },
+            unresponsive,
             miss_frames: self.exchange.peers_miss_frames(),
             miss_probes: self.peer_misses_our_probes(),
             are_steady: self.reaches_all_peers(now),

@@ -34,16 +34,16 @@ pub enum Requester {
 /// State of the commands in progress.
 pub(super) struct Requests {
     /// ID of the last command. Each agent run starts from a different value.
-    last: u64,
+    last_id: u64,
     pending: Pending<AdminCommand>,
-    /// The command ID used to send the applied config to hosts that were offline, and the time of
-    /// the next attempt.
-    updates: (u64, Time),
-    /// Time of the last step.
-    stepped: Time,
+    /// The command ID used to send the applied config to hosts that were offline.
+    update_id: u64,
+    /// Time of the next attempt to send it.
+    next_update: Time,
+    last_step: Time,
     /// Until this time, an incoming command may have been queued for longer than its operator was
     /// willing to wait.
-    awake: Time,
+    caught_up_at: Time,
     /// Whether a supervisor will eventually terminate this agent, regardless of operator commands.
     is_stopped: bool,
     /// When a stop gives up waiting for open connections.
@@ -56,11 +56,12 @@ pub(super) struct Requests {
 impl Requests {
     pub(super) fn new(now: Time, run: u64) -> Self {
         Requests {
-            last: run,
+            last_id: run,
             pending: Pending::new(),
-            updates: (run, now),
-            stepped: now,
-            awake: Time::default(),
+            update_id: run,
+            next_update: now,
+            last_step: now,
+            caught_up_at: Time::default(),
             is_stopped: false,
             stop_deadline: None,
             abandoned: BTreeSet::new(),
@@ -71,10 +72,12 @@ impl Requests {
     /// Records a step. Returns whether all messages that were queued while this agent was stalled
     /// have been read.
     pub(super) fn record_step(&mut self, now: Time) -> bool {
-        if now.since(std::mem::replace(&mut self.stepped, now)) >= COMMAND_TIMEOUT {
-            self.awake = now + STALL_CATCH_UP;
+        if now.since(self.last_step) >= COMMAND_TIMEOUT {
+            self.caught_up_at = now + STALL_CATCH_UP;
         }
-        now >= self.awake
+        self.last_step = now;
+
+        now >= self.caught_up_at
     }
 
     pub(super) fn due(&self) -> Option<Time> {
@@ -86,12 +89,13 @@ impl Agent {
     /// Submits an operator command for the named host, or for this host if `host` is `None`.
     /// Returns the ID that its [`Output::Reply`] will carry.
     pub fn submit_command(&mut self, now: Time, host: Option<&str>, command: AdminCommand) -> u64 {
-        self.requests.last = self.requests.last.wrapping_add(1);
-        let id = self.requests.last;
+        self.requests.last_id = self.requests.last_id.wrapping_add(1);
+        let id = self.requests.last_id;
+
         match commands::target(&self.configs, &self.node, host, &command) {
             Err(why) => self.reply(Requester::Operator(id), Err(why)),
             Ok(host) if host == self.configs.me.name => {
-                self.execute(now, Requester::Operator(id), command)
+                self.execute(now, Requester::Operator(id), command);
             }
             Ok(host) => self.requests.pending.add(now, id, host, command),
         }
@@ -118,7 +122,7 @@ impl Agent {
 
     /// Handles another host's reply to a command.
     pub fn handle_reply(&mut self, from: &str, id: u64, result: Result<String, String>) {
-        if id == self.requests.updates.0 && self.configs.saved.applied.offline.remove(from) {
+        if id == self.requests.update_id && self.configs.saved.applied.offline.remove(from) {
             self.outputs.push_back(Output::SavedStateChanged);
         } else if !self.requests.pending.complete(id) {
             return;
@@ -128,8 +132,9 @@ impl Agent {
 
     /// Sends the applied config to hosts that have come back without it.
     fn update_returned_hosts(&mut self, now: Time) {
-        self.requests.updates.1 = now + RETRY_INTERVAL;
-        let away = self.configs.saved.applied.offline.len();
+        self.requests.next_update = now + RETRY_INTERVAL;
+        let offline_before = self.configs.saved.applied.offline.len();
+
         for host in self.configs.returned_hosts(&self.node) {
             // Force the config, because the cluster is already running with it.
             let command = AdminCommand::Apply {
@@ -137,9 +142,10 @@ impl Agent {
                 force: true,
             };
             self.outputs
-                .push_back(Output::Command(host, self.requests.updates.0, command));
+                .push_back(Output::Command(host, self.requests.update_id, command));
         }
-        if self.configs.saved.applied.offline.len() < away {
+
+        if self.configs.saved.applied.offline.len() < offline_before {
             self.outputs.push_back(Output::SavedStateChanged);
         }
     }
@@ -147,37 +153,35 @@ impl Agent {
     fn execute(&mut self, now: Time, requester: Requester, command: AdminCommand) {
         let is_own = matches!(requester, Requester::Operator(_));
         let persists = matches!(command, AdminCommand::PersistentDrain { .. });
-        let result: CommandResult =
-            match commands::execute(&mut self.configs, &self.node, now, command, is_own) {
-                Err(why) => Err(Refusal::Failed(why)),
-                Ok(Effect::Edit(edit)) => {
-                    return self
-                        .outputs
-                        .extend([Output::SavedStateChanged, Output::Edit(requester, edit)]);
+
+        match commands::execute(&mut self.configs, &self.node, now, command, is_own) {
+            Err(why) => self.reply(requester, Err(Refusal::Failed(why))),
+            Ok(Effect::Edit(edit)) => {
+                self.outputs.push_back(Output::SavedStateChanged);
+                self.outputs.push_back(Output::Edit(requester, edit));
+            }
+            Ok(Effect::Core(input, mut message)) => {
+                if self.requests.is_stopped && matches!(input, Input::Resume { .. }) {
+                    // A stop cannot be cancelled, but a start that is queued behind it runs as
+                    // soon as this agent exits.
+                    message += "; systemd will still stop this agent when its stop timeout \
+                                expires, so run `systemctl start onemac` now to have it \
+                                started again immediately";
                 }
-                Ok(Effect::Core(input, mut message)) => {
-                    if self.requests.is_stopped && matches!(input, Input::Resume { .. }) {
-                        // A stop cannot be cancelled, but a start that is queued behind it runs as
-                        // soon as this agent exits.
-                        message += "; systemd will still stop this agent when its stop timeout \
-                                    expires, so run `systemctl start onemac` now to have it \
-                                    started again immediately";
+
+                let drain = &mut self.requests.persistent_drain;
+                match &input {
+                    Input::Drain { service } if persists => {
+                        drain.add(&self.configs, service.as_deref());
                     }
-                    let drain = &mut self.requests.persistent_drain;
-                    match &input {
-                        Input::Drain { service } if persists => {
-                            drain.add(&self.configs, service.as_deref())
-                        }
-                        Input::Resume { service } => {
-                            drain.remove(&self.configs, service.as_deref())
-                        }
-                        _ => {}
-                    }
-                    self.handle(now, input);
-                    Ok(message)
+                    Input::Resume { service } => drain.remove(&self.configs, service.as_deref()),
+                    _ => {}
                 }
-            };
-        self.reply(requester, result);
+
+                self.handle(now, input);
+                self.reply(requester, Ok(message));
+            }
+        }
     }
 
     /// Returns the drains that must outlast a reboot. The caller stores them before it sends a
@@ -195,10 +199,7 @@ impl Agent {
     /// Applies the drains that an earlier agent has stored. Call this before polling.
     pub fn restore_persistent_drain(&mut self, now: Time, mut drain: PersistentDrain) {
         drain.remove_foreign(&self.configs);
-        drain
-            .inputs(&self.configs)
-            .into_iter()
-            .for_each(|input| self.handle(now, input));
+        self.handle_all(now, drain.inputs(&self.configs));
         self.requests.persistent_drain = drain;
     }
 
@@ -210,11 +211,12 @@ impl Agent {
     /// Sends the commands that are due, and ends a stop that has waited for long enough.
     pub(super) fn send_commands(&mut self, now: Time) {
         self.enforce_stop_timeout(now);
-        if now >= self.requests.updates.1 {
+        if now >= self.requests.next_update {
             self.update_returned_hosts(now);
         }
+
         while let Some((id, host, command)) = self.requests.pending.next(now) {
-            self.outputs.push_back(match command {
+            let output = match command {
                 Some(command) => Output::Command(host, id, command),
                 None => {
                     let why = format!(
@@ -223,7 +225,8 @@ impl Agent {
                     );
                     Output::Reply(Requester::Operator(id), Err(Refusal::Unconfirmed(why)))
                 }
-            });
+            };
+            self.outputs.push_back(output);
         }
     }
 
@@ -231,8 +234,8 @@ impl Agent {
     /// for the operator.
     pub fn reload(&mut self, now: Time, config: ClusterConfig) -> String {
         let before = self.config();
-        let (input, costs) = match self.configs.load(&self.node, config) {
-            LoadOutcome::Stage(input, costs) => (input, costs),
+        let (input, impact) = match self.configs.load(&self.node, config) {
+            LoadOutcome::Stage(input, impact) => (input, impact),
             LoadOutcome::LocalKeysOnly(keys) => {
                 self.outputs.push_back(Output::ConfigApplied(None));
                 return format!(
@@ -242,19 +245,17 @@ impl Agent {
             }
         };
         self.handle(now, input);
-        let waits = |when: &str| {
-            format!("the new configuration is loaded and will become active when {when}{costs}")
-        };
+
+        let active_when = "the new configuration is loaded and will become active when";
         match self.staged() {
-            None if self.config() == before => format!("the configuration has not changed{costs}"),
-            None => format!("the new configuration is active{costs}"),
-            Some((_, hosts)) if hosts.is_empty() => waits("this host has joined the cluster"),
+            None if self.config() == before => format!("the configuration has not changed{impact}"),
+            None => format!("the new configuration is active{impact}"),
+            Some((_, hosts)) if hosts.is_empty() => {
+                format!("{active_when} this host has joined the cluster{impact}")
+            }
             Some((_, hosts)) => {
                 let hosts = hosts.into_iter().collect::<Vec<_>>().join(", ");
-                format!(
-                    "{}{RUN_RELOAD}{hosts}",
-                    waits("all running hosts have loaded it")
-                )
+                format!("{active_when} all running hosts have loaded it{impact}{RUN_RELOAD}{hosts}")
             }
         }
     }
@@ -271,12 +272,14 @@ impl Agent {
                        restart onemac`, which will not affect any clients";
             return Err(Refusal::Failed(why.into()));
         }
+
         self.configs.ensure_member().map_err(Refusal::Failed)?;
         if self.state() == HostState::Leaving {
             let why = "this host is leaving the cluster and its agent is about to exit; run \
                        `onemac resume` first to keep it";
             return Err(Refusal::Failed(why.into()));
         }
+
         file.map_or(Ok(()), |file| self.configs.ensure_active(&self.node, file))
     }
 }

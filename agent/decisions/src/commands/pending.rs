@@ -55,7 +55,9 @@ impl<C: Clone> Pending<C> {
         if waiting.tries >= TRIES {
             return Some((id, self.0.remove(&id)?.host, None));
         }
-        (waiting.tries, waiting.due) = (waiting.tries + 1, now + RETRY_INTERVAL);
+
+        waiting.tries += 1;
+        waiting.due = now + RETRY_INTERVAL;
         Some((id, waiting.host.clone(), Some(waiting.command.clone())))
     }
 

@@ -1,6 +1,6 @@
 //! Stops the agent gracefully, and limits how long it waits for open connections.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use onemac_core::node::{ConntrackScan, Input};
 use onemac_core::report::HostState;
@@ -33,10 +33,9 @@ impl Agent {
 
     /// Makes a stopping agent give up its open connections now.
     pub fn end_stop_wait(&mut self, now: Time) {
-        self.requests.stop_deadline = self
-            .requests
-            .stop_deadline
-            .map(|deadline| deadline.min(now));
+        if let Some(deadline) = &mut self.requests.stop_deadline {
+            *deadline = now.min(*deadline);
+        }
     }
 
     /// Once the deadline has passed, tells the core that no connection is left. It then finishes
@@ -48,28 +47,22 @@ impl Agent {
             self.requests.stop_deadline = None;
             self.requests.abandoned.clear();
         }
-        let is_overdue = self
-            .requests
-            .stop_deadline
-            .is_some_and(|deadline| now >= deadline);
-        if is_overdue
-            && self
-                .moving_slices()
-                .values()
-                .any(|slices| !slices.is_empty())
-        {
-            for (service, slices) in self.moving_slices().clone() {
-                self.requests
-                    .abandoned
-                    .extend(slices.into_keys().map(|slice| (service.clone(), slice)));
-            }
-            self.handle(
-                now,
-                Input::Scanned(ConntrackScan {
-                    at: now,
-                    ..ConntrackScan::default()
-                }),
-            );
+
+        let is_overdue = self.stop_deadline().is_some_and(|deadline| now >= deadline);
+        if !is_overdue || self.moving_slices().values().all(BTreeMap::is_empty) {
+            return;
         }
+
+        for (service, slices) in self.moving_slices().clone() {
+            for slice in slices.into_keys() {
+                self.requests.abandoned.insert((service.clone(), slice));
+            }
+        }
+
+        let empty_scan = ConntrackScan {
+            at: now,
+            ..ConntrackScan::default()
+        };
+        self.handle(now, Input::Scanned(empty_scan));
     }
 }
