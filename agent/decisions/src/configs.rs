@@ -61,7 +61,7 @@ pub struct Configs {
     hash_key: [u8; 32],
     active: HashedConfig,
     staged: Option<HashedConfig>,
-    naming: IdScheme,
+    id_scheme: IdScheme,
     pub(crate) saved: SavedState,
     /// What `saved.applied` was before the last `onemac apply`, which may yet fail.
     applied_before: Applied,
@@ -77,7 +77,9 @@ impl Configs {
         mut saved: SavedState,
     ) -> Self {
         saved.history = saved.history.map(|history| history.resume_with(&active));
-        let (interface, naming) = (me.interface.clone(), IdScheme::resume(saved.name, &active));
+        let interface = me.interface.clone();
+        let id_scheme = IdScheme::resume(saved.name, &active);
+
         let mut configs = Configs {
             me,
             interface,
@@ -85,7 +87,7 @@ impl Configs {
             hash_key,
             active,
             staged: None,
-            naming,
+            id_scheme,
             saved,
             applied_before: Applied::default(),
         };
@@ -119,11 +121,10 @@ impl Configs {
     /// They are not compared when a quorum is required. The larger group must then win, because a
     /// smaller one could not serve.
     pub fn generation(&self) -> Option<Generation> {
-        let history = self
-            .saved
-            .history
-            .filter(|_| self.active().partition == Partition::Serve);
-        history.map(|history| history.generation)
+        if self.active().partition != Partition::Serve {
+            return None;
+        }
+        self.saved.history.map(|history| history.generation)
     }
 
     /// Adopts the highest generation among the hosts with the same config. Returns whether ours
@@ -140,7 +141,7 @@ impl Configs {
         let config = self.active();
         StartParams {
             host: self.me.name.clone(),
-            cluster: core_config::cluster(config, self.naming.config_id(&self.active)),
+            cluster: core_config::cluster(config, self.id_scheme.config_id(&self.active)),
             timing: core_config::timing(config),
             partition: core_config::partition(config),
             follow: core_config::connection_tracking(config),
@@ -165,8 +166,8 @@ impl Configs {
     /// Returns whether a host is in the active or staged config, or was removed but is still
     /// running.
     pub fn is_known_host(&self, host: &str) -> bool {
-        let mut named = [&self.active].into_iter().chain(&self.staged);
-        named.any(|named| named.hosts.contains(host))
+        let mut configs = [&self.active].into_iter().chain(&self.staged);
+        configs.any(|config| config.hosts.contains(host))
             || self.saved.leaving.values().any(|name| name == host)
     }
 
@@ -186,24 +187,30 @@ impl Configs {
     /// Rejects a config that a running agent cannot load. Unless `force` is set, it also rejects
     /// one that would leave clients without a host.
     pub fn admit(&self, node: &Node, new: &ClusterConfig, force: bool) -> Result<(), Refusal> {
-        let (active, me) = (self.active(), self.me.name.as_str());
-        let in_file = |why| format!("{}: {why}", self.file);
-        let by_ours = |host: &str| {
+        let active = self.active();
+        admission::ensure_reloadable(active, new, (&self.me.name, &self.interface), |host| {
             node.live_report(host)
                 .is_some_and(|report| report.config == node.config())
-        };
-        admission::ensure_reloadable(active, new, (me, &self.interface), by_ours)
-            .map_err(in_file)
-            .map_err(Refusal::Usage)?;
+        })
+        .map_err(|why| Refusal::Usage(format!("{}: {why}", self.file)))?;
+
         if force {
             return Ok(());
         }
-        let runs = |host: &str| host == me || node.is_host_running(host);
+        self.ensure_safe(node, new)
+            .map_err(|why| Refusal::Failed(format!("{}: {why}", self.file)))
+    }
+
+    /// Rejects a config that would cause an outage or risk a split brain.
+    fn ensure_safe(&self, node: &Node, new: &ClusterConfig) -> Result<(), String> {
+        let active = self.active();
+        let is_running = |host: &str| host == self.me.name || node.is_host_running(host);
+
         // A host that is leaving because it was removed stays if the new config lists it again.
-        let was_taken_out = |host: &str| active.host(host).is_none() && node.is_peer_alive(host);
-        admission::ensure_served(active, new, |host| runs(host) || was_taken_out(host))
-            .and_then(|()| admission::ensure_majority(active, new, runs))
-            .map_err(|why| Refusal::Failed(in_file(why)))
+        admission::ensure_served(active, new, |host| {
+            is_running(host) || (active.host(host).is_none() && node.is_peer_alive(host))
+        })?;
+        admission::ensure_majority(active, new, is_running)
     }
 
     /// Validates the text from `onemac apply` and stores it for the hosts that are offline.
@@ -218,6 +225,7 @@ impl Configs {
         if !is_own {
             self.ensure_accepts_apply()?;
         }
+
         let new =
             onemac_config::parse(&self.file, text).map_err(|problems| problems.to_string())?;
         if !is_own {
@@ -225,13 +233,14 @@ impl Configs {
         }
         self.admit(node, &new, force)
             .map_err(|why| why.to_string())?;
+
         let new = HashedConfig::new(new, &self.hash_key);
         if self.saved.applied.text != text {
             self.applied_before = self.saved.applied.clone();
         }
         self.saved
             .applied
-            .replace(node, &self.me.name, &self.active, (text, &new));
+            .replace(node, &self.me.name, &self.active, text, &new);
         Ok(())
     }
 
@@ -269,13 +278,11 @@ impl Configs {
 
     /// Rejects a config file with which a new agent could not resume the incarnation.
     pub(crate) fn ensure_active(&self, node: &Node, file: ClusterConfig) -> Result<(), Refusal> {
-        if self
-            .naming
-            .config_id(&HashedConfig::new(file, &self.hash_key))
-            == node.config()
-        {
+        let file = HashedConfig::new(file, &self.hash_key);
+        if self.id_scheme.config_id(&file) == node.config() {
             return Ok(());
         }
+
         Err(Refusal::Usage(format!(
             "{} differs from the active configuration, and restarting with it would break \
              connections; run `onemac reload` on every host first",
@@ -286,50 +293,52 @@ impl Configs {
     /// Loads a config that has been validated.
     pub(crate) fn load(&mut self, node: &Node, config: ClusterConfig) -> LoadOutcome {
         let new = HashedConfig::new(config, &self.hash_key);
-        let is_own = new.full_id != self.active.full_id && new.common == self.active.common;
-        if is_own && self.naming.exclude_local_keys() {
+        let only_local_keys_differ =
+            new.full_id != self.active.full_id && new.common == self.active.common;
+        if only_local_keys_differ && self.id_scheme.exclude_local_keys() {
             let keys = differing_keys(&self.active.keys, &new.keys).join(", ");
-            (self.active, self.staged) = (new, None);
+            self.active = new;
+            self.staged = None;
             return LoadOutcome::LocalKeysOnly(keys);
         }
+
         let staged = self.for_core(&new);
-        let mut costs = changes::describe_broken_connections(
+        let mut impact = changes::describe_broken_connections(
             &core_config::connection_tracking(self.active()),
             &staged.follow,
             &staged.sources,
         );
-        if new.config.host(&self.me.name).is_none() {
-            costs.insert_str(
-                0,
-                &format!(
-                    "; {} is no longer listed and will leave the cluster",
-                    self.me.name
-                ),
-            );
+        let me = &self.me.name;
+        if new.config.host(me).is_none() {
+            impact = format!("; {me} is no longer listed and will leave the cluster{impact}");
         }
+
         self.staged = (staged.cluster.config != node.config()).then_some(new);
-        LoadOutcome::Stage(Input::Stage(Box::new(staged)), costs)
+        LoadOutcome::Stage(Input::Stage(Box::new(staged)), impact)
     }
 
     /// Switches to the config ID that the other hosts use, if their configs differ only in
     /// host-local keys. Returns an input for the core if the ID changes.
     pub(crate) fn reconcile_id(&mut self, now: Time, node: &Node) -> Option<Input> {
-        if !self.naming.update(now, node, &self.active) {
+        if !self.id_scheme.update(now, node, &self.active) {
             return None;
         }
+
         let wanted = self.staged.as_ref().unwrap_or(&self.active);
-        let name = self.naming.config_id(wanted);
-        if name == node.staged().map_or(node.config(), |(id, _)| id) {
+        let wanted_id = self.id_scheme.config_id(wanted);
+        let loaded_id = node.staged().map_or(node.config(), |(id, _)| id);
+        if wanted_id == loaded_id {
             return None;
         }
+
         let input = Input::Stage(Box::new(self.for_core(wanted)));
-        self.staged = (name != node.config()).then(|| wanted.clone());
+        self.staged = (wanted_id != node.config()).then(|| wanted.clone());
         Some(input)
     }
 
     fn for_core(&self, new: &HashedConfig) -> Staged {
         Staged {
-            cluster: core_config::cluster(&new.config, self.naming.config_id(new)),
+            cluster: core_config::cluster(&new.config, self.id_scheme.config_id(new)),
             follow: core_config::connection_tracking(&new.config),
             sources: core_config::sources(self.active(), &new.config),
         }
@@ -338,13 +347,14 @@ impl Configs {
     /// Activates the staged config after the core has done so.
     pub(crate) fn activate_staged(&mut self, node: &Node) {
         self.saved.leaving = self.peers();
+
         if let Some(staged) = self.staged.take() {
-            self.saved
-                .history
-                .iter_mut()
-                .for_each(|history| history.advance(node, &staged));
+            if let Some(history) = &mut self.saved.history {
+                history.advance(node, &staged);
+            }
             self.active = staged;
         }
+
         if let Some(me) = self.active().host(&self.me.name) {
             self.me = me.clone();
         }

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use onemac_config::{
-    Affinity, AllFailed, Backends, ClusterConfig, Engine, Host, Method, Protocol, ServerAddress,
-    Track,
+    Affinity, AllFailed, ClusterConfig, Engine, Host, Method, Protocol, ServerAddress, Track,
 };
 use onemac_core::node::{ConnectionTracking, Partition, Sources};
 use onemac_core::ownership::Table;
@@ -19,18 +18,21 @@ pub const DEFAULT_SERVICE: &str = "default";
 /// Looks up a host by name. If there is no exact match, returns the only host whose name differs
 /// just by a domain suffix.
 pub fn find_host<'a>(config: &'a ClusterConfig, name: &str) -> Option<&'a Host> {
-    let (first, domain) = name.split_once('.').unzip();
-    let is_it = |host: &&Host| match domain {
-        Some(_) => Some(host.name.as_str()) == first,
-        None => host
-            .name
-            .split_once('.')
-            .is_some_and(|(first, _)| first == name),
-    };
-    let mut alike = config.hosts.iter().filter(is_it);
-    config
-        .host(name)
-        .or_else(|| alike.next().filter(|_| alike.next().is_none()))
+    if let Some(host) = config.host(name) {
+        return Some(host);
+    }
+
+    let mut similar = config.hosts.iter().filter(|host| match strip_domain(name) {
+        Some(short_name) => host.name == short_name,
+        None => strip_domain(&host.name) == Some(name),
+    });
+    let host = similar.next()?;
+    similar.next().is_none().then_some(host)
+}
+
+/// Returns a host name without its domain, or `None` if it has no domain.
+fn strip_domain(name: &str) -> Option<&str> {
+    name.split_once('.').map(|(short_name, _)| short_name)
 }
 
 /// Returns an error message stating that the config has no such host, and listing the hosts that it
@@ -46,13 +48,13 @@ pub fn unknown_host_message(config: &ClusterConfig, such: &str) -> String {
 /// Returns an error that lists the configured services if `service` is not one of them.
 pub fn check_service(config: &ClusterConfig, service: &str) -> Result<(), String> {
     let known = services(config);
-    match known.iter().any(|name| name == service) {
-        true => Ok(()),
-        false => Err(format!(
-            "unknown service `{service}`; the services are {}",
-            known.join(", ")
-        )),
+    if known.iter().any(|name| name == service) {
+        return Ok(());
     }
+    Err(format!(
+        "unknown service `{service}`; the services are {}",
+        known.join(", ")
+    ))
 }
 
 /// Returns the client properties that determine its slice in a service.
@@ -96,6 +98,7 @@ pub fn core_service(config: &ClusterConfig, name: &str) -> Service {
     let Some(written) = config.service(name) else {
         return shared;
     };
+
     let serve_when_all_unhealthy = written.all_failed == AllFailed::Serve;
     if let Some(leader) = &written.follows {
         return Service {
@@ -104,6 +107,7 @@ pub fn core_service(config: &ClusterConfig, name: &str) -> Service {
             ..shared
         };
     }
+
     let mode = match written.mode {
         onemac_config::Mode::Shared => Mode::Shared,
         onemac_config::Mode::Single => Mode::Single {
@@ -111,6 +115,7 @@ pub fn core_service(config: &ClusterConfig, name: &str) -> Service {
         },
         onemac_config::Mode::Off => Mode::Off,
     };
+
     let listed: Vec<(String, Option<u8>)> = written
         .hosts
         .iter()
@@ -125,6 +130,7 @@ pub fn core_service(config: &ClusterConfig, name: &str) -> Service {
             .collect(),
         _ => listed,
     };
+
     Service {
         hosts,
         mode,
@@ -137,22 +143,28 @@ pub fn core_service(config: &ClusterConfig, name: &str) -> Service {
 /// slice has an owner if they are too few to serve (`partition: majority`).
 pub fn table(config: &ClusterConfig, service: &str, alive: &[String]) -> Table {
     let cluster = cluster(config, ConfigId([0; 16]));
-    let member = |h: &Host| Member {
-        incarnation: 0,
-        weight: h.weight,
-        eligible: true,
-        drained: BTreeSet::new(),
-        unhealthy: BTreeSet::new(),
-        holds: BTreeSet::new(),
-        no_delivery: false,
-    };
     let may_serve = partition(config).allows_serving(&cluster, |host| alive.contains(host));
     let live_hosts = config
         .hosts
         .iter()
         .filter(|h| may_serve && alive.contains(&h.name));
-    let members = live_hosts.map(|h| (h.name.clone(), member(h))).collect();
+
+    let members = live_hosts
+        .map(|host| (host.name.clone(), healthy_member(host)))
+        .collect();
     core_service(config, service).table(&cluster, &members)
+}
+
+fn healthy_member(host: &Host) -> Member {
+    Member {
+        incarnation: 0,
+        weight: host.weight,
+        eligible: true,
+        drained: BTreeSet::new(),
+        unhealthy: BTreeSet::new(),
+        holds: BTreeSet::new(),
+        no_delivery: false,
+    }
 }
 
 /// Returns the configured policy for network partitions.
@@ -177,55 +189,33 @@ pub fn timing(config: &ClusterConfig) -> Timing {
 /// `track: sessions`. An implicit `default` service is tracked whenever another service is, because
 /// conntrack is then active for the whole host.
 pub fn connection_tracking(config: &ClusterConfig) -> ConnectionTracking {
-    let tcp = |s: &onemac_config::Service| {
-        let tcp = s.protocols.is_empty() || s.protocols.contains(&Protocol::Tcp);
-        // Real servers that reply to clients directly hold the connections themselves, and IPVS has
-        // its own table. In both cases every director sends a client to the same server. The
-        // exception is a `local` server, which on each director serves only that director's
-        // clients.
-        let passes = s.backends.is_some() && !uses_nft_nat(s) && !is_also_served_locally(config, s);
-        tcp && !passes && !s.cut_connections && (s.track != Track::Never || uses_nft_nat(s))
-    };
-    // The sessions of a forwarded service are held by its real servers.
-    let keeps_sessions =
-        |s: &&onemac_config::Service| s.track == Track::Sessions && s.backends.is_none();
-    let sessions: BTreeSet<String> = config
-        .services
-        .iter()
-        .filter(keeps_sessions)
-        .map(|s| s.name.clone())
-        .collect();
-    let mut services: BTreeSet<String> = match config.services.as_slice() {
-        [] => [DEFAULT_SERVICE.into()].into(),
-        services => {
-            let written = services
-                .iter()
-                .filter(|s| tcp(s) || sessions.contains(&s.name))
-                .map(|s| s.name.clone());
-            let mut followed: BTreeSet<String> = written.collect();
-            if !followed.is_empty() && config.service(DEFAULT_SERVICE).is_none() {
-                followed.insert(DEFAULT_SERVICE.into());
-            }
-            followed
+    let mut services = BTreeSet::new();
+    let mut sessions = BTreeSet::new();
+    for service in &config.services {
+        // The sessions of a forwarded service are held by its real servers.
+        let keeps_sessions = service.track == Track::Sessions && service.backends.is_none();
+        if keeps_sessions {
+            sessions.insert(service.name.clone());
         }
-    };
-    if config.router && config.service(DEFAULT_SERVICE).is_none() {
+        if keeps_sessions || tracks_tcp(config, service) {
+            services.insert(service.name.clone());
+        }
+    }
+
+    let is_default_implicit = config.service(DEFAULT_SERVICE).is_none();
+    let uses_conntrack = config.services.is_empty() || config.router || !services.is_empty();
+    if is_default_implicit && uses_conntrack {
         services.insert(DEFAULT_SERVICE.into());
     }
+
     // Waiting for a paused host helps only the TCP connections that end on it, and would delay all
     // other traffic.
-    let ends_on_host = |name: &&String| {
-        let is_forwarded = config.router && *name == DEFAULT_SERVICE
-            || config
-                .service(name)
-                .is_some_and(|service| service.backends.is_some());
-        !is_forwarded && !sessions.contains(*name)
-    };
     let reset_after = services
         .iter()
-        .filter(ends_on_host)
+        .filter(|name| !is_forwarded(config, name) && !sessions.contains(*name))
         .map(|name| (name.clone(), config.timing.reset_after))
         .collect();
+
     ConnectionTracking {
         services,
         sessions,
@@ -234,74 +224,85 @@ pub fn connection_tracking(config: &ClusterConfig) -> ConnectionTracking {
     }
 }
 
+fn tracks_tcp(config: &ClusterConfig, service: &onemac_config::Service) -> bool {
+    let has_tcp = service.protocols.is_empty() || service.protocols.contains(&Protocol::Tcp);
+    if !has_tcp || service.cut_connections {
+        return false;
+    }
+    if uses_nft_nat(service) {
+        return true;
+    }
+
+    // Real servers that reply to clients directly hold the connections themselves, and IPVS has
+    // its own table. In both cases every director sends a client to the same server. The
+    // exception is a `local` server, which on each director serves only that director's clients.
+    let only_passes_through =
+        service.backends.is_some() && !is_also_served_locally(config, service);
+    !only_passes_through && service.track != Track::Never
+}
+
+/// Returns whether a service's traffic is routed onwards or sent to real servers.
+fn is_forwarded(config: &ClusterConfig, name: &str) -> bool {
+    let is_routed = config.router && name == DEFAULT_SERVICE;
+    is_routed
+        || config
+            .service(name)
+            .is_some_and(|service| service.backends.is_some())
+}
+
 /// Returns whether nftables forwards some clients unchanged and leaves others to the director
 /// itself. If the directors are each other's real servers, their clients' connections stay in place
 /// anyway.
 fn is_also_served_locally(config: &ClusterConfig, service: &onemac_config::Service) -> bool {
-    let is_host = |address: &ServerAddress| {
-        config
-            .hosts
-            .iter()
-            .any(|host| *address == ServerAddress::Ip(host.gossip.ip()))
+    let Some(backends) = &service.backends else {
+        return false;
     };
-    service.backends.as_ref().is_some_and(|backends| {
-        let by_nft =
-            backends.method == Method::Direct && backends.effective_engine() == Engine::Nft;
-        let mut servers = backends.servers.iter().map(|server| server.address);
-        by_nft
-            && servers
-                .clone()
-                .any(|address| address == ServerAddress::Local)
-            && !servers.any(|a| is_host(&a))
-    })
+    if backends.method != Method::Direct || backends.effective_engine() != Engine::Nft {
+        return false;
+    }
+
+    let servers: Vec<_> = backends
+        .servers
+        .iter()
+        .map(|server| server.address)
+        .collect();
+    let mut directors = config.hosts.iter().map(|host| host.gossip.ip());
+    servers.contains(&ServerAddress::Local)
+        && !directors.any(|director| servers.contains(&ServerAddress::Ip(director)))
 }
 
 /// Returns whether nftables performs NAT for the service, which relies on conntrack.
 pub fn uses_nft_nat(service: &onemac_config::Service) -> bool {
-    let by_nft = |backends: &Backends| {
+    service.backends.as_ref().is_some_and(|backends| {
         backends.method == Method::Nat && backends.effective_engine() == Engine::Nft
-    };
-    service.backends.as_ref().is_some_and(by_nft)
+    })
 }
 
 /// Returns the services in a new config that take over traffic from other services in the active
 /// config.
 pub fn sources(before: &ClusterConfig, after: &ClusterConfig) -> Sources {
-    let mut sources = Sources::new();
-    let mut takes = |to: &str, from: &str| {
-        if to != from {
-            sources
-                .entry(to.to_owned())
-                .or_default()
-                .insert(from.to_owned());
-        }
-    };
     // Sample one port from each range within which no service of either config starts or ends.
-    let ranges = || {
-        before
-            .services
-            .iter()
-            .chain(&after.services)
-            .flat_map(|service| &service.ports)
-    };
-    let ports: BTreeSet<u16> = ranges()
-        .flat_map(|range| [Some(range.first), range.last.checked_add(1)])
-        .flatten()
-        .collect();
+    let mut ports = BTreeSet::new();
+    for service in before.services.iter().chain(&after.services) {
+        for range in &service.ports {
+            ports.insert(range.first);
+            ports.extend(range.last.checked_add(1));
+        }
+    }
+
     // A newly added VIP has no traffic to take over.
-    let vips: Vec<IpAddr> = after
-        .vips
-        .iter()
-        .copied()
-        .filter(|vip| before.vips.contains(vip))
-        .collect();
+    let mut vips = after.vips.clone();
+    vips.retain(|vip| before.vips.contains(vip));
+
+    let mut sources = Sources::new();
     for port in ports {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             for vip in &vips {
-                takes(
-                    service_at(after, *vip, protocol, port),
-                    service_at(before, *vip, protocol, port),
-                );
+                let old = service_at(before, *vip, protocol, port);
+                let new = service_at(after, *vip, protocol, port);
+                if new != old {
+                    sources.entry(new.into()).or_default().insert(old.into());
+                }
             }
         }
     }
@@ -311,17 +312,16 @@ pub fn sources(before: &ClusterConfig, after: &ClusterConfig) -> Sources {
 /// Returns the service that handles this port of a VIP. Traffic that is forwarded to other
 /// addresses belongs to `default`.
 pub fn service_at(config: &ClusterConfig, vip: IpAddr, protocol: Protocol, port: u16) -> &str {
-    let has = |s: &&onemac_config::Service| {
-        let is_for = config.vips.contains(&vip) && (s.vips.is_empty() || s.vips.contains(&vip));
-        is_for
-            && s.protocols.contains(&protocol)
-            && s.ports.iter().any(|range| range.contains(port))
-    };
-    config
-        .services
-        .iter()
-        .find(has)
-        .map_or(DEFAULT_SERVICE, |s| &s.name)
+    if !config.vips.contains(&vip) {
+        return DEFAULT_SERVICE;
+    }
+
+    let service = config.services.iter().find(|service| {
+        (service.vips.is_empty() || service.vips.contains(&vip))
+            && service.protocols.contains(&protocol)
+            && service.ports.iter().any(|range| range.contains(port))
+    });
+    service.map_or(DEFAULT_SERVICE, |service| &service.name)
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ pub fn ensure_served(
     let Some((service, hosts)) = lost else {
         return Ok(());
     };
+
     Err(format!(
         "no host would serve {service}: the new file assigns it to {}, where no agent is running; \
          nothing was changed. Start one of those hosts first, or run `onemac reload --force` to \
@@ -37,11 +38,13 @@ pub fn ensure_majority(
     new: &ClusterConfig,
     runs: impl Fn(&str) -> bool,
 ) -> Result<(), String> {
-    let (before, after) = (hosts(active), hosts(new));
+    let before = hosts(active);
+    let after = hosts(new);
     let running: Vec<&str> = before.iter().copied().filter(|host| runs(host)).collect();
     if !makes_majority(&before, &after, &running) {
         return Ok(());
     }
+
     Err(format!(
         "of {} hosts, only {} can be reached, and the new file would give them a quorum. If the \
          others are running behind a network partition, both sides would serve (split brain); \
@@ -64,18 +67,21 @@ fn makes_majority(before: &[&str], after: &[&str], running: &[&str]) -> bool {
 
 /// Returns the services that have no running host, each with its configured hosts.
 fn unserved(config: &ClusterConfig, runs: impl Fn(&str) -> bool) -> BTreeMap<String, Vec<String>> {
-    let all = || config.hosts.iter().map(|host| host.name.clone()).collect();
-    let hosts = |name: String| {
+    let mut unserved = BTreeMap::new();
+    for name in services(config) {
         let hosts: Vec<String> = match config.service(&name) {
-            Some(service) if service.mode == Mode::Off => return None,
+            Some(service) if service.mode == Mode::Off => continue,
             Some(service) if !service.hosts.is_empty() => {
-                service.hosts.iter().map(|h| h.name.clone()).collect()
+                service.hosts.iter().map(|host| host.name.clone()).collect()
             }
-            _ => all(),
+            _ => config.hosts.iter().map(|host| host.name.clone()).collect(),
         };
-        (!hosts.iter().any(|host| runs(host))).then_some((name, hosts))
-    };
-    services(config).into_iter().filter_map(hosts).collect()
+
+        if !hosts.iter().any(|host| runs(host)) {
+            unserved.insert(name, hosts);
+        }
+    }
+    unserved
 }
 
 /// Returns an error if a config changes keys that cannot change while the cluster is running.
@@ -95,7 +101,9 @@ pub fn ensure_reloadable(
             .hosts
             .iter()
             .find(|new| new.gossip == known.gossip && new.name != known.name);
-        if let Some(successor) = successor.filter(|_| runs(&known.name)) {
+        if let Some(successor) = successor
+            && runs(&known.name)
+        {
             return Err(format!(
                 "{0} would take over the gossip address of {1}, breaking its connections; nothing \
                  was changed. First remove {1} from the file, reload, and wait for its agent to \
@@ -103,34 +111,40 @@ pub fn ensure_reloadable(
                 successor.name, known.name
             ));
         }
+
+        // Copy the permitted changes, so that the comparison below does not find them.
         match new.host(&known.name) {
             Some(host) if known.name == me && host.interface == device => {
-                known.interface = device.into()
+                known.interface = device.into();
             }
             Some(host) if known.name != me && !runs(&known.name) => known.gossip = host.gossip,
             _ => {}
         }
     }
+
     let keys = needs_restart(&before, new, me);
-    let moved = if let [RestartKey::Gossip(host)] = &keys[..] {
-        Some(host.as_str())
+    if keys.is_empty() {
+        Ok(())
     } else {
-        None
-    };
-    Err(match moved.filter(|moved| *moved != me) {
-        _ if keys.is_empty() => return Ok(()),
-        Some(moved) => format!(
+        Err(describe_restart(&keys, active, me))
+    }
+}
+
+/// Tells the operator how to change keys that a reload cannot change.
+fn describe_restart(keys: &[RestartKey], active: &ClusterConfig, me: &str) -> String {
+    match keys {
+        [RestartKey::Gossip(moved)] if moved != me => format!(
             "{moved} is still running at its old gossip address and may have connections; nothing \
              was changed. Run `systemctl stop onemac` there, then try again"
         ),
         // `auto` derives the MAC from the first VIP.
-        None if keys.contains(&RestartKey::Mac) => format!(
+        _ if keys.contains(&RestartKey::Mac) => format!(
             "the new file would change the cluster MAC, which is not possible while the cluster \
              is running; nothing was changed. To keep the current one, set `mac: {}`. To change \
              it, stop all agents and start them with the new file",
             active.mac
         ),
-        None => format!(
+        _ => format!(
             "{} cannot be changed by a reload; nothing was changed. Copy the file to every host, \
              then run `systemctl restart onemac` on each in turn",
             keys.iter()
@@ -138,7 +152,7 @@ pub fn ensure_reloadable(
                 .collect::<Vec<_>>()
                 .join(", ")
         ),
-    })
+    }
 }
 
 /// A config key that a reload cannot change.
@@ -166,57 +180,64 @@ impl std::fmt::Display for RestartKey {
 /// enough.
 pub fn needs_restart(before: &ClusterConfig, after: &ClusterConfig, me: &str) -> Vec<RestartKey> {
     let mut keys = Vec::new();
-    let other = |key: &str| RestartKey::Other(key.to_owned());
-    let mut differ = |key: RestartKey, differs: bool| {
-        if differs {
-            keys.push(key);
-        }
-    };
-    differ(other("cluster"), before.cluster != after.cluster);
-    differ(
-        other("secret_file"),
-        before.secret_file != after.secret_file,
-    );
-    differ(RestartKey::Mac, before.mac != after.mac);
-    differ(other("link"), before.link != after.link);
-    differ(other("slices"), before.slices != after.slices);
-    differ(other("affinity"), before.affinity != after.affinity);
-    for service in services(after)
-        .iter()
-        .filter(|name| services(before).contains(name))
-    {
-        // Hosts switch one at a time, so during the change a client would map to different slices
-        // on different hosts.
-        let differs = affinity(before, service) != affinity(after, service);
-        differ(
-            other(&format!("affinity of {service}")),
-            differs && before.affinity == after.affinity,
-        );
+    keys.extend(if_changed("cluster", &before.cluster, &after.cluster));
+    keys.extend(if_changed(
+        "secret_file",
+        &before.secret_file,
+        &after.secret_file,
+    ));
+    if before.mac != after.mac {
+        keys.push(RestartKey::Mac);
     }
-    differ(other("router"), before.router != after.router);
-    differ(other("xdp"), before.xdp != after.xdp);
-    differ(other("partition"), before.partition != after.partition);
-    differ(
-        other("timing.heartbeat"),
-        before.timing.heartbeat != after.timing.heartbeat,
-    );
-    differ(
-        other("timing.lease"),
-        before.timing.lease != after.timing.lease,
-    );
+    keys.extend(if_changed("link", &before.link, &after.link));
+    keys.extend(if_changed("slices", &before.slices, &after.slices));
+    keys.extend(changed_affinities(before, after));
+    keys.extend(if_changed("router", &before.router, &after.router));
+    keys.extend(if_changed("xdp", &before.xdp, &after.xdp));
+    keys.extend(if_changed("partition", &before.partition, &after.partition));
+    keys.extend(if_changed(
+        "timing.heartbeat",
+        &before.timing.heartbeat,
+        &after.timing.heartbeat,
+    ));
+    keys.extend(if_changed(
+        "timing.lease",
+        &before.timing.lease,
+        &after.timing.lease,
+    ));
+
     for host in &after.hosts {
-        if let Some(known) = before.host(&host.name) {
-            differ(
-                RestartKey::Gossip(host.name.clone()),
-                host.gossip != known.gossip,
-            );
-            differ(
-                other(&format!("interface of {}", host.name)),
-                host.name == me && host.interface != known.interface,
-            );
+        let Some(known) = before.host(&host.name) else {
+            continue;
+        };
+        if host.gossip != known.gossip {
+            keys.push(RestartKey::Gossip(host.name.clone()));
+        }
+        if host.name == me && host.interface != known.interface {
+            keys.push(RestartKey::Other(format!("interface of {me}")));
         }
     }
     keys
+}
+
+fn if_changed<T: PartialEq>(key: &str, before: &T, after: &T) -> Option<RestartKey> {
+    (before != after).then(|| RestartKey::Other(key.into()))
+}
+
+/// Returns the changed `affinity` keys. Hosts switch one at a time, so during the change a client
+/// would map to different slices on different hosts.
+fn changed_affinities(before: &ClusterConfig, after: &ClusterConfig) -> Vec<RestartKey> {
+    if before.affinity != after.affinity {
+        return vec![RestartKey::Other("affinity".into())];
+    }
+
+    let old_services = services(before);
+    services(after)
+        .iter()
+        .filter(|service| old_services.contains(service))
+        .filter(|service| affinity(before, service) != affinity(after, service))
+        .map(|service| RestartKey::Other(format!("affinity of {service}")))
+        .collect()
 }
 
 #[cfg(test)]

@@ -32,24 +32,27 @@ impl Applied {
         &mut self,
         node: &Node,
         me: &str,
-        in_force: &HashedConfig,
-        (text, new): (&str, &HashedConfig),
+        active: &HashedConfig,
+        text: &str,
+        new: &HashedConfig,
     ) {
         if self.offline.is_empty() {
             self.former.clear();
         }
-        if in_force.common != new.common && !self.former.contains(&in_force.full_id) {
-            self.former.extend([in_force.full_id, in_force.common]);
-            self.former
-                .drain(..self.former.len().saturating_sub(FORMER_MAX));
+        if active.common != new.common && !self.former.contains(&active.full_id) {
+            self.former.extend([active.full_id, active.common]);
+            let excess = self.former.len().saturating_sub(FORMER_MAX);
+            self.former.drain(..excess);
         }
+
         self.offline = new
             .hosts
             .iter()
             .filter(|host| *host != me && !node.is_peer_alive(host))
             .cloned()
             .collect();
-        (self.text, self.name) = (text.into(), new.full_id);
+        self.text = text.into();
+        self.name = new.full_id;
     }
 
     /// Returns whether this is the record of `config`.
@@ -82,17 +85,24 @@ impl Applied {
 
     /// Returns the hosts that have come back and need the text now. Hosts that came back with a
     /// config other than a replaced one are dropped from the list.
-    pub fn returned_hosts(&mut self, node: &Node, in_force: &HashedConfig) -> Vec<String> {
-        let is_former = |host: &String| {
+    pub fn returned_hosts(&mut self, node: &Node, active: &HashedConfig) -> Vec<String> {
+        self.offline.retain(|host| {
             node.live_report(host)
-                .map(|r| self.former.contains(&r.config))
-        };
-        self.offline.retain(|host| is_former(host) != Some(false));
-        let is_ours =
-            in_force.full_id == self.name && node.state().is_serving() && node.staged().is_none();
-        let needs = |host: &&String| {
-            is_ours && is_former(host) == Some(true) && node.supports(host, Capability::Apply)
-        };
-        self.offline.iter().filter(needs).cloned().collect()
+                .is_none_or(|report| self.former.contains(&report.config))
+        });
+
+        let is_serving_it =
+            self.is_for(active) && node.state().is_serving() && node.staged().is_none();
+        if !is_serving_it {
+            return Vec::new();
+        }
+
+        self.offline
+            .iter()
+            .filter(|host| {
+                node.live_report(host).is_some() && node.supports(host, Capability::Apply)
+            })
+            .cloned()
+            .collect()
     }
 }

@@ -9,82 +9,100 @@ use crate::core_config::{DEFAULT_SERVICE, services, table};
 /// Returns one line for each kind of change: hosts, VIPs, services, other keys, and the share of
 /// clients that move to another host when all hosts are healthy.
 pub fn describe(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
-    let mut lines = Vec::new();
-    let mut add_change = |what: &str, names: Vec<String>| {
-        lines.extend((!names.is_empty()).then(|| format!("{what}: {}", names.join(", "))));
-    };
-    let hosts = |of: &ClusterConfig, not: &ClusterConfig| {
-        of.hosts
-            .iter()
-            .map(|h| h.name.clone())
-            .filter(|name| not.host(name).is_none())
-            .collect()
-    };
-    add_change("added hosts", hosts(after, before));
-    add_change("removed hosts", hosts(before, after));
-    let vips = |of: &ClusterConfig, not: &ClusterConfig| {
-        of.vips
-            .iter()
-            .filter(|vip| !not.vips.contains(vip))
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-    };
-    let (added_vips, removed_vips) = (vips(after, before), vips(before, after));
-    // A change of `vips` may also concern only their order or prefix lengths.
-    let names_vips = !added_vips.is_empty() || !removed_vips.is_empty();
-    add_change("added VIPs", added_vips);
-    add_change("removed VIPs", removed_vips);
-    let weighed = after.hosts.iter().filter_map(|host| {
-        let was = before.host(&host.name)?.weight;
-        (was != host.weight).then(|| format!("{} from {was} to {}", host.name, host.weight))
-    });
-    add_change("weights", weighed.collect());
-    let (old, new) = (services(before), services(after));
-    let (kept, added): (Vec<String>, _) = new.iter().cloned().partition(|name| old.contains(name));
-    add_change("added services", added);
-    add_change(
-        "removed services",
-        old.iter()
-            .filter(|name| !new.contains(name))
-            .cloned()
-            .collect(),
-    );
-    let changed = kept
+    let old_hosts = host_names(before);
+    let new_hosts = host_names(after);
+
+    let added_vips = difference(&after.vips, &before.vips);
+    let removed_vips = difference(&before.vips, &after.vips);
+
+    let old_services = services(before);
+    let new_services = services(after);
+    let mut kept_services = new_services.clone();
+    kept_services.retain(|name| old_services.contains(name));
+    let mut changed_services = kept_services.clone();
+    changed_services.retain(|name| before.service(name) != after.service(name));
+    let moved_clients = kept_services
         .iter()
-        .filter(|name| before.service(name) != after.service(name));
-    add_change("changed services", changed.cloned().collect());
-    let digests = |config: &ClusterConfig| keys::digests(&config.to_yaml(), &[0; 32]);
-    let other = keys::differing_keys(&digests(before), &digests(after)).into_iter();
-    let is_described =
-        |key: &str| ["hosts", "services"].contains(&key) || key == "vips" && names_vips;
-    add_change(
-        "other changed keys",
-        other
-            .filter(|key| !is_described(key))
-            .map(Into::into)
-            .collect(),
-    );
-    let moves = kept.iter().filter_map(|service| {
-        let all = |of: &ClusterConfig| {
-            table(
-                of,
-                service,
-                &of.hosts.iter().map(|h| h.name.clone()).collect::<Vec<_>>(),
-            )
-        };
-        let (from, to) = (all(before), all(after));
-        let moved = (0..after.slices)
-            .filter(|slice| from.owner(*slice) != to.owner(*slice))
-            .count();
-        (moved > 0).then(|| {
-            format!(
-                "{} % of {service}",
-                (moved * 100).div_ceil(after.slices as usize)
-            )
-        })
-    });
-    add_change("clients that move to another host", moves.collect());
-    lines
+        .filter_map(|service| describe_moved_share(before, after, service))
+        .collect();
+
+    let mut described_keys = vec!["hosts", "services"];
+    // A change of `vips` may also concern only their order or prefix lengths.
+    if !added_vips.is_empty() || !removed_vips.is_empty() {
+        described_keys.push("vips");
+    }
+    let other_keys = difference(&changed_keys(before, after), &described_keys);
+
+    let changes = [
+        ("added hosts", difference(&new_hosts, &old_hosts)),
+        ("removed hosts", difference(&old_hosts, &new_hosts)),
+        ("added VIPs", added_vips),
+        ("removed VIPs", removed_vips),
+        ("weights", describe_weights(before, after)),
+        ("added services", difference(&new_services, &old_services)),
+        ("removed services", difference(&old_services, &new_services)),
+        ("changed services", changed_services),
+        ("other changed keys", other_keys),
+        ("clients that move to another host", moved_clients),
+    ];
+    changes
+        .into_iter()
+        .filter(|(_, items)| !items.is_empty())
+        .map(|(label, items)| format!("{label}: {}", items.join(", ")))
+        .collect()
+}
+
+fn host_names(config: &ClusterConfig) -> Vec<String> {
+    config.hosts.iter().map(|host| host.name.clone()).collect()
+}
+
+/// Returns the items that are not in `excluded`, as text.
+fn difference<T: PartialEq + ToString>(items: &[T], excluded: &[T]) -> Vec<String> {
+    items
+        .iter()
+        .filter(|item| !excluded.contains(item))
+        .map(ToString::to_string)
+        .collect()
+}
+
+fn changed_keys(before: &ClusterConfig, after: &ClusterConfig) -> Vec<&'static str> {
+    let old_digests = keys::digests(&before.to_yaml(), &[0; 32]);
+    let new_digests = keys::digests(&after.to_yaml(), &[0; 32]);
+    keys::differing_keys(&old_digests, &new_digests)
+}
+
+fn describe_weights(before: &ClusterConfig, after: &ClusterConfig) -> Vec<String> {
+    let mut changes = Vec::new();
+    for new in &after.hosts {
+        if let Some(old) = before.host(&new.name)
+            && old.weight != new.weight
+        {
+            changes.push(format!(
+                "{} from {} to {}",
+                new.name, old.weight, new.weight
+            ));
+        }
+    }
+    changes
+}
+
+/// Describes the share of a service's slices that get a new owner, if any do.
+fn describe_moved_share(
+    before: &ClusterConfig,
+    after: &ClusterConfig,
+    service: &str,
+) -> Option<String> {
+    let old_table = table(before, service, &host_names(before));
+    let new_table = table(after, service, &host_names(after));
+    let moved = (0..after.slices)
+        .filter(|slice| old_table.owner(*slice) != new_table.owner(*slice))
+        .count();
+    if moved == 0 {
+        return None;
+    }
+
+    let percent = (moved * 100).div_ceil(after.slices as usize);
+    Some(format!("{percent} % of {service}"))
 }
 
 /// Describes the connections that a change will break. An implicit `default` service does not track
@@ -94,23 +112,25 @@ pub fn describe_broken_connections(
     after: &ConnectionTracking,
     sources: &Sources,
 ) -> String {
-    let Some(from) = sources
-        .get(DEFAULT_SERVICE)
-        .filter(|_| !after.services.contains(DEFAULT_SERVICE))
-    else {
+    if after.services.contains(DEFAULT_SERVICE) {
+        return String::new();
+    }
+    let Some(from) = sources.get(DEFAULT_SERVICE) else {
         return String::new();
     };
+
     let lost: Vec<&str> = from
         .intersection(&before.services)
         .map(String::as_str)
         .collect();
-    match lost.is_empty() {
-        true => String::new(),
-        false => format!(
+    if lost.is_empty() {
+        String::new()
+    } else {
+        format!(
             "; open connections to the ports that {} loses will break, unless you first add `- {{ \
              name: default }}` to `services`",
             lost.join(", ")
-        ),
+        )
     }
 }
 

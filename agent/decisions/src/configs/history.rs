@@ -25,16 +25,16 @@ impl History {
         if self.digest == config.common {
             return self;
         }
+
         let Generation { number, lineage } = self.generation;
-        let hash = blake3::hash(
-            &[
-                &config.common.0[..],
-                &number.to_le_bytes(),
-                &lineage.to_le_bytes(),
-            ]
-            .concat(),
-        );
+        let seed = [
+            &config.common.0[..],
+            &number.to_le_bytes(),
+            &lineage.to_le_bytes(),
+        ];
+        let hash = blake3::hash(&seed.concat());
         let lineage = u64::from_le_bytes(std::array::from_fn(|i| hash.as_bytes()[i]));
+
         History {
             digest: config.common,
             generation: Generation { number: 0, lineage },
@@ -44,9 +44,11 @@ impl History {
     /// Gives a config that was just activated by `apply` or `reload` a higher number than all other
     /// known configs.
     pub(super) fn advance(&mut self, node: &Node, config: &HashedConfig) {
-        if std::mem::replace(&mut self.digest, config.common) == config.common {
+        if self.digest == config.common {
             return;
         }
+        self.digest = config.common;
+
         let others = node
             .generations()
             .filter(|(_, is_ours)| !is_ours)
@@ -56,6 +58,7 @@ impl History {
             number: newest.number.saturating_add(1),
             ..newest
         };
+
         self.adopt(node);
     }
 
@@ -67,6 +70,9 @@ impl History {
             .filter(|(_, is_ours)| *is_ours)
             .map(|(generation, _)| generation);
         let newest = same.fold(self.generation, Ord::max);
-        std::mem::replace(&mut self.generation, newest) != newest
+
+        let has_changed = newest != self.generation;
+        self.generation = newest;
+        has_changed
     }
 }

@@ -29,9 +29,9 @@ pub struct IdScheme {
     /// Whether host-local keys are excluded from the ID.
     common: bool,
     /// Whether a host with protocol version 7 is alive.
-    has_earlier: bool,
+    has_legacy_peer: bool,
     /// The time since which such a host has had a different active or staged config.
-    waits: Option<Time>,
+    legacy_differs_since: Option<Time>,
     due: Time,
 }
 
@@ -54,73 +54,68 @@ pub struct HashedConfig {
 impl HashedConfig {
     /// Computes the digests using `hash_key`, whose first bytes are the seed.
     pub fn new(config: ClusterConfig, hash_key: &[u8; 32]) -> Self {
-        let name = |text: &str| {
-            let digest = blake3::keyed_hash(hash_key, text.as_bytes());
-            ConfigId(std::array::from_fn(|i| digest.as_bytes()[i]))
-        };
         let text = config.to_yaml();
-        let common = ClusterConfig {
+        let without_local_keys = ClusterConfig {
             metrics: None,
             on_event: Vec::new(),
             ..config.clone()
-        }
-        .to_yaml();
-        let keys = keys::digests(&text, hash_key);
-        let hosts = config.hosts.iter().map(|host| host.name.clone()).collect();
+        };
+
         HashedConfig {
+            hosts: config.hosts.iter().map(|host| host.name.clone()).collect(),
+            full_id: id_of(&text, hash_key),
+            common: id_of(&without_local_keys.to_yaml(), hash_key),
+            keys: keys::digests(&text, hash_key),
             config: Arc::new(config),
-            hosts,
-            full_id: name(&text),
-            common: name(&common),
-            keys,
         }
     }
 }
 
+fn id_of(text: &str, hash_key: &[u8; 32]) -> ConfigId {
+    let digest = blake3::keyed_hash(hash_key, text.as_bytes());
+    ConfigId(std::array::from_fn(|i| digest.as_bytes()[i]))
+}
+
 impl IdScheme {
     /// Derives IDs in the same way as a previous agent whose active config had the ID `last`.
-    pub fn resume(last: Option<ConfigId>, named: &HashedConfig) -> Self {
+    pub fn resume(last: Option<ConfigId>, config: &HashedConfig) -> Self {
         IdScheme {
-            common: last != Some(named.full_id) && last == Some(named.common),
+            common: last != Some(config.full_id) && last == Some(config.common),
             ..IdScheme::default()
         }
     }
 
     /// Returns the ID of a config.
-    pub fn config_id(&self, named: &HashedConfig) -> ConfigId {
+    pub fn config_id(&self, config: &HashedConfig) -> ConfigId {
         if self.common {
-            named.common
+            config.common
         } else {
-            named.full_id
+            config.full_id
         }
     }
 
     /// Starts excluding host-local keys, unless a host with protocol version 7 is alive. Returns
     /// whether they are excluded.
     pub fn exclude_local_keys(&mut self) -> bool {
-        self.common |= !self.has_earlier;
+        self.common |= !self.has_legacy_peer;
         self.due = Time::default();
         self.common
     }
 
     /// Updates the ID scheme to match the other hosts in the active config. Returns whether it is
     /// time to compare IDs.
-    pub fn update(&mut self, now: Time, node: &Node, in_force: &HashedConfig) -> bool {
+    pub fn update(&mut self, now: Time, node: &Node, active: &HashedConfig) -> bool {
         if now < self.due {
             return false;
         }
         self.due = now + UPDATE_INTERVAL;
-        let other = |host: &Host| {
-            let (report, details) = (node.live_report(&host.name)?, node.details_of(&host.name));
-            Some(PeerConfig {
-                protocol_version: details.protocol,
-                keys: &details.config_keys,
-                names: [Some(report.config), report.staged],
-            })
-        };
-        let others: Vec<PeerConfig<'_>> = in_force.config.hosts.iter().filter_map(other).collect();
-        let short = Some(in_force.common).filter(|name| *name != in_force.full_id);
-        self.decide(now, node.config(), short, &in_force.keys, &others);
+
+        let hosts = active.config.hosts.iter();
+        let others: Vec<_> = hosts
+            .filter_map(|host| PeerConfig::of(node, host))
+            .collect();
+        let short = Some(active.common).filter(|name| *name != active.full_id);
+        self.decide(now, node.config(), short, &active.keys, &others);
         true
     }
 
@@ -129,30 +124,33 @@ impl IdScheme {
     fn decide(
         &mut self,
         now: Time,
-        in_force: ConfigId,
+        active: ConfigId,
         short: Option<ConfigId>,
         keys: &[u32],
         others: &[PeerConfig<'_>],
     ) {
-        let agrees = |other: &PeerConfig<'_>| other.names == [Some(in_force), None];
-        let earlier = || {
-            others
-                .iter()
-                .filter(|other| !Capability::ConfigKeys.is_in(other.protocol_version))
-        };
-        self.has_earlier = earlier().next().is_some();
-        self.waits = self.waits.or(Some(now)).filter(|_| !earlier().all(agrees));
+        self.has_legacy_peer = others.iter().any(PeerConfig::is_legacy);
+        let legacy_peer_differs = others
+            .iter()
+            .any(|other| other.is_legacy() && !other.has_only(active));
+        if legacy_peer_differs {
+            self.legacy_differs_since.get_or_insert(now);
+        } else {
+            self.legacy_differs_since = None;
+        }
+
         if self.common {
             self.common = self
-                .waits
+                .legacy_differs_since
                 .is_none_or(|since| now.since(since) < LEGACY_PEER_GRACE);
-        } else if !self.has_earlier {
-            let differs = others
+        } else if !self.has_legacy_peer {
+            let local_keys_differ = others
                 .iter()
                 .any(|other| keys::differ_only_in_local_keys(keys, other.keys));
             let has_short = short
                 .is_some_and(|name| others.iter().any(|other| other.names.contains(&Some(name))));
-            self.common = differs || !others.iter().all(agrees) && has_short;
+            let all_agree = others.iter().all(|other| other.has_only(active));
+            self.common = local_keys_differ || (has_short && !all_agree);
         }
     }
 }
@@ -166,6 +164,28 @@ struct PeerConfig<'a> {
     keys: &'a [u32],
     /// The IDs of its active and staged configs.
     names: [Option<ConfigId>; 2],
+}
+
+impl<'a> PeerConfig<'a> {
+    fn of(node: &'a Node, host: &Host) -> Option<Self> {
+        let report = node.live_report(&host.name)?;
+        let details = node.details_of(&host.name);
+        Some(PeerConfig {
+            protocol_version: details.protocol,
+            keys: &details.config_keys,
+            names: [Some(report.config), report.staged],
+        })
+    }
+
+    /// Returns whether the peer can only derive IDs from the full text.
+    fn is_legacy(&self) -> bool {
+        !Capability::ConfigKeys.is_in(self.protocol_version)
+    }
+
+    /// Returns whether this config is active on the peer, and none is staged.
+    fn has_only(&self, config: ConfigId) -> bool {
+        self.names == [Some(config), None]
+    }
 }
 
 #[cfg(test)]

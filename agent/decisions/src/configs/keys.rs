@@ -28,24 +28,27 @@ const LOCAL_KEYS: [&str; 2] = ["metrics", "on_event"];
 /// Returns the digest of each key in a serialised config, or 0 for a missing key. Digests are only
 /// comparable between hosts with the same secret and seed.
 pub fn digests(text: &str, hash_key: &[u8; 32]) -> Vec<u32> {
-    let section = |key: &str| {
-        let begin = text.match_indices(key).map(|(at, _)| at).find(|&at| {
-            (at == 0 || text[..at].ends_with('\n')) && text[at + key.len()..].starts_with(':')
-        })?;
-        let rest = &text[begin..];
-        let end = rest
-            .match_indices('\n')
-            .map(|(at, _)| at + 1)
-            .find(|&at| !rest[at..].starts_with(' '));
-        Some(&rest[..end.unwrap_or(rest.len())])
-    };
-    let digest = |text: &str| {
-        let digest = blake3::keyed_hash(hash_key, text.as_bytes());
-        u32::from_le_bytes([0, 1, 2, 3].map(|i| digest.as_bytes()[i]))
-    };
     KEYS.iter()
-        .map(|key| section(key).map_or(0, digest))
+        .map(|key| section(text, key).map_or(0, |section| digest(section, hash_key)))
         .collect()
+}
+
+/// Returns the line that starts with a top-level key, and the indented lines that follow it.
+fn section<'a>(text: &'a str, key: &str) -> Option<&'a str> {
+    let (start, _) = text.match_indices(key).find(|&(at, _)| {
+        let starts_line = at == 0 || text[..at].ends_with('\n');
+        starts_line && text[at + key.len()..].starts_with(':')
+    })?;
+    let rest = &text[start..];
+
+    let mut line_starts = rest.match_indices('\n').map(|(at, _)| at + 1);
+    let end = line_starts.find(|&at| !rest[at..].starts_with(' '));
+    Some(&rest[..end.unwrap_or(rest.len())])
+}
+
+fn digest(text: &str, hash_key: &[u8; 32]) -> u32 {
+    let hash = blake3::keyed_hash(hash_key, text.as_bytes());
+    u32::from_le_bytes(std::array::from_fn(|i| hash.as_bytes()[i]))
 }
 
 /// Compares digests and returns the keys in which two configs differ. The list is empty if that is
@@ -55,6 +58,7 @@ pub fn differing_keys(ours: &[u32], theirs: &[u32]) -> Vec<&'static str> {
         // The cluster names must be equal, or the hosts would be ignoring each other.
         return vec!["the `seed` in the secret files"];
     }
+
     let pairs = KEYS.into_iter().zip(ours.iter().zip(theirs));
     pairs
         .filter(|(_, (ours, theirs))| ours != theirs)
