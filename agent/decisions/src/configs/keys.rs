@@ -77,6 +77,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn keys_match_the_schema() {
+        let schema: serde_json::Value = onemac_config::json_schema().parse().unwrap();
+        let mut in_schema = Vec::from_iter(schema["properties"].as_object().unwrap().keys());
+        in_schema.sort_unstable();
+        let mut listed = KEYS;
+        listed.sort_unstable();
+
+        assert_eq!(in_schema, listed, "append new top-level keys to `KEYS`");
+        assert!(LOCAL_KEYS.iter().all(|key| KEYS.contains(key)));
+    }
+
+    #[test]
     fn detects_differing_keys() {
         let of = |hosts: &str, more: &str| {
             let text =
