@@ -35,7 +35,11 @@ use crate::message::AUTH_HEADER_LEN;
 
 /// Length of the header before the body, in bytes.
 pub const HEADER: usize = AUTH_HEADER_LEN;
+/// Length of the header fields before the MAC, and the offsets of the numbers among them.
 const SIGNED: usize = 25;
+const SENDER_NONCE_OFFSET: usize = 1;
+const RECEIVER_NONCE_OFFSET: usize = 9;
+const COUNTER_OFFSET: usize = 17;
 
 /// Maximum number of retired nonces remembered per sender. Each restart of the sender's agent
 /// retires one.
@@ -138,20 +142,20 @@ impl Authenticator {
     /// Replaces the keys, keeping the peers' nonces and counters.
     pub fn set_keys(&mut self, keys: Vec<Key>) {
         self.keys = keys;
-        self.sessions
-            .values_mut()
-            .for_each(|session| session.since_greeting = GREETING_EVERY);
+        for session in self.sessions.values_mut() {
+            session.since_greeting = GREETING_EVERY;
+        }
     }
 
     /// Returns the secrets that a peer uses and accepts.
     pub fn peer_secrets(&self, peer: SocketAddr) -> PeerSecrets {
-        let known = self.sessions.get(&peer);
-        known
-            .map(|p| PeerSecrets {
-                last: p.last_secret,
-                accepts: p.accepts.clone(),
-            })
-            .unwrap_or_default()
+        let Some(session) = self.sessions.get(&peer) else {
+            return PeerSecrets::default();
+        };
+        PeerSecrets {
+            last: session.last_secret,
+            accepts: session.accepts.clone(),
+        }
     }
 
     /// Returns whether it is time to send the peer another greeting that advertises the accepted
@@ -171,37 +175,37 @@ impl Authenticator {
     /// Builds a signed datagram for `to`.
     pub fn sign(&mut self, to: SocketAddr, kind: Kind, body: &[u8]) -> Vec<u8> {
         let session = self.sessions.entry(to).or_default();
-        let theirs = session.nonce;
-        let key = session.choose(&self.keys);
+        let their_nonce = session.nonce;
+        let key_index = session.choose_key(&self.keys);
         session.since_greeting += 1;
         if kind != Kind::Hello {
-            return self.write(to, kind, theirs, key, body);
+            return self.write(to, kind, their_nonce, key_index, body);
         }
+
         session.since_greeting = 0;
-        let accepted: Vec<u8> = self.keys.iter().flat_map(|key| key.id.0).collect();
-        self.write(to, kind, theirs, key, &accepted)
+        let accepted_ids: Vec<u8> = self.keys.iter().flat_map(|key| key.id.0).collect();
+        self.write(to, kind, their_nonce, key_index, &accepted_ids)
     }
 
     fn write(
         &mut self,
         to: SocketAddr,
         kind: Kind,
-        theirs: u64,
-        key: usize,
+        their_nonce: u64,
+        key_index: usize,
         body: &[u8],
     ) -> Vec<u8> {
         let session = self.sessions.entry(to).or_default();
         session.sent += 1;
+        let our_nonce = self.nonce.wrapping_add(session.resets);
+
         let mut datagram = Vec::with_capacity(HEADER + body.len());
         datagram.push(kind as u8);
-        for number in [
-            self.nonce.wrapping_add(session.resets),
-            theirs,
-            session.sent,
-        ] {
-            datagram.extend_from_slice(&number.to_le_bytes());
-        }
-        let key = self.keys.get(key).map_or(&[0; 32], |key| &key.gossip);
+        datagram.extend_from_slice(&our_nonce.to_le_bytes());
+        datagram.extend_from_slice(&their_nonce.to_le_bytes());
+        datagram.extend_from_slice(&session.sent.to_le_bytes());
+
+        let key = self.keys.get(key_index).map_or(&[0; 32], |key| &key.gossip);
         let mac = mac(key, self.me, to, &datagram, body);
         datagram.extend_from_slice(&mac);
         datagram.extend_from_slice(body);
@@ -212,22 +216,22 @@ impl Authenticator {
     /// The reply echoes the sender's nonce without assuming that the nonce is still current. It is
     /// never larger than `datagram`.
     pub fn sign_greeting(&mut self, to: SocketAddr, datagram: &[u8]) -> Vec<u8> {
-        let theirs = datagram.get(1..9).map_or(0, number);
-        let key = self.find_signing_key(to, datagram).unwrap_or(0);
-        self.write(to, Kind::Hello, theirs, key, &[])
+        let their_nonce = datagram
+            .get(SENDER_NONCE_OFFSET..RECEIVER_NONCE_OFFSET)
+            .map_or(0, read_u64);
+        let key_index = self.find_signing_key(to, datagram).unwrap_or(0);
+        self.write(to, Kind::Hello, their_nonce, key_index, &[])
     }
 
     /// Returns the index of the key that signed a datagram from `from`, if it is one of ours.
     fn find_signing_key(&self, from: SocketAddr, datagram: &[u8]) -> Option<usize> {
         let (header, body) = datagram.split_at_checked(HEADER)?;
         let found: Mac = header[SIGNED..].try_into().ok()?;
-        let made_with = |key: &Key| {
-            is_authentic(
-                mac(&key.gossip, from, self.me, &header[..SIGNED], body),
-                found,
-            )
-        };
-        self.keys.iter().position(made_with)
+
+        self.keys.iter().position(|key| {
+            let expected = mac(&key.gossip, from, self.me, &header[..SIGNED], body);
+            is_authentic(expected, found)
+        })
     }
 
     /// Verifies a datagram received from `from`.
@@ -239,20 +243,30 @@ impl Authenticator {
         let Some(kind) = Kind::from_byte(header[0]) else {
             return Verified::Forged;
         };
-        let [theirs, ours, counter] = [1, 9, 17].map(|at| number(&header[at..]));
+
+        let their_nonce = read_u64(&header[SENDER_NONCE_OFFSET..]);
+        let our_nonce = read_u64(&header[RECEIVER_NONCE_OFFSET..]);
+        let counter = read_u64(&header[COUNTER_OFFSET..]);
+
         let session = self.sessions.entry(from).or_default();
-        if ours != self.nonce.wrapping_add(session.resets) {
+        if our_nonce != self.nonce.wrapping_add(session.resets) {
             return Verified::NeedsGreeting;
         }
-        if session.retired.iter().any(|(nonce, _)| *nonce == theirs) {
+        if session
+            .retired
+            .iter()
+            .any(|(nonce, _)| *nonce == their_nonce)
+        {
             return Verified::Replay;
         }
-        if session.nonce != theirs {
-            session.restart(theirs);
+
+        if session.nonce != their_nonce {
+            session.restart(their_nonce);
         }
         if !session.accept(counter) {
             return Verified::Replay;
         }
+
         // Only the newest datagram updates this state, because a reordered one is out of date.
         if counter == session.newest {
             session.last_secret = Some(self.keys[key].id);
@@ -276,38 +290,51 @@ impl Session {
                 self.retired.pop_front();
             }
         }
-        (self.nonce, self.newest, self.seen) = (nonce, 0, 0);
+
+        self.nonce = nonce;
+        self.newest = 0;
+        self.seen = 0;
+
         // The new run may use different secrets.
-        (self.last_secret, self.accepts) = (None, Vec::new());
+        self.last_secret = None;
+        self.accepts = Vec::new();
     }
 
     /// Chooses the first key that the peer accepts. If that is unknown, tries each key in turn.
-    fn choose(&self, keys: &[Key]) -> usize {
-        let accepted = |key: &Key| match self.accepts.is_empty() {
-            true => Some(key.id) == self.last_secret,
-            false => self.accepts.contains(&key.id),
-        };
-        let turn = || self.sent as usize % keys.len().max(1);
-        keys.iter().position(accepted).unwrap_or_else(turn)
+    fn choose_key(&self, keys: &[Key]) -> usize {
+        let accepted = keys.iter().position(|key| self.accepts_secret(key.id));
+        accepted.unwrap_or_else(|| self.sent as usize % keys.len().max(1))
     }
 
+    fn accepts_secret(&self, id: SecretId) -> bool {
+        if self.accepts.is_empty() {
+            self.last_secret == Some(id)
+        } else {
+            self.accepts.contains(&id)
+        }
+    }
+
+    /// Records a counter in the replay window. Returns false if it is a duplicate or too old.
     fn accept(&mut self, counter: u64) -> bool {
         if counter > self.newest {
             let ahead = counter - self.newest;
-            self.seen = if ahead < 64 { self.seen << ahead } else { 0 } | 1;
+            let shifted = if ahead < 64 { self.seen << ahead } else { 0 };
+            self.seen = shifted | 1;
             self.newest = counter;
             return true;
         }
+
         let behind = self.newest - counter;
-        let new = behind < 64 && self.seen & (1 << behind) == 0;
-        if new {
+        let is_new = behind < 64 && self.seen & (1 << behind) == 0;
+        if is_new {
             self.seen |= 1 << behind;
         }
-        new
+        is_new
     }
 }
 
-fn number(bytes: &[u8]) -> u64 {
+/// Reads a little-endian number from the first eight bytes.
+fn read_u64(bytes: &[u8]) -> u64 {
     bytes[..8]
         .iter()
         .rev()
@@ -326,6 +353,7 @@ fn mac(key: &[u8; 32], from: SocketAddr, to: SocketAddr, header: &[u8], body: &[
             .update(&ip.octets())
             .update(&address.port().to_le_bytes());
     }
+
     hasher.update(header).update(body);
     frames::mac(&hasher.finalize())
 }

@@ -90,22 +90,25 @@ fn latest_messages<'a>(
     authenticator: &FrameAuthenticator,
     senders: &mut Senders,
 ) -> Vec<&'a [u8]> {
-    let (mut latest, mut messages) = (BTreeMap::new(), Vec::new());
+    let mut latest = BTreeMap::new();
+    let mut messages = Vec::new();
     for frame in frames.iter().rev().map(AsRef::as_ref) {
-        let beats = match content(frame).and_then(exchange::origin) {
+        let heartbeat = match content(frame).and_then(exchange::origin) {
             Some((host, stamp, Some(exchange::HEARTBEAT))) => Some((host, stamp)),
             _ => None,
         };
-        if beats
-            .is_some_and(|(host, stamp)| latest.get(host).is_some_and(|latest| stamp <= *latest))
+        if let Some((host, stamp)) = heartbeat
+            && latest.get(host).is_some_and(|latest| stamp <= *latest)
         {
             continue;
         }
+
         if let Some(message) = senders.accept_frame(now, frame, authenticator) {
-            latest.extend(beats);
+            latest.extend(heartbeat);
             messages.push(message);
         }
     }
+
     messages.reverse();
     messages
 }
@@ -129,45 +132,66 @@ impl Senders {
         frame: &'a [u8],
         authenticator: &FrameAuthenticator,
     ) -> Option<&'a [u8]> {
-        let note = |list: &mut BTreeSet<String>, host: Option<&str>| {
-            if list.len() < MAX_SENDERS {
-                list.extend(host.map(str::to_owned));
-            }
-        };
-        let host = |content| Header::read(content).map(|(header, _)| header.host);
         match authenticator.verify(frame) {
-            Verified::Ours(content) => {
-                let last = (now, source(frame));
-                match self.marked.get_mut(host(content)?) {
-                    Some(marked) => *marked = last,
-                    None => {
-                        if self.marked.len() >= MAX_SENDERS {
-                            self.marked.clear();
-                        }
-                        self.marked.insert(host(content)?.to_owned(), last);
-                    }
+            Verified::Ours(message) => {
+                self.record_marked(now, sender(message)?, source(frame));
+                Some(message)
+            }
+            Verified::Unmarked(message) => match sender(message) {
+                Some(host) if self.marks_from_other_machine(now, host, source(frame)) => {
+                    self.record_other_cluster(host);
+                    None
                 }
-                return Some(content);
+                _ => Some(message),
+            },
+            Verified::OtherCluster(message) => {
+                self.record_other_cluster(sender(message)?);
+                None
             }
-            Verified::Unmarked(content) => {
-                let is_other = |(at, from): &(Time, [u8; 6])| {
-                    now.since(*at) < MARK_TIMEOUT && *from != source(frame)
-                };
-                let marks = |host| self.marked.get(host).is_some_and(is_other);
-                if !host(content).is_some_and(marks) {
-                    return Some(content);
-                }
-                note(&mut self.other_cluster, host(content));
+            Verified::Forged => {
+                self.record_other_secret(frame);
+                None
             }
-            Verified::OtherCluster(content) => note(&mut self.other_cluster, host(content)),
-            Verified::Forged if self.other_secret.len() < MAX_SENDERS => {
-                self.other_secret
-                    .extend(serving(frame).map(|(host, part)| (host.to_owned(), part)));
-            }
-            Verified::Forged => {}
         }
-        None
     }
+
+    fn record_marked(&mut self, now: Time, host: &str, source: [u8; 6]) {
+        if let Some(marked) = self.marked.get_mut(host) {
+            *marked = (now, source);
+            return;
+        }
+
+        if self.marked.len() >= MAX_SENDERS {
+            self.marked.clear();
+        }
+        self.marked.insert(host.to_owned(), (now, source));
+    }
+
+    /// Returns whether a host has recently sent marked frames from an address other than `source`.
+    fn marks_from_other_machine(&self, now: Time, host: &str, source: [u8; 6]) -> bool {
+        self.marked
+            .get(host)
+            .is_some_and(|(at, mac)| now.since(*at) < MARK_TIMEOUT && *mac != source)
+    }
+
+    fn record_other_cluster(&mut self, host: &str) {
+        if self.other_cluster.len() < MAX_SENDERS {
+            self.other_cluster.insert(host.to_owned());
+        }
+    }
+
+    fn record_other_secret(&mut self, frame: &[u8]) {
+        if self.other_secret.len() < MAX_SENDERS
+            && let Some((host, role)) = serving(frame)
+        {
+            self.other_secret.insert(host.to_owned(), role);
+        }
+    }
+}
+
+/// Returns the name of the host that created a message.
+fn sender(message: &[u8]) -> Option<&str> {
+    Header::read(message).map(|(header, _)| header.host)
 }
 
 /// Returns the source MAC address of a frame.
@@ -197,20 +221,25 @@ impl Newest {
         let Some((host, stamp, kind)) = exchange::origin(message) else {
             return false;
         };
-        let is_piece = kind == Some(exchange::FRAGMENT);
+        let is_fragment = kind == Some(exchange::FRAGMENT);
+
         match self.0.get_mut(host) {
-            Some(newest) if stamp.incarnation < newest.incarnation => {}
-            newest if is_piece => return newest.is_none_or(|newest| *newest <= stamp),
-            Some(newest) if *newest < stamp => *newest = stamp,
-            Some(_) => return false,
+            Some(newest) if stamp.incarnation < newest.incarnation => true,
+            Some(newest) if is_fragment => stamp >= *newest,
+            Some(newest) if stamp <= *newest => false,
+            Some(newest) => {
+                *newest = stamp;
+                true
+            }
+            None if is_fragment => true,
             None => {
                 if self.0.len() >= MAX_SENDERS {
                     self.0.clear();
                 }
                 self.0.insert(host.to_owned(), stamp);
+                true
             }
         }
-        true
     }
 }
 

@@ -81,7 +81,7 @@ impl Message {
 /// Length of the fixed part of the header, which precedes the host name, in bytes. It is the same
 /// in all versions and contains:
 /// - the version
-/// - the host's role ([`Part`]): 0 for none, 1 for about to serve, 2 for serving
+/// - the host's role ([`ServingRole`]): 0 for none, 1 for about to serve, 2 for serving
 /// - the host's incarnation and the report's sequence number (8 bytes each, little-endian)
 /// - the length of the host name
 const HEADER: usize = 19;
@@ -107,9 +107,11 @@ impl<'a> Header<'a> {
             ServingRole::Candidate => 1,
             ServingRole::Serving => 2,
         };
+
         let mut bytes = vec![self.version, part];
         bytes.extend_from_slice(&self.stamp.incarnation.to_le_bytes());
         bytes.extend_from_slice(&self.stamp.seq.to_le_bytes());
+
         // The configuration limits host names to 63 characters.
         let name = &self.host.as_bytes()[..self.host.len().min(255)];
         bytes.push(name.len() as u8);
@@ -121,14 +123,10 @@ impl<'a> Header<'a> {
     pub fn read(bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
         let (header, rest) = bytes.split_first_chunk::<HEADER>()?;
         let (host, rest) = rest.split_at_checked(header[HEADER - 1].into())?;
-        let number = |at: usize| {
-            header[at..]
-                .first_chunk()
-                .map(|bytes| u64::from_le_bytes(*bytes))
-        };
+
         let stamp = Stamp {
-            incarnation: number(2)?,
-            seq: number(10)?,
+            incarnation: u64::from_le_bytes(*header[2..].first_chunk()?),
+            seq: u64::from_le_bytes(*header[10..].first_chunk()?),
         };
         let part = match header[1] {
             0 => ServingRole::None,
@@ -136,6 +134,7 @@ impl<'a> Header<'a> {
             // It is safest to assume that a host with an unknown role is serving.
             _ => ServingRole::Serving,
         };
+
         let header = Header {
             version: header[0],
             part,

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use onemac_core::time::Time;
 
-use super::{Authenticator, Kind, Session, Verified, number};
+use super::{
+    Authenticator, COUNTER_OFFSET, Kind, SENDER_NONCE_OFFSET, Session, Verified, read_u64,
+};
 
 /// Minimum interval between two greetings to a host. Any greeting starts a handshake with the
 /// host's current run, regardless of which datagram triggered it, so a flood of replayed datagrams
@@ -23,6 +25,7 @@ impl Authenticator {
         if !self.knows_peer(to) {
             return (None, self.sign(to, Kind::Hello, &[]));
         }
+
         let greeting = self
             .greeting_due(to)
             .then(|| self.sign(to, Kind::Hello, &[]));
@@ -38,6 +41,7 @@ impl Authenticator {
     ) -> (Verified<'a>, Option<Vec<u8>>) {
         let was_known = self.knows_peer(from);
         let verified = self.verify(from, datagram);
+
         let greeting = match verified {
             Verified::New(..) => {
                 self.sessions.entry(from).or_default().accepted_at = now;
@@ -45,9 +49,13 @@ impl Authenticator {
                 // arrived.
                 (!was_known).then(|| self.sign(from, Kind::Hello, &[]))
             }
-            Verified::NeedsGreeting => self
-                .may_greet(now, from)
-                .then(|| self.sign_greeting(from, datagram)),
+            Verified::NeedsGreeting => {
+                if self.may_greet(now, from) {
+                    Some(self.sign_greeting(from, datagram))
+                } else {
+                    None
+                }
+            }
             Verified::Replay => {
                 self.reset_if_locked_out(now, from, datagram);
                 None
@@ -62,12 +70,14 @@ impl Authenticator {
     /// after those of the current run. Our nonce for the peer changes, which invalidates every
     /// datagram sent so far and makes it safe to forget the retired nonces.
     fn reset_if_locked_out(&mut self, now: Time, peer: SocketAddr, datagram: &[u8]) {
+        let their_nonce = read_u64(&datagram[SENDER_NONCE_OFFSET..]);
+        let counter = read_u64(&datagram[COUNTER_OFFSET..]);
+
         let session = self.sessions.entry(peer).or_default();
-        let [theirs, counter] = [1, 17].map(|at| number(&datagram[at..]));
         let is_new = session
             .retired
             .iter()
-            .any(|(nonce, newest)| *nonce == theirs && counter > *newest);
+            .any(|(nonce, newest)| *nonce == their_nonce && counter > *newest);
         if is_new && now.since(session.accepted_at) >= RESET_DELAY {
             *session = Session {
                 sent: session.sent,

@@ -85,6 +85,7 @@ impl Body {
         let mut report = report.clone();
         report.stamp.seq = 0;
         let heard = take(&mut report.heard);
+
         let names = heard
             .iter()
             .map(|(name, stamp)| (name.as_str(), *stamp))
@@ -96,28 +97,24 @@ impl Body {
             heard: names,
         };
         let bytes = postcard::to_extend(&content, Vec::new()).ok()?;
+        if bytes.len() > MAX_BODY_LEN {
+            return None;
+        }
+
         let Content {
-            runs,
-            mut report,
-            heard: names,
-            ..
+            runs, mut report, ..
         } = content;
-        let acknowledged = names.len();
-        drop(names);
         report.heard = heard;
-        let (digest, report) = (digest(&bytes), Arc::new(report));
-        let view = report.view;
-        let body = Body {
-            digest,
+        Some(Body {
+            digest: digest(&bytes),
             bytes,
             run,
             runs,
-            report,
-            view,
-            acknowledged,
+            view: report.view,
+            acknowledged: report.heard.len(),
             place: None,
-        };
-        (body.bytes.len() <= MAX_BODY_LEN).then_some(body)
+            report: Arc::new(report),
+        })
     }
 
     /// Parses a body with the given digest on behalf of host `reader`. Returns `None` if it is
@@ -130,16 +127,20 @@ impl Body {
             report,
             heard,
         } = content;
-        let possible = report.stamp.is_valid() && heard.iter().all(|(_, stamp)| stamp.is_valid());
-        if !rest.is_empty() || !possible {
+        let has_valid_stamps =
+            report.stamp.is_valid() && heard.iter().all(|(_, stamp)| stamp.is_valid());
+        if !rest.is_empty() || !has_valid_stamps {
             return None;
         }
+
         let place = heard.iter().position(|(name, _)| *name == reader);
         let place = place.map(|nth| AckPosition {
             nth,
             was: heard[nth].1,
         });
-        let (acknowledged, view) = (heard.len(), report.view);
+        let acknowledged = heard.len();
+        let view = report.view;
+
         Some(Body {
             digest,
             run,
@@ -159,32 +160,31 @@ impl Body {
         if !has_same_body(report, base) {
             return None;
         }
-        let state = STATES.iter().position(|state| *state == report.state)? as u8;
-        let flag = |holds: bool, flag: u8| if holds { flag } else { 0 };
-        let other_view = report.view.filter(|_| report.view != self.view);
-        let mut changes = Vec::with_capacity(1 + 2 * report.heard.len());
-        changes.push(
-            state
-                | flag(report.isolated, ISOLATED)
-                | flag(report.candidate, CANDIDATE)
-                | flag(report.view.is_some(), HAS_VIEW)
-                | flag(other_view.is_some(), OTHER_VIEW),
-        );
-        changes.extend(other_view.iter().flat_map(|view| view.0));
-        for (was, is) in base.heard.values().zip(report.heard.values()) {
-            match is.incarnation.checked_sub(was.incarnation)? {
-                0 => {
-                    let growth = is
-                        .seq
-                        .checked_sub(was.seq)
-                        .filter(|&growth| growth < GROWTH_MAX)?;
-                    changes = postcard::to_extend(&growth, changes).ok()?;
-                }
-                later => {
-                    changes = postcard::to_extend(&(GROWTH_MAX + later, is.seq), changes).ok()?
-                }
-            }
+
+        let other_view = report.view.filter(|view| Some(*view) != self.view);
+        let mut flags = STATES.iter().position(|state| *state == report.state)? as u8;
+        if report.isolated {
+            flags |= ISOLATED;
         }
+        if report.candidate {
+            flags |= CANDIDATE;
+        }
+        if report.view.is_some() {
+            flags |= HAS_VIEW;
+        }
+        if other_view.is_some() {
+            flags |= OTHER_VIEW;
+        }
+
+        let mut changes = Vec::with_capacity(1 + 2 * report.heard.len());
+        changes.push(flags);
+        if let Some(view) = other_view {
+            changes.extend(view.0);
+        }
+        for (old, new) in base.heard.values().zip(report.heard.values()) {
+            changes = append_ack(changes, *old, *new)?;
+        }
+
         (changes.len() <= CHANGES_MAX).then_some(changes)
     }
 
@@ -197,48 +197,40 @@ impl Body {
         if self.report.stamp.incarnation != stamp.incarnation {
             return None;
         }
+
         let (&flags, mut acks) = changes.split_first()?;
-        let has = |flag: u8| flags & flag != 0;
         let state = *STATES.get(usize::from(flags & STATE))?;
-        let mut view = self.view.filter(|_| has(HAS_VIEW));
-        if has(OTHER_VIEW) {
+        let isolated = flags & ISOLATED != 0;
+        let candidate = flags & CANDIDATE != 0;
+        let view = if flags & OTHER_VIEW != 0 {
             let (other, rest) = acks.split_first_chunk()?;
-            (view, acks) = (Some(ViewId(*other)), rest);
-        }
+            acks = rest;
+            Some(ViewId(*other))
+        } else if flags & HAS_VIEW != 0 {
+            self.view
+        } else {
+            None
+        };
+
         let mut acknowledged = None;
         for nth in 0..self.acknowledged {
-            let number = read_varint(&mut acks)?;
-            let later = number.checked_sub(GROWTH_MAX);
-            let seq = if later.is_some() {
-                read_varint(&mut acks)?
-            } else {
-                number
-            };
-            if let Some(AckPosition { was, .. }) = self.place.filter(|place| place.nth == nth) {
-                acknowledged = Some(match later {
-                    Some(later) => Stamp {
-                        incarnation: was.incarnation.checked_add(later)?,
-                        seq,
-                    },
-                    None => Stamp {
-                        seq: was.seq.checked_add(seq)?,
-                        ..was
-                    },
-                });
+            let change = AckChange::read(&mut acks)?;
+            if let Some(place) = self.place
+                && place.nth == nth
+            {
+                acknowledged = Some(change.apply_to(place.was)?);
             }
         }
         if !acks.is_empty() || acknowledged.is_some_and(|stamp| !stamp.is_valid()) {
             return None;
         }
-        let (isolated, candidate) = (has(ISOLATED), has(CANDIDATE));
-        let Report {
-            state: was,
-            isolated: was_isolated,
-            candidate: was_candidate,
-            view: old,
-            ..
-        } = *self.report;
-        if (was, was_isolated, was_candidate, old) != (state, isolated, candidate, view) {
+
+        let old = &self.report;
+        let has_changed = old.state != state
+            || old.isolated != isolated
+            || old.candidate != candidate
+            || old.view != view;
+        if has_changed {
             let before = Report::clone(&self.report);
             self.report = Arc::new(Report {
                 state,
@@ -248,10 +240,57 @@ impl Body {
                 ..before
             });
         }
+
         Some(ReceivedReport {
             report: Arc::clone(&self.report),
             stamp,
             acknowledged,
+        })
+    }
+}
+
+/// Appends the [`AckChange`] from `old` to `new`, or returns `None` if it cannot be encoded.
+fn append_ack(changes: Vec<u8>, old: Stamp, new: Stamp) -> Option<Vec<u8>> {
+    let later_by = new.incarnation.checked_sub(old.incarnation)?;
+    if later_by > 0 {
+        return postcard::to_extend(&(GROWTH_MAX + later_by, new.seq), changes).ok();
+    }
+
+    let growth = new.seq.checked_sub(old.seq)?;
+    if growth >= GROWTH_MAX {
+        return None;
+    }
+    postcard::to_extend(&growth, changes).ok()
+}
+
+/// How an acknowledgement has changed since the body was created.
+enum AckChange {
+    SameIncarnation { growth: u64 },
+    LaterIncarnation { later_by: u64, seq: u64 },
+}
+
+impl AckChange {
+    fn read(bytes: &mut &[u8]) -> Option<Self> {
+        let number = read_varint(bytes)?;
+        if number < GROWTH_MAX {
+            return Some(Self::SameIncarnation { growth: number });
+        }
+        Some(Self::LaterIncarnation {
+            later_by: number - GROWTH_MAX,
+            seq: read_varint(bytes)?,
+        })
+    }
+
+    fn apply_to(self, old: Stamp) -> Option<Stamp> {
+        Some(match self {
+            Self::SameIncarnation { growth } => Stamp {
+                seq: old.seq.checked_add(growth)?,
+                ..old
+            },
+            Self::LaterIncarnation { later_by, seq } => Stamp {
+                incarnation: old.incarnation.checked_add(later_by)?,
+                seq,
+            },
         })
     }
 }
@@ -280,17 +319,47 @@ struct AckPosition {
 
 /// Returns whether two reports differ only in fields that a heartbeat carries. The destructuring
 /// names every field, so that a new one cannot be overlooked.
-#[rustfmt::skip]
 fn has_same_body(a: &Report, b: &Report) -> bool {
     let Report {
-        host, stamp, config, mac, state: _, weight, isolated: _, candidate: _, view: _, drained, health_failures, holds, no_delivery, delivery,
-        staged, claims, relayed, ready, moving, left, heard,
+        host,
+        stamp,
+        config,
+        mac,
+        state: _,
+        weight,
+        isolated: _,
+        candidate: _,
+        view: _,
+        drained,
+        health_failures,
+        holds,
+        no_delivery,
+        delivery,
+        staged,
+        claims,
+        relayed,
+        ready,
+        moving,
+        left,
+        heard,
     } = a;
+
     stamp.incarnation == b.stamp.incarnation
-        && (*mac, *weight, *no_delivery) == (b.mac, b.weight, b.no_delivery)
-        && (config, staged, host) == (&b.config, &b.staged, &b.host)
-        && (drained, health_failures, holds, delivery) == (&b.drained, &b.health_failures, &b.holds, &b.delivery)
-        && (claims, relayed, ready, moving, left) == (&b.claims, &b.relayed, &b.ready, &b.moving, &b.left)
+        && *mac == b.mac
+        && *weight == b.weight
+        && *no_delivery == b.no_delivery
+        && *config == b.config
+        && *staged == b.staged
+        && *host == b.host
+        && *drained == b.drained
+        && *health_failures == b.health_failures
+        && *holds == b.holds
+        && *delivery == b.delivery
+        && *claims == b.claims
+        && *relayed == b.relayed
+        && *ready == b.ready
+        && *moving == b.moving
+        && *left == b.left
         && heard.keys().eq(b.heard.keys())
 }
 

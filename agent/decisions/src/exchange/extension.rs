@@ -19,16 +19,18 @@ pub fn append(mut runs: Vec<RunId>, details: &Details) -> Vec<RunId> {
     if *details == Details::UNKNOWN {
         return runs;
     }
+
     let content =
         postcard::to_extend(&Layout::from(details.clone()), vec![0; 2]).unwrap_or_default();
     let length = (content.len() - 2) as u16;
     let bytes = [&length.to_le_bytes(), &content[2..]].concat();
+
     runs.push(MARK);
-    runs.extend(bytes.chunks(size_of::<RunId>()).map(|chunk| {
-        let mut cell = RunId::default();
-        cell[..chunk.len()].copy_from_slice(chunk);
-        cell
-    }));
+    for chunk in bytes.chunks(size_of::<RunId>()) {
+        let mut entry = RunId::default();
+        entry[..chunk.len()].copy_from_slice(chunk);
+        runs.push(entry);
+    }
     runs
 }
 
@@ -42,6 +44,7 @@ pub fn decode(list: &[RunId]) -> Details {
     let content = bytes
         .split_first_chunk()
         .and_then(|(length, rest)| rest.get(..u16::from_le_bytes(*length).into()));
+
     // A later release may have appended more fields.
     let Some(Ok((v8, rest))) = content.map(postcard::take_from_bytes) else {
         return Details::UNKNOWN;

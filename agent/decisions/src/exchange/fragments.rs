@@ -16,15 +16,14 @@ const COUNT_MAX: usize = MAX_BODY_LEN.div_ceil(1000);
 /// Splits a body into fragments of at most `room` bytes, or larger ones if there would otherwise be
 /// more than [`COUNT_MAX`].
 pub fn split(body: &[u8], room: usize) -> Vec<Vec<u8>> {
-    let chunks = body.chunks(
-        room.saturating_sub(HEADER)
-            .max(body.len().div_ceil(COUNT_MAX))
-            .max(1),
-    );
+    let min_size = body.len().div_ceil(COUNT_MAX).max(1);
+    let chunks = body.chunks(room.saturating_sub(HEADER).max(min_size));
+
     let count = chunks.len() as u16;
-    let piece =
-        |(index, bytes): (u16, &[u8])| [&index.to_le_bytes(), &count.to_le_bytes(), bytes].concat();
-    (0..count).zip(chunks).map(piece).collect()
+    (0..count)
+        .zip(chunks)
+        .map(|(index, bytes)| [&index.to_le_bytes(), &count.to_le_bytes(), bytes].concat())
+        .collect()
 }
 
 /// A partially reassembled body.
@@ -46,15 +45,16 @@ impl PartialBody {
         piece: &[u8],
     ) -> Option<Vec<u8>> {
         let (header, bytes) = piece.split_first_chunk::<HEADER>()?;
-        let number = |at: usize| usize::from(u16::from_le_bytes([header[at], header[at + 1]]));
-        let (index, count) = (number(0), number(2));
+        let index = usize::from(u16::from_le_bytes([header[0], header[1]]));
+        let count = usize::from(u16::from_le_bytes([header[2], header[3]]));
         if index >= count || count > COUNT_MAX {
             return None;
         }
-        let known = slot
+
+        let is_same_body = slot
             .as_ref()
-            .is_some_and(|partial| (partial.digest, partial.pieces.len()) == (digest, count));
-        if !known {
+            .is_some_and(|partial| partial.digest == digest && partial.pieces.len() == count);
+        if !is_same_body {
             if slot.as_ref().is_some_and(|partial| partial.stamp >= stamp) {
                 return None;
             }
@@ -64,15 +64,13 @@ impl PartialBody {
                 pieces: vec![None; count],
             });
         }
+
         let partial = slot.as_mut()?;
         partial.stamp = partial.stamp.max(stamp);
         *partial.pieces.get_mut(index)? = Some(bytes.to_vec());
-        let body = partial
-            .pieces
-            .iter()
-            .map(Option::as_deref)
-            .collect::<Option<Vec<_>>>()?
-            .concat();
+
+        let all_pieces: Option<Vec<_>> = partial.pieces.iter().map(Option::as_deref).collect();
+        let body = all_pieces?.concat();
         *slot = None;
         (body.len() <= MAX_BODY_LEN && self::digest(&body) == digest).then_some(body)
     }

@@ -63,27 +63,29 @@ pub struct Heartbeat {
 }
 
 impl Heartbeat {
-    pub fn write(&self, host: &str, kind: u8) -> Vec<u8> {
-        let Heartbeat {
-            version,
-            stamp,
-            part,
-            digest,
-            ..
-        } = *self;
-        let mut bytes = Header {
-            version,
-            part,
-            stamp,
+    /// Encodes the start of every message: the header, the message type and the body's digest.
+    fn write_prefix(&self, host: &str, kind: u8) -> Vec<u8> {
+        let header = Header {
+            version: self.version,
+            part: self.part,
+            stamp: self.stamp,
             host,
-        }
-        .write();
+        };
+
+        let mut bytes = header.write();
         bytes.push(kind);
-        bytes.extend_from_slice(&digest);
+        bytes.extend_from_slice(&self.digest);
+        bytes
+    }
+
+    pub fn write(&self, host: &str, kind: u8) -> Vec<u8> {
+        let mut bytes = self.write_prefix(host, kind);
+
         bytes.push(self.missing.len() as u8);
         for &(tag, missing) in &self.missing {
             bytes.extend_from_slice(&(tag | missing as u16).to_le_bytes());
         }
+
         bytes.extend_from_slice(&(self.changes.len() as u16).to_le_bytes());
         bytes.extend_from_slice(&self.changes);
         bytes
@@ -92,32 +94,27 @@ impl Heartbeat {
     /// Parses a heartbeat and returns it along with the remaining bytes.
     pub fn read<'a>(header: &Header<'_>, bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
         let (digest, bytes) = bytes.split_first_chunk()?;
+
         let (count, bytes) = bytes.split_first()?;
         let (missing, bytes) = bytes.split_at_checked(usize::from(*count) * 2)?;
-        let entry = |entry: &[u8]| {
-            let entry = u16::from_le_bytes([entry[0], entry[1]]);
-            (entry & TAG, ALL[usize::from(entry & !TAG)])
-        };
-        let missing = missing.chunks_exact(2).map(entry).collect();
+        let missing = missing
+            .chunks_exact(2)
+            .map(|bytes| u16::from_le_bytes([bytes[0], bytes[1]]))
+            .map(|entry| (entry & TAG, ALL[usize::from(entry & !TAG)]))
+            .collect();
+
         let (length, bytes) = bytes.split_first_chunk()?;
         let (changes, rest) = bytes.split_at_checked(u16::from_le_bytes(*length).into())?;
-        let Header {
-            version,
-            stamp,
-            part,
-            ..
-        } = *header;
-        Some((
-            Heartbeat {
-                version,
-                stamp,
-                part,
-                digest: *digest,
-                missing,
-                changes: changes.to_vec(),
-            },
-            rest,
-        ))
+
+        let heartbeat = Heartbeat {
+            version: header.version,
+            stamp: header.stamp,
+            part: header.part,
+            digest: *digest,
+            missing,
+            changes: changes.to_vec(),
+        };
+        Some((heartbeat, rest))
     }
 
     /// Returns the messages that carry this heartbeat and its body, each at most `room` bytes long.
@@ -125,31 +122,18 @@ impl Heartbeat {
         let Some(body) = body else {
             return vec![self.write(host, HEARTBEAT)];
         };
+
         let mut whole = self.write(host, HEARTBEAT_WITH_BODY);
         if whole.len() + body.bytes.len() <= room {
             whole.extend_from_slice(&body.bytes);
             return vec![whole];
         }
-        let Heartbeat {
-            version,
-            stamp,
-            part,
-            digest,
-            ..
-        } = *self;
-        let mut head = Header {
-            version,
-            part,
-            stamp,
-            host,
+
+        let mut messages = vec![self.write(host, HEARTBEAT)];
+        let prefix = self.write_prefix(host, FRAGMENT);
+        for fragment in fragments::split(&body.bytes, room.saturating_sub(prefix.len())) {
+            messages.push([&prefix[..], &fragment].concat());
         }
-        .write();
-        head.push(FRAGMENT);
-        head.extend_from_slice(&digest);
-        let pieces = fragments::split(&body.bytes, room.saturating_sub(head.len()));
-        let pieces = pieces.iter().map(|piece| [&head[..], piece].concat());
-        std::iter::once(self.write(host, HEARTBEAT))
-            .chain(pieces)
-            .collect()
+        messages
     }
 }

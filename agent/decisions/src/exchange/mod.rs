@@ -111,6 +111,20 @@ pub struct Outgoing {
     pub anti_entropy: Option<Vec<u8>>,
 }
 
+/// The agent that reads a message.
+#[derive(Clone, Copy)]
+struct Reader<'a> {
+    host: &'a str,
+    run: RunId,
+}
+
+/// Whether this host's broadcast frames reach a peer.
+enum FrameDelivery {
+    Works,
+    Fails,
+    Unknown,
+}
+
 /// State of all messages sent and received by this host.
 pub struct Exchange {
     /// The protocol version of this host's messages.
@@ -132,7 +146,7 @@ pub struct Exchange {
     /// Whether the current body has been sent to all hosts.
     body_sent: bool,
     /// Digest of the last body passed to chitchat.
-    spread: Option<Digest>,
+    published_digest: Option<Digest>,
     /// Round-robin index into the hosts that our frames may not reach, which selects the next one
     /// to get a datagram.
     next_unknown: usize,
@@ -163,7 +177,7 @@ impl Exchange {
             body: None,
             heartbeat: None,
             body_sent: false,
-            spread: None,
+            published_digest: None,
             next_unknown: 0,
             in_time_since: now,
             last_sent: now,
@@ -213,85 +227,94 @@ impl Exchange {
         (report, details): (&Report, &Details),
         to: &Recipients,
     ) -> Option<Outgoing> {
-        let all = *to == Recipients::All;
+        let to_all = *to == Recipients::All;
+
         // An agent that was too busy to send was also too busy to receive, so missing messages may
         // be queued in its sockets.
         if now.since(self.last_sent) > self.timing.heartbeat * 3 / 2 {
             self.in_time_since = now;
         }
+
         let report = &*self.with_former_incarnations(now, report);
         let changes = self.changes(report, details)?;
         let body = self.body.clone()?;
-        let missing = self
-            .others
-            .iter()
-            .chain(self.unlisted_hosts(now))
-            .filter_map(|other| {
-                let missing = self.missing(now, other)?;
-                Some((tag(other), missing))
-            });
-        let missing = missing.take(MISSING_MAX).collect();
-        let part = report.serving_role();
+        let heartbeat = Heartbeat {
+            version: self.version,
+            stamp: report.stamp,
+            part: report.serving_role(),
+            digest: body.digest,
+            missing: self.missing_list(now),
+            changes,
+        };
+
         // Resend the body with a final message, which no host can request again. Also resend it
         // when our serving role changes, because hosts that are missing the body act on that role
         // too.
         let is_last = report.state == HostState::Left;
-        let awaits_resume = all && self.may_have_paused_peer(now);
-        if is_last
-            || awaits_resume
-            || self
-                .heartbeat
-                .as_ref()
-                .is_some_and(|before| before.part != part)
-        {
+        let awaits_resume = to_all && self.may_have_paused_peer(now);
+        let has_new_role = self
+            .heartbeat
+            .as_ref()
+            .is_some_and(|before| before.part != heartbeat.part);
+        if is_last || awaits_resume || has_new_role {
             self.body_sent = false;
         }
-        let heartbeat = Heartbeat {
-            version: self.version,
-            stamp: report.stamp,
-            part,
-            digest: body.digest,
-            missing,
-            changes,
-        };
-        let whole = || {
-            [
-                heartbeat.write(&self.me, HEARTBEAT_WITH_BODY),
-                body.bytes.clone(),
-            ]
-            .concat()
-        };
-        let anti_entropy = (all && self.spread != Some(body.digest)).then(whole);
-        if all {
+
+        let mut anti_entropy = None;
+        if to_all && self.published_digest != Some(body.digest) {
+            let mut message = heartbeat.write(&self.me, HEARTBEAT_WITH_BODY);
+            message.extend_from_slice(&body.bytes);
+            anti_entropy = Some(message);
+        }
+
+        if to_all {
             self.detect_small_mtu(now);
             self.detect_missed_frames(now);
         }
+
         let room = if awaits_resume {
             SMALL
         } else {
             self.max_message_size(now)
         };
-        let messages = heartbeat.messages(&self.me, Some(&*body).filter(|_| !self.body_sent), room);
+        let unsent_body = if self.body_sent { None } else { Some(&*body) };
+        let messages = heartbeat.messages(&self.me, unsent_body, room);
         let unicast_to = match to {
             Recipients::One(host) => vec![host.clone()],
             Recipients::All if self.dedicated_network || is_last => self.others.clone(),
             Recipients::All => self.unicast_targets(now),
         };
+
         self.heartbeat = Some(heartbeat);
-        self.body_sent |= all;
-        if all {
-            self.spread = Some(body.digest);
-            self.last_sent = now;
-            self.congested = self.is_congested(now);
-            let is_late = now == self.in_time_since || self.is_backing_off(now);
-            self.unicasts_left = if is_late { 0 } else { UNICASTS_MAX };
+        if to_all {
+            self.record_broadcast(now, body.digest);
         }
         Some(Outgoing {
             messages,
-            broadcast: all,
+            broadcast: to_all,
             unicast_to,
             anti_entropy,
         })
+    }
+
+    /// Returns a heartbeat's list of the hosts whose messages do not reach this host.
+    fn missing_list(&self, now: Time) -> Vec<(u16, Missing)> {
+        let hosts = self.others.iter().chain(self.unlisted_hosts(now));
+        hosts
+            .filter_map(|host| self.missing(now, host).map(|missing| (tag(host), missing)))
+            .take(MISSING_MAX)
+            .collect()
+    }
+
+    /// Records that a heartbeat went to all hosts, and sets the limits until the next one.
+    fn record_broadcast(&mut self, now: Time, body: Digest) {
+        self.body_sent = true;
+        self.published_digest = Some(body);
+        self.last_sent = now;
+
+        self.congested = self.is_congested(now);
+        let is_late = now == self.in_time_since || self.is_backing_off(now);
+        self.unicasts_left = if is_late { 0 } else { UNICASTS_MAX };
     }
 
     /// Adds the previous incarnations of hosts whose clocks jumped backwards to a report, if the
@@ -321,10 +344,14 @@ impl Exchange {
         let mut runs: Vec<RunId> = self.peers.values().flat_map(Peer::runs).collect();
         runs.sort_unstable();
         let runs = extension::append(runs, details);
-        let fits = self.body.as_ref().filter(|body| body.runs == runs);
-        if let Some(changes) = fits.and_then(|body| body.changes(report)) {
+
+        if let Some(body) = &self.body
+            && body.runs == runs
+            && let Some(changes) = body.changes(report)
+        {
             return Some(changes);
         }
+
         let body = Arc::new(Body::new(report, self.run, runs)?);
         let changes = body.changes(report);
         self.body = Some(body);
@@ -332,7 +359,9 @@ impl Exchange {
         if self.others.len() >= LARGE_CLUSTER {
             // While many hosts are joining, peers miss each body because it is new, not because it
             // is too large.
-            self.peers.values_mut().for_each(|peer| peer.missed = 0);
+            for peer in self.peers.values_mut() {
+                peer.body_misses = 0;
+            }
         }
         changes
     }
@@ -341,36 +370,35 @@ impl Exchange {
     /// MTU. Each of their heartbeats counts once, so a host that has paused does not seem to keep
     /// asking.
     fn detect_small_mtu(&mut self, now: Time) {
-        for peer in self
-            .peers
-            .values_mut()
-            .filter(|peer| peer.last_received() >= Some(self.last_sent))
-        {
-            let misses = peer.proven && peer.missing_from(self.tag) == Some(Missing::Body);
-            peer.missed = if misses {
-                peer.missed.saturating_add(1)
+        for peer in self.peers.values_mut() {
+            if peer.last_received() < Some(self.last_sent) {
+                continue;
+            }
+
+            let misses_body = peer.proven && peer.missing_from(self.tag) == Some(Missing::Body);
+            peer.body_misses = if misses_body {
+                peer.body_misses.saturating_add(1)
             } else {
                 0
             };
-            if peer.missed >= TRIES {
+            if peer.body_misses >= TRIES {
                 peer.small_mtu_until = Some(now + SMALL_MTU_PERIOD);
             }
         }
     }
 
     fn detect_missed_frames(&mut self, now: Time) {
-        let running = || {
-            self.peers
-                .values()
-                .filter(|it| it.proven && self.is_recent(now, it.last_received()))
-        };
-        let misses = |peer: &&Peer| {
+        let running = self
+            .peers
+            .values()
+            .filter(|peer| self.is_running(now, peer));
+        let missing_frames = running.clone().filter(|peer| {
             matches!(
                 peer.missing_from(self.tag),
                 Some(Missing::Frames | Missing::Direct)
             )
-        };
-        self.peers_miss_frames = running().filter(misses).count() * 4 > running().count();
+        });
+        self.peers_miss_frames = missing_frames.count() * 4 > running.count();
     }
 
     /// Returns whether a peer in a small cluster has fallen silent within the last two expiries.
@@ -392,11 +420,7 @@ impl Exchange {
 
     /// Returns the size in bytes of the largest message that reaches all hosts.
     fn max_message_size(&self, now: Time) -> usize {
-        if self
-            .peers
-            .values()
-            .any(|peer| Some(now) < peer.small_mtu_until)
-        {
+        if self.small_mtu_hosts(now).next().is_some() {
             SMALL
         } else {
             MAX_PAYLOAD_LEN
@@ -405,53 +429,73 @@ impl Exchange {
 
     /// Returns the hosts that large messages do not reach.
     pub fn small_mtu_hosts(&self, now: Time) -> impl Iterator<Item = &str> {
-        let is_narrow = move |peer: &Peer| Some(now) < peer.small_mtu_until;
         self.peers
             .iter()
-            .filter(move |(_, peer)| is_narrow(peer))
+            .filter(move |(_, peer)| peer.small_mtu_until.is_some_and(|until| now < until))
             .map(|(host, _)| host.as_str())
     }
 
     /// Returns the hosts that do not receive our frames, plus a few of those for which this is
     /// unknown.
     fn unicast_targets(&mut self, now: Time) -> Vec<String> {
-        let (mut unreached, mut unknown) = (Vec::new(), Vec::new());
         // A switch may have started dropping some or all broadcasts.
-        let is_silenced = |peer: &Peer| {
-            let lately = happened_lately(&self.timing, now, peer.last_received());
-            peer.proven && lately && !self.is_recent(now, peer.frame)
-        };
-        let are_silenced = !self.is_settling(now)
-            && self.peers.values().filter(|peer| is_silenced(peer)).count() > MANY_MISSING;
-        for other in &self.others {
-            let known = self.peers.get(other);
-            let peer =
-                known.filter(|peer| peer.proven && self.is_recent(now, peer.last_received()));
-            match peer.map(|peer| peer.missing_from(self.tag)) {
-                Some(None) => {}
-                None | Some(Some(Missing::Body))
-                    if are_silenced && known.is_some_and(is_silenced) =>
-                {
-                    unreached.push(other.clone());
-                }
-                // A host that is missing the body may have received our frame, or only a datagram.
-                None | Some(Some(Missing::Body)) => unknown.push(other),
-                // Broadcasts work in the other direction, so the host probably missed ours only
-                // because they were late.
-                Some(_)
-                    if self.is_backing_off(now)
-                        && peer.is_some_and(|it| self.is_recent(now, it.frame)) =>
-                {
-                    unknown.push(other);
-                }
-                Some(_) => unreached.push(other.clone()),
+        let silenced = self
+            .peers
+            .values()
+            .filter(|peer| self.frames_have_stopped(now, peer));
+        let suspects_switch = !self.is_settling(now) && silenced.count() > MANY_MISSING;
+
+        let mut targets = Vec::new();
+        let mut unknown = Vec::new();
+        for host in &self.others {
+            match self.frame_delivery(now, host, suspects_switch) {
+                FrameDelivery::Works => {}
+                FrameDelivery::Fails => targets.push(host.clone()),
+                FrameDelivery::Unknown => unknown.push(host),
             }
         }
-        let count = unknown.len().min(UNKNOWN_BATCH);
-        unreached
-            .extend((0..count).map(|n| unknown[(self.next_unknown + n) % unknown.len()].clone()));
-        self.next_unknown = self.next_unknown.wrapping_add(count);
-        unreached
+
+        for _ in 0..unknown.len().min(UNKNOWN_BATCH) {
+            targets.push(unknown[self.next_unknown % unknown.len()].clone());
+            self.next_unknown = self.next_unknown.wrapping_add(1);
+        }
+        targets
+    }
+
+    fn frame_delivery(&self, now: Time, host: &str, suspects_switch: bool) -> FrameDelivery {
+        let Some(peer) = self.peers.get(host) else {
+            return FrameDelivery::Unknown;
+        };
+
+        if self.is_running(now, peer) {
+            match peer.missing_from(self.tag) {
+                None => return FrameDelivery::Works,
+                // A host that is missing the body may have received our frame, or only a datagram.
+                Some(Missing::Body) => {}
+                // Broadcasts work in the other direction, so the host probably missed ours only
+                // because they were late.
+                Some(_) if self.is_backing_off(now) && self.is_recent(now, peer.frame) => {
+                    return FrameDelivery::Unknown;
+                }
+                Some(_) => return FrameDelivery::Fails,
+            }
+        }
+
+        if suspects_switch && self.frames_have_stopped(now, peer) {
+            FrameDelivery::Fails
+        } else {
+            FrameDelivery::Unknown
+        }
+    }
+
+    fn is_running(&self, now: Time, peer: &Peer) -> bool {
+        peer.proven && self.is_recent(now, peer.last_received())
+    }
+
+    /// Returns whether a peer has been heard from lately, but its frames are missing now.
+    fn frames_have_stopped(&self, now: Time, peer: &Peer) -> bool {
+        let heard_lately = happened_lately(&self.timing, now, peer.last_received());
+        peer.proven && heard_lately && !self.is_recent(now, peer.frame)
     }
 
     /// Returns whether missing messages may still be queued in this host's sockets.
@@ -484,34 +528,26 @@ impl Exchange {
 
     /// Returns which of a host's messages do not reach this host.
     fn missing(&self, now: Time, host: &str) -> Option<Missing> {
-        let Some(peer) = self
-            .peers
-            .get(host)
-            .filter(|peer| self.is_recent(now, peer.last_received()))
-        else {
-            if self.is_backing_off(now)
-                && self
-                    .peers
-                    .get(host)
-                    .is_some_and(|peer| peer.proven && peer.delivered)
-            {
-                return None;
-            }
-            return Some(if self.is_settling(now) {
-                Missing::Body
-            } else {
-                Missing::Everything
-            });
+        let peer = match self.peers.get(host) {
+            Some(peer) if self.is_recent(now, peer.last_received()) => peer,
+            // The host is silent, unless its messages are still queued here.
+            Some(peer) if self.is_backing_off(now) && peer.proven && peer.delivered => return None,
+            _ if self.is_settling(now) => return Some(Missing::Body),
+            _ => return Some(Missing::Everything),
         };
-        match (
-            self.is_recent(now, peer.frame),
-            self.is_recent(now, peer.datagram),
-        ) {
-            (false, false) if peer.delivered => Some(Missing::Direct),
-            (false, false) => Some(Missing::Everything),
-            _ if !peer.delivered => Some(Missing::Body),
-            (true, _) => None,
-            (false, true) => Some(Missing::Frames),
+
+        let has_frames = self.is_recent(now, peer.frame);
+        let is_only_relayed = !has_frames && !self.is_recent(now, peer.datagram);
+        if is_only_relayed && peer.delivered {
+            Some(Missing::Direct)
+        } else if is_only_relayed {
+            Some(Missing::Everything)
+        } else if !peer.delivered {
+            Some(Missing::Body)
+        } else if !has_frames {
+            Some(Missing::Frames)
+        } else {
+            None
         }
     }
 
@@ -519,12 +555,12 @@ impl Exchange {
     pub fn receive(&mut self, now: Time, via: Via<'_>, message: &[u8]) -> Option<Received> {
         let (header, rest) = Header::read(message)?;
         let host = header.host;
-        let us = (self.me.as_str(), self.run);
         let peer = peer_mut(&mut self.peers, host)?;
         let is_silent = !is_recent(&self.timing, now, peer.last_received());
         if header.version != self.version {
             return self.handle_other_version(now, via, &header, is_silent);
         }
+
         if header.stamp.incarnation < peer.newest.incarnation && via != Via::AntiEntropy {
             // The sender's clock jumped backwards. Our report tells it its previous incarnation, so
             // that it starts a later one.
@@ -532,33 +568,25 @@ impl Exchange {
             peer.clock_rollback_at = Some(now);
         }
         if is_silent && header.stamp < peer.newest && via != Via::AntiEntropy {
-            // If our clock jumped backwards too, each host would ignore the other's request for a
-            // later incarnation. We therefore read the acknowledgement in such a message, and
-            // nothing else.
-            let outdated = peer.outdated_incarnation(host, header.stamp.incarnation);
-            handle_message(outdated, (now, via), &header, rest, us)?;
-            let stamp = outdated
-                .take_report(now, self.timing.expiry())?
-                .acknowledged?;
-            let message = Some(Message::LaterIncarnation {
-                host: host.into(),
-                stamp,
-            });
-            return (stamp > self.heartbeat.as_ref()?.stamp).then(|| Received {
-                message,
-                ..Received::default()
-            });
+            return self.handle_outdated(now, via, &header, rest);
         }
-        let known = peer.body.as_ref().map(|body| body.digest);
-        let is_news = handle_message(peer, (now, via), &header, rest, us)?;
+
+        let reader = Reader {
+            host: &self.me,
+            run: self.run,
+        };
+        let old_digest = peer.body.as_ref().map(|body| body.digest);
+        let is_news = handle_message(peer, now, via, &header, rest, reader)?;
         if is_news && !peer.proven && peer.missing_from(self.tag) == Some(Missing::Body) {
             // Our body shows the sender that we know its run ID. It can then prove that its
             // messages were sent during our run.
             self.body_sent = false;
         }
-        let had_body = known.is_some() && known == peer.body.as_ref().map(|body| body.digest);
+
+        let had_body = old_digest.is_some_and(|digest| peer.has_body(digest));
         let report = peer.take_report(now, self.timing.expiry());
         let has_requests = is_news && peer.proven && !peer.missing.is_empty();
+
         let mut unicasts = Vec::new();
         if report.is_some() && self.unicasts_left > 0 {
             self.relay_to_all(now, host, !had_body, &mut unicasts);
@@ -568,9 +596,12 @@ impl Exchange {
         }
         unicasts.truncate(self.unicasts_left);
         self.unicasts_left -= unicasts.len();
-        let details = report
-            .as_ref()
-            .and_then(|_| self.peers.get_mut(header.host)?.take_new_details());
+
+        let details = if report.is_some() {
+            self.peers.get_mut(host).and_then(Peer::take_new_details)
+        } else {
+            None
+        };
         let incomplete_from =
             (is_news && report.is_none() && via != Via::AntiEntropy).then(|| host.into());
         Some(Received {
@@ -578,6 +609,41 @@ impl Exchange {
             message: report.map(Message::Report),
             unicasts,
             incomplete_from,
+        })
+    }
+
+    /// Handles a message from a silent host whose clock may have jumped backwards.
+    ///
+    /// If our clock jumped backwards too, each host would ignore the other's request for a later
+    /// incarnation. We therefore read the acknowledgement in such a message, and nothing else.
+    fn handle_outdated(
+        &mut self,
+        now: Time,
+        via: Via<'_>,
+        header: &Header<'_>,
+        rest: &[u8],
+    ) -> Option<Received> {
+        let reader = Reader {
+            host: &self.me,
+            run: self.run,
+        };
+        let peer = self.peers.get_mut(header.host)?;
+        let outdated = peer.outdated_incarnation(header.host, header.stamp.incarnation);
+        handle_message(outdated, now, via, header, rest, reader)?;
+
+        let report = outdated.take_report(now, self.timing.expiry())?;
+        let acknowledged = report.acknowledged?;
+        if acknowledged <= self.heartbeat.as_ref()?.stamp {
+            return None;
+        }
+
+        let message = Message::LaterIncarnation {
+            host: header.host.into(),
+            stamp: acknowledged,
+        };
+        Some(Received {
+            message: Some(message),
+            ..Received::default()
         })
     }
 
@@ -597,18 +663,23 @@ impl Exchange {
             host,
         } = *header;
         let peer = self.peers.get_mut(host)?;
+
         // If the host has restarted after its clock jumped backwards, it cannot read our request to
         // use later stamps. Its own datagrams show that it is running, because the socket rejects
         // replayed ones.
         let has_restarted = is_silent && via == Via::Datagram(host);
-        if stamp <= peer.newest && !has_restarted || via == Via::AntiEntropy {
+        if (stamp <= peer.newest && !has_restarted) || via == Via::AntiEntropy {
             return None;
         }
         peer.newest = stamp;
         peer.record_received(now, host, via);
+
         // Discard the host's earlier messages in our version.
-        (peer.proven, peer.heartbeat, peer.delivered) = (false, None, true);
+        peer.proven = false;
+        peer.heartbeat = None;
+        peer.delivered = true;
         peer.missing.clear();
+
         let message = Message::OtherVersion {
             host: host.into(),
             stamp,
@@ -647,14 +718,15 @@ fn peer_mut<'a>(peers: &'a mut BTreeMap<String, Peer>, host: &str) -> Option<&'a
 /// latest heartbeat, or `None` if there is nothing more to do.
 fn handle_message(
     peer: &mut Peer,
-    arrival: (Time, Via<'_>),
+    now: Time,
+    via: Via<'_>,
     header: &Header<'_>,
     rest: &[u8],
-    us: (&str, RunId),
+    reader: Reader<'_>,
 ) -> Option<bool> {
     match rest.split_first()? {
-        (&FRAGMENT, rest) => handle_fragment(peer, header, rest, us),
-        (&kind, rest) => handle_heartbeat(peer, arrival, header, (kind, rest), us),
+        (&FRAGMENT, rest) => handle_fragment(peer, header, rest, reader),
+        (&kind, rest) => handle_heartbeat(peer, now, via, header, kind, rest, reader),
     }
 }
 
@@ -664,25 +736,19 @@ fn handle_fragment(
     peer: &mut Peer,
     header: &Header<'_>,
     rest: &[u8],
-    us: (&str, RunId),
+    reader: Reader<'_>,
 ) -> Option<bool> {
-    let (digest, piece) = rest.split_first_chunk()?;
-    if peer
-        .body
-        .as_ref()
-        .is_some_and(|body| body.digest == *digest)
-    {
+    let (&digest, fragment) = rest.split_first_chunk()?;
+    if peer.has_body(digest) {
         return None;
     }
-    let body = PartialBody::add_fragment(&mut peer.partial, *digest, header.stamp, piece)?;
-    let awaited = peer
-        .heartbeat
-        .as_ref()
-        .is_some_and(|heartbeat| heartbeat.digest == *digest);
-    if !awaited && header.stamp < peer.newest {
+
+    let body = PartialBody::add_fragment(&mut peer.partial, digest, header.stamp, fragment)?;
+    if !peer.awaits_body(digest) && header.stamp < peer.newest {
         return None;
     }
-    peer.set_body(header.host, header.stamp, (*digest, body), us);
+
+    peer.set_body(header.host, header.stamp, digest, body, reader);
     Some(false)
 }
 
@@ -690,35 +756,36 @@ fn handle_fragment(
 /// `None` if it is stale or malformed.
 fn handle_heartbeat(
     peer: &mut Peer,
-    (now, via): (Time, Via<'_>),
+    now: Time,
+    via: Via<'_>,
     header: &Header<'_>,
-    (kind, rest): (u8, &[u8]),
-    us: (&str, RunId),
+    kind: u8,
+    rest: &[u8],
+    reader: Reader<'_>,
 ) -> Option<bool> {
     let Header { stamp, host, .. } = *header;
     let (heartbeat, body) = Heartbeat::read(header, rest)?;
-    let awaited = peer
-        .heartbeat
-        .as_ref()
-        .is_some_and(|awaiting| awaiting.digest == heartbeat.digest);
-    let late = stamp < peer.newest && !(via == Via::AntiEntropy && awaited);
-    if late || kind > HEARTBEAT_WITH_BODY || kind == HEARTBEAT && !body.is_empty() {
+
+    let repairs_loss = via == Via::AntiEntropy && peer.awaits_body(heartbeat.digest);
+    let is_stale = stamp < peer.newest && !repairs_loss;
+    let is_malformed = kind > HEARTBEAT_WITH_BODY || (kind == HEARTBEAT && !body.is_empty());
+    if is_stale || is_malformed {
         return None;
     }
+
     let is_news = stamp > peer.newest && via != Via::AntiEntropy;
-    let has_body = peer
-        .body
-        .as_ref()
-        .is_some_and(|body| body.digest == heartbeat.digest);
-    if kind == HEARTBEAT_WITH_BODY && !has_body && digest(body) == heartbeat.digest {
-        peer.set_body(host, stamp, (heartbeat.digest, body.to_vec()), us);
+    let has_new_body = kind == HEARTBEAT_WITH_BODY && !peer.has_body(heartbeat.digest);
+    if has_new_body && digest(body) == heartbeat.digest {
+        peer.set_body(host, stamp, heartbeat.digest, body.to_vec(), reader);
     }
+
     // Without this check, two hosts could relay a failed host's last message to each other forever.
     if is_news || matches!(via, Via::Frame) || via == Via::Datagram(host) {
         peer.record_received(now, host, via);
     }
     // A datagram is bound to this run, and a relaying host vouches for the message that it carries.
     peer.proven |= matches!(via, Via::Datagram(_));
+
     if is_news {
         peer.newest = stamp;
         peer.missing.clone_from(&heartbeat.missing);
@@ -734,6 +801,10 @@ fn handle_heartbeat(
 /// version.
 pub fn origin(message: &[u8]) -> Option<(&str, Stamp, Option<u8>)> {
     let (header, rest) = Header::read(message)?;
-    let kind = rest.first().copied().filter(|_| header.version == VERSION);
+    let kind = if header.version == VERSION {
+        rest.first().copied()
+    } else {
+        None
+    };
     Some((header.host, header.stamp, kind))
 }

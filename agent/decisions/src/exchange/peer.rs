@@ -5,11 +5,11 @@ use std::time::Duration;
 use onemac_core::report::{Details, HostState, ReceivedReport, Stamp};
 use onemac_core::time::Time;
 
-use super::Via;
 use super::body::{Body, Digest, RunId};
 use super::extension;
 use super::fragments::PartialBody;
 use super::heartbeat::{Heartbeat, Missing, tag};
+use super::{Reader, Via};
 use crate::message::MAX_PAYLOAD_LEN;
 
 /// Identifies a report that was passed to the core.
@@ -70,7 +70,7 @@ pub struct Peer {
     pub datagram: Option<Time>,
     pub relayed: Option<Time>,
     /// Number of our consecutive heartbeats for which the host was missing our body.
-    pub missed: u8,
+    pub body_misses: u8,
     /// The time until which the host gets only small messages, because large ones do not reach it.
     pub small_mtu_until: Option<Time>,
     /// The messages that the host is missing according to its latest heartbeat, sorted by sender
@@ -97,7 +97,7 @@ impl Peer {
             frame: None,
             datagram: None,
             relayed: None,
-            missed: 0,
+            body_misses: 0,
             small_mtu_until: None,
             missing: Vec::new(),
         }
@@ -106,10 +106,10 @@ impl Peer {
     /// Returns the receive state for an outdated incarnation, which replaces that of any other.
     pub fn outdated_incarnation(&mut self, host: &str, incarnation: u64) -> &mut Peer {
         self.outdated.take_if(|(known, _)| *known != incarnation);
-        &mut self
+        let (_, peer) = self
             .outdated
-            .get_or_insert_with(|| (incarnation, Box::new(Peer::new(host))))
-            .1
+            .get_or_insert_with(|| (incarnation, Box::new(Peer::new(host))));
+        peer
     }
 
     /// Returns the run IDs that we echo to prove to the host that our messages are fresh.
@@ -123,11 +123,9 @@ impl Peer {
     /// Returns which messages the host is missing from the sender with this tag, if any.
     pub fn missing_from(&self, tag: u16) -> Option<Missing> {
         // If two hosts have this tag, the last entry is the more severe one.
-        let end = self.missing.partition_point(|missing| missing.0 <= tag);
-        self.missing[..end]
-            .last()
-            .filter(|missing| missing.0 == tag)
-            .map(|missing| missing.1)
+        let end = self.missing.partition_point(|(sender, _)| *sender <= tag);
+        let &(sender, missing) = self.missing[..end].last()?;
+        (sender == tag).then_some(missing)
     }
 
     /// Returns when the last message arrived over any transport.
@@ -144,41 +142,58 @@ impl Peer {
         }
     }
 
+    pub fn has_body(&self, digest: Digest) -> bool {
+        self.body.as_ref().is_some_and(|body| body.digest == digest)
+    }
+
+    /// Returns whether the latest heartbeat refers to this body.
+    pub fn awaits_body(&self, digest: Digest) -> bool {
+        self.heartbeat
+            .as_ref()
+            .is_some_and(|heartbeat| heartbeat.digest == digest)
+    }
+
     /// Stores a body that arrived with this message. If it contains our run ID, all later messages
     /// were sent during our run.
-    pub fn set_body(
+    pub(super) fn set_body(
         &mut self,
         host: &str,
         stamp: Stamp,
-        (digest, bytes): (Digest, Vec<u8>),
-        (us, our_run): (&str, RunId),
+        digest: Digest,
+        bytes: Vec<u8>,
+        reader: Reader<'_>,
     ) {
-        let body = Body::read(digest, bytes, us).filter(|body| body.report.host == host);
+        let body = Body::read(digest, bytes, reader.host).filter(|body| body.report.host == host);
         let Some(body) = body else { return };
-        if !self.proven && body.runs.contains(&our_run) {
+
+        if !self.proven && body.runs.contains(&reader.run) {
             self.proven = true;
             self.newest = self.newest.max(stamp);
         }
+
         self.run = Some(body.run);
-        (self.body, self.has_new_body) = (Some(body), true);
+        self.body = Some(body);
+        self.has_new_body = true;
     }
 
     /// Returns the report for the latest heartbeat, provided that it is trusted, its body has
     /// arrived and it has not been passed to the core yet.
     pub fn take_report(&mut self, now: Time, expiry: Duration) -> Option<ReceivedReport> {
-        let heartbeat = self
-            .heartbeat
-            .as_ref()
-            .filter(|_| self.proven && !self.delivered)?;
+        if !self.proven || self.delivered {
+            return None;
+        }
+
+        let heartbeat = self.heartbeat.as_ref()?;
         let body = self
             .body
             .as_mut()
             .filter(|body| body.digest == heartbeat.digest)?;
         let heard = body.apply_changes(heartbeat.stamp, &heartbeat.changes)?;
         self.delivered = true;
+
         let acknowledged = heard
             .acknowledged
-            .max(self.accepted.and_then(|it| it.acknowledged));
+            .max(self.accepted.and_then(|previous| previous.acknowledged));
         let new = Accepted {
             at: now,
             run: body.run,
@@ -191,29 +206,40 @@ impl Peer {
         {
             return None;
         }
+
         // A host that has left serves nothing, so its next run can be believed at once.
-        self.accepted = Some(new).filter(|_| heard.report.state != HostState::Left);
+        self.accepted = if heard.report.state == HostState::Left {
+            None
+        } else {
+            Some(new)
+        };
         Some(heard)
     }
 
     /// Returns the host's details if they have changed since they were last passed to the core.
     pub fn take_new_details(&mut self) -> Option<Details> {
-        let body = self
-            .body
-            .as_ref()
-            .filter(|_| std::mem::take(&mut self.has_new_body))?;
+        let body = self.body.as_ref()?;
+        if !self.has_new_body {
+            return None;
+        }
+        self.has_new_body = false;
+
         let details = extension::decode(&body.runs);
-        (self.last_details.as_ref() != Some(&details))
-            .then(|| self.last_details.insert(details).clone())
+        if self.last_details.as_ref() == Some(&details) {
+            return None;
+        }
+        self.last_details = Some(details.clone());
+        Some(details)
     }
 
     /// Returns the host's latest heartbeat, optionally with its body, for relaying to a third host.
     pub fn relay(&self, host: &str, with_body: bool) -> Option<Vec<Vec<u8>>> {
-        let heartbeat = self.heartbeat.as_ref().filter(|_| self.delivered)?;
-        Some(heartbeat.messages(
-            host,
-            self.body.as_ref().filter(|_| with_body),
-            MAX_PAYLOAD_LEN,
-        ))
+        if !self.delivered {
+            return None;
+        }
+
+        let heartbeat = self.heartbeat.as_ref()?;
+        let body = if with_body { self.body.as_ref() } else { None };
+        Some(heartbeat.messages(host, body, MAX_PAYLOAD_LEN))
     }
 }

@@ -16,20 +16,26 @@ impl Exchange {
         &self,
         now: Time,
         sender: &str,
-        changed: bool,
+        has_new_body: bool,
         unicasts: &mut Vec<Unicast>,
     ) {
-        let Some(from) = self.peers.get(sender).filter(|_| !self.congested) else {
+        if self.congested {
+            return;
+        }
+        let Some(from) = self.peers.get(sender) else {
             return;
         };
+
         for (to, peer) in &self.peers {
             let missing = peer.missing_from(from.tag);
             if missing > Some(Missing::Body) && to != sender && self.is_relay(now, sender, to) {
-                let messages = from.relay(sender, changed || missing == Some(Missing::Everything));
-                unicasts.extend(messages.map(|messages| Unicast {
-                    to: to.clone(),
-                    messages,
-                }));
+                let with_body = has_new_body || missing == Some(Missing::Everything);
+                if let Some(messages) = from.relay(sender, with_body) {
+                    unicasts.push(Unicast {
+                        to: to.clone(),
+                        messages,
+                    });
+                }
             }
         }
     }
@@ -37,27 +43,8 @@ impl Exchange {
     /// Sends a host the messages that it reports as missing: our body, and the messages of hosts
     /// that cannot reach it.
     pub(super) fn send_missing(&mut self, now: Time, to: &str, unicasts: &mut Vec<Unicast>) {
-        let misses_ours = self
-            .peers
-            .get(to)
-            .is_some_and(|peer| peer.missing_from(self.tag) == Some(Missing::Body));
-        // The first host to request the body gets it immediately. The others get it with the next
-        // heartbeat. A heartbeat from before a stall is not repeated, because its outdated
-        // acknowledgements would end the peer's lease.
-        if misses_ours
-            && std::mem::take(&mut self.body_sent)
-            && self.is_recent(now, Some(self.last_sent))
-        {
-            let room = self.max_message_size(now);
-            let messages = self
-                .heartbeat
-                .as_ref()
-                .map(|own| own.messages(&self.me, self.body.as_deref(), room));
-            unicasts.extend(messages.map(|messages| Unicast {
-                to: to.into(),
-                messages,
-            }));
-        }
+        unicasts.extend(self.resend_own_body(now, to));
+
         let Some(peer) = self.peers.get(to) else {
             return;
         };
@@ -69,14 +56,40 @@ impl Exchange {
             // An agent that was restarting may have missed the final message of a departed host,
             // which cannot resend it.
             let repeats = missing == Some(Missing::Body) && self.has_just_left(now, from);
-            if (relays || repeats) && sender != to {
-                let messages = from.relay(sender, true);
-                unicasts.extend(messages.map(|messages| Unicast {
+
+            if (relays || repeats)
+                && sender != to
+                && let Some(messages) = from.relay(sender, true)
+            {
+                unicasts.push(Unicast {
                     to: to.into(),
                     messages,
-                }));
+                });
             }
         }
+    }
+
+    /// Returns our body for a host that is missing it. The first host to request the body gets it
+    /// immediately. The others get it with the next heartbeat.
+    fn resend_own_body(&mut self, now: Time, to: &str) -> Option<Unicast> {
+        let misses_body = self.peers.get(to)?.missing_from(self.tag) == Some(Missing::Body);
+        if !misses_body || !self.body_sent {
+            return None;
+        }
+        self.body_sent = false;
+
+        // A heartbeat from before a stall is not repeated, because its outdated acknowledgements
+        // would end the peer's lease.
+        if !self.is_recent(now, Some(self.last_sent)) {
+            return None;
+        }
+
+        let heartbeat = self.heartbeat.as_ref()?;
+        let room = self.max_message_size(now);
+        Some(Unicast {
+            to: to.into(),
+            messages: heartbeat.messages(&self.me, self.body.as_deref(), room),
+        })
     }
 
     fn has_just_left(&self, now: Time, peer: &Peer) -> bool {
@@ -99,15 +112,9 @@ impl Exchange {
             .values()
             .filter(|peer| self.is_recent(now, peer.last_received()))
             .collect();
-        let misses_many = |peer: &&&Peer| {
-            let lost = || {
-                heard
-                    .iter()
-                    .filter(|from| peer.missing_from(from.tag) > Some(Missing::Body))
-            };
-            peer.missing.len() > MANY_MISSING && lost().count() > MANY_MISSING
-        };
-        heard.iter().filter(misses_many).count() * 2 > heard.len()
+
+        let affected = heard.iter().filter(|peer| misses_many(peer, &heard));
+        affected.count() * 2 > heard.len()
     }
 
     /// Returns whether this host must relay from `sender` to `to`. The relays are chosen from the
@@ -116,22 +123,51 @@ impl Exchange {
         let Some((from, receiver)) = self.peers.get(sender).zip(self.peers.get(to)) else {
             return false;
         };
-        let order = |missing: Option<Missing>, tag: u16| (missing, tag ^ from.tag ^ receiver.tag);
-        let receives = |missing: Option<Missing>| missing < Some(Missing::Everything);
-        let reaches = |tag: u16| receiver.missing_from(tag) <= Some(Missing::Body);
-        let ours = self.missing(now, sender);
-        if !receives(ours) || !reaches(self.tag) || !self.is_recent(now, receiver.last_received()) {
+        let Some(our_rank) = relay_rank(self.tag, self.missing(now, sender), from, receiver) else {
+            return false;
+        };
+        if !self.is_recent(now, receiver.last_received()) {
             return false;
         }
-        let better = self.peers.iter().filter(|(name, peer)| {
-            let missing = peer.missing_from(from.tag);
-            name.as_str() != sender
-                && name.as_str() != to
-                && self.is_recent(now, peer.last_received())
-                && receives(missing)
-                && reaches(peer.tag)
-                && order(missing, peer.tag) < order(ours, self.tag)
+
+        let candidates = self.peers.iter().filter(|(name, peer)| {
+            *name != sender && *name != to && self.is_recent(now, peer.last_received())
         });
+        let better = candidates
+            .filter_map(|(_, peer)| {
+                relay_rank(peer.tag, peer.missing_from(from.tag), from, receiver)
+            })
+            .filter(|rank| *rank < our_rank);
         better.take(RELAYS).count() < RELAYS
     }
+}
+
+/// Returns whether a peer gets no direct messages from many of these senders.
+fn misses_many(peer: &Peer, senders: &[&Peer]) -> bool {
+    let lost = senders
+        .iter()
+        .filter(|sender| peer.missing_from(sender.tag) > Some(Missing::Body));
+    peer.missing.len() > MANY_MISSING && lost.count() > MANY_MISSING
+}
+
+/// How suitable a host is as a relay. The lowest rank is the best.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RelayRank {
+    missing_from_sender: Option<Missing>,
+    tie_breaker: u16,
+}
+
+/// Ranks the host with this tag as a relay between two others. Returns `None` if it cannot be one.
+fn relay_rank(
+    tag: u16,
+    missing_from_sender: Option<Missing>,
+    sender: &Peer,
+    receiver: &Peer,
+) -> Option<RelayRank> {
+    let hears_sender = missing_from_sender < Some(Missing::Everything);
+    let reaches_receiver = receiver.missing_from(tag) <= Some(Missing::Body);
+    (hears_sender && reaches_receiver).then_some(RelayRank {
+        missing_from_sender,
+        tie_breaker: tag ^ sender.tag ^ receiver.tag,
+    })
 }

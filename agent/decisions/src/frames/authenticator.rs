@@ -26,12 +26,13 @@ pub fn mac(hash: &blake3::Hash) -> Mac {
 
 /// Returns whether a MAC has the expected value, using BLAKE3's constant-time hash comparison.
 pub fn is_authentic(expected: Mac, found: Mac) -> bool {
-    let padded = |mac: Mac| {
-        let mut hash = [0; 32];
-        hash[..mac.len()].copy_from_slice(&mac);
-        blake3::Hash::from_bytes(hash)
-    };
-    padded(expected) == padded(found)
+    pad_to_hash(expected) == pad_to_hash(found)
+}
+
+fn pad_to_hash(mac: Mac) -> blake3::Hash {
+    let mut hash = [0; 32];
+    hash[..mac.len()].copy_from_slice(&mac);
+    blake3::Hash::from_bytes(hash)
 }
 
 /// The EtherType of the frames: "Local Experimental Ethertype 1" in IEEE Std 802, 9.2.3.
@@ -52,12 +53,36 @@ pub enum Verified<'a> {
     Forged,
 }
 
+/// The keys that are derived from one secret.
+#[derive(Clone)]
+struct FrameKeys {
+    tag_key: [u8; 32],
+    mark_key: [u8; 32],
+}
+
+impl FrameKeys {
+    fn derive(key: &Key, cluster: &str) -> Self {
+        let named = [&key[..], cluster.as_bytes()].concat();
+        FrameKeys {
+            tag_key: blake3::derive_key("onemac 2026-11 reports on the service wire", key),
+            mark_key: blake3::derive_key("onemac 2026-12 cluster on the service wire", &named),
+        }
+    }
+
+    fn tag(&self, content: &[u8]) -> Mac {
+        mac(&blake3::keyed_hash(&self.tag_key, content))
+    }
+
+    fn mark(&self, tag: &Mac) -> Mac {
+        mac(&blake3::keyed_hash(&self.mark_key, tag))
+    }
+}
+
 /// Builds and verifies the frames of one cluster.
 #[derive(Clone)]
 pub struct FrameAuthenticator {
     cluster: String,
-    /// The authentication key and the mark key derived from each secret.
-    keys: Vec<[[u8; 32]; 2]>,
+    keys: Vec<FrameKeys>,
     /// This host's MAC address, used as the source of its frames.
     pub mac: [u8; 6],
 }
@@ -74,14 +99,10 @@ impl FrameAuthenticator {
     }
 
     pub fn set_keys(&mut self, keys: &[Key]) {
-        let derived = |key: &Key| {
-            let named = [&key[..], self.cluster.as_bytes()].concat();
-            [
-                blake3::derive_key("onemac 2026-11 reports on the service wire", key),
-                blake3::derive_key("onemac 2026-12 cluster on the service wire", &named),
-            ]
-        };
-        self.keys = keys.iter().map(derived).collect();
+        self.keys = keys
+            .iter()
+            .map(|key| FrameKeys::derive(key, &self.cluster))
+            .collect();
     }
 
     /// Builds one frame for each secret.
@@ -92,17 +113,20 @@ impl FrameAuthenticator {
             .collect()
     }
 
-    fn frame(&self, [key, marking]: &[[u8; 32]; 2], content: &[u8]) -> Vec<u8> {
-        let authentication = mac(&blake3::keyed_hash(key, content));
+    fn frame(&self, keys: &FrameKeys, content: &[u8]) -> Vec<u8> {
+        let tag = keys.tag(content);
+
         let mut frame = Vec::with_capacity(HEADER + content.len() + MARK.len() + size_of::<Mac>());
         frame.extend_from_slice(&[0xff; 6]);
         frame.extend_from_slice(&self.mac);
         frame.extend_from_slice(&ETHERTYPE.to_be_bytes());
+
         frame.extend_from_slice(&(content.len() as u16).to_be_bytes());
-        frame.extend_from_slice(&authentication);
+        frame.extend_from_slice(&tag);
         frame.extend_from_slice(content);
+
         frame.extend_from_slice(&MARK);
-        frame.extend_from_slice(&mac(&blake3::keyed_hash(marking, &authentication)));
+        frame.extend_from_slice(&keys.mark(&tag));
         frame
     }
 
@@ -111,26 +135,25 @@ impl FrameAuthenticator {
         let Some(content) = content(frame) else {
             return Verified::Forged;
         };
-        let Some(found) = frame
-            .get(16..HEADER)
-            .and_then(|found| Mac::try_from(found).ok())
-        else {
+        let Some(&tag) = frame.get(16..HEADER).and_then(<[u8]>::first_chunk) else {
             return Verified::Forged;
         };
-        let made_with =
-            |[key, _]: &&[[u8; 32]; 2]| is_authentic(mac(&blake3::keyed_hash(key, content)), found);
-        let Some([_, marking]) = self.keys.iter().find(made_with) else {
+
+        let signed_with = self
+            .keys
+            .iter()
+            .find(|keys| is_authentic(keys.tag(content), tag));
+        let Some(keys) = signed_with else {
             return Verified::Forged;
         };
-        let mark = frame
-            .get(HEADER + content.len()..)
-            .and_then(|rest| rest.strip_prefix(&MARK));
-        match mark.map(|mark| mark.first_chunk()) {
-            None => Verified::Unmarked(content),
-            Some(Some(mark)) if is_authentic(mac(&blake3::keyed_hash(marking, &found)), *mark) => {
-                Verified::Ours(content)
-            }
-            Some(_) => Verified::OtherCluster(content),
+
+        let trailer = frame.get(HEADER + content.len()..).unwrap_or_default();
+        let Some(mark) = trailer.strip_prefix(&MARK) else {
+            return Verified::Unmarked(content);
+        };
+        match mark.first_chunk() {
+            Some(mark) if is_authentic(keys.mark(&tag), *mark) => Verified::Ours(content),
+            _ => Verified::OtherCluster(content),
         }
     }
 }
