@@ -49,7 +49,7 @@ pub struct HealthTracker {
     /// any.
     forwarded: BTreeMap<String, Option<Unhealthy>>,
     /// Services that are subject to a delay before this host takes them back.
-    returning: PreemptDelays,
+    preempt_delays: PreemptDelays,
     links: TrackedLinks,
 }
 
@@ -61,20 +61,26 @@ impl HealthTracker {
         config: &ClusterConfig,
         unhealthy: Option<&BTreeSet<String>>,
     ) -> Vec<Input> {
-        let (mut before, mut inputs) = (std::mem::take(&mut self.forwarded), Vec::new());
-        for name in config
-            .services
-            .iter()
-            .filter(|s| s.backends.is_some())
-            .map(|s| &s.name)
-        {
-            let why = before.remove(name).unwrap_or_else(|| {
-                let is_untried = unhealthy.is_none_or(|unhealthy| unhealthy.contains(name));
-                inputs.extend(is_untried.then(|| unhealthy_input(name, Unhealthy::Pending)));
-                is_untried.then_some(Unhealthy::Pending)
-            });
-            self.forwarded.insert(name.clone(), why);
+        let mut before = std::mem::take(&mut self.forwarded);
+        let mut inputs = Vec::new();
+        for service in &config.services {
+            if service.backends.is_none() {
+                continue;
+            }
+
+            let name = &service.name;
+            let error = match before.remove(name) {
+                Some(error) => error,
+                None if starts_unhealthy(unhealthy, name) => {
+                    inputs.push(unhealthy_input(name, Unhealthy::Pending));
+                    Some(Unhealthy::Pending)
+                }
+                None => None,
+            };
+            self.forwarded.insert(name.clone(), error);
         }
+
+        // The remaining services are no longer forwarded.
         inputs.extend(before.into_keys().map(healthy_input));
         inputs
     }
@@ -105,38 +111,43 @@ impl HealthTracker {
         config: &ClusterConfig,
         unhealthy: Option<&BTreeSet<String>>,
     ) -> Vec<Input> {
-        let services = config
-            .services
-            .iter()
-            .filter(|service| check_applies_to_host(service));
-        let delays = services
-            .clone()
-            .filter_map(|service| Some((service.name.clone(), service.preempt_delay?)));
-        // A service that was still waiting when the previous agent exited was recorded as
-        // unhealthy.
-        let begins =
-            |service: &String| unhealthy.is_none_or(|unhealthy| unhealthy.contains(service));
-        let (begin, ended) = self.returning.sync_services(delays, begins, now);
+        let mut inputs = self.sync_check_states(now, config, unhealthy);
+        inputs.extend(self.sync_preempt_delays(now, config, unhealthy));
+        inputs.extend(self.sync_links(config));
+        inputs
+    }
+
+    fn sync_check_states(
+        &mut self,
+        now: Time,
+        config: &ClusterConfig,
+        unhealthy: Option<&BTreeSet<String>>,
+    ) -> Vec<Input> {
+        // A check that is added to a running service passes until it reports otherwise.
+        let new_is_healthy = unhealthy.is_some().then_some(true);
+
         let mut before = std::mem::take(&mut self.checked);
         let mut inputs = Vec::new();
-        for service in services {
-            let name = &service.name;
-            if service.check.is_empty() {
+        for service in &config.services {
+            if service.check.is_empty() || !check_applies_to_host(service) {
                 continue;
             }
+
+            let name = &service.name;
             let known = before.remove(name);
             let was_healthy = match &known {
                 Some(checks) => Some(failure(checks).is_none()),
                 None => unhealthy.map(|unhealthy| !unhealthy.contains(name)),
             };
             let checks = match known {
-                Some(known) => reconfigure(known, &service.check, unhealthy.map(|_| true), now),
+                Some(known) => reconfigure(known, &service.check, new_is_healthy, now),
                 None => service
                     .check
                     .iter()
                     .map(|check| CheckState::new(check, was_healthy, now))
                     .collect(),
             };
+
             match (was_healthy, failure(&checks)) {
                 (None | Some(true), Some(reason)) => inputs.push(unhealthy_input(name, reason)),
                 (Some(false), None) => inputs.push(healthy_input(name.clone())),
@@ -144,20 +155,45 @@ impl HealthTracker {
             }
             self.checked.insert(name.clone(), checks);
         }
+
+        // The remaining services are no longer checked.
         inputs.extend(before.into_keys().map(healthy_input));
-        // A service whose check has no result yet is already considered unhealthy.
-        let waiting = begin
-            .iter()
-            .filter(|service| could_serve(&self.checked, service));
-        inputs.extend(waiting.map(|service| unhealthy_input(service, Unhealthy::PreemptDelay)));
-        inputs.extend(
-            ended
-                .into_iter()
-                .filter(|service| could_serve(&self.checked, service))
-                .map(healthy_input),
-        );
-        inputs.extend(self.sync_links(config));
         inputs
+    }
+
+    fn sync_preempt_delays(
+        &mut self,
+        now: Time,
+        config: &ClusterConfig,
+        unhealthy: Option<&BTreeSet<String>>,
+    ) -> Vec<Input> {
+        let delays = config
+            .services
+            .iter()
+            .filter(|service| check_applies_to_host(service))
+            .filter_map(|service| Some((service.name.clone(), service.preempt_delay?)));
+        // A service that was still waiting when the previous agent exited was recorded as
+        // unhealthy.
+        let (waiting, ended) = self.preempt_delays.sync_services(
+            delays,
+            |name| starts_unhealthy(unhealthy, name),
+            now,
+        );
+
+        // A service whose check has no result yet is already considered unhealthy.
+        let mut inputs = Vec::new();
+        for service in self.passing(waiting) {
+            inputs.push(unhealthy_input(&service, Unhealthy::PreemptDelay));
+        }
+        inputs.extend(self.passing(ended).map(healthy_input));
+        inputs
+    }
+
+    /// Returns those of the services that pass all of their checks.
+    fn passing(&self, services: Vec<String>) -> impl Iterator<Item = String> {
+        services
+            .into_iter()
+            .filter(|service| could_serve(&self.checked, service))
     }
 
     /// Records the result of a service's check with this index, which finished at `at`. Returns an
@@ -173,14 +209,10 @@ impl HealthTracker {
             1 => result,
             _ => result.map_err(|error| format!("check {}: {error}", index + 1)),
         };
+
         let update = checks.get_mut(index)?.record(at, result)?;
-        Some(input_for_update(
-            service,
-            checks,
-            update,
-            &mut self.returning,
-            at,
-        ))
+        let input = input_for_update(service, checks, update, &mut self.preempt_delays, at);
+        Some(input)
     }
 
     /// Whether a service's check with this index has to be run. One with `active_only` runs only on
@@ -199,7 +231,7 @@ impl HealthTracker {
             .values()
             .flatten()
             .filter_map(CheckState::next_deadline);
-        checks.chain(self.returning.next_deadline()).min()
+        checks.chain(self.preempt_delays.next_deadline()).min()
     }
 
     /// Handles overdue check results and hold-downs that have ended, and returns the resulting
@@ -232,13 +264,9 @@ impl HealthTracker {
                 let Some(update) = step(service, &mut checks[index]) else {
                     continue;
                 };
-                inputs.push(input_for_update(
-                    service,
-                    checks,
-                    update,
-                    &mut self.returning,
-                    now,
-                ));
+                let input =
+                    input_for_update(service, checks, update, &mut self.preempt_delays, now);
+                inputs.push(input);
             }
         }
         inputs
@@ -254,46 +282,22 @@ impl HealthTracker {
         node: &Node,
         config: &ClusterConfig,
     ) -> Vec<Input> {
-        if self.returning.is_empty() {
+        if self.preempt_delays.is_empty() {
             return Vec::new();
         }
-        let is_needed = |service: &str| {
-            let listed = config
-                .service(service)
-                .map_or(&[][..], |service| &service.hosts);
-            let may =
-                |host: &&String| listed.is_empty() || listed.iter().any(|it| it.name == **host);
-            let mut others = config
-                .hosts
-                .iter()
-                .map(|host| &host.name)
-                .filter(may)
-                .filter_map(|host| node.live_report(host));
-            !others.any(|r| {
-                r.state.is_serving()
-                    && !r.no_delivery
-                    && !r.health_failures.contains_key(service)
-                    && !r.drained.contains(service)
-            })
-        };
-        let is_away = !node.state().is_serving() || node.has_delivery_failure();
-        let changed = if is_away {
-            self.returning.restart_all(now)
-        } else {
-            self.returning.take_finished(now, is_needed)
-        };
-        let changed = changed
-            .into_iter()
-            .filter(|service| could_serve(&self.checked, service));
-        changed
-            .map(|service| {
-                if is_away {
-                    unhealthy_input(&service, Unhealthy::PreemptDelay)
-                } else {
-                    healthy_input(service)
-                }
-            })
-            .collect()
+
+        if !node.state().is_serving() || node.has_delivery_failure() {
+            let started = self.preempt_delays.restart_all(now);
+            return self
+                .passing(started)
+                .map(|service| unhealthy_input(&service, Unhealthy::PreemptDelay))
+                .collect();
+        }
+
+        let finished = self
+            .preempt_delays
+            .take_finished(now, |service| !has_available_peer(node, config, service));
+        self.passing(finished).map(healthy_input).collect()
     }
 
     /// Ends the flap damping of services that pass their check again and that no peer can serve.
@@ -314,9 +318,10 @@ impl HealthTracker {
         if let Some(why) = self.link_failure(service) {
             return Some(Unhealthy::Failed(why));
         }
+
         match self.checked.get(service).and_then(|checks| failure(checks)) {
             Some(reason) => Some(reason),
-            None if self.returning.delayed_until(service).is_some() => {
+            None if self.preempt_delays.delayed_until(service).is_some() => {
                 Some(Unhealthy::PreemptDelay)
             }
             None => self.forwarded.get(service)?.clone(),
@@ -327,14 +332,39 @@ impl HealthTracker {
     /// considered healthy.
     pub fn held_down_until(&self, service: &str) -> Option<Time> {
         if could_serve(&self.checked, service) {
-            return self.returning.delayed_until(service);
+            return self.preempt_delays.delayed_until(service);
         }
+
         self.checked
             .get(service)?
             .iter()
             .filter_map(|check| check.health.held_down_until())
             .max()
     }
+}
+
+/// Returns whether a service was unhealthy in the previous agent, or has never been checked.
+fn starts_unhealthy(unhealthy: Option<&BTreeSet<String>>, service: &str) -> bool {
+    unhealthy.is_none_or(|unhealthy| unhealthy.contains(service))
+}
+
+/// Returns whether another of a service's hosts is serving, healthy and not drained.
+fn has_available_peer(node: &Node, config: &ClusterConfig, service: &str) -> bool {
+    let listed = config
+        .service(service)
+        .map_or(&[][..], |service| &service.hosts);
+    let hosts = config
+        .hosts
+        .iter()
+        .filter(|host| listed.is_empty() || listed.iter().any(|entry| entry.name == host.name));
+
+    let mut reports = hosts.filter_map(|host| node.live_report(&host.name));
+    reports.any(|report| {
+        report.state.is_serving()
+            && !report.no_delivery
+            && !report.health_failures.contains_key(service)
+            && !report.drained.contains(service)
+    })
 }
 
 /// Carries the state of a service's checks over to a new configuration. An unchanged check keeps
@@ -346,29 +376,50 @@ fn reconfigure(
     new_is_healthy: Option<bool>,
     now: Time,
 ) -> Vec<CheckState> {
-    let is_unchanged = |old: &Check, new: &Check| old == new;
-    let is_edited = |old: &Check, new: &Check| {
-        old.role && new.role || (&old.kind, old.port) == (&new.kind, new.port)
-    };
-    let passes: [fn(&Check, &Check) -> bool; 3] = [is_unchanged, is_edited, |_, _| true];
-    let mut matched: Vec<Option<CheckState>> = checks.iter().map(|_| None).collect();
-    for matches in passes {
-        for (new, state) in checks
-            .iter()
-            .zip(&mut matched)
-            .filter(|(_, state)| state.is_none())
-        {
-            let fits = |old: &CheckState| {
-                old.check.active_only == new.active_only && matches(&old.check, new)
-            };
-            *state = known.iter().position(fits).map(|index| known.remove(index));
+    let mut inherited: Vec<Option<CheckState>> = checks.iter().map(|_| None).collect();
+    for similarity in [Similarity::Equal, Similarity::SameTarget, Similarity::Any] {
+        for (check, state) in checks.iter().zip(&mut inherited) {
+            if state.is_none() {
+                let index = known
+                    .iter()
+                    .position(|old| similarity.holds(&old.check, check));
+                *state = index.map(|index| known.remove(index));
+            }
         }
     }
-    let state = |(check, state): (&Check, Option<CheckState>)| match state {
-        Some(state) => state.reconfigure(check, now),
-        None => CheckState::new(check, new_is_healthy, now),
-    };
-    checks.iter().zip(matched).map(state).collect()
+
+    checks
+        .iter()
+        .zip(inherited)
+        .map(|(check, state)| match state {
+            Some(state) => state.reconfigure(check, now),
+            None => CheckState::new(check, new_is_healthy, now),
+        })
+        .collect()
+}
+
+/// How closely a new check must resemble an old one to inherit its state.
+#[derive(Clone, Copy)]
+enum Similarity {
+    Equal,
+    SameTarget,
+    Any,
+}
+
+impl Similarity {
+    fn holds(self, old: &Check, new: &Check) -> bool {
+        if old.active_only != new.active_only {
+            return false;
+        }
+
+        match self {
+            Self::Equal => old == new,
+            Self::SameTarget => {
+                (old.role && new.role) || (old.kind == new.kind && old.port == new.port)
+            }
+            Self::Any => true,
+        }
+    }
 }
 
 /// Returns why these checks keep their service unhealthy. A fault takes precedence over the reasons
@@ -405,15 +456,16 @@ fn input_for_update(
     service: &str,
     checks: &[CheckState],
     update: Update,
-    returning: &mut PreemptDelays,
+    preempt_delays: &mut PreemptDelays,
     now: Time,
 ) -> Input {
     if update == Update::State(Change::BecameUnhealthy) {
-        returning.record_unhealthy(service);
+        preempt_delays.record_unhealthy(service);
     }
+
     match failure(checks) {
         Some(reason) => unhealthy_input(service, reason),
-        None if returning.record_healthy(service, now) => {
+        None if preempt_delays.record_healthy(service, now) => {
             unhealthy_input(service, Unhealthy::PreemptDelay)
         }
         None => healthy_input(service.into()),

@@ -49,28 +49,34 @@ impl SplitBrains {
         config: &ClusterConfig,
         received: &ReceivedReport,
     ) {
-        let (report, stamp) = (&*received.report, received.stamp);
+        let report = &received.report;
+        let stamp = received.stamp;
         let before = self.stamps.insert(report.host.clone(), stamp);
         if node.is_peer_alive(&report.host) {
             return;
         }
-        let lost = before
-            .filter(|it| it.incarnation == stamp.incarnation)
-            .map_or(0, |it| stamp.seq.saturating_sub(it.seq));
-        let kept_running = report.state.is_serving()
-            && u128::from(lost) * config.timing.heartbeat.as_millis()
-                > config.timing.lease.as_millis() / 2;
-        let own = node.own_claims();
-        for service in config
-            .services
-            .iter()
-            .filter(|service| holds(&own, &service.name))
-        {
+
+        let lost_heartbeats = match before {
+            Some(before) if before.incarnation == stamp.incarnation => {
+                stamp.seq.saturating_sub(before.seq)
+            }
+            _ => 0,
+        };
+        let unheard_ms = u128::from(lost_heartbeats) * config.timing.heartbeat.as_millis();
+        let kept_running =
+            report.state.is_serving() && unheard_ms > config.timing.lease.as_millis() / 2;
+
+        let own_claims = node.own_claims();
+        for service in &config.services {
             let name = &service.name;
+            if !holds(&own_claims, name) {
+                continue;
+            }
+
             let is_listed = service.allows_host(&report.host);
             let is_able = service.all_failed == AllFailed::Serve
                 || !report.health_failures.contains_key(name);
-            if holds(&report.claims, name) || kept_running && is_listed && is_able {
+            if holds(&report.claims, name) || (kept_running && is_listed && is_able) {
                 *self.counts.entry(name.clone()).or_default() += 1;
             }
         }
@@ -116,23 +122,19 @@ impl Roles {
             // A joining host has no lease, although it claims its old slices until its kernel has
             // dropped them.
             if holds(claims, &service.name) && agent.state() != HostState::Joining {
-                return Role::Active;
-            }
-            if matches!(agent.state(), HostState::Leaving | HostState::Left) {
-                return Role::Stopped;
-            }
-            let reason = agent.healths.unhealthy_reason(&service.name);
-            let is_faulty = match reason.as_ref() {
-                // A restarted agent knows that the service was unhealthy, but not yet why.
-                Some(Unhealthy::Pending) => before == Some(Role::Fault),
-                reason => reason.is_some_and(Unhealthy::is_fault),
-            };
-            if is_faulty || !is_link_up || agent.has_delivery_failure() {
+                Role::Active
+            } else if matches!(agent.state(), HostState::Leaving | HostState::Left) {
+                Role::Stopped
+            } else if has_health_fault(agent, service, before)
+                || !is_link_up
+                || agent.has_delivery_failure()
+            {
                 Role::Fault
             } else {
                 Role::Standby
             }
         });
+
         transitions.extend(self.finish_split_brains(agent));
         transitions
     }
@@ -145,24 +147,17 @@ impl Roles {
             if self.split_brains.get(service) == Some(count) {
                 continue;
             }
+
             if let Some((Role::Active, hooks)) = self.current.get(service) {
-                let peers = agent
-                    .configs
-                    .active()
-                    .hosts
-                    .iter()
-                    .filter(|host| host.name != agent.configs.me.name);
-                let mut reports = peers.filter_map(|host| agent.live_report(&host.name));
-                // The host that is about to step down is still active for a moment.
-                let owner = agent.table(service).and_then(|table| table.owner(0));
-                let stays_active = agent.agreed() && owner == Some(agent.configs.me.name.as_str());
-                if !stays_active || reports.any(|report| holds(&report.claims, service)) {
+                if !is_only_active_host(agent, service) {
                     continue;
                 }
-                let again = transition(service, (None, Role::Active), false, hooks, &[]);
                 transitions.push(Transition {
+                    service: service.clone(),
+                    role: Role::Active,
+                    is_event: false,
                     ends_split_brain: true,
-                    ..again
+                    hooks: due_hooks(hooks, None, Role::Active),
                 });
             }
             self.split_brains.insert(service.clone(), *count);
@@ -181,81 +176,113 @@ impl Roles {
         config: &ClusterConfig,
         mut decide: impl FnMut(&Service, Option<Role>) -> Role,
     ) -> Vec<Transition> {
-        let mut transitions = Vec::new();
-        self.current
-            .retain(|name, (role, hooks)| match config.service(name) {
-                // A service that has become active-active is still served here, so no hook may stop
-                // its server.
-                Some(service) => service.mode == Mode::Single,
-                None => {
-                    if *role != Role::Stopped {
-                        transitions.push(transition(
-                            name,
-                            (Some(*role), Role::Stopped),
-                            *role == Role::Active,
-                            hooks,
-                            &[],
-                        ));
-                    }
-                    false
-                }
-            });
-        for service in config
-            .services
-            .iter()
-            .filter(|service| service.mode == Mode::Single)
-        {
-            let (name, hooks) = (&service.name, &service.role_hooks);
-            let known = self.current.get(name);
-            let before = known
-                .map(|(role, _)| *role)
-                .or_else(|| self.inherited.remove(name));
-            let role = decide(service, before);
-            if known.is_some_and(|(old, old_hooks)| (*old, old_hooks) == (role, hooks)) {
+        let mut transitions = self.remove_former_services(config);
+
+        for service in &config.services {
+            if service.mode != Mode::Single {
                 continue;
             }
+
+            let name = &service.name;
+            let hooks = &service.role_hooks;
+            let known = self.current.get(name);
+            let before = match known {
+                Some((role, _)) => Some(*role),
+                None => self.inherited.remove(name),
+            };
+            let role = decide(service, before);
+            if known.is_some_and(|(old, old_hooks)| *old == role && old_hooks == hooks) {
+                continue;
+            }
+
+            let mut due = due_hooks(hooks, before, role);
+            if before == Some(role) {
+                // Only new hooks are due. For an inherited role, the previous agent ran them all.
+                let done = known.map_or(hooks, |(_, old_hooks)| old_hooks);
+                due.retain(|hook| !has_run(hook, role, done));
+            }
+
             let is_event =
                 known.is_none_or(|(old, _)| (*old == Role::Active) != (role == Role::Active));
-            let done = if before == Some(role) {
-                &known.map_or(hooks, |(_, old)| old)[..]
-            } else {
-                &[]
-            };
-            transitions.push(transition(name, (before, role), is_event, hooks, done));
+            transitions.push(Transition {
+                service: name.clone(),
+                role,
+                is_event,
+                ends_split_brain: false,
+                hooks: due,
+            });
             self.current.insert(name.clone(), (role, hooks.clone()));
         }
         transitions
     }
+
+    /// Forgets the services that are no longer active/standby, and stops those that were removed.
+    fn remove_former_services(&mut self, config: &ClusterConfig) -> Vec<Transition> {
+        let mut transitions = Vec::new();
+        for (name, (role, hooks)) in &self.current {
+            // A service that has become active-active is still served here, so no hook may stop
+            // its server.
+            if config.service(name).is_none() && *role != Role::Stopped {
+                transitions.push(Transition {
+                    service: name.clone(),
+                    role: Role::Stopped,
+                    is_event: *role == Role::Active,
+                    ends_split_brain: false,
+                    hooks: due_hooks(hooks, Some(*role), Role::Stopped),
+                });
+            }
+        }
+
+        self.current.retain(|name, _| {
+            config
+                .service(name)
+                .is_some_and(|service| service.mode == Mode::Single)
+        });
+        transitions
+    }
 }
 
-/// Builds a transition from the role `before` with the hooks for `role`, except for those that have
-/// already run as part of `done`.
-fn transition(
-    service: &str,
-    (before, role): (Option<Role>, Role),
-    is_event: bool,
-    hooks: &[RoleHook],
-    done: &[RoleHook],
-) -> Transition {
-    let has_run = |hook: &RoleHook| {
-        done.iter().any(|old| {
-            old.when.contains(&role) && (&old.command, &old.user) == (&hook.command, &hook.user)
-        })
-    };
-    let is_repeat = |hook: &RoleHook| {
-        before.is_some_and(|before| before != role && hook.when.contains(&before))
-    };
-    let is_due = |hook: &&RoleHook| {
-        hook.when.contains(&role) && !has_run(hook) && (hook.repeat || !is_repeat(hook))
-    };
-    let hooks = hooks.iter().filter(is_due).cloned().collect();
-    Transition {
-        service: service.into(),
-        role,
-        is_event,
-        ends_split_brain: false,
-        hooks,
+/// Returns whether a fault keeps a service unhealthy. `before` is this host's previous role in it.
+fn has_health_fault(agent: &Agent, service: &Service, before: Option<Role>) -> bool {
+    match agent.healths.unhealthy_reason(&service.name) {
+        // A restarted agent knows that the service was unhealthy, but not yet why.
+        Some(Unhealthy::Pending) => before == Some(Role::Fault),
+        Some(reason) => reason.is_fault(),
+        None => false,
     }
+}
+
+/// Returns whether this host stays active for a service, and every peer has stepped down.
+fn is_only_active_host(agent: &Agent, service: &str) -> bool {
+    let me = agent.configs.me.name.as_str();
+
+    // The host that is about to step down is still active for a moment.
+    let owner = agent.table(service).and_then(|table| table.owner(0));
+    if !agent.agreed() || owner != Some(me) {
+        return false;
+    }
+
+    let hosts = &agent.configs.active().hosts;
+    hosts
+        .iter()
+        .filter(|host| host.name != me)
+        .filter_map(|host| agent.live_report(&host.name))
+        .all(|report| !holds(&report.claims, service))
+}
+
+/// Returns the hooks for `role`. One that also covers the role `before` runs only with `repeat`.
+fn due_hooks(hooks: &[RoleHook], before: Option<Role>, role: Role) -> Vec<RoleHook> {
+    let due = hooks.iter().filter(|hook| {
+        let is_repeat = before.is_some_and(|before| before != role && hook.when.contains(&before));
+        hook.when.contains(&role) && (hook.repeat || !is_repeat)
+    });
+    due.cloned().collect()
+}
+
+/// Returns whether the hooks in `done` have already run the same command for this role.
+fn has_run(hook: &RoleHook, role: Role, done: &[RoleHook]) -> bool {
+    done.iter()
+        .any(|old| old.when.contains(&role) && old.command == hook.command && old.user == hook.user)
 }
 
 #[cfg(test)]

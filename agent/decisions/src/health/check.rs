@@ -3,11 +3,11 @@
 //! A check with `active_only` tests a server that does not run on a standby, so it counts as
 //! passing there. It moves through these phases:
 //!
-//! | Phase | Results | Next phase |
-//! |---|---|---|
-//! | Standby | None arrive. A host that lost the role with a failing check is held down, and then healthy again. | Starting, when the host becomes active |
-//! | Starting | Failures are ignored. | Running, after the first success or `start_period` |
-//! | Running | They count, as those of every other check do. | Standby, when the host stops being active |
+//! 1. Standby: no results arrive. A host that lost the role with a failing check is held down, and
+//!    then healthy again. This ends when the host becomes active.
+//! 2. Starting: failures are ignored, until the first success or the end of `start_period`.
+//! 3. Running: results count, as those of every other check do. The check returns to standby when
+//!    the host stops being active.
 
 use onemac_config::Check;
 use onemac_core::health::{Change, Health, Rules};
@@ -45,17 +45,19 @@ impl CheckState {
     /// Starts tracking a check. `was_healthy` is the service's health so far, or `None` if that is
     /// not known.
     pub(super) fn new(check: &Check, was_healthy: Option<bool>, now: Time) -> Self {
-        let health = match if check.active_only {
+        let starts_healthy = if check.active_only {
             Some(true)
         } else {
             was_healthy
-        } {
+        };
+        let health = match starts_healthy {
             // No check has found the service healthy yet, so its first failure does not indicate
             // flapping.
             Some(is_healthy) => Health::with_state(rules(check), is_healthy, Time::default())
                 .resume_with(rules(check), now),
             None => Health::new(rules(check), now),
         };
+
         CheckState {
             check: check.clone(),
             phase: if check.active_only {
@@ -83,13 +85,13 @@ impl CheckState {
 
     /// Returns why the check keeps the service unhealthy, if it does.
     pub(super) fn failure(&self) -> Option<Unhealthy> {
-        (!self.health.is_healthy()).then(|| {
-            if self.held_down {
-                Unhealthy::Flapping
-            } else {
-                self.error.clone()
-            }
-        })
+        if self.health.is_healthy() {
+            None
+        } else if self.held_down {
+            Some(Unhealthy::Flapping)
+        } else {
+            Some(self.error.clone())
+        }
     }
 
     /// Whether the check has to be run.
@@ -104,6 +106,7 @@ impl CheckState {
             Phase::Starting { .. } => self.finish_starting(at),
             Phase::Running => {}
         }
+
         let change = self.health.record_check(at, result.is_ok());
         if let Err(error) = result {
             self.error = if self.check.role {
@@ -112,11 +115,17 @@ impl CheckState {
                 Unhealthy::Failed(error)
             };
         }
+
         if change.is_some() {
-            return self.note(change);
+            self.record_change(change)
+        } else {
+            self.refresh_reason(at)
         }
-        // Update the reason, or the other hosts would keep showing the old error or claim that the
-        // service responds.
+    }
+
+    /// Updates the reason, or the other hosts would keep showing the old error or claim that the
+    /// service responds.
+    fn refresh_reason(&mut self, at: Time) -> Option<Update> {
         let is_held_down = self.health.is_held_down(at);
         let fails = !self.health.is_healthy() && self.health.is_failing();
         let has_new_reason = if self.held_down {
@@ -124,10 +133,13 @@ impl CheckState {
         } else {
             is_held_down || (fails && self.outdated)
         };
-        has_new_reason.then(|| {
-            (self.held_down, self.outdated) = (is_held_down, false);
-            Update::Reason
-        })
+        if !has_new_reason {
+            return None;
+        }
+
+        self.held_down = is_held_down;
+        self.outdated = false;
+        Some(Update::Reason)
     }
 
     /// Returns the time at which [`Self::tick`] is due.
@@ -140,7 +152,10 @@ impl CheckState {
     }
 
     pub(super) fn tick(&mut self, now: Time) -> Option<Update> {
-        self.next_deadline().filter(|due| *due <= now)?;
+        if now < self.next_deadline()? {
+            return None;
+        }
+
         match self.phase {
             Phase::Standby => return self.assume_healthy(now),
             Phase::Starting { .. } => self.finish_starting(now),
@@ -150,8 +165,9 @@ impl CheckState {
             }
             Phase::Running => {}
         }
+
         let change = self.health.tick(now);
-        self.note(change)
+        self.record_change(change)
     }
 
     /// Records whether this host is active for the service.
@@ -159,12 +175,14 @@ impl CheckState {
         if !self.check.active_only || is_active == self.is_scheduled() {
             return None;
         }
+
         if is_active {
             self.phase = Phase::Starting {
                 until: now + self.check.start_period,
             };
             return self.assume_healthy(now);
         }
+
         self.phase = Phase::Standby;
         if !self.health.is_healthy() {
             self.health.restart_hold_down(now);
@@ -174,7 +192,7 @@ impl CheckState {
 
     /// Whether only flap damping keeps the service unhealthy.
     pub(super) fn is_held_down(&self, now: Time) -> bool {
-        self.health.is_held_down(now) || self.phase == Phase::Standby && !self.health.is_healthy()
+        self.health.is_held_down(now) || (self.phase == Phase::Standby && !self.health.is_healthy())
     }
 
     pub(super) fn end_hold_down(&mut self, now: Time) -> Option<Update> {
@@ -195,12 +213,13 @@ impl CheckState {
     fn assume_healthy(&mut self, now: Time) -> Option<Update> {
         let change = (!self.health.is_healthy()).then_some(Change::BecameHealthy);
         self.health.assume_healthy(now);
-        self.note(change)
+        self.record_change(change)
     }
 
-    fn note(&mut self, change: Option<Change>) -> Option<Update> {
+    fn record_change(&mut self, change: Option<Change>) -> Option<Update> {
         let change = change?;
-        (self.held_down, self.outdated) = (false, false);
+        self.held_down = false;
+        self.outdated = false;
         Some(Update::State(change))
     }
 }

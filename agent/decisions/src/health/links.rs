@@ -37,11 +37,15 @@ pub(super) struct TrackedLinks {
 impl TrackedLinks {
     /// Recomputes `lost`, and returns the services for which it has changed.
     fn update(&mut self) -> BTreeSet<String> {
-        let is_down = |name: &&String| self.up.as_ref().is_some_and(|up| !up.contains(*name));
-        let lost = self.services.iter().filter_map(|(service, names)| {
-            Some((service.clone(), names.iter().find(is_down)?.clone()))
-        });
-        let before = std::mem::replace(&mut self.lost, lost.collect());
+        let before = std::mem::take(&mut self.lost);
+        if let Some(up) = &self.up {
+            for (service, interfaces) in &self.services {
+                if let Some(down) = interfaces.difference(up).next() {
+                    self.lost.insert(service.clone(), down.clone());
+                }
+            }
+        }
+
         let all = before.keys().chain(self.lost.keys());
         all.filter(|service| before.get(*service) != self.lost.get(*service))
             .cloned()
@@ -56,7 +60,7 @@ impl HealthTracker {
         let required = config
             .services
             .iter()
-            .map(|it| (it.name.clone(), it.required_interfaces()));
+            .map(|service| (service.name.clone(), service.required_interfaces()));
         self.links.services = required
             .filter(|(_, interfaces)| !interfaces.is_empty())
             .collect();
@@ -70,23 +74,22 @@ impl HealthTracker {
         let changed = self.links.update();
         if is_first {
             // The previous agent may have reported a link as down that has come back since.
-            return self
-                .links
-                .services
-                .keys()
-                .cloned()
-                .map(healthy_input)
-                .collect();
+            let services = self.links.services.keys().cloned();
+            return services.map(healthy_input).collect();
         }
-        let input = |service: String| {
+
+        let mut inputs = Vec::new();
+        for service in changed {
             let is_usable =
                 !self.links.lost.contains_key(&service) && could_serve(&self.checked, &service);
-            match restart_delay(&mut self.returning, &service, is_usable, now) {
-                true => unhealthy_input(&service, Unhealthy::PreemptDelay),
-                false => healthy_input(service),
+            let must_wait = restart_delay(&mut self.preempt_delays, &service, is_usable, now);
+            if must_wait {
+                inputs.push(unhealthy_input(&service, Unhealthy::PreemptDelay));
+            } else {
+                inputs.push(healthy_input(service));
             }
-        };
-        changed.into_iter().map(input).collect()
+        }
+        inputs
     }
 
     /// Returns the reason to report if the service has lost a tracked link.
@@ -108,27 +111,25 @@ impl HealthTracker {
     ) -> bool {
         let leader = leader_of(config, name);
         let is_gateway = config.router && leader == leader_of(config, DEFAULT_SERVICE);
-        let is_cut_off = |service: &&Service| {
-            self.links.lost.contains_key(&service.name)
-                || is_gateway
-                    && (!service.addresses.is_empty() || self.has_lost_uplink(now, service))
-        };
-        let linked = config
+
+        let mut linked = config
             .services
             .iter()
             .filter(|service| leader_of(config, &service.name) == leader);
-        linked
-            .filter(is_cut_off)
-            .any(|service| node.peer_can_serve(&service.name))
+        linked.any(|service| {
+            let has_lost_link = self.links.lost.contains_key(&service.name);
+            let cannot_route =
+                is_gateway && (!service.addresses.is_empty() || self.has_lost_uplink(now, service));
+            (has_lost_link || cannot_route) && node.peer_can_serve(&service.name)
+        })
     }
 
     pub(super) fn has_lost_uplink(&self, now: Time, service: &Service) -> bool {
-        self.checked.get(&service.name).into_iter().flatten().any(
-            |CheckState { check, health, .. }| {
-                health.is_failing()
-                    && now.since(health.since()) >= check.interval * UPLINK_GRACE_INTERVALS
-            },
-        )
+        let mut checks = self.checked.get(&service.name).into_iter().flatten();
+        checks.any(|CheckState { check, health, .. }| {
+            health.is_failing()
+                && now.since(health.since()) >= check.interval * UPLINK_GRACE_INTERVALS
+        })
     }
 }
 

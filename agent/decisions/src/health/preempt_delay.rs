@@ -29,18 +29,24 @@ impl PreemptDelays {
         now: Time,
     ) -> (Vec<String>, Vec<String>) {
         let mut before = std::mem::take(&mut self.0);
-        let mut begin = Vec::new();
+        let mut waiting = Vec::new();
         for (name, delay) in services {
-            let known = before.remove(&name);
-            let until = known.map_or_else(|| begins(&name).then(|| now + delay), |wait| wait.until);
-            begin.extend(until.map(|_| name.clone()));
+            let until = match before.remove(&name) {
+                Some(wait) => wait.until,
+                None if begins(&name) => Some(now + delay),
+                None => None,
+            };
+            if until.is_some() {
+                waiting.push(name.clone());
+            }
             self.0.insert(name, Wait { delay, until });
         }
+
         let ended = before
             .into_iter()
             .filter(|(_, wait)| wait.until.is_some())
             .map(|(name, _)| name);
-        (begin, ended.collect())
+        (waiting, ended.collect())
     }
 
     /// Records that this host is now able to serve the service, and returns whether the service has
@@ -66,13 +72,14 @@ impl PreemptDelays {
 
     /// Restarts the delay of every service, and returns the services that were not already waiting.
     pub fn restart_all(&mut self, now: Time) -> Vec<String> {
-        let begins = |(name, wait): (&String, &mut Wait)| {
-            wait.until
-                .replace(now + wait.delay)
-                .is_none()
-                .then(|| name.clone())
-        };
-        self.0.iter_mut().filter_map(begins).collect()
+        let mut started = Vec::new();
+        for (name, wait) in &mut self.0 {
+            if wait.until.is_none() {
+                started.push(name.clone());
+            }
+            wait.until = Some(now + wait.delay);
+        }
+        started
     }
 
     /// Returns when the service's delay ends, or `None` if it is not waiting.
@@ -88,15 +95,15 @@ impl PreemptDelays {
     /// Ends the delays that have elapsed and those of services that this host is needed for.
     /// Returns the affected services.
     pub fn take_finished(&mut self, now: Time, is_needed: impl Fn(&str) -> bool) -> Vec<String> {
-        let is_over = |(name, wait): &(&String, &mut Wait)| {
-            wait.until
-                .is_some_and(|until| until <= now || is_needed(name))
-        };
-        let ended = self.0.iter_mut().filter(is_over).map(|(name, wait)| {
-            wait.until = None;
-            name.clone()
-        });
-        ended.collect()
+        let mut finished = Vec::new();
+        for (name, wait) in &mut self.0 {
+            let Some(until) = wait.until else { continue };
+            if until <= now || is_needed(name) {
+                wait.until = None;
+                finished.push(name.clone());
+            }
+        }
+        finished
     }
 }
 
