@@ -46,8 +46,11 @@ impl ArpBudget {
     /// Counts a frame and returns `true`, unless it would exceed `limit` frames per second.
     pub fn spend(&mut self, now: Time, limit: usize) -> bool {
         self.0.retain(|at| now < *at + WINDOW);
+
         let has_room = self.0.len() < limit;
-        self.0.extend(has_room.then_some(now));
+        if has_room {
+            self.0.push_back(now);
+        }
         has_room
     }
 }

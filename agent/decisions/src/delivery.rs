@@ -23,7 +23,6 @@ use onemac_config::ClusterConfig;
 use onemac_core::compat::Capability;
 use onemac_core::delivery::{Arrival, Delivery, IpVersion, PerVersion};
 use onemac_core::node::{Input, Node};
-use onemac_core::report::Report;
 use onemac_core::time::Time;
 use serde::{Deserialize, Serialize};
 
@@ -60,6 +59,16 @@ pub struct Probe {
     /// modes and in release 0.3.0.
     #[serde(skip)]
     pub relay: Option<RelayFields>,
+}
+
+impl Probe {
+    fn ip_version(&self) -> IpVersion {
+        if self.v6 {
+            IpVersion::V6
+        } else {
+            IpVersion::V4
+        }
+    }
 }
 
 /// The probes to send now.
@@ -112,8 +121,10 @@ pub fn version_of(address: &IpAddr) -> IpVersion {
 
 /// Returns the IP versions used by the VIPs.
 pub fn versions(vips: &[IpAddr]) -> Vec<IpVersion> {
-    let has = |version: &IpVersion| vips.iter().any(|vip| version_of(vip) == *version);
-    IpVersion::BOTH.into_iter().filter(has).collect()
+    IpVersion::BOTH
+        .into_iter()
+        .filter(|version| vips.iter().any(|vip| version_of(vip) == *version))
+        .collect()
 }
 
 /// Schedules this host's probes and interprets those of its peers.
@@ -165,7 +176,8 @@ impl DeliveryMonitor {
     pub fn reconfigure(&mut self, now: Time, config: ProbeConfig) -> bool {
         let has_changed = config != self.config;
         if has_changed {
-            (self.history, self.config) = (config.new_history(now), config);
+            self.history = config.new_history(now);
+            self.config = config;
         }
         has_changed
     }
@@ -173,29 +185,19 @@ impl DeliveryMonitor {
     /// Starts a tick, which must be due.
     pub fn begin_tick(&mut self, now: Time, agent: &Agent, is_path_up: bool) {
         self.next_tick = now + TICK_INTERVAL;
+
         // No probes can arrive while the packet path is down. Reset the history so that this is not
         // treated as a delivery failure after the path is repaired.
         if !is_path_up && !agent.has_delivery_failure() {
             self.history = self.config.new_history(now);
         }
-        let hosts = agent
-            .configs
-            .active()
-            .hosts
-            .iter()
-            .map(|host| host.name.as_str());
-        // A peer outside the view may have no link for days, and investigating its missing probes
-        // would slow down client traffic.
-        let has_link = |host| {
-            agent
-                .exchange
-                .last_frame_from(host)
-                .is_some_and(|at| now.since(at) < self.config.lease)
-        };
-        let sends_probes = |host| {
-            agent.is_peer_alive(host) || agent.probing_peer(now, host).is_some() && has_link(host)
-        };
-        let mut alive: Vec<&str> = hosts.filter(|host| sends_probes(*host)).collect();
+
+        let hosts = agent.configs.active().hosts.iter();
+        let mut alive: Vec<&str> = hosts
+            .map(|host| host.name.as_str())
+            .filter(|host| self.expects_probes_from(now, agent, host))
+            .collect();
+
         // The rules recognise relayed packets only from the hosts in the view, so a test with any
         // other would seem to fail.
         let members: Vec<&str> = alive
@@ -205,8 +207,21 @@ impl DeliveryMonitor {
             .collect();
         self.relay
             .begin_tick(now, agent, &members, self.history.interval);
+
         alive.retain(|host| !self.relay.routed_peers().any(|routed| routed == *host));
         self.history.set_live_hosts(now, &alive);
+    }
+
+    fn expects_probes_from(&self, now: Time, agent: &Agent, host: &str) -> bool {
+        if agent.is_peer_alive(host) {
+            return true;
+        }
+
+        // A peer outside the view may have no link for days, and investigating its missing probes
+        // would slow down client traffic.
+        let last_frame = agent.exchange.last_frame_from(host);
+        let has_link = last_frame.is_some_and(|at| now.since(at) < self.config.lease);
+        has_link && agent.probing_peer(now, host).is_some()
     }
 
     /// Records an authenticated probe.
@@ -225,21 +240,24 @@ impl DeliveryMonitor {
         if now < self.next_round {
             return None;
         }
+
         // Do not send extra probes to catch up on missed rounds.
         let interval = self.history.interval;
         self.next_round = (self.next_round + interval).max(now + interval / 2);
         self.rounds = self.rounds.wrapping_add(1);
-        let probe = |version| Probe {
-            host: agent.configs.me.name.clone(),
-            incarnation: agent.incarnation(),
-            sent_ms: now.0 / 1_000_000,
-            v6: version == IpVersion::V6,
-            number: Some(self.rounds),
-            relay: None,
-        };
-        let probes = versions(&self.config.vips).into_iter().map(probe).collect();
+
+        let probes = versions(&self.config.vips)
+            .into_iter()
+            .map(|version| Probe {
+                host: agent.configs.me.name.clone(),
+                incarnation: agent.incarnation(),
+                sent_ms: now.0 / 1_000_000,
+                v6: version == IpVersion::V6,
+                number: Some(self.rounds),
+                relay: None,
+            });
         Some(Round {
-            probes,
+            probes: probes.collect(),
             is_large: self.rounds.is_multiple_of(LARGE_EVERY),
         })
     }
@@ -247,22 +265,20 @@ impl DeliveryMonitor {
     /// Returns the evidence that [`Self::assess`] needs. Collecting it slows down client traffic,
     /// so it is only wanted while probes are missing.
     pub fn wanted_evidence(&self, now: Time, node: &Node) -> WantedEvidence {
-        let (history, versions) = (&self.history, versions(&self.config.vips));
+        let history = &self.history;
+        let versions = versions(&self.config.vips);
         let peers = history.live_hosts().count();
         let is_missing = versions
             .iter()
             .any(|version| history.all_missing(now, *version));
-        let silence = now.since(
-            versions
-                .iter()
-                .map(|version| history.newest(*version))
-                .min()
-                .unwrap_or(now),
-        );
+
+        let last_probes = versions.iter().map(|version| history.newest(*version));
+        let silence = now.since(last_probes.min().unwrap_or(now));
         let is_silent = peers > 0 && silence >= history.silence_timeout() - self.config.lease / 2;
         // Starting and stopping a trace each take a transaction, so wait until probes are
         // definitely overdue.
         let is_overdue = is_silent && silence >= history.interval + TICK_INTERVAL * 2;
+
         WantedEvidence {
             counters: is_silent || is_missing,
             trace: is_overdue || is_missing,
@@ -281,24 +297,24 @@ impl DeliveryMonitor {
             missing: self.history.missing_hosts(now, &versions),
             arrival,
         };
+
         // A host that cannot reply to clients reports the same as one that drops their requests.
-        for version in versions
-            .into_iter()
-            .filter(|version| *evidence.cannot_serve.get(*version))
-        {
+        for version in versions {
+            if !evidence.cannot_serve.get(version) {
+                continue;
+            }
             for host in self.history.live_hosts().chain(self.relay.routed_peers()) {
-                *delivery
-                    .missing
-                    .entry(host.into())
-                    .or_default()
-                    .get_mut(version) = true;
+                let missing = delivery.missing.entry(host.into()).or_default();
+                *missing.get_mut(version) = true;
             }
             delivery.arrival = Arrival::Dropped;
         }
-        (delivery != self.reported).then(|| {
-            self.reported = delivery.clone();
-            Input::Delivery(delivery)
-        })
+
+        if delivery == self.reported {
+            return None;
+        }
+        self.reported = delivery.clone();
+        Some(Input::Delivery(delivery))
     }
 
     /// Returns how far the missing probes get, or `None` until that is known.
@@ -312,15 +328,15 @@ impl DeliveryMonitor {
         let by_frames = self
             .client_frames
             .arrival(now, self.affected_versions(now, node));
-        let missing = versions
-            .iter()
-            .filter(|version| self.history.all_missing(now, **version));
-        let locate = |version: &IpVersion| {
-            evidence
-                .counters?
-                .locate_loss(&self.history, *version, by_frames)
-        };
-        let losses: Vec<Arrival> = missing.map(locate).collect::<Option<_>>()?;
+
+        let mut losses = Vec::new();
+        for &version in versions {
+            if self.history.all_missing(now, version) {
+                let counters = evidence.counters?;
+                losses.push(counters.locate_loss(&self.history, version, by_frames)?);
+            }
+        }
+
         let worst = losses.into_iter().min_by_key(|arrival| match arrival {
             Arrival::Dropped => 0,
             Arrival::Unknown | Arrival::Nothing | Arrival::Clients => 1,
@@ -333,23 +349,22 @@ impl DeliveryMonitor {
     /// the probes of one version are missing, in either direction, the clients of the other version
     /// say nothing about that.
     fn affected_versions(&self, now: Time, node: &Node) -> PerVersion<bool> {
-        let peer = self
-            .history
-            .live_hosts()
-            .next()
-            .filter(|it| node.supports(it, Capability::DeliveryPerIpVersion));
-        let report = peer.and_then(|peer| node.probing_peer(now, peer));
-        let [v4, v6] = IpVersion::BOTH.map(|version| {
-            let is_missed_by_peer =
-                |it: &Report| it.delivery.missing.values().any(|of| *of.get(version));
-            versions(&self.config.vips).contains(&version)
-                && report.is_some_and(|report| {
-                    self.history.all_missing(now, version) || is_missed_by_peer(report)
-                })
-        });
-        PerVersion {
-            v4: v4 || !v6,
-            v6: v6 || !v4,
+        let mut affected = PerVersion::<bool>::default();
+        if let Some(peer) = self.history.live_hosts().next()
+            && node.supports(peer, Capability::DeliveryPerIpVersion)
+            && let Some(report) = node.probing_peer(now, peer)
+        {
+            for version in versions(&self.config.vips) {
+                let mut missed_by_peer = report.delivery.missing.values();
+                *affected.get_mut(version) = self.history.all_missing(now, version)
+                    || missed_by_peer.any(|missed| *missed.get(version));
+            }
+        }
+
+        if affected.v4 || affected.v6 {
+            affected
+        } else {
+            PerVersion { v4: true, v6: true }
         }
     }
 }

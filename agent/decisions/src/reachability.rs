@@ -83,27 +83,21 @@ impl Reachability {
     /// no address of its own. A probe from the unspecified address would look like duplicate
     /// address detection.
     pub fn set_routers(&mut self, routers: &[IpAddr], can_probe: PerVersion<bool>) {
-        let is_usable = |router: &&IpAddr| *can_probe.get(version_of(router));
-        let has_router = routers.iter().any(|router| is_usable(&router));
+        let mut usable = routers.to_vec();
+        usable.retain(|router| *can_probe.get(version_of(router)));
+
         for version in IpVersion::BOTH {
-            let routers = routers
-                .iter()
-                .filter(is_usable)
-                .filter(|router| version_of(router) == version);
-            self.probers.get_mut(version).set_routers(
-                routers.copied().collect(),
-                *can_probe.get(version) && !has_router,
-            );
+            let routers = usable.iter().filter(|router| version_of(router) == version);
+            let probes_clients = *can_probe.get(version) && usable.is_empty();
+            let prober = self.probers.get_mut(version);
+            prober.set_routers(routers.copied().collect(), probes_clients);
         }
     }
 
     /// Handles a reply that was addressed to this host.
     pub fn handle_reply(&mut self, address: IpAddr, mac: [u8; 6]) {
-        if self
-            .probers
-            .get_mut(version_of(&address))
-            .handle_reply(address, mac, self.peers)
-        {
+        let prober = self.probers.get_mut(version_of(&address));
+        if prober.handle_reply(address, mac, self.peers) {
             self.contact = Some(true);
         }
     }
@@ -116,9 +110,10 @@ impl Reachability {
                 .get_mut(version_of(&client))
                 .offer_client(client, frame.mac);
         }
-        let PerVersion { v4, v6 } = &mut self.probers;
-        let is_from_target = v4.handle_frame_from(frame.mac) | v6.handle_frame_from(frame.mac);
-        self.contact = self.contact.max(Some(is_from_target));
+
+        let is_v4_target = self.probers.v4.handle_frame_from(frame.mac);
+        let is_v6_target = self.probers.v6.handle_frame_from(frame.mac);
+        self.contact = Some(is_v4_target || is_v6_target || self.contact == Some(true));
     }
 
     /// Returns the time of the next poll, if there is anything to probe.
@@ -158,9 +153,12 @@ impl Reachability {
     pub(crate) fn poll(&mut self, now: Time, peers: Peers) -> Vec<Probe> {
         let before = std::mem::replace(&mut self.peers, peers);
         let has_lost_peer = peers.unresponsive > before.unresponsive;
-        let needs_check = has_lost_peer || peers.miss_frames && !before.miss_frames;
-        let poll = |version| self.probers.get_mut(version).poll(now, peers, needs_check);
-        IpVersion::BOTH.map(poll).into_iter().flatten().collect()
+        let needs_check = has_lost_peer || (peers.miss_frames && !before.miss_frames);
+
+        let mut probes = Vec::new();
+        probes.extend(self.probers.v4.poll(now, peers, needs_check));
+        probes.extend(self.probers.v6.poll(now, peers, needs_check));
+        probes
     }
 
     /// Returns whether the probes of each IP version are answered.
@@ -169,14 +167,16 @@ impl Reachability {
     /// remaining replies do not show that the fault is limited to one version.
     pub(crate) fn results(&self) -> Answered {
         let has_fault = self.probers().any(|prober| prober.result() == Some(false));
-        let result = |prober: &Prober| match prober.result() {
-            Some(true) if has_fault && prober.is_doubtful() => None,
-            result => result,
-        };
-        PerVersion {
-            v4: result(&self.probers.v4),
-            v6: result(&self.probers.v6),
+
+        let mut results = Answered::default();
+        for version in IpVersion::BOTH {
+            let prober = self.probers.get(version);
+            *results.get_mut(version) = match prober.result() {
+                Some(true) if has_fault && prober.is_doubtful() => None,
+                result => result,
+            };
         }
+        results
     }
 
     /// Returns whether the latest probe was answered in an IP version whose probes still count as
@@ -187,9 +187,8 @@ impl Reachability {
 
     /// Records that the agent has been stalled, so that its earlier replies are outdated.
     pub(crate) fn handle_stall(&mut self) {
-        IpVersion::BOTH
-            .into_iter()
-            .for_each(|version| self.probers.get_mut(version).handle_stall());
+        self.probers.v4.handle_stall();
+        self.probers.v6.handle_stall();
     }
 
     /// Returns whether a frame from outside the cluster has arrived since the last call and, if so,

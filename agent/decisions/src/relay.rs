@@ -9,6 +9,7 @@ mod impact;
 mod leftover;
 mod role;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -22,6 +23,7 @@ use onemac_core::time::Time;
 
 pub use self::impact::{BrokenPaths, Outage};
 pub use self::role::{OwnVips, RelayRole, Routes};
+use crate::roles::holds;
 
 /// When announcements are sent, counted from a change. They are repeated because one can be lost,
 /// and because some routers ignore a second change within a second.
@@ -37,6 +39,64 @@ pub struct Member {
     claims: Claims,
     moving: Claims,
     relayed: BTreeMap<String, Claims>,
+}
+
+impl Member {
+    /// Returns a peer's state, unless it is down or has left.
+    fn of_peer(node: &Node, name: &str) -> Option<Self> {
+        let report = node.live_report(name)?;
+        if report.state == HostState::Left {
+            return None;
+        }
+
+        Some(Member {
+            mac: Some(node.peer_mac(name)?),
+            state: report.state,
+            no_delivery: report.no_delivery,
+            claims: report.claims.clone(),
+            moving: report.moving.clone(),
+            relayed: report.relayed.clone(),
+        })
+    }
+
+    /// Ranks this host as the receiver of a VIP. Returns `None` if it is not serving.
+    fn rank(
+        &self,
+        config: &ClusterConfig,
+        vip: IpAddr,
+        turn: Option<usize>,
+    ) -> Option<ReceiverRank> {
+        let owns_slices = self.claims.values().any(|slices| !slices.is_empty());
+        let serves = self.state.is_serving() || (self.state == HostState::Leaving && owns_slices);
+        if !serves {
+            return None;
+        }
+
+        let active_services = config.services.iter().filter(|service| {
+            let uses_vip = service.vips.is_empty() || service.vips.contains(&vip);
+            service.mode == Mode::Single && uses_vip && holds(&self.claims, &service.name)
+        });
+        Some(ReceiverRank {
+            receives_traffic: !self.no_delivery,
+            active_services: active_services.count(),
+            owns_slices,
+            is_in_service: self.state == HostState::Serving,
+            turn: turn.map(Reverse),
+        })
+    }
+}
+
+/// How suitable a host is as the receiver of a VIP. The fields are compared in order, and the
+/// highest rank wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ReceiverRank {
+    receives_traffic: bool,
+    /// Number of `mode: single` services on the VIP for which the host is active.
+    active_services: usize,
+    owns_slices: bool,
+    is_in_service: bool,
+    /// The host's position in the VIP's order of hosts, or `None` if it has been removed.
+    turn: Option<Reverse<usize>>,
 }
 
 /// The other hosts that need the packets of one slice, by MAC address.
@@ -55,34 +115,21 @@ pub struct Members(pub BTreeMap<String, Member>);
 impl Members {
     /// Collects the local host `me` and those of `peers` that are alive.
     pub fn new<'a>(node: &Node, me: &str, peers: impl Iterator<Item = &'a str>) -> Self {
-        let peer = |name: &str| {
-            let report = node
-                .live_report(name)
-                .filter(|report| report.state != HostState::Left)?;
-            let member = Member {
-                mac: Some(node.peer_mac(name)?),
-                state: report.state,
-                no_delivery: report.no_delivery,
-                claims: report.claims.clone(),
-                moving: report.moving.clone(),
-                relayed: report.relayed.clone(),
-            };
-            Some((name.to_owned(), member))
-        };
-        let (state, no_delivery, claims) =
-            (node.state(), node.has_delivery_failure(), node.own_claims());
+        let mut members = BTreeMap::new();
+        for name in peers {
+            if let Some(member) = Member::of_peer(node, name) {
+                members.insert(name.to_owned(), member);
+            }
+        }
+
         let local = Member {
-            state,
-            no_delivery,
-            claims,
+            state: node.state(),
+            no_delivery: node.has_delivery_failure(),
+            claims: node.own_claims(),
             ..Member::default()
         };
-        Members(
-            peers
-                .filter_map(peer)
-                .chain([(me.to_owned(), local)])
-                .collect(),
-        )
+        members.insert(me.to_owned(), local);
+        Members(members)
     }
 
     /// Returns the host that answers ARP and neighbour solicitations for each VIP, if any host is
@@ -91,84 +138,80 @@ impl Members {
     /// The active host of a `mode: single` service is preferred, and then hosts that own slices.
     /// Ties are broken in the order of the host names, starting at a different host for each VIP.
     pub fn receivers(&self, config: &ClusterConfig) -> BTreeMap<IpAddr, String> {
-        let (mut vips, mut names) = (
-            config.vips.clone(),
-            Vec::from_iter(config.hosts.iter().map(|h| &h.name)),
-        );
+        let mut vips = config.vips.clone();
         vips.sort();
-        names.sort();
-        let receiver = |(index, vip): (usize, IpAddr)| {
-            let is_on_vip = |vips: &[IpAddr]| vips.is_empty() || vips.contains(&vip);
-            let single = config
-                .services
-                .iter()
-                .filter(|s| s.mode == Mode::Single && is_on_vip(&s.vips));
-            let rank = |(name, member): (&String, &Member)| {
-                let owns =
-                    |service: &String| member.claims.get(service).is_some_and(|it| !it.is_empty());
-                let active_for = single.clone().filter(|service| owns(&service.name)).count();
-                let owns_any = member.claims.keys().any(owns);
-                let place = names.iter().position(|host| *host == name);
-                let turn = place.map(|place| {
-                    names.len() - (place + names.len() - index % names.len()) % names.len()
-                });
-                let serves =
-                    member.state.is_serving() || member.state == HostState::Leaving && owns_any;
-                serves.then_some((
-                    !member.no_delivery,
-                    active_for,
-                    owns_any,
-                    member.state == HostState::Serving,
-                    turn,
-                ))
-            };
-            let ranked = self.0.iter().filter_map(|host| Some((rank(host)?, host.0)));
-            ranked.max().map(|(_, name)| (vip, name.clone()))
-        };
-        vips.into_iter().enumerate().filter_map(receiver).collect()
+        let mut order: Vec<&String> = config.hosts.iter().map(|host| &host.name).collect();
+        order.sort();
+
+        let mut receivers = BTreeMap::new();
+        for vip in vips {
+            let ranked = self.0.iter().filter_map(|(name, member)| {
+                let turn = order.iter().position(|host| *host == name);
+                Some((member.rank(config, vip, turn)?, name))
+            });
+            if let Some((_, name)) = ranked.max() {
+                receivers.insert(vip, name.clone());
+            }
+
+            if !order.is_empty() {
+                order.rotate_left(1);
+            }
+        }
+        receivers
     }
 
     /// Returns the routes of a service's slices. `table` decides if two hosts report a claim, or
     /// none does.
     pub fn routes(&self, service: &str, table: Option<&Table>) -> BTreeMap<u32, Route> {
         let mut routes: BTreeMap<u32, Route> = BTreeMap::new();
-        let of = |claims: &Claims| claims.get(service).cloned().unwrap_or_else(SliceSet::new);
-        let peers = || {
-            self.0
-                .iter()
-                .filter_map(|(name, member)| Some((name, member.mac?, member)))
-        };
-        for (_, mac, member) in peers() {
-            for slice in of(&member.claims).union(&of(&member.moving)).iter() {
+        for (_, mac, member) in self.peers() {
+            let held =
+                slices_in(&member.claims, service).union(&slices_in(&member.moving, service));
+            for slice in held.iter() {
                 routes.entry(slice).or_default().holders.push(mac);
             }
+
             // The new owner already accepts what it is sent. If that is this host, it accepts only
             // what comes back.
-            for (to, slices) in &member.relayed {
-                let to = self.0.get(to).and_then(|to| to.mac).unwrap_or(mac);
-                of(slices)
-                    .iter()
-                    .for_each(|slice| routes.entry(slice).or_default().owner = Some(to));
+            for (new_owner, relayed) in &member.relayed {
+                let new_mac = self.0.get(new_owner).and_then(|member| member.mac);
+                for slice in slices_in(relayed, service).iter() {
+                    routes.entry(slice).or_default().owner = Some(new_mac.unwrap_or(mac));
+                }
             }
         }
+
+        // A claim takes precedence over a handover.
         let mut claimed = SliceSet::new();
-        for (name, mac, member) in peers() {
-            for slice in of(&member.claims).iter() {
-                if claimed.insert(slice) || table.and_then(|table| table.owner(slice)) == Some(name)
-                {
+        for (name, mac, member) in self.peers() {
+            for slice in slices_in(&member.claims, service).iter() {
+                let is_first_claim = claimed.insert(slice);
+                if is_first_claim || table.and_then(|table| table.owner(slice)) == Some(name) {
                     routes.entry(slice).or_default().owner = Some(mac);
                 }
             }
         }
+
         // The successor of a failed host accepts its slices up to a heartbeat before it reports
         // them.
-        for (name, mac, _) in peers() {
+        for (name, mac, _) in self.peers() {
             for slice in table.into_iter().flat_map(|table| table.slices_of(name)) {
                 routes.entry(slice).or_default().owner.get_or_insert(mac);
             }
         }
         routes
     }
+
+    /// Returns the name, MAC address and state of every host except the local one.
+    fn peers(&self) -> impl Iterator<Item = (&String, [u8; 6], &Member)> {
+        self.0
+            .iter()
+            .filter_map(|(name, member)| Some((name, member.mac?, member)))
+    }
+}
+
+fn slices_in(claims: &Claims, service: &str) -> SliceSet {
+    claims.get(service).cloned().unwrap_or_else(SliceSet::new)
 }
 
 /// The schedule for gratuitous ARP and unsolicited neighbour advertisements.
@@ -200,7 +243,9 @@ impl Announcer {
     pub fn poll(&mut self, now: Time) -> bool {
         let next = self.changed.zip(ANNOUNCE_AFTER_MS.get(self.sent));
         let is_due = next.is_some_and(|(changed, ms)| now >= changed + Duration::from_millis(*ms));
-        self.sent += usize::from(is_due);
+        if is_due {
+            self.sent += 1;
+        }
         is_due
     }
 }

@@ -86,6 +86,15 @@ struct VipProbe {
     owner: Option<String>,
 }
 
+/// How often requests may be sent at the moment.
+struct RequestPacing {
+    /// The interval for each VIP, if this host needs the replies before it can start serving.
+    urgent_interval: Option<Duration>,
+    /// The interval between two ARP requests, for all VIPs together, or `None` while they are
+    /// suspended.
+    arp_interval: Option<Duration>,
+}
+
 /// State and results of all address resolution probes.
 #[derive(Debug, Default)]
 pub struct ResolutionMonitor {
@@ -127,23 +136,22 @@ impl ResolutionMonitor {
             self.discard_pending(now);
             self.holder.resume(now);
         }
+
         let serving = local.serving_hosts();
         let mut frames = self.poll_proofs(local, budget);
         frames.extend(self.poll_requests(local, &serving, budget));
+
         let results = self.probe_results(local, &serving, faults);
         self.update_proxy(local, &serving, &results);
-        let is_idle = !local.is_joining()
-            && !self.is_proxy()
-            && self
-                .vip_probes
-                .values()
-                .all(|probe| probe.tracker.is_loss_free());
-        self.next_tick = now
-            + if is_idle {
-                IDLE_TICK_INTERVAL
-            } else {
-                TICK_INTERVAL
-            };
+
+        let is_idle = !local.is_joining() && !self.is_proxy() && self.is_loss_free();
+        let interval = if is_idle {
+            IDLE_TICK_INTERVAL
+        } else {
+            TICK_INTERVAL
+        };
+        self.next_tick = now + interval;
+
         let mut inputs = Vec::from_iter(self.holder.poll(now, local.is_joining()));
         if results != self.reported {
             self.reported = results.clone();
@@ -166,45 +174,29 @@ impl ResolutionMonitor {
 
     /// Records a reply for a VIP.
     pub fn record_reply(&mut self, local: &LocalState<'_>, reply: Reply) {
-        let (config, agent) = (local.config(), local.agent);
-        let peers = || {
-            config
-                .hosts
-                .iter()
-                .map(|host| host.name.as_str())
-                .filter(|it| *it != local.name())
-        };
-        let peer = peers().find(|peer| agent.peer_mac(peer) == Some(reply.sender));
-        let are_all_known = || peers().all(|peer| agent.peer_mac(peer).is_some());
         // In relay mode, hosts advertise the address that they send from.
         let expected = if local.is_relay_mode() {
             reply.sender
         } else {
-            config.mac.octets()
+            local.config().mac.octets()
         };
-        let is_expected = reply.advertised == expected;
-        let machine = if is_expected {
-            reply.sender
-        } else {
-            reply.advertised
-        };
+
         // A machine that advertises a different MAC address takes some of the clients, and is
         // reported. One that advertises the cluster MAC would cause duplicate replies to all
         // clients.
-        if is_expected {
-            self.holder.record_reply(local.now, reply.vip, machine);
-        }
-        if !is_expected || peer.is_none() && are_all_known() {
-            self.foreign_host = Some((
-                local.now,
-                ForeignHost {
-                    address: reply.vip.to_string(),
-                    mac: machine,
-                },
-            ));
+        if reply.advertised != expected {
+            self.record_foreign_host(local.now, reply.vip, reply.advertised);
             return;
         }
-        let Some(peer) = peer else { return };
+        self.holder.record_reply(local.now, reply.vip, reply.sender);
+
+        let Some(peer) = local.peer_with_mac(reply.sender) else {
+            if local.knows_all_peer_macs() {
+                self.record_foreign_host(local.now, reply.vip, reply.sender);
+            }
+            return;
+        };
+
         if reply.is_multicast {
             self.proofs.record(local.now, peer, version_of(&reply.vip));
         } else if let Some(probe) = self.vip_probes.get_mut(&reply.vip)
@@ -212,6 +204,17 @@ impl ResolutionMonitor {
         {
             probe.tracker.record_reply();
         }
+    }
+
+    fn record_foreign_host(&mut self, now: Time, vip: IpAddr, mac: [u8; 6]) {
+        let address = vip.to_string();
+        self.foreign_host = Some((now, ForeignHost { address, mac }));
+    }
+
+    fn is_loss_free(&self) -> bool {
+        self.vip_probes
+            .values()
+            .all(|probe| probe.tracker.is_loss_free())
     }
 
     /// Returns whether this host replies on behalf of hosts whose own replies are blocked.
@@ -230,9 +233,9 @@ impl ResolutionMonitor {
     /// lost its link.
     fn discard_pending(&mut self, now: Time) {
         self.proofs.reset(now);
-        self.vip_probes
-            .values_mut()
-            .for_each(|probe| probe.tracker.discard_pending());
+        for probe in self.vip_probes.values_mut() {
+            probe.tracker.discard_pending();
+        }
     }
 
     /// Returns the requests that are due, if this host is responsible for sending them.
@@ -242,106 +245,158 @@ impl ResolutionMonitor {
         serving: &[&str],
         budget: &mut ArpBudget,
     ) -> Vec<Transmit> {
-        let (now, config, mut requests) = (local.now, local.config(), Vec::new());
         if !local.is_joining() && serving.iter().min() != Some(&local.name()) {
             self.vip_probes.clear();
-            return requests;
+            return Vec::new();
         }
-        let first = versions(&config.vips).first().copied();
-        // Every host has to process the requests of all hosts that start at the same time, so slow
-        // down in large clusters.
-        let joining = JOINING_INTERVAL * (config.hosts.len().div_ceil(LARGE_CLUSTER) as u32).min(3);
-        // An isolated host can stay that way for hours, and a serving peer explains any reply.
-        let is_urgent = local.is_joining() && serving.is_empty() && !local.agent.is_isolated();
-        let mut vips: Vec<IpAddr> = config.vips.iter().take(ADDRESSES_MAX).copied().collect();
-        let last_request = |vip: &IpAddr| {
-            self.vip_probes
-                .get(vip)
-                .and_then(|probe| probe.tracker.last_request())
+
+        let pacing = self.request_pacing(local, serving);
+        let is_urgent = pacing.urgent_interval.is_some();
+        let held = if is_urgent {
+            self.holder.held_vip()
+        } else {
+            None
         };
-        // The holder's silence counts only once it has been asked for a VIP that it may hold.
-        let held = self.holder.held_vip().filter(|_| is_urgent);
-        let is_unasked = |vip: &IpAddr| vip.is_ipv4() && last_request(vip).is_none();
-        if local.agent.is_isolated() || is_urgent && held.is_none() && vips.iter().any(is_unasked) {
-            self.holder.resume(now);
-        }
+
         // The VIPs take turns, except that a joining host keeps asking for one that another machine
         // holds.
-        vips.sort_by_key(|vip| (Some(*vip) != held, last_request(vip)));
-        let has_fault = self.foreign_host.is_some()
-            || self
-                .vip_probes
-                .values()
-                .any(|probe| !probe.tracker.is_loss_free());
-        let arp_interval = match (is_urgent, has_fault) {
-            (true, _) => joining,
-            (false, true) => ARP_RETRY_INTERVAL,
-            (false, false) => REQUEST_INTERVALS[0],
-        };
-        // Routers count broadcasts towards their rate limits, and the router probes may be urgent.
-        let is_checking = !local.is_joining() && local.agent.unresponsive_peers(now) > 0;
+        let mut vips = local.config().vips.clone();
+        vips.truncate(ADDRESSES_MAX);
+        vips.sort_by_key(|vip| (Some(*vip) != held, self.last_request_for(vip)));
+
+        // The holder's silence counts only once it has been asked for a VIP that it may hold.
+        let has_unprobed_vip = vips
+            .iter()
+            .any(|vip| vip.is_ipv4() && self.last_request_for(vip).is_none());
+        if local.agent.is_isolated() || (is_urgent && held.is_none() && has_unprobed_vip) {
+            self.holder.resume(local.now);
+        }
+
+        let mut requests = Vec::new();
         for vip in vips {
-            let version = version_of(&vip);
-            let Some((source, owner)) = local.request_source(version) else {
-                continue;
-            };
-            let probe = self.vip_probes.entry(vip).or_default();
-            if probe.owner != owner {
-                *probe = VipProbe {
-                    owner,
-                    ..VipProbe::default()
-                };
-            }
-            let must_wait = is_checking
-                || now < (self.last_request + arp_interval).max(budget.available_at(BACKGROUND));
-            let interval = if is_urgent {
-                joining
-            } else {
-                REQUEST_INTERVALS[usize::from(Some(version) != first)]
-            };
-            if vip.is_ipv4() && must_wait || !probe.tracker.poll_request(now, interval) {
-                continue;
-            }
-            if vip.is_ipv4() && budget.spend(now, BACKGROUND) {
-                self.last_request = now;
-            }
-            requests.push(Transmit {
-                kind: FrameKind::Request,
-                source,
-                vip,
-            });
-            if probe.owner.is_none() {
-                // No particular host is expected to reply to this request.
-                probe.tracker.record_reply();
-            }
+            requests.extend(self.poll_request(local, vip, &pacing, budget));
         }
         requests
     }
 
+    fn last_request_for(&self, vip: &IpAddr) -> Option<Time> {
+        self.vip_probes.get(vip)?.tracker.last_request()
+    }
+
+    fn request_pacing(&self, local: &LocalState<'_>, serving: &[&str]) -> RequestPacing {
+        // An isolated host can stay that way for hours, and a serving peer explains any reply.
+        let is_urgent = local.is_joining() && serving.is_empty() && !local.agent.is_isolated();
+        if is_urgent {
+            // Every host has to process the requests of all hosts that start at the same time, so
+            // slow down in large clusters.
+            let slowdown = local.config().hosts.len().div_ceil(LARGE_CLUSTER) as u32;
+            let interval = JOINING_INTERVAL * slowdown.min(3);
+            return RequestPacing {
+                urgent_interval: Some(interval),
+                arp_interval: Some(interval),
+            };
+        }
+
+        // Routers count broadcasts towards their rate limits, and the router probes may be urgent.
+        let is_probing_router =
+            !local.is_joining() && local.agent.unresponsive_peers(local.now) > 0;
+        let arp_interval = if is_probing_router {
+            None
+        } else if self.foreign_host.is_some() || !self.is_loss_free() {
+            Some(ARP_RETRY_INTERVAL)
+        } else {
+            Some(REQUEST_INTERVALS[0])
+        };
+        RequestPacing {
+            urgent_interval: None,
+            arp_interval,
+        }
+    }
+
+    /// Returns the request for one VIP, if it is due.
+    fn poll_request(
+        &mut self,
+        local: &LocalState<'_>,
+        vip: IpAddr,
+        pacing: &RequestPacing,
+        budget: &mut ArpBudget,
+    ) -> Option<Transmit> {
+        let now = local.now;
+        let version = version_of(&vip);
+        let (source, owner) = local.request_source(version)?;
+
+        let probe = self.vip_probes.entry(vip).or_default();
+        if probe.owner != owner {
+            *probe = VipProbe {
+                owner,
+                ..VipProbe::default()
+            };
+        }
+
+        if vip.is_ipv4() {
+            let next_arp = self.last_request + pacing.arp_interval?;
+            if now < next_arp || now < budget.available_at(BACKGROUND) {
+                return None;
+            }
+        }
+
+        let is_first_version = versions(&local.config().vips).first() == Some(&version);
+        let interval = match pacing.urgent_interval {
+            Some(interval) => interval,
+            None if is_first_version => REQUEST_INTERVALS[0],
+            None => REQUEST_INTERVALS[1],
+        };
+        if !probe.tracker.poll_request(now, interval) {
+            return None;
+        }
+
+        if vip.is_ipv4() && budget.spend(now, BACKGROUND) {
+            self.last_request = now;
+        }
+        if probe.owner.is_none() {
+            // No particular host is expected to reply to this request.
+            probe.tracker.record_reply();
+        }
+        Some(Transmit {
+            kind: FrameKind::Request,
+            source,
+            vip,
+        })
+    }
+
     /// Returns the proofs that are due.
     fn poll_proofs(&mut self, local: &LocalState<'_>, budget: &mut ArpBudget) -> Vec<Transmit> {
-        let (now, agent, config, mut due) = (local.now, local.agent, local.config(), Vec::new());
-        if !agent.may_advertise_vips() || config.hosts.len() < 2 || local.is_relay_mode() {
-            return due;
+        let now = local.now;
+        let config = local.config();
+        if !local.agent.may_advertise_vips() || config.hosts.len() < 2 || local.is_relay_mode() {
+            return Vec::new();
         }
+
+        let mut due = Vec::new();
         for (index, version) in versions(&config.vips).into_iter().enumerate() {
             let next = self.next_proof.get_mut(version);
-            if now < *next || version == IpVersion::V4 && !budget.spend(now, BACKGROUND) {
+            if now < *next {
                 continue;
             }
+            if version == IpVersion::V4 && !budget.spend(now, BACKGROUND) {
+                continue;
+            }
+
             // Keep to the schedule, so that a late tick does not delay subsequent proofs.
             let interval = proofs::interval(config.hosts.len(), index > 0);
             *next = (*next + interval).max(now + interval * 3 / 4);
+
             let source = local
                 .addresses
                 .get(version)
                 .unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-            let vip = config.vips.iter().find(|vip| version_of(vip) == version);
-            due.extend(vip.map(|vip| Transmit {
-                kind: FrameKind::Proof,
-                source,
-                vip: *vip,
-            }));
+            if let Some(&vip) = config.vips.iter().find(|vip| version_of(vip) == version) {
+                due.push(Transmit {
+                    kind: FrameKind::Proof,
+                    source,
+                    vip,
+                });
+            }
         }
         due
     }
@@ -352,46 +407,24 @@ impl ResolutionMonitor {
         serving: &[&str],
         faults: Vec<Fault>,
     ) -> ProbeResults {
-        let (now, agent, config) = (local.now, local.agent, local.config());
-        let expects_proofs = !local.is_relay_mode() && !agent.has_only_witnesses();
-        let sends_proofs = |host: &&str| {
-            expects_proofs && *host != local.name() && agent.supports(host, Capability::Proofs)
-        };
-        let proving: Vec<&str> = serving.iter().copied().filter(sends_proofs).collect();
-        self.proofs.expect(now, &proving);
-        let mut cannot_send: BTreeMap<String, PerVersion<bool>> = BTreeMap::new();
-        for (index, version) in versions(&config.vips).into_iter().enumerate() {
-            let interval = proofs::interval(config.hosts.len(), index > 0);
-            for host in &proving {
-                let ages = IpVersion::BOTH
-                    .into_iter()
-                    .filter_map(|version| local.probes.age(now, host, version));
-                if self
-                    .proofs
-                    .are_missing(host, version, interval, ages.min().map(|age| now - age))
-                {
-                    *cannot_send
-                        .entry((*host).into())
-                        .or_default()
-                        .get_mut(version) = true;
-                }
+        let LocalState { now, agent, .. } = *local;
+
+        let mut cannot_send = self.check_proofs(local, serving);
+        for (vip, probe) in &self.vip_probes {
+            if let Some(owner) = &probe.owner
+                && probe.tracker.is_unresponsive()
+            {
+                let blocked = cannot_send.entry(owner.clone()).or_default();
+                *blocked.get_mut(version_of(vip)) = true;
             }
         }
-        let silent = self
-            .vip_probes
-            .iter()
-            .filter(|(_, probe)| probe.tracker.is_unresponsive());
-        for (vip, owner) in silent.filter_map(|(vip, probe)| Some((vip, probe.owner.clone()?))) {
-            *cannot_send
-                .entry(owner)
-                .or_default()
-                .get_mut(version_of(vip)) = true;
-        }
+
         // Hosts with a different config file are reported separately, and their first report may
         // arrive after their reply.
-        self.foreign_host.take_if(|(at, it)| {
-            now.since(*at) >= FOREIGN_HOST_TIMEOUT || agent.is_unlisted_host_mac(it.mac)
+        self.foreign_host.take_if(|(at, host)| {
+            now.since(*at) >= FOREIGN_HOST_TIMEOUT || agent.is_unlisted_host_mac(host.mac)
         });
+
         let routers = agent.reachability.router_states();
         ProbeResults {
             foreign_host: self.foreign_host.as_ref().map(|(_, host)| host.clone()),
@@ -403,6 +436,37 @@ impl ResolutionMonitor {
         }
     }
 
+    /// Updates which hosts must send proofs, and returns those whose proofs are missing.
+    fn check_proofs(
+        &mut self,
+        local: &LocalState<'_>,
+        serving: &[&str],
+    ) -> BTreeMap<String, PerVersion<bool>> {
+        let LocalState { now, agent, .. } = *local;
+        let config = local.config();
+
+        let expects_proofs = !local.is_relay_mode() && !agent.has_only_witnesses();
+        let mut senders = if expects_proofs {
+            serving.to_vec()
+        } else {
+            Vec::new()
+        };
+        senders.retain(|host| *host != local.name() && agent.supports(host, Capability::Proofs));
+        self.proofs.expect(now, &senders);
+
+        let mut missing: BTreeMap<String, PerVersion<bool>> = BTreeMap::new();
+        for (index, version) in versions(&config.vips).into_iter().enumerate() {
+            let interval = proofs::interval(config.hosts.len(), index > 0);
+            for &host in &senders {
+                let last_probe = local.last_probe_from(host);
+                if self.proofs.are_missing(host, version, interval, last_probe) {
+                    *missing.entry(host.into()).or_default().get_mut(version) = true;
+                }
+            }
+        }
+        missing
+    }
+
     /// Takes on the hosts whose replies are not reaching part of the network, if this host is the
     /// proxy.
     fn update_proxy(&mut self, local: &LocalState<'_>, serving: &[&str], results: &ProbeResults) {
@@ -412,6 +476,7 @@ impl ResolutionMonitor {
             .chain(&results.cannot_send)
             .map(|(host, _)| host.as_str())
             .collect();
+
         if select_proxy(serving, &blocked) != Some(local.name()) {
             blocked.clear();
         }

@@ -72,9 +72,13 @@ impl CounterReading {
         by_frames: Arrival,
     ) -> Option<Arrival> {
         let ProbeAges { interface, input } = *self.ages.get(version);
-        let last = history.newest(version) + MIN_PROBE_GAP;
-        let newer = |age: Option<Duration>| age.filter(|age| self.at - *age > last);
-        match (newer(input), newer(interface)) {
+
+        // Only the probes after the last one that this agent received are of interest.
+        let last_received = history.newest(version) + MIN_PROBE_GAP;
+        let input = input.filter(|age| self.at - *age > last_received);
+        let interface = interface.filter(|age| self.at - *age > last_received);
+
+        match (input, interface) {
             (Some(_), _) => Some(Arrival::Filtered),
             (None, Some(age)) if age + TIMESTAMP_RESOLUTION < self.traced_for => {
                 Some(Arrival::Dropped)
@@ -95,14 +99,15 @@ pub(super) struct ClientFrames {
 impl ClientFrames {
     pub(super) fn update(&mut self, now: Time, arrived: Option<PerVersion<bool>>) {
         let Some(arrived) = arrived else {
-            return *self = ClientFrames::default();
+            *self = ClientFrames::default();
+            return;
         };
+
         self.watching_since.get_or_insert(now);
-        for version in IpVersion::BOTH
-            .into_iter()
-            .filter(|version| *arrived.get(*version))
-        {
-            *self.last.get_mut(version) = Some(now);
+        for version in IpVersion::BOTH {
+            if *arrived.get(version) {
+                *self.last.get_mut(version) = Some(now);
+            }
         }
     }
 
@@ -111,6 +116,7 @@ impl ClientFrames {
         let Some(since) = self.watching_since else {
             return Arrival::Unknown;
         };
+
         let versions = IpVersion::BOTH
             .into_iter()
             .filter(|version| *versions.get(*version));

@@ -45,11 +45,31 @@ struct LastProbe {
 }
 
 impl LastProbe {
+    /// Returns how many probes were missed between this one and `next`, which has just arrived, or
+    /// `None` if `next` is stale.
+    fn missed_before(&self, now: Time, next: &Probe, interval: Duration) -> Option<u64> {
+        let send_gap_ms = next.sent_ms.saturating_sub(self.sent_ms);
+        let arrival_gap_ms = now.since(self.at).as_millis() as u64;
+        if send_gap_ms == 0 || send_gap_ms + LATE_MS < arrival_gap_ms {
+            return None;
+        }
+
+        let interval_ms = interval.as_millis() as u64;
+        let rounds = (send_gap_ms + interval_ms / 2) / interval_ms;
+        let missed = rounds.saturating_sub(1).min(GAP_MAX);
+        Some(
+            self.sent_before(next)
+                .map_or(missed, |sent| sent.min(missed)),
+        )
+    }
+
     /// Returns how many probes were sent between this one and `next`, if both have sequence
     /// numbers. Elapsed time alone is not enough, because a busy or restarting agent sends no
     /// probes.
     fn sent_before(&self, next: &Probe) -> Option<u64> {
-        let (last, next) = (self.number?, next.number?);
+        let last = self.number?;
+        let next = next.number?;
+
         // Sequence numbers start over when the agent restarts.
         let last = if next > last { last } else { 0 };
         Some((next - last).saturating_sub(1).into())
@@ -62,9 +82,32 @@ struct HostHistory {
     since: Time,
     last: PerVersion<Option<LastProbe>>,
     /// Bitmap of the last 32 probes across both IP versions. A bit is set if the probe arrived.
-    came: u32,
+    arrivals: u32,
     /// Whether too many of them are missing.
     is_lossy: bool,
+}
+
+impl HostHistory {
+    fn new(now: Time) -> Self {
+        HostHistory {
+            since: now,
+            last: PerVersion::default(),
+            arrivals: u32::MAX,
+            is_lossy: false,
+        }
+    }
+
+    /// Records a probe that arrived after `missed` others were lost.
+    fn record(&mut self, missed: u64) {
+        self.arrivals = (self.arrivals << missed.min(LOST_AT_ONCE)) << 1 | 1;
+
+        let tolerated = if self.is_lossy {
+            LOST_RECOVERY_THRESHOLD
+        } else {
+            LOST
+        };
+        self.is_lossy = self.arrivals.count_zeros() > tolerated;
+    }
 }
 
 /// Location of intermittent probe loss.
@@ -81,8 +124,19 @@ pub enum Loss {
 struct AggregateHistory {
     newest: Option<Time>,
     /// Bitmap of the last 32 probes. A bit is set if the probe arrived.
-    came: u32,
+    arrivals: u32,
     too_few: bool,
+}
+
+impl AggregateHistory {
+    /// Records a probe that arrived after `missed` others were lost.
+    fn record(&mut self, now: Time, missed: u64) {
+        self.newest = Some(now);
+        self.arrivals = (self.arrivals << missed) << 1 | 1;
+
+        let required = if self.too_few { ENOUGH } else { TOO_FEW };
+        self.too_few = self.arrivals.count_ones() < required;
+    }
 }
 
 /// History of the probes that this host has received from other hosts.
@@ -94,7 +148,7 @@ pub struct ProbeHistory {
     /// Time since which probes have been expected from at least one host.
     since: Time,
     /// Time of the last call to [`Self::set_live_hosts`].
-    met: Time,
+    last_tick: Time,
     known: BTreeMap<String, HostHistory>,
     together: PerVersion<AggregateHistory>,
 }
@@ -105,20 +159,22 @@ impl ProbeHistory {
     pub fn new(now: Time, hosts: usize, versions: usize, lease: Duration) -> Self {
         let packets = (hosts * versions) as u32;
         let interval = (Duration::from_secs(1) * packets / PER_SECOND).max(INTERVAL_MIN);
+
         let together = AggregateHistory {
             newest: None,
-            came: u32::MAX,
+            arrivals: u32::MAX,
             too_few: false,
         };
         let together = PerVersion {
             v4: together,
             v6: together,
         };
+
         ProbeHistory {
             interval,
             lease,
             since: now,
-            met: now,
+            last_tick: now,
             known: BTreeMap::new(),
             together,
         }
@@ -128,26 +184,22 @@ impl ProbeHistory {
     /// that this host stalled, possibly along with its neighbours, so probes missed during the gap
     /// are not counted.
     pub fn set_live_hosts(&mut self, now: Time, alive: &[&str]) {
-        let stalled_for = now.since(std::mem::replace(&mut self.met, now));
+        let stalled_for = now.since(self.last_tick);
+        self.last_tick = now;
         if stalled_for >= STALL_THRESHOLD.max(self.lease / 2) {
             self.shift_timestamps(stalled_for);
         }
-        if !alive.is_empty()
-            && alive.len() == self.known.len()
-            && alive.iter().all(|host| self.known.contains_key(*host))
-        {
+
+        let is_unchanged = alive.len() == self.known.len()
+            && alive.iter().all(|host| self.known.contains_key(*host));
+        if is_unchanged && !alive.is_empty() {
             return;
         }
+
         let mut before = std::mem::take(&mut self.known);
         for host in alive {
-            let new = || HostHistory {
-                since: now,
-                last: PerVersion::default(),
-                came: u32::MAX,
-                is_lossy: false,
-            };
-            self.known
-                .insert((*host).into(), before.remove(*host).unwrap_or_else(new));
+            let history = before.remove(*host).unwrap_or(HostHistory::new(now));
+            self.known.insert((*host).into(), history);
         }
         if self.known.is_empty() {
             self.since = now;
@@ -161,17 +213,17 @@ impl ProbeHistory {
 
     /// Shifts all timestamps forward by `by`.
     fn shift_timestamps(&mut self, by: Duration) {
-        let later = |at: Time| at + by;
-        self.since = later(self.since);
+        self.since = self.since + by;
         for version in IpVersion::BOTH {
             let together = self.together.get_mut(version);
-            together.newest = together.newest.map(later);
+            together.newest = together.newest.map(|at| at + by);
         }
+
         for known in self.known.values_mut() {
-            known.since = later(known.since);
+            known.since = known.since + by;
             for version in IpVersion::BOTH {
                 if let Some(last) = known.last.get_mut(version) {
-                    last.at = later(last.at);
+                    last.at = last.at + by;
                 }
             }
         }
@@ -180,55 +232,33 @@ impl ProbeHistory {
     /// Records a probe. `incarnation` is the sender's incarnation according to its reports. Returns
     /// false if the probe is forged or stale.
     pub fn record(&mut self, now: Time, probe: &Probe, incarnation: Option<u64>) -> bool {
-        let version = if probe.v6 {
-            IpVersion::V6
-        } else {
-            IpVersion::V4
-        };
-        let Some(known) = self
-            .known
-            .get_mut(&probe.host)
-            .filter(|_| incarnation == Some(probe.incarnation))
-        else {
+        if incarnation != Some(probe.incarnation) {
+            return false;
+        }
+        let Some(known) = self.known.get_mut(&probe.host) else {
             return false;
         };
+
+        let version = probe.ip_version();
         let last = known.last.get_mut(version);
-        let before = last.filter(|last| last.incarnation == probe.incarnation);
-        let mut missed = 0;
-        if let Some(last) = before {
-            let (went, came) = (
-                probe.sent_ms.saturating_sub(last.sent_ms),
-                now.since(last.at).as_millis() as u64,
-            );
-            if went == 0 || went + LATE_MS < came {
-                return false;
+        let missed = match last {
+            Some(last) if last.incarnation == probe.incarnation => {
+                last.missed_before(now, probe, self.interval)
             }
-            let interval = self.interval.as_millis() as u64;
-            missed = ((went + interval / 2) / interval)
-                .saturating_sub(1)
-                .min(GAP_MAX);
-            missed = last
-                .sent_before(probe)
-                .map_or(missed, |sent| sent.min(missed));
-        }
+            _ => Some(0),
+        };
+        let Some(missed) = missed else {
+            return false;
+        };
+
         *last = Some(LastProbe {
             at: now,
             incarnation: probe.incarnation,
             sent_ms: probe.sent_ms,
             number: probe.number,
         });
-        known.came = (known.came << missed.min(LOST_AT_ONCE)) << 1 | 1;
-        known.is_lossy = known.came.count_zeros()
-            > if known.is_lossy {
-                LOST_RECOVERY_THRESHOLD
-            } else {
-                LOST
-            };
-        let together = self.together.get_mut(version);
-        together.newest = Some(now);
-        together.came = (together.came << missed) << 1 | 1;
-        together.too_few =
-            together.came.count_ones() < if together.too_few { ENOUGH } else { TOO_FEW };
+        known.record(missed);
+        self.together.get_mut(version).record(now, missed);
         true
     }
 
@@ -267,15 +297,14 @@ impl ProbeHistory {
     pub fn loss(&self, loses_router_probes: bool) -> Option<Loss> {
         let lossy = self.known.iter().filter(|(_, known)| known.is_lossy);
         let lossy: Vec<String> = lossy.map(|(host, _)| host.clone()).collect();
-        let all_lose = self
-            .known
-            .values()
-            .all(|known| known.came.count_zeros() > LOST_RECOVERY_THRESHOLD);
         if lossy.is_empty() {
             return None;
         }
+
         let is_here = if self.known.len() > 1 {
-            all_lose
+            self.known
+                .values()
+                .all(|known| known.arrivals.count_zeros() > LOST_RECOVERY_THRESHOLD)
         } else {
             loses_router_probes
         };
@@ -292,15 +321,17 @@ impl ProbeHistory {
         now: Time,
         versions: &[IpVersion],
     ) -> BTreeMap<String, PerVersion<bool>> {
+        let timeout = self.silence_timeout().max(self.interval * 3);
+
         let mut unseen: BTreeMap<String, PerVersion<bool>> = BTreeMap::new();
         for version in versions {
-            let all = self.all_missing(now, *version);
+            let all_missing = self.all_missing(now, *version);
             for (host, known) in &self.known {
                 let last = known
                     .last
                     .get(*version)
                     .map_or(known.since, |last| last.at.max(known.since));
-                if all || now.since(last) >= self.silence_timeout().max(self.interval * 3) {
+                if all_missing || now.since(last) >= timeout {
                     *unseen.entry(host.clone()).or_default().get_mut(*version) = true;
                 }
             }

@@ -206,17 +206,19 @@ impl RelayTests {
         };
         self.interval = interval;
         self.peers.retain(|name, _| peers.contains(&name.as_str()));
+
         let may_be_routed = self.shares_gossip_interface && moves_vips_by_hook(config);
         for name in peers {
             let peer = self.peers.entry((*name).into()).or_insert(Peer {
                 since: now,
                 ..Peer::default()
             });
+
             // A single probe proves nothing, because a routed network delivers it to the host that
             // has the VIP. Any result takes several round trips.
             let has_result = IpVersion::BOTH
                 .iter()
-                .any(|it| peer.paths.get(*it).outcome().is_some());
+                .any(|version| peer.paths.get(*version).outcome().is_some());
             peer.is_routed = may_be_routed
                 && agent.exchange.last_frame_from(name).is_none()
                 && peer.takes_part != Some(false)
@@ -261,36 +263,36 @@ impl RelayTests {
 
     /// Records a probe from a peer's current incarnation.
     pub(super) fn record_probe(&mut self, now: Time, me: &str, probe: &Probe) {
-        let version = if probe.v6 {
-            IpVersion::V6
-        } else {
-            IpVersion::V4
-        };
+        let version = probe.ip_version();
         let Some(peer) = self.peers.get_mut(&probe.host) else {
             return;
         };
-        let (latest, stamp) = (
-            peer.latest.get_mut(version),
-            Some((probe.incarnation, probe.sent_ms)),
-        );
+
+        let latest = peer.latest.get_mut(version);
+        let stamp = Some((probe.incarnation, probe.sent_ms));
         if stamp <= *latest {
             return;
         }
         *latest = stamp;
+
         peer.takes_part = Some(probe.relay.is_some());
         let path = peer.paths.get_mut(version);
         let Some(fields) = probe.relay else {
-            return *path = PathTest::default();
+            *path = PathTest::default();
+            return;
         };
         *peer.requested.get_mut(version) = fields.request;
         peer.busy_at = (!fields.is_idle).then_some(now);
+
         // Connections between different hosts must not share a port, because one firewall may see
         // all of them.
         let hash = blake3::hash(format!("{me} {} {}", probe.host, now.0).as_bytes());
         let client_port = u16::from_be_bytes([hash.as_bytes()[0] | 0x80, hash.as_bytes()[1]]);
+
         let reply = path.record_probe(now, probe.number, fields.sent, &self.ports, client_port);
-        self.syn_acks
-            .extend(reply.map(|request| (version, request)));
+        if let Some(request) = reply {
+            self.syn_acks.push((version, request));
+        }
     }
 
     /// Returns the connections for which this host must send a [`Packet::SynAck`] before its next
@@ -306,10 +308,8 @@ impl RelayTests {
             ..RelayFields::default()
         };
         if let Some(peer) = self.peers.get_mut(host) {
-            (fields.request, fields.sent) = (
-                peer.paths.get(version).request(),
-                peer.requested.get_mut(version).take(),
-            );
+            fields.request = peer.paths.get(version).request();
+            fields.sent = peer.requested.get_mut(version).take();
         }
         fields
     }

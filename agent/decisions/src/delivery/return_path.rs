@@ -70,21 +70,27 @@ impl Baseline {
             had.default_route |= has.default_route;
             had.network |= has.network;
         }
+
         // A router with a link-local address carries all replies, including those for on-link
         // clients.
-        let is_link_local =
-            |hop: &IpAddr| matches!(hop, IpAddr::V6(hop) if hop.is_unicast_link_local());
         let has_link_local_router =
             version == IpVersion::V6 && has.default_route && next_hops.iter().any(is_link_local);
         let has_path = has.network || has_link_local_router;
+
         if had.network && !has_path {
             Some(Missing::Address)
         } else if has_path && !has.can_resolve_neighbours {
             Some(Missing::LinkLocalAddress)
+        } else if had.default_route && !has.default_route {
+            Some(Missing::DefaultRoute)
         } else {
-            (had.default_route && !has.default_route).then_some(Missing::DefaultRoute)
+            None
         }
     }
+}
+
+fn is_link_local(address: &IpAddr) -> bool {
+    matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
 }
 
 /// Decides whether the packets dropped by a strict reverse path filter include client traffic.
@@ -100,8 +106,10 @@ impl FilterDrops {
     /// strict.
     pub fn record(&mut self, now: Time, dropped: Option<u64>) {
         let Some(dropped) = dropped else {
-            return *self = FilterDrops::default();
+            *self = FilterDrops::default();
+            return;
         };
+
         let (since, before) = *self.window.get_or_insert((now, dropped));
         self.drops_clients |= dropped >= before + CLIENT_DROPS;
         if now.since(since) >= DROP_WINDOW {

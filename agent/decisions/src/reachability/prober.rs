@@ -57,6 +57,7 @@ pub(super) struct Prober {
 impl Prober {
     pub fn new(Timing { heartbeat, lease }: Timing) -> Self {
         let urgent_timeout = (lease.saturating_sub(heartbeat * 5) / 2).max(heartbeat / 2) / 3;
+
         Prober {
             urgent_timeout: urgent_timeout.min(INTERVAL / 2),
             targets: Vec::new(),
@@ -80,12 +81,17 @@ impl Prober {
         if was_probing_clients && probes_clients {
             return;
         }
+
         self.targets
             .retain(|target| !was_probing_clients && routers.contains(&target.address));
         if self.targets.is_empty() {
-            (self.history, self.has_answered, self.is_excused) = Default::default();
-            (self.outstanding, self.next_regular) = Default::default();
+            self.history = History::default();
+            self.has_answered = false;
+            self.is_excused = false;
+            self.outstanding = None;
+            self.next_regular = Time::default();
         }
+
         for router in routers {
             if self.target(router).is_none() {
                 self.targets.push(Target::new(router, None));
@@ -96,7 +102,8 @@ impl Prober {
     /// Makes a client the target, unless there is a router or the current target replies.
     pub fn offer_client(&mut self, client: IpAddr, mac: [u8; 6]) {
         if self.probes_clients && !self.has_responsive_target() && self.target(client).is_none() {
-            (self.targets, self.outstanding) = (vec![Target::new(client, Some(mac))], None);
+            self.targets = vec![Target::new(client, Some(mac))];
+            self.outstanding = None;
             self.has_retried = false;
         }
     }
@@ -105,8 +112,8 @@ impl Prober {
     /// have come back.
     pub fn handle_frame_from(&mut self, mac: [u8; 6]) -> bool {
         let is_target = self.targets.iter().any(|target| target.mac == Some(mac));
-        if is_target && self.history.is_silent() && !std::mem::replace(&mut self.has_retried, true)
-        {
+        if is_target && self.history.is_silent() && !self.has_retried {
+            self.has_retried = true;
             self.hurried = 1;
         }
         is_target
@@ -118,11 +125,9 @@ impl Prober {
             return false;
         };
         self.targets[index].mac = Some(mac);
-        if self
-            .outstanding
-            .take_if(|probe| probe.target == address)
-            .is_some()
-        {
+
+        let answered = self.outstanding.take_if(|probe| probe.target == address);
+        if answered.is_some() {
             self.record(index, true, peers);
         }
         true
@@ -136,52 +141,77 @@ impl Prober {
         } else {
             TIMEOUT.max(self.urgent_timeout)
         };
-        if let Some(lost) = self
-            .outstanding
-            .take_if(|probe| now >= probe.sent + timeout)
-            && let Some(index) = self.target(lost.target)
-        {
-            self.record(index, false, peers);
-        }
+        self.expire_probe(now, timeout, peers);
+
         if needs_check && !self.history.is_failing {
             self.hurried = CONFIRMATIONS;
         }
+        self.update_excuse(peers);
+
+        let is_due =
+            self.outstanding.is_none() && self.next_deadline().is_some_and(|due| now >= due);
+        let probe = if is_due { Some(self.send(now)) } else { None };
+        self.schedule_reply_check(now, timeout);
+        probe
+    }
+
+    /// Records the outstanding probe as lost if it has timed out.
+    fn expire_probe(&mut self, now: Time, timeout: Duration, peers: Peers) {
+        let lost = self
+            .outstanding
+            .take_if(|probe| now >= probe.sent + timeout);
+        if let Some(index) = lost.and_then(|probe| self.target(probe.target)) {
+            self.record(index, false, peers);
+        }
+    }
+
+    /// Decides whether the target's silence is held against this host.
+    fn update_excuse(&mut self, peers: Peers) {
         // A client may have left, and a router may be configured not to reply to this host.
         let is_expected_to_reply = self.has_answered && !self.probes_clients;
         let is_excusable = !is_expected_to_reply && self.history.is_silent() && !peers.miss_probes;
         self.is_excused = is_excusable && (self.is_excused || peers.are_steady);
-        let is_due =
-            self.outstanding.is_none() && self.next_deadline().is_some_and(|due| now >= due);
-        let probe = is_due.then(|| self.send(now));
-        if let Some(probe) = &mut self.outstanding {
-            // A reply does not wake the agent, so look for it early if another probe is to follow.
-            let is_in_doubt = self.hurried > 0 || self.history.is_failing || !self.has_answered;
-            let wait = if is_in_doubt {
-                self.urgent_timeout.min(TIMEOUT / 4)
-            } else {
-                timeout
-            };
-            probe.poll_at = (now + wait).min(probe.sent + timeout);
-        }
-        probe
+    }
+
+    fn schedule_reply_check(&mut self, now: Time, timeout: Duration) {
+        let Some(probe) = &mut self.outstanding else {
+            return;
+        };
+
+        // A reply does not wake the agent, so look for it early if another probe is to follow.
+        let is_in_doubt = self.hurried > 0 || self.history.is_failing || !self.has_answered;
+        let wait = if is_in_doubt {
+            self.urgent_timeout.min(TIMEOUT / 4)
+        } else {
+            timeout
+        };
+        probe.poll_at = (now + wait).min(probe.sent + timeout);
     }
 
     pub fn next_deadline(&self) -> Option<Time> {
-        let next = if self.hurried > 0 {
-            Time::default()
+        if self.targets.is_empty() {
+            return None;
+        }
+        if let Some(probe) = self.outstanding {
+            return Some(probe.poll_at);
+        }
+
+        let earliest = self.budget.available_at(ROUTER_PROBES);
+        if self.hurried > 0 {
+            Some(earliest)
         } else {
-            self.next_regular
-        };
-        let next = next.max(self.budget.available_at(ROUTER_PROBES));
-        (!self.targets.is_empty()).then(|| self.outstanding.map_or(next, |probe| probe.poll_at))
+            Some(earliest.max(self.next_regular))
+        }
     }
 
     /// Returns whether the probes are answered, or `None` if that is unknown.
     pub fn result(&self) -> Option<bool> {
-        match self.history.is_failing {
-            true => (!self.is_excused).then_some(false),
-            false => (self.has_answered && !self.is_outdated).then_some(true),
-        }
+        let is_known = if self.history.is_failing {
+            !self.is_excused
+        } else {
+            self.has_answered && !self.is_outdated
+        };
+        is_known.then_some(!self.history.is_failing)
     }
 
     pub fn is_doubtful(&self) -> bool {
@@ -199,7 +229,9 @@ impl Prober {
     /// Probes again at once. The reply to an outstanding probe may have been dropped during the
     /// stall.
     pub fn handle_stall(&mut self) {
-        (self.is_outdated, self.outstanding, self.hurried) = (true, None, self.hurried.max(1));
+        self.is_outdated = true;
+        self.outstanding = None;
+        self.hurried = self.hurried.max(1);
     }
 
     pub fn router_states(&self) -> impl Iterator<Item = (IpAddr, bool)> {
@@ -219,47 +251,69 @@ impl Prober {
     }
 
     fn send(&mut self, now: Time) -> Probe {
-        let index = if self.hurried > 0 {
-            0
-        } else {
-            self.rounds % self.targets.len()
-        };
-        self.rounds += usize::from(self.hurried == 0);
-        (self.hurried, self.next_regular) = (self.hurried.saturating_sub(1), now + INTERVAL);
+        let target = self.take_next_target();
+
+        self.next_regular = now + INTERVAL;
         self.budget.spend(now, ROUTER_PROBES);
-        let target = self.targets[index];
         self.outstanding = Some(Outstanding {
             target: target.address,
             sent: now,
             poll_at: now,
         });
+
+        let mac = if target.is_responsive() {
+            target.mac
+        } else {
+            None
+        };
         Probe {
             target: target.address,
-            mac: target.mac.filter(|_| target.is_responsive()),
+            mac,
         }
+    }
+
+    /// Hurried probes go to the first target, and regular ones to each target in turn.
+    fn take_next_target(&mut self) -> Target {
+        if self.hurried > 0 {
+            self.hurried -= 1;
+            return self.targets[0];
+        }
+
+        let index = self.rounds % self.targets.len();
+        self.rounds += 1;
+        self.targets[index]
     }
 
     fn record(&mut self, index: usize, is_answered: bool, peers: Peers) {
         self.targets[index].record(is_answered);
-        let (was_silent, was_failing) = (self.history.is_silent(), self.history.is_failing);
         if index == 0 {
-            self.history.record(is_answered, peers.is_unacknowledged);
-            self.is_outdated &= !is_answered;
-            (self.has_answered, self.has_retried) = (
-                self.has_answered || is_answered,
-                self.has_retried && !is_answered,
-            );
-            self.hurried = match (self.history.is_failing, is_answered) {
-                (false, false) => CONFIRMATIONS,
-                // Scattered replies are not followed up, which would exhaust a router's rate limit.
-                (true, true) if was_silent => ROUTER_PROBES as u32 - 1,
-                (true, false) => 0,
-                (false, true) if was_failing => 0,
-                (_, true) => self.hurried,
-            };
+            self.record_for_first_target(is_answered, peers);
         }
+
         if let Some(responsive) = self.targets.iter().position(Target::is_responsive) {
             self.targets.swap(0, responsive);
+        }
+    }
+
+    /// Records a result that counts for this host, and decides how many probes follow at once.
+    fn record_for_first_target(&mut self, is_answered: bool, peers: Peers) {
+        let before = self.history;
+        self.history.record(is_answered, peers.is_unacknowledged);
+        let is_failing = self.history.is_failing;
+        if !is_answered {
+            self.hurried = if is_failing { 0 } else { CONFIRMATIONS };
+            return;
+        }
+
+        self.is_outdated = false;
+        self.has_answered = true;
+        self.has_retried = false;
+
+        // Scattered replies are not followed up, which would exhaust a router's rate limit.
+        if is_failing && before.is_silent() {
+            self.hurried = ROUTER_PROBES as u32 - 1;
+        } else if before.is_failing && !is_failing {
+            self.hurried = 0;
         }
     }
 

@@ -19,12 +19,13 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Records the result of a probe. `is_unacknowledged` means that other evidence contradicts a reply,
-    /// so that only a whole window of them ends a failure.
+    /// Records the result of a probe. `is_unacknowledged` means that other evidence contradicts a
+    /// reply, so that only a whole window of them ends a failure.
     pub fn record(&mut self, is_answered: bool, is_unacknowledged: bool) {
         self.losses = self.losses << 1 | u32::from(!is_answered);
+
         let lost = self.lost_of_last(WINDOW);
-        let has_recovered = lost == 0 || self.was_interruption() && !is_unacknowledged;
+        let has_recovered = lost == 0 || (self.was_interruption() && !is_unacknowledged);
         self.is_failing = if self.is_failing {
             !has_recovered
         } else {
@@ -52,6 +53,7 @@ impl History {
         // An outage of the target loses a whole window of probes in a row.
         let in_outage = (0..WINDOW).fold(u32::MAX, |all, age| all & self.losses >> age);
         let outages = (0..WINDOW).fold(0, |any, age| any | in_outage << age);
+
         // Losses at either end of the history may be the beginning or the end of one.
         let inner = u32::MAX.unbounded_shl(self.losses.trailing_ones())
             & u32::MAX.unbounded_shr(self.losses.leading_ones());
@@ -86,12 +88,14 @@ impl Target {
 
     pub fn record(&mut self, is_answered: bool) {
         self.history.record(is_answered, false);
+
         let losses = self.history.losses;
         // A few long runs of losses are reboots rather than a lossy link.
         let runs = (losses & !(losses << 1)).count_ones();
-        self.is_lossy = match self.is_lossy {
-            true => losses.count_ones() > STILL_LOSSY,
-            false => losses.count_ones() > LOSSY && runs > STILL_LOSSY,
+        self.is_lossy = if self.is_lossy {
+            losses.count_ones() > STILL_LOSSY
+        } else {
+            losses.count_ones() > LOSSY && runs > STILL_LOSSY
         };
     }
 

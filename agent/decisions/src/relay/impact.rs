@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use onemac_config::{ClusterConfig, Protocol};
+use onemac_config::{ClusterConfig, Protocol, Service};
 use onemac_core::delivery::IpVersion;
 use onemac_core::report::Claims;
 
@@ -33,26 +33,51 @@ struct BrokenPath<'a> {
     breaks_connections: bool,
 }
 
+impl BrokenPath<'_> {
+    /// Returns whether a service's clients get no reply. `None` is the implicit `default` service.
+    fn affects(&self, service: Option<&Service>, listening: &[u16]) -> bool {
+        let Some(service) = service else {
+            return self.cause != Cause::TcpBlocked;
+        };
+        if !service.vips.is_empty() && !service.vips.contains(&self.vip) {
+            return false;
+        }
+
+        let has_tcp = service.protocols.is_empty() || service.protocols.contains(&Protocol::Tcp);
+        match self.cause {
+            Cause::Routed | Cause::SourceFilter => true,
+            Cause::StatefulFirewall => has_tcp,
+            // A port that the config does not name may be closed to clients on purpose.
+            Cause::TcpBlocked => {
+                let mut ranges = service.ports.iter();
+                has_tcp && ranges.any(|range| listening.iter().any(|port| range.contains(*port)))
+            }
+        }
+    }
+}
+
 impl<'a> BrokenPaths<'a> {
     /// Looks up the test result for the receiver of each VIP.
     pub fn new(
         receivers: &'a BTreeMap<IpAddr, String>,
         outcome: impl Fn(&str, IpVersion) -> Option<Outcome>,
     ) -> Self {
-        let broken =
-            |(vip, receiver): (&IpAddr, &'a String)| match outcome(receiver, version_of(vip))? {
-                Outcome::Passed => None,
-                Outcome::Failed {
+        let mut paths = Vec::new();
+        for (&vip, receiver) in receivers {
+            match outcome(receiver, version_of(&vip)) {
+                Some(Outcome::Failed {
                     cause,
                     breaks_connections,
-                } => Some(BrokenPath {
-                    vip: *vip,
+                }) => paths.push(BrokenPath {
+                    vip,
                     receiver,
                     cause,
                     breaks_connections,
                 }),
-            };
-        BrokenPaths(receivers.iter().filter_map(broken).collect())
+                Some(Outcome::Passed) | None => {}
+            }
+        }
+        BrokenPaths(paths)
     }
 
     /// Returns whether no test has failed.
@@ -81,28 +106,19 @@ impl<'a> BrokenPaths<'a> {
             .iter()
             .filter(|(_, slices)| !slices.is_empty())
             .map(|(name, _)| name);
+
         let mut outage: Option<Outage> = None;
-        for (name, path) in owned.flat_map(|name| self.0.iter().map(move |path| (name, path))) {
+        for name in owned {
             let service = config.service(name);
-            let has_tcp = service
-                .is_none_or(|it| it.protocols.is_empty() || it.protocols.contains(&Protocol::Tcp));
-            let mut ports = service.iter().flat_map(|service| &service.ports);
-            let is_affected = match path.cause {
-                Cause::Routed | Cause::SourceFilter => true,
-                Cause::StatefulFirewall => has_tcp,
-                // A port that the config does not name may be closed to clients on purpose.
-                Cause::TcpBlocked => {
-                    has_tcp && ports.any(|range| listening.iter().any(|port| range.contains(*port)))
+            for path in &self.0 {
+                if !path.affects(service, listening) {
+                    continue;
                 }
-            };
-            if is_affected
-                && service.is_none_or(|it| it.vips.is_empty() || it.vips.contains(&path.vip))
-            {
-                let (receivers, services) = Default::default();
+
                 let outage = outage.get_or_insert(Outage {
                     cause: path.cause,
-                    receivers,
-                    services,
+                    receivers: BTreeSet::new(),
+                    services: BTreeSet::new(),
                 });
                 outage.cause = outage.cause.min(path.cause);
                 outage.receivers.insert(path.receiver.into());

@@ -11,7 +11,7 @@ use onemac_core::time::Time;
 use onemac_core::view::ConfigId;
 
 use super::leftover::LeftoverTraffic;
-use super::{Announcer, Member, Members, Route};
+use super::{Announcer, Members, Route};
 use crate::agent::Agent;
 use crate::core_config;
 
@@ -60,7 +60,7 @@ pub struct RelayRole {
     pub is_network_routed: bool,
     members: Members,
     /// Whether the kernel's routes reflect `members`.
-    is_routed: bool,
+    has_current_routes: bool,
     /// Whether this agent has had time to hear the other hosts. Until then, it seems to be the
     /// receiver of every VIP.
     knows_peers: bool,
@@ -80,62 +80,73 @@ pub struct RelayRole {
 impl RelayRole {
     /// Follows any change among the hosts. Returns the routes if the kernel needs new ones.
     pub fn tick(&mut self, now: Time, agent: &Agent) -> Option<Routes> {
-        let config = agent.configs.active();
-        let is_new = self.config.is_none_or(|(id, _)| id != agent.config());
-        if is_new {
-            self.config = Some((agent.config(), now));
-        }
-        let members = members(agent);
-        if is_new || members != self.members {
-            (self.receivers, self.members, self.is_routed) =
-                (members.receivers(config), members, false);
-            self.announcer.restart(now);
-        }
-        // The ownership tables change when the hosts agree.
-        self.is_routed &= self.was_agreed || !agent.agreed();
-        self.was_agreed = agent.agreed();
+        self.follow_members(now, agent);
         self.watch_leftover_traffic(now, agent);
+
         // After a restart or a reload, the routes in the kernel are better than incomplete reports.
-        let is_informed = agent.agreed()
-            || self
-                .config
-                .is_some_and(|(_, at)| now.since(at) >= config.timing.lease);
-        if !is_informed || self.is_routed {
+        let lease = agent.configs.active().timing.lease;
+        let is_informed =
+            agent.agreed() || self.config.is_some_and(|(_, at)| now.since(at) >= lease);
+        if !is_informed || self.has_current_routes {
             return None;
         }
-        (self.is_routed, self.knows_peers) = (true, true);
+
+        self.has_current_routes = true;
+        self.knows_peers = true;
         let routes = routes(&self.members, agent);
         self.routed_hosts.clone_from(&routes.hosts);
         Some(routes)
+    }
+
+    /// Updates the receivers, and marks the routes as outdated if the cluster has changed.
+    fn follow_members(&mut self, now: Time, agent: &Agent) {
+        let has_new_config = self.config.is_none_or(|(id, _)| id != agent.config());
+        if has_new_config {
+            self.config = Some((agent.config(), now));
+        }
+
+        let members = members(agent);
+        if has_new_config || members != self.members {
+            self.receivers = members.receivers(agent.configs.active());
+            self.members = members;
+            self.has_current_routes = false;
+            self.announcer.restart(now);
+        }
+
+        // The ownership tables change when the hosts agree.
+        if agent.agreed() && !self.was_agreed {
+            self.has_current_routes = false;
+        }
+        self.was_agreed = agent.agreed();
     }
 
     fn watch_leftover_traffic(&mut self, now: Time, agent: &Agent) {
         let me = &agent.configs.me.name;
         let lingers =
             agent.state() == HostState::Left && self.receivers.values().any(|host| host != me);
-        let limit = self
-            .linger_until
-            .unwrap_or(now + agent.configs.active().timing.drain_timeout);
-        self.linger_until = lingers.then(|| {
-            agent
-                .stop_deadline()
-                .map_or(limit, |deadline| deadline.min(limit))
-        });
-        let owns_nothing = |local: &Member| local.claims.values().all(SliceSet::is_empty);
-        let expects_nothing = (agent.state() == HostState::Draining || self.is_network_routed)
-            && self.members.0.get(me).is_some_and(owns_nothing);
+        self.linger_until = lingers.then(|| self.linger_deadline(now, agent));
+
+        let local = self.members.0.get(me);
+        let owns_nothing = local.is_some_and(|local| local.claims.values().all(SliceSet::is_empty));
+        let expects_nothing =
+            owns_nothing && (agent.state() == HostState::Draining || self.is_network_routed);
         if !lingers && !expects_nothing {
-            return self.leftover = None;
+            self.leftover = None;
+            return;
         }
+
         let leftover = self.leftover.get_or_insert(LeftoverTraffic::new(now));
-        if !lingers
-            && agent
-                .moving_slices()
-                .values()
-                .any(|slices| !slices.is_empty())
-        {
+        let has_connections = !agent.moving_slices().values().all(BTreeMap::is_empty);
+        if has_connections && !lingers {
             leftover.record_connections(now);
         }
+    }
+
+    /// Lingering ends `drain_timeout` after it began, or at the stop deadline if that is earlier.
+    fn linger_deadline(&self, now: Time, agent: &Agent) -> Time {
+        let drain_timeout = agent.configs.active().timing.drain_timeout;
+        let limit = self.linger_until.unwrap_or(now + drain_timeout);
+        agent.stop_deadline().map_or(limit, |stop| stop.min(limit))
     }
 
     /// Returns the routes that the kernel needs before a change of slice states, if it does not
@@ -144,18 +155,19 @@ impl RelayRole {
     /// A host reports that it is ready for a slice as soon as the change is applied. Its kernel
     /// must recognise the frames that the owner relays from then on.
     pub fn routes_before_change(&mut self, agent: &Agent) -> Option<Routes> {
-        let members = agent.agreed().then(|| members(agent))?;
-        if members
-            .0
-            .values()
-            .filter_map(|member| member.mac)
-            .all(|mac| self.routed_hosts.contains(&mac))
-        {
+        if !agent.agreed() {
             return None;
         }
+
+        let members = members(agent);
+        let mut macs = members.0.values().filter_map(|member| member.mac);
+        if macs.all(|mac| self.routed_hosts.contains(&mac)) {
+            return None;
+        }
+
         let routes = routes(&members, agent);
         self.routed_hosts.clone_from(&routes.hosts);
-        self.is_routed = false;
+        self.has_current_routes = false;
         Some(routes)
     }
 
@@ -177,19 +189,17 @@ impl RelayRole {
         // Do not attract traffic before the kernel knows where to send it. Without a lease, nothing
         // would be sent.
         let has_lease = agent.lease_until.is_some_and(|until| now < until);
-        self.is_routed && has_lease && self.announcer.poll(now)
+        self.has_current_routes && has_lease && self.announcer.poll(now)
     }
 
     /// Returns how often [`Self::record_packets`] must be called, if at all.
     pub fn counting_interval(&self) -> Option<Duration> {
-        // A host may stay drained for days.
-        self.leftover.as_ref().map(|_| {
-            if self.linger_until.is_some() {
-                QUIET / 10
-            } else {
-                QUIET / 2
-            }
-        })
+        match self.leftover {
+            None => None,
+            Some(_) if self.linger_until.is_some() => Some(QUIET / 10),
+            // A host may stay drained for days.
+            Some(_) => Some(QUIET / 2),
+        }
     }
 
     /// Records the kernel's count of packets to relay, or `None` if it could not be read.
@@ -226,31 +236,27 @@ impl RelayRole {
 
 fn members(agent: &Agent) -> Members {
     let removed = agent.configs.saved_state().leaving.values();
-    let peers = agent
-        .configs
-        .active()
-        .hosts
-        .iter()
-        .map(|host| &host.name)
-        .chain(removed);
+    let configured = agent.configs.active().hosts.iter().map(|host| &host.name);
+    let peers = configured.chain(removed);
     Members::new(agent, &agent.configs.me.name, peers.map(String::as_str))
 }
 
 fn routes(members: &Members, agent: &Agent) -> Routes {
-    let of_service = |service: String| {
+    let mut services = BTreeMap::new();
+    for service in core_config::services(agent.configs.active()) {
         let mut routes = members.routes(&service, agent.table(&service));
         // The others treat a host that has left like a client, so the owner sends the copies for
         // it.
         if agent.state() == HostState::Left {
-            routes.values_mut().for_each(|route| route.holders.clear());
+            for route in routes.values_mut() {
+                route.holders.clear();
+            }
         }
-        (service, routes)
-    };
+        services.insert(service, routes);
+    }
+
     Routes {
         hosts: members.0.values().filter_map(|member| member.mac).collect(),
-        services: core_config::services(agent.configs.active())
-            .into_iter()
-            .map(of_service)
-            .collect(),
+        services,
     }
 }

@@ -32,7 +32,8 @@ impl VipHolder {
 
     /// Records a reply.
     pub fn record_reply(&mut self, now: Time, vip: IpAddr, mac: [u8; 6]) {
-        (self.last_reply, self.vip) = (Some((now, mac)), Some(vip));
+        self.last_reply = Some((now, mac));
+        self.vip = Some(vip);
     }
 
     /// Returns a VIP that the holder answers for, if there is a holder and that is known.
@@ -43,16 +44,18 @@ impl VipHolder {
     /// Restarts the timeout after a stall. No requests were sent in the meantime, so the gap is no
     /// evidence that the holder has stopped responding.
     pub fn resume(&mut self, now: Time) {
-        self.last_reply = self.reported.map(|mac| (now, mac)).or(self.last_reply);
+        if let Some(mac) = self.reported {
+            self.last_reply = Some((now, mac));
+        }
     }
 
     /// Records that no requests can be sent. The holder is kept while the link is down, and
     /// forgotten otherwise.
     pub(super) fn suspend(&mut self, now: Time, has_carrier: bool) {
-        self.last_reply = self
-            .last_reply
-            .filter(|_| !has_carrier)
-            .map(|(_, mac)| (now, mac));
+        self.last_reply = match self.last_reply {
+            Some((_, mac)) if !has_carrier => Some((now, mac)),
+            _ => None,
+        };
     }
 
     /// Returns an input for the core if the holder has appeared or disappeared.
@@ -61,8 +64,13 @@ impl VipHolder {
             .last_reply
             .filter(|(at, _)| is_joining && now.since(*at) < TIMEOUT);
         // Several machines may reply alternately. Keep reporting the first one to the core.
-        let by = reply.map(|(_, mac)| self.reported.unwrap_or(mac));
-        (std::mem::replace(&mut self.reported, by) != by).then_some(Input::VipProbeReply { by })
+        let holder = reply.map(|(_, mac)| self.reported.unwrap_or(mac));
+        if holder == self.reported {
+            return None;
+        }
+
+        self.reported = holder;
+        Some(Input::VipProbeReply { by: holder })
     }
 }
 

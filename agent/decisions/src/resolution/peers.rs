@@ -56,19 +56,41 @@ impl<'a> LocalState<'a> {
 
     /// Returns the hosts that are serving and receiving client traffic, including this one.
     pub(super) fn serving_hosts(&self) -> Vec<&'a str> {
-        let serves = |host: &&str| match *host == self.name() {
-            true => self.agent.state().is_serving() && !self.agent.has_delivery_failure(),
-            false => self
-                .agent
-                .live_report(host)
-                .is_some_and(|it| it.state.is_serving() && !it.no_delivery),
-        };
-        self.config()
-            .hosts
-            .iter()
-            .map(|host| host.name.as_str())
-            .filter(serves)
-            .collect()
+        self.hosts().filter(|host| self.is_serving(host)).collect()
+    }
+
+    fn is_serving(&self, host: &str) -> bool {
+        if host == self.name() {
+            return self.agent.state().is_serving() && !self.agent.has_delivery_failure();
+        }
+        self.agent
+            .live_report(host)
+            .is_some_and(|report| report.state.is_serving() && !report.no_delivery)
+    }
+
+    fn hosts(&self) -> impl Iterator<Item = &'a str> {
+        self.config().hosts.iter().map(|host| host.name.as_str())
+    }
+
+    fn peers(&self) -> impl Iterator<Item = &'a str> {
+        self.hosts().filter(|host| *host != self.name())
+    }
+
+    pub(super) fn peer_with_mac(&self, mac: [u8; 6]) -> Option<&'a str> {
+        self.peers()
+            .find(|peer| self.agent.peer_mac(peer) == Some(mac))
+    }
+
+    pub(super) fn knows_all_peer_macs(&self) -> bool {
+        self.peers().all(|peer| self.agent.peer_mac(peer).is_some())
+    }
+
+    /// Returns when a host's last delivery probe of either IP version arrived.
+    pub(super) fn last_probe_from(&self, host: &str) -> Option<Time> {
+        let ages = IpVersion::BOTH
+            .into_iter()
+            .filter_map(|version| self.probes.age(self.now, host, version));
+        ages.min().map(|age| self.now - age)
     }
 
     /// Returns the host responsible for replying to requests from this address.
@@ -81,26 +103,24 @@ impl<'a> LocalState<'a> {
     /// Returns a source address for a request and the host expected to reply, preferring a peer.
     /// The host is `None` while slices are moving.
     pub(super) fn request_source(&self, version: IpVersion) -> Option<(IpAddr, Option<String>)> {
+        let mut sources = Vec::from_iter(*self.addresses.get(version));
         // The unspecified address is only used for IPv4, because over IPv6 the reply would be
         // multicast to all nodes.
-        let unspecified = Some(Ipv4Addr::UNSPECIFIED.into()).filter(|_| version == IpVersion::V4);
-        let mut sources = self
-            .addresses
-            .get(version)
-            .iter()
-            .copied()
-            .chain(unspecified);
-        let peer = |source| {
-            self.owner(source)
-                .filter(|owner| *owner != self.name())
-                .map(str::to_owned)
-        };
-        let answered = sources
-            .clone()
-            .find_map(|source| Some((source, Some(peer(source)?))));
-        answered
-            .filter(|_| self.agent.is_settled() && !self.is_relay_mode())
-            .or_else(|| sources.next().map(|source| (source, None)))
+        if version == IpVersion::V4 {
+            sources.push(Ipv4Addr::UNSPECIFIED.into());
+        }
+
+        if self.agent.is_settled() && !self.is_relay_mode() {
+            for &source in &sources {
+                if let Some(owner) = self.owner(source)
+                    && owner != self.name()
+                {
+                    return Some((source, Some(owner.to_owned())));
+                }
+            }
+        }
+
+        sources.first().map(|&source| (source, None))
     }
 }
 

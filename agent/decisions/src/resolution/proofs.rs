@@ -54,9 +54,9 @@ impl Proofs {
 
     /// Resets all timers, because proofs missed while this host was stalled do not count.
     pub fn reset(&mut self, now: Time) {
-        self.0
-            .values_mut()
-            .for_each(|last| *last = PerVersion { v4: now, v6: now });
+        for last in self.0.values_mut() {
+            *last = PerVersion { v4: now, v6: now };
+        }
     }
 
     /// Returns whether a host's proofs are overdue even though another frame from it arrived, at
@@ -68,11 +68,12 @@ impl Proofs {
         interval: Duration,
         other: Option<Time>,
     ) -> bool {
-        let due = self
-            .0
-            .get(host)
-            .map(|last| *last.get(version) + interval * MISSING + interval / 8);
-        due.is_some_and(|due| other >= Some(due))
+        let Some(last) = self.0.get(host) else {
+            return false;
+        };
+
+        let due = *last.get(version) + interval * MISSING + interval / 8;
+        other.is_some_and(|at| at >= due)
     }
 }
 

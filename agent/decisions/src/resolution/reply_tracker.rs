@@ -47,25 +47,35 @@ impl ReplyTracker {
     /// Returns whether the next request is due and, if so, records it as sent. All received replies
     /// must be recorded before calling this.
     pub fn poll_request(&mut self, now: Time, interval: Duration) -> bool {
-        let waits = match self.open {
-            true if self.misses < MAX_FAST_RETRIES => RETRY_INTERVAL,
-            true => interval,
-            // Probe more often once a machine starts responding again, to confirm its recovery
-            // quickly.
-            false if self.silent => RETRY_INTERVAL,
-            false if !self.is_loss_free() => LOSSY_INTERVAL,
-            false => interval,
-        };
-        let waits = waits.min(interval);
-        if self.last_request.is_some_and(|at| now.since(at) < waits) {
+        let delay = self.shortened_interval().unwrap_or(interval).min(interval);
+        if self.last_request.is_some_and(|at| now.since(at) < delay) {
             return false;
         }
+
         if self.open {
             self.misses += 1;
-            self.note(false);
+            self.history <<= 1;
+            self.update_verdict();
         }
-        (self.last_request, self.open) = (Some(now), true);
+
+        self.last_request = Some(now);
+        self.open = true;
         true
+    }
+
+    /// Returns the interval until the next request, if recent losses call for a shorter one.
+    fn shortened_interval(&self) -> Option<Duration> {
+        if self.open {
+            (self.misses < MAX_FAST_RETRIES).then_some(RETRY_INTERVAL)
+        } else if self.silent {
+            // Probe more often once a machine starts responding again, to confirm its recovery
+            // quickly.
+            Some(RETRY_INTERVAL)
+        } else if self.is_loss_free() {
+            None
+        } else {
+            Some(LOSSY_INTERVAL)
+        }
     }
 
     /// Returns when the last request was sent.
@@ -76,15 +86,18 @@ impl ReplyTracker {
     /// Records a reply.
     pub fn record_reply(&mut self) {
         if self.open {
-            (self.open, self.misses) = (false, 0);
-            self.note(true);
+            self.open = false;
+            self.misses = 0;
+            self.history = self.history << 1 | 1;
+            self.update_verdict();
         }
     }
 
     /// Discards the outstanding request. A reply that is missed while this host is stalled or has
     /// no link does not count as lost.
     pub fn discard_pending(&mut self) {
-        (self.open, self.misses) = (false, 0);
+        self.open = false;
+        self.misses = 0;
     }
 
     /// Returns whether all of the last 32 requests got a reply.
@@ -97,16 +110,13 @@ impl ReplyTracker {
         self.silent
     }
 
-    fn note(&mut self, answered: bool) {
-        self.history = self.history << 1 | u32::from(answered);
-        let lost = self.history.count_zeros();
-        self.silent = self.misses >= SILENT
-            || lost
-                > if self.silent {
-                    LOST_RECOVERY_THRESHOLD
-                } else {
-                    LOST
-                };
+    fn update_verdict(&mut self) {
+        let tolerated = if self.silent {
+            LOST_RECOVERY_THRESHOLD
+        } else {
+            LOST
+        };
+        self.silent = self.misses >= SILENT || self.history.count_zeros() > tolerated;
     }
 }
 

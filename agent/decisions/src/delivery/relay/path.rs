@@ -43,15 +43,17 @@ impl PathTest {
     }
 
     pub(super) fn record_packet(&mut self, packet: Packet, client_port: u16) {
-        if self
-            .request
-            .is_some_and(|it| it.client_port == client_port && it.step.packets().contains(&packet))
-        {
-            *if packet == Packet::Datagram {
-                &mut self.has_datagram
-            } else {
-                &mut self.has_segment
-            } = true;
+        let is_awaited = self.request.is_some_and(|request| {
+            request.client_port == client_port && request.step.packets().contains(&packet)
+        });
+        if !is_awaited {
+            return;
+        }
+
+        if packet == Packet::Datagram {
+            self.has_datagram = true;
+        } else {
+            self.has_segment = true;
         }
     }
 
@@ -70,6 +72,7 @@ impl PathTest {
         if previous.map(|previous| previous.wrapping_add(1)) != number {
             self.misses = 0;
         }
+
         let next = match self.request {
             None if now >= self.next_test => self.open(ports, client_port),
             Some(request) if sent == Some(request) => match request.step {
@@ -80,18 +83,25 @@ impl PathTest {
             },
             _ => return None,
         };
-        let is_repeated = std::mem::replace(&mut self.request, next) == next;
-        if !is_repeated {
-            (self.has_datagram, self.has_segment, self.next_test) = (false, false, now + PAUSE);
+
+        if next != self.request {
+            self.request = next;
+            self.has_datagram = false;
+            self.has_segment = false;
+            self.next_test = now + PAUSE;
+            return None;
         }
+
+        // The step has to be repeated.
         // A firewall on this host's own hypervisor sees real replies, so it must see one here too.
         // Other networks are spared the SYN-ACK, since some switches treat a frame that is
         // addressed to its sender as an attack.
-        next.filter(|request| is_repeated && request.step == Step::Complete)
+        next.filter(|request| request.step == Step::Complete)
     }
 
     fn open(&self, ports: &[u16], client_port: u16) -> Option<Request> {
-        let port = *ports.get(self.port_index.checked_rem(ports.len())?)?;
+        let index = self.port_index.checked_rem(ports.len())?;
+        let port = *ports.get(index)?;
         Some(Request {
             step: Step::Open,
             client_port,
@@ -101,46 +111,55 @@ impl PathTest {
 
     fn after_open(&mut self, request: Request, ports: &[u16], client_port: u16) -> Option<Request> {
         if self.has_segment {
-            (self.misses, self.lost_syns) = (0, 0);
+            self.misses = 0;
+            self.lost_syns = 0;
             return Some(Request {
                 step: Step::Complete,
                 ..request
             });
         }
+
         self.misses = if self.has_datagram {
             0
         } else {
             self.misses + 1
         };
         self.lost_syns += 1;
-        self.port_index += usize::from(self.lost_syns >= ATTEMPTS_PER_PORT);
+        if self.lost_syns >= ATTEMPTS_PER_PORT {
+            self.port_index += 1;
+        }
+
         let limit = ATTEMPTS.max(ATTEMPTS_PER_PORT + ports.len());
-        self.outcome = Some(if self.misses >= limit {
-            Outcome::Failed {
+        if self.misses >= limit {
+            self.outcome = Some(Outcome::Failed {
                 cause: Cause::SourceFilter,
                 breaks_connections: true,
-            }
-        } else if self.has_datagram && self.lost_syns >= limit * 2 {
+            });
+            return None;
+        }
+        if self.has_datagram && self.lost_syns >= limit * 2 {
             // The ports in use may not have been tried, so this does not justify resetting
             // anything.
-            Outcome::Failed {
+            self.outcome = Some(Outcome::Failed {
                 cause: Cause::TcpBlocked,
                 breaks_connections: false,
-            }
-        } else {
-            return self.open(ports, client_port);
-        });
-        None
+            });
+            return None;
+        }
+
+        self.open(ports, client_port)
     }
 
     fn after_complete(&mut self, request: Request, client_port: u16) -> Option<Request> {
         if self.has_segment {
-            (self.misses, self.outcome) = (0, Some(Outcome::Passed));
+            self.misses = 0;
+            self.outcome = Some(Outcome::Passed);
             return Some(Request {
                 step: Step::Close,
                 ..request
             });
         }
+
         let is_known = matches!(
             self.outcome,
             Some(Outcome::Failed {
@@ -148,18 +167,21 @@ impl PathTest {
                 ..
             })
         );
+        let attempts = if is_known {
+            ATTEMPTS_TO_CONFIRM
+        } else {
+            ATTEMPTS
+        };
         self.misses += 1;
-        if self.misses
-            < if is_known {
-                ATTEMPTS_TO_CONFIRM
-            } else {
-                ATTEMPTS
-            }
-        {
+        if self.misses < attempts {
             return Some(request);
         }
+
         if !is_known {
-            self.blame_firewall(false);
+            self.outcome = Some(Outcome::Failed {
+                cause: Cause::StatefulFirewall,
+                breaks_connections: false,
+            });
         }
         self.misses = 0;
         Some(Request {
@@ -176,19 +198,16 @@ impl PathTest {
         if !self.has_segment && self.misses < ATTEMPTS {
             return Some(request);
         }
-        self.blame_firewall(!self.has_segment);
+
+        self.outcome = Some(Outcome::Failed {
+            cause: Cause::StatefulFirewall,
+            breaks_connections: !self.has_segment,
+        });
         self.misses = 0;
         Some(Request {
             step: Step::Close,
             ..request
         })
-    }
-
-    fn blame_firewall(&mut self, breaks_connections: bool) {
-        self.outcome = Some(Outcome::Failed {
-            cause: Cause::StatefulFirewall,
-            breaks_connections,
-        });
     }
 }
 
